@@ -128,6 +128,19 @@ fn wait_fails_if_a_namesake_vanishes_without_the_write() {
 }
 
 #[test]
+fn member_serves_and_stops_while_a_read_of_its_roster_hangs() {
+    let mut cluster = start_pair(&[]);
+    cluster.nodes[0].stop();
+    // Opening a FIFO blocks until it has a writer.
+    let path = cluster.nodes[0].data_dir.join("roster");
+    let _ = std::fs::remove_file(&path);
+    assert!(std::process::Command::new("mkfifo").arg(path).status().unwrap().success());
+    cluster.nodes[0].start_and_wait();
+    wait_roster(cluster.api(0), "f1 connected");
+    cluster.nodes[0].stop();
+}
+
+#[test]
 fn commands_explain_bad_input() {
     let cluster = start_pair(&[]);
     let (member, follower) = (cluster.api(0), cluster.api(1));

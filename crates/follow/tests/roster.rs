@@ -37,6 +37,8 @@ struct Members {
     isolated: Option<usize>,
     /// Whether members 0 and 1 cannot reach each other.
     is_link_cut: bool,
+    /// A member that sends, but receives nothing.
+    deaf: Option<usize>,
     bytes_sent: usize,
 }
 
@@ -52,6 +54,7 @@ impl Members {
             loss: 0.0,
             isolated: None,
             is_link_cut: false,
+            deaf: None,
             bytes_sent: 0,
         }
     }
@@ -89,7 +92,7 @@ impl Members {
                 self.bytes_sent += message.len();
                 let is_cut =
                     (self.is_link_cut && from + to == 1) || [Some(from), Some(to)].contains(&self.isolated);
-                if !self.rng.random_bool(self.loss) && !is_cut {
+                if !self.rng.random_bool(self.loss) && !is_cut && self.deaf != Some(to) {
                     self.rosters[to].handle_message(NodeId(from as u64), &message, now).unwrap();
                 }
             }
@@ -257,6 +260,33 @@ fn member_knows_that_it_lacks_the_followers_of_a_member_that_only_others_hear() 
         members.run_for(10);
         assert_eq!(members.rosters[0].has_caught_up_with(NodeId(2)), Some(!is_link_cut));
     }
+}
+
+#[test]
+fn member_that_only_sends_neither_vouches_for_followers_nor_blocks_waits() {
+    let mut members = Members::new(1, DAY);
+    members.report(0, "", report("a", 1, 0));
+    members.run_for(5);
+    members.deaf = Some(0);
+    members.run_for(40);
+    assert_eq!(states(&members.rosters[1], members.time(1)), [("a".to_owned(), State::Missing)]);
+    assert_eq!(members.rosters[1].has_caught_up_with(NodeId(0)), None);
+    members.deaf = None;
+    members.run_for(10);
+    members.assert_all_list(&[("a", State::Connected)]);
+}
+
+#[test]
+fn restart_with_a_fast_clock_expires_no_follower() {
+    let mut members = Members::new(1, DAY);
+    members.report(0, "", report("a", 1, 0));
+    members.lose(0, RunId(1));
+    members.run_for(30);
+    let now = members.time(0);
+    let saved = std::mem::replace(&mut members.rosters[0], Roster::new(9, DAY)).encode(now);
+    members.rosters[0].restore(&saved, Now { wall_ms: now.wall_ms + 86_400_000, ..now }).unwrap();
+    members.run_for(10);
+    members.assert_all_list(&[("a", State::Missing)]);
 }
 
 /// Runs a fleet whose member has this roster, and returns the member's time.

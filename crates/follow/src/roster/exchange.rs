@@ -73,6 +73,8 @@ pub(super) struct Peer {
 #[derive(Clone, Copy)]
 struct Heard {
     roster: u64,
+    /// Whether the peer hears this member. It sends no pages otherwise, so its messages then confirm no records.
+    is_mutual: bool,
     at: Now,
     barrier: Option<Barrier>,
     holdings: Holdings,
@@ -102,10 +104,11 @@ impl Roster {
             self.lose_peer(from, now);
         }
         let peer = self.peers.entry(from).or_default();
-        peer.heard = Some(Heard { roster: sender, at: now, barrier, holdings });
+        let is_mutual = acknowledged.is_some_and(|(roster, _)| roster == self.id);
+        let at = peer.heard.filter(|_| !is_mutual).map_or(now, |heard| heard.at);
+        peer.heard = Some(Heard { roster: sender, is_mutual, at, barrier, holdings });
         peer.awaits_reply |= wants_reply;
-        let acknowledged =
-            acknowledged.filter(|(roster, _)| *roster == self.id).map_or(0, |(_, change)| change);
+        let acknowledged = acknowledged.filter(|_| is_mutual).map_or(0, |(_, change)| change);
         if std::mem::replace(&mut peer.acknowledged, acknowledged) != acknowledged {
             peer.next_page_at = Duration::ZERO;
         }
@@ -119,10 +122,13 @@ impl Roster {
     }
 
     /// Returns whether this member has received the roster of another one, and hears the same holders. Returns `None` if
-    /// it does not hear that member.
+    /// the two do not hear each other.
     pub fn has_caught_up_with(&self, member: NodeId) -> Option<bool> {
         let peer = self.peers.get(&member)?;
-        Some(peer.heard?.holdings.holders == self.holdings.holders && peer.has_caught_up)
+        Some(
+            peer.heard.filter(|heard| heard.is_mutual)?.holdings.holders == self.holdings.holders
+                && peer.has_caught_up,
+        )
     }
 
     /// Marks the records that a peer holds as lost. If the peer is heard again, it sends all of its records.

@@ -31,14 +31,15 @@ impl Roster {
         }
         while !bytes.is_empty() {
             let record: Record = codec::deserialize_first(&mut bytes)?;
-            self.store(match record.is_present() {
+            let record = match record.is_present() {
                 true => record.lost(saved_ms, now.mono),
                 false => Record {
                     absent_ms: record.absent_ms.saturating_add(elapsed_ms),
                     aged_at: now.mono,
                     ..record
                 },
-            });
+            };
+            self.merge(record, now);
         }
         Ok(())
     }

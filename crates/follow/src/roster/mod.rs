@@ -182,10 +182,15 @@ impl Roster {
         }
     }
 
-    /// Merges a record from another member.
+    /// Merges a record from another member or from the file.
     fn merge(&mut self, record: Record, now: Now) {
         let is_news = match self.records.get(&record.key()) {
-            Some(known) => record.precedence() > known.precedence(),
+            Some(known) => {
+                // A member that has restarted with a fast clock has overestimated its downtime.
+                let is_younger = known.absent_for(now.mono).saturating_sub(record.absent_for(now.mono))
+                    > SAVE_INTERVAL_MAX;
+                (record.precedence(), is_younger) > (known.precedence(), false)
+            }
             // The members would otherwise keep returning the records that the others have just dropped.
             None => {
                 record.is_present()

@@ -226,7 +226,7 @@ async fn run_member(
     };
     let data_dir = crate::settings::values::absolute_path(&node.settings.data_dir);
     tracing::info!(name = %node.join_request.name, id = %node_id, http = %bound_http_address, gossip = %node.transport.local_address(), redis = bound_redis_address.map(tracing::field::display), data = %data_dir.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
-    let roster = upstream::roster::SharedRoster::start(&node, draining.clone());
+    let roster = upstream::roster::SharedRoster::start(&node, draining.clone()).await;
     upstream::member::spawn(&node.node_state, &roster, &node.settings, draining.clone())?;
     let server = node.spawn_client_server(listeners, tls, &draining);
     telemetry::readiness::log_if_removed(meta.as_ref().filter(|_| !node.settings.rejoin));

@@ -1,9 +1,8 @@
 //! Connects a member's roster to its clock, the other members and its file. Every member does this, even without slots.
 //!
-//! The file is written on a thread of its own, and nothing else depends on it. A full, hung or damaged disk therefore
+//! The file is read and written on a thread of its own, and nothing else depends on it. A full, hung or damaged disk therefore
 //! costs at most the saved copy, which the other members replace.
 
-use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -31,8 +30,8 @@ const STEP_PAUSE: Duration = Duration::from_millis(20);
 /// The pause after a save. It grows with the file, so that saves stay below `SAVE_BYTES_PER_SECOND`.
 const SAVE_PAUSE: Duration = Duration::from_secs(1);
 const SAVE_BYTES_PER_SECOND: u64 = 100_000;
-/// How long a request or a shutdown waits for a save.
-const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a start, a request or a shutdown waits for the file.
+const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct SharedRoster {
     roster: Mutex<Roster>,
@@ -42,7 +41,7 @@ pub struct SharedRoster {
     pub(super) notice: watch::Sender<RosterNotice>,
     pub draining: CancellationToken,
     files: Arc<NodeFiles>,
-    /// The thread that writes the file holds this lock.
+    /// The thread that reads or writes the file holds this lock.
     saved: Arc<tokio::sync::Mutex<SaveState>>,
 }
 
@@ -55,13 +54,10 @@ struct SaveState {
 
 impl SharedRoster {
     /// Loads the roster, and keeps it current until `draining` is cancelled.
-    pub fn start(node: &Node, draining: CancellationToken) -> Arc<Self> {
+    pub async fn start(node: &Node, draining: CancellationToken) -> Arc<Self> {
         let (node_state, files, retention) =
             (&node.node_state, &node.files, node.settings.followers_forget_after);
-        let (mut roster, clock) = (Roster::new(rand::random(), retention), MonotonicClock::start());
-        if let Err(error) = load(&files.dir().file_path(FILE_NAME), &mut roster, clock.now()) {
-            tracing::warn!(%error, "the saved roster cannot be read; the followers and the other members rebuild it");
-        }
+        let (roster, clock) = (Roster::new(rand::random(), retention), MonotonicClock::start());
         let (messages, inbox) = mpsc::channel(QUEUED_MESSAGES_MAX);
         let saved =
             SaveState { revision: Some(roster.revision()), at: Instant::now(), pause: Duration::ZERO };
@@ -75,11 +71,29 @@ impl SharedRoster {
             files: Arc::clone(files),
             saved: Arc::new(saved.into()),
         });
+        let (loader, file_lock) = (Arc::clone(&shared), Arc::clone(&shared.saved).lock_owned().await);
+        let _ = std::thread::Builder::new().name("roster".into()).spawn(move || {
+            if let Err(error) = loader.load() {
+                tracing::warn!(%error, "the saved roster cannot be read; the followers and the other members rebuild it");
+            }
+            drop(file_lock);
+        });
         let _ = node_state.fleet.roster.set(Arc::clone(&shared));
         tokio::spawn(
             draining.run_until_cancelled_owned(Arc::clone(&shared).run(Arc::clone(node_state), inbox)),
         );
+        let _ = timeout(DISK_TIMEOUT, shared.saved.lock()).await;
         shared
+    }
+
+    fn load(&self) -> Result<(), Box<dyn std::error::Error>> {
+        match small_file::load(&self.files.dir().file_path(FILE_NAME))? {
+            Some(saved) if saved.version == FILE_VERSION => {
+                Ok(self.update(|roster, now| roster.restore(&saved.bytes, now))?)
+            }
+            Some(saved) => Err(format!("it has the unknown format {}", saved.version).into()),
+            None => Ok(()),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Roster> {
@@ -145,7 +159,7 @@ impl SharedRoster {
 
     /// Saves the roster, but waits only briefly for the disk.
     pub async fn save(&self) {
-        let _ = timeout(SAVE_TIMEOUT, async {
+        let _ = timeout(DISK_TIMEOUT, async {
             self.start_save(Arc::clone(&self.saved).lock_owned().await).await
         })
         .await;
@@ -169,14 +183,6 @@ impl SharedRoster {
             let _ = std::thread::Builder::new().name("roster".into()).spawn(write);
         }
         done_rx
-    }
-}
-
-fn load(path: &Path, roster: &mut Roster, now: Now) -> Result<(), Box<dyn std::error::Error>> {
-    match small_file::load(path)? {
-        Some(saved) if saved.version == FILE_VERSION => Ok(roster.restore(&saved.bytes, now)?),
-        Some(saved) => Err(format!("it has the unknown format {}", saved.version).into()),
-        None => Ok(()),
     }
 }
 
