@@ -101,6 +101,11 @@ fn follower_without_a_slot_is_named_with_the_cause() {
     assert!(text.contains("has no free slot"), "{text}");
     cluster.nodes[second].stop();
     wait_roster(member, "f1 connected, f2 stopped");
+    assert_fails(
+        run_cli(member, &["followers", "wait", "--name", "f2", "--timeout", "1s"]),
+        1,
+        "have stopped",
+    );
 }
 
 #[test]
@@ -145,6 +150,14 @@ fn commands_explain_bad_input() {
     let cluster = start_pair(&[]);
     let (member, follower) = (cluster.api(0), cluster.api(1));
     assert_fails(run_cli(member, &["followers", "wait", "--zone", "typo"]), 1, "no follower matches");
+    assert_fails(run_cli(member, &["followers", "wait", "--timeout", "2h"]), 2, "at most 1h");
+    run_cli(member, &["followers", "wait", "--zone", ""]).expect_code(2);
+    let forget = ["followers", "forget", "--json"]
+        .map(str::to_owned)
+        .into_iter()
+        .chain((0..150).map(|n| format!("{n:063}")));
+    let result = parse_json(&run_cli(member, &forget.collect::<Vec<_>>()).expect_code(1));
+    assert_eq!(result["unknown"].as_array().unwrap().len(), 150);
     assert!(run_cli(follower, &["followers", "list"]).stderr.contains(&cluster.nodes[0].url()));
     assert_eq!(
         follower.fetch("/v1/followers/roster").unwrap().problem_type().as_deref(),

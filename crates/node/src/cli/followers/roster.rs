@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser};
 use client::{Error, FollowerState, RosterCounts, RosterEntry, RosterFilter, RosterView};
 use command::explain::explain_read_error;
 use jiff::Timestamp;
@@ -16,15 +16,17 @@ use crate::cli::output::{self, Colour, Screen, TableCell, format_count, pluraliz
 
 /// The number of missing followers that a summary names.
 const SUMMARY_NAMES_MAX: usize = 5;
+/// This many names of any length fit in the body of one request.
+const NAMES_PER_REQUEST: usize = 50;
 
 #[derive(Debug, Args)]
 struct SelectionArgs {
     /// Only the followers whose name contains this text
-    #[arg(long, value_name = "TEXT")]
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     name: Option<String>,
 
     /// Only the followers of this zone
-    #[arg(long)]
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     zone: Option<String>,
 
     /// Only the followers in this state
@@ -172,7 +174,17 @@ pub(super) async fn wait(arguments: WaitArgs) -> Result<(), CliError> {
 
 pub(super) async fn forget(arguments: ForgetArgs) -> Result<(), CliError> {
     let client = arguments.endpoints.connect_refusing_follower().await?.0.client;
-    let result = client.forget_followers(&arguments.names, arguments.missing).await.map_err(explain_error)?;
+    let mut chunks = arguments.names.chunks(NAMES_PER_REQUEST);
+    let mut result = client
+        .forget_followers(chunks.next().unwrap_or_default(), arguments.missing)
+        .await
+        .map_err(explain_error)?;
+    for names in chunks {
+        let more = client.forget_followers(names, false).await.map_err(explain_error)?;
+        result.forgotten.extend(more.forgotten);
+        result.running.extend(more.running);
+        result.unknown.extend(more.unknown);
+    }
     match arguments.json {
         true => output::print_json(&result)?,
         false => output::print(format!(
@@ -196,6 +208,7 @@ fn explain_error(error: Error) -> CliError {
         Error::Problem(problem) if problem.status == 404 => CliError::Failed(
             "the member runs a version without a roster of followers: upgrade it first".to_owned(),
         ),
+        Error::Problem(problem) if problem.status == 400 => CliError::Refused(sanitize(&problem.detail)),
         error => explain_read_error(error),
     }
 }

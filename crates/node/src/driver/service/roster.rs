@@ -143,8 +143,8 @@ Some(format!("several followers are named {name}, and not all of them have confi
                 Some(format!("the roster lacks {unnamed} of the connected followers; upgrade them, or ignore the unnamed ones"))
             } else {
                 // A misspelled filter must not look like a success.
-                let is_misspelled = has_filter && selected().next().is_none();
-                is_misspelled.then(|| "no follower matches the filter".to_owned())
+                let is_misspelled = has_filter && confirmed.is_empty() && unconfirmed.is_empty();
+                is_misspelled.then(|| "no follower matches the filter, apart from any that have stopped".to_owned())
             };
             let complete = unconfirmed.is_empty() && reason.is_none();
             let is_futile = reaches_majority && has_all_rosters && unnamed == 0 && selected().next().is_none();
