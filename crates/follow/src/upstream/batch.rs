@@ -19,6 +19,7 @@ const FRAME_BYTES: usize = 128 << 10;
 const FRAME_KEYS_MAX: usize = 1_024;
 /// The size of a frame on a slow link. A follower can apply only whole frames.
 pub(super) const SLOW_FRAME_BYTES: usize = 16 << 10;
+const SLOW_FRAME_KEYS_MAX: usize = 128;
 /// The number of changes in which the feed of a slow link looks for later writes of a key.
 const SLOW_FEED_CHANGES_MAX: usize = 16_384;
 /// The number of entries whose size one step checks, because that may read them.
@@ -45,9 +46,10 @@ fn read_batch(
     is_slow: bool,
     rules: Rules,
 ) -> Result<Batch, StoreError> {
-    let frame_bytes = if is_slow { SLOW_FRAME_BYTES } else { FRAME_BYTES };
+    let (frame_bytes, keys_max) =
+        if is_slow { (SLOW_FRAME_BYTES, SLOW_FRAME_KEYS_MAX) } else { (FRAME_BYTES, FRAME_KEYS_MAX) };
     let all = &*keys.make_contiguous();
-    let mut stored = source.store.get_many(all.get(..FRAME_KEYS_MAX).unwrap_or(all), frame_bytes)?;
+    let mut stored = source.store.get_many(all.get(..keys_max).unwrap_or(all), frame_bytes)?;
     // A large entry gets a frame of its own, so that the small ones before it do not wait for it.
     if is_slow && stored.len() > 1 {
         stored.pop_if(|last| last.as_ref().is_some_and(|last| last.entry.estimated_size() > frame_bytes));

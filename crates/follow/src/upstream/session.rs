@@ -34,6 +34,7 @@ pub(super) struct SessionSender {
     /// The differing keys with large entries. They go last, so that all others pass on a link that breaks before such an
     /// entry is through.
     postponed: VecDeque<Key>,
+    is_sending_postponed: bool,
     has_sent_remainder: bool,
     requests: VecDeque<VecDeque<Key>>,
     /// The number of keys that the child may still request. It asks only for keys that it has.
@@ -70,6 +71,7 @@ impl SessionSender {
             diff: None,
             differing: VecDeque::new(),
             postponed: VecDeque::new(),
+            is_sending_postponed: false,
             has_sent_remainder: false,
             requests: VecDeque::new(),
             requestable_keys: 0,
@@ -133,12 +135,15 @@ impl SessionSender {
             if let Some(message) = output.message {
                 outbox.send(&Control::Diff(message));
             }
-            for (key, _) in output.differing {
-                match is_slow && self.postponed.len() < POSTPONED_KEYS_MAX && is_large(source, &key) {
-                    true => self.postponed.push_back(key),
-                    false => self.differing.push_back(key),
-                }
-            }
+            self.differing.extend(output.differing.into_iter().map(|(key, _)| key));
+        }
+        // On a slow link a large entry starts a frame, so only the first key needs a check.
+        while is_slow
+            && !self.is_sending_postponed
+            && self.postponed.len() < POSTPONED_KEYS_MAX
+            && self.differing.front().is_some_and(|key| is_large(source, key))
+        {
+            self.postponed.extend(self.differing.pop_front());
         }
         if !self.differing.is_empty() {
             outbox.send_batch(take_batch(
@@ -159,7 +164,10 @@ impl SessionSender {
             }
         }
         let Some(remainder) = diff.remainder() else { return Ok(None) };
-        self.differing.append(&mut self.postponed);
+        if self.differing.is_empty() {
+            self.differing.append(&mut self.postponed);
+            self.is_sending_postponed = true;
+        }
         if !self.differing.is_empty() {
             return Ok(None);
         }
