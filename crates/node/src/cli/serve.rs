@@ -2,7 +2,6 @@
 
 #[cfg(target_os = "linux")]
 mod allocator;
-mod freed_memory;
 mod restart;
 
 use std::fs::File;
@@ -101,7 +100,6 @@ async fn serve(loaded: LoadedSettings, arguments: &ServeArgs) -> Result<(), CliE
         tracing::warn!("{warning}");
     }
     raise_open_file_limit();
-    tokio::spawn(freed_memory::release_periodically());
     let shutdown = CancellationToken::new();
     stop_on_signals(shutdown.clone())?;
     if arguments.stop_with_stdin {

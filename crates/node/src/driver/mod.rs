@@ -13,6 +13,7 @@
 //! | `follower` | running as a follower instead of a member |
 //! | `replica` | the open store, the state that local reads need, and the supervision of the disk in both roles |
 //! | `memory_pool` | the limit on the memory of large reads |
+//! | `freed_memory` | returning freed memory to the operating system |
 //! | `state` | the state that these modules share |
 //!
 //! An *incarnation* is one run of the node as a member. `Meta` is a member's persisted metadata, such as its
@@ -20,6 +21,7 @@
 
 mod disk;
 mod follower;
+mod freed_memory;
 mod memory_pool;
 mod replica;
 mod runtime;

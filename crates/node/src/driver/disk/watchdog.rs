@@ -21,6 +21,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::exit::FatalError;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval after a check that has found no operation running.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a worker is woken while operations of clients are running.
 const WAKE_INTERVAL: Duration = Duration::from_millis(50);
 /// An operation counts as hung once this many consecutive checks have found it still running. Counting checks
@@ -213,7 +215,12 @@ impl Watchdog {
         let _ = self.client_operations.watchdog_thread.set(thread::current());
         let (mut observations, mut last_healthy) = (Observations::default(), Instant::now());
         loop {
-            self.client_operations.wake_runtime_until(Instant::now() + CHECK_INTERVAL, runtime);
+            let is_idle = observations.iter().all(|(running, _)| running.is_none())
+                && !self.client_operations.is_any_running();
+            let interval = if is_idle { IDLE_CHECK_INTERVAL } else { CHECK_INTERVAL };
+            self.client_operations.wake_runtime_until(Instant::now() + interval, runtime);
+            // Waking up is most of what an idle node costs, so this has no timer of its own.
+            crate::driver::freed_memory::release();
             if stop.is_cancelled() {
                 return;
             }

@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::dial::Dialer;
 use super::state::FollowerState;
 
-/// A follower reports directly once two consecutive checks have found that its link does not carry its reports.
-const CHECK_INTERVAL: Duration = Duration::from_secs(4);
+/// A follower reports directly if, about this long after a fault, its link still does not carry its reports.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a shutdown waits for a seed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,13 +36,17 @@ pub(super) struct DirectReporter {
 
 impl DirectReporter {
     pub async fn run(self: Arc<Self>) {
-        let (mut was_cut_off, mut last_sent) = (false, None::<(Report, Instant)>);
+        let (mut reaches_member, mut last_sent) =
+            (self.state.reports_reach_member.subscribe(), None::<(Report, Instant)>);
         loop {
+            tokio::select! {
+                _ = reaches_member.wait_for(|reaches_member| !reaches_member) => {}
+                _ = self.state.supervisor.watchdog.wait_until_hung() => {}
+            }
             // The jitter spreads the reports of the followers that one fault has hit.
             sleep(CHECK_INTERVAL.mul_f64(rand::random_range(0.75..1.25))).await;
             let is_hung = self.state.supervisor.watchdog.hang_reason().is_some();
-            let is_cut_off = is_hung || !self.state.status().reports_reach_member;
-            if !(std::mem::replace(&mut was_cut_off, is_cut_off) && is_cut_off) {
+            if !is_hung && *reaches_member.borrow() {
                 last_sent = None;
                 continue;
             }

@@ -206,6 +206,10 @@ impl Replicator {
                 clock_error_ms(&status).and_then(|error_ms| u64::try_from(error_ms).ok()).unwrap_or(0);
             replica.set_clock_lead(lead_ms);
         }
+        let reaches_member = status.reports_reach_member;
+        self.state
+            .reports_reach_member
+            .send_if_modified(|current| std::mem::replace(current, reaches_member) != reaches_member);
         self.state.published.send_replace(Published { serving, status: Some(status) });
         Ok(())
     }

@@ -54,6 +54,8 @@ pub(super) struct FollowerState {
     pub supervisor: Arc<Supervisor>,
     /// Updated after each step of the replication thread.
     pub published: watch::Sender<Published>,
+    /// A copy of that field of the status, which wakes its receivers only when it changes.
+    pub reports_reach_member: watch::Sender<bool>,
 }
 
 impl FollowerState {
@@ -81,6 +83,7 @@ impl FollowerState {
             tracer,
             supervisor,
             published: watch::Sender::default(),
+            reports_reach_member: watch::Sender::default(),
         }
     }
 
