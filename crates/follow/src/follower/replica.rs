@@ -274,7 +274,7 @@ impl Replica {
         };
         match self.is_filled() {
             true => self.store.update_many(&entries, resolve)?,
-            false => self.store.load_with(&entries, |_, local, upstream| resolve(local, upstream))?,
+            false => self.store.fill_with(&entries, |_, local, upstream| resolve(local, upstream))?,
         }
         // A tombstone may arrive that is already below the watermark.
         if entries.iter().any(|(_, entry)| entry.is_tombstone()) {

@@ -22,6 +22,7 @@ use crate::engine::{Space, ValuePart};
 
 /// A smaller batch is merged instead, because its index rows are not worth deferring.
 const LOAD_ENTRIES_MIN: usize = 256;
+const FILL_ENTRIES_MIN: usize = 16;
 /// The number of encoded records per transaction. They hold the lock for about as long as a chunk of a merge.
 const RECORDS_PER_TXN: usize = 256;
 /// Limits the stored records that one range scan copies.
@@ -70,6 +71,21 @@ impl Store {
     ) -> Result<(), StoreError> {
         match batch.len() < LOAD_ENTRIES_MIN {
             true => self.update_with::<PointAccess>(batch, resolve),
+            false => self.update_with::<LoadAccess>(batch, resolve),
+        }
+    }
+
+    /// Like [`Store::load_with`], for a caller that will load many more batches. Small ones are then worth deferring too.
+    ///
+    /// # Errors
+    /// See [`Store::update_many`].
+    pub fn fill_with(
+        &self,
+        batch: &[(Key, Entry)],
+        resolve: impl FnMut(usize, Entry, &Entry) -> Entry,
+    ) -> Result<(), StoreError> {
+        match batch.len() < FILL_ENTRIES_MIN {
+            true => self.load_with(batch, resolve),
             false => self.update_with::<LoadAccess>(batch, resolve),
         }
     }
