@@ -132,7 +132,7 @@ pub(crate) struct Node {
 pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<NodeExit, FatalError> {
     let supervisor = Supervisor::new(&settings);
     // The guard lives until this function returns, so the watchdog also covers the final flush.
-    let _watchdog_guard = supervisor.watchdog.start(&settings.data_dir)?;
+    let _watchdog_guard = supervisor.watchdog.start(&settings.data_dir, settings.is_follower())?;
     let result = match settings.is_follower() {
         true => follower::run(settings, &supervisor, shutdown).await.map(|()| NodeExit::Stopped),
         false => run_member(settings, &supervisor, shutdown).await,

@@ -25,6 +25,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a worker is woken while operations of clients are running.
 const WAKE_INTERVAL: Duration = Duration::from_millis(50);
+/// A follower shares its machine with an application, and wakes up less often.
+const FOLLOWER_WAKE_INTERVAL: Duration = Duration::from_millis(250);
 /// An operation counts as hung once this many consecutive checks have found it still running. Counting checks
 /// rather than elapsed time ignores periods in which the process was suspended.
 const HANG_THRESHOLD_CHECKS: u32 = 10;
@@ -150,13 +152,13 @@ impl ClientOperations {
     }
 
     /// Sleeps until `deadline`, and keeps the runtime polling its sockets in the meantime.
-    fn wake_runtime_until(&self, deadline: Instant, runtime: &Handle) {
+    fn wake_runtime_until(&self, deadline: Instant, wake_interval: Duration, runtime: &Handle) {
         while let Some(remaining) = deadline.checked_duration_since(Instant::now()) {
             if !self.has_activity.swap(false, Ordering::SeqCst) && !self.is_any_running() {
                 thread::park_timeout(remaining);
                 continue;
             }
-            thread::sleep(WAKE_INTERVAL);
+            thread::sleep(wake_interval);
             if self.is_any_running() {
                 // A parked worker runs this task, and then takes over the polling.
                 runtime.spawn(async {});
@@ -201,24 +203,25 @@ impl Watchdog {
     ///
     /// # Panics
     /// Panics if called outside a runtime.
-    pub fn start(self: &Arc<Self>, data_dir: &Path) -> Result<DropGuard, FatalError> {
+    pub fn start(self: &Arc<Self>, data_dir: &Path, is_follower: bool) -> Result<DropGuard, FatalError> {
+        let wake_interval = if is_follower { FOLLOWER_WAKE_INTERVAL } else { WAKE_INTERVAL };
         let (watchdog, stop, runtime) = (Arc::clone(self), CancellationToken::new(), Handle::current());
         let (data_dir, guard) = (crate::settings::values::absolute_path(data_dir), stop.clone().drop_guard());
         thread::Builder::new()
             .name("watchdog".into())
-            .spawn(move || watchdog.run(&data_dir, &runtime, &stop))
+            .spawn(move || watchdog.run(&data_dir, wake_interval, &runtime, &stop))
             .map_err(|error| FatalError::Failed(format!("cannot start the watchdog thread: {error}")))?;
         Ok(guard)
     }
 
-    fn run(&self, data_dir: &Path, runtime: &Handle, stop: &CancellationToken) {
+    fn run(&self, data_dir: &Path, wake_interval: Duration, runtime: &Handle, stop: &CancellationToken) {
         let _ = self.client_operations.watchdog_thread.set(thread::current());
         let (mut observations, mut last_healthy) = (Observations::default(), Instant::now());
         loop {
             let is_idle = observations.iter().all(|(running, _)| running.is_none())
                 && !self.client_operations.is_any_running();
             let interval = if is_idle { IDLE_CHECK_INTERVAL } else { CHECK_INTERVAL };
-            self.client_operations.wake_runtime_until(Instant::now() + interval, runtime);
+            self.client_operations.wake_runtime_until(Instant::now() + interval, wake_interval, runtime);
             // Waking up is most of what an idle node costs, so this has no timer of its own.
             crate::driver::freed_memory::release();
             if stop.is_cancelled() {
