@@ -92,6 +92,12 @@ fn seeds_that_once_failed_have_no_violations() {
 }
 
 #[test]
+fn relay_stays_listed_when_its_upstream_becomes_its_child() {
+    let options = PlanOptions { followers: 5, use_types: true, ..PlanOptions::default() };
+    assert_eq!(run_untraced(&Plan::random(9_001_535, options)).0, None);
+}
+
+#[test]
 fn seed_determines_the_run() {
     let trace_hash = |seed| run(&plan(seed), false).trace_hash;
     assert_eq!(trace_hash(3), trace_hash(3));

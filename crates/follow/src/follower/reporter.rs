@@ -201,6 +201,9 @@ impl Follower {
         let Some(link) = &mut self.link else { return };
         let mut batch =
             self.relay.as_mut().map_or_else(ReportBatch::default, |relay| relay.branch.take_batch());
+        // A child that was this relay's upstream a moment ago still reports on it, and must not speak for it.
+        batch.changed.retain(|report| report.run != self.config.run);
+        batch.gone.retain(|run| *run != self.config.run);
         if !std::mem::replace(&mut self.reporter.is_sent, true) {
             batch.changed.push(Arc::clone(&self.reporter.report));
         }
