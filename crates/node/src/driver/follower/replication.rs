@@ -81,14 +81,13 @@ impl Replicator {
         let recovered = loop {
             match self.disk.recover() {
                 Ok(recovered) => break recovered,
-                Err(error)
-                    if self.disk.has_room() && std::mem::replace(&mut has_failed_on_good_disk, true) =>
-                {
-                    return Err(error);
+                Err(error) if !self.disk.has_room() => {
+                    if !self.wait_for_room(&error) {
+                        return Ok(());
+                    }
                 }
-                Err(_) if has_failed_on_good_disk && self.disk.has_room() => {}
-                Err(error) if self.wait_for_room(&error) => {}
-                Err(_) => return Ok(()),
+                Err(error) if has_failed_on_good_disk => return Err(error),
+                Err(_) => has_failed_on_good_disk = true,
             }
         };
         let authorizer = TokenAuthorizer { replica: None, requires_token: true };
