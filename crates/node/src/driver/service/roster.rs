@@ -134,10 +134,10 @@ impl MemberRoster {
             let has_all_rosters =
                 peers.iter().all(|peer| roster.has_caught_up_with(*peer).unwrap_or(elapsed >= OLDER_MEMBER_TIMEOUT));
             let reason = if !reaches_majority {
-Some(format!("{} cannot reach a majority of the members", self.node_state.name))
-} else if let Some(name) = namesakes.values().next() {
-Some(format!("several followers are named {name}, and not all of them have confirmed the writes"))
-} else if !has_all_rosters {
+                Some(format!("{} cannot reach a majority of the members", self.node_state.name))
+            } else if let Some(name) = namesakes.values().next() {
+                Some(format!("several followers are named {name}, and not all of them have confirmed the writes"))
+            } else if !has_all_rosters {
                 Some("this member may not know all followers, because it is not in sync with the other members".to_owned())
             } else if unnamed > 0 && !request.ignores_unnamed {
                 Some(format!("the roster lacks {unnamed} of the connected followers; upgrade them, or ignore the unnamed ones"))
