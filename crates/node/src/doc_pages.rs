@@ -2,6 +2,8 @@
 //! date. `docs/commands.md` is the exception: it needs the argument parser, so `cli/reference.rs` generates
 //! it.
 
+mod hazards;
+
 use std::path::Path;
 
 use api::PROBLEM_TYPE_PREFIX;
