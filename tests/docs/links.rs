@@ -1,4 +1,4 @@
-//! Checks the links between pages, and that the README lists every page.
+//! Checks the links between pages, and that the index, `docs/README.md`, lists every page.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,7 +17,7 @@ pub fn all_pages(root: &Path) -> Vec<String> {
     PAGE_DIRS.into_iter().flat_map(pages_in).collect()
 }
 
-/// Returns an error message for each broken link, and for each page in `docs/` that the README does not list.
+/// Returns an error message for each broken link, and for each page in `docs/` that the index does not list.
 pub fn find_broken(root: &Path) -> Vec<String> {
     let pages = all_pages(root);
     let mut errors = Vec::new();
@@ -33,10 +33,11 @@ pub fn find_broken(root: &Path) -> Vec<String> {
             }
         }
     }
-    let readme = fs::read_to_string(root.join("README.md")).unwrap();
-    let readme_links: BTreeSet<String> = link_targets(&readme).into_iter().collect();
-    let missing = pages.iter().filter(|page| page.starts_with("docs/") && !readme_links.contains(*page));
-    errors.extend(missing.map(|page| format!("README.md does not list {page}")));
+    let index = fs::read_to_string(root.join("docs/README.md")).unwrap();
+    let listed: BTreeSet<String> = link_targets(&index).into_iter().collect();
+    let manual = pages.iter().filter_map(|page| page.strip_prefix("docs/"));
+    let missing = manual.filter(|page| *page != "README.md" && !listed.contains(*page));
+    errors.extend(missing.map(|page| format!("docs/README.md does not list {page}")));
     errors
 }
 
