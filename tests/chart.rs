@@ -6,8 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use base64::Engine;
+use serde_json::{Value, json};
 use transport::secret::Secrets;
 
+use crate::metrics::yaml;
 use crate::support::{CommandOutput, WAIT_TIMEOUT, mangrove, run};
 
 pub fn chart_dir() -> PathBuf {
@@ -16,6 +18,36 @@ pub fn chart_dir() -> PathBuf {
 
 fn helm_template(arguments: &[&str]) -> CommandOutput {
     run(Command::new("helm").args(["template", "mangrove"]).arg(chart_dir()).args(arguments), WAIT_TIMEOUT)
+}
+
+/// The values that enable every kind of pod and Service.
+const ALL_WORKLOADS: &str = "followers.deployment.enabled=true,followers.daemonSet.enabled=true,\
+                             exports.enabled=true,exports.existingClaim=exports";
+
+/// Rendered resources, in which every scalar is a string.
+struct Manifest(Vec<Value>);
+
+impl Manifest {
+    /// Renders all workloads. `values` has the syntax of `--set`.
+    #[track_caller]
+    fn render(values: &str) -> Self {
+        let text = helm_template(&["--set", ALL_WORKLOADS, "--set", values]).expect_code(0).stdout_text();
+        Self(text.split("\n---\n").map(yaml::parse).collect())
+    }
+
+    fn all(&self, kind: &str) -> Vec<&Value> {
+        self.0.iter().filter(|resource| resource["kind"] == kind).collect()
+    }
+
+    /// Returns the pod or the pod template of each workload.
+    fn pods(&self) -> Vec<&Value> {
+        let templates = self.0.iter().filter_map(|resource| {
+            resource.pointer("/spec/template").or(resource.pointer("/spec/jobTemplate/spec/template"))
+        });
+        let pods: Vec<&Value> = templates.chain(self.all("Pod")).collect();
+        assert_eq!(pods.len(), 6);
+        pods
+    }
 }
 
 /// A chart cannot read files outside its directory, and Helm prints a notice about a symbolic link at every use.
@@ -129,4 +161,18 @@ fn service_monitor_comes_with_every_alert() {
     );
     // The alerts select their jobs by this prefix.
     assert!(manifest.contains(r#"{targetLabel: job, replacement: "mangrove/"#), "{manifest}");
+}
+
+#[test]
+#[ignore = "needs Helm; .ci/run chart runs it"]
+fn every_pod_gets_the_labels_and_annotations() {
+    let manifest = Manifest::render("podLabels.team=shop,podAnnotations.mesh=disabled");
+    for pod in manifest.pods() {
+        assert_eq!(pod["metadata"]["labels"]["team"], "shop", "{pod}");
+        assert_eq!(pod["metadata"]["annotations"]["mesh"], "disabled", "{pod}");
+    }
+    assert_eq!(
+        manifest.all("Pod")[0]["metadata"]["annotations"],
+        json!({"mesh": "disabled", "helm.sh/hook": "test", "helm.sh/hook-delete-policy": "before-hook-creation"})
+    );
 }

@@ -2,7 +2,7 @@
 //! metric that an alert or a panel uses must be one that a node serves.
 
 mod promql;
-mod yaml;
+pub mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -2,10 +2,9 @@
 apiVersion: v1
 kind: Pod
 metadata:
-  {{- include "mangrove.metadata" (list . "test" "-test") | nindent 2 }}
-  annotations:
-    helm.sh/hook: test
-    helm.sh/hook-delete-policy: before-hook-creation
+  {{- $metadata := include "mangrove.metadata" (list . "test" "-test") | fromYaml }}
+  {{- $hook := dict "helm.sh/hook" "test" "helm.sh/hook-delete-policy" "before-hook-creation" }}
+  {{- merge $metadata (dict "annotations" $hook) (include "mangrove.podMetadata" (list . "test") | fromYaml) | toYaml | nindent 2 }}
 spec:
   {{- include "mangrove.commandPod" . | nindent 2 }}
   initContainers:
