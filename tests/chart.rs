@@ -176,3 +176,12 @@ fn every_pod_gets_the_labels_and_annotations() {
         json!({"mesh": "disabled", "helm.sh/hook": "test", "helm.sh/hook-delete-policy": "before-hook-creation"})
     );
 }
+
+#[test]
+#[ignore = "needs Helm; .ci/run chart runs it"]
+fn only_helm_creates_the_generated_secret() {
+    assert_eq!(
+        Manifest::render("").all("Secret")[0]["metadata"]["annotations"],
+        json!({"helm.sh/hook": "pre-install,pre-upgrade", "argocd.argoproj.io/hook": "Skip"})
+    );
+}

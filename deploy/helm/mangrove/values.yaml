@@ -29,7 +29,7 @@ settings:
 # The secret that authenticates the members and encrypts their traffic.
 clusterSecret:
   # A Secret with the output of `mangrove secret new`. If this is empty, the chart generates a Secret and keeps it.
-  # Set it if you use `helm template`, which would generate another secret each time.
+  # Set it if you use Argo CD or `helm template`, which cannot keep a generated secret.
   existingSecret: ""
   existingSecretKey: secret
 

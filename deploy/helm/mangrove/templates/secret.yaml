@@ -18,6 +18,8 @@ metadata:
   {{- include "mangrove.metadata" (list . "member" "") | nindent 2 }}
   annotations:
     helm.sh/hook: pre-install,pre-upgrade
+    # Argo CD renders without `lookup`, and would replace the secret at every sync.
+    argocd.argoproj.io/hook: Skip
 type: Opaque
 data:
   secret: {{ include "mangrove.newSecret" . | b64enc | quote }}
