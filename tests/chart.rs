@@ -185,3 +185,15 @@ fn only_helm_creates_the_generated_secret() {
         json!({"helm.sh/hook": "pre-install,pre-upgrade", "argocd.argoproj.io/hook": "Skip"})
     );
 }
+
+#[test]
+#[ignore = "needs Helm; .ci/run chart runs it"]
+fn pods_leave_their_ids_to_openshift() {
+    for (values, id) in [("", json!("7710")), ("openshift=true", Value::Null)] {
+        for pod in Manifest::render(values).pods() {
+            let context = &pod["spec"]["securityContext"];
+            assert_eq!(["runAsUser", "runAsGroup", "fsGroup"].map(|field| &context[field]), [&id; 3]);
+            assert_eq!(context["runAsNonRoot"], "true");
+        }
+    }
+}

@@ -14,6 +14,7 @@ spec:
     spec:
       securityContext:
         runAsNonRoot: true
+        # On OpenShift, remove the next line.
         runAsUser: 7710
         seccompProfile: {type: RuntimeDefault}
       initContainers:

@@ -91,6 +91,8 @@ extraEnv: []
 serviceAccountName: ""
 podLabels: {}
 podAnnotations: {}
+# Omit runAsUser, runAsGroup and fsGroup, so that OpenShift assigns them from the namespace's range.
+openshift: false
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 7710

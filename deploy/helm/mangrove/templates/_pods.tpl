@@ -15,7 +15,9 @@ annotations:
 automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext:
-  {{- toYaml .Values.podSecurityContext | nindent 2 }}
+  {{- $context := .Values.podSecurityContext }}
+  {{- if .Values.openshift }}{{ $context = omit (default dict $context) "runAsUser" "runAsGroup" "fsGroup" }}{{ end }}
+  {{- toYaml $context | nindent 2 }}
 {{- range $field := list "serviceAccountName" "imagePullSecrets" }}
 {{- with get $.Values $field }}
 {{ dict $field . | toYaml }}
