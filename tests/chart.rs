@@ -97,6 +97,9 @@ fn values_that_cannot_work_are_refused_by_name() {
         ("settings.evictAfter=1h", "evictAfter"),
         ("settings.drain_time=20s", "drain_time"),
         ("image.repository=mangrove:local", "move that to image.tag"),
+        ("image.tag=sha256:abcd", "A digest belongs in image.digest"),
+        ("image.tag=1.0+build", "not a valid tag"),
+        ("image.digest=abcd", "digest"),
         ("service.port=null", "port"),
     ] {
         let message = helm_template(&["--set", values]).expect_code(1).stderr;
@@ -194,6 +197,21 @@ fn pods_leave_their_ids_to_openshift() {
             let context = &pod["spec"]["securityContext"];
             assert_eq!(["runAsUser", "runAsGroup", "fsGroup"].map(|field| &context[field]), [&id; 3]);
             assert_eq!(context["runAsNonRoot"], "true");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs Helm; .ci/run chart runs it"]
+fn image_is_selected_by_tag_or_digest() {
+    let digest = format!("sha256:{}", "a".repeat(64));
+    for (values, image) in [
+        (format!("image.digest={digest}"), format!("mangrove@{digest}")),
+        (format!("image.tag=1.0@{digest}"), format!("mangrove:1.0@{digest}")),
+        ("image.tag=20261231".to_owned(), "mangrove:20261231".to_owned()),
+    ] {
+        for pod in Manifest::render(&values).pods() {
+            assert_eq!(pod["spec"]["containers"][0]["image"], image);
         }
     }
 }

@@ -7,8 +7,10 @@ replicaCount: 3
 image:
   # The default is the image that `docker build -f deploy/Dockerfile -t mangrove:local .` builds.
   repository: mangrove
-  # An empty tag selects the chart's appVersion.
+  # An empty tag selects the chart's appVersion. Quote a tag such as "1.0", which YAML would read as the number 1.
   tag: local
+  # A digest, as in sha256:HEX, takes the place of the tag.
+  digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 

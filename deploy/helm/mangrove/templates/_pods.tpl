@@ -43,7 +43,9 @@ securityContext:
 
 {{- define "mangrove.containerDefaults" -}}
 {{- $tag := include "mangrove.scalar" (default .Chart.AppVersion .Values.image.tag) -}}
-image: {{ printf "%s:%s" .Values.image.repository $tag | quote }}
+{{- $image := printf "%s:%s" .Values.image.repository $tag -}}
+{{- with .Values.image.digest }}{{ $image = printf "%s@%s" $.Values.image.repository . }}{{ end -}}
+image: {{ quote $image }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:

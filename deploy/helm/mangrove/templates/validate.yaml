@@ -23,7 +23,11 @@
   {{- fail "exports.enabled needs a volume: set exports.existingClaim to a PersistentVolumeClaim." -}}
 {{- end -}}
 {{- if regexMatch "[:@][^/]*$" .Values.image.repository -}}
-  {{- fail "image.repository must not include a tag or digest: move that to image.tag." -}}
+  {{- fail "image.repository must not include a tag or digest: move that to image.tag or image.digest." -}}
+{{- end -}}
+{{- $tag := include "mangrove.scalar" (default "" .Values.image.tag) -}}
+{{- if not (regexMatch `^(\w[-.\w]{0,127}(@\w+:[0-9a-f]+)?)?$` $tag) -}}
+  {{- fail (printf "image.tag is %q, which is not a valid tag. A digest belongs in image.digest." $tag) -}}
 {{- end -}}
 
 {{- $reserved := list "name" "data_dir" "http" "http_names" "gossip" "advertise" "join" "found" "rejoin" "require_data" "insecure"
