@@ -215,3 +215,25 @@ fn image_is_selected_by_tag_or_digest() {
         }
     }
 }
+
+#[test]
+#[ignore = "needs Helm; .ci/run chart runs it"]
+fn invalid_names_are_refused_until_they_are_overridden() {
+    let parent = tempfile::tempdir().unwrap();
+    let charts = parent.path().join("charts");
+    fs::create_dir(&charts).unwrap();
+    std::os::unix::fs::symlink(chart_dir(), charts.join("mangrove")).unwrap();
+    for (release, alias) in
+        [("shop.eu", "store"), ("7shop", "store"), ("shop", "sessionStore"), ("shop", "a_b")]
+    {
+        let dependency = json!({"name": "mangrove", "version": "*", "alias": alias});
+        let chart =
+            json!({"apiVersion": "v2", "name": "app", "version": "1.0.0", "dependencies": [dependency]});
+        fs::write(parent.path().join("Chart.yaml"), chart.to_string()).unwrap();
+        let mut helm = Command::new("helm");
+        helm.args(["template", "--kube-version=1.30.0", release]).arg(parent.path());
+        let message = run(&mut helm, WAIT_TIMEOUT).expect_code(1).stderr;
+        assert!(message.contains("set fullnameOverride"), "{message}");
+        run(helm.arg(format!("--set={alias}.fullnameOverride=store")), WAIT_TIMEOUT).expect_code(0);
+    }
+}

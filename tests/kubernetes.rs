@@ -9,6 +9,7 @@ mod load;
 mod release;
 mod secured;
 
+use crate::chart::chart_dir;
 use crate::support::{WAIT_TIMEOUT, wait_until};
 use load::{Load, RECONNECTING_WRITERS, WRITERS};
 use release::{Release, current_image, image_values};
@@ -107,6 +108,24 @@ fn members_recover_by_themselves_without_losing_a_write() {
     release.install(&[]);
     assert_eq!(release.wait_identical(3), ids, "a new installation must find the old volumes");
     release.assert_members_have(3, &keys);
+    assert_long_release_name_finds_only_its_own_volumes(&release);
+}
+
+fn assert_long_release_name_finds_only_its_own_volumes(release: &Release) {
+    let (stem, chart) = ("a".repeat(45), chart_dir().display().to_string());
+    let (owner, other) = (format!("{stem}-eu"), format!("{stem}-us"));
+    release.apply(&serde_json::json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim",
+        "metadata": {"name": format!("data-{stem}-0"), "labels": {"app.kubernetes.io/instance": owner}},
+        "spec": {
+            "storageClassName": "none", "accessModes": ["ReadWriteOnce"],
+            "resources": {"requests": {"storage": "1Gi"}}
+        }
+    }));
+    let render = |name: &str| release.helm(&["template", name, &chart, "--dry-run=server"]);
+    render(&owner).expect_code(0);
+    let refusal = render(&other).expect_code(1).stderr;
+    assert!(refusal.contains(&format!("of the release {owner}")), "{refusal}");
 }
 
 #[test]

@@ -1,6 +1,21 @@
 {{- /* Rejects the values that cannot work together. values.schema.json checks their types. */ -}}
 {{- $hasFollowers := or .Values.followers.deployment.enabled .Values.followers.daemonSet.enabled -}}
 
+{{- $fullname := include "mangrove.fullname" . -}}
+{{- /* Newer clusters can allow a Service's name to begin with a digit. */ -}}
+{{- $initial := ternary "[a-z]" "[a-z0-9]" (semverCompare "<1.34.0-0" .Capabilities.KubeVersion.Version) -}}
+{{- if not (regexMatch (printf "^%s([-a-z0-9]*[a-z0-9])?$" $initial) $fullname) -}}
+  {{- fail (printf "The resources would be called %q, which is not a valid name for a Service: set fullnameOverride to a name of lowercase letters, digits and hyphens that begins with a letter." $fullname) -}}
+{{- end -}}
+{{- /* Helm detects a collision with an installed release, but not with the volumes that an uninstalled one has left. */ -}}
+{{- if and .Release.IsInstall (not .Values.fullnameOverride) (ge (len $fullname) 44) -}}
+  {{- $claim := printf "data-%s-0" $fullname -}}
+  {{- $owner := lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim | dig "metadata" "labels" "app.kubernetes.io/instance" .Release.Name -}}
+  {{- if ne $owner .Release.Name -}}
+    {{- fail (printf "Names are cut to 45 characters, so this release would use the volume %s of the release %s: set fullnameOverride." $claim $owner) -}}
+  {{- end -}}
+{{- end -}}
+
 {{- if lt (int .Values.replicaCount) 1 -}}
   {{- fail (printf "replicaCount is %d, but a cluster needs at least one member." (int .Values.replicaCount)) -}}
 {{- end -}}
