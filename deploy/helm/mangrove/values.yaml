@@ -65,7 +65,8 @@ resources:
   limits:
     memory: 1Gi
 
-# How long a member must be ready before it counts as available.
+# How long a member must be ready before it counts as available. Some versions of Kubernetes do not wait for this
+# between the restarts of a rollout, because the StatefulSet starts its pods in parallel.
 minReadySeconds: 5
 terminationGracePeriodSeconds: 90
 
