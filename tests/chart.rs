@@ -237,3 +237,14 @@ fn invalid_names_are_refused_until_they_are_overridden() {
         run(helm.arg(format!("--set={alias}.fullnameOverride=store")), WAIT_TIMEOUT).expect_code(0);
     }
 }
+
+#[test]
+#[ignore = "needs Helm; .ci/run chart runs it"]
+fn every_service_gets_the_app_protocol() {
+    for (values, expected) in [("", Value::Null), ("service.appProtocol=tcp", json!("tcp"))] {
+        let manifest = Manifest::render(values);
+        let protocols =
+            manifest.all("Service").into_iter().map(|service| &service["spec"]["ports"][0]["appProtocol"]);
+        assert_eq!(protocols.collect::<Vec<_>>(), [&expected; 4]);
+    }
+}

@@ -50,6 +50,8 @@ service:
   type: ClusterIP
   port: 7710
   annotations: {}
+  # The appProtocol of every Service's HTTP port. With `tcp`, a service mesh passes connections on without parsing them.
+  appProtocol: ""
 
 # Each member's volume. Kubernetes does not let an upgrade change these values.
 persistence:

@@ -55,6 +55,17 @@ labels:
 {{ include "mangrove.scheme" (first .) }}://{{ include "mangrove.serviceHost" . }}:{{ int (first .).Values.service.port }}
 {{- end }}
 
+{{/* The ports of a Service that clients use. Takes (list ROOT HTTP_PORT). */}}
+{{- define "mangrove.servicePorts" -}}
+{{- $root := first . -}}
+- name: {{ include "mangrove.scheme" $root }}
+  port: {{ int (last .) }}
+  targetPort: http
+  {{- with $root.Values.service.appProtocol }}
+  appProtocol: {{ quote . }}
+  {{- end }}
+{{- end }}
+
 {{- define "mangrove.clusterSecretName" -}}
 {{ default (include "mangrove.fullname" .) .Values.clusterSecret.existingSecret }}
 {{- end }}

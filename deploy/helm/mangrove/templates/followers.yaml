@@ -93,7 +93,7 @@ spec:
   selector:
     {{- include "mangrove.selectorLabels" (list . "follower") | nindent 4 }}
   ports:
-    - {name: {{ include "mangrove.scheme" . }}, port: {{ int .Values.service.port }}, targetPort: http}
+    {{- include "mangrove.servicePorts" (list . .Values.service.port) | nindent 4 }}
 {{- end }}
 
 {{- if .Values.followers.daemonSet.enabled }}
@@ -121,5 +121,5 @@ spec:
   selector:
     {{- include "mangrove.selectorLabels" (list . "local-follower") | nindent 4 }}
   ports:
-    - {name: {{ include "mangrove.scheme" . }}, port: {{ int .Values.service.port }}, targetPort: http}
+    {{- include "mangrove.servicePorts" (list . .Values.service.port) | nindent 4 }}
 {{- end }}

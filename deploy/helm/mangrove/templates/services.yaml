@@ -11,7 +11,7 @@ spec:
   selector:
     {{- include "mangrove.selectorLabels" (list . "member") | nindent 4 }}
   ports:
-    - {name: {{ include "mangrove.scheme" . }}, port: {{ int .Values.service.port }}, targetPort: http}
+    {{- include "mangrove.servicePorts" (list . .Values.service.port) | nindent 4 }}
 ---
 apiVersion: v1
 kind: Service
@@ -24,6 +24,6 @@ spec:
   selector:
     {{- include "mangrove.selectorLabels" (list . "member") | nindent 4 }}
   ports:
-    - {name: {{ include "mangrove.scheme" . }}, port: 7710, targetPort: http}
+    {{- include "mangrove.servicePorts" (list . 7710) | nindent 4 }}
     - {name: tcp-gossip, port: 7711, targetPort: gossip}
     - {name: udp-heartbeats, port: 7711, targetPort: heartbeats, protocol: UDP}
