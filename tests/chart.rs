@@ -248,3 +248,47 @@ fn every_service_gets_the_app_protocol() {
         assert_eq!(protocols.collect::<Vec<_>>(), [&expected; 4]);
     }
 }
+
+#[test]
+#[ignore = "needs Helm; .ci/run chart runs it"]
+fn followers_are_scraped_in_a_job_of_their_own() {
+    let values = "metrics.serviceMonitor.enabled=true,tls.enabled=true,tls.existingSecret=members";
+    // Each line has the selected Service, the job, the expected name in the certificate and the CA's Secret.
+    let scrapes = |extra_values: &str| -> Vec<String> {
+        let manifest = Manifest::render(&format!("{values},{extra_values}"));
+        let mut lines = Vec::new();
+        for monitor in manifest.all("ServiceMonitor") {
+            let selector = monitor["spec"]["selector"]["matchLabels"].as_object().unwrap();
+            let endpoint = &monitor["spec"]["endpoints"][0];
+            let text = |path: &str| endpoint.pointer(path).unwrap().as_str().unwrap();
+            for service in manifest.all("Service") {
+                if selector.iter().all(|(label, value)| service["metadata"]["labels"][label] == *value) {
+                    assert_eq!(service["spec"]["ports"][0]["name"], endpoint["port"]);
+                    let name = service["metadata"]["name"].as_str().unwrap();
+                    let job = text("/relabelings/0/replacement").split_once('/').unwrap().0;
+                    let host = text("/tlsConfig/serverName").split_once('.').unwrap().0;
+                    lines.push([name, job, host, text("/tlsConfig/ca/secret/name")].join(" "));
+                }
+            }
+        }
+        lines
+    };
+    let members = "mangrove-headless mangrove mangrove members";
+    assert_eq!(scrapes("metrics.serviceMonitor.followers=false"), [members]);
+    assert_eq!(
+        scrapes("metrics.serviceMonitor.followers=null"),
+        [
+            members,
+            "mangrove-follower followers mangrove members",
+            "mangrove-local followers mangrove members"
+        ]
+    );
+    assert_eq!(
+        scrapes("followers.existingTlsSecret=own"),
+        [
+            members,
+            "mangrove-follower followers mangrove-follower own",
+            "mangrove-local followers mangrove-local own"
+        ]
+    );
+}

@@ -589,6 +589,49 @@ tests:
           - labels: ALERTS{alertname="MangroveNobodyServes", alertstate="firing", severity="page", job="mangrove"}
             value: 1
 
+  - name: the chart's followers neither count as members nor hide that the members' pods are gone
+    interval: 1m
+    input_series:
+      - series: up{job="mangrove/shop/store", instance="n1"}
+        values: 1x20 stale
+      - series: mangrove_serving{job="mangrove/shop/store", instance="n1"}
+        values: 1x20 stale
+      - series: mangrove_serving{job="followers/shop/store", instance="f1"}
+        values: 1x40
+      - series: mangrove_is_follower{job="followers/shop/store", instance="f1"}
+        values: 1x40
+      - series: up{job="followers/shop/store", instance="f2"}
+        values: 0x40
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 20m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 25m
+        exp_samples:
+          - labels: ALERTS{alertname="MangroveNobodyServes", alertstate="firing", severity="page"}
+            value: 1
+
+  - name: a follower keeps restarting, and runs out of files
+    interval: 1m
+    input_series:
+      - series: mangrove_serving{job="mangrove/shop/store", instance="n1"}
+        values: 1x20
+      - series: process_start_time_seconds{job="followers/shop/store", instance="f1"}
+        values: 0+60x20
+      - series: process_open_fds{job="followers/shop/store", instance="f1"}
+        values: 1000x20
+      - series: process_max_fds{job="followers/shop/store", instance="f1"}
+        values: 1024x20
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 20m
+        exp_samples:
+          - labels: ALERTS{alertname="MangroveRestarts", alertstate="firing", severity="ticket", job="followers/shop/store", instance="f1"}
+            value: 1
+          - labels: ALERTS{alertname="MangroveFilesRunOut", alertstate="firing", severity="ticket", job="followers/shop/store", instance="f1"}
+            value: 1
+
   # Tests the query of the dashboard panel "Nodes not serving", with the job name in place of `$job`.
   - name: nodes that are not serving are counted, even if no node can be scraped
     interval: 1m

@@ -162,6 +162,8 @@ metrics:
   serviceMonitor:
     enabled: false
     interval: 15s
+    # Scrape the followers too. Without this, the members still report totals for them.
+    followers: true
     labels: {}
     # A Secret whose key `token` holds the output of `mangrove token new NAME`. Required with auth.enabled.
     existingTokenSecret: ""

@@ -12,10 +12,11 @@ groups:
       # --- Availability ---
       - alert: MangroveNobodyServes
         # If a whole cluster is down, its failed scrapes are the only remaining signal.
+        # In Kubernetes, even those vanish with the members' pods, while the chart's followers keep serving.
         expr: |
           max by (job) (mangrove_serving unless on (job, instance) mangrove_is_follower == 1) == 0
           or max by (job) (up{job=~"mangrove.*"}) == 0
-          or (absent(mangrove_serving) unless on () up{job=~"mangrove.*"} == 0)
+          or (absent(mangrove_serving{job!~"followers/.+"}) unless on () up{job=~"mangrove.*"} == 0)
         for: 1m
         labels:
           severity: page
@@ -100,7 +101,7 @@ groups:
           runbook: docs/runbook.md#mangrovenotserving
 
       - alert: MangroveRestarts
-        expr: changes(process_start_time_seconds{job=~"mangrove.*"}[30m]) > 2
+        expr: changes(process_start_time_seconds{job=~"mangrove.*|followers(/.+)?"}[30m]) > 2
         labels:
           severity: ticket
         annotations:
@@ -354,7 +355,7 @@ groups:
           runbook: docs/runbook.md#mangroveclocksdiffer
 
       - alert: MangroveFilesRunOut
-        expr: process_open_fds{job=~"mangrove.*"} / process_max_fds > 0.9
+        expr: process_open_fds{job=~"mangrove.*|followers(/.+)?"} / process_max_fds > 0.9
         for: 10m
         labels:
           severity: ticket
