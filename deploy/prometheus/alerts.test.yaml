@@ -632,6 +632,35 @@ tests:
           - labels: ALERTS{alertname="MangroveFilesRunOut", alertstate="firing", severity="ticket", job="followers/shop/store", instance="f1"}
             value: 1
 
+  - name: a few Redis commands and PATCH requests are slow, and later all of them
+    interval: 1m
+    input_series:
+      - series: mangrove_serving{job="mangrove", instance="n1"}
+        values: 1x40
+      - series: mangrove_redis_pipeline_duration_seconds_bucket{job="mangrove", instance="n1", le="1"}
+        values: 0+599x20 11980x19
+      - series: mangrove_redis_pipeline_duration_seconds_bucket{job="mangrove", instance="n1", le="5"}
+        values: 0+600x40
+      - series: mangrove_redis_pipeline_duration_seconds_bucket{job="mangrove", instance="n1", le="+Inf"}
+        values: 0+600x40
+      - series: mangrove_http_request_duration_seconds_bucket{job="mangrove", instance="n1", call="patch", le="1"}
+        values: 0+599x20 11980x19
+      - series: mangrove_http_request_duration_seconds_bucket{job="mangrove", instance="n1", call="patch", le="5"}
+        values: 0+600x40
+      - series: mangrove_http_request_duration_seconds_bucket{job="mangrove", instance="n1", call="patch", le="+Inf"}
+        values: 0+600x40
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 25m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 35m
+        exp_samples:
+          - labels: ALERTS{alertname="MangroveRedisSlow", alertstate="firing", severity="page", job="mangrove", instance="n1"}
+            value: 1
+          - labels: ALERTS{alertname="MangroveRequestsSlow", alertstate="firing", severity="page", job="mangrove", instance="n1", call="patch"}
+            value: 1
+
   # Tests the query of the dashboard panel "Nodes not serving", with the job name in place of `$job`.
   - name: nodes that are not serving are counted, even if no node can be scraped
     interval: 1m

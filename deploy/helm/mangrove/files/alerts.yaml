@@ -227,7 +227,7 @@ groups:
       - alert: MangroveRequestsSlow
         expr: |
           histogram_quantile(0.99, sum by (job, instance, call, le)
-            (rate(mangrove_http_request_duration_seconds_bucket{call=~"get|put|delete"}[5m]))) > 1
+            (rate(mangrove_http_request_duration_seconds_bucket{call=~"get|put|patch|delete"}[5m]))) > 1
         for: 10m
         labels:
           severity: page
@@ -235,6 +235,18 @@ groups:
           summary: "The p99 latency of {{ $labels.call }} requests on {{ $labels.instance }} is {{ $value | humanizeDuration }}."
           description: Reads normally take well under a millisecond, and writes take as long as a disk flush.
           runbook: docs/runbook.md#mangroverequestsslow
+
+      - alert: MangroveRedisSlow
+        expr: |
+          histogram_quantile(0.99, sum by (job, instance, le)
+            (rate(mangrove_redis_pipeline_duration_seconds_bucket[5m]))) > 1
+        for: 10m
+        labels:
+          severity: page
+        annotations:
+          summary: "The p99 latency of Redis commands on {{ $labels.instance }} is {{ $value | humanizeDuration }}."
+          description: Commands that arrive together are measured as one. Writes normally take as long as a disk flush.
+          runbook: docs/runbook.md#mangroveredisslow
 
       - alert: MangroveQuorumsFail
         expr: |
