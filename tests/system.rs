@@ -72,6 +72,7 @@ mod slow_readers;
 mod source_tree;
 mod stalls;
 mod startup;
+mod status;
 mod store_damage;
 mod support;
 mod tls;

@@ -218,6 +218,12 @@ const TLS_VERSION_HINT: &str =
 /// without reading the request, so the request had no effect.
 const CERTIFICATE_REQUIRED_ALERT: &str = "CertificateRequired";
 
+/// Like [`error_message`], but returns `None` unless the TLS handshake failed.
+pub fn tls_error_message(error: &Error) -> Option<String> {
+    let Error::Unreachable { endpoint, reason, sent } = error else { return None };
+    describe_tls_error(reason, *sent).map(|message| sanitize(&format!("{endpoint} {message}")))
+}
+
 /// Returns a diagnosis and a suggested fix, or `None` if the error is not a TLS error.
 fn describe_tls_error(reason: &str, sent: bool) -> Option<String> {
     if sent && !reason.contains(CERTIFICATE_REQUIRED_ALERT) {

@@ -33,7 +33,8 @@ use super::output::{self, Screen};
 /// follower, shows its upstream, staleness and children instead.
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
-    /// Print the result as JSON. With --watch, print one line of JSON per change
+    /// Print the result as JSON. With --watch, print one line of JSON per change. If no node responds, the line
+    /// has no members, and an "error"
     #[arg(long)]
     json: bool,
 

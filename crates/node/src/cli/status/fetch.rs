@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use client::{ClusterView, FleetView, FollowersView};
+use command::explain::tls_error_message;
 use futures_util::StreamExt;
 
 use super::follower::FollowerStatus;
@@ -74,20 +75,20 @@ pub(crate) async fn collect_member_rows(
     view: &ClusterView,
 ) -> (Vec<MemberRow>, BTreeMap<String, ClusterView>) {
     let mut rows = MemberRow::from_cluster_view(view);
-    let mut member_views = fetch_peer_views(remote, &rows).await;
+    let mut member_views = fetch_peer_views(remote, &mut rows).await;
     member_views.insert(view.node.id.to_string(), view.clone());
     apply_member_views(&mut rows, &member_views);
     (rows, member_views)
 }
 
 /// Fetches the cluster view of every other member, keyed by node ID. Members that do not respond in time are
-/// omitted.
-async fn fetch_peer_views(remote: &RemoteClient, rows: &[MemberRow]) -> BTreeMap<String, ClusterView> {
-    let addresses = rows.iter().filter(|row| !row.is_queried_node).filter_map(|row| row.http.clone());
-    futures_util::stream::iter(addresses)
-        .map(|address| async move {
-            let peer_view =
-                remote.connect_to_peer(&address, MEMBER_TIMEOUT).ok()?.client.cluster().await.ok()?;
+/// omitted. A failed TLS handshake is recorded in the member's row.
+async fn fetch_peer_views(remote: &RemoteClient, rows: &mut [MemberRow]) -> BTreeMap<String, ClusterView> {
+    futures_util::stream::iter(rows.iter_mut().filter(|row| !row.is_queried_node))
+        .map(|row| async move {
+            let peer = remote.connect_to_peer(row.http.as_ref()?, MEMBER_TIMEOUT).ok()?;
+            let response = peer.client.cluster().await;
+            let peer_view = response.inspect_err(|error| row.tls_error = tls_error_message(error)).ok()?;
             Some((peer_view.node.id.to_string(), peer_view))
         })
         .buffer_unordered(MEMBER_CONCURRENCY)

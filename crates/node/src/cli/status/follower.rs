@@ -83,13 +83,16 @@ impl FollowerStatus {
         let (colour, summary) = self.summarize();
         push_line(colour, &summary);
         // The warning lists the same failures.
-        let has_warning = self.warnings.iter().any(|warning| warning.kind == WarningType::NoUpstream.name());
-        if self.replication.upstream.is_none() && !has_warning {
+        let no_upstream = self.warnings.iter().find(|warning| warning.kind == WarningType::NoUpstream.name());
+        if self.replication.upstream.is_none() && no_upstream.is_none() {
             for failure in &self.replication.failures {
                 push_line(Colour::Red, &describe_failure(failure));
             }
         }
         if let Some(reason) = &self.not_ready_reason {
+            let cause = no_upstream.and_then(|warning| warning.detail.split_once(": "));
+            let without_cause = cause.and_then(|(_, cause)| reason.strip_suffix(cause)?.strip_suffix(": "));
+            let reason = without_cause.unwrap_or(reason);
             push_line(Colour::Red, &format!("{} is not ready: {reason}", self.name));
         }
         for warning in &self.warnings {

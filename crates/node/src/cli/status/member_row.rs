@@ -22,6 +22,9 @@ pub(crate) struct MemberRow {
     /// member.
     #[serde(rename = "answered")]
     pub(crate) responded: bool,
+    /// The reason why the TLS handshake with the member failed. Omitted if it did not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) tls_error: Option<String>,
     /// Whether the member serves reads and writes.
     pub(crate) ready: Option<bool>,
     /// The reason why the member is not ready.
@@ -87,6 +90,7 @@ impl MemberRow {
             liveness: liveness_name(member.liveness).to_owned(),
             leaving: member.leaving,
             responded: false,
+            tls_error: None,
             ready: None,
             not_ready_reason: None,
             warnings: Vec::new(),
@@ -119,6 +123,7 @@ impl MemberRow {
             liveness: if view.cluster.is_none() { "not joined" } else { LIVENESS_REMOVED }.to_owned(),
             leaving: false,
             responded: false,
+            tls_error: None,
             ready: None,
             not_ready_reason: None,
             warnings: Vec::new(),

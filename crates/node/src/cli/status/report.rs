@@ -43,6 +43,9 @@ pub(super) struct StatusReport {
     /// The queried node, if it is a follower.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) follower: Option<FollowerStatus>,
+    /// The reason why `--watch` got no status. The report is then empty.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) error: Option<String>,
 }
 
 impl StatusReport {
@@ -54,21 +57,30 @@ impl StatusReport {
         let queried_is_member = members.iter().all(|row| !row.is_queried_node || row.is_member());
         let all_in_sync =
             cluster.is_some() && queried_is_member && all_ready && roots.len() == 1 && !roots.contains(&None);
-        Self { cluster, all_in_sync, converged_at: None, members, fleet: None, roster: None, follower: None }
+        Self {
+            cluster,
+            all_in_sync,
+            converged_at: None,
+            members,
+            fleet: None,
+            roster: None,
+            follower: None,
+            error: None,
+        }
     }
 
     fn current_members(&self) -> impl Iterator<Item = &MemberRow> {
         self.members.iter().filter(|row| row.is_member())
     }
 
-    /// Returns the most common root and the number of members that have it. Returns `None` if there are
-    /// several members and no two share a root.
+    /// Returns the most common root and the number of members that reported it. Returns `None` if several
+    /// members responded and no two share a root.
     fn most_common_root(&self) -> Option<(&str, usize)> {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-        for root in self.current_members().filter_map(|row| row.root.as_deref()) {
+        for root in self.current_members().filter_map(MemberRow::reported_root) {
             *counts.entry(root).or_default() += 1;
         }
-        let is_single_member = self.current_members().count() == 1;
+        let is_single_member = counts.values().sum::<usize>() == 1;
         counts.into_iter().filter(|(_, count)| is_single_member || *count > 1).max_by_key(|(_, count)| *count)
     }
 
@@ -108,6 +120,11 @@ impl StatusReport {
         }
         if let Some(problems) = self.roster.as_ref().and_then(RosterSummary::describe_problems) {
             push_line(Some(Colour::Yellow), &problems);
+        }
+        for row in &self.members {
+            if let Some(error) = &row.tls_error {
+                push_line(Some(Colour::Red), &format!("{} at {error}", sanitize(&row.name)));
+            }
         }
         for row in self.members.iter().filter(|row| row.ready == Some(false)) {
             let reason = row.not_ready_reason.as_deref().unwrap_or("no reason given");
@@ -190,7 +207,10 @@ impl StatusReport {
         if self.all_in_sync {
             return (Colour::Green, format!("all {total} roots are equal: the members hold the same data"));
         }
+        let responded = total - unreachable.len();
         let roots_summary = match self.most_common_root() {
+            _ if responded < 2 && responded < total => "no roots can be compared".to_owned(),
+            None if responded < total => format!("the other {responded} roots differ"),
             Some((_, equal_count)) => format!("{equal_count} of {total} roots are equal"),
             None => format!("the {total} roots differ"),
         };

@@ -142,6 +142,7 @@ fn row(name: &str, root: &str) -> MemberRow {
         liveness: "alive".to_owned(),
         leaving: false,
         responded: true,
+        tls_error: None,
         ready: Some(true),
         not_ready_reason: None,
         warnings: Vec::new(),
@@ -363,4 +364,17 @@ fn reports_incompatible_wire_versions() {
     let expected = "n1 cannot connect to n2, which blocks tombstone collection: wire versions 2 to 2 were offered, this node \
                     speaks 3 to 4; run the same version on both\n";
     assert!(text.ends_with(expected), "{text}");
+}
+
+#[test]
+fn stale_roots_do_not_count_as_equal() {
+    let stale = || MemberRow { responded: false, ..row("n3", ROOT) };
+    for (rows, expected) in [
+        (vec![row("n1", ROOT), row("n2", ROOT), stale()], "; 2 of 3 roots are equal"),
+        (vec![row("n1", ROOT), row("n2", "77"), stale()], "; the other 2 roots differ"),
+        (vec![row("n1", ROOT), stale()], "; no roots can be compared"),
+    ] {
+        let (_, summary) = StatusReport::new(Some("c".into()), rows).summarize();
+        assert!(summary.ends_with(expected), "{summary}");
+    }
 }

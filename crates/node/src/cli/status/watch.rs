@@ -6,6 +6,7 @@ use client::AgreementView;
 use jiff::Timestamp;
 
 use super::fetch::fetch_report;
+use super::report::StatusReport;
 use crate::cli::endpoint::RemoteClient;
 use crate::cli::error::CliError;
 use crate::cli::output::{Colour, Screen, TableCell, sanitize};
@@ -119,7 +120,7 @@ pub(super) fn render_sync_matrix(
 async fn print_changes_as_lines(remote: &RemoteClient, json: bool) -> Result<(), CliError> {
     let mut previous = String::new();
     loop {
-        let current = match fetch_report(remote).await {
+        let (report, current) = match fetch_report(remote).await {
             Ok(report) => {
                 let (_colour, mut summary) = report.summarize();
                 if let Some(fleet) = &report.fleet {
@@ -128,14 +129,16 @@ async fn print_changes_as_lines(remote: &RemoteClient, json: bool) -> Result<(),
                 if let Some(problems) = report.roster.as_ref().and_then(|roster| roster.describe_problems()) {
                     summary += &format!("; {problems}");
                 }
-                if summary != previous && json {
-                    output::print(output::json_line(&report)?)?;
-                }
-                summary
+                (report, summary)
             }
-            Err(error) => error.message().unwrap_or_default(),
+            Err(error) => {
+                let reason = error.message().unwrap_or_default();
+                (StatusReport { error: Some(reason.clone()), ..StatusReport::new(None, Vec::new()) }, reason)
+            }
         };
-        if current != previous && !json {
+        if current != previous && json {
+            output::print(output::json_line(&report)?)?;
+        } else if current != previous {
             output::print(format!("{:.0} {current}\n", Timestamp::now()))?;
         }
         previous = current;

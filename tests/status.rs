@@ -1,0 +1,66 @@
+//! Tests what `mangrove status` says about nodes that it cannot reach.
+
+use std::fs::{self, File};
+
+use serde_json::Value;
+use test_support::authority::TestAuthority;
+
+use crate::support::{ChildGuard, Cluster, WAIT_TIMEOUT, mangrove, run, run_cli, wait_until};
+
+#[test]
+fn json_watch_reports_an_outage_and_its_end() {
+    let mut cluster = Cluster::start(1, &[]);
+    let file = cluster.temp_dir().join("lines");
+    let mut command = mangrove();
+    command.args(["status", "--watch", "--json", "--endpoint", &cluster.nodes[0].url()]);
+    let _watch = ChildGuard(command.stdout(File::create(&file).unwrap()).spawn().unwrap());
+    let wait_for_line = |is_up: bool| {
+        wait_until("the last line is current", WAIT_TIMEOUT, || {
+            let text = fs::read_to_string(&file).unwrap();
+            let line: Value = serde_json::from_str(text.lines().last().unwrap_or("")).unwrap_or_default();
+            if line["identical"] == is_up && line["error"].is_null() == is_up { Ok(()) } else { Err(text) }
+        })
+    };
+    wait_for_line(true);
+    cluster.nodes[0].kill9();
+    wait_for_line(false);
+    cluster.nodes[0].start();
+    wait_for_line(true);
+}
+
+#[test]
+fn names_a_member_whose_certificate_is_not_trusted() {
+    let mut cluster = Cluster::new(2, &[]);
+    for node in &mut cluster.nodes {
+        let authority = TestAuthority::new();
+        let certificate = authority.issue("127.0.0.1", 4096);
+        fs::write(node.data_dir.with_extension("ca"), authority.ca_pem()).unwrap();
+        for (name, pem) in [("cert", &certificate.cert), ("key", &certificate.key)] {
+            let file = node.data_dir.with_extension(name);
+            fs::write(&file, pem).unwrap();
+            node.flags.extend([format!("--http-{name}"), file.display().to_string()]);
+        }
+        node.start();
+    }
+    let mut command = mangrove();
+    command
+        .args(["status", "--endpoint", &cluster.nodes[0].url(), "--ca"])
+        .arg(cluster.temp_dir().join("n1.ca"));
+    let expected = format!("n2 at {} is not trusted", cluster.nodes[1].url());
+    wait_until(&expected, WAIT_TIMEOUT, || {
+        let text = run(&mut command, WAIT_TIMEOUT).stdout_text();
+        if text.contains(&expected) { Ok(()) } else { Err(text) }
+    });
+}
+
+#[test]
+fn disconnected_follower_gives_its_reason_once() {
+    let mut cluster = Cluster::new(1, &[]);
+    let follower = cluster.add_follower("f1", &[0], &[]);
+    cluster.nodes[follower].start();
+    let text = wait_until("the follower has a warning", WAIT_TIMEOUT, || {
+        let text = run_cli(cluster.api(follower), &["status"]).stdout_text();
+        if text.contains("has a warning") { Ok(text) } else { Err(text) }
+    });
+    assert!(text.contains("initial sync") && text.matches("refused").count() == 1, "{text}");
+}
