@@ -118,3 +118,19 @@ fn verify_succeeds_under_write_load() {
     workload.finish();
     cluster.wait_equal_roots();
 }
+
+#[test]
+fn verify_compares_every_follower_among_the_endpoints() {
+    let mut cluster = Cluster::start(1, &["--followers-max", "8"]);
+    for name in ["f1", "f2"] {
+        let index = cluster.add_follower(name, &[0], &[]);
+        cluster.nodes[index].start_and_wait();
+    }
+    let (member, f1, f2) = (cluster.api(0), cluster.api(1), cluster.nodes[2].url());
+    let with_f2 = |api| run_cli(api, &["verify", "--json", "--next-after", "30s", "--endpoint", &f2]);
+    assert_eq!(parse_json(&with_f2(f1).expect_code(0))["nodes"], serde_json::json!(["n1", "f2", "f1"]));
+    assert_eq!(parse_json(&with_f2(member).expect_code(0))["nodes"], serde_json::json!(["n1", "f2"]));
+    cluster.nodes[2].kill9();
+    assert_eq!(parse_json(&with_f2(f1).expect_code(2))["not_compared"][0]["name"], f2);
+    assert!(with_f2(member).expect_code(0).stderr.contains("not compared"));
+}

@@ -10,6 +10,7 @@ use std::time::Duration;
 use clap::{Args, ValueHint};
 use client::{Client, ClientOptions, ClusterView, MemberView, RemovedView};
 use command::explain::explain_client_setup;
+use futures_util::future::join_all;
 
 use super::error::CliError;
 use super::follower_endpoint::is_follower;
@@ -68,6 +69,8 @@ pub(crate) enum OnFollower {
     AskMember,
 }
 
+type ProbeResult = Result<(RemoteClient, ClusterView), CliError>;
+
 impl EndpointArgs {
     /// Returns a client that fails over between the endpoints. Connections are opened on first use.
     pub(crate) fn connect(&self) -> Result<RemoteClient, CliError> {
@@ -118,6 +121,18 @@ impl EndpointArgs {
         let connect_one =
             |endpoint: &String| RemoteClient::new(std::slice::from_ref(endpoint), options.clone());
         self.endpoint.iter().filter(|endpoint| !endpoint.trim().is_empty()).map(connect_one).collect()
+    }
+
+    /// Asks all endpoints for their view of the cluster, and returns each address with its result.
+    pub(crate) async fn probe_each(&self) -> Result<Vec<(&str, ProbeResult)>, CliError> {
+        let probe = async |remote: RemoteClient| {
+            let view = self.with_failover_timeout(remote.client.cluster()).await?;
+            Ok((remote, view))
+        };
+        let results = join_all(self.connect_each()?.into_iter().map(probe)).await;
+        let addresses =
+            self.endpoint.iter().map(|address| address.trim()).filter(|address| !address.is_empty());
+        Ok(addresses.chain(["the local node"]).zip(results).collect())
     }
 
     /// Awaits `response`. If there are several endpoints, the wait is limited to `--next-after`, so that the

@@ -1,5 +1,6 @@
-//! `mangrove verify`: checks that every key is equal on all members, and on the queried node if it is a follower.
+//! `mangrove verify`: checks that every key is equal on all members, and on the endpoints that are followers.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
@@ -11,13 +12,14 @@ use super::compare::{self, ComparedNode, Comparison, ComparisonReport, SkippedNo
 use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
 use super::follower_endpoint::is_follower;
+use super::output;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Check that all members hold the same data. Exits with 1 if any key differs, and with 2 if the result is
 /// inconclusive
 ///
-/// If the endpoint is a follower, it is compared with all members.
+/// Each endpoint that is a follower is compared with all members.
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
     /// Report only differences that persist for this long, because new writes need a moment to arrive
@@ -35,12 +37,10 @@ pub(crate) struct VerifyArgs {
 pub(crate) async fn run(arguments: VerifyArgs) -> Result<(), CliError> {
     let (mut remote, mut cluster_view) =
         arguments.endpoints.connect_to_first_member().await.map_err(CliError::into_inconclusive)?;
-    let mut follower = None;
-    if is_follower(&cluster_view) {
-        let (member, member_view) =
+    let has_member_endpoint = !is_follower(&cluster_view);
+    if !has_member_endpoint {
+        (remote, cluster_view) =
             remote.connect_to_member_above(&cluster_view).await.map_err(CliError::into_inconclusive)?;
-        follower = Some((remote, cluster_view.node));
-        (remote, cluster_view) = (member, member_view);
     }
     if cluster_view.members.is_empty() {
         return Err(CliError::Refused(
@@ -59,8 +59,27 @@ pub(crate) async fn run(arguments: VerifyArgs) -> Result<(), CliError> {
             }
         }
     }
-    if let Some((remote, node)) = follower {
-        nodes.push(ComparedNode { name: compare::unique_name(&node.name, node.id, &nodes), remote });
+    let mut follower_ids = BTreeSet::new();
+    for (address, result) in arguments.endpoints.probe_each().await? {
+        match result {
+            Ok((remote, view)) if is_follower(&view) && follower_ids.insert(view.node.id) => {
+                let name = compare::unique_name(&view.node.name, view.node.id, &nodes);
+                nodes.push(ComparedNode { name, remote });
+            }
+            Ok(_) => {}
+            // Next to a member, the address may only be meant for failover, so it does not change the result.
+            Err(_) if has_member_endpoint => {
+                output::print_stderr(&format!(
+                    "{address} did not respond; if it is a follower, it is not compared"
+                ));
+            }
+            Err(error) => {
+                skipped.push(SkippedNode {
+                    name: address.to_owned(),
+                    reason: error.message().unwrap_or_default(),
+                });
+            }
+        }
     }
     let mut progress = StatusLine::new(compare::PROGRESS_TOTAL, arguments.json);
     let comparison = match nodes.len() {
