@@ -324,14 +324,14 @@ fn batch_errors_report_position_in_file() {
     let document = |valid_count: usize, bad: &str| {
         format!("{{\n\"operations\": [\n{}{bad}]}}", format!("{valid},\n").repeat(valid_count))
     };
-    for (text, position) in [
-        (document(1, unparsable), ", operation 2: "),
-        (document(1_001, unparsable), ", operation 1002: "),
-        (document(1_001, invalid), ", operation 1002: "),
-        (format!("{valid}\n\n{invalid}\n"), ", line 3: "),
+    for (text, position, code) in [
+        (document(1, unparsable), ", operation 2: ", 2),
+        (document(1_001, unparsable), ", operation 1002: ", 1),
+        (document(1_001, invalid), ", operation 1002: ", 1),
+        (format!("{valid}\n\n{invalid}\n"), ", line 3: ", 2),
     ] {
         fs::write(&file, text).unwrap();
-        let output = run_cli(cluster.api(0), &["batch", file.to_str().unwrap()]).expect_code(1);
+        let output = run_cli(cluster.api(0), &["batch", file.to_str().unwrap()]).expect_code(code);
         assert!(
             output.stderr.contains(position) && !output.stderr.contains("Line "),
             "{position}: {}",

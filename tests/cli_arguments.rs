@@ -169,7 +169,8 @@ fn batch_accepts_compact_and_pretty_json_documents() {
     let cluster = Cluster::start(1, FAST_REPAIR);
     let (api, file) = (cluster.api(0), cluster.temp_dir().join("batch.json"));
     let document = json!({"operations": [{"op": "put", "key": "a", "text": "1"}, {"op": "get", "key": "a", "text": true}]});
-    for text in [document.to_string(), serde_json::to_string_pretty(&document).unwrap()] {
+    let array = &document["operations"];
+    for text in [document.to_string(), format!("{document:#}"), array.to_string(), format!("{array:#}")] {
         fs::write(&file, text).unwrap();
         let results = run_cli(api, &["batch", file.to_str().unwrap()]).expect_code(0).stdout_text();
         assert!(results.lines().count() == 2 && results.contains("\"text\":\"1\""), "{results}");

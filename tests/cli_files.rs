@@ -100,7 +100,7 @@ fn batch_accepts_utf8_variants_and_rejects_utf16() {
         let output = run_cli(api, &["batch", file.to_str().unwrap()]);
         if encoding.starts_with("UTF-16") {
             assert!(
-                output.code() == Some(1) && output.stderr.contains("UTF-16"),
+                output.code() == Some(2) && output.stderr.contains("UTF-16"),
                 "{encoding}: {}",
                 output.stderr
             );

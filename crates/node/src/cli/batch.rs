@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
-use client::BatchOptions;
+use client::{BatchOptions, Error};
 use command::explain::explain_write_error;
-use model::text::BOM;
+use model::text::{BOM, strip_bom};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -21,15 +21,28 @@ use super::output;
 const REQUEST_LINES_MAX: usize = 1_000;
 /// A request is sent once its body reaches this size, even if it has fewer than the maximum number of lines.
 const REQUEST_BYTES_TARGET: usize = 4 << 20;
+/// The problem types with which a node refuses a whole request because of its contents.
+const INVALID_INPUT_PROBLEMS: &[&str] = &[
+    "bad-json",
+    "bad-field",
+    "unknown-field",
+    "bad-ttl",
+    "bad-percent-encoding",
+    "key-empty",
+    "key-too-long",
+    "value-too-large",
+    "body-too-large",
+];
 
 /// Run many operations, given as one JSON object per line, and print the responses in the same format
 ///
 /// To write: {"op": "put", "key": "a", "text": "1"}. For binary data, replace "text" with "value" in base64.
 /// A put also accepts "content_type", "ttl", "context", "add", "if_match" and "if_none_match". To read:
-/// {"op": "get", "key": "a"}. To delete: {"op": "delete", "key": "a"}. Exits with 1 if any operation failed.
+/// {"op": "get", "key": "a"}. To delete: {"op": "delete", "key": "a"}. Exits with 1 if any operation failed,
+/// and with 2 if the input is invalid and nothing was done.
 ///
-/// The file may also be a request body of the HTTP API: {"operations": [...]}. Each operation then counts as
-/// one line.
+/// The file may also be a JSON array of operations, or a request body of the HTTP API: {"operations": [...]}.
+/// Each operation then counts as one line.
 #[derive(Debug, Args)]
 pub(crate) struct BatchArgs {
     /// The file with the operations, or - for stdin
@@ -127,18 +140,19 @@ pub(crate) async fn run(arguments: BatchArgs) -> Result<(), CliError> {
     let (mut completed, mut failed, mut first_line) = (0, 0, 1);
     loop {
         let chunk = read_chunk(&mut input, first_line).map_err(|reason| {
-            CliError::Failed(format!("{file_name}: {reason}; {completed} earlier operations were completed"))
+            stopped_error(&format!("{file_name}: {reason}"), completed, /* is_invalid_input */ true)
         })?;
         if chunk.line_count == 0 {
             break;
         }
         first_line = chunk.first_line + chunk.line_count;
         let responses = remote.client.batch_lines(Bytes::copy_from_slice(&chunk.body), options).await;
+        let is_invalid_input = matches!(&responses, Err(Error::Problem(problem)) if INVALID_INPUT_PROBLEMS.contains(&problem.slug()));
         let responses = responses.map_err(|error| match explain_write_error(error) {
-            CliError::Failed(reason) => CliError::Failed(format!(
-                "{file_name}, {}; {completed} earlier operations were completed",
-                chunk.rewrite_error_position(input_format, &reason)
-            )),
+            CliError::Failed(reason) => {
+                let reason = format!("{file_name}, {}", chunk.rewrite_error_position(input_format, &reason));
+                stopped_error(&reason, completed, is_invalid_input)
+            }
             other => other,
         })?;
         for line in responses.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
@@ -158,11 +172,22 @@ pub(crate) async fn run(arguments: BatchArgs) -> Result<(), CliError> {
     Ok(())
 }
 
+fn stopped_error(reason: &str, completed: u64, is_invalid_input: bool) -> CliError {
+    match completed {
+        0 if is_invalid_input => CliError::Refused(reason.to_owned()),
+        0 => CliError::Failed(reason.to_owned()),
+        _ => {
+            let operations = output::pluralize(completed, "earlier operation was", "earlier operations were");
+            CliError::Failed(format!("{}; {operations} completed", reason.trim_end_matches('.')))
+        }
+    }
+}
+
 /// Detects the input format and returns the operations as NDJSON, converting a JSON document if necessary.
 fn into_ndjson(mut input: Box<dyn BufRead>) -> Result<(InputFormat, Box<dyn BufRead>), String> {
     let read_error = |error: std::io::Error| format!("it cannot be read: {error}");
     let limit = http_api::BATCH_BYTES_MAX;
-    // Read up to the end of the first non-blank line. A document starts with a lone `{` or with
+    // Read up to the end of the first non-blank line. A document starts with `[`, with a lone `{` or with
     // `{"operations"`.
     let mut leading_bytes = Vec::new();
     while leading_bytes.trim_ascii().is_empty() && leading_bytes.len() < limit {
@@ -174,11 +199,13 @@ fn into_ndjson(mut input: Box<dyn BufRead>) -> Result<(InputFormat, Box<dyn BufR
             leading_bytes = stripped.to_vec();
         }
     }
+    strip_bom(&leading_bytes).map_err(|error| error.to_string())?;
+    let is_array = leading_bytes.trim_ascii().starts_with(b"[");
     let after_brace = leading_bytes.trim_ascii().strip_prefix(b"{").map(<[u8]>::trim_ascii);
     let is_document = after_brace
         .is_some_and(|after_brace| after_brace.is_empty() || after_brace.starts_with(b"\"operations\""));
     let full_input = Cursor::new(leading_bytes).chain(input);
-    if !is_document {
+    if !is_document && !is_array {
         return Ok((InputFormat::Ndjson, Box::new(full_input)));
     }
     let mut document = Vec::new();
@@ -189,8 +216,12 @@ fn into_ndjson(mut input: Box<dyn BufRead>) -> Result<(InputFormat, Box<dyn BufR
                 .to_owned(),
         );
     }
-    let BatchDocument { operations } = serde_json::from_slice(&document)
-        .map_err(|error| format!("it is not a valid batch document: {error}"))?;
+    let operations = match is_array {
+        true => serde_json::from_slice(&document),
+        false => serde_json::from_slice(&document).map(|BatchDocument { operations }| operations),
+    };
+    let operations: Vec<Value> =
+        operations.map_err(|error| format!("it is not a valid batch document: {error}"))?;
     let lines: String = operations.iter().map(|operation| format!("{operation}\n")).collect();
     Ok((InputFormat::Document, Box::new(Cursor::new(lines))))
 }
