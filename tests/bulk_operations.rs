@@ -339,3 +339,20 @@ fn batch_errors_report_position_in_file() {
         );
     }
 }
+
+#[test]
+fn prefix_delete_command_waits_for_the_requested_members() {
+    let mut cluster = Cluster::start(2, &[]);
+    let api = cluster.api(0);
+    api.put("p/1", "v");
+    api.put("q/1", "v");
+    cluster.wait_equal_roots();
+    let delete = |prefix, w, timeout| {
+        run_cli(api, &["delete", "--prefix", prefix, "--yes", "--w", w, "--timeout", timeout])
+    };
+    delete("p/", "9", "20s").expect_code(1);
+    assert_eq!(delete("p/", "all", "20s").expect_code(0).stdout_text(), "1 key deleted\n");
+    assert_eq!(cluster.api(1).list_keys(""), ["q/1"]);
+    cluster.nodes[1].kill9();
+    delete("q/", "all", "100ms").expect_code(1);
+}

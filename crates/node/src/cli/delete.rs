@@ -1,18 +1,23 @@
 //! `mangrove delete`: deletes one key, or all keys with a prefix.
 
 use std::ffi::{OsStr, OsString};
+use std::pin::pin;
 
 use clap::Args;
-use client::{DeleteOptions, KeyRange, Update};
+use client::{
+    BatchOptions, Client, DeleteOptions, Error, HowMany, KeyRange, Listing, Operation, Show, Update,
+};
 use command::explain::explain_write_error;
 use command::progress::Progress;
+use futures_util::TryStreamExt;
+use model::Key;
 use serde::Serialize;
 
 use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
 use super::keys::{self, NonOptionParser};
 use super::options::{WriteArgs, WriteQuorumArgs};
-use super::output;
+use super::output::{self, pluralize};
 use super::update::{self, PartArgs};
 
 /// Delete a key, or all keys with a prefix. A missing key is not an error
@@ -27,7 +32,7 @@ pub(crate) struct DeleteArgs {
     #[arg(long, value_name = "TOKEN", conflicts_with_all = ["prefix", "part"])]
     context: Option<String>,
 
-    /// Delete every key with this prefix, percent-encoded like keys. Ignores --w and --timeout
+    /// Delete every key with this prefix, percent-encoded like keys
     #[arg(long, value_name = "PREFIX", conflicts_with_all = ["if_match", "if_none_match", "part"])]
     prefix: Option<OsString>,
 
@@ -114,10 +119,21 @@ async fn delete_by_prefix(
     output::confirm(
         arguments.yes,
         require_yes_without_terminal,
-        &format!("This deletes {total} keys that start with '{encoded_prefix}'"),
+        &format!(
+            "This deletes {} with '{encoded_prefix}'",
+            pluralize(total, "key that starts", "keys that start")
+        ),
     )?;
     let progress = Progress::new("deleting keys", total);
-    let mut deleted_count = 0;
+    let WriteQuorumArgs { w, timeout } = arguments.options.quorum;
+    let mut replicated_count = None;
+    if w != HowMany::default() {
+        replicated_count =
+            Some(delete_listed_keys(remote, &range, BatchOptions { w, timeout }, &progress).await?);
+    }
+    // A range delete cannot wait for other members, but it also finds the keys that a listing omits: those that have
+    // expired on this node, or that a follower has not received yet.
+    let mut deleted_count = replicated_count.unwrap_or(0);
     loop {
         let batch = remote.client.delete_range(&range, arguments.all).await;
         let batch = batch.map_err(|error| match explain_write_error(error) {
@@ -133,7 +149,58 @@ async fn delete_by_prefix(
         range.start = Some(next.as_bytes().to_vec());
     }
     drop(progress);
+    if let Some(late_count @ 1..) = replicated_count.map(|count| deleted_count - count) {
+        let keys = pluralize(late_count, "key", "keys");
+        output::print_stderr(&format!(
+            "warning: --w did not apply to {keys} that arrived during the command"
+        ));
+    }
     print_result(deleted_count, arguments)
+}
+
+/// Lists the keys in `range` and deletes them in batches. Returns their number.
+async fn delete_listed_keys(
+    remote: &RemoteClient,
+    range: &KeyRange,
+    options: BatchOptions,
+    progress: &Progress,
+) -> Result<u64, CliError> {
+    let listing = Listing { range: range.clone(), show: Show::Keys, ..Listing::default() };
+    let (mut pages, mut count) = (pin!(remote.client.list_pages(&listing)), 0);
+    let stopped = |count, error: CliError| match error {
+        CliError::Failed(reason) if count > 0 => CliError::Failed(format!(
+            "{} deleted before an error: {reason}",
+            pluralize(count, "key was", "keys were")
+        )),
+        other => other,
+    };
+    while let Some(rows) = pages.try_next().await.map_err(|error| stopped(count, error.into()))? {
+        let keys: Vec<Key> = rows.iter().map(|row| row.name().clone()).collect();
+        delete_keys(&remote.client, &keys, options).await.map_err(|error| stopped(count, error))?;
+        count += keys.len() as u64;
+        progress.add(keys.len() as u64);
+    }
+    Ok(count)
+}
+
+/// The number of keys deleted per batch request.
+pub(super) const DELETE_BATCH_KEYS: usize = 1_000;
+
+/// Deletes all siblings that the node has for each key.
+pub(super) async fn delete_keys(
+    client: &Client,
+    keys: &[Key],
+    options: BatchOptions,
+) -> Result<(), CliError> {
+    let delete = |key: &Key| Operation::Delete { key: key.clone(), options: DeleteOptions::default() };
+    for keys in keys.chunks(DELETE_BATCH_KEYS) {
+        let operations: Vec<Operation> = keys.iter().map(delete).collect();
+        let outcomes = client.batch_with(&operations, options).await.map_err(explain_write_error)?;
+        if let Some(problem) = outcomes.into_iter().find_map(Result::err) {
+            return Err(explain_write_error(Error::Problem(Box::new(problem))));
+        }
+    }
+    Ok(())
 }
 
 fn print_result(key_count: u64, arguments: &DeleteArgs) -> Result<(), CliError> {
@@ -141,5 +208,6 @@ fn print_result(key_count: u64, arguments: &DeleteArgs) -> Result<(), CliError> 
     if arguments.json {
         return output::print_json(&PrefixDeleteReport { keys: key_count, dry_run });
     }
-    output::print(format!("{key_count} keys {}\n", if dry_run { "would be deleted" } else { "deleted" }))
+    let keys = pluralize(key_count, "key", "keys");
+    output::print(format!("{keys} {}\n", if dry_run { "would be deleted" } else { "deleted" }))
 }

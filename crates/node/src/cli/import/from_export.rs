@@ -15,8 +15,7 @@ use api::DRY_RUN_CHANGES_MAX;
 use bytes::Bytes;
 use clap::Args;
 use client::{
-    Changed, Client, DeleteOptions, Error, ImportOptions, Imported, KeyRange, Listing, Operation, Refused,
-    Show,
+    BatchOptions, Changed, Client, Error, ImportOptions, Imported, KeyRange, Listing, Refused, Show,
 };
 use command::explain::{explain_read_error, explain_write_error, is_retryable};
 use command::output_file::is_readable_only_once;
@@ -26,6 +25,7 @@ use http_api::IMPORT_BYTES_MAX;
 use model::{ExportEntry, ExportHeader, ExportItem, ExportWriter, Key, Token};
 use serde::Serialize;
 
+use crate::cli::delete::{DELETE_BATCH_KEYS, delete_keys};
 use crate::cli::endpoint::{EndpointArgs, RemoteClient};
 use crate::cli::error::CliError;
 use crate::cli::export::ExportFile;
@@ -281,9 +281,6 @@ impl ImportChunk {
     }
 }
 
-/// The number of keys deleted per batch request.
-const DELETE_BATCH_KEYS: usize = 1_000;
-
 /// Runs `import --restore`, which resets keys to their state in the export regardless of later writes. Unless
 /// `--yes` is set, a dry run first finds the destructive changes for the user to confirm.
 async fn restore(job: &ImportJob<'_>, arguments: &FromExportArgs) -> Result<ImportReport, CliError> {
@@ -334,22 +331,11 @@ async fn restore_pass(
                     |key: &Key| Changed { key: key.to_percent(), change: DELETED_CHANGE_LABEL.to_owned() };
                 report.record_changes(keys.iter().map(change));
             } else {
-                delete_keys(&job.remote.client, &keys).await?;
+                delete_keys(&job.remote.client, &keys, BatchOptions::default()).await?;
             }
         }
     }
     Ok(report)
-}
-
-/// Deletes all siblings that the node has for each key. `keys` must fit in one batch.
-async fn delete_keys(client: &Client, keys: &[Key]) -> Result<(), CliError> {
-    let delete = |key: &Key| Operation::Delete { key: key.clone(), options: DeleteOptions::default() };
-    let operations: Vec<Operation> = keys.iter().map(delete).collect();
-    let outcomes = client.batch(&operations).await.map_err(explain_write_error)?;
-    match outcomes.into_iter().find_map(Result::err) {
-        Some(problem) => Err(explain_write_error(Error::Problem(Box::new(problem)))),
-        None => Ok(()),
-    }
 }
 
 /// The delays between attempts. Their sum is long enough for a typical node to restart.
