@@ -176,3 +176,11 @@ fn batch_accepts_compact_and_pretty_json_documents() {
         assert!(results.lines().count() == 2 && results.contains("\"text\":\"1\""), "{results}");
     }
 }
+
+#[test]
+fn put_prints_a_context_token_for_the_next_request() {
+    let cluster = Cluster::start(1, &[]);
+    let written = parse_json(&run_cli(cluster.api(0), &["put", "k", "v", "--json"]).expect_code(0));
+    let read = run_cli(cluster.api(0), &["get", "k", "--context", written["context"].as_str().unwrap()]);
+    assert_eq!(read.expect_code(0).stdout_text(), "v");
+}

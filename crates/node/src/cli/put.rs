@@ -72,6 +72,8 @@ struct PutView {
     siblings: usize,
     /// The expiry time in RFC 3339 format.
     expires: Option<String>,
+    /// The context token, or null if the key has other siblings.
+    context: Option<String>,
 }
 
 pub(crate) async fn run(arguments: PutArgs) -> Result<(), CliError> {
@@ -105,8 +107,15 @@ pub(crate) async fn run(arguments: PutArgs) -> Result<(), CliError> {
     let options = PutOptions { content_type, context, ttl, add: false, w, timeout, if_match, if_none_match };
     let written = remote.client.put_with(&key, value, &options).await.map_err(explain_write_error)?;
     if arguments.json {
-        let client::Written { etag, siblings, expires, .. } = written;
-        return output::print_json(&PutView { key: key.to_percent(), bytes, etag, siblings, expires });
+        let client::Written { etag, siblings, expires, context, .. } = written;
+        return output::print_json(&PutView {
+            key: key.to_percent(),
+            bytes,
+            etag,
+            siblings,
+            expires,
+            context,
+        });
     }
     if written.siblings > 1 {
         output::print_stderr(&format!(
