@@ -184,3 +184,18 @@ fn put_prints_a_context_token_for_the_next_request() {
     let read = run_cli(cluster.api(0), &["get", "k", "--context", written["context"].as_str().unwrap()]);
     assert_eq!(read.expect_code(0).stdout_text(), "v");
 }
+
+#[test]
+fn errors_give_no_advice_about_http() {
+    let cluster = Cluster::start(1, &[]);
+    assert_eq!(
+        run_cli(cluster.api(0), &["expire", "k", "1h"]).expect_code(1).stderr,
+        "mangrove: k not found\n"
+    );
+    for (arguments, advice) in
+        [(&["expire", "k", "0s"][..], "such as 30s"), (&["put", "k", "v", "--context", "x"], "mangrove get")]
+    {
+        let stderr = run_cli(cluster.api(0), arguments).stderr;
+        assert!(stderr.contains(advice) && !stderr.contains("PATCH"), "{stderr}");
+    }
+}

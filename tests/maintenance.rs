@@ -50,7 +50,7 @@ fn root_converts_as_data_owner_but_cannot_serve() {
     for arguments in [&["fjall"][..], &["fjall", "--compact"], &["sled"]] {
         let stdout = convert(&dir, arguments).expect_code(0).stdout_text();
         assert!(
-            stdout.starts_with(dir.to_str().unwrap()) && stdout.contains("copied and verified"),
+            stdout.starts_with(dir.to_str().unwrap()) && stdout.contains("all data was copied and verified"),
             "{stdout}"
         );
         for path in walk_paths(&dir) {

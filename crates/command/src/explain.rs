@@ -90,7 +90,7 @@ fn to_cli_error(error: Error, is_write: bool) -> CliError {
 pub fn error_message(error: Error, is_write: bool) -> String {
     let line = match &error {
         // The `detail` of a node's problem document already includes advice.
-        Error::Problem(problem) if !problem.detail.is_empty() => problem.detail.clone(),
+        Error::Problem(problem) if !problem.detail.is_empty() => replace_http_advice(&problem.detail),
         // An interruption means that the endpoint responded at first, and the connection failed later.
         Error::Unreachable { endpoint, reason, sent } if error.is_interruption() => {
             describe_interruption(endpoint, reason, *sent, is_write)
@@ -104,6 +104,22 @@ pub fn error_message(error: Error, is_write: bool) -> String {
         _ => error.to_string(),
     };
     sanitize(&line)
+}
+
+/// The start of each closing advice that a node words for HTTP clients, and its replacement for commands.
+const HTTP_ADVICE: &[(&str, &str)] = &[
+    ("Use a duration such as ttl=", "Use a duration such as 30s, 5m, 12h or 7d."),
+    (
+        "Send the unchanged Mangrove-Context",
+        "Pass the context token from `mangrove get --json` for the same key.",
+    ),
+    ("GET it with ?siblings=true", "`mangrove get --siblings` shows how to replace them."),
+    ("GET /v1/tokens lists them", "`mangrove token list` lists them."),
+];
+
+fn replace_http_advice(detail: &str) -> String {
+    let replace = |(start, advice): &(&str, &str)| Some(format!("{}{advice}", detail.rsplit_once(start)?.0));
+    HTTP_ADVICE.iter().find_map(replace).unwrap_or_else(|| detail.to_owned())
 }
 
 /// Returns the innermost cause in an error chain, which is the one that the user can act on.

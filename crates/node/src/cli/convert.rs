@@ -12,7 +12,7 @@ use command::progress::StatusLine;
 use storage::{ConversionProgress, DataDir, DataDirError, EngineError, EngineKind, EngineOptions};
 
 use super::error::CliError;
-use super::output::{self, Colour, Screen, pluralize};
+use super::output::{self, Colour, Screen};
 use crate::driver::{is_follower_directory, upgrade_member_file};
 use crate::settings::Settings;
 
@@ -93,11 +93,13 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
     let (progress_total, is_quiet) = (1 << 32, false);
     let (started, mut progress) = (Instant::now(), StatusLine::new(progress_total, is_quiet));
     let mut report_progress = |status: ConversionProgress| {
-        progress.update(status.copied_fraction, || pluralize(status.rows, "row", "rows"))
+        progress.update(status.copied_fraction, || {
+            format!("{} % copied", status.copied_fraction * 100 / progress_total)
+        })
     };
     let result = storage::convert(&dir.engine_path(), target_engine, &options, &mut report_progress);
     drop(progress);
-    let ConversionProgress { rows, .. } = result.map_err(|error| match error {
+    result.map_err(|error| match error {
         // `reason` names a symbolic link or a mount point in the engine's directory.
         EngineError::Io { kind: ErrorKind::Unsupported, reason, .. } => CliError::Refused(format!(
             "{reason}, which the command would not preserve, so nothing was changed: link or mount the whole data directory instead"
@@ -119,8 +121,7 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
         name => format!("now uses {name}"),
     };
     let line = format!(
-        "{display_path} {outcome}: {} copied and verified in {:.1} s",
-        pluralize(rows, "row", "rows"),
+        "{display_path} {outcome}: all data was copied and verified in {:.1} s",
         started.elapsed().as_secs_f64()
     );
     output::print(format!("{}\n", Screen::stdout().paint(Colour::Green, &line)))

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
-use client::{Part, Update, UpdateOptions, Updated};
+use client::{Error, Part, Update, UpdateOptions, Updated};
 use command::explain::explain_write_error;
 use model::Key;
 use serde::Serialize;
@@ -116,7 +116,12 @@ pub(crate) async fn apply(
     let WriteArgs { quorum: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = options;
     let options = UpdateOptions { w, timeout, if_match, if_none_match };
     let Updated { counter, etag, expires, .. } =
-        remote.client.update(key, update, &options).await.map_err(explain_write_error)?;
+        remote.client.update(key, update, &options).await.map_err(|error| match error {
+            Error::Problem(problem) if problem.slug() == "key-not-found" => {
+                CliError::Failed(format!("{key} not found"))
+            }
+            error => explain_write_error(error),
+        })?;
     match counter {
         _ if as_json => {
             output::print_json(&UpdatedView { key: key.to_percent(), value: counter, etag, expires })
