@@ -221,6 +221,7 @@ mod tests {
         for arguments in [
             ["mangrove", "serve", "--found", "--insecure"].as_slice(),
             &["mangrove", "serve", "--found=off", "--rumors", "off", "--join", "a,b:1", "--join=c"],
+            &["mangrove", "serve", "--found", "together", "--insecure", "off"],
             &["mangrove", "dev", "--nodes", "5", "--", "--rumors", "off"],
             &["mangrove", "followers", "--json"],
             &["mangrove", "followers", "reset", "--yes", "--endpoint", "http://a:1"],

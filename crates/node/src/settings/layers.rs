@@ -349,7 +349,7 @@ fn build_argument(setting: &'static Setting) -> Arg {
         group => argument.help_heading(group.title()),
     };
     if setting.allows_bare_flag() {
-        return argument.num_args(0..=1).require_equals(true).default_missing_value("on");
+        return argument.num_args(0..=1).default_missing_value("on");
     }
     match setting.value_name {
         "DIR" => argument.value_hint(ValueHint::DirPath),
