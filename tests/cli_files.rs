@@ -4,7 +4,10 @@ use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use crate::support::{ChildGuard, Cluster, FAST_REPAIR, WAIT_TIMEOUT, mangrove, run, run_cli, wait_until};
+use crate::support::{
+    ChildGuard, Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, mangrove, run, run_cli, unused_address,
+    wait_until,
+};
 use test_support::authority::TestAuthority;
 
 /// Returns a text in the encodings and line endings that common editors and shells produce, each with a
@@ -155,4 +158,15 @@ fn output_follows_symlinks_and_writes_to_pipes() {
     run(mangrove().args(["init", "--force"]).arg(path_to("mangrove.toml")), WAIT_TIMEOUT).expect_code(0);
     assert!(path_to("mangrove.toml").is_symlink() && File::open(path_to("nas/new.toml")).is_ok());
     assert!(stdout_link.is_symlink(), "the link must not be replaced");
+}
+
+#[test]
+fn refuses_huge_credential_files_by_size() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    file.as_file().set_len(3 << 30).unwrap();
+    for arguments in [["token", "operator"], ["status", "--token-file"], ["status", "--ca"]] {
+        let mut command = mangrove();
+        command.args(arguments).arg(file.path()).env("MANGROVE_ENDPOINTS", unused_address().to_string());
+        assert_fails(run(&mut command, WAIT_TIMEOUT), 2, "longer than 1 MiB");
+    }
 }

@@ -1,7 +1,7 @@
 //! Selects the nodes that a command sends its requests to, and builds clients for them.
 
 use std::fmt::Display;
-use std::fs::{self, File};
+use std::fs::File;
 use std::future::Future;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use crate::access_token::AccessToken;
 use crate::node_lookup::find_node;
 use crate::secret::{Secrets, contains_secret};
 use crate::settings::values::expand_path;
-use crate::settings::{self, Settings};
+use crate::settings::{self, Settings, read_small_file};
 
 /// The timeout for a readiness check.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -264,7 +264,7 @@ fn read_token_file(path: &Path) -> Result<String, CliError> {
 }
 
 fn read_file_argument(flag: &str, path: &Path) -> Result<Vec<u8>, CliError> {
-    std::fs::read(path).map_err(|error| file_error(flag, path, &format!("cannot be read: {error}")))
+    read_small_file(path).map_err(|error| file_error(flag, path, &format!("cannot be read: {error}")))
 }
 
 /// Returns whether `name_or_id` identifies the node that sent `view`.
@@ -415,7 +415,7 @@ fn discover_local_node() -> Result<LocalNode, CliError> {
         endpoint: local_endpoint(&settings),
         // If the certificate file is unreadable, the client verifies the node against the trusted CAs, as it
         // does for a remote node.
-        certificate: settings.http_cert.and_then(|path| fs::read(path).ok()),
+        certificate: settings.http_cert.and_then(|path| read_small_file(&path).ok()),
     })
 }
 

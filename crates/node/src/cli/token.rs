@@ -13,6 +13,7 @@ use super::keys::file_error;
 use super::output::{self, Screen, TableCell, sanitize};
 use crate::access_token::AccessToken;
 use crate::secret::Secrets;
+use crate::settings::read_small_file;
 
 /// Create, list and revoke access tokens, for nodes with --require-token
 #[derive(Debug, Args)]
@@ -213,7 +214,7 @@ fn describe_permissions(access_token: &client::AccessToken, follow: Option<Follo
 
 fn print_operator_token(path: &Path) -> Result<(), CliError> {
     let invalid_file = |reason: String| file_error("the file", path, &reason);
-    let file = std::fs::read(path).map_err(|error| invalid_file(format!("cannot be read: {error}")))?;
+    let file = read_small_file(path).map_err(|error| invalid_file(format!("cannot be read: {error}")))?;
     let text =
         model::text::decode_text(file).map_err(|error| invalid_file(format!("cannot be used: {error}")))?;
     let secrets = Secrets::parse(&text).map_err(|error| invalid_file(format!("cannot be used: {error}")))?;
