@@ -241,3 +241,11 @@ fn followers_that_stop_with_dev_are_not_missing() {
     fleet.restart(&["--followers", "1"]);
     wait_json(fleet.member(), "followers", |view| view["roster"]["stopped"] == FOLLOWER_COUNT - 1);
 }
+
+#[test]
+fn follow_token_with_a_read_prefix_gets_a_warning() {
+    let (cluster, secret) = start_with_access_tokens(1);
+    let arguments = ["token", "new", "shop", "--follow", "--read", "shops/17/", "--json"];
+    let output = run_cli_with_token(&operator_token(&secret), cluster.api(0), &arguments).expect_code(0);
+    assert!(output.stderr.contains("does not limit replication"), "{}", output.stderr);
+}

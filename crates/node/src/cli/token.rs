@@ -65,7 +65,7 @@ struct NewTokenArgs {
     #[arg(long, conflicts_with_all = ["read", "write"])]
     admin: bool,
 
-    /// Allow a follower to replicate all data with this token
+    /// Allow a follower to replicate all data with this token. A prefix in --read does not limit that
     #[arg(long, conflicts_with_all = ["write", "admin", "relay"])]
     follow: bool,
 
@@ -150,6 +150,11 @@ async fn create_access_token(arguments: NewTokenArgs) -> Result<(), CliError> {
         return Err(CliError::Failed(format!(
             "the node runs a version without followers, and created {name} without that right: revoke it, and upgrade the node"
         )));
+    }
+    if right.is_some() && !options.read.is_empty() && !options.read.contains(&String::new()) {
+        output::print_stderr(&format!(
+            "warning: --read does not limit replication, so whoever has the token {name} can copy all keys"
+        ));
     }
     if json {
         return output::print_json(&created);
