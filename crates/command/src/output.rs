@@ -238,9 +238,15 @@ fn wrap(text: &str, width: usize) -> String {
     lines.join("\n")
 }
 
+/// Returns whether a character controls the terminal, breaks the line, or reorders the text around it.
+fn is_control(character: char) -> bool {
+    character.is_control()
+        || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
 /// Replaces control characters in untrusted text, because they could manipulate the terminal.
 pub fn sanitize(text: &str) -> String {
-    text.chars().map(|character| if character.is_control() { '\u{fffd}' } else { character }).collect()
+    text.chars().map(|character| if is_control(character) { '\u{fffd}' } else { character }).collect()
 }
 
 /// Formats a value as one printable line by escaping control characters and invalid UTF-8. Backslashes are
@@ -256,7 +262,7 @@ pub fn escape(value: &[u8]) -> String {
                 _ if character.is_ascii_control() => {
                     line.push_str(&format!(r"\x{:02x}", u32::from(character)))
                 }
-                _ if character.is_control() => line.push_str(&format!(r"\u{:04x}", u32::from(character))),
+                _ if is_control(character) => line.push_str(&format!(r"\u{:04x}", u32::from(character))),
                 _ => line.push(character),
             }
         }
@@ -311,5 +317,11 @@ mod tests {
         let all_bytes: Vec<u8> = (0..=255).collect();
         let line = escape(&[&all_bytes[..], "\u{80}\u{9f}\u{2028}".as_bytes()].concat());
         assert!(!line.chars().any(char::is_control), "{line}");
+    }
+
+    #[test]
+    fn text_cannot_change_the_writing_direction() {
+        assert_eq!(escape("a\u{202e}b\u{2067}".as_bytes()), r"a\u202eb\u2067");
+        assert_eq!(sanitize("\u{5d0}\u{202e}"), "\u{5d0}\u{fffd}");
     }
 }
