@@ -49,6 +49,23 @@ pub(crate) fn percent_encode(bytes: &[u8]) -> String {
     text
 }
 
+/// Like `percent_encode`, but keeps printable characters outside ASCII. The result is still a valid argument.
+pub(crate) fn percent_encode_readably(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for character in chunk.valid().chars() {
+            // `escape_debug` leaves only printable characters unchanged.
+            if !character.is_ascii() && (character.is_alphanumeric() || character.escape_debug().len() == 1) {
+                text.push(character);
+            } else {
+                text += &percent_encode(character.encode_utf8(&mut [0; 4]).as_bytes());
+            }
+        }
+        text += &percent_encode(chunk.invalid());
+    }
+    text
+}
+
 fn percent_decode(argument: &OsStr) -> Result<Vec<u8>, CliError> {
     let invalid_escape = || {
         CliError::Refused(format!(

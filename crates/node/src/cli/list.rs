@@ -99,7 +99,7 @@ pub(crate) async fn run(arguments: ListArgs) -> Result<(), CliError> {
         };
     }
     let screen = Screen::stdout();
-    let mut tree = TreePrinter::new(&listing.range.prefix);
+    let mut tree = TreePrinter::new(&listing.range.prefix, screen);
     // Printing can block indefinitely, for example in a pager. Fetch whole pages, so that no response stream
     // stays open while printing blocks.
     let mut pages = pin!(remote.client.list_pages(&listing));
@@ -197,13 +197,15 @@ struct TreePrinter {
     prefix_len: usize,
     /// The segments of the previous key. Directory segments include their trailing slash.
     previous_segments: Vec<Vec<u8>>,
+    encode: fn(&[u8]) -> String,
 }
 
 impl TreePrinter {
     /// Creates a printer for keys that start with `prefix`.
-    fn new(prefix: &[u8]) -> Self {
+    fn new(prefix: &[u8], screen: Screen) -> Self {
         let prefix_len = prefix.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
-        Self { prefix_len, previous_segments: Vec::new() }
+        let encode = if screen.is_terminal { keys::percent_encode_readably } else { keys::percent_encode };
+        Self { prefix_len, previous_segments: Vec::new(), encode }
     }
 
     /// Returns the lines that `key` adds to the tree. Keys may arrive in ascending or descending order.
@@ -219,7 +221,7 @@ impl TreePrinter {
         let mut text = String::new();
         for (depth, segment) in segments.iter().enumerate().skip(shared_segment_count) {
             text.push_str(&"  ".repeat(depth));
-            text.push_str(&keys::percent_encode(segment));
+            text.push_str(&(self.encode)(segment));
             text.push('\n');
         }
         self.previous_segments = segments;
@@ -285,7 +287,7 @@ mod tests {
     }
 
     fn render_tree(prefix: &str, keys: &[&str]) -> String {
-        let mut tree = TreePrinter::new(prefix.as_bytes());
+        let mut tree = TreePrinter::new(prefix.as_bytes(), Screen::PLAIN);
         keys.iter().map(|key| tree.render_key(key.as_bytes())).collect()
     }
 
@@ -304,5 +306,13 @@ mod tests {
         ");
         assert_eq!(render_tree("etc/ng", &keys[1..3]), "nginx/\n  a%20b\n  conf/\n    x\n");
         assert_eq!(render_tree("", &["/a", "a/", "a//b"]), "/\n  a\na/\n  /\n    b\n");
+    }
+
+    #[test]
+    fn tree_shows_printable_characters_only_on_a_terminal() {
+        let mut tree = TreePrinter::new(b"", Screen { is_terminal: true, ..Screen::PLAIN });
+        let key = ["東京/%\u{1b}\u{202e}\u{200b}".as_bytes(), b"\xff"].concat();
+        assert_eq!(tree.render_key(&key), "東京/\n  %25%1B%E2%80%AE%E2%80%8B%FF\n");
+        assert_eq!(render_tree("", &["東"]), "%E6%9D%B1\n");
     }
 }
