@@ -1,7 +1,7 @@
 //! Tests that commands handle files in different text encodings, symbolic links and pipes.
 
 use std::fs::{self, File, OpenOptions};
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use crate::support::{
@@ -168,5 +168,25 @@ fn refuses_huge_credential_files_by_size() {
         let mut command = mangrove();
         command.args(arguments).arg(file.path()).env("MANGROVE_ENDPOINTS", unused_address().to_string());
         assert_fails(run(&mut command, WAIT_TIMEOUT), 2, "longer than 1 MiB");
+    }
+}
+
+#[test]
+fn replaced_files_keep_their_owner_and_mode() {
+    let cluster = Cluster::start(1, &[]);
+    let file = write_file(&cluster.temp_dir().join("k"), b"");
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o640)).unwrap();
+    if chown(&file, Some(33), Some(34)).is_err() {
+        println!("SKIPPED: only root can change a file's owner");
+        return;
+    }
+    cluster.api(0).put("k", "v");
+    let (dir, path) = (cluster.temp_dir().to_str().unwrap(), file.to_str().unwrap());
+    for arguments in [&["export", "--dir", dir][..], &["export", path], &["get", "k", "--output", path]] {
+        write_file(&file, b"");
+        run_cli(cluster.api(0), arguments).expect_code(0);
+        let new = file.metadata().unwrap();
+        assert!(new.len() > 0, "{arguments:?}");
+        assert_eq!((new.uid(), new.gid(), new.mode() & 0o777), (33, 34, 0o640), "{arguments:?}");
     }
 }

@@ -6,11 +6,13 @@
 use std::fs::{File, Metadata, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use tempfile::NamedTempFile;
 use thiserror::Error;
+
+use crate::output::{print_stderr, sanitize};
 
 /// The maximum number of symlinks to follow, which matches the limit in Linux.
 const SYMLINKS_MAX: usize = 40;
@@ -46,7 +48,7 @@ pub enum OutputFile {
 
 impl OutputFile {
     /// Opens `path` for writing, where `-` means stdout. A new file is created with `mode`, subject to the
-    /// umask. A replaced file keeps its permissions.
+    /// umask. A replaced file keeps its owner and permissions.
     pub fn open(path: &Path, mode: u32) -> Result<Self, OpenError> {
         let write_error = |error: io::Error| OpenError::Io { path: path.to_owned(), error };
         if is_stdout(path) {
@@ -75,7 +77,7 @@ impl OutputFile {
                     .tempfile_in(directory.unwrap_or(Path::new(".")))
                     .map_err(write_error)?;
                 if let Ok(metadata) = target.metadata() {
-                    temp_file.as_file().set_permissions(metadata.permissions()).map_err(write_error)?;
+                    copy_owner_and_mode(temp_file.as_file(), &target, &metadata).map_err(write_error)?;
                 }
                 Ok(Self::Atomic(temp_file, target))
             }
@@ -102,6 +104,23 @@ impl OutputFile {
         let result = if overwrite { file.persist(path) } else { file.persist_noclobber(path) };
         result.map(drop).map_err(|error| error.error)
     }
+}
+
+/// Gives `file` the owner, group and mode of the file at `path`, which it will replace. Only root may give a file
+/// away, so a change of owner that is refused only causes a warning.
+pub fn copy_owner_and_mode(file: &File, path: &Path, replaced: &Metadata) -> io::Result<()> {
+    let (new, uid, gid) = (file.metadata()?, replaced.uid(), replaced.gid());
+    let group_result = if new.gid() == gid { Ok(()) } else { fchown(file, None, Some(gid)) };
+    // The owner changes last, because this process may then lack the right to set the mode.
+    file.set_permissions(replaced.permissions())?;
+    let owner_result = if new.uid() == uid { Ok(()) } else { fchown(file, Some(uid), None) };
+    if let Err(error) = group_result.and(owner_result) {
+        print_stderr(&sanitize(&format!(
+            "warning: {} cannot keep its owner {uid}:{gid}: {error}",
+            path.display()
+        )));
+    }
+    Ok(())
 }
 
 /// Checks that `path` is writable, so that a command can fail before it starts lengthy work. The check

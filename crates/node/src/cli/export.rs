@@ -19,7 +19,7 @@ use std::time::Instant;
 use clap::Args;
 use client::{ImportOptions, KeyRange, Listed, Listing, Row, Show};
 use command::explain;
-use command::output_file::{OutputFile, is_readable_only_once, is_stdout};
+use command::output_file::{OutputFile, copy_owner_and_mode, is_readable_only_once, is_stdout};
 use command::progress::StatusLine;
 use futures_util::StreamExt;
 use model::{
@@ -625,7 +625,7 @@ impl DirectoryWriter<'_> {
             .permissions(default_permissions)
             .tempfile_in(path.parent().unwrap_or(self.directory))?;
         if let Ok(existing) = path.symlink_metadata() {
-            file.as_file().set_permissions(existing.permissions())?;
+            copy_owner_and_mode(file.as_file(), &path, &existing)?;
         }
         file.write_all(value)?;
         match file.persist(&path) {
