@@ -393,3 +393,12 @@ fn export_with_keep_deletes_only_its_oldest_files_and_only_after_success() {
     run_cli(api, &["export", dir.to_str().unwrap(), "--keep", "1"]).expect_code(1);
     assert_eq!(names(), expected);
 }
+
+#[test]
+fn exports_in_quick_succession_are_all_kept() {
+    let (cluster, dir) = (Cluster::start(1, &[]), tempfile::tempdir().unwrap());
+    for _ in 0..3 {
+        run_cli(cluster.api(0), &["export", dir.path().to_str().unwrap(), "--keep", "5"]).expect_code(0);
+    }
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3);
+}

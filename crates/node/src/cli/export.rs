@@ -94,7 +94,7 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
         return export_to_directory(&arguments.file, &prefix, arguments.json, &arguments.endpoints).await;
     }
     let path = match arguments.keep {
-        Some(_) => retention::new_export_path(&arguments.file, jiff::Timestamp::now())?,
+        Some(_) => retention::new_export_path(&arguments.file).await?,
         None => arguments.file.clone(),
     };
     let to_stdout = is_stdout(&path);

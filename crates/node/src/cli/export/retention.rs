@@ -4,6 +4,7 @@ use std::fs;
 use std::io;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
@@ -13,9 +14,10 @@ use crate::cli::error::CliError;
 
 /// The name of an export, as a time format. It has no colons, because some file systems reject them.
 const NAME_FORMAT: &str = "%Y-%m-%dT%H%M%SZ.mangrove";
+const NAME_ATTEMPTS_MAX: usize = 10;
 
-/// Returns the path in `directory` of an export that starts at `now`.
-pub(super) fn new_export_path(directory: &Path, now: Timestamp) -> Result<PathBuf, CliError> {
+/// Returns the path in `directory` of an export that starts now. If the name is taken, waits for the next one.
+pub(super) async fn new_export_path(directory: &Path) -> Result<PathBuf, CliError> {
     // A missing directory may be a disk that is not mounted, so it is not created.
     if !directory.is_dir() {
         let directory = directory.display();
@@ -23,7 +25,17 @@ pub(super) fn new_export_path(directory: &Path, now: Timestamp) -> Result<PathBu
             "--keep needs an existing directory, and {directory} is not one"
         )));
     }
-    Ok(directory.join(now.strftime(NAME_FORMAT).to_string()))
+    for _ in 0..NAME_ATTEMPTS_MAX {
+        let path = directory.join(Timestamp::now().strftime(NAME_FORMAT).to_string());
+        if path.symlink_metadata().is_err() {
+            return Ok(path);
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    Err(CliError::Failed(format!(
+        "{} already has exports of the current time: check the clock",
+        directory.display()
+    )))
 }
 
 /// Deletes the oldest exports in `directory` until `keep` remain. `newest` is always kept, even if a wrong clock
