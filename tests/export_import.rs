@@ -6,8 +6,8 @@ use std::process::Stdio;
 use std::time::Instant;
 
 use crate::support::{
-    Api, ChildGuard, Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, copy_dir, mangrove, parse_json, run,
-    run_cli, wait_until,
+    Api, ChildGuard, Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, copy_dir, mangrove, operator_token,
+    parse_json, run, run_cli, run_cli_with_token, start_with_access_tokens, wait_until,
 };
 use bytes::Bytes;
 use hyper::Method;
@@ -401,4 +401,23 @@ fn exports_in_quick_succession_are_all_kept() {
         run_cli(cluster.api(0), &["export", dir.path().to_str().unwrap(), "--keep", "5"]).expect_code(0);
     }
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3);
+}
+
+#[test]
+fn access_tokens_do_not_count_as_keys() {
+    let (cluster, secret) = start_with_access_tokens(1);
+    let (operator, file) = (operator_token(&secret), cluster.temp_dir().join("export"));
+    let path = file.to_str().unwrap();
+    let expect = |arguments: &[&str], code, expected: &str| {
+        let text = run_cli_with_token(&operator, cluster.api(0), arguments).expect_code(code).stdout_text();
+        assert!(text.contains(expected), "{text}");
+    };
+    expect(&["put", "a", "1"], 0, "");
+    expect(&["token", "new", "first"], 0, "");
+    expect(&["export", path], 0, "exported 1 key and 1 access token,");
+    expect(&["import", path], 0, "1 access token skipped");
+    expect(&["token", "new", "second"], 0, "");
+    expect(&["export", "--verify", path], 0, "everything in the export: 1 key");
+    expect(&["put", "b", "1"], 0, "");
+    expect(&["export", "--verify", path], 1, "now has 2 keys");
 }

@@ -76,6 +76,11 @@ impl fmt::Debug for AccessToken {
     }
 }
 
+/// Returns the prefix of the keys under which tokens are stored. The token's name follows the prefix.
+pub fn key_prefix() -> Vec<u8> {
+    [model::RESERVED_PREFIX, b"token/"].concat()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

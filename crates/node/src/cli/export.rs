@@ -23,7 +23,8 @@ use command::output_file::{OutputFile, copy_owner_and_mode, is_readable_only_onc
 use command::progress::StatusLine;
 use futures_util::StreamExt;
 use model::{
-    EXPORT_RANGE_COUNT, ExportFormatError, ExportHeader, ExportItem, ExportReader, ExportTrailer, ShownHash,
+    EXPORT_RANGE_COUNT, ExportEntry, ExportFormatError, ExportHeader, ExportItem, ExportReader,
+    ExportTrailer, Hlc, ShownHash,
 };
 use serde::Serialize;
 
@@ -78,6 +79,8 @@ const OWNER_ONLY_MODE: u32 = 0o600;
 struct ExportSummary {
     cluster: String,
     keys: u64,
+    /// The number of access tokens, which do not count as keys.
+    tokens: u64,
     bytes: u64,
     seconds: f64,
     /// The file that `--keep` has added.
@@ -134,8 +137,12 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
         })?;
         summary.file = Some(path.display().to_string());
     }
+    let tokens = match summary.tokens {
+        0 => String::new(),
+        count => format!(" and {}", pluralize(count, "access token", "access tokens")),
+    };
     let line = format!(
-        "exported {}, {}, in {:.1} s{}",
+        "exported {}{tokens}, {}, in {:.1} s{}",
         pluralize(summary.keys, "key", "keys"),
         format_bytes(summary.bytes),
         summary.seconds,
@@ -164,7 +171,7 @@ async fn stream_export(
     let total_keys = if prefix.is_empty() { remote.client.cluster().await?.keys } else { 0 };
     let mut progress = StatusLine::new(total_keys, json);
     let mut reader = ExportReader::default();
-    let (mut bytes, mut keys, mut cluster) = (0, 0, String::new());
+    let (mut bytes, mut keys, mut tokens, mut cluster) = (0, 0, 0, String::new());
     let mut chunks = std::pin::pin!(remote.client.export(prefix).await?);
     let retry_hint = "run the export again, or choose another node with --endpoint";
     while let Some(chunk) = chunks.next().await {
@@ -182,7 +189,10 @@ async fn stream_export(
         {
             match item {
                 ExportItem::Header(header) => cluster = header.cluster.to_string(),
-                ExportItem::Entry(exported) => keys += u64::from(exported.entry.is_live()),
+                ExportItem::Entry(exported) => {
+                    keys += u64::from(is_user_key(&exported));
+                    tokens += u64::from(is_access_token(&exported));
+                }
                 ExportItem::Trailer(_) => {}
             }
         }
@@ -192,7 +202,16 @@ async fn stream_export(
     }
     reader.finish().map_err(|format_error| incomplete_export_error(&format_error, retry_hint))?;
     let seconds = started.elapsed().as_secs_f64();
-    Ok(ExportSummary { cluster, keys, bytes, seconds, file: None })
+    Ok(ExportSummary { cluster, keys, tokens, bytes, seconds, file: None })
+}
+
+/// Returns whether the entry has a value, and is not part of the cluster's internal data.
+fn is_user_key(exported: &ExportEntry) -> bool {
+    exported.entry.is_live() && !exported.key.is_reserved()
+}
+
+pub(super) fn is_access_token(exported: &ExportEntry) -> bool {
+    exported.key.is_reserved() && exported.key.as_bytes().starts_with(&crate::access_token::key_prefix())
 }
 
 fn incomplete_export_error(format_error: &model::ExportFormatError, retry_hint: &str) -> CliError {
@@ -365,7 +384,8 @@ async fn compare_with_cluster(
     json: bool,
 ) -> Result<VerifyReport, CliError> {
     // The trailer at the end of the file has the Merkle root and the range hashes at the time of the export.
-    let ExportMetadata { is_prefix_export, cluster, keys, trailer } = read_export_metadata(path, json)?;
+    let ExportMetadata { is_prefix_export, cluster, keys, unexpired_keys, trailer } =
+        read_export_metadata(path, json)?;
     // The empty path selects the root of the Merkle tree.
     let root = remote.client.tree("").await?;
     let is_same_cluster = root.cluster == cluster;
@@ -394,7 +414,9 @@ async fn compare_with_cluster(
     let job = ImportJob { remote, file: path, start_offset: None, prefix: &[], json };
     let dry_run_report =
         job.send_entries(mode, |exported| is_in_changed_range(exported.key.token().0)).await?;
-    let current_keys = if is_prefix_export { None } else { Some(remote.client.cluster().await?.keys) };
+    // Unlike the number in the cluster's status, a count omits access tokens and expired keys.
+    let current_keys =
+        if is_prefix_export { None } else { Some(remote.client.count(&KeyRange::default()).await?) };
     let value_counts = dry_run_report.outcomes;
     let mut report = VerifyReport {
         exported_keys: keys,
@@ -415,15 +437,15 @@ async fn compare_with_cluster(
     report.replaced = report.replaced.max(changed);
     // The dry run sees only the exported keys, so added keys show up only as a higher key count.
     report.equal =
-        report.difference_count() == 0 && current_keys.is_none_or(|current| current <= report.exported_keys);
+        report.difference_count() == 0 && current_keys.is_none_or(|current| current <= unexpired_keys);
     Ok(report)
 }
 
 struct ExportMetadata {
     is_prefix_export: bool,
     cluster: model::ClusterId,
-    /// The number of entries that have a value.
     keys: u64,
+    unexpired_keys: u64,
     trailer: ExportTrailer,
 }
 
@@ -431,12 +453,17 @@ struct ExportMetadata {
 fn read_export_metadata(path: &Path, json: bool) -> Result<ExportMetadata, CliError> {
     let mut file = ExportFile::open(path, None)?;
     let mut progress = StatusLine::new(file.size_bytes, json);
-    let (mut trailer, mut keys) = (ExportTrailer::default(), 0);
+    let (mut trailer, mut keys, mut unexpired_keys) = (ExportTrailer::default(), 0, 0);
+    let now = Hlc::end_of_millisecond(jiff::Timestamp::now().as_millisecond().try_into().unwrap_or(0));
     while let Some(item) = file.next_item()? {
         match item {
             ExportItem::Trailer(item_trailer) => trailer = item_trailer,
-            ExportItem::Entry(exported) => keys += u64::from(exported.entry.is_live()),
-            ExportItem::Header(_) => {}
+            ExportItem::Entry(exported) if is_user_key(&exported) => {
+                keys += 1;
+                let mut siblings = exported.entry.siblings().iter();
+                unexpired_keys += u64::from(siblings.any(|sibling| !sibling.expiry().is_expired_at(now)));
+            }
+            ExportItem::Entry(_) | ExportItem::Header(_) => {}
         }
         let offset = file.offset();
         progress.update(offset, || format!("read {}", format_bytes(offset)));
@@ -445,6 +472,7 @@ fn read_export_metadata(path: &Path, json: bool) -> Result<ExportMetadata, CliEr
         is_prefix_export: !file.header.prefix.is_empty(),
         cluster: file.header.cluster,
         keys,
+        unexpired_keys,
         trailer,
     })
 }

@@ -28,7 +28,7 @@ use serde::Serialize;
 use crate::cli::delete::{DELETE_BATCH_KEYS, delete_keys};
 use crate::cli::endpoint::{EndpointArgs, RemoteClient};
 use crate::cli::error::CliError;
-use crate::cli::export::ExportFile;
+use crate::cli::export::{ExportFile, is_access_token};
 use crate::cli::keys;
 use crate::cli::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
 
@@ -170,6 +170,7 @@ impl ImportJob<'_> {
             }
             match next {
                 Ok(Some(ExportItem::Entry(entry))) => {
+                    report.tokens_skipped += u64::from(self.prefix.is_empty() && is_access_token(&entry));
                     if is_selected(&entry) {
                         chunk.add(&entry, &mut report);
                     }
@@ -425,6 +426,8 @@ pub(crate) struct ImportReport {
     /// The number of keys that the restore deleted because they were added after the export.
     #[serde(rename = "deleted_added")]
     added_keys_deleted: u64,
+    /// The number of access tokens in the export, which are never imported.
+    tokens_skipped: u64,
     /// The prefix that the import covered.
     #[serde(skip)]
     prefix: Vec<u8>,
@@ -516,6 +519,10 @@ impl ImportReport {
         add_line(*expired, "skipped: expired");
         let not_refused = self.written_count() + self.outcomes.there + newer + deleted + expired;
         add_line(self.total_values.saturating_sub(not_refused), "skipped: refused");
+        if self.tokens_skipped > 0 {
+            let tokens = pluralize(self.tokens_skipped, "access token", "access tokens");
+            lines.push(format!("{tokens} skipped: create any that are missing with `mangrove token new`"));
+        }
         if self.added_keys_deleted > 0 {
             let (verb, keys) = (if dry_run { "to be deleted" } else { "deleted" }, self.added_keys_deleted);
             lines.push(format!("{verb}: {} added since the export", pluralize(keys, "key", "keys")));

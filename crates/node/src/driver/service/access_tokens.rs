@@ -13,10 +13,7 @@ use api::FollowRight;
 use blake3::Hash;
 use gossip::clock::ExpiryClockReading;
 use gossip::requests::WriteOp;
-use model::{
-    Entry, Hlc, HowMany, Key, Preconditions, RESERVED_PREFIX, Sibling, Tags, prefix_from_percent,
-    prefix_to_percent,
-};
+use model::{Entry, Hlc, HowMany, Key, Preconditions, Sibling, Tags, prefix_from_percent, prefix_to_percent};
 use serde::{Deserialize, Serialize};
 use service::{
     AccessTokenRequest, Identity, NewAccessToken, PutRequest, Rights, ServiceError, UnixMillis, WriteOptions,
@@ -25,7 +22,7 @@ use storage::{LIST_BYTES_MAX, ListingQuery, ListingRow};
 
 use super::write::to_put_op;
 use super::{NodeService, to_service_error};
-use crate::access_token::{AccessToken, OPERATOR_NAME};
+use crate::access_token::{AccessToken, OPERATOR_NAME, key_prefix};
 
 use crate::driver::replica::Replica;
 
@@ -79,11 +76,6 @@ impl StoredAccessToken {
 
 fn encode_prefixes(prefixes: &[Vec<u8>]) -> Vec<String> {
     prefixes.iter().map(|prefix| prefix_to_percent(prefix)).collect()
-}
-
-/// Returns the prefix of the tokens' keys. The token's name follows the prefix.
-fn key_prefix() -> Vec<u8> {
-    [RESERVED_PREFIX, b"token/"].concat()
 }
 
 /// Returns the key that stores the token `name`, or `None` if the name is invalid.
