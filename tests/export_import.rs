@@ -1,6 +1,7 @@
 //! Tests that an import restores missing data, but does not undo later writes or deletes unless asked to.
 
 use std::fs;
+use std::io::{Read, Write};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Instant;
@@ -420,4 +421,41 @@ fn access_tokens_do_not_count_as_keys() {
     expect(&["export", "--verify", path], 0, "everything in the export: 1 key");
     expect(&["put", "b", "1"], 0, "");
     expect(&["export", "--verify", path], 1, "now has 2 keys");
+}
+
+#[test]
+fn read_token_exports_its_keys_but_no_access_tokens() {
+    let (cluster, secret) = start_with_access_tokens(1);
+    let (api, operator) = (cluster.api(0), operator_token(&secret));
+    let admin =
+        |arguments: &[&str]| run_cli_with_token(&operator, api, arguments).expect_code(0).stdout_text();
+    admin(&["put", "p/a", "1"]);
+    admin(&["put", "q/a", "1"]);
+    let (some, all) =
+        (admin(&["token", "new", "some", "--read", "p/"]), admin(&["token", "new", "all", "--read"]));
+    let file = cluster.temp_dir().join("export");
+    let path = file.to_str().unwrap();
+    let export =
+        |token: &str, prefix| run_cli_with_token(token, api, &["export", path, "--json", "--prefix", prefix]);
+    assert_fails(export(&some, ""), 1, "may read only");
+    for (token, prefix, keys) in [(&some, "p/", 1), (&all, "%00mangrove/", 0), (&all, "", 2)] {
+        let summary = parse_json(&export(token, prefix).expect_code(0));
+        assert!(summary["keys"] == keys && summary["tokens"] == 0, "{summary}");
+        admin(&["export", "--verify", path]);
+    }
+
+    // These values exceed all buffers, so an export that nobody reads keeps its slot.
+    fs::write(&file, synthetic_export(600, 60_000)).unwrap();
+    admin(&["import", path]);
+    let start_export = |expected: &str| {
+        let (mut stream, mut status) = (crate::support::connect(api.address), [0; 12]);
+        let (host, token) = (api.address, all.trim());
+        write!(stream, "GET /v1/export HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n\r\n")
+            .unwrap();
+        stream.read_exact(&mut status).unwrap();
+        assert!(status.ends_with(expected.as_bytes()), "{}", status.escape_ascii());
+        stream
+    };
+    let _stalled = ["200", "200", "200", "503"].map(start_export);
+    export(&operator, "p/").expect_code(0);
 }

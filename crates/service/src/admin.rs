@@ -61,12 +61,16 @@ pub trait AdminService {
     fn revoke_access_token(&self, name: String) -> impl Future<Output = Result<(), ServiceError>> + Send;
 
     /// Starts an export of all keys under a prefix. Concurrent writes may or may not be included, but each
-    /// entry is read atomically. An export of all keys also includes the reserved keys (the cluster's
-    /// internal data), so that its Merkle root matches that of the store.
+    /// entry is read atomically. An admin's export of all keys also includes the reserved keys (the
+    /// cluster's internal data), so that its Merkle root matches that of the store.
     ///
     /// # Errors
     /// Same as [`crate::DataService::get`].
-    fn export(&self, prefix: Vec<u8>) -> impl Future<Output = Result<ExportStream, ServiceError>> + Send;
+    fn export(
+        &self,
+        prefix: Vec<u8>,
+        is_admin: bool,
+    ) -> impl Future<Output = Result<ExportStream, ServiceError>> + Send;
 
     /// Imports exported values, and returns once they are durable. The import is idempotent, and replaces
     /// existing values only if [`ImportRequest::restore`] is set.

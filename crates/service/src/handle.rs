@@ -230,7 +230,7 @@ impl<S: Service> ServiceHandle<S> {
     }
 }
 
-/// The methods of [`crate::AdminService`], which need admin rights.
+/// The methods of [`crate::AdminService`], which need admin rights. An export needs only the right to read.
 impl<S: Service> ServiceHandle<S> {
     pub async fn list_access_tokens(&self, access: &Access) -> Result<Vec<AccessToken>, ServiceError> {
         self.check_can_manage_access_tokens(access)?;
@@ -258,8 +258,17 @@ impl<S: Service> ServiceHandle<S> {
     /// If the client's access token is revoked, the stream ends early, without the trailer that marks a
     /// complete export.
     pub async fn export(&self, access: &Access, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
-        access.check_admin()?;
-        Ok(self.service.export(prefix).await?.take_until(self.wait_for_revocation(access)).boxed())
+        access.check_prefix(Read, &prefix)?;
+        let chunks = self
+            .service
+            .export(prefix, access.is_admin())
+            .await
+            .map_err(|error| access.redact_error(error))?;
+        let (revocation, access) = (self.wait_for_revocation(access), access.clone());
+        Ok(chunks
+            .map(move |chunk| chunk.map_err(|error| access.redact_error(error)))
+            .take_until(revocation)
+            .boxed())
     }
 
     /// Skips reserved keys, which hold the cluster's internal data, such as access tokens. An export includes

@@ -25,11 +25,10 @@ const ENCODER: EventEncoder = EventEncoder { name: "test", encode: |_| Bytes::fr
 
 const KEY_READS: &[&str] = &["get", "watch_key", "batch get"];
 const KEY_WRITES: &[&str] = &["put", "delete", "batch put", "batch delete"];
-const RANGE_READS: &[&str] = &["list", "count", "watch"];
+const RANGE_READS: &[&str] = &["list", "count", "watch", "export"];
 const RANGE_WRITES: &[&str] = &["delete_range", "count_deletable"];
 const TOKEN_OPERATIONS: &[&str] = &["list_access_tokens", "create_access_token", "revoke_access_token"];
 const ADMIN_OPERATIONS: &[&str] = &[
-    "export",
     "import",
     "tree_range",
     "compare",

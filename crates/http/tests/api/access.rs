@@ -106,7 +106,9 @@ async fn access_token_prefixes_apply_to_every_route() {
         ("GET", "/dashboard/keys", 403),
         ("GET", "/dashboard/key?key=etc", 403),
         ("GET", "/dashboard/differences", 403),
-        ("GET", "/v1/export?prefix=app/", 403),
+        ("GET", "/v1/export?prefix=app/", 200),
+        ("GET", "/v1/export?prefix=app", 403),
+        ("GET", "/v1/export", 403),
     ] {
         let response = api.call_as("web", method, target, "v").await;
         assert_eq!(response.status.as_u16(), status, "{method} {target}: {}", response.text());

@@ -61,7 +61,7 @@ struct NewTokenArgs {
     #[arg(long, value_name = "PREFIX", num_args = 0..=1, default_missing_value = ALL_KEYS, value_parser = parse_prefix)]
     write: Vec<String>,
 
-    /// Allow everything, including managing members, repairs, exports and tokens
+    /// Allow everything, including managing members, repairs, imports and tokens
     #[arg(long, conflicts_with_all = ["read", "write"])]
     admin: bool,
 

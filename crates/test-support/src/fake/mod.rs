@@ -405,7 +405,7 @@ impl AdminService for FakeService {
         if name == "web" { Ok(()) } else { Err(ServiceError::NoSuchAccessToken { name }) }
     }
 
-    async fn export(&self, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
+    async fn export(&self, prefix: Vec<u8>, _is_admin: bool) -> Result<ExportStream, ServiceError> {
         self.start_call().await?;
         Ok(transfer::build_export(prefix, self.export_fails.load(Ordering::SeqCst)))
     }

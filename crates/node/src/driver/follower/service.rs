@@ -162,8 +162,8 @@ impl AdminService for FollowerNodeService {
         self.member_required()
     }
 
-    async fn export(&self, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
-        export_import::export(self.replica_for_read()?, prefix)
+    async fn export(&self, prefix: Vec<u8>, is_admin: bool) -> Result<ExportStream, ServiceError> {
+        export_import::export(self.replica_for_read()?, prefix, is_admin)
     }
 
     async fn import(&self, _: ImportRequest) -> Result<Imported, ServiceError> {

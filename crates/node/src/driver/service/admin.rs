@@ -31,8 +31,8 @@ impl AdminService for NodeService {
         access_tokens::revoke(self, &name).await
     }
 
-    async fn export(&self, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
-        export_import::export(self.replica_for_read()?, prefix)
+    async fn export(&self, prefix: Vec<u8>, is_admin: bool) -> Result<ExportStream, ServiceError> {
+        export_import::export(self.replica_for_read()?, prefix, is_admin)
     }
 
     async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {

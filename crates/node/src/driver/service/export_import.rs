@@ -34,18 +34,24 @@ const IMPORT_CHUNK_ROWS: usize = 512;
 /// A full export is in token (key hash) order. An export of a prefix is in key order, which avoids reading
 /// other keys. A blocking thread produces the chunks at the client's pace, and exits when the stream is
 /// dropped.
-pub fn export(replica: Arc<Replica>, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
+pub fn export(replica: Arc<Replica>, prefix: Vec<u8>, is_admin: bool) -> Result<ExportStream, ServiceError> {
     let permits = Arc::clone(&replica.supervisor.export_permits);
     let permit = permits.try_acquire_owned().map_err(|_| ServiceError::NotReady {
         reason: format!(
             "{CONCURRENT_EXPORTS_MAX} exports are already running on this node, which is the limit"
         ),
     })?;
+    // Slow clients that may only read must not be able to block an admin's backup.
+    if !is_admin && permit.semaphore().available_permits() == 0 {
+        let reason =
+            "too many exports are running on this node; the last slot needs an admin token".to_owned();
+        return Err(ServiceError::NotReady { reason });
+    }
     let ((chunk_tx, exporter_rx), (client_tx, chunk_rx)) = (mpsc::channel(1), mpsc::channel(1));
     tokio::spawn(forward_until_stopped(Arc::downgrade(&replica.store), exporter_rx, client_tx));
     tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        if let Err(error) = Exporter::new(&replica, prefix).run(&chunk_tx) {
+        if let Err(error) = Exporter::new(&replica, prefix, is_admin).run(&chunk_tx) {
             let _ = chunk_tx.blocking_send(Err(to_service_error(&error)));
         }
     });
@@ -82,6 +88,7 @@ struct Exporter<'a> {
     store: &'a Store,
     digest_key: &'a [u8; 32],
     prefix: Vec<u8>,
+    includes_reserved_keys: bool,
     writer: ExportWriter,
     buffer: Vec<u8>,
     total_digest: RangeDigest,
@@ -90,7 +97,7 @@ struct Exporter<'a> {
 }
 
 impl<'a> Exporter<'a> {
-    fn new(replica: &'a Replica, prefix: Vec<u8>) -> Self {
+    fn new(replica: &'a Replica, prefix: Vec<u8>, includes_reserved_keys: bool) -> Self {
         let mut buffer = Vec::new();
         let header = ExportHeader { cluster: replica.cluster, started_ms: wall_ms(), prefix: prefix.clone() };
         let writer = ExportWriter::start(&header, &mut buffer);
@@ -99,6 +106,7 @@ impl<'a> Exporter<'a> {
             store,
             digest_key,
             prefix,
+            includes_reserved_keys,
             writer,
             buffer,
             total_digest: RangeDigest::ZERO,
@@ -175,7 +183,7 @@ impl<'a> Exporter<'a> {
 
     /// Writes an entry to the buffer and adds it to the digests. Skips tombstones.
     fn append_entry(&mut self, key: &Key, entry: &Entry, digest: u128) {
-        if entry.siblings().is_empty() {
+        if entry.siblings().is_empty() || (key.is_reserved() && !self.includes_reserved_keys) {
             return;
         }
         let entry_digest = RangeDigest::from_entry(digest);
