@@ -130,3 +130,51 @@ fn upload_fails_fast_when_no_node_is_running() {
         assert_fails(run(&mut command, Duration::from_secs(20)), 1, "is a node running?");
     }
 }
+
+#[test]
+fn directory_import_previews_excludes_and_prunes() {
+    let (cluster, dir) = (Cluster::start(1, &[]), tempfile::tempdir().unwrap());
+    let (api, dir) = (cluster.api(0), dir.path());
+    let import = |prefix, extra: &[&str]| {
+        let arguments = ["import", "--dir", dir.to_str().unwrap(), "--delete-added", "--exclude", "*.bak"];
+        run_cli(api, &[&arguments, &["--prefix", prefix][..], extra].concat())
+    };
+    let before = ["p/gone", "p/link/x", "p/old.bak", "p/same", "p2/other"];
+    before.iter().for_each(|key| drop(api.put(key, "v")));
+    assert_fails(import("p/", &["--yes"]), 2, "has no files");
+    ["new", "new.bak", "same"].iter().for_each(|name| fs::write(dir.join(name), "v").unwrap());
+    symlink("elsewhere", dir.join("link")).unwrap();
+    assert_fails(import("p", &["--yes"]), 2, "unrelated keys");
+    assert_fails(import("", &["--yes"]), 2, "unrelated keys");
+    assert_fails(import("p/", &[]), 2, "this deletes 1 key");
+    assert_eq!(
+        parse_json(&import("p/", &["--dry-run", "--json"]).expect_code(3))["changes"],
+        serde_json::json!([{"key": "p/new", "change": "written"}, {"key": "p/gone", "change": "deleted"}])
+    );
+    assert_eq!(api.list_keys(""), before);
+    import("p/", &["--yes"]).expect_code(3);
+    assert_eq!(api.list_keys(""), ["p/link/x", "p/new", "p/old.bak", "p/same", "p2/other"]);
+}
+
+#[test]
+fn transfers_warn_about_git_and_mistyped_prefixes() {
+    let (cluster, dir) = (Cluster::start(1, &[]), tempfile::tempdir().unwrap());
+    fs::create_dir(dir.path().join(".git")).unwrap();
+    [".git/config", "a.conf"].iter().for_each(|name| fs::write(dir.path().join(name), "v").unwrap());
+    let transfer = |arguments: &[&str], code| {
+        run_cli(cluster.api(0), &[arguments, &["--dir", dir.path().to_str().unwrap()]].concat())
+            .expect_code(code)
+            .stderr
+    };
+    assert!(!transfer(&["import", "--prefix", "site/", "--exclude", ".git"], 0).contains("warning"));
+    assert_eq!(cluster.api(0).list_keys(""), ["site/a.conf"]);
+    for (command, prefix, code, expected) in [
+        ("export", "site", 3, "--prefix site/?"),
+        ("export", "typo/", 0, "no key starts with typo/"),
+        ("import", "site/", 0, "--exclude .git"),
+        ("import", "site", 0, "does not end with a slash"),
+    ] {
+        let stderr = transfer(&[command, "--prefix", prefix], code);
+        assert!(stderr.contains(expected), "{stderr}");
+    }
+}

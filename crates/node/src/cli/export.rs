@@ -137,6 +137,9 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
         })?;
         summary.file = Some(path.display().to_string());
     }
+    if summary.keys == 0 {
+        warn_about_unused_prefix(&prefix);
+    }
     let tokens = match summary.tokens {
         0 => String::new(),
         count => format!(" and {}", pluralize(count, "access token", "access tokens")),
@@ -155,6 +158,12 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
         Ok(())
     } else {
         output::print(format!("{}\n", Screen::stdout().paint(Colour::Green, &line)))
+    }
+}
+
+fn warn_about_unused_prefix(prefix: &[u8]) {
+    if !prefix.is_empty() {
+        output::print_stderr(&format!("warning: no key starts with {}", keys::percent_encode(prefix)));
     }
 }
 
@@ -567,6 +576,7 @@ async fn export_to_directory(
     let (mut summary, mut skipped, mut progress) =
         (DirectoryExportSummary::default(), Vec::new(), StatusLine::new(0, json));
     let listing = Listing { range: KeyRange::prefix(prefix), show: Show::Values, ..Listing::default() };
+    let mut lacks_slash = false;
     let mut rows = pin!(remote.client.list_stream(&listing));
     while let Some(row) = rows.next().await {
         let row = row.map_err(|error| {
@@ -577,6 +587,7 @@ async fn export_to_directory(
         // `Listed` holds one key with its metadata and value.
         let Row::Item(Listed { key, value: Some(value), siblings, .. }) = row else { continue };
         let name = key.as_bytes().get(prefix.len()..).unwrap_or_default();
+        lacks_slash |= name.starts_with(b"/") && !prefix.ends_with(b"/");
         match writer.write(name, &value).map_err(write_error)? {
             Ok(was_written) => {
                 summary.files += 1;
@@ -590,6 +601,15 @@ async fn export_to_directory(
         progress.update(files, || format!("{files} files, {}", format_bytes(bytes)));
     }
     drop(progress);
+    if summary.files == 0 && skipped.is_empty() {
+        warn_about_unused_prefix(prefix);
+    }
+    if lacks_slash {
+        let prefix = keys::percent_encode(prefix);
+        output::print_stderr(&format!(
+            "warning: a path cannot start with a slash; did you mean --prefix {prefix}/?"
+        ));
+    }
     summary.skipped = skipped.iter().map(SkippedPath::to_view).collect();
     if json {
         output::print_json(&summary)?;

@@ -1,7 +1,9 @@
 //! `mangrove import`: imports an export file, or stores each readable file in a directory tree as a key.
 
+mod exclude;
 mod from_directory;
 mod from_export;
+mod prune;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -11,14 +13,17 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
-use client::{Error, PutOptions};
+use client::{BatchOptions, Changed, Error, KeyRange, PutOptions};
 use command::explain::{error_message, is_retryable};
 use futures_util::StreamExt;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use model::Key;
 use serde::Serialize;
 
+use self::exclude::Exclusion;
 use self::from_directory::{DirectoryScan, FileOutcome, ImportTarget, PutError, SourceFile};
 pub(crate) use self::from_export::{ImportJob, ImportMode};
+use super::delete::delete_keys;
 use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
 use super::keys;
@@ -39,7 +44,7 @@ const CONSECUTIVE_FAILURES_MAX: usize = 20;
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
     /// The export file, or - for stdin
-    #[arg(value_name = "FILE", required_unless_present = "dir", conflicts_with_all = ["dir", "jobs"])]
+    #[arg(value_name = "FILE", required_unless_present = "dir", conflicts_with_all = ["dir", "jobs", "exclude"])]
     file: Option<PathBuf>,
 
     #[command(flatten)]
@@ -53,6 +58,11 @@ pub(crate) struct ImportArgs {
     /// Percent-encoded like keys
     #[arg(long, value_name = "PREFIX", default_value = "")]
     prefix: OsString,
+
+    /// With --dir, omit the files and directories that match this pattern, such as .git or '*.bak'. A pattern with a
+    /// slash before its end is relative to DIR. May be repeated
+    #[arg(long, value_name = "GLOB")]
+    exclude: Vec<Exclusion>,
 
     /// Number of files to write concurrently
     #[arg(long, value_name = "COUNT", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=256))]
@@ -78,10 +88,35 @@ pub(crate) async fn run(arguments: ImportArgs) -> Result<(), CliError> {
         )
         .await;
     }
+    let from_export::FromExportArgs { dry_run, delete_added, yes, .. } = arguments.file_options;
+    let (directory, jobs) = (arguments.dir.unwrap_or_default(), usize::from(arguments.jobs));
     let remote = arguments.endpoints.connect()?;
-    let scan = from_directory::scan_directory(&arguments.dir.unwrap_or_default(), &prefix)?;
+    let scan = from_directory::scan_directory(&directory, &prefix, &arguments.exclude)?;
     from_export::wait_until_reachable(&remote.client).await?;
-    let summary = import_files(&remote, scan, usize::from(arguments.jobs)).await;
+    let mut added_keys = Vec::new();
+    if delete_added {
+        added_keys =
+            prune::find_keys_without_file(&remote.client, &directory, &prefix, &arguments.exclude, &scan)
+                .await?;
+    }
+    warn_about_likely_mistakes(&directory, &prefix, &scan);
+    let summary = if dry_run {
+        // If the keys cannot be read, every file would appear to have changed.
+        remote.client.count(&KeyRange::prefix(prefix)).await?;
+        let summary = import_files(&DryRunTarget(&remote), scan, jobs).await;
+        DirectoryImportSummary { is_dry_run: true, deleted_keys: added_keys, ..summary }
+    } else {
+        let keys = pluralize(added_keys.len() as u64, "key", "keys");
+        let prompt = format!("this deletes {keys} without a file (--dry-run lists them)");
+        output::confirm(yes || added_keys.is_empty(), /* require_yes_without_terminal */ true, &prompt)?;
+        let mut summary = import_files(&remote, scan, jobs).await;
+        // The old key of a renamed file must stay until the new one exists.
+        if summary.failures.is_empty() {
+            delete_keys(&remote.client, &added_keys, BatchOptions::default()).await?;
+            summary.deleted_keys = added_keys;
+        }
+        summary
+    };
     if arguments.json {
         output::print_json(&summary.to_view())?;
     } else {
@@ -91,6 +126,23 @@ pub(crate) async fn run(arguments: ImportArgs) -> Result<(), CliError> {
         0 => fail_if_skipped(&summary.skipped, "file was", "files were"),
         count => {
             Err(CliError::Failed(format!("{count} of the files were not written; run the same import again")))
+        }
+    }
+}
+
+fn warn_about_likely_mistakes(directory: &Path, prefix: &[u8], scan: &DirectoryScan) {
+    if let Some(file) = scan.files.first().filter(|_| keys::ends_within_name(prefix)) {
+        output::print_stderr(&format!(
+            "warning: the prefix does not end with a slash, so the first key is {}",
+            file.key
+        ));
+    }
+    let paths = scan.files.iter().filter_map(|file| file.path.strip_prefix(directory).ok());
+    for name in [".git", ".hg", ".svn"] {
+        if paths.clone().flatten().any(|segment| segment == name) {
+            output::print_stderr(&format!(
+                "warning: the import includes {name}, with the repository's history and remote URLs; omit it with --exclude {name}"
+            ));
         }
     }
 }
@@ -122,6 +174,7 @@ async fn import_files(
     }
     progress.finish();
     summary.skipped.sort_by(|a, b| a.path.cmp(&b.path));
+    summary.written_keys.sort();
     summary.elapsed = started.elapsed();
     summary
 }
@@ -138,6 +191,9 @@ struct DirectoryImportSummary {
     failures: Vec<(PathBuf, String)>,
     /// The number of files that were not attempted because the import was aborted.
     not_attempted: usize,
+    is_dry_run: bool,
+    written_keys: Vec<Key>,
+    deleted_keys: Vec<Key>,
 }
 
 /// The output of `import --dir --json`. The serialized field names are a stable interface.
@@ -154,6 +210,10 @@ struct DirectoryImportView {
     aborted: bool,
     #[serde(rename = "left")]
     not_attempted: usize,
+    deleted_added: usize,
+    /// The keys that a dry run would write or delete.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    changes: Option<Vec<Changed>>,
 }
 
 #[derive(Debug, Serialize)]
@@ -166,6 +226,7 @@ impl DirectoryImportSummary {
     fn record(&mut self, file: SourceFile, outcome: FileOutcome) {
         match outcome {
             FileOutcome::Written(bytes) => {
+                self.written_keys.push(file.key);
                 self.imported_files += 1;
                 self.bytes += bytes;
             }
@@ -177,6 +238,14 @@ impl DirectoryImportSummary {
             FileOutcome::Skipped(reason) => self.skipped.push(SkippedPath { path: file.path, reason }),
             FileOutcome::Failed(message) => self.failures.push((file.path, message)),
         }
+    }
+
+    fn changes(&self) -> impl Iterator<Item = Changed> {
+        let written = self.written_keys.iter().map(|key| (key, "written"));
+        let deleted = self.deleted_keys.iter().map(|key| (key, "deleted"));
+        written
+            .chain(deleted)
+            .map(|(key, change)| Changed { key: key.to_percent(), change: change.to_owned() })
     }
 
     fn to_view(&self) -> DirectoryImportView {
@@ -193,18 +262,31 @@ impl DirectoryImportSummary {
             failed: failed.collect(),
             aborted: self.not_attempted > 0,
             not_attempted: self.not_attempted,
+            deleted_added: self.deleted_keys.len(),
+            changes: self.is_dry_run.then(|| self.changes().collect()),
         }
     }
 
     fn render(&self, screen: Screen) -> String {
         let unchanged_suffix = unchanged_note(self.unchanged_files);
+        let tense = if self.is_dry_run { "to be " } else { "" };
+        let verb = if self.is_dry_run { "would import" } else { "imported" };
         let line = format!(
-            "imported {}, {}, in {:.1} s{unchanged_suffix}",
+            "{verb} {}, {}, in {:.1} s{unchanged_suffix}",
             pluralize(self.imported_files, "file", "files"),
             format_bytes(self.bytes),
             self.elapsed.as_secs_f64()
         );
         let mut text = format!("{}\n", screen.paint(Colour::Green, &line));
+        if self.is_dry_run && self.changes().next().is_some() {
+            let rows =
+                self.changes().map(|row| vec![TableCell::plain(row.key), TableCell::plain(row.change)]);
+            text = format!("{}\n{text}", screen.table(&["key", "change"], rows.collect()));
+        }
+        if !self.deleted_keys.is_empty() {
+            let keys = pluralize(self.deleted_keys.len() as u64, "key", "keys");
+            text.push_str(&format!("{tense}deleted: {keys} without a file\n"));
+        }
         if !self.skipped.is_empty() {
             text.push_str(&format!(
                 "skipped {}:\n{}",
@@ -255,6 +337,19 @@ impl ImportTarget for RemoteClient {
         }
         let existing = self.client.get(&file.key).await.ok().and_then(|response| response.value);
         existing.is_some_and(|existing| existing.bytes == *value)
+    }
+}
+
+/// A target that compares files with the cluster, but discards writes.
+struct DryRunTarget<'a>(&'a RemoteClient);
+
+impl ImportTarget for DryRunTarget<'_> {
+    async fn put(&self, _: &SourceFile, _: Bytes, _: &str) -> Result<(), PutError> {
+        Ok(())
+    }
+
+    async fn has_value(&self, file: &SourceFile, value: &Bytes, content_type: &str) -> bool {
+        self.0.has_value(file, value, content_type).await
     }
 }
 
@@ -538,7 +633,7 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, value).unwrap();
         }
-        import_files(remote, from_directory::scan_directory(temp_dir.path(), b"p/").unwrap(), 4).await
+        import_files(remote, from_directory::scan_directory(temp_dir.path(), b"p/", &[]).unwrap(), 4).await
     }
 
     #[tokio::test]
@@ -587,6 +682,7 @@ mod tests {
             failures: vec![("/etc/x".into(), "resolve them first".into())],
             unchanged_files: 1,
             not_attempted: 3,
+            ..DirectoryImportSummary::default()
         };
         insta::assert_snapshot!(summary.render(Screen::PLAIN), @r"
     imported 2 files, 2.0 KiB, in 1.2 s; 1 of them were already up to date

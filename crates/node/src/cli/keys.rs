@@ -35,6 +35,11 @@ pub(crate) fn parse_prefix(argument: &OsStr) -> Result<Vec<u8>, CliError> {
     percent_decode(argument)
 }
 
+/// Returns whether a prefix ends with part of a name, and not with a separator such as `/` or `:`.
+pub(crate) fn ends_within_name(prefix: &[u8]) -> bool {
+    prefix.last().is_some_and(|byte| byte.is_ascii_alphanumeric() || !byte.is_ascii())
+}
+
 /// Percent-encodes a byte string for display. Unlike a `Key`, the input can have any length.
 pub(crate) fn percent_encode(bytes: &[u8]) -> String {
     let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte);

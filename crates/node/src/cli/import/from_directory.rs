@@ -13,6 +13,7 @@ use walkdir::{DirEntry, WalkDir};
 
 use super::super::error::CliError;
 use super::super::keys;
+use super::exclude::{Exclusion, is_excluded};
 use super::{SkipReason, SkippedPath};
 use crate::cli::import;
 use crate::settings::VALUE_BYTES_LIMIT;
@@ -43,7 +44,11 @@ pub(crate) struct DirectoryScan {
 ///
 /// The scan skips symbolic links, so it stays inside the directory and reads each file once. The links of a
 /// Kubernetes volume are an exception, because they are the only visible names of the volume's files.
-pub(crate) fn scan_directory(directory: &Path, prefix: &[u8]) -> Result<DirectoryScan, CliError> {
+pub(crate) fn scan_directory(
+    directory: &Path,
+    prefix: &[u8],
+    exclusions: &[Exclusion],
+) -> Result<DirectoryScan, CliError> {
     let import_error = |error: &dyn std::fmt::Display| {
         CliError::Refused(format!("{} cannot be imported: {error}", directory.display()))
     };
@@ -55,11 +60,17 @@ pub(crate) fn scan_directory(directory: &Path, prefix: &[u8]) -> Result<Director
     // An unreadable root directory is an error. An unreadable subdirectory is only skipped.
     std::fs::read_dir(directory).map_err(|error| import_error(&error))?;
     let mut scan = DirectoryScan::default();
-    for entry in walk_entries(directory) {
+    let is_included = |entry: &DirEntry| {
+        let path = entry.path();
+        exclusions.is_empty()
+            || !is_excluded(exclusions, path.strip_prefix(directory).unwrap_or(path), path.is_dir())
+    };
+    for entry in walk_entries(directory, is_included) {
         match entry {
             Ok(link) if link.path_is_symlink() && is_kubernetes_link(link.path()) => {
                 if link.path().is_dir() {
-                    walk_entries(link.path()).for_each(|entry| scan.add_entry(entry, directory, prefix));
+                    walk_entries(link.path(), is_included)
+                        .for_each(|entry| scan.add_entry(entry, directory, prefix));
                 } else {
                     scan.add_file(link.path(), link.path().metadata().ok(), directory, prefix);
                 }
@@ -70,12 +81,16 @@ pub(crate) fn scan_directory(directory: &Path, prefix: &[u8]) -> Result<Director
     Ok(scan)
 }
 
-/// Returns all entries under `directory`, except for the internal entries of a Kubernetes volume.
-fn walk_entries(directory: &Path) -> impl Iterator<Item = walkdir::Result<DirEntry>> {
-    let is_visible = |entry: &DirEntry| {
+/// Returns the included entries under `directory`, except for the internal entries of a Kubernetes volume.
+fn walk_entries(
+    directory: &Path,
+    is_included: impl Fn(&DirEntry) -> bool,
+) -> impl Iterator<Item = walkdir::Result<DirEntry>> {
+    let is_visible = move |entry: &DirEntry| {
         let has_internal_prefix = entry.depth() > 0 && entry.file_name().as_bytes().starts_with(b"..");
         let files_dir = entry.path().parent().filter(|_| has_internal_prefix).and_then(kubernetes_files_dir);
-        files_dir.is_none_or(|dir| entry.path() != dir && entry.file_name() != KUBERNETES_DATA_LINK)
+        is_included(entry)
+            && files_dir.is_none_or(|dir| entry.path() != dir && entry.file_name() != KUBERNETES_DATA_LINK)
     };
     WalkDir::new(directory).sort_by_file_name().into_iter().filter_entry(is_visible).filter(|entry| {
         // Skip the root directory itself.
@@ -241,7 +256,7 @@ mod tests {
         fs::write(temp_dir.path().join("a%2F.txt"), "1").unwrap();
         fs::write(temp_dir.path().join("b/deep/c d"), "22").unwrap();
         fs::write(temp_dir.path().join("b").join(OsStr::from_bytes(b"\xff")), "").unwrap();
-        let scan = scan_directory(temp_dir.path(), b"etc/").unwrap();
+        let scan = scan_directory(temp_dir.path(), b"etc/", &[]).unwrap();
         let keys: Vec<&[u8]> = scan.files.iter().map(|file| file.key.as_bytes()).collect();
         assert_eq!(keys, [b"etc/a%2F.txt".as_slice(), b"etc/b/deep/c d", b"etc/b/\xff"]);
         assert_eq!(scan.files[1].size_bytes, 2);
@@ -254,7 +269,7 @@ mod tests {
         std::os::unix::fs::symlink("/etc", temp_dir.path().join("link")).unwrap();
         let _socket = std::os::unix::net::UnixListener::bind(temp_dir.path().join("socket")).unwrap();
         fs::write(temp_dir.path().join("long"), "x").unwrap();
-        let scan = scan_directory(temp_dir.path(), &[b'p'; 1021]).unwrap();
+        let scan = scan_directory(temp_dir.path(), &[b'p'; 1021], &[]).unwrap();
         assert!(scan.files.is_empty());
         let reasons: Vec<&SkipReason> = scan.skipped.iter().map(|skipped| &skipped.reason).collect();
         assert_eq!(reasons, [&SkipReason::Symlink, &SkipReason::KeyTooLong, &SkipReason::NotRegularFile]);
@@ -280,7 +295,7 @@ mod tests {
         // Without a `..data` link, a name that starts with two dots is not special.
         fs::create_dir_all(path_to("..own")).unwrap();
         fs::write(path_to("..own/c"), "").unwrap();
-        let scan = scan_directory(temp_dir.path(), b"").unwrap();
+        let scan = scan_directory(temp_dir.path(), b"", &[]).unwrap();
         let keys: Vec<String> = scan.files.iter().map(|file| file.key.to_percent()).collect();
         assert_eq!(keys, ["..own/c", "cm/app.toml", "cm/more/b.toml"]);
         assert_eq!(scan.files[1].size_bytes, 3);
@@ -290,7 +305,12 @@ mod tests {
         std::os::unix::fs::symlink(outside.path(), path_to("cm/..out")).unwrap();
         std::os::unix::fs::symlink("..data/secret", path_to("cm/secret")).unwrap();
         let scan_keys = |directory: &Path| -> Vec<String> {
-            scan_directory(directory, b"").unwrap().files.iter().map(|file| file.key.to_percent()).collect()
+            scan_directory(directory, b"", &[])
+                .unwrap()
+                .files
+                .iter()
+                .map(|file| file.key.to_percent())
+                .collect()
         };
         for outside_target in [outside.path(), Path::new("..out")] {
             fs::remove_file(path_to("cm/..data")).unwrap();
@@ -312,8 +332,8 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let file = temp_dir.path().join("file");
         fs::write(&file, "x").unwrap();
-        assert!(scan_directory(&file, b"").unwrap_err().message().unwrap().contains("mangrove put"));
-        assert_eq!(scan_directory(&temp_dir.path().join("none"), b"").unwrap_err().exit_code(), 2);
+        assert!(scan_directory(&file, b"", &[]).unwrap_err().message().unwrap().contains("mangrove put"));
+        assert_eq!(scan_directory(&temp_dir.path().join("none"), b"", &[]).unwrap_err().exit_code(), 2);
     }
 
     /// A target whose `put` pops and returns one error per call, and succeeds once none are left.

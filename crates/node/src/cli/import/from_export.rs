@@ -51,16 +51,18 @@ pub(crate) struct FromExportArgs {
     #[arg(long, conflicts_with_all = ["dir", "bring_back"])]
     restore: bool,
 
-    /// With --restore, also delete keys that were added after the export
-    #[arg(long, requires = "restore", conflicts_with_all = ["start_offset", "bring_back", "dir"])]
-    delete_added: bool,
+    /// With --restore, also delete keys that were added after the export. With --dir, delete the keys under --prefix
+    /// that have no file. Shows how many, and asks for confirmation
+    // Clap ignores `requires` if --dir is present, because --restore conflicts with it.
+    #[arg(long, requires = "restore", conflicts_with_all = ["start_offset", "bring_back"])]
+    pub(super) delete_added: bool,
 
     /// Skip the confirmation prompt
-    #[arg(long, conflicts_with = "dir")]
+    #[arg(long)]
     pub(super) yes: bool,
 
     /// Show what would happen to the values, without writing anything
-    #[arg(long, conflicts_with = "dir")]
+    #[arg(long)]
     pub(super) dry_run: bool,
 
     /// Resume at this byte offset, where an earlier import stopped
