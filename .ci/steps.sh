@@ -4,7 +4,7 @@ source .ci/builds.sh
 
 # Each tier also includes the steps of the tiers above it.
 quick_steps=(fmt scripts clippy test)
-default_steps=(large api redis metrics chart browser doc deny advisories fuzz package containers simulate)
+default_steps=(large api redis migration metrics chart browser doc deny advisories fuzz package containers simulate)
 release_steps=(upgrade chaos recovery fjall msrv kubernetes source)
 # This step needs only CPU time. It starts first, at the lowest priority, and runs whenever the other steps wait.
 background_step=simulate
@@ -67,6 +67,11 @@ step_redis() {
     require_php_with_redis
     require_python_packages redis -r tests/redis/programs/requirements.txt
     run_ignored_system_tests redis::programs redis::differential
+}
+
+step_migration() {
+    require consul etcd etcdctl redis-cli redis-server pzstd
+    run_ignored_system_tests docs::migration
 }
 
 step_metrics() {

@@ -37,10 +37,14 @@ install_tool() {
     cargo-deny) install_cargo_tool "$1" 0.20.2 ;;
     cargo-fuzz) install_cargo_tool "$1" 0.13.2 ;;
     chromedriver) install_from_debian chromium-driver ;;
+    consul) install_from_conda "$1" consul=1.7 ;;
     debootstrap | docker-compose | strace) install_from_debian "$1" ;;
+    etcd | etcdctl) install_from_conda "$1" etcd=3.4 ;;
     helm) install_from_conda "$1" kubernetes-helm ;;
     promtool) install_promtool ;;
+    pzstd) install_from_debian zstd ;;
     redis-cli) install_from_debian redis-tools ;;
+    redis-server) install_from_conda "$1" redis-server=8.8 ;;
     shellcheck) install_from_conda "$1" shellcheck=0.11 || install_from_debian shellcheck ;;
     valkey-server) install_from_conda "$1" valkey-server=9.1 ;;
     xz) install_from_debian xz-utils ;;

@@ -6,6 +6,7 @@
 mod console;
 mod examples;
 mod links;
+mod migration;
 mod page;
 mod placeholders;
 mod quickstart;
@@ -19,8 +20,15 @@ use crate::support::{Cluster, PortBlock};
 use console::{RunMode, parse_blocks};
 use page::PageRunner;
 
-const PAGES_WITH_OWN_TEST: &[&str] =
-    &["README.md", "docs/backup.md", "docs/clients.md", "docs/http.md", "docs/recipes.md", "docs/start.md"];
+const PAGES_WITH_OWN_TEST: &[&str] = &[
+    "README.md",
+    "docs/backup.md",
+    "docs/clients.md",
+    "docs/http.md",
+    "docs/migration.md",
+    "docs/recipes.md",
+    "docs/start.md",
+];
 
 fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")

@@ -208,7 +208,7 @@ fn import_restores_lost_keys_but_not_later_deletes() {
 }
 
 /// Builds an export from another cluster, with `count` values of `bytes` bytes each.
-fn synthetic_export(count: u64, bytes: usize) -> Vec<u8> {
+pub fn synthetic_export(count: u64, bytes: usize) -> Vec<u8> {
     let mut out = Vec::new();
     let header = ExportHeader { cluster: ClusterId([5; 16]), started_ms: 0, prefix: Vec::new() };
     let mut writer = ExportWriter::start(&header, &mut out);
@@ -245,7 +245,7 @@ fn import_stops_at_damaged_entry_and_can_resume() {
     let resumed = run_cli_json(api, 0, &["import", path, "--from", &next.to_string()]);
     assert_eq!(import_counts(&resumed), (2_499 - imported_count as u64, 0, 0, 0));
     assert_eq!(api.list_keys("").len(), 2_499);
-    assert_fails(run_cli(api, &["import", path, "--from", "77"]), 1, "at byte 77");
+    assert_fails(run_cli(api, &["import", path, "--from", "77"]), 1, "no complete entry starts at byte 77");
     for (bytes, expected) in
         [(&intact[..intact.len() - 30], "cut short"), (b"", "cut short"), (b"{}", "not an export")]
     {

@@ -43,6 +43,7 @@ mod frozen;
 mod gate;
 mod governor;
 mod idle_connections;
+mod import_formats;
 mod import_restore;
 mod invalid_input;
 mod kubernetes;

@@ -37,6 +37,8 @@ const CLUSTER_COMMANDS: &[&str] = &[
     "export | $HOME/export --json",
     "export --verify | $HOME/export --json",
     "import | $HOME/export --json",
+    "import | $HOME/consul --dry-run --json",
+    "import | $HOME/etcd --dry-run --json",
     "repair | --peer n2 --json",
     "repairs | --json",
     "drill isolate | --node n3 --for 1s --json",
@@ -51,6 +53,8 @@ const OFFLINE_COMMANDS: &[&str] =
 pub fn collect_field_paths(mut cluster: Cluster) -> BTreeSet<String> {
     let (temp_dir, mut lines) = (cluster.temp_dir().to_owned(), BTreeSet::new());
     fs::write(temp_dir.join("batch"), BATCH).unwrap();
+    fs::write(temp_dir.join("consul"), r#"[{"key": "c", "flags": 1, "value": ""}]"#).unwrap();
+    fs::write(temp_dir.join("etcd"), r#"{"kvs": [{"key": "ZQ==", "lease": 1}]}"#).unwrap();
     fs::write(temp_dir.join("editor"), "echo more >> \"$1\"").unwrap();
     write_quarantine_file(&temp_dir.join("quarantine"), &cluster.nodes[0].view().cluster.unwrap());
     let endpoint =

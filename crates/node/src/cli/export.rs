@@ -7,8 +7,8 @@ mod retention;
 
 use std::collections::HashSet;
 use std::ffi::OsString;
-use std::fs::{self, File, Metadata, Permissions};
-use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::fs::{self, Metadata, Permissions};
+use std::io::{self, ErrorKind, Write};
 use std::num::NonZeroUsize;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -22,15 +22,12 @@ use command::explain;
 use command::output_file::{OutputFile, copy_owner_and_mode, is_readable_only_once, is_stdout};
 use command::progress::StatusLine;
 use futures_util::StreamExt;
-use model::{
-    EXPORT_RANGE_COUNT, ExportEntry, ExportFormatError, ExportHeader, ExportItem, ExportReader,
-    ExportTrailer, Hlc, ShownHash,
-};
+use model::{EXPORT_RANGE_COUNT, ExportEntry, ExportItem, ExportReader, ExportTrailer, Hlc, ShownHash};
 use serde::Serialize;
 
 use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
-use super::import::{self, ImportJob, ImportMode, SkipReason, SkippedPath, SkippedPathView};
+use super::import::{self, ExportFile, ImportJob, ImportMode, SkipReason, SkippedPath, SkippedPathView};
 use super::keys;
 use super::output::{self, Colour, Screen, format_bytes, pluralize};
 use super::signals::StopSignals;
@@ -227,120 +224,6 @@ fn incomplete_export_error(format_error: &model::ExportFormatError, retry_hint: 
     CliError::Failed(format!("the node sent an incomplete export: {format_error}; {retry_hint}"))
 }
 
-const READ_BUFFER_BYTES: usize = 256 * 1024;
-
-/// Reads an export from a file or from stdin, one entry at a time.
-pub(crate) struct ExportFile {
-    path: PathBuf,
-    input: Box<dyn Read>,
-    /// The size of the file, or 0 if it is unknown.
-    pub(crate) size_bytes: u64,
-    pub(crate) header: ExportHeader,
-    reader: ExportReader,
-    buffer: Vec<u8>,
-}
-
-impl ExportFile {
-    /// Opens the export at `path`, or stdin for `-`, and reads its header. If `start_offset` is given,
-    /// reading continues at that byte offset, so that an import can resume where an earlier one stopped.
-    pub(crate) fn open(path: &Path, start_offset: Option<u64>) -> Result<Self, CliError> {
-        let read_error =
-            |error: io::Error| CliError::Refused(format!("{} cannot be read: {error}", path.display()));
-        if path.is_dir() {
-            let path = path.display();
-            return Err(CliError::Refused(format!(
-                "{path} is a directory: specify an export file, or use import --dir {path}"
-            )));
-        }
-        let is_stdin = path == Path::new("-");
-        let (mut input, size_bytes): (Box<dyn Read>, u64) = if is_stdin {
-            (Box::new(io::stdin()), 0)
-        } else {
-            let file = File::open(path).map_err(read_error)?;
-            let size_bytes = file.metadata().map_err(read_error)?.len();
-            (Box::new(file), size_bytes)
-        };
-        let (mut reader, mut buffer) = (ExportReader::default(), vec![0; READ_BUFFER_BYTES]);
-        let header = loop {
-            match reader.read().map_err(|format_error| corrupt_file_error(path, format_error, 0))? {
-                Some(ExportItem::Header(header)) => break header,
-                _ if !fill_reader(&mut reader, &mut *input, &mut buffer).map_err(read_error)? => {
-                    reader.finish().map_err(|format_error| corrupt_file_error(path, format_error, 0))?;
-                }
-                _ => {}
-            }
-        };
-        if let Some(offset) = start_offset {
-            if is_stdin {
-                return Err(CliError::Refused("--from needs a file, not stdin".to_owned()));
-            }
-            let mut file = File::open(path).map_err(read_error)?;
-            file.seek(SeekFrom::Start(offset)).map_err(read_error)?;
-            reader.resume_at(offset);
-            input = Box::new(file);
-        }
-        Ok(Self { path: path.into(), input, size_bytes, header, reader, buffer })
-    }
-
-    /// Returns the byte offset of the next entry.
-    pub(crate) fn offset(&self) -> u64 {
-        self.reader.offset()
-    }
-
-    /// Returns the next entry or the trailer, and `None` after the trailer.
-    pub(crate) fn next_item(&mut self) -> Result<Option<ExportItem>, CliError> {
-        loop {
-            let intact_entry_count = self.reader.entry_count();
-            if let Some(item) = self
-                .reader
-                .read()
-                .map_err(|format_error| corrupt_file_error(&self.path, format_error, intact_entry_count))?
-            {
-                return Ok(Some(item));
-            }
-            let has_more =
-                fill_reader(&mut self.reader, &mut *self.input, &mut self.buffer).map_err(|error| {
-                    CliError::Failed(format!("{} cannot be read: {error}", self.path.display()))
-                })?;
-            if !has_more {
-                return self.reader.finish().map(|()| None).map_err(|format_error| {
-                    corrupt_file_error(&self.path, format_error, intact_entry_count)
-                });
-            }
-        }
-    }
-}
-
-/// Feeds the next bytes of `input` to `reader`. Returns `false` at the end of the input.
-fn fill_reader(reader: &mut ExportReader, input: &mut dyn Read, buffer: &mut [u8]) -> io::Result<bool> {
-    loop {
-        match input.read(buffer) {
-            Ok(0) => return Ok(false),
-            Ok(bytes_read) => {
-                reader.feed(buffer.get(..bytes_read).unwrap_or_default());
-                return Ok(true);
-            }
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-    }
-}
-
-fn corrupt_file_error(path: &Path, format_error: ExportFormatError, intact_entry_count: u64) -> CliError {
-    let hint = match format_error.next_frame_offset {
-        Some(next_offset) => {
-            format!(
-                "; the next entry starts at byte {next_offset}: continue from there with import --from {next_offset}"
-            )
-        }
-        None => "; look for another copy of it".to_owned(),
-    };
-    CliError::Failed(format!(
-        "{}: {format_error}; the {intact_entry_count} preceding entries are intact{hint}",
-        path.display()
-    ))
-}
-
 /// The output of `export --verify --json`. The serialized field names are a stable interface.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 struct VerifyReport {
@@ -420,7 +303,7 @@ async fn compare_with_cluster(
     // The first byte of a token is the index of its range.
     let is_in_changed_range =
         |token: u64| range_has_changed.get((token >> 56) as usize).is_none_or(|has_changed| *has_changed);
-    let job = ImportJob { remote, file: path, start_offset: None, prefix: &[], json };
+    let job = ImportJob { remote, file: path, start_offset: None, prefix: &[], deletes_added: false, json };
     let dry_run_report =
         job.send_entries(mode, |exported| is_in_changed_range(exported.key.token().0)).await?;
     // Unlike the number in the cluster's status, a count omits access tokens and expired keys.
@@ -460,7 +343,7 @@ struct ExportMetadata {
 
 /// Reads the whole file.
 fn read_export_metadata(path: &Path, json: bool) -> Result<ExportMetadata, CliError> {
-    let mut file = ExportFile::open(path, None)?;
+    let mut file = ExportFile::open(path)?;
     let mut progress = StatusLine::new(file.size_bytes, json);
     let (mut trailer, mut keys, mut unexpired_keys) = (ExportTrailer::default(), 0, 0);
     let now = Hlc::end_of_millisecond(jiff::Timestamp::now().as_millisecond().try_into().unwrap_or(0));

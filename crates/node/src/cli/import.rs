@@ -1,9 +1,13 @@
 //! `mangrove import`: imports an export file, or stores each readable file in a directory tree as a key.
 
+mod dump;
 mod exclude;
+mod export_file;
 mod from_directory;
 mod from_export;
+mod input;
 mod prune;
+mod source;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -21,6 +25,7 @@ use model::Key;
 use serde::Serialize;
 
 use self::exclude::Exclusion;
+pub(crate) use self::export_file::ExportFile;
 use self::from_directory::{DirectoryScan, FileOutcome, ImportTarget, PutError, SourceFile};
 pub(crate) use self::from_export::{ImportJob, ImportMode};
 use super::delete::delete_keys;
@@ -37,6 +42,9 @@ const FAILURES_LISTED_MAX: usize = 10;
 const CONSECUTIVE_FAILURES_MAX: usize = 20;
 
 /// Import an export file, or all readable files in a directory with their paths as keys
+///
+/// The file may come from `mangrove export`, `consul kv export` or `etcdctl get --prefix -w json`, and may be
+/// compressed with gzip or Zstandard.
 ///
 /// Values that already exist are not written again, so an import is safe to repeat. By default, importing an
 /// export keeps newer values and does not undo deletes; see --restore and --bring-back. Exits with 3 if files

@@ -1,4 +1,4 @@
-//! Imports an export file into a cluster.
+//! Imports an export file, or a dump from Consul or etcd, into a cluster.
 //!
 //! The command sends the file in chunks, and the node decides whether to write each value. By default,
 //! nothing is replaced. To *bring back* a value means to write it again although it was deleted after the
@@ -22,13 +22,14 @@ use command::output_file::is_readable_only_once;
 use command::progress::StatusLine;
 use futures_util::{StreamExt, TryStreamExt};
 use http_api::IMPORT_BYTES_MAX;
-use model::{ExportEntry, ExportHeader, ExportItem, ExportWriter, Key, Token};
+use model::{ExportEntry, ExportHeader, ExportWriter, Key, Token};
 use serde::Serialize;
 
+use super::source::{DumpReport, Source};
 use crate::cli::delete::{DELETE_BATCH_KEYS, delete_keys};
 use crate::cli::endpoint::{EndpointArgs, RemoteClient};
 use crate::cli::error::CliError;
-use crate::cli::export::{ExportFile, is_access_token};
+use crate::cli::export::is_access_token;
 use crate::cli::keys;
 use crate::cli::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
 
@@ -84,7 +85,14 @@ pub(super) async fn run(
         ));
     }
     let remote = endpoints.connect_to_first_ready_member().await?;
-    let job = ImportJob { remote: &remote, file, start_offset: arguments.start_offset, prefix, json };
+    let job = ImportJob {
+        remote: &remote,
+        file,
+        start_offset: arguments.start_offset,
+        prefix,
+        deletes_added: arguments.delete_added,
+        json,
+    };
     let report = if arguments.restore {
         restore(&job, arguments).await?
     } else {
@@ -98,7 +106,8 @@ pub(super) async fn run(
     match report.refused_entries {
         0 => Ok(()),
         count => Err(CliError::Failed(format!(
-            "{count} entries were refused for the reasons above: fix the causes and run the import again; {}",
+            "{} refused for the reasons above: fix the causes and run the import again; {}",
+            pluralize(count, "entry was", "entries were"),
             rerun_note(arguments.restore)
         ))),
     }
@@ -137,6 +146,8 @@ pub(crate) struct ImportJob<'a> {
     pub(crate) start_offset: Option<u64>,
     /// Only keys with this prefix are imported.
     pub(crate) prefix: &'a [u8],
+    /// Whether a restore deletes the keys that the file lacks.
+    pub(crate) deletes_added: bool,
     pub(crate) json: bool,
 }
 
@@ -148,37 +159,41 @@ impl ImportJob<'_> {
         mode: ImportMode,
         mut filter: impl FnMut(&ExportEntry) -> bool,
     ) -> Result<ImportReport, CliError> {
-        let mut file = ExportFile::open(self.file, self.start_offset)?;
+        let mut file = Source::open(self.file, self.prefix, self.start_offset)?;
+        if file.is_dump() && self.deletes_added && self.prefix.is_empty() {
+            return Err(CliError::Refused(
+                "a file from Consul or etcd does not say which keys it covers, so --delete-added needs --prefix".to_owned(),
+            ));
+        }
+        if !mode.is_dry_run() {
+            file.check_dump()?;
+        }
         let mut progress = StatusLine::new(file.size_bytes, self.json);
         let mut report =
             ImportReport { prefix: self.effective_prefix(&file.header)?, ..ImportReport::default() };
-        let mut chunk = ImportChunk::new(&file);
-        // An export includes the cluster's internal (reserved) keys, which clients cannot import.
-        let mut is_selected = |exported: &ExportEntry| {
-            !exported.key.is_reserved()
-                && exported.key.as_bytes().starts_with(self.prefix)
-                && filter(exported)
-        };
+        let mut chunk = ImportChunk::new(&file, file.offset);
         loop {
-            let offset = file.offset();
-            let next = file.next_item();
-            let is_end_of_entries = !matches!(next, Ok(Some(ExportItem::Entry(_))));
+            let offset = file.offset;
+            let next = file.next_entry();
+            let is_end_of_entries = !matches!(next, Ok(Some(_)));
             if is_end_of_entries || chunk.is_full() {
-                let finished_chunk =
-                    std::mem::replace(&mut chunk, ImportChunk { offset, ..ImportChunk::new(&file) });
+                let finished_chunk = std::mem::replace(&mut chunk, ImportChunk::new(&file, offset));
                 finished_chunk.send(self.remote, mode, &mut report).await?;
                 let processed = report.entries;
                 progress.update(offset, || format!("{processed} keys, {}", format_bytes(offset)));
             }
             match next {
-                Ok(Some(ExportItem::Entry(entry))) => {
-                    report.tokens_skipped += u64::from(self.prefix.is_empty() && is_access_token(&entry));
-                    if is_selected(&entry) {
-                        chunk.add(&entry, &mut report);
-                    }
+                // An export includes the cluster's internal (reserved) keys, which clients cannot import.
+                Ok(Some(Ok(entry))) if entry.key.is_reserved() => {
+                    report.tokens_skipped += u64::from(is_access_token(&entry))
                 }
-                Ok(Some(_)) => {}
-                Ok(None) => return Ok(report),
+                Ok(Some(Ok(entry))) if filter(&entry) => chunk.add(&entry, &mut report),
+                Ok(Some(Ok(_))) => {}
+                Ok(Some(Err(refused))) => {
+                    report.record_processed(1, 1);
+                    report.record_refusal(refused);
+                }
+                Ok(None) => return Ok(ImportReport { dump: file.into_dump_report(), ..report }),
                 Err(error) => {
                     let reason = error.message().unwrap_or_default();
                     let progress_text = report.describe_progress(mode.is_dry_run());
@@ -224,16 +239,23 @@ struct ImportChunk {
     key_count: u64,
     /// The total number of siblings in the entries.
     value_count: u64,
-    /// The byte offset of the first entry in the source file.
-    offset: u64,
+    /// The byte offset of the first entry in the source file, if an import can resume there.
+    offset: Option<u64>,
 }
 
 impl ImportChunk {
-    fn new(file: &ExportFile) -> Self {
+    fn new(file: &Source<'_>, offset: u64) -> Self {
         let mut bytes = Vec::new();
         let header = ExportHeader { prefix: Vec::new(), ..file.header.clone() };
         let writer = ExportWriter::start(&header, &mut bytes);
-        Self { bytes, writer, entry_count: 0, key_count: 0, value_count: 0, offset: file.offset() }
+        Self {
+            bytes,
+            writer,
+            entry_count: 0,
+            key_count: 0,
+            value_count: 0,
+            offset: (!file.is_dump()).then_some(offset),
+        }
     }
 
     fn is_full(&self) -> bool {
@@ -271,10 +293,11 @@ impl ImportChunk {
         self.writer.finish(&Default::default(), &[], &mut self.bytes);
         let imported = import_with_retry(&remote.client, self.bytes.into(), mode).await.map_err(|error| {
             let reason = error.message().unwrap_or_default();
-            let (progress_text, offset) = (report.describe_progress(mode.is_dry_run()), self.offset);
+            let progress_text = report.describe_progress(mode.is_dry_run());
+            let describe = |offset| (format!(" at byte {offset}"), format!(", from the beginning or with --from {offset}"));
+            let (position, start) = self.offset.map(describe).unwrap_or_default();
             CliError::Failed(format!(
-                "the import stopped at byte {offset}: {reason}. Progress so far: {progress_text}. Run it \
-                 again, from the beginning or with --from {offset}: {}",
+                "the import stopped{position}: {reason}. Progress so far: {progress_text}. Run it again{start}: {}",
                 rerun_note(matches!(mode, ImportMode::Restore { .. }))
             ))
         })?;
@@ -288,7 +311,7 @@ impl ImportChunk {
 /// `--yes` is set, a dry run first finds the destructive changes for the user to confirm.
 async fn restore(job: &ImportJob<'_>, arguments: &FromExportArgs) -> Result<ImportReport, CliError> {
     if arguments.dry_run || !arguments.yes {
-        let preview = restore_pass(job, arguments.delete_added, /* dry_run */ true).await?;
+        let preview = restore_pass(job, /* dry_run */ true).await?;
         if arguments.dry_run {
             return Ok(preview);
         }
@@ -296,27 +319,29 @@ async fn restore(job: &ImportJob<'_>, arguments: &FromExportArgs) -> Result<Impo
             output::confirm(arguments.yes, /* require_yes_without_terminal */ true, &prompt)?;
         }
     }
-    restore_pass(job, arguments.delete_added, /* dry_run */ false).await
+    restore_pass(job, /* dry_run */ false).await
 }
 
-/// Runs one pass of a restore. With `delete_added`, it then deletes the keys that are in the cluster but not
+/// Runs one pass of a restore. With `--delete-added`, it then deletes the keys that are in the cluster but not
 /// in the export.
-async fn restore_pass(
-    job: &ImportJob<'_>,
-    delete_added: bool,
-    dry_run: bool,
-) -> Result<ImportReport, CliError> {
+async fn restore_pass(job: &ImportJob<'_>, dry_run: bool) -> Result<ImportReport, CliError> {
     // To save memory, remember only the token (the 64-bit hash) of each exported key. In the unlikely case
     // that an added key has the same token as an exported key, the added key is kept.
     let mut exported_tokens: HashSet<Token> = HashSet::new();
     let record_token = |entry: &ExportEntry| {
-        if delete_added {
+        if job.deletes_added {
             exported_tokens.insert(entry.key.token());
         }
         true
     };
     let mut report = job.send_entries(ImportMode::Restore { dry_run }, record_token).await?;
-    if delete_added {
+    if job.deletes_added {
+        if report.dump.as_ref().is_some_and(|dump| dump.is_partial) {
+            return Err(CliError::Failed(format!(
+                "etcd has more keys than this file, so none was deleted: run etcdctl without --limit. Progress so far: {}",
+                report.describe_progress(dry_run)
+            )));
+        }
         let listing = Listing {
             range: KeyRange::prefix(report.prefix.clone()),
             show: Show::Keys,
@@ -430,6 +455,8 @@ pub(crate) struct ImportReport {
     added_keys_deleted: u64,
     /// The number of access tokens in the export, which are never imported.
     tokens_skipped: u64,
+    #[serde(flatten)]
+    dump: Option<DumpReport>,
     /// The prefix that the import covered.
     #[serde(skip)]
     prefix: Vec<u8>,
@@ -516,8 +543,12 @@ impl ImportReport {
                 lines.push(format!("{} {label}", pluralize(count, "value", "values")));
             }
         };
-        add_line(*newer, "skipped: replaced since the export; pass --restore to overwrite the newer values");
-        add_line(*deleted, "skipped: deleted since the export; pass --bring-back to write deleted values");
+        let (replaced, when) = match self.dump {
+            Some(_) => ("the key has another value", "in this cluster"),
+            None => ("replaced since the export", "since the export"),
+        };
+        add_line(*newer, &format!("skipped: {replaced}; pass --restore to overwrite the newer values"));
+        add_line(*deleted, &format!("skipped: deleted {when}; pass --bring-back to write deleted values"));
         add_line(*expired, "skipped: expired");
         let not_refused = self.written_count() + self.outcomes.there + newer + deleted + expired;
         add_line(self.total_values.saturating_sub(not_refused), "skipped: refused");
@@ -529,6 +560,8 @@ impl ImportReport {
             let (verb, keys) = (if dry_run { "to be deleted" } else { "deleted" }, self.added_keys_deleted);
             lines.push(format!("{verb}: {} added since the export", pluralize(keys, "key", "keys")));
         }
+        let warnings = self.dump.iter().flat_map(DumpReport::warnings);
+        lines.extend(warnings.map(|line| screen.paint(Colour::Yellow, &line)));
         lines.extend(refused.iter().map(|refusal| {
             screen.paint(Colour::Red, &sanitize(&format!("refused: {}: {}", refusal.key, refusal.reason)))
         }));

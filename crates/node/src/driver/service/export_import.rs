@@ -6,10 +6,11 @@ use std::time::Duration;
 use api::{Changed, DRY_RUN_CHANGES_MAX, Imported, Refused};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use gossip::requests::coordinator::WriteLimitError;
 use gossip::requests::import::{ImportOptions, ImportStatus, ImportedEntry, import_entry};
 use gossip::requests::operations::{EntryEditor, OperationError};
 use merkle::RangeDigest;
-use model::{EXPORT_RANGE_COUNT, Entry, ExportEntry, ExportHeader, ExportWriter, Key, Sibling};
+use model::{EXPORT_RANGE_COUNT, Entry, ExportEntry, ExportHeader, ExportWriter, Key, Kind, Sibling};
 use service::{ExportStream, ImportRequest, ServiceError};
 use storage::{ListingQuery, ListingRow, Seq, Store, StoreError};
 use tokio::sync::mpsc;
@@ -321,8 +322,11 @@ impl Importer {
             let Some(outcome) = outcomes.get_mut(index).filter(|_| !needs_reservation) else {
                 return stored_entry;
             };
-            let import =
-                |editor: &EntryEditor<'_>| import_entry(&stored_entry, exported, self.options, editor);
+            let import = |editor: &EntryEditor<'_>| {
+                let imported = import_entry(&stored_entry, exported, self.options, editor)?;
+                self.check_dry_run(exported, &imported.statuses, editor.limits.value_bytes_max)
+                    .map(|()| imported)
+            };
             match with_coordinator(&self.write.serving, |coordinator| coordinator.with_editor(import)) {
                 Ok(ImportedEntry { statuses, entry: new_entry }) => {
                     *outcome = Some(Ok(EntryOutcome { statuses, is_changed: new_entry.is_some() }));
@@ -336,6 +340,23 @@ impl Importer {
             }
         });
         (outcomes, result.map(|()| store.last_seq()))
+    }
+
+    /// Fails if a real import would refuse one of the values because of its size.
+    fn check_dry_run(
+        &self,
+        exported: &Entry,
+        statuses: &[ImportStatus],
+        max: usize,
+    ) -> Result<(), OperationError> {
+        let values = exported.siblings().iter().filter(|sibling| sibling.kind() != Kind::ResetMarker);
+        for (sibling, status) in values.zip(statuses).filter(|_| self.options.dry_run) {
+            let bytes = sibling.value().len();
+            if sibling.kind() == Kind::Plain && self.options.should_import(*status) && bytes > max {
+                return Err(WriteLimitError::ValueTooLarge { bytes, max }.into());
+            }
+        }
+        Ok(())
     }
 
     fn count_sibling(&mut self, status: ImportStatus) {
