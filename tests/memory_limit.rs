@@ -108,7 +108,7 @@ fn peak_mib(node: &Node) -> u64 {
 fn classify(start: &[u8]) -> String {
     match String::from_utf8_lossy(start) {
         text if text.starts_with("HTTP/1.1 2") || text.starts_with(['$', '*', '+', ':']) => "served".into(),
-        text if text.starts_with("HTTP/1.1 503") || text.starts_with("-ERR this node is at capacity") => {
+        text if text.starts_with("HTTP/1.1 503") || text.starts_with("-UNAVAILABLE this node is at") => {
             "rejected".into()
         }
         text => format!("unexpected: {text:?}"),

@@ -135,7 +135,7 @@ fn export_restores_a_set_that_merging_has_taken_beyond_the_limit() {
     let file = source.temp_dir().join("export").display().to_string();
     run_cli(source.api(0), &["export", &file]).expect_code(0);
     run_cli(target.api(0), &["import", &file]).expect_code(0);
-    client.expect(&[("SCARD set", "1200"), ("SADD set more", "ERR*"), ("SREM set 0-0", "1")]);
+    client.expect(&[("SCARD set", "1200"), ("SADD set more", "REFUSED*"), ("SREM set 0-0", "1")]);
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn scan_returns_every_key_once() {
 #[test]
 fn flushing_the_whole_store_needs_a_setting() {
     let (mut cluster, address, mut client) = start_node(&[]);
-    let refusal = "ERR this would delete every key*";
+    let refusal = "REFUSED this would delete every key*";
     client.expect(&[
         ("MSET a 1 redis/1/b 2 redis/10/c 3", "OK"),
         ("FLUSHDB", refusal),

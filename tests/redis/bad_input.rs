@@ -18,21 +18,21 @@ fn invalid_commands_change_nothing() {
     client.expect(&[
         ("NOSUCH a\r\n+OK", "ERR unknown command 'NOSUCH'*"),
         ("NO\r\n+OK", "ERR unknown command 'NO  +OK'*"),
-        ("EVAL x 0", "ERR unknown command 'EVAL'. Mangrove runs no scripts*"),
-        ("WATCH max", "ERR unknown command 'WATCH'. Members accept writes independently*"),
+        ("EVAL x 0", "REFUSED unknown command 'EVAL'. Mangrove runs no scripts*"),
+        ("WATCH max", "REFUSED unknown command 'WATCH'. Members accept writes independently*"),
         ("GET", "ERR wrong number of arguments for 'get' command"),
         ("INCR hash", "WRONGTYPE*"),
         ("INCR max", "ERR increment or decrement would overflow"),
         ("SET a 1 EX 99999999999", "ERR invalid expire time*"),
-        (&format!("MSET a 1 {long_key} 2"), "ERR a key must have 1 to 1024 bytes*"),
-        (&format!("MSET a 1 b {large_value}"), "ERR a value, hash or set may have at most 8192 bytes*"),
-        (&format!("HSET hash b {half_value}"), "ERR a value, hash or set may have at most 8192 bytes*"),
-        (&format!("SADD a {long_key}"), "ERR a field name or an element may have at most 1024 bytes"),
-        ("SADD full one-more", "ERR a key may have at most 1024*"),
+        (&format!("MSET a 1 {long_key} 2"), "REFUSED a key must have 1 to 1024 bytes*"),
+        (&format!("MSET a 1 b {large_value}"), "REFUSED a value, hash or set may have at most 8192 bytes*"),
+        (&format!("HSET hash b {half_value}"), "REFUSED a value, hash or set may have at most 8192 bytes*"),
+        (&format!("SADD a {long_key}"), "REFUSED a field name or an element may have at most 1024 bytes"),
+        ("SADD full one-more", "REFUSED a key may have at most 1024*"),
         ("MSET a 1 \0mangrove/x 2", "NOPERM*"),
         ("MULTI", "OK"),
         ("SET a 1", "QUEUED"),
-        (&format!("SET b {large_value}"), "ERR*"),
+        (&format!("SET b {large_value}"), "REFUSED*"),
         ("EXEC", "EXECABORT*"),
     ]);
     client.expect(&[
@@ -41,6 +41,11 @@ fn invalid_commands_change_nothing() {
         ("HLEN hash", "1"),
         ("SREM full 0", "1"),
     ]);
+    assert!(client.call("SADD full a b").ends_with("(key 'full')"));
+    assert!(client.call("RESTORE a 0 x").contains("docs/migration.md"));
+    client
+        .expect(&[(&format!("CONFIG GET{}", " a".repeat(257)), "ERR 'config|get' takes at most 256 names")]);
+    assert_eq!(metric(&cluster, "mangrove_redis_server_errors_total"), 0.0);
     assert_eq!(metric(&cluster, "mangrove_redis_errors_total{prefix=\"WRONGTYPE\"}"), 1.0);
 }
 
@@ -71,10 +76,10 @@ fn requests_and_replies_are_limited_in_size() {
     let value = "v".repeat(1 << 20);
     client.expect(&[
         (&format!("SET large {value}"), "OK"),
-        (&format!("MGET{}", " large".repeat(33)), "ERR the reply would exceed*"),
+        (&format!("MGET{}", " large".repeat(33)), "REFUSED the reply would exceed*"),
         (
             &format!("MSET{}", format!(" a {value}").repeat(33)),
-            "ERR a command or transaction may have at most*",
+            "REFUSED a command or transaction may have at most*",
         ),
     ]);
     // A value that cannot be returned is not deleted.
@@ -92,7 +97,7 @@ fn requests_and_replies_are_limited_in_size() {
     }
     assert!(
         replies[40] == "QUEUED"
-            && replies.iter().any(|reply| reply.starts_with("ERR this node is at capacity")),
+            && replies.iter().any(|reply| reply.starts_with("UNAVAILABLE this node is at capacity")),
         "{replies:?}"
     );
     holders[1].expect(&[("EXEC", "EXECABORT*")]);
@@ -117,7 +122,7 @@ fn overload_never_moves_a_write_out_of_its_database_or_transaction() {
         let failure = replies
             .take(100_000)
             .take_while(|replies| {
-                refusals += usize::from(replies[3].starts_with("ERR this node is at capacity"));
+                refusals += usize::from(replies[3].starts_with("UNAVAILABLE this node is at capacity"));
                 refusals < 20
             })
             .find(|replies| replies[..3] != ["OK"; 3]);

@@ -44,7 +44,7 @@ impl Database {
     pub fn key(self, name: Bytes) -> Result<Key, CommandError> {
         let bytes = if self.is_whole_store() { name } else { self.prefix(&name).into() };
         Key::new(bytes).map_err(|_| {
-            CommandError::new(format!(
+            CommandError::refused(format!(
                 "a key must have 1 to {KEY_BYTES_MAX} bytes, including the prefix of its database"
             ))
         })

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use model::Key;
 use service::{AccessError, ServiceError};
 
 /// The first word of an error reply, from which clients choose their exception.
@@ -16,12 +17,28 @@ pub(crate) enum ErrorPrefix {
     ExecAbort,
     Loading,
     OutOfSpace,
+    /// Redis would have run the command, but Mangrove does not. phpredis turns `ERR` into `false`, which libraries take
+    /// for a result, whereas it raises an exception for a prefix that it does not know.
+    Refused,
+    /// The node has failed to run a valid command. This is not `ERR` for the same reason.
+    Unavailable,
 }
 
 impl ErrorPrefix {
     /// The prefixes, in the order of the variants.
-    pub const NAMES: [&str; 9] =
-        ["ERR", "WRONGTYPE", "NOAUTH", "NOPERM", "WRONGPASS", "NOPROTO", "EXECABORT", "LOADING", "OOM"];
+    pub const NAMES: [&str; 11] = [
+        "ERR",
+        "WRONGTYPE",
+        "NOAUTH",
+        "NOPERM",
+        "WRONGPASS",
+        "NOPROTO",
+        "EXECABORT",
+        "LOADING",
+        "OOM",
+        "REFUSED",
+        "UNAVAILABLE",
+    ];
 
     pub fn name(self) -> &'static str {
         Self::NAMES.get(self as usize).copied().unwrap_or_default()
@@ -33,6 +50,8 @@ impl ErrorPrefix {
 pub(crate) struct CommandError {
     pub prefix: ErrorPrefix,
     pub message: Cow<'static, str>,
+    /// Whether the node is at fault, and not the client.
+    pub is_server_failure: bool,
 }
 
 impl CommandError {
@@ -41,7 +60,26 @@ impl CommandError {
     }
 
     pub fn with_prefix(prefix: ErrorPrefix, message: impl Into<Cow<'static, str>>) -> Self {
-        Self { prefix, message: message.into() }
+        let is_server_failure =
+            matches!(prefix, ErrorPrefix::Loading | ErrorPrefix::OutOfSpace | ErrorPrefix::Unavailable);
+        Self { prefix, message: message.into(), is_server_failure }
+    }
+
+    pub fn refused(message: impl Into<Cow<'static, str>>) -> Self {
+        Self::with_prefix(ErrorPrefix::Refused, message)
+    }
+
+    pub fn unavailable(message: impl Into<Cow<'static, str>>) -> Self {
+        Self::with_prefix(ErrorPrefix::Unavailable, message)
+    }
+
+    /// Names the key that has reached a limit, because the errors of a bulk load appear without their commands.
+    pub fn naming(mut self, key: Option<&Key>) -> Self {
+        if let Some(key) = key.filter(|_| self.prefix == ErrorPrefix::Refused) {
+            self.message =
+                format!("{} (key '{}')", self.message, excerpt(key.as_bytes()).escape_debug()).into();
+        }
+        self
     }
 
     pub fn syntax() -> Self {
@@ -57,7 +95,7 @@ impl CommandError {
     }
 
     pub fn overloaded() -> Self {
-        Self::new("this node is at capacity; try again, or use another node")
+        Self::unavailable("this node is at capacity; try again, or use another node")
     }
 
     pub fn unauthenticated() -> Self {
@@ -95,13 +133,13 @@ impl From<ServiceError> for CommandError {
             ServiceError::NotAnInteger => Self::not_an_integer(),
             ServiceError::CounterOverflow => Self::new("increment or decrement would overflow"),
             ServiceError::BadTtl { reason } => Self::new(format!("invalid expire time: {reason}")),
-            ServiceError::ValueTooLarge { limit_bytes } => Self::new(format!(
+            ServiceError::ValueTooLarge { limit_bytes } => Self::refused(format!(
                 "a value, hash or set may have at most {limit_bytes} bytes, as set by --value-bytes-max"
             )),
-            ServiceError::TooManyComponents { limit } => Self::new(format!(
+            ServiceError::TooManyComponents { limit } => Self::refused(format!(
                 "a key may have at most {limit} fields, elements or counter contributions; use one key per item"
             )),
-            ServiceError::ContextTooLarge { limit } => Self::new(format!(
+            ServiceError::ContextTooLarge { limit } => Self::unavailable(format!(
                 "more than {limit} runs of members have written this key since garbage collection last advanced; see mangrove status"
             )),
             ServiceError::NotReady { reason } => {
@@ -112,15 +150,18 @@ impl From<ServiceError> for CommandError {
                 "command not allowed when the disk is nearly full; nothing is evicted, so delete keys or add space",
             ),
             ServiceError::WritesStopped { reason } | ServiceError::DiskStalled { reason } => {
-                Self::new(format!(
+                Self::unavailable(format!(
                     "this node cannot write to its disk, and the command may or may not take effect: {reason}"
                 ))
             }
             ServiceError::Internal { reason } => {
                 tracing::warn!(reason, "a Redis command failed");
-                Self::new("internal error; the node's log has the details")
+                Self::unavailable("internal error; the node's log has the details")
             }
-            error => Self::new(error.to_string()),
+            ServiceError::MembersOutdated { .. }
+            | ServiceError::TooManyWatches { .. }
+            | ServiceError::Timeout { .. } => Self::unavailable(error.to_string()),
+            error => Self::refused(error.to_string()),
         }
     }
 }

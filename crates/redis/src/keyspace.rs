@@ -111,7 +111,7 @@ impl<S: Service> Keyspace<'_, S> {
         if is_destructive { Ok(self.output.admit_unchecked(reply)) } else { self.output.admit(reply) }
     }
 
-    async fn apply(&mut self, key: Key, operation: Operation) -> Result<Outcome, ServiceError> {
+    async fn apply(&mut self, key: Key, operation: Operation) -> Result<Outcome, CommandError> {
         let outcome = self.update(key, vec![operation]).await?.pop();
         outcome.ok_or_else(|| ServiceError::Internal { reason: "an update has no outcome".into() })?
     }
@@ -120,16 +120,18 @@ impl<S: Service> Keyspace<'_, S> {
         &mut self,
         key: Key,
         operations: Vec<Operation>,
-    ) -> Result<Vec<Result<Outcome, ServiceError>>, ServiceError> {
+    ) -> Result<Vec<Result<Outcome, CommandError>>, CommandError> {
         self.read_memory = None;
         // An update rarely waits, so a long pipeline would otherwise keep other connections from running.
         consume_budget().await;
+        let named_key = operations.iter().any(grows_collection).then(|| key.clone());
         let request =
             UpdateRequest { key, operations, options: WriteOptions::default(), describes_key: false };
         let pending = self.server.service.start_update(self.access, request).await?;
         self.output.hold_for(pending.acknowledgement);
         self.read_memory = pending.memory;
-        Ok(pending.response.outcomes)
+        let to_error = |error| CommandError::from(error).naming(named_key.as_ref());
+        Ok(pending.response.outcomes.into_iter().map(|outcome| outcome.map_err(to_error)).collect())
     }
 
     /// Copies a value, and then deletes the original unless another client has changed it meanwhile.
@@ -209,7 +211,7 @@ impl<S: Service> Keyspace<'_, S> {
 
     async fn flush(&mut self, database: Database) -> Result<Reply, CommandError> {
         if database.is_whole_store() && !self.server.options.allows_flush_all {
-            return Err(CommandError::new(
+            return Err(CommandError::refused(
                 "this would delete every key of the cluster, including those written over HTTP; use FLUSHDB on a database \
                  from 1 to 15, or start the node with --redis-flush-all",
             ));
@@ -226,4 +228,8 @@ impl<S: Service> Keyspace<'_, S> {
 
 fn returns_removed_value(operation: &Operation) -> bool {
     operation.returns_previous && matches!(operation.action, Action::Delete | Action::Replace { .. })
+}
+
+fn grows_collection(operation: &Operation) -> bool {
+    matches!(operation.action, Action::SetFields(_) | Action::AddElements(_))
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use service::Histogram;
 
 use crate::commands::{COMMANDS, command_names};
-use crate::error::ErrorPrefix;
+use crate::error::{CommandError, ErrorPrefix};
 
 /// The statistics since the process started.
 #[derive(Debug)]
@@ -14,6 +14,7 @@ pub struct Metrics {
     connections: AtomicU64,
     commands: [AtomicU64; COMMANDS.len()],
     errors: [AtomicU64; ErrorPrefix::NAMES.len()],
+    server_errors: AtomicU64,
     /// The time to run each group of commands that arrived together, including the wait for the disk.
     pub durations: Histogram,
 }
@@ -24,6 +25,7 @@ impl Default for Metrics {
             connections: AtomicU64::new(0),
             commands: [const { AtomicU64::new(0) }; COMMANDS.len()],
             errors: Default::default(),
+            server_errors: AtomicU64::new(0),
             durations: Histogram::default(),
         }
     }
@@ -54,6 +56,11 @@ impl Metrics {
         ErrorPrefix::NAMES.into_iter().zip(load(&self.errors))
     }
 
+    /// Returns the number of error replies for which the node was at fault.
+    pub fn server_errors(&self) -> u64 {
+        self.server_errors.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn open_connection(self: &Arc<Self>) -> OpenConnection {
         self.connections.fetch_add(1, Ordering::Relaxed);
         OpenConnection(Arc::clone(self))
@@ -64,8 +71,9 @@ impl Metrics {
         increment(self.commands.get(index));
     }
 
-    pub(crate) fn record_error(&self, prefix: ErrorPrefix) {
-        increment(self.errors.get(prefix as usize));
+    pub(crate) fn record_error(&self, error: &CommandError) {
+        increment(self.errors.get(error.prefix as usize));
+        increment(error.is_server_failure.then_some(&self.server_errors));
     }
 }
 

@@ -79,7 +79,7 @@ impl Output {
     /// Checks that the current command's reply may grow by `size` bytes, and reserves the memory.
     pub fn reserve(&mut self, size: usize) -> Result<(), CommandError> {
         if self.current_bytes + size > REPLY_BYTES_MAX {
-            return Err(CommandError::new(format!(
+            return Err(CommandError::refused(format!(
                 "the reply would exceed {REPLY_BYTES_MAX} bytes; request fewer keys at a time"
             )));
         }
@@ -125,7 +125,7 @@ impl Output {
 
     fn record_errors(&self, reply: &Reply) {
         match reply {
-            Reply::Error(error) => self.metrics.record_error(error.prefix),
+            Reply::Error(error) => self.metrics.record_error(error),
             Reply::Array(replies) => replies.iter().for_each(|reply| self.record_errors(reply)),
             _ => {}
         }

@@ -19,6 +19,9 @@ const SMALL_REQUEST_BYTES_MAX: usize = 2 * ARGUMENT_OVERHEAD_BYTES;
 /// A greater length or argument count is a protocol error. Redis has the same limit on lengths.
 const DECLARED_LENGTH_MAX: usize = 512 * 1024 * 1024;
 
+const WRONG_TERMINATOR: ProtocolError =
+    ProtocolError::Malformed("a bulk string is longer than its declared length");
+
 /// The limits on one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
@@ -104,6 +107,9 @@ impl Parser {
             }
             let request = if end.is_none() {
                 self.partial_line.extend_from_slice(text);
+                if self.state == State::ArgumentEnd && self.partial_line != b"\r" {
+                    return Err(WRONG_TERMINATOR);
+                }
                 None
             } else if self.partial_line.is_empty() {
                 self.handle_line(text, limits)?
@@ -190,7 +196,7 @@ impl Parser {
                 }
             }
             (State::ArgumentEnd | State::Argument(_), _) => {
-                return Err(ProtocolError::Malformed("a bulk string is longer than its declared length"));
+                return Err(WRONG_TERMINATOR);
             }
         }
         Ok(None)
@@ -342,6 +348,8 @@ mod tests {
             "*1\r\n$-1\r\n",
             "*1\r\n$536870913\r\n",
             "*1\r\n$1\r\nab\r\n",
+            "*1\r\n$1\r\nab",
+            "*1\r\n$1\r\na\rb",
             "get \"a\n",
             "get 'a'b\n",
             &long_line,

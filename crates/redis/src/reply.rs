@@ -79,7 +79,7 @@ impl Reply {
         let is_resp3 = protocol == Protocol::Resp3;
         let (header, items) = match self {
             Self::Status(text) => return append(output, &[b"+", text.as_bytes()]),
-            Self::Error(CommandError { prefix, message }) => {
+            Self::Error(CommandError { prefix, message, .. }) => {
                 // The message may quote the client, and a line break in it would start another reply.
                 let message = message.replace(['\r', '\n'], " ");
                 return append(output, &[b"-", prefix.name().as_bytes(), b" ", message.as_bytes()]);

@@ -197,7 +197,8 @@ impl<S: Service> Session<S> {
             // A refused `EXEC` must end the transaction, or the client's next commands would be queued unnoticed.
             Err(error) if is_exec => {
                 self.transaction = None;
-                Err(transaction_aborted(&format!(": {}", error.message)))
+                let aborted = transaction_aborted(&format!(": {}", error.message));
+                Err(CommandError { is_server_failure: error.is_server_failure, ..aborted })
             }
             Err(error) => {
                 self.fail_transaction();
@@ -207,6 +208,7 @@ impl<S: Service> Session<S> {
         if let Err(CommandError {
             prefix: ErrorPrefix::NoAuth | ErrorPrefix::NoPerm | ErrorPrefix::WrongPass,
             message,
+            ..
         }) = &result
         {
             self.log_refusal(message);
@@ -439,7 +441,7 @@ impl<S: Service> Session<S> {
 }
 
 fn request_too_long() -> CommandError {
-    CommandError::new(format!(
+    CommandError::refused(format!(
         "a command or transaction may have at most {REQUEST_BYTES_MAX} bytes, counting {ARGUMENT_OVERHEAD_BYTES} more for each argument"
     ))
 }

@@ -106,6 +106,8 @@ table! {
             "Commands received on the Redis port. A command is absent until its first use.";
         REDIS_ERRORS Counter "mangrove_redis_errors_total" ["prefix"]
             "Error replies on the Redis port, by their first word.";
+        REDIS_SERVER_ERRORS Counter "mangrove_redis_server_errors_total" []
+            "Redis commands that failed because of the node, and not because of their client. A failed PING does not count.";
         REDIS_PIPELINE_DURATION Histogram "mangrove_redis_pipeline_duration_seconds" []
             "Time to run the Redis commands that arrived together, including the wait for the disk.";
         WATCHES Gauge "mangrove_watches" [] "Open watches and long polls.";

@@ -39,7 +39,7 @@ fn to_bulks(items: impl IntoIterator<Item = Bytes>) -> Vec<Reply> {
 /// Names have the same limit as over HTTP. It also bounds the time to match them against a pattern.
 fn check_name(name: &Bytes) -> Result<(), CommandError> {
     if name.len() > KEY_BYTES_MAX {
-        return Err(CommandError::new(format!(
+        return Err(CommandError::refused(format!(
             "a field name or an element may have at most {KEY_BYTES_MAX} bytes"
         )));
     }

@@ -127,6 +127,8 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     }),
 ];
 
+const NAMES_MAX: usize = 256;
+
 /// Each command that has subcommands, a subcommand, and its number of arguments. The number of names is limited, because
 /// each costs far more memory than its bytes. `COMMAND DOCS` is missing so that redis-cli uses its own help texts.
 const SUBCOMMANDS: [(&str, &str, RangeInclusive<usize>); 8] = [
@@ -135,9 +137,9 @@ const SUBCOMMANDS: [(&str, &str, RangeInclusive<usize>); 8] = [
     ("client", "setinfo", 2..=2),
     ("client", "id", 0..=0),
     ("command", "count", 0..=0),
-    ("command", "info", 0..=256),
+    ("command", "info", 0..=NAMES_MAX),
     ("command", "list", 0..=0),
-    ("config", "get", 1..=256),
+    ("config", "get", 1..=NAMES_MAX),
 ];
 
 const fn spec(
@@ -182,6 +184,9 @@ fn check_subcommand(command: &str, request: &[Bytes]) -> Result<(), CommandError
     let ([_, requested, arguments @ ..], Some(_)) = (request, supported().next()) else { return Ok(()) };
     match supported().find(|(_, name, _)| name.as_bytes().eq_ignore_ascii_case(requested)) {
         Some((_, _, counts)) if counts.contains(&arguments.len()) => Ok(()),
+        Some((_, name, counts)) if *counts.end() == NAMES_MAX && arguments.len() > NAMES_MAX => {
+            Err(CommandError::new(format!("'{command}|{name}' takes at most {NAMES_MAX} names")))
+        }
         Some((_, name, _)) => Err(CommandError::wrong_arity(&format!("{command}|{name}"))),
         None => {
             Err(unsupported::explain_subcommand(command, requested, supported().map(|(_, name, _)| *name)))

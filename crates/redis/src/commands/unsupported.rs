@@ -2,15 +2,15 @@
 
 use crate::error::{CommandError, excerpt};
 
-/// Groups of commands, each with its explanation.
-const EXPLANATIONS: &[(&str, &str)] = &[
+/// Groups of commands on data, each with its explanation. A client that ignores their refusal loses writes.
+const DATA_COMMANDS: &[(&str, &str)] = &[
     (
         "eval evalsha eval_ro evalsha_ro script function fcall fcall_ro",
         "Mangrove runs no scripts, because a script cannot be atomic across members. Use MULTI for commands on one key, \
          and a store with a leader for locks",
     ),
     (
-        "watch unwatch",
+        "watch",
         "Members accept writes independently, so none can guarantee that a key is unchanged. Use INCR, HSET or SADD, \
          whose concurrent writes merge",
     ),
@@ -40,14 +40,10 @@ const EXPLANATIONS: &[(&str, &str)] = &[
         "sinter sunion sdiff sinterstore sunionstore sdiffstore smove",
         "A command works on one set at a time. Use SMEMBERS or SISMEMBER, and combine the results in the client",
     ),
-    (
-        "cluster sentinel replicaof slaveof role psync sync readonly readwrite failover",
-        "Every member has all keys and accepts writes. Connect to any member as to a standalone server",
-    ),
     ("wait waitaof", "A reply confirms a write on one member. Use the HTTP parameter w to wait for more"),
     (
-        "save bgsave bgrewriteaof lastsave dump restore migrate",
-        "Every write goes to disk. Use mangrove export and mangrove import for backups",
+        "dump restore migrate",
+        "Mangrove does not use the RDB format. To copy data from Redis, follow docs/migration.md",
     ),
     ("msetnx", "Nothing is atomic across keys. Use SETNX for each key"),
     ("renamenx", "Nothing is atomic across keys. Use RENAME"),
@@ -58,17 +54,41 @@ const EXPLANATIONS: &[(&str, &str)] = &[
         "hexpire hpexpire hexpireat hpexpireat httl hpttl hpersist",
         "A field has no TTL of its own. Use EXPIRE for the whole key",
     ),
+];
+
+/// Groups of other commands, which clients often try and can do without.
+const SERVER_COMMANDS: &[(&str, &str)] = &[
+    (
+        "cluster sentinel role failover",
+        "Every member has all keys and accepts writes. Connect to any member as to a standalone server",
+    ),
+    (
+        "replicaof slaveof",
+        "Mangrove cannot replicate from Redis. To copy data from Redis, follow docs/migration.md",
+    ),
+    (
+        "save bgsave bgrewriteaof lastsave sync psync replconf",
+        "Every write goes to disk, and there is no RDB file. Use mangrove export for backups",
+    ),
+    ("monitor", "A node sees only its own clients' commands. Use mangrove watch to see all changes"),
+    ("unwatch", "Mangrove has no WATCH"),
     ("acl", "Access tokens hold the permissions. Use mangrove token"),
 ];
 
+const GENERAL_EXPLANATION: &str =
+    "Mangrove supports the common commands for strings, counters, hashes and sets. COMMAND LIST names them";
+
 pub(super) fn explain(name: &[u8]) -> CommandError {
     let is_listed = |names: &str| names.split(' ').any(|listed| listed.as_bytes().eq_ignore_ascii_case(name));
-    let explanation = EXPLANATIONS.iter().find(|(names, _)| is_listed(names)).map_or(
-        "Mangrove supports the common commands for strings, counters, hashes and sets. COMMAND LIST names them",
-        |(_, explanation)| explanation,
-    );
+    let find = |groups: &[(&str, &'static str)]| {
+        groups.iter().find(|(names, _)| is_listed(names)).map(|(_, explanation)| *explanation)
+    };
     // Clients recognize these first words, and some then fall back to other commands.
-    CommandError::new(format!("unknown command '{}'. {explanation}.", excerpt(name)))
+    let message = |explanation| format!("unknown command '{}'. {explanation}.", excerpt(name));
+    match find(DATA_COMMANDS) {
+        Some(explanation) => CommandError::refused(message(explanation)),
+        None => CommandError::new(message(find(SERVER_COMMANDS).unwrap_or(GENERAL_EXPLANATION))),
+    }
 }
 
 pub(super) fn explain_subcommand<'a>(

@@ -199,6 +199,7 @@ fn encode_redis_metrics(encoder: &mut MetricsEncoder, redis: &redis_api::Metrics
     encoder.write_value(&metric::REDIS_CONNECTIONS, redis.connections());
     encoder.write_series(&metric::REDIS_COMMANDS, redis.commands().map(|(name, count)| ([name], count)));
     encoder.write_series(&metric::REDIS_ERRORS, redis.errors().map(|(prefix, count)| ([prefix], count)));
+    encoder.write_value(&metric::REDIS_SERVER_ERRORS, redis.server_errors());
     encoder.write_histogram(&metric::REDIS_PIPELINE_DURATION, [([], &redis.durations)]);
 }
 
