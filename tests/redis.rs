@@ -256,3 +256,9 @@ fn notifications_report_changes_from_any_member() {
     while !resp2.read().unwrap().to_string().starts_with("[unsubscribe, __keyspace@2__:a, 0]") {}
     resp2.expect(&[("GET ab", "nil")]);
 }
+
+#[test]
+fn distant_expiry_is_shortened_to_a_hundred_years() {
+    let (_cluster, _, mut client) = start_node(&[]);
+    client.expect(&[("SET a 1 EXAT 253402300799", "OK"), ("TTL a", "31557*"), ("EXPIRE a 99999999999", "1")]);
+}

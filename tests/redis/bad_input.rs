@@ -23,7 +23,7 @@ fn invalid_commands_change_nothing() {
         ("GET", "ERR wrong number of arguments for 'get' command"),
         ("INCR hash", "WRONGTYPE*"),
         ("INCR max", "ERR increment or decrement would overflow"),
-        ("SET a 1 EX 99999999999", "ERR invalid expire time*"),
+        ("SET a 1 EX 9223372036854775807", "ERR invalid expire time*"),
         (&format!("MSET a 1 {long_key} 2"), "REFUSED a key must have 1 to 1024 bytes*"),
         (&format!("MSET a 1 b {large_value}"), "REFUSED a value, hash or set may have at most 8192 bytes*"),
         (&format!("HSET hash b {half_value}"), "REFUSED a value, hash or set may have at most 8192 bytes*"),

@@ -9,6 +9,9 @@ use crate::database::Database;
 use crate::error::{CommandError, excerpt};
 use crate::pattern::Pattern;
 
+/// The longest TTL that the store accepts, 100 years. Programs use later dates to mean "never", so those are shortened.
+const TTL_MAX: Duration = Duration::from_secs(36_525 * 24 * 60 * 60);
+
 /// The arguments that a command has not read yet.
 pub(super) struct Arguments {
     pub command: &'static str,
@@ -95,7 +98,7 @@ impl Arguments {
             ExpiryUnit::UnixMillis => Some(amount),
         };
         let remaining_ms = expiry_ms.ok_or_else(|| self.invalid_expiry())?.saturating_sub(now_ms);
-        Ok(Duration::from_millis(u64::try_from(remaining_ms).unwrap_or(0)))
+        Ok(Duration::from_millis(u64::try_from(remaining_ms).unwrap_or(0)).min(TTL_MAX))
     }
 
     /// Like [`Self::time_until`], for the commands that require a positive number.
