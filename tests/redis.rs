@@ -262,3 +262,23 @@ fn distant_expiry_is_shortened_to_a_hundred_years() {
     let (_cluster, _, mut client) = start_node(&[]);
     client.expect(&[("SET a 1 EXAT 253402300799", "OK"), ("TTL a", "31557*"), ("EXPIRE a 99999999999", "1")]);
 }
+
+#[test]
+fn prefix_confines_database_zero() {
+    let (mut cluster, address, mut client) = start_node(&["--redis-db0-prefix", "cache/"]);
+    let mut subscriber = RedisClient::connect(address);
+    subscriber.expect(&[("PSUBSCRIBE __keyspace*:?", "[psubscribe*")]);
+    cluster.api(0).put("h", "kept");
+    client.expect(&[("SET a 1", "OK")]);
+    assert_eq!(subscriber.read_text(), "[pmessage, __keyspace*:?, __keyspace@0__:a, set]");
+    cluster.assert_everywhere("cache/a", Some("1"));
+    cluster.api(0).put("redis/1/b", "2");
+    wait_for_reply(&mut client, "KEYS *", "[a]");
+    client.expect(&[("FLUSHALL", "REFUSED*"), ("FLUSHDB", "OK"), ("SET c 3", "OK")]);
+    assert_eq!(cluster.api(0).list_keys(""), ["cache/c", "h", "redis/1/b"]);
+    cluster.nodes[0].stop();
+    cluster.nodes[0].flags.push("--redis-flush-all".to_owned());
+    cluster.nodes[0].start_and_wait();
+    RedisClient::connect(address).expect(&[("FLUSHALL", "OK")]);
+    assert_eq!(cluster.api(0).list_keys(""), ["h"]);
+}

@@ -65,7 +65,7 @@ impl<S: Service> Keyspace<'_, S> {
                     self.server.service.count(self.access, KeyRange::prefix(database.prefix(b""))).await?;
                 Ok(Reply::Integer(count.cast_signed()))
             }
-            DataCommand::Flush(database) => self.flush(database).await,
+            DataCommand::Flush(databases) => self.flush(&databases).await,
         }
     }
 
@@ -201,7 +201,7 @@ impl<S: Service> Keyspace<'_, S> {
     ) -> Result<(), CommandError> {
         for key in keys {
             consume_budget().await;
-            let name = filter.database.name(key.as_bytes());
+            let name = filter.database.name(key.as_bytes()).unwrap_or_default();
             if filter.pattern.matches(name) {
                 names.push(self.output.admit(Reply::Bulk(Bytes::copy_from_slice(name)))?);
             }
@@ -209,18 +209,27 @@ impl<S: Service> Keyspace<'_, S> {
         Ok(())
     }
 
-    async fn flush(&mut self, database: Database) -> Result<Reply, CommandError> {
-        if database.is_whole_store() && !self.server.options.allows_flush_all {
-            return Err(CommandError::refused(
-                "this would delete every key of the cluster, including those written over HTTP; use FLUSHDB on a database \
-                 from 1 to 15, or start the node with --redis-flush-all",
-            ));
+    async fn flush(&mut self, databases: &[Database]) -> Result<Reply, CommandError> {
+        if !self.server.options.allows_flush_all {
+            if databases.iter().any(Database::is_whole_store) {
+                return Err(CommandError::refused(
+                    "this would delete every key of the cluster, including those written over HTTP; use FLUSHDB on a \
+                     database from 1 to 15, or start the node with --redis-db0-prefix or --redis-flush-all",
+                ));
+            }
+            if databases.len() > 1 {
+                return Err(CommandError::refused(
+                    "this would delete the keys of all databases; use FLUSHDB, or start the node with --redis-flush-all",
+                ));
+            }
         }
-        let mut range = KeyRange::prefix(database.prefix(b""));
-        while let Some(next) =
-            self.server.service.delete_range(self.access, range.clone(), u64::MAX).await?.next
-        {
-            range.start = Some(next.as_bytes().to_vec());
+        for database in databases {
+            let mut range = KeyRange::prefix(database.prefix(b""));
+            while let Some(next) =
+                self.server.service.delete_range(self.access, range.clone(), u64::MAX).await?.next
+            {
+                range.start = Some(next.as_bytes().to_vec());
+            }
         }
         Ok(Reply::OK)
     }

@@ -37,6 +37,7 @@ use service::{Service, ServiceHandle};
 use tokio::net::TcpListener;
 
 pub use self::commands::command_names;
+pub use self::database::is_valid_db0_prefix;
 pub use self::metrics::Metrics;
 
 /// The minimum time between two log lines about refused clients. The metrics still count every error.
@@ -45,8 +46,10 @@ const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// The settings of the port.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// Whether `FLUSHALL`, and `FLUSHDB` on database 0, may delete all keys.
+    /// Whether one command may delete the keys of all databases.
     pub allows_flush_all: bool,
+    /// The prefix of database 0. If it is empty, that database is the whole store.
+    pub db0_prefix: String,
     /// A group of pipelined commands needs one permit.
     pub limits: RequestLimits,
     pub metrics: Arc<Metrics>,

@@ -49,8 +49,8 @@ pub(crate) enum SubscriptionKind {
 struct Subscription {
     /// `None` for a subscription to one channel.
     pattern: Option<Pattern>,
-    /// `None` if the pattern does not name a database.
-    database: Option<Database>,
+    /// The databases whose channels may match, with database 0 last.
+    databases: Vec<Database>,
     events: EventStream,
 }
 
@@ -72,6 +72,7 @@ impl Subscriptions {
         &mut self,
         service: &ServiceHandle<S>,
         access: &Access,
+        selected: &Database,
         kind: SubscriptionKind,
         names: Vec<Bytes>,
     ) -> Result<Reply, CommandError> {
@@ -84,7 +85,7 @@ impl Subscriptions {
         }
         let mut opened = BTreeMap::new();
         for name in new_names {
-            opened.insert(name.clone(), Subscription::open(service, access, kind, name).await?);
+            opened.insert(name.clone(), Subscription::open(service, access, selected, kind, name).await?);
         }
         let verb = if kind == SubscriptionKind::Channel { "subscribe" } else { "psubscribe" };
         let confirm = |name: Bytes| {
@@ -144,6 +145,7 @@ impl Subscription {
     async fn open<S: Service>(
         service: &ServiceHandle<S>,
         access: &Access,
+        selected: &Database,
         kind: SubscriptionKind,
         name: &[u8],
     ) -> Result<Self, CommandError> {
@@ -151,9 +153,9 @@ impl Subscription {
         let literal = pattern.as_ref().map_or_else(|| name.to_vec(), Pattern::literal_prefix);
         let may_match_any_database =
             pattern.is_some() && CHANNEL_START.iter().zip(&literal).all(|(expected, byte)| expected == byte);
-        let (database, prefix) = match parse_channel(&literal) {
-            Some((database, key_name)) => (Some(database), database.prefix(key_name)),
-            None if may_match_any_database => (None, Vec::new()),
+        let (prefix, databases) = match parse_channel(&literal, selected) {
+            Some((database, key_name)) => (database.prefix(key_name), vec![database]),
+            None if may_match_any_database => (selected.common_prefix(), selected.all().rev().collect()),
             None => {
                 return Err(CommandError::new(
                     "only keyspace notifications are supported, because there is no PUBLISH; use a channel like __keyspace@0__:KEY",
@@ -164,20 +166,16 @@ impl Subscription {
             return Err(CommandError::new(format!("a key may have at most {KEY_BYTES_MAX} bytes")));
         }
         let request = WatchRequest { prefix, include_values: false, resume_after: None };
-        Ok(Self { pattern, database, events: service.watch(access, request, ENCODER).await? })
+        Ok(Self { pattern, databases, events: service.watch(access, request, ENCODER).await? })
     }
 
-    /// Returns the message for a change of `key`, if the subscription matches it. Database 0 contains the keys of all
+    /// Returns the message for a change of `key`, if the subscription matches it. Database 0 can contain the keys of all
     /// others, so a pattern that matches both channels of a key gets only the more specific one.
     fn message(&self, name: &Bytes, key: &[u8], event: &'static str) -> Option<Reply> {
-        let databases = match self.database {
-            Some(database) => [Some(database), None],
-            None => [Database::of_key(key), Some(Database::default())],
-        };
-        let to_channel = |database: Database| {
-            [format!("__keyspace@{}__:", database.number()).as_bytes(), database.name(key)].concat()
-        };
-        let mut channels = databases.into_iter().flatten().map(to_channel);
+        let mut channels = self.databases.iter().filter_map(|database| {
+            let key_name = database.name(key)?;
+            Some([format!("__keyspace@{}__:", database.number()).as_bytes(), key_name].concat())
+        });
         Some(Reply::Push(match &self.pattern {
             Some(pattern) => {
                 let channel = channels.find(|channel| pattern.matches(channel))?;
@@ -193,8 +191,8 @@ impl Subscription {
 }
 
 /// Splits `__keyspace@N__:NAME` into its database and name.
-fn parse_channel(channel: &[u8]) -> Option<(Database, &[u8])> {
+fn parse_channel<'a>(channel: &'a [u8], selected: &Database) -> Option<(Database, &'a [u8])> {
     let rest = channel.strip_prefix(CHANNEL_START)?;
     let (number, rest) = rest.split_at(rest.iter().position(|byte| *byte == b'_')?);
-    Some((Database::new(parse_integer(number)?)?, rest.strip_prefix(b"__:")?))
+    Some((selected.select(parse_integer(number)?)?, rest.strip_prefix(b"__:")?))
 }

@@ -77,7 +77,7 @@ impl<S: Service> Session<S> {
             address,
             id: server.last_client_id.fetch_add(1, Ordering::Relaxed) + 1,
             name: None,
-            database: Database::default(),
+            database: Database::zero(&server.options.db0_prefix),
             access_token: None,
             access: match service.requires_access_token() {
                 true => Err(CommandError::unauthenticated()),
@@ -175,7 +175,7 @@ impl<S: Service> Session<S> {
             Ok((spec, arguments)) => {
                 let request_bytes =
                     arguments.iter().map(|argument| argument.len() + ARGUMENT_OVERHEAD_BYTES).sum();
-                match spec.translate(arguments, self.database) {
+                match spec.translate(arguments, &self.database) {
                     Ok(Command::Data(DataCommand::Key(command)))
                         if self
                             .access
@@ -303,7 +303,7 @@ impl<S: Service> Session<S> {
     /// argument fails only its command.
     fn queue(&mut self, spec: &'static CommandSpec, arguments: Vec<Bytes>) -> Result<Reply, CommandError> {
         if let Some(transaction) = self.transaction.as_mut().filter(|transaction| !transaction.has_failed) {
-            match spec.translate(arguments.clone(), transaction.database) {
+            match spec.translate(arguments.clone(), &transaction.database) {
                 Ok(Command::Data(command)) => {
                     command.check_access(self.access.as_ref().map_err(Clone::clone)?)?
                 }
@@ -330,7 +330,7 @@ impl<S: Service> Session<S> {
         let mut replies = Vec::with_capacity(transaction.requests.len());
         let mut group: Vec<KeyCommand> = Vec::new();
         for (spec, arguments) in transaction.requests {
-            let command = spec.translate(arguments, self.database);
+            let command = spec.translate(arguments, &self.database);
             let extends_group = matches!(&command, Ok(Command::Data(DataCommand::Key(next)))
                 if group.len() < ATOMIC_COMMANDS_MAX && group.last().is_none_or(|last| last.key == next.key));
             if !extends_group {
@@ -398,7 +398,7 @@ impl<S: Service> Session<S> {
                 self.transaction = Some(Transaction {
                     requests: Vec::new(),
                     bytes: 0,
-                    database: self.database,
+                    database: self.database.clone(),
                     has_failed: false,
                 });
             }
@@ -407,7 +407,10 @@ impl<S: Service> Session<S> {
             }
             SessionCommand::Subscribe(kind, names) => {
                 let access = self.access.as_ref().map_err(Clone::clone)?;
-                return self.subscriptions.subscribe(&self.server.service, access, kind, names).await;
+                return self
+                    .subscriptions
+                    .subscribe(&self.server.service, access, &self.database, kind, names)
+                    .await;
             }
             SessionCommand::Unsubscribe(kind, names) => {
                 return Ok(self.subscriptions.unsubscribe(kind, names));

@@ -135,6 +135,15 @@ pub(super) const OPTIONAL_BIND_ADDRESS: Syntax<Option<SocketAddr>> = Syntax {
     format: |address| Some(address.map_or("off".to_owned(), |address| address.to_string())),
 };
 
+pub(super) const REDIS_PREFIX: Syntax<Option<String>> = Syntax {
+    value_name: "PREFIX",
+    parse: |text, _| match text {
+        "" => Some(None),
+        _ => redis_api::is_valid_db0_prefix(text).then(|| Some(text.to_owned())),
+    },
+    format: Clone::clone,
+};
+
 /// The address that the node advertises to its peers. The port defaults to the port of the `gossip` setting.
 pub(super) const ADVERTISED_ADDRESS: Syntax<Option<String>> = Syntax {
     value_name: "HOST:PORT",

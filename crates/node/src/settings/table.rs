@@ -34,8 +34,8 @@ use super::setting::{ImplicitDefault, Setting, SettingGroup};
 use super::syntax::{
     ACCESS_TOKEN, ADVERTISED_ADDRESS, BIND_ADDRESS, DIRECTORY, DURABILITY, DURATION, ENGINE, EVICTION_DELAY,
     FILE, FOLLOWER_SLOTS, FOUNDING_POLICY, HOST_NAMES, LIMIT, LOG_FORMAT, LOG_LEVEL, NODE_NAME, NODE_URL,
-    NODE_URLS, NUMBER, OPTIONAL_BIND_ADDRESS, OPTIONAL_SIZE, RATIO, REPAIR_METHOD, REPAIR_RATE, SCRUB_RATE,
-    SECRETS, SEEDS, SIZE, STALENESS_LIMIT, SWITCH, Syntax, URL, ZONE,
+    NODE_URLS, NUMBER, OPTIONAL_BIND_ADDRESS, OPTIONAL_SIZE, RATIO, REDIS_PREFIX, REPAIR_METHOD, REPAIR_RATE,
+    SCRUB_RATE, SECRETS, SEEDS, SIZE, STALENESS_LIMIT, SWITCH, Syntax, URL, ZONE,
 };
 use super::values::{NodeName, PATH_EXPECTED, in_range};
 use super::{
@@ -99,10 +99,22 @@ define_settings! {
             default: None,
         }
 
+        redis_db0_prefix: Option<String> {
+            summary: "The key prefix of Redis database 0",
+            details: "With a prefix, an application that clears database 0 cannot delete other keys. Use the same \
+                prefix on all nodes. Existing keys do not move.",
+            syntax: REDIS_PREFIX,
+            expected: "up to 256 letters, digits and -_./: that end with / or : and do not overlap redis/1/ to \
+                redis/15/, like redis/0/",
+            default: None,
+            default_help: "database 0 is the whole store",
+            example: "redis/0/",
+        }
+
         redis_flush_all: bool {
-            summary: "Allow the Redis commands FLUSHALL, and FLUSHDB on database 0",
-            details: "Both delete every key of the cluster, including those written over HTTP. Many frameworks \
-                send FLUSHDB to clear their cache.",
+            summary: "Allow the Redis commands FLUSHALL, and FLUSHDB on a database 0 that has no prefix",
+            details: "Without `redis_db0_prefix`, both delete every key of the cluster, including those written \
+                over HTTP. Many frameworks send FLUSHDB to clear their cache.",
             syntax: SWITCH,
             default: false,
         }

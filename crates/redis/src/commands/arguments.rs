@@ -41,7 +41,8 @@ impl Arguments {
     }
 
     pub fn key(&mut self) -> Result<Key, CommandError> {
-        self.database.key(self.bytes()?)
+        let name = self.bytes()?;
+        self.database.key(name)
     }
 
     pub fn integer(&mut self) -> Result<i64, CommandError> {

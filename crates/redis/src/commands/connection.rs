@@ -6,7 +6,6 @@ use model::parse_integer;
 use super::arguments::Arguments;
 use super::table::{self, COMMANDS, CommandSpec};
 use super::{Command, Hello, SessionCommand, Translated};
-use crate::database::Database;
 use crate::error::{CommandError, ErrorPrefix};
 use crate::pattern::Pattern;
 use crate::reply::{Protocol, Reply};
@@ -61,8 +60,9 @@ fn client_name(name: Bytes) -> Result<Bytes, CommandError> {
 }
 
 pub(super) fn select(mut arguments: Arguments) -> Translated {
+    let number = arguments.integer()?;
     let database =
-        Database::new(arguments.integer()?).ok_or_else(|| CommandError::new("DB index is out of range"))?;
+        arguments.database.select(number).ok_or_else(|| CommandError::new("DB index is out of range"))?;
     Ok(Command::Session(SessionCommand::Select(database)))
 }
 

@@ -94,13 +94,13 @@ pub(super) fn rename(mut arguments: Arguments) -> Translated {
 
 pub(super) fn keys(mut arguments: Arguments) -> Translated {
     Ok(Command::Data(DataCommand::Keys(KeyFilter {
-        database: arguments.database,
+        database: arguments.database.clone(),
         pattern: Pattern::parse(&arguments.bytes()?)?,
     })))
 }
 
 pub(super) fn scan(mut arguments: Arguments) -> Translated {
-    let (database, cursor) = (arguments.database, arguments.cursor()?);
+    let (database, cursor) = (arguments.database.clone(), arguments.cursor()?);
     let ScanOptions { pattern, type_name } = arguments.scan_options()?;
     Ok(Command::Data(DataCommand::Scan { cursor, filter: KeyFilter { database, pattern }, type_name }))
 }
@@ -109,13 +109,17 @@ pub(super) fn dbsize(arguments: Arguments) -> Translated {
     Ok(Command::Data(DataCommand::Count(arguments.database)))
 }
 
-pub(super) fn flushdb(mut arguments: Arguments) -> Translated {
+fn flush(databases: Vec<Database>, mut arguments: Arguments) -> Translated {
     match (arguments.keyword().as_deref(), arguments.remaining.len()) {
-        (None | Some("SYNC" | "ASYNC"), 0) => Ok(Command::Data(DataCommand::Flush(arguments.database))),
+        (None | Some("SYNC" | "ASYNC"), 0) => Ok(Command::Data(DataCommand::Flush(databases))),
         _ => Err(CommandError::syntax()),
     }
 }
 
+pub(super) fn flushdb(arguments: Arguments) -> Translated {
+    flush(vec![arguments.database.clone()], arguments)
+}
+
 pub(super) fn flushall(arguments: Arguments) -> Translated {
-    flushdb(Arguments { database: Database::default(), ..arguments })
+    flush(arguments.database.all().collect(), arguments)
 }

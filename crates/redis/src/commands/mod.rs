@@ -46,7 +46,7 @@ pub(crate) enum DataCommand {
         type_name: Option<Bytes>,
     },
     Count(Database),
-    Flush(Database),
+    Flush(Vec<Database>),
 }
 
 /// One operation on one key.
@@ -104,7 +104,9 @@ impl DataCommand {
                 access.check_prefix(Permission::Read, &filter.prefix())
             }
             Self::Count(database) => access.check_prefix(Permission::Read, &database.prefix(b"")),
-            Self::Flush(database) => access.check_prefix(Permission::Write, &database.prefix(b"")),
+            Self::Flush(databases) => databases
+                .iter()
+                .try_for_each(|database| access.check_prefix(Permission::Write, &database.prefix(b""))),
         }
     }
 }

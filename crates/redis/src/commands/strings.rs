@@ -153,7 +153,7 @@ pub(super) fn setnx(mut arguments: Arguments) -> Translated {
 }
 
 pub(super) fn mset(arguments: Arguments) -> Translated {
-    let database = arguments.database;
+    let database = arguments.database.clone();
     let to_command =
         |(name, value)| Ok(KeyCommand::new(database.key(name)?, replace(value, NewTtl::None), |_| Reply::OK));
     on_each_key(arguments.pairs()?.into_iter().map(to_command).collect::<Result<_, CommandError>>()?, |_| {

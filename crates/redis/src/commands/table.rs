@@ -200,10 +200,10 @@ impl CommandSpec {
     }
 
     /// Translates a request that passed [`look_up`].
-    pub fn translate(&self, request: Vec<Bytes>, database: Database) -> Translated {
+    pub fn translate(&self, request: Vec<Bytes>, database: &Database) -> Translated {
         let mut remaining = request.into_iter();
         remaining.next();
-        (self.translate)(Arguments { command: self.name, database, remaining })
+        (self.translate)(Arguments { command: self.name, database: database.clone(), remaining })
     }
 
     /// Returns the command's entry in the reply to `COMMAND`.

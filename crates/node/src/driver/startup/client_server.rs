@@ -77,6 +77,7 @@ pub(crate) fn spawn_server<S: Service>(
     let redis_port = redis.map(|(listener, metrics)| {
         let options = redis_api::Options {
             allows_flush_all: settings.redis_flush_all,
+            db0_prefix: settings.redis_db0_prefix.clone().unwrap_or_default(),
             limits: router_options.limits.clone(),
             metrics,
         };
