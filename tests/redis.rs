@@ -197,6 +197,14 @@ fn scan_returns_every_key_once() {
     found.sort();
     expected.sort();
     assert!(pages > 1 && found == expected, "{pages} pages, {} keys", found.len());
+    client.expect(&[
+        ("SCAN 0 COUNT 2000", "[0, [key:0, *"),
+        ("SELECT 2", "OK"),
+        ("SET a 1", "OK"),
+        ("SADD b 1", "1"),
+        ("SCAN 0", "[0, [a, b]]"),
+        ("SCAN 0 TYPE set", "[0, [b]]"),
+    ]);
 }
 
 #[test]

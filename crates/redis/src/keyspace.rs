@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api::{KeyRange, Show};
 use bytes::Bytes;
-use model::{Action, Condition, Key, NewTtl, Operation, Outcome};
+use model::{Action, Condition, Key, NewTtl, Operation, Outcome, ValueType};
 use service::{
     Access, ListRequest, ListRow, MemoryPermit, Service, ServiceError, UpdateRequest, WriteOptions,
 };
@@ -21,6 +21,10 @@ use crate::reply::Reply;
 
 /// The number of keys that `KEYS` reads at a time.
 const LIST_PAGE_KEYS: usize = 1_000;
+/// A greater `COUNT` of a `SCAN` is reduced to this.
+const SCAN_COUNT_MAX: usize = 10_000;
+/// One `SCAN` reads at most this many pages of the store.
+const SCAN_PAGES_MAX: usize = 64;
 
 /// The memory for each key of a command with several keys.
 const COMMAND_OVERHEAD_BYTES: usize = size_of::<KeyCommand>() + size_of::<Reply>();
@@ -59,7 +63,9 @@ impl<S: Service> Keyspace<'_, S> {
             }
             DataCommand::Rename { from, to } => self.rename(from, to).await,
             DataCommand::Keys(filter) => self.list(&filter).await,
-            DataCommand::Scan { cursor, filter, type_name } => self.scan(cursor, &filter, type_name).await,
+            DataCommand::Scan { cursor, filter, type_name, count } => {
+                self.scan(cursor, &filter, type_name, count).await
+            }
             DataCommand::Count(database) => {
                 let count =
                     self.server.service.count(self.access, KeyRange::prefix(database.prefix(b""))).await?;
@@ -157,40 +163,72 @@ impl<S: Service> Keyspace<'_, S> {
     async fn list(&mut self, filter: &KeyFilter) -> Result<Reply, CommandError> {
         let (mut range, mut names) = (KeyRange::prefix(filter.prefix()), Vec::new());
         loop {
-            let request = ListRequest {
-                range: range.clone(),
-                reverse: false,
-                delimiter: Vec::new(),
-                show: Show::Keys,
-                limit: LIST_PAGE_KEYS,
-            };
-            let page = self.server.service.list(self.access, request).await?;
-            let keys = page
-                .rows
-                .into_iter()
-                .filter_map(|row| if let ListRow::Key(key, _) = row { Some(key) } else { None });
-            self.collect_names(keys.collect(), filter, &mut names).await?;
-            let Some(next) = page.next_page_key else { return Ok(Reply::Array(names)) };
+            let (keys, next) = self.list_page(range.clone(), LIST_PAGE_KEYS).await?;
+            self.collect_names(keys, filter, &mut names).await?;
+            let Some(next) = next else { return Ok(Reply::Array(names)) };
             range.start = Some(next.as_bytes().to_vec());
         }
     }
 
+    /// Returns the first keys of a range, and the key at which the rest starts.
+    async fn list_page(
+        &mut self,
+        range: KeyRange,
+        limit: usize,
+    ) -> Result<(Vec<Key>, Option<Key>), CommandError> {
+        self.read_memory = None;
+        let request = ListRequest { range, reverse: false, delimiter: Vec::new(), show: Show::Keys, limit };
+        let page = self.server.service.list(self.access, request).await?;
+        self.read_memory = page.memory;
+        let keys = page
+            .rows
+            .into_iter()
+            .filter_map(|row| if let ListRow::Key(key, _) = row { Some(key) } else { None });
+        Ok((keys.collect(), page.next_page_key))
+    }
+
+    /// A cursor is a number, so it can only be a position in the hash order of the whole store. A prefix with few keys
+    /// needs no cursor, and is read from the key index instead.
     async fn scan(
         &mut self,
-        cursor: u64,
+        mut cursor: u64,
         filter: &KeyFilter,
         type_name: Option<Bytes>,
+        count: usize,
     ) -> Result<Reply, CommandError> {
-        let page = self.server.service.scan(self.access, filter.prefix(), cursor).await?;
-        let keys = page.keys.into_iter().filter_map(|(key, value_type)| {
-            type_name
-                .as_ref()
-                .is_none_or(|name| name.eq_ignore_ascii_case(value_type.name().as_bytes()))
-                .then_some(key)
-        });
-        let mut names = Vec::new();
-        self.collect_names(keys.collect(), filter, &mut names).await?;
-        Ok(scan_reply(page.next_cursor, names))
+        let is_wanted = |found: ValueType| {
+            type_name.as_ref().is_none_or(|name| name.eq_ignore_ascii_case(found.name().as_bytes()))
+        };
+        let (mut remaining, mut names) = (count.clamp(1, SCAN_COUNT_MAX), Vec::new());
+        if cursor == 0
+            && let (keys, None) =
+                self.list_page(KeyRange::prefix(filter.prefix()), remaining.max(LIST_PAGE_KEYS)).await?
+        {
+            let _memory = self.charge_request(keys.iter().map(|key| key.as_bytes().len()).sum())?;
+            let mut wanted = Vec::new();
+            for key in keys {
+                if type_name.is_none() || self.value_type(key.clone()).await?.is_some_and(is_wanted) {
+                    wanted.push(key);
+                }
+            }
+            self.collect_names(wanted, filter, &mut names).await?;
+            return Ok(scan_reply(0, names));
+        }
+        self.read_memory = None;
+        for _ in 0..SCAN_PAGES_MAX {
+            let page = self.server.service.scan(self.access, filter.prefix(), cursor).await?;
+            (cursor, remaining) = (page.next_cursor, remaining.saturating_sub(page.keys.len()));
+            let keys = page.keys.into_iter().filter_map(|(key, found)| is_wanted(found).then_some(key));
+            self.collect_names(keys.collect(), filter, &mut names).await?;
+            if cursor == 0 || remaining == 0 {
+                break;
+            }
+        }
+        Ok(scan_reply(cursor, names))
+    }
+
+    async fn value_type(&mut self, key: Key) -> Result<Option<ValueType>, CommandError> {
+        Ok(self.apply(key, Action::Read.into()).await?.previous.map(|value| value.contents.value_type()))
     }
 
     async fn collect_names(

@@ -28,11 +28,13 @@ pub(super) enum ExpiryUnit {
     UnixMillis,
 }
 
-/// The options of the `SCAN` commands. `COUNT` is only a hint, and is ignored.
+/// The options of the `SCAN` commands.
 #[derive(Default)]
 pub(super) struct ScanOptions {
     pub pattern: Pattern,
     pub type_name: Option<Bytes>,
+    /// The number of keys that the client would like, or 0.
+    pub count: usize,
 }
 
 impl Arguments {
@@ -80,7 +82,9 @@ impl Arguments {
         while let Some(keyword) = self.keyword() {
             match (keyword.as_str(), self.bytes()?) {
                 ("MATCH", pattern) => options.pattern = Pattern::parse(&pattern)?,
-                ("COUNT", count) if to_integer(&count)? > 0 => {}
+                ("COUNT", count) if to_integer(&count)? > 0 => {
+                    options.count = usize::try_from(to_integer(&count)?).unwrap_or(usize::MAX)
+                }
                 ("TYPE", name) if self.command == "scan" => options.type_name = Some(name),
                 _ => return Err(CommandError::syntax()),
             }

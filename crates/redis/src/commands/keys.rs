@@ -101,8 +101,8 @@ pub(super) fn keys(mut arguments: Arguments) -> Translated {
 
 pub(super) fn scan(mut arguments: Arguments) -> Translated {
     let (database, cursor) = (arguments.database.clone(), arguments.cursor()?);
-    let ScanOptions { pattern, type_name } = arguments.scan_options()?;
-    Ok(Command::Data(DataCommand::Scan { cursor, filter: KeyFilter { database, pattern }, type_name }))
+    let ScanOptions { pattern, type_name, count } = arguments.scan_options()?;
+    Ok(Command::Data(DataCommand::Scan { cursor, filter: KeyFilter { database, pattern }, type_name, count }))
 }
 
 pub(super) fn dbsize(arguments: Arguments) -> Translated {

@@ -44,6 +44,7 @@ pub(crate) enum DataCommand {
         cursor: u64,
         filter: KeyFilter,
         type_name: Option<Bytes>,
+        count: usize,
     },
     Count(Database),
     Flush(Vec<Database>),
