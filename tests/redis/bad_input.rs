@@ -18,7 +18,12 @@ fn invalid_commands_change_nothing() {
     client.expect(&[
         ("NOSUCH a\r\n+OK", "ERR unknown command 'NOSUCH'*"),
         ("NO\r\n+OK", "ERR unknown command 'NO  +OK'*"),
-        ("EVAL x 0", "REFUSED unknown command 'EVAL'. Mangrove runs no scripts*"),
+        ("EVAL x 0", "REFUSED unknown script*"),
+        ("SCRIPT LOAD x", "REFUSED unknown script*"),
+        ("MULTI", "OK"),
+        ("SET a 1", "QUEUED"),
+        ("EVALSHA 00 0", "REFUSED unknown script*"),
+        ("EXEC", "EXECABORT*"),
         ("WATCH max", "REFUSED unknown command 'WATCH'. Members accept writes independently*"),
         ("GET", "ERR wrong number of arguments for 'get' command"),
         ("INCR hash", "WRONGTYPE*"),

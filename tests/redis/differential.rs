@@ -207,6 +207,18 @@ fn replies_equal_those_of_valkey() {
     let untested: Vec<&str> = redis_api::command_names().filter(|name| !succeeded.contains(*name)).collect();
     assert_eq!(
         untested,
-        ["auth", "quit", "command", "info", "subscribe", "psubscribe", "unsubscribe", "punsubscribe"]
+        [
+            "auth",
+            "quit",
+            "command",
+            "info",
+            "eval",
+            "evalsha",
+            "script",
+            "subscribe",
+            "psubscribe",
+            "unsubscribe",
+            "punsubscribe"
+        ]
     );
 }

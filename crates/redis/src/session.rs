@@ -308,6 +308,9 @@ impl<S: Service> Session<S> {
                     command.check_access(self.access.as_ref().map_err(Clone::clone)?)?
                 }
                 Ok(Command::Session(SessionCommand::Select(database))) => transaction.database = database,
+                Err(error) if spec.has(Flag::Script) && error.prefix == ErrorPrefix::Refused => {
+                    return Err(error);
+                }
                 _ => {}
             }
             transaction.bytes +=

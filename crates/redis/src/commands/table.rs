@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use self::Flag::{NeverQueued, NoAuth, NoMulti, ReadOnly, SetsMode, WhileSubscribed, Write};
+use self::Flag::{NeverQueued, NoAuth, NoMulti, ReadOnly, Script, SetsMode, WhileSubscribed, Write};
 use super::SessionCommand::{Subscribe, Unsubscribe};
 use super::arguments::Arguments;
 use super::arguments::ExpiryUnit::{Millis, Seconds, UnixMillis, UnixSeconds};
-use super::{Command, SessionCommand, Translated, collections, connection, keys, strings, unsupported};
+use super::{
+    Command, SessionCommand, Translated, collections, connection, keys, scripts, strings, unsupported,
+};
 use crate::database::Database;
 use crate::error::CommandError;
 use crate::notifications::SubscriptionKind::{Channel, Pattern};
@@ -19,6 +21,8 @@ use crate::reply::Reply;
 pub(crate) enum Flag {
     ReadOnly,
     Write,
+    /// The command runs a script. An unknown script fails its whole transaction, as an unknown command does.
+    Script,
     /// The command needs no access token.
     NoAuth,
     /// The command runs at once inside a transaction.
@@ -110,6 +114,9 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     spec("sismember", 3, &[ReadOnly], ONE_KEY, collections::sismember),
     spec("scard", 2, &[ReadOnly], ONE_KEY, collections::scard),
     spec("sscan", -3, &[ReadOnly], ONE_KEY, collections::sscan),
+    spec("eval", -3, &[Write, Script], NO_KEYS, scripts::eval),
+    spec("evalsha", -3, &[Write, Script], NO_KEYS, scripts::evalsha),
+    spec("script", -2, &[], NO_KEYS, scripts::script),
     spec("multi", 1, &[NoMulti, SetsMode], NO_KEYS, |_| session(SessionCommand::Multi)),
     spec("exec", 1, &[NeverQueued], NO_KEYS, |_| Ok(Command::Exec)),
     spec("discard", 1, &[NeverQueued, SetsMode], NO_KEYS, |_| session(SessionCommand::Discard)),
@@ -131,7 +138,7 @@ const NAMES_MAX: usize = 256;
 
 /// Each command that has subcommands, a subcommand, and its number of arguments. The number of names is limited, because
 /// each costs far more memory than its bytes. `COMMAND DOCS` is missing so that redis-cli uses its own help texts.
-const SUBCOMMANDS: [(&str, &str, RangeInclusive<usize>); 8] = [
+const SUBCOMMANDS: [(&str, &str, RangeInclusive<usize>); 10] = [
     ("client", "setname", 1..=1),
     ("client", "getname", 0..=0),
     ("client", "setinfo", 2..=2),
@@ -140,6 +147,8 @@ const SUBCOMMANDS: [(&str, &str, RangeInclusive<usize>); 8] = [
     ("command", "info", 0..=NAMES_MAX),
     ("command", "list", 0..=0),
     ("config", "get", 1..=NAMES_MAX),
+    ("script", "load", 1..=1),
+    ("script", "exists", 1..=NAMES_MAX),
 ];
 
 const fn spec(
@@ -213,7 +222,7 @@ impl CommandSpec {
             Write => Some(Reply::Status("write")),
             NoAuth => Some(Reply::Status("no_auth")),
             NoMulti => Some(Reply::Status("no_multi")),
-            NeverQueued | SetsMode | WhileSubscribed => None,
+            NeverQueued | Script | SetsMode | WhileSubscribed => None,
         });
         let mut fields = vec![self.name.into(), Reply::Integer(self.arity), Reply::Set(flags.collect())];
         fields.extend(self.keys.map(Reply::Integer));

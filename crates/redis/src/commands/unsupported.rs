@@ -5,8 +5,8 @@ use crate::error::{CommandError, excerpt};
 /// Groups of commands on data, each with its explanation. A client that ignores their refusal loses writes.
 const DATA_COMMANDS: &[(&str, &str)] = &[
     (
-        "eval evalsha eval_ro evalsha_ro script function fcall fcall_ro",
-        "Mangrove runs no scripts, because a script cannot be atomic across members. Use MULTI for commands on one key, \
+        "eval_ro evalsha_ro function fcall fcall_ro",
+        "Mangrove has no Lua interpreter, because a script cannot be atomic across members. Use MULTI for commands on one key, \
          and a store with a leader for locks",
     ),
     (

@@ -1,0 +1,92 @@
+//! Runs the few Lua scripts that equal one operation on one key. There is no interpreter: a script is recognized by its
+//! SHA-1 hash, as in `EVALSHA`, and all others are refused.
+
+use bytes::Bytes;
+use model::hex::hex;
+use model::{Action, Condition, Contents, Key, NewTtl, Operation};
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+
+use super::arguments::{Arguments, ExpiryUnit};
+use super::{Command, Translated, on_key, reply_with_number};
+use crate::error::{CommandError, excerpt};
+use crate::reply::Reply;
+
+type Script = fn(Key, Arguments) -> Translated;
+
+/// The tests in `tests/redis/programs` run the libraries that send these scripts.
+const SCRIPTS: [(&str, Script); 4] = [
+    // Laravel's `RedisStore::add` sends this one.
+    ("a08c9c69b7c07ae2485190873b90d128a23e502d", add_with_ttl),
+    // django-redis's `incr` sends these two, depending on `ignore_key_check`.
+    ("f4a7da3e5d8ea3b46642af08427151cae0190400", increment_existing),
+    ("4d15273b16b10c15e1d9202cbe93c959ab7d250b", increment),
+    // The fixed window of the Python package limits, which Flask-Limiter uses, sends this one.
+    ("628bd136a573a06b346879695681af12ccef300f", increment_with_ttl),
+];
+
+fn add_with_ttl(key: Key, mut arguments: Arguments) -> Translated {
+    let (value, seconds) = (arguments.bytes()?, arguments.bytes()?);
+    let ttl = NewTtl::After(arguments.time_until_positive(&seconds, ExpiryUnit::Seconds)?);
+    let action = Action::Replace { contents: Contents::plain(value), ttl };
+    on_key(key, Operation { condition: Condition::Absent, ..action.into() }, |outcome| {
+        if outcome.number == 1 { Reply::OK } else { Reply::Null }
+    })
+}
+
+fn increment_existing(key: Key, mut arguments: Arguments) -> Translated {
+    let action = Action::Increment { by: arguments.integer()?, initial_ttl: None };
+    // Only the previous value tells a missing key from a counter that has reached 0.
+    let operation = Operation { condition: Condition::Present, returns_previous: true, ..action.into() };
+    on_key(key, operation, |outcome| outcome.previous.map_or(Reply::Null, |_| Reply::Integer(outcome.number)))
+}
+
+fn increment(key: Key, mut arguments: Arguments) -> Translated {
+    on_key(key, Action::Increment { by: arguments.integer()?, initial_ttl: None }, reply_with_number)
+}
+
+fn increment_with_ttl(key: Key, mut arguments: Arguments) -> Translated {
+    let (seconds, by) = (arguments.bytes()?, arguments.integer()?);
+    let initial_ttl = Some(arguments.time_until_positive(&seconds, ExpiryUnit::Seconds)?);
+    on_key(key, Action::Increment { by, initial_ttl }, reply_with_number)
+}
+
+fn hash_of(text: &[u8]) -> Bytes {
+    hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, text).as_ref()).into()
+}
+
+/// The error is not `NOSCRIPT`, because loading the script cannot help, and phpredis ignores that prefix.
+fn find(hash: &[u8]) -> Result<Script, CommandError> {
+    let known = SCRIPTS.iter().find(|(known, _)| known.as_bytes().eq_ignore_ascii_case(hash));
+    known.map(|(_, script)| *script).ok_or_else(|| {
+        CommandError::refused(format!(
+            "unknown script {}. Mangrove runs no scripts except those that docs/redis.md lists, because a script \
+             cannot be atomic across members. Use MULTI for commands on one key, and a store with a leader for locks.",
+            excerpt(hash)
+        ))
+    })
+}
+
+fn run(script: Script, mut arguments: Arguments) -> Translated {
+    if arguments.integer()? != 1 {
+        return Err(CommandError::new("this script takes exactly one key"));
+    }
+    script(arguments.key()?, arguments)
+}
+
+pub(super) fn eval(mut arguments: Arguments) -> Translated {
+    run(find(&hash_of(&arguments.bytes()?))?, arguments)
+}
+
+pub(super) fn evalsha(mut arguments: Arguments) -> Translated {
+    run(find(&arguments.bytes()?)?, arguments)
+}
+
+/// Runs `SCRIPT LOAD` or `SCRIPT EXISTS`. The known scripts are always loaded.
+pub(super) fn script(mut arguments: Arguments) -> Translated {
+    if arguments.keyword().as_deref() == Some("LOAD") {
+        let hash = hash_of(&arguments.bytes()?);
+        return find(&hash).map(|_| Command::Reply(Reply::Bulk(hash)));
+    }
+    let replies = arguments.remaining.map(|hash| Reply::Integer(find(&hash).is_ok().into()));
+    Ok(Command::Reply(Reply::Array(replies.collect())))
+}
