@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod differential;
+mod monitoring;
 mod programs;
 mod security;
 

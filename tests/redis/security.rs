@@ -64,6 +64,7 @@ fn tokens_limit_commands_to_their_prefixes() {
         ("EXEC", "[OK, 1]"),
         ("KEYS *", "[a]"),
     ]);
+    super::monitoring::wait_for_keyspace(&mut client, &["db1:keys=1,expires=0"]);
     // Stored tokens are invisible, and survive FLUSHALL.
     admin.expect(&[
         (&format!("AUTH {operator}"), "OK"),
@@ -101,7 +102,7 @@ fn certificate_of_http_also_encrypts_the_redis_port() {
     let config = builder.unwrap().with_root_certificates(roots).with_no_client_auth();
     let connection = ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap()).unwrap();
     let (mut stream, mut replies) = (StreamOwned::new(connection, connect(address)), String::new());
-    stream.write_all(b"PING\r\nQUIT\r\n").unwrap();
+    stream.write_all(b"ECHO a\r\nQUIT\r\n").unwrap();
     stream.read_to_string(&mut replies).unwrap();
-    assert_eq!(replies, "+PONG\r\n+OK\r\n");
+    assert_eq!(replies, "$1\r\na\r\n+OK\r\n");
 }

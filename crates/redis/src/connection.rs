@@ -28,6 +28,7 @@ const LINGER_TIME: Duration = Duration::from_secs(1);
 pub(crate) async fn serve<S: Service>(connection: Connection, server: Arc<Server<S>>) -> io::Result<()> {
     let Connection { mut socket, address, is_over_limit, activity, mut close_signal, options } = connection;
     if is_over_limit {
+        server.options.metrics.record_rejected_connection();
         return socket.refuse(b"-ERR max number of clients reached\r\n").await;
     }
     socket.enable_keepalive(KEEPALIVE_TIME);

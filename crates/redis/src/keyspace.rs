@@ -133,7 +133,13 @@ impl<S: Service> Keyspace<'_, S> {
         let named_key = operations.iter().any(grows_collection).then(|| key.clone());
         let request =
             UpdateRequest { key, operations, options: WriteOptions::default(), describes_key: false };
+        let is_write = request.is_write();
         let pending = self.server.service.start_update(self.access, request).await?;
+        if !is_write {
+            for outcome in pending.response.outcomes.iter().flatten() {
+                self.server.options.metrics.record_read(outcome.number == 1);
+            }
+        }
         self.output.hold_for(pending.acknowledgement);
         self.read_memory = pending.memory;
         let to_error = |error| CommandError::from(error).naming(named_key.as_ref());

@@ -10,12 +10,14 @@
 //! | `keyspace` | runs the commands that access keys |
 //! | `write_group` | collects consecutive writes to one key |
 //! | `notifications` | turns watches into keyspace notifications |
+//! | `server_info`, `key_counts` | report on the node |
 //! | `output` | holds replies back until their writes are durable |
 
 mod commands;
 mod connection;
 mod database;
 mod error;
+mod key_counts;
 mod keyspace;
 mod memory;
 mod metrics;
@@ -30,21 +32,22 @@ mod write_group;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use listener::{LogThrottle, Port, RequestLimits};
+use listener::{ClientDrain, LogThrottle, Port, RequestLimits};
 use service::{Service, ServiceHandle};
 use tokio::net::TcpListener;
 
 pub use self::commands::command_names;
 pub use self::database::is_valid_db0_prefix;
+use self::key_counts::KeyCounts;
 pub use self::metrics::Metrics;
 
 /// The minimum time between two log lines about refused clients. The metrics still count every error.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The settings of the port.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub struct Options {
     /// Whether one command may delete the keys of all databases.
     pub allows_flush_all: bool,
@@ -53,6 +56,12 @@ pub struct Options {
     /// A group of pipelined commands needs one permit.
     pub limits: RequestLimits,
     pub metrics: Arc<Metrics>,
+    /// `PING` fails during a drain.
+    pub client_drain: ClientDrain,
+    /// Whether `PING` succeeds while the node cannot reach any other member.
+    pub is_ready_when_isolated: bool,
+    /// Measures the memory of the process.
+    pub resident_bytes: fn() -> Option<u64>,
 }
 
 /// The state that all connections share.
@@ -60,12 +69,26 @@ struct Server<S> {
     service: ServiceHandle<S>,
     options: Options,
     last_client_id: AtomicI64,
-    refusal_log: LogThrottle,
+    refusal_log: Arc<LogThrottle>,
+    started_at: Instant,
+    key_counts: Arc<KeyCounts>,
+}
+
+impl<S> Server<S> {
+    fn new(service: ServiceHandle<S>, options: Options) -> Self {
+        Self {
+            service,
+            options,
+            last_client_id: AtomicI64::new(0),
+            refusal_log: Arc::new(LogThrottle::new(REFUSAL_LOG_INTERVAL)),
+            started_at: Instant::now(),
+            key_counts: KeyCounts::new(),
+        }
+    }
 }
 
 /// Returns a port that serves the Redis protocol for `service`.
 pub fn port<S: Service>(listener: TcpListener, service: ServiceHandle<S>, options: Options) -> Port {
-    let refusal_log = LogThrottle::new(REFUSAL_LOG_INTERVAL);
-    let server = Arc::new(Server { service, options, last_client_id: AtomicI64::new(0), refusal_log });
+    let server = Arc::new(Server::new(service, options));
     Port::new(listener, move |connection| connection::serve(connection, Arc::clone(&server)))
 }

@@ -15,8 +15,18 @@ pub struct Metrics {
     commands: [AtomicU64; COMMANDS.len()],
     errors: [AtomicU64; ErrorPrefix::NAMES.len()],
     server_errors: AtomicU64,
+    pub(crate) totals: Totals,
     /// The time to run each group of commands that arrived together, including the wait for the disk.
     pub durations: Histogram,
+}
+
+/// The statistics that only `INFO` reports.
+#[derive(Debug, Default)]
+pub(crate) struct Totals {
+    pub connections: AtomicU64,
+    pub rejected_connections: AtomicU64,
+    pub hits: AtomicU64,
+    pub misses: AtomicU64,
 }
 
 impl Default for Metrics {
@@ -26,6 +36,7 @@ impl Default for Metrics {
             commands: [const { AtomicU64::new(0) }; COMMANDS.len()],
             errors: Default::default(),
             server_errors: AtomicU64::new(0),
+            totals: Totals::default(),
             durations: Histogram::default(),
         }
     }
@@ -63,7 +74,16 @@ impl Metrics {
 
     pub(crate) fn open_connection(self: &Arc<Self>) -> OpenConnection {
         self.connections.fetch_add(1, Ordering::Relaxed);
+        increment(Some(&self.totals.connections));
         OpenConnection(Arc::clone(self))
+    }
+
+    pub(crate) fn record_rejected_connection(&self) {
+        increment(Some(&self.totals.rejected_connections));
+    }
+
+    pub(crate) fn record_read(&self, is_hit: bool) {
+        increment(Some(if is_hit { &self.totals.hits } else { &self.totals.misses }));
     }
 
     /// Counts a command by its position in the table.

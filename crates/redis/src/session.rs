@@ -386,7 +386,10 @@ impl<S: Service> Session<S> {
             SessionCommand::Ping(message) if self.is_in_subscribed_mode() => {
                 return Ok(Reply::Array(vec!["pong".into(), Reply::Bulk(message.unwrap_or_default())]));
             }
-            SessionCommand::Ping(message) => return Ok(message.map_or(Reply::Status("PONG"), Reply::Bulk)),
+            SessionCommand::Ping(message) => {
+                server_info::check_ready(&self.server, self.access.as_ref().map_err(Clone::clone)?)?;
+                return Ok(message.map_or(Reply::Status("PONG"), Reply::Bulk));
+            }
             SessionCommand::Auth(password) => self.authenticate(&password).await?,
             SessionCommand::Hello(hello) => return self.hello(hello).await,
             SessionCommand::Select(database) => self.database = database,
@@ -395,7 +398,8 @@ impl<S: Service> Session<S> {
             SessionCommand::GetName => return Ok(self.name.clone().into()),
             SessionCommand::ClientId => return Ok(Reply::Integer(self.id)),
             SessionCommand::Info(sections) => {
-                return Ok(server_info::info(&sections, self.server.options.metrics.connections()));
+                let access = self.access.as_ref().map_err(Clone::clone)?;
+                return Ok(server_info::info(&self.server, access, &self.database, &sections).await);
             }
             SessionCommand::Multi => {
                 self.transaction = Some(Transaction {

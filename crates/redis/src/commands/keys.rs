@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use model::{Action, Condition, Operation};
+use model::{Action, Condition, Contents, Operation};
 
 use super::arguments::{Arguments, ExpiryUnit, ScanOptions, to_integer};
 use super::{
@@ -34,6 +34,26 @@ pub(super) fn exists(arguments: Arguments) -> Translated {
 pub(super) fn type_name(mut arguments: Arguments) -> Translated {
     on_key(arguments.key()?, Action::Read, |outcome| {
         Reply::Status(outcome.previous.map_or("none", |value| value.contents.value_type().name()))
+    })
+}
+
+/// Replies with the size of the key and its value, without the overhead of the store.
+pub(super) fn memory_usage(mut arguments: Arguments) -> Translated {
+    let (_, key) = (arguments.keyword(), arguments.key()?);
+    if let Some(option) = arguments.keyword()
+        && (option != "SAMPLES" || arguments.integer()? < 0)
+    {
+        return Err(CommandError::syntax());
+    }
+    let key_bytes = key.as_bytes().len();
+    on_key(key, Action::Read, move |outcome| {
+        let value_bytes = outcome.previous.map(|value| match value.contents {
+            Contents::Plain { bytes, .. } => bytes.len(),
+            Contents::Counter(number) => number.to_string().len(),
+            Contents::Hash(fields) => fields.iter().map(|(name, value)| name.len() + value.len()).sum(),
+            Contents::Set(elements) => elements.iter().map(|element| element.len()).sum(),
+        });
+        value_bytes.map_or(Reply::Null, |bytes| Reply::count(key_bytes + bytes))
     })
 }
 

@@ -65,6 +65,9 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     spec("command", -1, &[], NO_KEYS, connection::command),
     spec("info", -1, &[], NO_KEYS, |arguments| session(SessionCommand::Info(arguments.rest()))),
     spec("config", -2, &[], NO_KEYS, connection::config_get),
+    spec("readonly", 1, &[], NO_KEYS, |_| Ok(Command::Reply(Reply::OK))),
+    spec("readwrite", 1, &[], NO_KEYS, |_| Ok(Command::Reply(Reply::OK))),
+    spec("memory", -2, &[ReadOnly], NO_KEYS, keys::memory_usage),
     spec("del", -2, &[Write], ALL_KEYS, keys::del),
     spec("unlink", -2, &[Write], ALL_KEYS, keys::del),
     spec("exists", -2, &[ReadOnly], ALL_KEYS, keys::exists),
@@ -138,7 +141,7 @@ const NAMES_MAX: usize = 256;
 
 /// Each command that has subcommands, a subcommand, and its number of arguments. The number of names is limited, because
 /// each costs far more memory than its bytes. `COMMAND DOCS` is missing so that redis-cli uses its own help texts.
-const SUBCOMMANDS: [(&str, &str, RangeInclusive<usize>); 10] = [
+const SUBCOMMANDS: [(&str, &str, RangeInclusive<usize>); 11] = [
     ("client", "setname", 1..=1),
     ("client", "getname", 0..=0),
     ("client", "setinfo", 2..=2),
@@ -147,6 +150,7 @@ const SUBCOMMANDS: [(&str, &str, RangeInclusive<usize>); 10] = [
     ("command", "info", 0..=NAMES_MAX),
     ("command", "list", 0..=0),
     ("config", "get", 1..=NAMES_MAX),
+    ("memory", "usage", 1..=3),
     ("script", "load", 1..=1),
     ("script", "exists", 1..=NAMES_MAX),
 ];

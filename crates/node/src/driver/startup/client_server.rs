@@ -17,6 +17,7 @@ use crate::driver::startup::connection_limits::ConnectionLimits;
 use crate::driver::startup::resources::ClientListeners;
 use crate::driver::startup::systemd;
 use crate::driver::telemetry::history;
+use crate::driver::telemetry::metrics::resident_bytes;
 use crate::settings::Settings;
 
 impl Node {
@@ -80,6 +81,9 @@ pub(crate) fn spawn_server<S: Service>(
             db0_prefix: settings.redis_db0_prefix.clone().unwrap_or_default(),
             limits: router_options.limits.clone(),
             metrics,
+            client_drain: client_drain.clone(),
+            is_ready_when_isolated: settings.ready_isolated,
+            resident_bytes,
         };
         redis_api::port(listener, service.clone(), options)
     });

@@ -15,6 +15,7 @@ use transport::{CounterSnapshot, Transport};
 use walkdir::WalkDir;
 
 use self::process::ProcessStats;
+pub(crate) use self::process::resident_bytes;
 use super::repair_stall::NO_ERROR_LABEL;
 use super::traces::Tracer;
 use crate::driver::disk::watchdog::OperationTracker;

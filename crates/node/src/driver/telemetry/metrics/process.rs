@@ -39,6 +39,10 @@ impl ProcessStats {
     }
 }
 
+pub fn resident_bytes() -> Option<u64> {
+    read_times_and_memory().map(|stats| stats.resident_bytes)
+}
+
 /// Reads the statistics of this process. Returns `None` if the operating system does not provide them.
 pub fn read_stats() -> Option<ProcessStats> {
     let descriptors_dir = if cfg!(target_os = "linux") { "/proc/self/fd" } else { "/dev/fd" };

@@ -1,0 +1,163 @@
+//! Counts the keys of each database for `INFO`.
+//!
+//! The store has no counts by prefix, so counting reads through the keys. Monitors send `INFO` every second, and some
+//! clients send it on every connection. One task at a time therefore counts, and a result is reused for a time that
+//! grows with the work that it took.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use api::{KeyRange, Show};
+use service::{Access, ListRequest, ListRow, Permission, Service, ServiceError, ServiceHandle};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use crate::database::Database;
+
+/// How long `INFO` waits for new counts before it reports the previous ones.
+const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
+const LIFETIME_MIN: Duration = Duration::from_millis(500);
+/// The lifetime that a count gains for each row of the key index, each record and each byte that it has read.
+const MICROS_PER_KEY: u64 = 20;
+const MICROS_PER_RECORD: u64 = 1_000;
+const MICROS_PER_BYTE: u64 = 1;
+const PAGE_KEYS: usize = 256;
+
+#[derive(Clone, Copy)]
+struct Count {
+    value: u64,
+    valid_until: Instant,
+}
+
+impl Count {
+    fn new(value: u64, lifetime_micros: u64) -> Self {
+        Self { value, valid_until: Instant::now() + LIFETIME_MIN + Duration::from_micros(lifetime_micros) }
+    }
+
+    fn is_outdated(self) -> bool {
+        self.valid_until <= Instant::now()
+    }
+}
+
+#[derive(Clone, Copy, Default)]
+struct DatabaseCounts {
+    keys: Option<Count>,
+    keys_with_ttl: Option<Count>,
+}
+
+pub(crate) struct KeyCounts {
+    databases: [Mutex<DatabaseCounts>; Database::COUNT],
+    task_permit: Arc<Semaphore>,
+}
+
+impl KeyCounts {
+    pub fn new() -> Arc<Self> {
+        Arc::new(Self { databases: Default::default(), task_permit: Arc::new(Semaphore::new(1)) })
+    }
+
+    /// Returns a line for each database that has keys, has been counted, and may be read by the client.
+    pub async fn describe<S: Service>(
+        self: &Arc<Self>,
+        service: &ServiceHandle<S>,
+        access: &Access,
+        selected: &Database,
+    ) -> Vec<String> {
+        if let Ok(permit) = Arc::clone(&self.task_permit).try_acquire_owned() {
+            let (counts, service, access, selected) =
+                (Arc::clone(self), service.clone(), access.clone(), selected.clone());
+            let task = tokio::spawn(async move {
+                let _permit = permit;
+                counts.refresh(&service, &access, &selected).await
+            });
+            // A node that cannot read its store must still answer `INFO`.
+            let _ = timeout(COUNT_TIMEOUT, task).await;
+        }
+        let lines = self.readable(access, selected).into_iter().filter_map(|(database, counts)| {
+            let counts = *lock(counts);
+            let (keys, with_ttl) = (counts.keys?.value, counts.keys_with_ttl?.value);
+            (keys > 0).then(|| format!("db{}:keys={keys},expires={}", database.number(), with_ttl.min(keys)))
+        });
+        lines.collect()
+    }
+
+    fn readable(&self, access: &Access, selected: &Database) -> Vec<(Database, &Mutex<DatabaseCounts>)> {
+        let databases = selected.all().zip(&self.databases);
+        databases
+            .filter(|(database, _)| access.check_prefix(Permission::Read, &database.prefix(b"")).is_ok())
+            .collect()
+    }
+
+    async fn refresh<S: Service>(
+        &self,
+        service: &ServiceHandle<S>,
+        access: &Access,
+        selected: &Database,
+    ) -> Result<(), ServiceError> {
+        for (database, counts) in self.readable(access, selected) {
+            let previous = *lock(counts);
+            if previous.keys.is_none_or(Count::is_outdated) {
+                let mut keys = 0;
+                for range in own_ranges(&database) {
+                    keys += service.count(access, range).await?;
+                }
+                lock(counts).keys = Some(Count::new(keys, keys * MICROS_PER_KEY));
+            }
+            if previous.keys_with_ttl.is_none_or(Count::is_outdated) {
+                let count = count_keys_with_ttl(service, access, &database).await?;
+                lock(counts).keys_with_ttl = Some(count);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn lock(counts: &Mutex<DatabaseCounts>) -> MutexGuard<'_, DatabaseCounts> {
+    counts.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+async fn count_keys_with_ttl<S: Service>(
+    service: &ServiceHandle<S>,
+    access: &Access,
+    database: &Database,
+) -> Result<Count, ServiceError> {
+    let (mut ranges, mut count, mut lifetime_micros) = (own_ranges(database), 0, 0);
+    while let Some(range) = ranges.pop() {
+        let request = ListRequest {
+            range: range.clone(),
+            reverse: false,
+            delimiter: Vec::new(),
+            show: Show::Heads,
+            limit: PAGE_KEYS,
+        };
+        let page = service.list(access, request).await?;
+        for row in page.rows {
+            let ListRow::Key(_, Some(item)) = row else { continue };
+            count += u64::from(item.expires_ms.is_some());
+            lifetime_micros += MICROS_PER_RECORD + item.size * MICROS_PER_BYTE;
+        }
+        ranges.extend(
+            page.next_page_key.map(|next| KeyRange { start: Some(next.as_bytes().to_vec()), ..range }),
+        );
+    }
+    Ok(Count::new(count, lifetime_micros))
+}
+
+/// Returns the ranges of the keys that belong to no other database. Monitors add the databases up, so each key must count
+/// once.
+fn own_ranges(database: &Database) -> Vec<KeyRange> {
+    let (mut ranges, mut rest) = (Vec::new(), KeyRange::prefix(database.prefix(b"")));
+    if database.is_whole_store() {
+        let mut others: Vec<Vec<u8>> = database.all().skip(1).map(|other| other.prefix(b"")).collect();
+        others.sort();
+        for mut prefix in others {
+            ranges.push(KeyRange { end: Some(prefix.clone()), ..rest.clone() });
+            // Replacing the final slash with the next byte gives the first key after the database.
+            prefix.pop();
+            prefix.push(b'/' + 1);
+            rest.start = Some(prefix);
+        }
+    }
+    ranges.retain(|range| range.start < range.end);
+    ranges.push(rest);
+    ranges
+}
