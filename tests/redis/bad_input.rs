@@ -173,3 +173,18 @@ fn unsafe_or_impossible_settings_are_refused() {
         assert_fails(run(&mut command, WAIT_TIMEOUT), 2, expected);
     }
 }
+
+#[test]
+fn unread_replies_do_not_use_up_the_memory_budget() {
+    const COUNT: usize = 200;
+    let (_cluster, address, mut writer) = start_node(&["--response-memory-max", "32MiB"]);
+    let value = "v".repeat(100_000);
+    writer.expect(&[(&format!("SET a {value}"), "OK")]);
+    let mut clients = [(); 5].map(|()| RedisClient::connect(address));
+    clients.iter_mut().for_each(|client| client.send_bytes("GET a\r\n".repeat(COUNT)));
+    for client in &mut clients {
+        client.send(&["PING"]);
+        (0..COUNT).for_each(|_| assert_eq!(client.read_text().len(), value.len()));
+        assert_eq!(client.read_text(), "PONG");
+    }
+}

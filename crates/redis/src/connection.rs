@@ -1,5 +1,6 @@
 //! Moves bytes between a client's socket and its session.
 
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::ops::Range;
@@ -15,10 +16,12 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::Server;
+use crate::memory::MemoryCharge;
 use crate::parser::Parser;
 use crate::session::Session;
 
 const READ_BUFFER_BYTES: usize = 16 * 1024;
+const READ_AHEAD_BYTES_MAX: usize = 256 * 1024;
 /// The kernel probes a connection that has been idle for this long, as it does for Redis.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(300);
 /// How long a closing connection discards input, so that unread bytes do not reset it before the last reply arrives.
@@ -49,6 +52,9 @@ struct Client<T, S> {
     input: Box<[u8]>,
     /// The part of `input` that the parser has not seen.
     unparsed: Range<usize>,
+    /// The bytes after `input` that arrived while the client was not reading its replies.
+    read_ahead: VecDeque<u8>,
+    read_ahead_memory: MemoryCharge,
 }
 
 enum Event {
@@ -61,6 +67,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Client<T, S> {
     fn new(stream: T, session: Session<S>) -> Self {
         Self {
             stream,
+            read_ahead: VecDeque::new(),
+            read_ahead_memory: session.new_request_charge(),
             session,
             parser: Parser::default(),
             input: vec![0; READ_BUFFER_BYTES].into(),
@@ -117,18 +125,55 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Client<T, S> {
     /// Sends replies and waits for something to do. It reads even while the client does not, because many clients send
     /// a whole pipeline first.
     fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Event>> {
-        if self.poll_send(context)?.is_pending() && self.session.output.is_full() {
-            return Poll::Pending;
+        if self.poll_send(context)?.is_pending() {
+            if self.session.output.is_full() {
+                return Poll::Pending;
+            }
+            if self.session.output.has_backlog() && !self.session.is_subscribed() {
+                ready!(self.poll_read_ahead(context))?;
+            }
         }
         if self.unparsed.is_empty() {
-            let mut buffer = ReadBuf::new(&mut self.input);
-            if Pin::new(&mut self.stream).poll_read(context, &mut buffer)?.is_pending() {
+            let Poll::Ready(read_bytes) = self.poll_input(context)? else {
                 ready!(self.session.poll_notifications(context));
                 return Poll::Ready(Ok(Event::Notifications));
-            }
-            self.unparsed = 0..buffer.filled().len();
+            };
+            self.unparsed = 0..read_bytes;
         }
         Poll::Ready(Ok(if self.unparsed.is_empty() { Event::Closed } else { Event::Input }))
+    }
+
+    /// Stores input without running it, because a command is often far smaller than its reply. Completes when no more
+    /// fits, so that commands must run.
+    fn poll_read_ahead(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut chunk = [0; READ_BUFFER_BYTES];
+        // The queue grows by doubling, so it is charged for twice its length.
+        while self.read_ahead.len() + chunk.len() <= READ_AHEAD_BYTES_MAX
+            && self.read_ahead_memory.set(2 * (self.read_ahead.len() + chunk.len())).is_ok()
+        {
+            let mut buffer = ReadBuf::new(&mut chunk);
+            ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer))?;
+            if buffer.filled().is_empty() {
+                // The client has sent everything, and the pending write wakes this task.
+                return Poll::Pending;
+            }
+            self.read_ahead.extend(buffer.filled());
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Refills `input`, and returns the number of bytes.
+    fn poll_input(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        if self.read_ahead.is_empty() {
+            let mut buffer = ReadBuf::new(&mut self.input);
+            ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer))?;
+            return Poll::Ready(Ok(buffer.filled().len()));
+        }
+        let result = io::Read::read(&mut self.read_ahead, &mut self.input);
+        if self.read_ahead.is_empty() {
+            (self.read_ahead, self.read_ahead_memory) = (VecDeque::new(), self.session.new_request_charge());
+        }
+        Poll::Ready(result)
     }
 
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -160,7 +205,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Client<T, S> {
                     self.charge_input();
                     // A full buffer suggests that more of the pipeline has arrived.
                     let may_have_more = self.unparsed.end == self.input.len();
-                    let read = may_have_more.then(|| self.stream.read(&mut self.input).now_or_never());
+                    let read =
+                        may_have_more.then(|| poll_fn(|context| self.poll_input(context)).now_or_never());
                     let Some(read_bytes) = read.flatten() else { break };
                     if read_bytes.is_err() {
                         self.session.run_deferred().await;

@@ -19,6 +19,8 @@ const REPLY_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Once this much output waits for the client, no more commands run. Many clients send a whole pipeline before they
 /// read, so a small limit would block both sides.
 const UNSENT_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Once this much output waits for the client, further commands run only if the client might otherwise block.
+const BACKLOG_BYTES_MIN: usize = 64 * 1024;
 /// A reply up to this size is never refused, so that the client always learns the result of a write.
 const SMALL_REPLY_BYTES_MAX: usize = 64;
 /// Once this much output waits for acknowledgements, it is sent before more commands run.
@@ -158,7 +160,12 @@ impl Output {
     }
 
     fn release(&mut self) {
-        let replies = std::mem::take(&mut self.buffer);
+        let mut replies = std::mem::take(&mut self.buffer);
+        // The budget covers only the length, and a buffer that has grown in steps can have twice that capacity. Shrinking it
+        // in place would not return the rest to the allocator.
+        if replies.capacity() - replies.len() > SHARED_BLOCK_BYTES_MAX {
+            replies = replies.as_slice().to_vec();
+        }
         self.block_bytes += replies.len();
         match self.blocks.back_mut() {
             Some(last) if last.len() + replies.len() <= SHARED_BLOCK_BYTES_MAX => last.extend(replies),
@@ -173,12 +180,18 @@ impl Output {
 
     /// Returns whether [`Self::acknowledge`] should be called before the next command.
     pub fn should_acknowledge(&self) -> bool {
-        self.buffer.len() >= HELD_BYTES_MAX || self.held_writes.len() >= HELD_WRITES_MAX || self.is_full()
+        // Only writes gain from a long batch, because they share a flush.
+        let bytes_max = if self.held_writes.is_empty() { BACKLOG_BYTES_MIN } else { HELD_BYTES_MAX };
+        self.buffer.len() >= bytes_max || self.held_writes.len() >= HELD_WRITES_MAX || self.is_full()
     }
 
     /// Returns whether the client must read some replies before more commands run.
     pub fn is_full(&self) -> bool {
         self.is_over_budget || self.len() >= UNSENT_BYTES_MAX
+    }
+
+    pub fn has_backlog(&self) -> bool {
+        self.len() >= BACKLOG_BYTES_MIN
     }
 
     /// Returns the next bytes to send.

@@ -108,6 +108,11 @@ impl<S: Service> Session<S> {
             .set(command_bytes + self.transaction.as_ref().map_or(0, |transaction| transaction.bytes))
     }
 
+    /// Returns an empty charge to the budget for requests.
+    pub fn new_request_charge(&self) -> MemoryCharge {
+        MemoryCharge::new(&self.server.options.limits.request_memory, self.address.ip())
+    }
+
     pub fn has_access(&self) -> bool {
         self.access.is_ok()
     }
