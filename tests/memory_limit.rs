@@ -108,9 +108,7 @@ fn peak_mib(node: &Node) -> u64 {
 fn classify(start: &[u8]) -> String {
     match String::from_utf8_lossy(start) {
         text if text.starts_with("HTTP/1.1 2") || text.starts_with(['$', '*', '+', ':']) => "served".into(),
-        text if text.starts_with("HTTP/1.1 503") || text.starts_with("-UNAVAILABLE this node is at") => {
-            "rejected".into()
-        }
+        text if text.starts_with("HTTP/1.1 503") || text.starts_with("-UNAVAILABLE") => "rejected".into(),
         text => format!("unexpected: {text:?}"),
     }
 }
@@ -230,6 +228,22 @@ fn member_survives_large_redis_commands() {
     cluster.nodes[0].flags.extend(["--redis".to_owned(), address.to_string()]);
     cluster.start_all();
     store_data(cluster.api(0));
+    flood_with_redis_commands(&cluster.nodes[0], address);
+}
+
+#[test]
+#[ignore = "large: .ci/run large runs it"]
+fn follower_survives_large_redis_commands() {
+    let _turn = take_turn();
+    let mut cluster = Cluster::start(1, MEMBER_FLAGS);
+    let address = crate::redis::add_follower(&mut cluster, &[0], FOLLOWER_FLAGS);
+    cluster.nodes[1].start_and_wait();
+    store_data(cluster.api(0));
+    cluster.wait_equal_roots();
+    flood_with_redis_commands(&cluster.nodes[1], address);
+}
+
+fn flood_with_redis_commands(node: &Node, address: SocketAddr) {
     RedisClient::connect(address).expect(&[("HLEN hash", "32"), ("SCARD set", "500")]);
     let gets = lines(VALUE_COUNT, |number| format!("GET large/{number}"));
     let mget = |keys: Vec<String>| {
@@ -247,8 +261,10 @@ fn member_survives_large_redis_commands() {
         ("pipeline", gets.repeat(4)),
         ("SET", format!("*3\r\n$3\r\nSET\r\n$1\r\nu\r\n${VALUE_BYTES}\r\n{}\r\n", "v".repeat(VALUE_BYTES))),
         ("MULTI", format!("MULTI\n{gets}EXEC\n")),
+        ("GETEX", "GETEX large/0\n".to_owned()),
+        ("MULTI with a write", "MULTI\nINCR n\nGET large/0\nEXEC\n".to_owned()),
     ] {
-        flood(&cluster.nodes[0], address, kind, request.as_bytes());
+        flood(node, address, kind, request.as_bytes());
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod differential;
+mod followers;
 mod monitoring;
 mod programs;
 mod security;
@@ -31,15 +32,32 @@ fn start_cluster(count: usize, flags: &[&str]) -> (Cluster, Vec<SocketAddr>) {
     (cluster, addresses)
 }
 
+/// Adds a follower with a Redis port, without starting it.
+pub fn add_follower(cluster: &mut Cluster, seeds: &[usize], flags: &[&str]) -> SocketAddr {
+    let (name, address) = (format!("f{}", cluster.nodes.len()), cluster.ports.next_address());
+    cluster.add_follower(&name, seeds, &[&["--redis", &address.to_string()], flags].concat());
+    address
+}
+
+/// Starts a member and its follower, and returns their Redis addresses.
+fn start_member_and_follower(flags: &[&str]) -> (Cluster, [SocketAddr; 2]) {
+    let (mut cluster, member, _) = start_node(&[&["--followers-max", "1"], flags].concat());
+    let follower = add_follower(&mut cluster, &[0], flags);
+    cluster.nodes[1].start_and_wait();
+    (cluster, [member, follower])
+}
+
 fn start_node(flags: &[&str]) -> (Cluster, SocketAddr, RedisClient) {
     let (cluster, addresses) = start_cluster(1, flags);
     (cluster, addresses[0], RedisClient::connect(addresses[0]))
 }
 
 #[track_caller]
-fn wait_for_reply(client: &mut RedisClient, command: &str, expected: &str) {
+pub fn wait_for_reply(client: &mut RedisClient, command: &str, expected: &str) {
     wait_until(format!("{command} returns {expected}"), WAIT_TIMEOUT, || match client.call(command) {
-        reply if reply == expected => Ok(()),
+        reply if expected.strip_suffix('*').map_or(reply == expected, |start| reply.starts_with(start)) => {
+            Ok(())
+        }
         reply => Err(reply),
     });
 }

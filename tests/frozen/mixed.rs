@@ -5,7 +5,7 @@ use std::process::Command;
 use jiff::Timestamp;
 
 use crate::followers::roster::wait_roster;
-use crate::support::{Api, Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, run, run_cli, wait_until};
+use crate::support::{Api, Cluster, FAST_REPAIR, Node, RedisClient, WAIT_TIMEOUT, run, run_cli, wait_until};
 
 /// The environment variable that holds the path of the earlier binary.
 const OLD_PROGRAM_VAR: &str = "MANGROVE_OLD_PROGRAM";
@@ -195,6 +195,35 @@ fn relays_of_both_versions_feed_each_other_and_new_followers_are_named() {
     wait_roster(cluster.api(0), "new-1 connected, new-3 connected");
     cluster.nodes[3].stop();
     wait_roster(cluster.api(0), "new-1 connected, new-3 stopped");
+}
+
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn redis_writes_at_a_follower_need_one_upgraded_seed() {
+    let old_binary = old_binary();
+    if !has_flag(&old_binary, "--relay") || has_flag(&old_binary, "--redis-db0-prefix") {
+        return;
+    }
+    let mut cluster = Cluster::new(2, &["--followers-max", "1"]);
+    for node in &mut cluster.nodes {
+        node.start_with(command_with_binary(&old_binary, node));
+        node.wait_ready();
+    }
+    cluster.api(0).put("a", "old");
+    let address = crate::redis::add_follower(&mut cluster, &[0, 1], &[]);
+    cluster.nodes[2].start_and_wait();
+    cluster.wait_equal_roots();
+    let mut client = RedisClient::connect(address);
+    let refusal = client.call("SET a new");
+    assert!(
+        refusal.starts_with("UNAVAILABLE nothing was stored") && refusal.contains("upgrade it"),
+        "{refusal}"
+    );
+    client.expect(&[("GET a", "old")]);
+    cluster.nodes[1].stop();
+    cluster.nodes[1].start_and_wait();
+    crate::redis::wait_for_reply(&mut client, "SET a new", "OK");
+    cluster.wait_everywhere("a", Some("new"));
 }
 
 fn typed_writes_reach_members_and_followers_of_both_versions(old_binary: &str) {

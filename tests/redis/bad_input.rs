@@ -160,12 +160,16 @@ fn unsafe_or_impossible_settings_are_refused() {
     for (flags, expected) in [
         (&["--redis", "0.0.0.0:7712"][..], "anyone could read and write data"),
         (&["--redis", "127.0.0.1:7710"], "HTTP and Redis cannot both listen"),
+        (
+            &["--redis", "127.0.0.1:7710", "--follow", "http://127.0.0.1:7720"],
+            "HTTP and Redis cannot both listen",
+        ),
         (&["--redis-db0-prefix", "redis/"], "do not overlap"),
         (&["--redis-db0-prefix", "redis/1/a/"], "do not overlap"),
         (&["--redis-db0-prefix", "app"], "end with /"),
         (
-            &["--redis", "127.0.0.1:7712", "--follow", "http://127.0.0.1:7720"],
-            "only members serve the Redis protocol",
+            &["--redis", "0.0.0.0:7712", "--follow", "http://127.0.0.1:7720"],
+            "anyone could read and write data",
         ),
     ] {
         let mut command = mangrove();

@@ -3,18 +3,19 @@
 //! [`normalize`] and [`is_intended_difference`] excuse only the differences that docs/redis.md lists.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::start_node;
+use super::{start_member_and_follower, start_node};
 use crate::support::RedisReply::{Aggregate, Scalar};
-use crate::support::{ChildGuard, RedisClient, RedisReply, test_seed};
+use crate::support::{ChildGuard, Cluster, RedisClient, RedisReply, test_seed};
 
 const ROUNDS: u64 = 8;
-const COMMANDS_PER_ROUND: usize = 4_000;
 
 /// The shapes of the commands. A lowercase word is a placeholder, and `?` makes a part optional.
 const TEMPLATES: &str = "PING ?value; ECHO value; SELECT database; HELLO version; CLIENT SETNAME field; CLIENT GETNAME; \
@@ -153,7 +154,18 @@ fn compare(command: &[String], ours: RedisReply, theirs: RedisReply, history: &[
 #[test]
 #[ignore = "needs valkey-server: .ci/run redis"]
 fn replies_equal_those_of_valkey() {
-    let (mut cluster, address, _) = start_node(&["--redis-flush-all", "--durability", "interval"]);
+    let (cluster, address, _) = start_node(&["--redis-flush-all", "--durability", "interval"]);
+    compare_with_valkey(cluster, address, 4_000);
+}
+
+#[test]
+#[ignore = "needs valkey-server: .ci/run redis"]
+fn replies_of_a_follower_equal_those_of_valkey() {
+    let (cluster, [_, follower]) = start_member_and_follower(&["--redis-flush-all"]);
+    compare_with_valkey(cluster, follower, 1_000);
+}
+
+fn compare_with_valkey(mut cluster: Cluster, address: SocketAddr, commands_per_round: usize) {
     let valkey_address = cluster.ports.next_address();
     let mut valkey = Command::new("valkey-server");
     valkey.args(["--bind", "127.0.0.1", "--save", "", "--port", &valkey_address.port().to_string()]);
@@ -171,14 +183,20 @@ fn replies_equal_those_of_valkey() {
                 (if uses_database_zero { "SELECT 0" } else { "SELECT 1" }, "OK"),
             ]);
         }
+        cluster.wait_equal_roots();
         let (mut history, mut queued, mut is_in_transaction) = (Vec::new(), Vec::new(), false);
-        for command in std::iter::repeat_with(|| generator.command()).take(COMMANDS_PER_ROUND) {
+        for command in std::iter::repeat_with(|| generator.command()).take(commands_per_round) {
             if (uses_database_zero && command[0] == "SELECT") || (is_in_transaction && command[0] == "HELLO")
             {
                 continue;
             }
+            let started_at = Instant::now();
             clients.iter_mut().for_each(|client| client.send(&command));
             let [ours, theirs] = clients.each_mut().map(|client| client.read().unwrap());
+            // A follower stops waiting for a write after a second, and a listing could then miss it.
+            if started_at.elapsed() >= Duration::from_secs(1) {
+                cluster.wait_equal_roots();
+            }
             is_in_transaction = match (command[0].as_str(), theirs.to_string().as_str()) {
                 ("MULTI", "OK") => true,
                 ("EXEC", _) | ("DISCARD", "OK") => false,

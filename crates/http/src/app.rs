@@ -47,6 +47,8 @@ pub struct RouterOptions {
     /// The initial time limit for a whole request body. The limit grows as bytes arrive, so that a large
     /// upload on a slow link does not time out.
     pub body_total_timeout: Duration,
+    /// Runs the Redis commands that followers forward.
+    pub redis_executor: Option<Arc<dyn service::RedisExecutor>>,
 }
 
 impl Default for RouterOptions {
@@ -59,6 +61,7 @@ impl Default for RouterOptions {
             limits: RequestLimits::default(),
             body_idle_timeout: Duration::from_secs(30),
             body_total_timeout: Duration::from_secs(120),
+            redis_executor: None,
         }
     }
 }

@@ -26,6 +26,7 @@ mod cluster;
 mod dashboard;
 mod followers;
 mod forward;
+mod forwarded_redis;
 mod kv;
 mod list;
 mod metrics;

@@ -80,6 +80,7 @@ routes! {
     POST   "/v1/drills"            Admin          Cluster     cluster::isolate::<S>;
     // A follower upgrades its connection at `/v1/follow`.
     GET    "/v1/follow"            Follower       Cluster     followers::follow::<S>;
+    POST   "/v1/follow/redis"      KeyAccess      Batch       crate::forwarded_redis::run::<S>, undocumented();
     GET    "/v1/followers"         AnyAccessToken Cluster     followers::followers::<S>;
     GET    "/v1/followers/roster"  AnyAccessToken Cluster     roster::list::<S>;
     GET    "/v1/followers/wait"    AnyAccessToken Wait        roster::wait::<S>;

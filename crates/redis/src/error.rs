@@ -25,6 +25,20 @@ pub(crate) enum ErrorPrefix {
 }
 
 impl ErrorPrefix {
+    const ALL: [Self; Self::NAMES.len()] = [
+        Self::Generic,
+        Self::WrongType,
+        Self::NoAuth,
+        Self::NoPerm,
+        Self::WrongPass,
+        Self::NoProto,
+        Self::ExecAbort,
+        Self::Loading,
+        Self::OutOfSpace,
+        Self::Refused,
+        Self::Unavailable,
+    ];
+
     /// The prefixes, in the order of the variants.
     pub const NAMES: [&str; 11] = [
         "ERR",
@@ -39,6 +53,10 @@ impl ErrorPrefix {
         "REFUSED",
         "UNAVAILABLE",
     ];
+
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|prefix| prefix.name() == name)
+    }
 
     pub fn name(self) -> &'static str {
         Self::NAMES.get(self as usize).copied().unwrap_or_default()

@@ -15,6 +15,8 @@ use crate::Server;
 use crate::commands::{DataCommand, KeyCommand, KeyFilter, scan_reply};
 use crate::database::Database;
 use crate::error::CommandError;
+use crate::forwarding::Forwarding;
+use crate::forwarding::wire::WriteReport;
 use crate::memory::MemoryCharge;
 use crate::output::Output;
 use crate::reply::Reply;
@@ -37,6 +39,8 @@ pub(crate) struct Keyspace<'a, S> {
     pub output: &'a mut Output,
     /// Covers the latest read, until its reply has been charged to the output.
     pub read_memory: MemoryPermit,
+    pub forwarding: Option<&'a mut Forwarding>,
+    pub write_report: Option<&'a mut WriteReport>,
 }
 
 impl<S: Service> Keyspace<'_, S> {
@@ -130,15 +134,28 @@ impl<S: Service> Keyspace<'_, S> {
         self.read_memory = None;
         // An update rarely waits, so a long pipeline would otherwise keep other connections from running.
         consume_budget().await;
+        if let Some(forwarding) = &mut self.forwarding {
+            forwarding.check_readable(&key).await?;
+        }
+        let reported_key = self.write_report.is_some().then(|| key.clone());
         let named_key = operations.iter().any(grows_collection).then(|| key.clone());
-        let request =
-            UpdateRequest { key, operations, options: WriteOptions::default(), describes_key: false };
+        let request = UpdateRequest {
+            key,
+            operations,
+            options: WriteOptions::default(),
+            describes_key: reported_key.is_some(),
+        };
         let is_write = request.is_write();
         let pending = self.server.service.start_update(self.access, request).await?;
         if !is_write {
             for outcome in pending.response.outcomes.iter().flatten() {
                 self.server.options.metrics.record_read(outcome.number == 1);
             }
+        }
+        if let (Some(report), Some(key), Some(dot)) =
+            (&mut self.write_report, reported_key, pending.response.key_state.dot)
+        {
+            report.record_write(key, dot);
         }
         self.output.hold_for(pending.acknowledgement);
         self.read_memory = pending.memory;
@@ -273,6 +290,9 @@ impl<S: Service> Keyspace<'_, S> {
                 self.server.service.delete_range(self.access, range.clone(), u64::MAX).await?.next
             {
                 range.start = Some(next.as_bytes().to_vec());
+            }
+            if let Some(report) = &mut self.write_report {
+                report.record_flush(range.prefix);
             }
         }
         Ok(Reply::OK)

@@ -9,6 +9,7 @@
 //! | `session` | keeps a connection's state, and runs its commands |
 //! | `keyspace` | runs the commands that access keys |
 //! | `write_group` | collects consecutive writes to one key |
+//! | `forwarding` | carries the writes of a follower's clients to a member |
 //! | `notifications` | turns watches into keyspace notifications |
 //! | `server_info`, `key_counts` | report on the node |
 //! | `output` | holds replies back until their writes are durable |
@@ -17,6 +18,7 @@ mod commands;
 mod connection;
 mod database;
 mod error;
+mod forwarding;
 mod key_counts;
 mod keyspace;
 mod memory;
@@ -42,6 +44,7 @@ pub use self::commands::command_names;
 pub use self::database::is_valid_db0_prefix;
 use self::key_counts::KeyCounts;
 pub use self::metrics::Metrics;
+pub use self::session::executor;
 
 /// The minimum time between two log lines about refused clients. The metrics still count every error.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,5 +1,8 @@
 //! The state of one connection, and the commands that change it.
 
+mod executor;
+mod follower;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,9 +14,13 @@ use listener::BudgetExhausted;
 use service::{Access, Service, ServiceError};
 use tokio::sync::OwnedSemaphorePermit;
 
+pub use self::executor::executor;
+use self::follower::ForwardQueue;
 use crate::commands::{self, Command, CommandSpec, DataCommand, Flag, Hello, KeyCommand, SessionCommand};
 use crate::database::Database;
 use crate::error::{CommandError, ErrorPrefix};
+use crate::forwarding::Forwarding;
+use crate::forwarding::wire::WriteReport;
 use crate::keyspace::Keyspace;
 use crate::memory::MemoryCharge;
 use crate::notifications::Subscriptions;
@@ -45,6 +52,11 @@ pub(crate) struct Session<S> {
     is_overloaded: bool,
     transaction: Option<Transaction>,
     write_group: WriteGroup,
+    /// `None` on a member.
+    forwarding: Option<Forwarding>,
+    forward_queue: Option<ForwardQueue>,
+    /// `None` unless this session runs the commands that a follower has forwarded.
+    write_report: Option<WriteReport>,
     subscriptions: Subscriptions,
     input_memory: MemoryCharge,
     pub output: Output,
@@ -86,6 +98,9 @@ impl<S: Service> Session<S> {
             is_overloaded: false,
             transaction: None,
             write_group: WriteGroup::new(MemoryCharge::new(&limits.request_memory, address.ip())),
+            forwarding: service.forwarder().map(Forwarding::new),
+            forward_queue: None,
+            write_report: None,
             subscriptions: Subscriptions::default(),
             input_memory: MemoryCharge::new(&limits.request_memory, address.ip()),
             output: Output::new(output_memory, Arc::clone(&server.options.metrics)),
@@ -177,9 +192,12 @@ impl<S: Service> Session<S> {
             Ok((spec, arguments)) if self.transaction.is_some() && !spec.has(Flag::NeverQueued) => {
                 self.queue(spec, arguments).inspect_err(|_| self.fail_transaction())
             }
+            Ok((spec, arguments)) if self.forwarding.is_some() && spec.has(Flag::Write) => {
+                let Err(error) = Box::pin(self.defer_forwarding(spec, arguments)).await else { return };
+                Err(error)
+            }
             Ok((spec, arguments)) => {
-                let request_bytes =
-                    arguments.iter().map(|argument| argument.len() + ARGUMENT_OVERHEAD_BYTES).sum();
+                let request_bytes = request_bytes(&arguments);
                 match spec.translate(arguments, &self.database) {
                     Ok(Command::Data(DataCommand::Key(command)))
                         if self
@@ -234,6 +252,9 @@ impl<S: Service> Session<S> {
 
     /// Runs the deferred writes as one update, and appends their replies to the output.
     pub async fn run_deferred(&mut self) {
+        if self.forward_queue.is_some() {
+            Box::pin(self.forward_deferred()).await;
+        }
         if self.write_group.is_empty() {
             return;
         }
@@ -318,8 +339,7 @@ impl<S: Service> Session<S> {
                 }
                 _ => {}
             }
-            transaction.bytes +=
-                arguments.iter().map(|argument| argument.len() + ARGUMENT_OVERHEAD_BYTES).sum::<usize>();
+            transaction.bytes += request_bytes(&arguments);
             if transaction.bytes > REQUEST_BYTES_MAX {
                 return Err(request_too_long());
             }
@@ -334,6 +354,9 @@ impl<S: Service> Session<S> {
         let transaction = self.transaction.take().ok_or_else(|| CommandError::new("EXEC without MULTI"))?;
         if transaction.has_failed {
             return Err(transaction_aborted(" previous errors."));
+        }
+        if self.forwarding.is_some() && transaction.requests.iter().any(|(spec, _)| spec.has(Flag::Write)) {
+            return self.forward_transaction(transaction).await;
         }
         let mut replies = Vec::with_capacity(transaction.requests.len());
         let mut group: Vec<KeyCommand> = Vec::new();
@@ -370,6 +393,8 @@ impl<S: Service> Session<S> {
             client: self.address.ip(),
             output: &mut self.output,
             read_memory: None,
+            forwarding: self.forwarding.as_mut(),
+            write_report: self.write_report.as_mut(),
         })
     }
 
@@ -439,6 +464,9 @@ impl<S: Service> Session<S> {
             self.access = Ok(self.server.service.authenticate(&access_token).await?);
             self.access_token = Some(access_token);
         }
+        if let Some(forwarding) = &mut self.forwarding {
+            forwarding.set_password(password);
+        }
         Ok(())
     }
 
@@ -453,6 +481,10 @@ impl<S: Service> Session<S> {
         self.output.protocol = protocol.unwrap_or(self.output.protocol);
         Ok(server_info::hello(self.output.protocol, self.id))
     }
+}
+
+fn request_bytes(arguments: &[Bytes]) -> usize {
+    arguments.iter().map(|argument| argument.len() + ARGUMENT_OVERHEAD_BYTES).sum()
 }
 
 fn request_too_long() -> CommandError {

@@ -1,5 +1,6 @@
 //! The interface for followers: serving them, reporting on them, and forwarding a follower's requests.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use api::{FollowersReset, FollowersView, KeyRange};
@@ -8,7 +9,7 @@ use futures_util::future::BoxFuture;
 use model::{ClusterId, Key};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::{RosterService, ServiceError};
+use crate::{Access, RosterService, ServiceError};
 
 /// The value of the `Upgrade` header with which a follower opens its connection.
 pub const FOLLOW_PROTOCOL: &str = "mangrove-follow/1";
@@ -85,8 +86,24 @@ pub trait Forwarder: Send + Sync {
     fn forward(&self, request: ForwardedRequest) -> BoxFuture<'_, Result<ForwardedResponse, ServiceError>>;
 
     /// Waits up to one second until the local replica reflects the results of a forwarded request, so that the
-    /// client's next read sees them.
-    fn wait_for_replication(&self, expected: Vec<ExpectedState>) -> BoxFuture<'_, ()>;
+    /// client's next read sees them. Returns false if the time ran out.
+    fn wait_for_replication(&self, expected: Vec<ExpectedState>) -> BoxFuture<'_, bool>;
+}
+
+/// The path to which a follower posts the writes of its Redis clients. The Redis front end defines both bodies.
+pub const FORWARDED_REDIS_PATH: &str = "/v1/follow/redis";
+/// The media type of those bodies. A web page cannot send it to another origin.
+pub const FORWARDED_REDIS_MEDIA_TYPE: &str = "application/vnd.mangrove.redis.v1";
+
+/// Runs forwarded Redis commands on a member, on behalf of the HTTP front end.
+pub trait RedisExecutor: std::fmt::Debug + Send + Sync {
+    /// Returns the body of the response, or `None` if `body` is malformed. After that or an error, no command has run.
+    fn execute(
+        &self,
+        access: Access,
+        follower: SocketAddr,
+        body: Bytes,
+    ) -> BoxFuture<'_, Result<Option<Bytes>, ServiceError>>;
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -91,7 +91,7 @@ define_settings! {
         }
 
         redis: Option<SocketAddr> {
-            summary: "The address on which a member serves the Redis protocol",
+            summary: "The address on which the node serves the Redis protocol",
             details: "The port uses the certificate, the access tokens and the limits of HTTP. Port 0 selects a \
                 free port.",
             syntax: OPTIONAL_BIND_ADDRESS,

@@ -41,7 +41,7 @@ pub(super) fn validate(
     validate_peer_security(settings, describe_source)?;
     validate_client_security(settings, describe_source)?;
     if settings.is_follower() {
-        return Ok(());
+        return validate_ports(settings);
     }
     validate_rejoin(settings, describe_source)?;
     if settings.gossip.ip().is_unspecified() && settings.advertise.is_none() {
@@ -53,8 +53,13 @@ pub(super) fn validate(
             settings.gossip.port()
         )));
     }
-    let (http, gossip) =
-        (("HTTP", "--http", Some(settings.http)), ("gossip", "--gossip", Some(settings.gossip)));
+    validate_ports(settings)
+}
+
+/// Checks that no two listeners share a port.
+fn validate_ports(settings: &Settings) -> Result<(), SettingsError> {
+    let gossip_address = Some(settings.gossip).filter(|_| !settings.is_follower());
+    let (http, gossip) = (("HTTP", "--http", Some(settings.http)), ("gossip", "--gossip", gossip_address));
     let redis = ("Redis", "--redis", settings.redis);
     for ((name, flag, address), (other_name, other_flag, other_address)) in
         [(http, gossip), (http, redis), (gossip, redis)]
@@ -116,11 +121,6 @@ fn validate_follower(
             "{follow} makes this node a follower, which must not hold the cluster secret: remove {}, and give it \
              an access token with --follow-token-file",
             describe_source(key)
-        )
-    } else if settings.redis.is_some() {
-        format!(
-            "{follow} makes this node a follower, but only members serve the Redis protocol: remove {}",
-            describe_source("redis")
         )
     } else if settings.follow_token.is_some() && settings.follow_token_file.is_some() {
         format!(

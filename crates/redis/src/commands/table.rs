@@ -212,6 +212,11 @@ impl CommandSpec {
         self.flags.contains(&flag)
     }
 
+    /// Returns whether a member runs this command for a follower.
+    pub fn is_forwardable(&self) -> bool {
+        self.has(ReadOnly) || self.has(Write) || self.name == "select"
+    }
+
     /// Translates a request that passed [`look_up`].
     pub fn translate(&self, request: Vec<Bytes>, database: &Database) -> Translated {
         let mut remaining = request.into_iter();

@@ -63,8 +63,12 @@ impl Forwarder for FakeForwarder {
         .boxed()
     }
 
-    fn wait_for_replication(&self, expected: Vec<ExpectedState>) -> BoxFuture<'_, ()> {
-        async move { self.expected.lock().unwrap().extend(expected) }.boxed()
+    fn wait_for_replication(&self, expected: Vec<ExpectedState>) -> BoxFuture<'_, bool> {
+        async move {
+            self.expected.lock().unwrap().extend(expected);
+            true
+        }
+        .boxed()
     }
 }
 

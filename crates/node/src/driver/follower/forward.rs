@@ -79,7 +79,8 @@ impl SeedForwarder {
             let result = match seeds.verify(index).await {
                 Ok(true) if requires_majority => Ok(None),
                 Ok(_) => {
-                    let result = seeds.send(index, request).await;
+                    let result =
+                        seeds.send(index, request).await.and_then(|response| check_route(request, response));
                     result.map(|response| Some(response).filter(|response| !reports_cut_off(response)))
                 }
                 Err(error) => Err(error),
@@ -137,9 +138,22 @@ impl Forwarder for SeedForwarder {
         self.forward_to_seed(request).boxed()
     }
 
-    fn wait_for_replication(&self, expected: Vec<ExpectedState>) -> BoxFuture<'_, ()> {
-        tokio::time::timeout(REPLICATION_TIMEOUT, self.wait_for(expected)).map(drop).boxed()
+    fn wait_for_replication(&self, expected: Vec<ExpectedState>) -> BoxFuture<'_, bool> {
+        tokio::time::timeout(REPLICATION_TIMEOUT, self.wait_for(expected))
+            .map(|result| result.is_ok())
+            .boxed()
     }
+}
+
+/// Treats a seed whose release takes no forwarded Redis commands as unreachable, so that the next seed is tried.
+fn check_route(
+    request: &ForwardedRequest,
+    response: ForwardedResponse,
+) -> Result<ForwardedResponse, SendError> {
+    if response.status == 404 && request.target == service::FORWARDED_REDIS_PATH {
+        return Err(SendError::Unsent("it is too old to take Redis writes; upgrade it".into()));
+    }
+    Ok(response)
 }
 
 /// Returns the detail of the response if the seed is not ready, or has forwarded the request in a loop.

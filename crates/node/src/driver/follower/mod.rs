@@ -27,7 +27,6 @@ use std::sync::Arc;
 use ::service::ServiceHandle;
 use http_api::ClientDrain;
 use model::NodeId;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use self::dial::Dialer;
@@ -42,6 +41,7 @@ use self::state::FollowerState;
 use super::memory_pool::MemoryPool;
 use super::replica::Supervisor;
 use super::startup::client_server::{access_policy, spawn_server, stop_after_drain};
+use super::startup::resources::ClientListeners;
 use super::startup::retry::Retry;
 use super::startup::systemd;
 use super::telemetry::metrics::MetricsCollector;
@@ -58,13 +58,14 @@ pub(super) async fn run(
     shutdown: CancellationToken,
 ) -> Result<(), FatalError> {
     let dialer = Arc::new(Dialer::new(&settings)?);
-    let Some((disk, listener)) =
+    let Some((disk, listeners)) =
         shutdown.run_until_cancelled(acquire(&settings, supervisor)).await.transpose()?
     else {
         return Ok(());
     };
     let id = disk.node_id()?.unwrap_or_else(|| NodeId(rand::random()));
-    let bound_address = listener.local_addr().unwrap_or(settings.http);
+    let bound_address = listeners.http.local_addr().unwrap_or(settings.http);
+    let redis_address = listeners.redis.as_ref().and_then(|listener| listener.local_addr().ok());
     let draining = CancellationToken::new();
     let (tls, certificate) = super::security::https::start(&settings, &draining)
         .await?
@@ -75,7 +76,7 @@ pub(super) async fn run(
     let metrics = MetricsCollector::new(data_dir, None, certificate.clone());
     let state =
         Arc::new(FollowerState::new(&settings, id, bound_address, metrics, Arc::clone(supervisor), tracer));
-    tracing::info!(name = %settings.name, %id, http = %bound_address, follow = %settings.follow.join(","), "starting");
+    tracing::info!(name = %settings.name, %id, http = %bound_address, redis = redis_address.map(tracing::field::display), follow = %settings.follow.join(","), "starting");
 
     let connections = Connections::new();
     let inputs = connections.input_sender();
@@ -89,7 +90,8 @@ pub(super) async fn run(
     let service = FollowerNodeService::new(Arc::clone(&state), admission, forwarder, draining.clone());
     let handle = ServiceHandle::new(Arc::new(service), access_policy(&settings));
     let client_drain = ClientDrain::new(settings.drain_time);
-    let server = spawn_server(handle, &settings, listener, None, tls, &client_drain, &draining);
+    let server =
+        spawn_server(handle, &settings, listeners, &state.metrics.redis, tls, &client_drain, &draining);
     let (status_state, readiness_state) = (Arc::clone(&state), Arc::clone(&state));
     let stop = &supervisor.stop;
     stop_after_drain(shutdown.clone(), stop.clone(), client_drain, move || {
@@ -129,16 +131,12 @@ pub(super) async fn run(
     result.unwrap_or_else(|_| Err(FatalError::Failed("the replication thread exited".into())))
 }
 
-/// Locks the data directory and binds the HTTP port. Transient errors are retried as for a member.
+/// Locks the data directory and binds the client ports. Transient errors are retried as for a member.
 async fn acquire(
     settings: &Settings,
     supervisor: &Arc<Supervisor>,
-) -> Result<(FollowerDisk, TcpListener), FatalError> {
+) -> Result<(FollowerDisk, ClientListeners), FatalError> {
     let mut retry = Retry::new(settings.start_wait);
     let disk = retry.run(async || FollowerDisk::open(settings, supervisor)).await?;
-    let bind = async || {
-        let listener = TcpListener::bind(settings.http).await;
-        listener.map_err(|error| FatalError::from_bind_error("HTTP", settings.http, "--http", &error))
-    };
-    Ok((disk, retry.run(bind).await?))
+    Ok((disk, retry.run(async || ClientListeners::bind(settings).await).await?))
 }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use http_api::{ClientDrain, RequestLimits, RouterOptions, ServeOptions};
 use service::{AccessPolicy, Service, ServiceHandle};
-use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_util::sync::CancellationToken;
@@ -43,8 +42,15 @@ impl Node {
             self.client_drain.clone(),
             draining.clone(),
         );
-        let redis = listeners.redis.map(|listener| (listener, Arc::clone(&self.node_state.metrics.redis)));
-        spawn_server(service, settings, listeners.http, redis, tls, &self.client_drain, draining)
+        spawn_server(
+            service,
+            settings,
+            listeners,
+            &self.node_state.metrics.redis,
+            tls,
+            &self.client_drain,
+            draining,
+        )
     }
 }
 
@@ -56,13 +62,13 @@ pub(crate) fn access_policy(settings: &Settings) -> AccessPolicy {
 pub(crate) fn spawn_server<S: Service>(
     service: ServiceHandle<S>,
     settings: &Settings,
-    http: TcpListener,
-    redis: Option<(TcpListener, Arc<redis_api::Metrics>)>,
+    ClientListeners { http, redis }: ClientListeners,
+    redis_metrics: &Arc<redis_api::Metrics>,
     tls: Option<Arc<ServerConfig>>,
     client_drain: &ClientDrain,
     draining: &CancellationToken,
 ) -> JoinHandle<()> {
-    let router_options = RouterOptions {
+    let mut router_options = RouterOptions {
         allowed_hosts: settings.allowed_hosts(),
         // Whether `/readyz` succeeds while the node cannot reach any other member.
         ready_when_isolated: settings.ready_isolated,
@@ -75,18 +81,18 @@ pub(crate) fn spawn_server<S: Service>(
         .with_response_memory(usize::try_from(settings.response_memory_max).unwrap_or(usize::MAX)),
         ..RouterOptions::default()
     };
-    let redis_port = redis.map(|(listener, metrics)| {
-        let options = redis_api::Options {
-            allows_flush_all: settings.redis_flush_all,
-            db0_prefix: settings.redis_db0_prefix.clone().unwrap_or_default(),
-            limits: router_options.limits.clone(),
-            metrics,
-            client_drain: client_drain.clone(),
-            is_ready_when_isolated: settings.ready_isolated,
-            resident_bytes,
-        };
-        redis_api::port(listener, service.clone(), options)
-    });
+    let redis_options = redis_api::Options {
+        allows_flush_all: settings.redis_flush_all,
+        db0_prefix: settings.redis_db0_prefix.clone().unwrap_or_default(),
+        limits: router_options.limits.clone(),
+        metrics: Arc::clone(redis_metrics),
+        client_drain: client_drain.clone(),
+        is_ready_when_isolated: settings.ready_isolated,
+        resident_bytes,
+    };
+    // A member takes the Redis writes of its followers even if it has no Redis port itself.
+    router_options.redis_executor = Some(redis_api::executor(service.clone(), redis_options.clone()));
+    let redis_port = redis.map(|listener| redis_api::port(listener, service.clone(), redis_options));
     let http_port = http_api::port(http, http_api::router(service, router_options));
     let options = serve_options(settings, &connection_limits::from_settings(settings));
     let server = listener::serve(

@@ -42,7 +42,7 @@ pub struct ClientListeners {
 }
 
 impl ClientListeners {
-    async fn bind(settings: &Settings) -> Result<Self, FatalError> {
+    pub async fn bind(settings: &Settings) -> Result<Self, FatalError> {
         let bind = async |name, address, flag| {
             TcpListener::bind(address)
                 .await
