@@ -63,10 +63,10 @@ step_api() {
 }
 
 step_redis() {
-    require redis-cli valkey-server
+    require redis-cli valkey-server valkey-cli haproxy prometheus-redis-exporter
     require_php_with_redis
     require_python_packages redis -r tests/redis/programs/requirements.txt
-    run_ignored_system_tests redis::programs redis::differential
+    run_ignored_system_tests redis::programs redis::tools redis::differential
 }
 
 step_migration() {

@@ -40,13 +40,15 @@ install_tool() {
     consul) install_from_conda "$1" consul=1.7 ;;
     debootstrap | docker-compose | strace) install_from_debian "$1" ;;
     etcd | etcdctl) install_from_conda "$1" etcd=3.4 ;;
+    haproxy) install_haproxy ;;
     helm) install_from_conda "$1" kubernetes-helm ;;
+    prometheus-redis-exporter) update_debian_index && extract_from_debian "$1" "usr/bin/$1" ;;
     promtool) install_promtool ;;
     pzstd) install_from_debian zstd ;;
     redis-cli) install_from_debian redis-tools ;;
     redis-server) install_from_conda "$1" redis-server=8.8 ;;
     shellcheck) install_from_conda "$1" shellcheck=0.11 || install_from_debian shellcheck ;;
-    valkey-server) install_from_conda "$1" valkey-server=9.1 ;;
+    valkey-cli | valkey-server) install_from_conda "$1" valkey-server=9.1 ;;
     xz) install_from_debian xz-utils ;;
     *) return 1 ;;
     esac
@@ -83,15 +85,26 @@ install_cargo_tool() {
     fi
 }
 
-# Extracts only promtool from Debian's package, because installing the package would start a server.
+# Usage: extract_from_debian PACKAGE PATH. Takes one program from a package whose installation would start a server.
+extract_from_debian() {
+    (cd "$scratch" && quietly apt-get download "$1") &&
+        dpkg-deb --extract "$scratch/$1"_*.deb "$scratch/$1" &&
+        install "$scratch/$1/$2" "$cache/bin/"
+}
+
+install_haproxy() {
+    local libraries
+    update_debian_index || return
+    mapfile -t libraries < <(LC_ALL=C apt-cache depends haproxy | awk '$1 == "Depends:" && $2 ~ /^lib/ { print $2 }')
+    install_from_debian "${libraries[@]}" && extract_from_debian haproxy usr/sbin/haproxy
+}
+
 install_promtool() {
     local package=prometheus
     update_debian_index || return
     # Newer distributions package it separately.
     if [ -n "$(apt-cache madison promtool)" ]; then package=promtool; fi
-    (cd "$scratch" && quietly apt-get download "$package") &&
-        dpkg-deb --extract "$scratch/$package"_*.deb "$scratch/prometheus" &&
-        install "$scratch/prometheus/usr/bin/promtool" "$cache/bin/"
+    extract_from_debian "$package" usr/bin/promtool
 }
 
 # Some tests skip themselves if they cannot trace a process or mount a small disk. CI on Linux does not accept that.
@@ -106,6 +119,8 @@ require_fault_injection() {
 
 require_php_with_redis() {
     php --ri redis >/dev/null 2>&1 || install_from_debian php-cli php-redis || unavailable "PHP or its Redis extension is missing"
+    php -r 'require "Illuminate/Cache/autoload.php"; require "Illuminate/Redis/autoload.php";' >/dev/null 2>&1 ||
+        install_from_debian php-illuminate-cache php-illuminate-redis || unavailable "Laravel's cache is missing"
 }
 
 # Usage: require_rust VERSION. Makes `cargo` and `rustc` use that version.

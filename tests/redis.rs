@@ -6,6 +6,7 @@ mod followers;
 mod monitoring;
 mod programs;
 mod security;
+mod tools;
 
 use std::net::SocketAddr;
 

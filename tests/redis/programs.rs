@@ -1,17 +1,36 @@
-//! Runs unmodified Redis clients and frameworks against two members, before, during and after a partition.
-//!
-//! Each script in `programs/` takes a phase and the two ports, and checks the results itself. It keeps its state in the
-//! working directory.
+//! Runs unmodified Redis clients and frameworks against real nodes. Each script in `programs/` checks the results itself.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::start_cluster;
-use crate::support::{WAIT_TIMEOUT, run};
+use super::{start_cluster, start_member_and_follower};
+use crate::support::{RedisClient, WAIT_TIMEOUT, run};
 
+fn script_path(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/redis/programs").join(name)
+}
+
+/// Runs a script that takes one port, and uses database 0.
+fn run_on_member_and_follower(interpreter: &str, script: &str) {
+    let (cluster, addresses) = start_member_and_follower(&["--redis-db0-prefix", "redis/0/"]);
+    cluster.api(0).put("other", "kept");
+    for address in addresses {
+        RedisClient::connect(address).expect(&[("FLUSHDB", "OK")]);
+        cluster.wait_equal_roots();
+        let output = run(
+            Command::new(interpreter).arg(script_path(script)).arg(address.port().to_string()),
+            3 * WAIT_TIMEOUT,
+        );
+        assert_eq!(output.stdout_text(), "passed\n", "{}", output.stderr);
+    }
+    cluster.assert_everywhere("other", Some("kept"));
+}
+
+/// Runs a script against two members, before, during and after a partition. It takes the phase and the two ports, and keeps
+/// its state in the working directory.
 fn run_phases(interpreter: &str, script: &str, extra_arguments: &[&str]) {
     let (cluster, addresses) = start_cluster(2, &[]);
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/redis/programs").join(script);
+    let script = script_path(script);
     let run_phase = |phase: &str| {
         let mut command = Command::new(interpreter);
         command.arg(&script).arg(phase).args(addresses.iter().map(|address| address.port().to_string()));
@@ -66,4 +85,22 @@ fn flask_sessions_and_cache() {
 #[ignore = "needs php-redis: .ci/run redis"]
 fn php_sessions() {
     run_phases("php", "sessions.php", &[]);
+}
+
+#[test]
+#[ignore = "needs Laravel: .ci/run redis"]
+fn laravel_rate_limiter_and_cache() {
+    run_on_member_and_follower("php", "laravel.php");
+}
+
+#[test]
+#[ignore = "needs django-redis: .ci/run redis"]
+fn django_redis_counters_and_rate_limits() {
+    run_on_member_and_follower("python3", "django_redis_limiter.py");
+}
+
+#[test]
+#[ignore = "needs Flask-Limiter: .ci/run redis"]
+fn flask_limiter() {
+    run_on_member_and_follower("python3", "flask_limits.py");
 }
