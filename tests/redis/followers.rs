@@ -11,6 +11,7 @@ use crate::support::{
     start_with_access_tokens,
 };
 
+const MEDIA_TYPE: &str = "application/vnd.mangrove.redis.v1";
 const MEMBER_FLAGS: &[&str] = &["--followers-max", "1"];
 
 #[test]
@@ -161,10 +162,41 @@ fn member_checks_the_token_of_the_client() {
     assert!(refusal.starts_with("UNAVAILABLE") && !refusal.contains("127.0.0.1"), "{refusal}");
 }
 
+#[test]
+fn follower_enforces_permissions_although_its_member_requires_no_token() {
+    let (mut cluster, secret_file) = start_with_access_tokens(1);
+    let arguments = ["token", "new", "app", "--read", "app/", "--write", "app/"];
+    let token = run_cli_with_token(&operator_token(&secret_file), cluster.api(0), &arguments)
+        .expect_code(0)
+        .stdout_text();
+    cluster.nodes[0].stop();
+    cluster.nodes[0].flags.retain(|flag| flag != "--require-token");
+    cluster.nodes[0].flags.push("--followers-max=1".to_owned());
+    let follower = cluster.add_follower("f", &[0], &["--require-token"]);
+    cluster.nodes.iter_mut().for_each(|node| node.start_and_wait());
+    cluster.api(0).put("other", "secret");
+    let authorization = format!("Bearer {}", token.trim());
+    let headers = [("content-type", MEDIA_TYPE), ("authorization", authorization.as_str())];
+    for (body, status) in [
+        ("pipeline 0 '' 0\nGET other\n", 403),
+        ("pipeline 0 '' 1\nFLUSHALL\n", 403),
+        ("pipeline 0 p/ 0\nSET app/a 1\n", 403),
+        ("transaction 0 '' 0\nSET app/a 1\nSELECT 1\nSET app/a 1\n", 403),
+        ("pipeline 1 '' 0\nSELECT 0\nSET app/a 1\n", 400),
+        ("pipeline 0 '' 0\nLATERCOMMAND other\n", 400),
+        ("pipeline 0 '' 0\nSET app/b 1\n", 200),
+        ("transaction 1 '' 0\nSELECT 0\nINCRBY app/c x\nINCR app/c\n", 200),
+    ] {
+        let response =
+            cluster.api(follower).send(Method::POST, "/v1/follow/redis", &headers, body.to_owned()).unwrap();
+        assert_eq!(response.status, status, "{body}: {}", response.text());
+    }
+    assert_eq!(cluster.api(0).list_keys(""), ["app/b", "app/c", "other"]);
+}
+
 /// Followers and members of different releases exchange these bytes.
 #[test]
 fn forwarded_requests_keep_their_format_and_malformed_ones_store_nothing() {
-    const MEDIA_TYPE: &str = "application/vnd.mangrove.redis.v1";
     let cluster = Cluster::start(1, &[]);
     let post = |media_type, body: String| {
         cluster.api(0).send(Method::POST, "/v1/follow/redis", &[("content-type", media_type)], body).unwrap()

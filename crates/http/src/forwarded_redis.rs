@@ -35,17 +35,25 @@ pub(crate) async fn run<S: Service>(
     }
     let limits = BodyLimits { bytes_max: BODY_BYTES_MAX, ..app.body_limits };
     let (bytes, reservation) = app.read_body(&mut body, &limits).await?;
-    if let Some(forwarding) = Forwarding::new(&app, &parts) {
-        return forwarding.relay(forwarding.send(bytes).await?);
-    }
     let (executor, follower) =
         app.options.redis_executor.as_ref().zip(ClientInfo::address(&parts)).ok_or_else(route_not_found)?;
+    if let Some(forwarding) = Forwarding::new(&app, &parts) {
+        // The seed may require no tokens, and would then run anything.
+        if app.service.requires_access_token() {
+            executor.check_access(&access, follower, &bytes)?.ok_or_else(bad_body)?;
+        }
+        return forwarding.relay(forwarding.send(bytes).await?);
+    }
     // The executor charges the parsed commands to the same budget, and frees the body.
     drop(reservation);
     let replies = executor.execute(access, follower, bytes).await?;
-    let detail = "The body does not contain forwarded Redis commands. Nothing was stored.";
-    let mut response =
-        Response::new(replies.ok_or_else(|| Problem::new(ProblemKind::BadBody, detail))?.into());
+    let mut response = Response::new(replies.ok_or_else(bad_body)?.into());
     response.headers_mut().insert(header::CONTENT_TYPE, media_type);
     Ok(response)
+}
+
+fn bad_body() -> Problem {
+    let detail =
+        "The body does not contain forwarded Redis commands that this node accepts. Nothing was stored.";
+    Problem::new(ProblemKind::BadBody, detail)
 }

@@ -104,6 +104,15 @@ pub trait RedisExecutor: std::fmt::Debug + Send + Sync {
         follower: SocketAddr,
         body: Bytes,
     ) -> BoxFuture<'_, Result<Option<Bytes>, ServiceError>>;
+
+    /// Checks that the client may run all commands, before a follower passes them on. Returns `None` if `body` is
+    /// malformed, or has a command whose keys this node cannot tell.
+    fn check_access(
+        &self,
+        access: &Access,
+        follower: SocketAddr,
+        body: &[u8],
+    ) -> Result<Option<()>, ServiceError>;
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

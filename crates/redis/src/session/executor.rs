@@ -10,8 +10,8 @@ use futures_util::future::BoxFuture;
 use service::{Access, Readiness, RedisExecutor, Service, ServiceError, ServiceHandle};
 
 use super::{REQUEST_BYTES_MAX, Session, UNAUTHENTICATED_LIMITS, request_bytes, transaction_aborted};
-use crate::commands::{self, SessionCommand};
-use crate::error::CommandError;
+use crate::commands::{self, Command, SessionCommand};
+use crate::error::{CommandError, ErrorPrefix};
 use crate::forwarding::wire::{self, Mode, PIPELINE_BYTES_MAX, PIPELINE_COMMANDS_MAX, WriteReport};
 use crate::output::Output;
 use crate::parser::{Parser, Request, Skipped};
@@ -55,6 +55,34 @@ impl<S: Service> RedisExecutor for Executor<S> {
             Ok(Some(session.run_forwarded(mode, requests).await))
         }
         .boxed()
+    }
+
+    fn check_access(
+        &self,
+        access: &Access,
+        follower: SocketAddr,
+        mut body: &[u8],
+    ) -> Result<Option<()>, ServiceError> {
+        let Some((mode, mut session)) = self.open_session(&mut body, access.clone(), follower) else {
+            return Ok(None);
+        };
+        let Some(requests) = session.parse_forwarded(mode, body)? else { return Ok(None) };
+        for request in requests {
+            let Ok(arguments) = request else { return Ok(None) };
+            let Ok((_, spec)) = commands::look_up(&arguments) else { return Ok(None) };
+            match spec.translate(arguments, &session.database) {
+                Ok(Command::Data(command)) => command.check_access(access)?,
+                // A member at capacity may skip a pipeline's `SELECT`, and run the rest in another database.
+                Ok(Command::Session(SessionCommand::Select(database))) if mode == Mode::Transaction => {
+                    session.database = database;
+                }
+                // An invalid argument fails only its own command, on the member too.
+                Err(error) if error.prefix == ErrorPrefix::Generic => {}
+                Ok(Command::Reply(_)) => {}
+                _ => return Ok(None),
+            }
+        }
+        Ok(Some(()))
     }
 }
 
