@@ -67,6 +67,13 @@ fn dump_replaces_and_deletes_only_on_request() {
     assert_eq!(["p/a", "p/b"].map(|key| api.get_text(key).unwrap()), ["mine", "1"]);
     let restore = ["import", "--restore", "--delete-added", "--yes", "--prefix", "p/"];
     assert_fails(run_on(&cluster, dump.to_string(), &restore[..4]), 2, "needs --prefix");
+    for unrelated in ["[]", r#"{"header": {}}"#, &consul_export(&["/p/a"]).to_string()] {
+        assert_fails(run_on(&cluster, unrelated, &restore), 2, "has no key that starts with p/");
+    }
+    // This is the key `p/a` without its value. The user must learn that before confirming.
+    let unconfirmed = run_on(&cluster, r#"{"kvs": [{"key": "cC9h"}]}"#, &restore[..2]).expect_code(2);
+    assert!(unconfirmed.stderr.contains("--keys-only"), "{}", unconfirmed.stderr);
+    assert_eq!(api.get_text("p/a").unwrap(), "mine");
     run_on(&cluster, dump.to_string(), &restore).expect_code(0);
     assert_eq!(api.get_text("p/a").unwrap(), "1");
     assert_eq!(api.list_keys(""), ["other", "p/a", "p/b"]);

@@ -316,6 +316,9 @@ async fn restore(job: &ImportJob<'_>, arguments: &FromExportArgs) -> Result<Impo
             return Ok(preview);
         }
         if let Some(prompt) = preview.describe_destructive_changes() {
+            for warning in preview.dump.iter().flat_map(DumpReport::warnings) {
+                output::print_stderr(&format!("warning: {warning}"));
+            }
             output::confirm(arguments.yes, /* require_yes_without_terminal */ true, &prompt)?;
         }
     }
@@ -340,6 +343,14 @@ async fn restore_pass(job: &ImportJob<'_>, dry_run: bool) -> Result<ImportReport
             return Err(CliError::Failed(format!(
                 "etcd has more keys than this file, so none was deleted: run etcdctl without --limit. Progress so far: {}",
                 report.describe_progress(dry_run)
+            )));
+        }
+        // Consul and etcd answer a mistyped prefix with an empty dump.
+        if report.dump.is_some() && exported_tokens.is_empty() {
+            return Err(CliError::Refused(format!(
+                "{} has no key that starts with {}; to delete all keys with the prefix, use `mangrove delete --prefix`",
+                job.file.display(),
+                keys::percent_encode(job.prefix)
             )));
         }
         let listing = Listing {
