@@ -154,6 +154,14 @@ fn directory_import_previews_excludes_and_prunes() {
     assert_eq!(api.list_keys(""), before);
     import("p/", &["--yes"]).expect_code(3);
     assert_eq!(api.list_keys(""), ["p/link/x", "p/new", "p/old.bak", "p/same", "p2/other"]);
+
+    // A renamed file keeps its old key while the node refuses the new one.
+    fs::remove_file(dir.join("same")).unwrap();
+    fs::write(dir.join("renamed"), vec![0; (1 << 20) + 1]).unwrap();
+    assert!(import("p/", &["--yes"]).expect_code(3).stderr.contains("deletes nothing"));
+    assert_eq!(api.list_keys("p/s"), ["p/same"]);
+    import("p/", &["--yes", "--exclude", "renamed"]).expect_code(3);
+    assert!(api.list_keys("p/s").is_empty());
 }
 
 #[test]

@@ -108,23 +108,28 @@ pub(crate) async fn run(arguments: ImportArgs) -> Result<(), CliError> {
                 .await?;
     }
     warn_about_likely_mistakes(&directory, &prefix, &scan);
-    let summary = if dry_run {
+    let mut summary = if dry_run {
         // If the keys cannot be read, every file would appear to have changed.
         remote.client.count(&KeyRange::prefix(prefix)).await?;
         let summary = import_files(&DryRunTarget(&remote), scan, jobs).await;
-        DirectoryImportSummary { is_dry_run: true, deleted_keys: added_keys, ..summary }
+        DirectoryImportSummary { is_dry_run: true, ..summary }
     } else {
         let keys = pluralize(added_keys.len() as u64, "key", "keys");
         let prompt = format!("this deletes {keys} without a file (--dry-run lists them)");
         output::confirm(yes || added_keys.is_empty(), /* require_yes_without_terminal */ true, &prompt)?;
-        let mut summary = import_files(&remote, scan, jobs).await;
-        // The old key of a renamed file must stay until the new one exists.
-        if summary.failures.is_empty() {
-            delete_keys(&remote.client, &added_keys, BatchOptions::default()).await?;
-            summary.deleted_keys = added_keys;
-        }
-        summary
+        import_files(&remote, scan, jobs).await
     };
+    // The old key of a renamed file must stay until the new one exists.
+    if summary.has_all_regular_files() {
+        if !dry_run {
+            delete_keys(&remote.client, &added_keys, BatchOptions::default()).await?;
+        }
+        summary.deleted_keys = added_keys;
+    } else if !added_keys.is_empty() {
+        output::print_stderr(
+            "warning: --delete-added deletes nothing until every file is imported or matches --exclude",
+        );
+    }
     if arguments.json {
         output::print_json(&summary.to_view())?;
     } else {
@@ -246,6 +251,14 @@ impl DirectoryImportSummary {
             FileOutcome::Skipped(reason) => self.skipped.push(SkippedPath { path: file.path, reason }),
             FileOutcome::Failed(message) => self.failures.push((file.path, message)),
         }
+    }
+
+    fn has_all_regular_files(&self) -> bool {
+        self.failures.is_empty()
+            && self
+                .skipped
+                .iter()
+                .all(|path| matches!(path.reason, SkipReason::Symlink | SkipReason::NotRegularFile))
     }
 
     fn changes(&self) -> impl Iterator<Item = Changed> {
