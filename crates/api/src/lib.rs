@@ -57,7 +57,7 @@ pub use roster::{
     FollowerState, FollowersForgotten, FollowersWaited, RosterCounts, RosterEntry, RosterFilter, RosterView,
     RosterWarning,
 };
-pub use tokens::{AccessToken, NewAccessToken, TokensView, WithFollowRight};
+pub use tokens::{AccessToken, NewAccessToken, TokensView, WithFollowRight, WithReportRight};
 pub use transfer::{
     Changed, DRY_RUN_CHANGES_MAX, Imported, Recovered, RecoveredKey, RecoveryOutcome, Refused,
 };

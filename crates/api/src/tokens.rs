@@ -57,6 +57,17 @@ pub struct WithFollowRight<Token> {
     pub follow: Option<FollowRight>,
 }
 
+/// A [`WithFollowRight`], together with the token's right to report.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WithReportRight<Token> {
+    /// The token's other fields.
+    #[serde(flatten)]
+    pub inner: WithFollowRight<Token>,
+    /// Whether the token may send reports for the bundles that it can read. Omitted if it may not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub report: bool,
+}
+
 // The response of `GET /v1/tokens`.
 #[allow(missing_docs, reason = "a doc comment would duplicate the route's description in `/openapi.json`")]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -76,7 +76,7 @@ pub use api::{
 pub use api::{
     FleetView, FollowRight, FollowerState, FollowerView, FollowersForgotten, FollowersReset, FollowersView,
     FollowersWaited, RosterCounts, RosterEntry, RosterFilter, RosterView, RosterWarning, SlotsView,
-    StalenessBucket, StalestFollower, UpstreamFailure, WithFollowRight,
+    StalenessBucket, StalestFollower, UpstreamFailure, WithFollowRight, WithReportRight,
 };
 pub use batch::{Operation, Outcome};
 pub use cluster::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api::{FollowRight, TokensView, WithFollowRight};
+use api::{FollowRight, TokensView, WithFollowRight, WithReportRight};
 use hyper::Method;
 use serde::Deserialize;
 
@@ -38,9 +38,14 @@ impl Client {
 
     /// Returns all valid access tokens, ordered by name, each with its right to follow.
     pub async fn tokens_with_follow_rights(&self) -> Result<Vec<WithFollowRight<AccessToken>>, Error> {
+        Ok(self.tokens_with_report_rights().await?.into_iter().map(|token| token.inner).collect())
+    }
+
+    /// Returns all valid access tokens, ordered by name, each with its rights to follow and to report.
+    pub async fn tokens_with_report_rights(&self) -> Result<Vec<WithReportRight<AccessToken>>, Error> {
         #[derive(Deserialize)]
         struct Response {
-            tokens: Vec<WithFollowRight<AccessToken>>,
+            tokens: Vec<WithReportRight<AccessToken>>,
         }
         let response: Response = self.send(PreparedRequest::new(Method::GET, "/v1/tokens")).await?.json()?;
         Ok(response.tokens)
@@ -72,6 +77,23 @@ impl Client {
     ) -> Result<WithFollowRight<NewAccessToken>, Error> {
         let mut body = token_request(name, options);
         body.insert("follow".to_owned(), serde_json::json!(right));
+        self.post_json("/v1/tokens", &body.into()).await
+    }
+
+    /// Creates an access token that may also send reports for the bundles that it can read.
+    ///
+    /// # Errors
+    /// Same as [`Client::make_follow_token`]. A node that runs a version without reports returns a
+    /// [`crate::Problem`] of type `unknown-field`, and creates nothing.
+    pub async fn make_report_token(
+        &self,
+        name: &str,
+        follow: Option<FollowRight>,
+        options: &AccessTokenOptions,
+    ) -> Result<WithReportRight<NewAccessToken>, Error> {
+        let mut body = token_request(name, options);
+        body.extend(follow.map(|right| ("follow".to_owned(), serde_json::json!(right))));
+        body.insert("report".to_owned(), true.into());
         self.post_json("/v1/tokens", &body.into()).await
     }
 

@@ -21,9 +21,9 @@ use crate::problem::{Problem, bad_ttl};
 use crate::target::NoQuery;
 
 /// The fields of a request to create an access token.
-const FIELDS: &[&str] = &["name", "read", "write", "admin", "follow", "ttl"];
+const FIELDS: &[&str] = &["name", "read", "write", "admin", "follow", "report", "ttl"];
 
-/// [`api::TokensView`], with each token's right to follow.
+/// [`api::TokensView`], with each token's rights to follow and to report.
 #[derive(Serialize)]
 struct TokenList {
     tokens: Vec<AccessToken>,
@@ -89,6 +89,7 @@ fn parse_request(mut fields: JsonFields) -> Result<AccessTokenRequest, Problem> 
         write: parse_prefixes(&mut fields, "write")?,
         admin: fields.take_bool("admin")?,
         follow: parse_follow_right(&mut fields)?,
+        report: fields.take_bool("report")?,
     };
     let ttl = fields.take_optional_string("ttl")?.map(|text| parse_duration(&text)).transpose();
     let ttl = ttl.map_err(|error| bad_ttl(&error.to_string()))?;
@@ -130,8 +131,8 @@ pub(crate) mod spec {
         ]
     }
 
-    /// Adds the field of [`api::WithFollowRight`] to the schema of a token.
-    pub(crate) fn add_follow_field(schemas: &mut Schemas) {
+    /// Adds the fields of [`api::WithReportRight`] to the schema of a token.
+    pub(crate) fn add_right_fields(schemas: &mut Schemas) {
         let description = "The token's right to replicate all data: `leaf` allows following, and `relay` also \
                            allows other followers to be sent to the holder. Omitted if it has neither.";
         for (_, schema) in schemas.iter_mut().filter(|(name, _)| name == "TokenView") {
@@ -139,6 +140,9 @@ pub(crate) mod spec {
             token
                 .properties
                 .insert("follow".to_owned(), follow_schema().description(Some(description)).into());
+            let report =
+                "Whether the token may send reports for the bundles that it can read. Omitted if not.";
+            token.properties.insert("report".to_owned(), params::boolean().description(Some(report)).into());
         }
     }
 
@@ -162,7 +166,8 @@ pub(crate) mod spec {
                            cluster. Any token may read the cluster status and metrics. `read` lists the key \
                            prefixes that the token may read, and `write` lists those that it may write or \
                            delete. `follow` allows replicating all data as a follower, and cannot be combined \
-                           with `write` or `admin`. Only nodes that require tokens enforce these rights.";
+                           with `write` or `admin`. `report` allows reports for the bundles that the token may read. \
+                           Only nodes that require tokens enforce these rights.";
         let prefixes = || {
             ArrayBuilder::new()
                 .items(params::percent_encoded_key_schema())
@@ -175,6 +180,7 @@ pub(crate) mod spec {
             .property("write", prefixes())
             .property("admin", params::boolean())
             .property("follow", follow_schema())
+            .property("report", params::boolean())
             .property("ttl", params::duration_schema());
         OperationSpec::new("makeToken", "Create an access token", description)
             .tag(tag::ACCESS_TOKENS)

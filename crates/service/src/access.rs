@@ -34,6 +34,8 @@ pub struct Rights {
     pub admin: bool,
     /// The right to replicate all data as a follower. It excludes `write` and `admin`.
     pub follow: Option<FollowRight>,
+    /// The right to send reports for the bundles that `read` covers. It writes no key.
+    pub report: bool,
 }
 
 /// The name and permissions of a valid access token.

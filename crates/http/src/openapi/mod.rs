@@ -151,7 +151,7 @@ mod tests {
             schemas.extend(referenced_schemas);
             paths = paths.path(path, utoipa::openapi::PathItem::new(method, operation));
         }
-        crate::access_tokens::spec::add_follow_field(&mut schemas);
+        crate::access_tokens::spec::add_right_fields(&mut schemas);
         schemas.iter_mut().for_each(|(_, schema)| remove_unknown_variant(schema));
         schemas.iter_mut().for_each(|(_, schema)| flatten_all_of(schema));
         let bearer = HttpBuilder::new().scheme(HttpAuthScheme::Bearer);

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueHint};
-use client::{AccessTokenOptions, FollowRight, WithFollowRight};
+use client::{AccessTokenOptions, FollowRight, WithFollowRight, WithReportRight};
 use command::explain::explain_write_error;
 
 use super::endpoint::EndpointArgs;
@@ -73,6 +73,10 @@ struct NewTokenArgs {
     #[arg(long, conflicts_with_all = ["write", "admin"])]
     relay: bool,
 
+    /// Allow an agent to report its state for the bundles that --read covers
+    #[arg(long, requires = "read")]
+    report: bool,
+
     /// Expire the token after this duration, such as 90d
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     ttl: Option<Duration>,
@@ -136,15 +140,21 @@ pub(crate) async fn run(arguments: TokenArgs) -> Result<(), CliError> {
 }
 
 async fn create_access_token(arguments: NewTokenArgs) -> Result<(), CliError> {
-    let NewTokenArgs { name, read, write, admin, follow, relay, ttl, json, endpoints } = arguments;
+    let NewTokenArgs { name, read, write, admin, follow, relay, report, ttl, json, endpoints } = arguments;
     let options = AccessTokenOptions { read, write, admin, ttl };
     let client = endpoints.connect()?.client;
     let right = if relay { Some(FollowRight::Relay) } else { follow.then_some(FollowRight::Leaf) };
     let created = match right {
+        _ if report => client.make_report_token(&name, right, &options).await.map(|token| token.inner),
         Some(right) => client.make_follow_token(&name, right, &options).await,
         None => client.make_token(&name, &options).await.map(|token| WithFollowRight { token, follow: None }),
     };
-    let created = created.map_err(explain_write_error)?;
+    let created = created.map_err(|error| match error {
+        client::Error::Problem(problem) if report && problem.slug() == "unknown-field" => {
+            CliError::Failed("the node runs a version without reports: use an upgraded member".to_owned())
+        }
+        error => explain_write_error(error),
+    })?;
     // A node that runs an older version may ignore the right instead of rejecting it.
     if created.follow != right {
         return Err(CliError::Failed(format!(
@@ -157,28 +167,29 @@ async fn create_access_token(arguments: NewTokenArgs) -> Result<(), CliError> {
         ));
     }
     if json {
-        return output::print_json(&created);
+        return output::print_json(&WithReportRight { inner: created, report });
     }
     output::print(format!("{}\n", created.token.token))?;
     // `view` holds the token's name and permissions.
     output::print_stderr(&format!(
         "{name} may {}; this is the only time that its token is shown",
-        describe_permissions(&created.token.view, created.follow)
+        describe_permissions(&created.token.view, created.follow, report)
     ));
     Ok(())
 }
 
 async fn list_access_tokens(arguments: ListTokensArgs) -> Result<(), CliError> {
-    let access_tokens = arguments.endpoints.connect()?.client.tokens_with_follow_rights().await?;
+    let access_tokens = arguments.endpoints.connect()?.client.tokens_with_report_rights().await?;
     if arguments.json {
         return output::print_json(&access_tokens);
     }
-    let row = |WithFollowRight { token: access_token, follow }: &WithFollowRight<client::AccessToken>| {
+    let row = |WithReportRight { inner, report }: &WithReportRight<client::AccessToken>| {
+        let WithFollowRight { token: access_token, follow } = inner;
         let time_or =
             |time: &Option<String>, fallback: &str| time.clone().unwrap_or_else(|| fallback.to_owned());
         let cells = [
             access_token.name.clone(),
-            describe_permissions(access_token, *follow),
+            describe_permissions(access_token, *follow, *report),
             // `made` is the creation time.
             time_or(&access_token.made, "?"),
             time_or(&access_token.expires, "never"),
@@ -190,7 +201,11 @@ async fn list_access_tokens(arguments: ListTokensArgs) -> Result<(), CliError> {
 }
 
 /// Describes the token's permissions as a phrase that can follow "may".
-fn describe_permissions(access_token: &client::AccessToken, follow: Option<FollowRight>) -> String {
+fn describe_permissions(
+    access_token: &client::AccessToken,
+    follow: Option<FollowRight>,
+    report: bool,
+) -> String {
     if access_token.admin {
         return "do everything".to_owned();
     }
@@ -210,6 +225,7 @@ fn describe_permissions(access_token: &client::AccessToken, follow: Option<Follo
         follow_grant,
         describe_grant("read", &access_token.read),
         describe_grant("write", &access_token.write),
+        report.then(|| "report".to_owned()),
     ]
     .into_iter()
     .flatten()
@@ -254,6 +270,7 @@ mod tests {
                     expires,
                 },
                 follow,
+                false,
             )
         };
         assert_eq!(describe(&["", "a/"], &["app/", "b/"], false, None), "read all keys; write app/, b/");

@@ -387,7 +387,7 @@ impl AdminService for FakeService {
                 WithFollowRight { token: access_token_view("edge", None), follow: Some(FollowRight::Leaf) },
             );
         }
-        Ok(tokens)
+        Ok(tokens.into_iter().map(|inner| AccessToken { inner, report: false }).collect())
     }
 
     async fn create_access_token(&self, request: AccessTokenRequest) -> Result<NewAccessToken, ServiceError> {
@@ -397,7 +397,8 @@ impl AdminService for FakeService {
         }
         let view = access_token_view(&request.name, request.ttl);
         let token = api::NewAccessToken { view, token: "the-secret".into() };
-        Ok(WithFollowRight { token, follow: request.rights.follow })
+        let Rights { follow, report, .. } = request.rights;
+        Ok(NewAccessToken { inner: WithFollowRight { token, follow }, report })
     }
 
     async fn revoke_access_token(&self, name: String) -> Result<(), ServiceError> {

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use api::FollowRight;
+use api::{FollowRight, WithFollowRight};
 use blake3::Hash;
 use gossip::clock::ExpiryClockReading;
 use gossip::requests::WriteOp;
@@ -44,6 +44,9 @@ struct StoredAccessToken {
     admin: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     follow: Option<FollowRight>,
+    /// An older node ignores this field, and grants the token's other rights.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    report: bool,
 }
 
 impl StoredAccessToken {
@@ -55,6 +58,7 @@ impl StoredAccessToken {
             write: encode_prefixes(&rights.write),
             admin: rights.admin,
             follow: rights.follow,
+            report: rights.report,
         }
     }
 
@@ -69,6 +73,7 @@ impl StoredAccessToken {
             write: decode_prefixes(&stored_token.write)?,
             admin: stored_token.admin,
             follow: stored_token.follow,
+            report: stored_token.report,
         };
         Some((Hash::from_hex(&stored_token.hash).ok()?, rights))
     }
@@ -183,10 +188,8 @@ pub(crate) async fn create(
         reason: "the access token is missing after it was stored".into(),
     })?;
     tracing::info!(target: "audit", token = %name, "an access token was created");
-    Ok(NewAccessToken {
-        token: api::NewAccessToken { view: view.token, token: access_token.encode() },
-        follow: view.follow,
-    })
+    let token = api::NewAccessToken { view: view.inner.token, token: access_token.encode() };
+    Ok(NewAccessToken { inner: WithFollowRight { token, follow: view.inner.follow }, report: view.report })
 }
 
 pub(crate) async fn revoke(service: &NodeService, name: &str) -> Result<(), ServiceError> {
@@ -254,7 +257,7 @@ fn to_view(
     sibling: &Sibling,
     now_for_expiry: ExpiryClockReading,
 ) -> Option<service::AccessToken> {
-    let (_, Rights { read, write, admin, follow }) = StoredAccessToken::decode(sibling)?;
+    let (_, Rights { read, write, admin, follow, report }) = StoredAccessToken::decode(sibling)?;
     let token = api::AccessToken {
         name: name.to_owned(),
         read: encode_prefixes(&read),
@@ -264,7 +267,7 @@ fn to_view(
         made: Some(UnixMillis(sibling.dot().hlc.millis())),
         expires: now_for_expiry.to_wall_ms(sibling.expiry()).map(UnixMillis),
     };
-    Some(service::AccessToken { token, follow })
+    Some(service::AccessToken { inner: WithFollowRight { token, follow }, report })
 }
 
 // Tests that the stored format does not change.

@@ -17,6 +17,7 @@ fn stored_access_token_format_is_frozen() {
         write: vec![b"c/".to_vec()],
         admin: true,
         follow: None,
+        report: false,
     };
     let record = serde_json::to_vec(&StoredAccessToken::new(&access_token, &rights)).unwrap();
     golden.check_round_trip("StoredAccessToken", &(access_token.hash(), rights), &record, |record| {
