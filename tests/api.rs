@@ -35,6 +35,7 @@ const ROUTE_CHECKS: &[(&str, Check)] = &[
     ("`GET /v1/followers`, `POST /v1/followers/reset`", cluster::followers),
     ("`GET /v1/followers/roster`, `GET /v1/followers/wait`, `POST /v1/followers/forget`", cluster::roster),
     ("`GET /v1/follow`", cluster::follow),
+    ("`GET /v1/reports/{name}`, `PUT /v1/reports/{name}/{agent}`", cluster::reports),
     ("`GET /v1/tree/{digits}`", cluster::tree),
     ("`GET /v1/export?prefix=`, `POST /v1/import`", cluster::export_import),
     ("`POST /v1/recover`", cluster::recover),

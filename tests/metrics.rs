@@ -140,6 +140,9 @@ fn member_serves_all_declared_metrics() {
     let (cluster, _follower) = start_with_follower(2);
     let api = cluster.api(0);
     api.put("a", "1");
+    let (headers, report) =
+        ([("content-type", "application/json")], r#"{"run":1,"uptime_ms":1,"state":"failed"}"#);
+    api.send_retrying_unavailable(hyper::Method::PUT, "/v1/reports/web/shop-1", &headers, report);
     cluster.wait_equal_roots();
     let declared: BTreeSet<&str> =
         METRICS.iter().flat_map(|group| group.metrics).map(|metric| metric.name).collect();

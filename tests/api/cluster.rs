@@ -255,3 +255,10 @@ pub fn leave_and_evict(cluster: &mut Cluster) {
         removed.as_array().unwrap().iter().map(|member| member["name"].as_str().unwrap()).collect();
     assert_eq!(names, ["n2", "n3"], "the most recent removal is listed first");
 }
+
+pub fn reports(cluster: &mut Cluster) {
+    let report = r#"{"run":1,"uptime_ms":1,"state":"failed"}"#;
+    request(cluster.api(0), Method::PUT, "/v1/reports/web/shop-1", &[JSON], report, 200);
+    assert_eq!(get_json(cluster.api(0), "/v1/reports/web")["reports"][0]["agent"], "shop-1");
+    assert!(get_json(cluster.api(1), "/v1/reports/web")["reports"][0].is_null());
+}

@@ -26,6 +26,7 @@ mod list;
 pub mod operations;
 mod problem;
 mod repairs;
+pub mod reports;
 mod roster;
 pub mod text;
 mod tokens;

@@ -35,6 +35,7 @@
 //! | `transfer` | Exports and imports |
 //! | `cluster`, `tokens` | Cluster administration and access tokens |
 //! | `followers` | The status, the roster and the reset of followers (read-only replicas) |
+//! | `reports` | The reports of the agents that install bundles |
 //!
 //! The following table explains the less obvious type names:
 //!
@@ -61,12 +62,14 @@ mod followers;
 pub mod http;
 mod kv;
 mod list;
+mod reports;
 mod send;
 mod tokens;
 mod transfer;
 mod types;
 mod watch;
 
+pub use api::reports::{AgentReport, AgentState, ReportEntry, ReportReceipt, ReportsView};
 pub use api::{
     Brake, Changed, Drills, Governor, Imported, KeyRange, Leave, LeaveState, Listed, Liveness, Problem,
     RangeDeleted, Recovered, RecoveredKey, RecoveryOutcome, Refused, RepairBegun, RepairMethod,

@@ -35,6 +35,7 @@ mod openapi;
 mod options;
 mod problem;
 mod read_limit;
+mod reports;
 mod roster;
 mod routes;
 mod server;

@@ -21,8 +21,8 @@ use crate::middleware::handle_request;
 use crate::problem::{Problem, ProblemKind};
 use crate::target::has_any_param;
 use crate::{
-    access_tokens, batch, cluster, dashboard, followers, kv, list, metrics, openapi, roster, transfer, tree,
-    update, watch,
+    access_tokens, batch, cluster, dashboard, followers, kv, list, metrics, openapi, reports, roster,
+    transfer, tree, update, watch,
 };
 
 /// Defines `ROUTES` and `with_handlers`. Each row has a method, a path, an `AuthRequirement`, a `RequestKind`
@@ -86,6 +86,8 @@ routes! {
     GET    "/v1/followers/wait"    AnyAccessToken Wait        roster::wait::<S>;
     POST   "/v1/followers/forget"  Admin          Cluster     roster::forget::<S>;
     POST   "/v1/followers/reset"   Admin          Cluster     followers::reset::<S>;
+    GET    "/v1/reports/{name}"    KeyAccess      Cluster     reports::list::<S>;
+    PUT    "/v1/reports/{name}/{agent}" KeyAccess Cluster     reports::put::<S>;
     GET    "/v1/tree"              Admin          Cluster     tree::tree::<S>;
     GET    "/v1/tree/"             Admin          Cluster     tree::tree::<S>, undocumented();
     GET    "/v1/tree/{path}"       Admin          Cluster     tree::tree::<S>;

@@ -213,6 +213,19 @@ impl Access {
         Err(self.forbidden("It may not read or write any keys", "do"))
     }
 
+    pub(crate) fn check_can_read_bundle(&self, bundle: &str) -> Result<(), AccessError> {
+        self.check_prefix(Permission::Read, api::reports::index_key(bundle).as_bytes())
+    }
+
+    /// Checks that the client may send reports for a bundle.
+    pub fn check_can_report(&self, bundle: &str) -> Result<(), AccessError> {
+        self.check_can_read_bundle(bundle)?;
+        if self.is_admin() || self.verified_token().is_some_and(|verified| verified.identity.rights.report) {
+            return Ok(());
+        }
+        Err(self.forbidden("The request needs a token that was created with --report", "do"))
+    }
+
     /// Checks that the client may administer the cluster.
     pub fn check_admin(&self) -> Result<(), AccessError> {
         self.check_authenticated()?;

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use model::{ClusterId, Key};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::{Access, RosterService, ServiceError};
+use crate::{Access, ReportService, RosterService, ServiceError};
 
 /// The value of the `Upgrade` header with which a follower opens its connection.
 pub const FOLLOW_PROTOCOL: &str = "mangrove-follow/1";
@@ -47,6 +47,10 @@ pub trait FollowerService {
     /// # Errors
     /// Returns [`ServiceError::MemberRequired`] on a follower.
     fn roster(&self) -> Result<Box<dyn RosterService>, ServiceError>;
+
+    /// # Errors
+    /// Returns [`ServiceError::MemberRequired`] on a follower.
+    fn reports(&self) -> Result<&dyn ReportService, ServiceError>;
 
     /// Starts a new generation, for which every follower replaces its data. With `replaces`, the followers of
     /// that cluster may switch to this one.

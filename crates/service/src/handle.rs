@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::reports::{AgentReport, ReportReceipt, ReportsView};
 use api::{
     Drills, FollowersForgotten, FollowersReset, FollowersView, FollowersWaited, Imported, KeyRange, Leave,
     RangeDeleted, RepairBegun, Repairs, RosterView, TreeRange,
@@ -16,9 +17,10 @@ use crate::{
     BatchResponse, ChangeStream, ClusterView, DeleteRequest, DeleteResponse, EventEncoder, EventStream,
     EvictionView, ExportStream, FollowFeatures, FollowerAcceptor, FollowersWaitRequest, Forwarder,
     GetResponse, ImportRequest, Limits, ListPage, ListRequest, MetricsEncoder, NewAccessToken, PairView,
-    PendingUpdate, PutRequest, PutResponse, ReadOptions, Readiness, RosterRequest, SampleView, ScanPage,
-    Service, ServiceError, TracedRequest, TreeComparison, TreePath, UpdateRequest, WatchRequest,
-    check_access_token_name, check_follow_right, check_prefix_count, check_timeout,
+    PendingUpdate, PutRequest, PutResponse, ReadOptions, Readiness, ReportCounts, ReportsRequest,
+    RosterRequest, SampleView, ScanPage, Service, ServiceError, TracedRequest, TreeComparison, TreePath,
+    UpdateRequest, WatchRequest, check_access_token_name, check_follow_right, check_prefix_count,
+    check_timeout,
 };
 
 /// How often a stream checks that its access token is still valid.
@@ -419,6 +421,35 @@ impl<S: Service> ServiceHandle<S> {
 
     pub fn is_follower(&self) -> bool {
         self.forwarder().is_some()
+    }
+}
+
+/// The methods of [`crate::ReportService`].
+impl<S: Service> ServiceHandle<S> {
+    pub fn put_report(
+        &self,
+        access: &Access,
+        bundle: &str,
+        agent: &str,
+        report: AgentReport,
+    ) -> Result<ReportReceipt, ServiceError> {
+        access.check_can_report(bundle)?;
+        Ok(self.service.reports()?.put(access.display_name(), bundle, agent, report))
+    }
+
+    pub fn list_reports(
+        &self,
+        access: &Access,
+        request: &ReportsRequest,
+    ) -> Result<ReportsView, ServiceError> {
+        access.check_can_read_bundle(&request.bundle)?;
+        Ok(self.service.reports()?.list(request))
+    }
+
+    /// Any valid access token may read the counts, because they are part of the metrics.
+    pub fn count_reports(&self, access: &Access) -> Result<ReportCounts, ServiceError> {
+        access.check_authenticated()?;
+        Ok(self.service.reports()?.counts())
     }
 }
 

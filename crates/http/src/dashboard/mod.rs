@@ -7,6 +7,7 @@
 //! | `summary`, `members`, `charts` | the home page's status summary, member tables and charts |
 //! | `followers` | the home page's sections on followers, and on a follower's upstream |
 //! | `roster` | the list of all followers |
+//! | `bundles` | the agents of bundles |
 //! | `differences` | the comparison of this node with another member |
 //! | `keys` | the key browser and editor |
 //! | `sign_in` | the sign-in form, for nodes that require access tokens |
@@ -19,6 +20,7 @@
 //! There is no build step and no framework. To keep the overview up to date, the script receives new HTML as
 //! server-sent events and patches the parts of the DOM that differ.
 
+mod bundles;
 mod charts;
 mod differences;
 #[cfg(test)]
@@ -87,6 +89,7 @@ pub(crate) async fn dashboard<S: Service>(
         "live" => return stream_overview(app, parts, access),
         "differences" => (Tab::Differences, differences_page(app, parts, access).boxed()),
         "followers" => (Tab::Followers, followers_page(app, parts, access).boxed()),
+        "bundles" => (Tab::Bundles, bundles::page(app, parts, access).boxed()),
         "keys" => (Tab::Keys, keys_page(app, parts, access).boxed()),
         "key" => (Tab::Keys, key_page(app, parts, access).boxed()),
         name => return asset_response(name).ok_or_else(route_not_found),
@@ -240,14 +243,16 @@ enum Tab {
     Differences,
     Keys,
     Followers,
+    Bundles,
 }
 
 /// The navigation bar: each tab with its URL path and its label.
-const TABS: [(Tab, &str, &str); 4] = [
+const TABS: [(Tab, &str, &str); 5] = [
     (Tab::Overview, "/", "Overview"),
     (Tab::Differences, "/dashboard/differences", "Differences"),
     (Tab::Keys, "/dashboard/keys", "Keys"),
     (Tab::Followers, "/dashboard/followers", "Followers"),
+    (Tab::Bundles, "/dashboard/bundles", "Bundles"),
 ];
 
 fn render_head(title: &str, is_live: bool) -> Markup {

@@ -54,6 +54,11 @@ pub(crate) async fn all_metrics<S: Service>(
     followers::encode_followers(&mut encoder, &followers);
     let roster = app.service.list_followers(&access, &service::RosterRequest::default());
     followers::encode_roster(&mut encoder, roster.ok().map(|roster| roster.counts));
+    let bundles = app.service.count_reports(&access).unwrap_or_default();
+    let agents = bundles.iter().flat_map(|(bundle, states)| {
+        states.iter().map(move |(state, count)| ([bundle.as_str(), state.name()], *count))
+    });
+    encoder.write_series(&BUNDLE_AGENTS, agents);
     app.metrics.encode(&mut encoder);
     let (in_flight, requests_max) = app.options.limits.permit_usage();
     encoder.write_value(&REQUESTS_IN_FLIGHT, in_flight);

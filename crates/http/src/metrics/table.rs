@@ -282,6 +282,12 @@ table! {
         UPSTREAM_CONNECTIONS Counter "mangrove_upstream_connections_total" []
             "Connections that an upstream has accepted from this follower.";
     }
+    "Are the bundles installed?" {
+        BUNDLE_AGENTS Gauge "mangrove_bundle_agents" ["bundle", "state"]
+            "Agents that report to this member, for its 100 largest bundles. The states are failed, \
+             unhealthy, blocked, silent, installing, waiting, healthy and stopped. Aggregate with sum. An \
+             agent that has moved to another member counts here too, and as silent after 11 minutes.";
+    }
     "Is the process healthy?" {
         CPU_SECONDS Counter "process_cpu_seconds_total" [] "CPU time used by the process.";
         RESIDENT_MEMORY Gauge "process_resident_memory_bytes" [] "Resident memory of the process.";

@@ -23,6 +23,7 @@ pub(crate) mod tag {
     pub(crate) const BULK: &str = "many keys";
     pub(crate) const CLUSTER: &str = "cluster";
     pub(crate) const FOLLOWERS: &str = "followers";
+    pub(crate) const BUNDLES: &str = "bundles";
     pub(crate) const ACCESS_TOKENS: &str = "access tokens";
     pub(crate) const TOOLS: &str = "tools";
 }

@@ -137,6 +137,7 @@ mod tests {
             crate::cluster::spec::operations(),
             crate::followers::spec::operations(),
             crate::roster::spec::operations(),
+            crate::reports::spec::operations(),
             crate::tree::spec::operations(),
             crate::access_tokens::spec::operations(),
             crate::dashboard::spec::operations(),
@@ -162,7 +163,15 @@ mod tests {
         info.description =
             Some(format!("{API_DESCRIPTION}{}", builder::format_problem_list(&ROUTING_PROBLEMS)));
         // Swagger UI displays the tags in this order.
-        let tags = [tag::KEYS, tag::BULK, tag::CLUSTER, tag::FOLLOWERS, tag::ACCESS_TOKENS, tag::TOOLS];
+        let tags = [
+            tag::KEYS,
+            tag::BULK,
+            tag::CLUSTER,
+            tag::FOLLOWERS,
+            tag::BUNDLES,
+            tag::ACCESS_TOKENS,
+            tag::TOOLS,
+        ];
         OpenApiBuilder::new()
             .info(info)
             .tags(Some(tags.map(|name| TagBuilder::new().name(name).build())))

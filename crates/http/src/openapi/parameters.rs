@@ -87,6 +87,12 @@ pub(crate) fn access_token_name_in_path() -> Parameter {
         .build()
 }
 
+/// Describes the name of a bundle or an agent.
+pub(crate) fn name_in_path(name: &str, description: &str) -> Parameter {
+    let schema = string().pattern(Some("^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$"));
+    parameter(ParameterIn::Path, name, schema, description).required(Required::True).build()
+}
+
 /// Describes the dashboard's `member` parameter.
 pub(crate) fn member_filter() -> Parameter {
     query(

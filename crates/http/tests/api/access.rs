@@ -23,6 +23,7 @@ async fn documented_operations(api: &TestApi) -> Vec<(String, String)> {
     let mut operations = Vec::new();
     for (path, item) in spec["paths"].as_object().unwrap().iter().filter(|(path, _)| *path != "/v1/follow") {
         let path = path.replace("{key}", "other").replace("{path}", "0").replace("{name}", "web");
+        let path = path.replace("{agent}", "shop-1");
         for method in item.as_object().unwrap().keys().filter(|method| *method != "head") {
             let needs_key_param = path == "/v1/kv" && method != "get";
             let path = if needs_key_param { "/v1/kv?key=other".to_owned() } else { path.clone() };

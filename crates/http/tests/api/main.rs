@@ -18,6 +18,7 @@ mod options;
 mod problems;
 mod raw_http;
 mod repairs;
+mod reports;
 mod socket;
 mod standards;
 mod traces;

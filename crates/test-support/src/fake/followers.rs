@@ -117,6 +117,11 @@ impl FollowerService for FakeService {
         FollowersView { node: "a".into(), ..self.state.lock().unwrap().followers.clone() }
     }
 
+    fn reports(&self) -> Result<&dyn service::ReportService, ServiceError> {
+        self.roster()?;
+        Ok(&super::reports::FakeReports)
+    }
+
     fn roster(&self) -> Result<Box<dyn service::RosterService>, ServiceError> {
         match self.forwarder.get() {
             None => Ok(Box::new(super::roster::FakeRoster {

@@ -4,6 +4,7 @@
 mod followers;
 mod members;
 mod multi_key;
+mod reports;
 mod roster;
 mod sessions;
 mod transfer;

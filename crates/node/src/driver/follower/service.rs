@@ -221,6 +221,10 @@ impl FollowerService for FollowerNodeService {
         self.state.followers_view(self.admission.as_ref())
     }
 
+    fn reports(&self) -> Result<&dyn service::ReportService, ServiceError> {
+        self.member_required()
+    }
+
     fn roster(&self) -> Result<Box<dyn service::RosterService>, ServiceError> {
         self.member_required()
     }

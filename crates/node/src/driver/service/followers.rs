@@ -46,6 +46,10 @@ impl FollowerService for NodeService {
         }
     }
 
+    fn reports(&self) -> Result<&dyn service::ReportService, ServiceError> {
+        Ok(&*self.reports)
+    }
+
     fn roster(&self) -> Result<Box<dyn RosterService>, ServiceError> {
         let roster =
             self.node_state.fleet.roster.get().ok_or(ServiceError::NotReady { reason: "starting".into() })?;

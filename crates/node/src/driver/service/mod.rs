@@ -17,6 +17,7 @@ pub(super) mod listing;
 pub(super) mod quorum;
 mod recovery;
 pub(super) mod repairs;
+mod reports;
 pub(super) mod responses;
 mod roster;
 mod telemetry;
@@ -35,6 +36,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use self::batch::REPLICATIONS_MAX;
+use self::reports::MemberReports;
 use crate::driver::replica::Replica;
 use crate::driver::state::{ActiveMember, NodeState};
 
@@ -47,6 +49,7 @@ pub struct NodeService {
     draining: CancellationToken,
     /// Limits the number of keys, across all batches, that are waiting for replication.
     pub(crate) replication_permits: Arc<Semaphore>,
+    reports: Arc<MemberReports>,
 }
 
 /// This node's state as a cluster member, and a snapshot of the protocol state that a request needs. The
@@ -66,6 +69,7 @@ impl NodeService {
         draining: CancellationToken,
     ) -> ServiceHandle<Self> {
         let service = Self {
+            reports: Arc::new(MemberReports::new(node_state.name.clone())),
             node_state,
             client_drain,
             draining,
