@@ -21,12 +21,14 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("redis", &["api", "listener", "model", "service"]),
     ("client", &["api", "model"]),
     ("command", &["api", "client"]),
-    ("bench", &["client", "command", "follow", "gossip", "model", "sim"]),
+    ("bundle", &["api", "client", "command", "model"]),
+    ("bench", &["api", "client", "command", "follow", "gossip", "model", "sim"]),
     (
         "mangrove",
         &[
             "api",
             "bench",
+            "bundle",
             "client",
             "command",
             "follow",
@@ -42,7 +44,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("benches", &["gossip", "merkle", "model", "storage"]),
-    ("test-support", &["api", "follow", "gossip", "http", "merkle", "model", "redis", "service", "storage"]),
+    (
+        "test-support",
+        &["api", "bundle", "follow", "gossip", "http", "merkle", "model", "redis", "service", "storage"],
+    ),
 ];
 
 /// The crates that perform no I/O. `clippy-no-io.toml` restricts their use of the standard library.

@@ -10,6 +10,7 @@ mod bench;
 mod bench_fleet;
 mod bit_flips;
 mod bulk_operations;
+mod bundles;
 mod chaos;
 mod chart;
 mod cli_arguments;

@@ -25,6 +25,10 @@ const CLUSTER_COMMANDS: &[&str] = &[
     "list --delimiter | / --json",
     "batch | $HOME/batch",
     "delete --prefix | new/ --yes --json",
+    "bundle publish | web $HOME/conf --json",
+    "bundle sync | web $HOME/web --name shop-1 --once --json",
+    "bundle status | web --json",
+    "bundle list | web --json",
     "status | --json",
     "members | --json",
     "followers list | --json",
@@ -46,8 +50,11 @@ const CLUSTER_COMMANDS: &[&str] = &[
 ];
 
 /// The commands that do not need a node.
-const OFFLINE_COMMANDS: &[&str] =
-    &["quarantine list | $HOME/quarantine --json", "simulate | --seeds 0..1 --json"];
+const OFFLINE_COMMANDS: &[&str] = &[
+    "quarantine list | $HOME/quarantine --json",
+    "simulate | --seeds 0..1 --json",
+    "bundle keygen | $HOME/key --json",
+];
 
 /// Runs all commands and returns every field path, prefixed with the label of its source.
 pub fn collect_field_paths(mut cluster: Cluster) -> BTreeSet<String> {
@@ -55,6 +62,8 @@ pub fn collect_field_paths(mut cluster: Cluster) -> BTreeSet<String> {
     fs::write(temp_dir.join("batch"), BATCH).unwrap();
     fs::write(temp_dir.join("consul"), r#"[{"key": "c", "flags": 1, "value": ""}]"#).unwrap();
     fs::write(temp_dir.join("etcd"), r#"{"kvs": [{"key": "ZQ==", "lease": 1}]}"#).unwrap();
+    fs::create_dir(temp_dir.join("conf")).unwrap();
+    fs::write(temp_dir.join("conf/file"), "").unwrap();
     fs::write(temp_dir.join("editor"), "echo more >> \"$1\"").unwrap();
     write_quarantine_file(&temp_dir.join("quarantine"), &cluster.nodes[0].view().cluster.unwrap());
     let endpoint =

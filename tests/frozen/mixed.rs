@@ -314,3 +314,48 @@ fn write_on_all_nodes(cluster: &Cluster, label: &str) {
         assert!(response.is_success(), "{}", response.text());
     }
 }
+
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn bundles_and_the_right_to_report_in_mixed_cluster() {
+    use crate::bundles::setup::{Agent, write_source};
+    use crate::support::{assert_fails, operator_token, run_cli_with_token, start_with_access_tokens};
+
+    let (old_binary, (mut cluster, secret)) = (old_binary(), start_with_access_tokens(1));
+    let flags = cluster.nodes[0].flags.clone();
+    let node = cluster.add_node("n2", &Vec::from_iter(flags.iter().map(String::as_str)));
+    node.start_with(command_with_binary(&old_binary, node));
+    node.wait_ready();
+    let (new, old, operator) = (cluster.api(0), cluster.api(1), operator_token(&secret));
+    let has_reports = old.fetch("/openapi.json").unwrap().text().contains("/v1/reports/");
+    let create = ["token", "new", "shop", "--read=bundles/web/", "--report"];
+    if !has_reports {
+        assert_fails(run_cli_with_token(&operator, old, &create), 1, "a version without reports");
+    }
+    let token = run_cli_with_token(&operator, new, &create).expect_code(0).stdout_text();
+    wait_until("the old member accepts the token", WAIT_TIMEOUT, || {
+        let output = run_cli_with_token(&token, old, &["list", "bundles/web/"]);
+        output.status.success().then_some(()).ok_or(output.stderr)
+    });
+    assert_fails(run_cli_with_token(&token, old, &["put", "bundles/web/index", "v"]), 1, "may not write");
+
+    let source = write_source("one");
+    let publish = |flag| {
+        run_cli_with_token(
+            &operator,
+            new,
+            &["bundle", "publish", "web", source.path().to_str().unwrap(), flag],
+        )
+    };
+    if !has_reports {
+        assert_fails(publish("--stages=1"), 1, "cannot read the reports of n2");
+    }
+    let published = publish("--timeout=10s");
+    assert_eq!(published.status.success(), supports_types(&old_binary), "{}", published.stderr);
+    if published.status.success() {
+        let mut agent = Agent::new(cluster.temp_dir(), "shop", &cluster.nodes[1].url());
+        agent.variables.push(("MANGROVE_TOKEN", token.into()));
+        agent.run_once().expect_code(0);
+        agent.assert_files("one");
+    }
+}

@@ -1,6 +1,7 @@
 //! The command-line interface. Each subcommand has its own module, and [`run`] dispatches to them.
 
 mod batch;
+mod bundle;
 mod compare;
 mod convert;
 mod delete;
@@ -85,6 +86,7 @@ enum Command {
     List(list::ListArgs),
     Watch(watch::WatchArgs),
     Batch(batch::BatchArgs),
+    Bundle(bundle::BundleArgs),
     Status(status::StatusArgs),
     Members(members::MembersArgs),
     Followers(followers::FollowersArgs),
@@ -129,7 +131,13 @@ pub fn run() -> ExitCode {
     let command = parsed.unwrap_or_else(|error| error.exit()).command;
     let result = match command {
         TopCommand::Serve(arguments) => serve::run(&arguments),
-        TopCommand::Other(command) => block_on(runtime_builder(&command), execute(*command)),
+        TopCommand::Other(command) => {
+            let builder = match &*command {
+                Command::Bundle(arguments) if arguments.runs_agent() => serve::prepare_small_daemon(),
+                command => runtime_builder(command),
+            };
+            block_on(builder, execute(*command))
+        }
     };
     let Err(error) = result else { return ExitCode::SUCCESS };
     if let Some(message) = error.message() {
@@ -182,6 +190,7 @@ async fn execute(command: Command) -> Result<(), CliError> {
         Command::List(arguments) => list::run(arguments).await,
         Command::Watch(arguments) => watch::run(arguments).await,
         Command::Batch(arguments) => batch::run(arguments).await,
+        Command::Bundle(arguments) => ::bundle::cli::run(arguments).await,
         Command::Status(arguments) => status::run(arguments).await,
         Command::Members(arguments) => members::run(arguments).await,
         Command::Followers(arguments) => followers::run(arguments).await,

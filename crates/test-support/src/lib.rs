@@ -11,7 +11,7 @@
 //! | `fake`, `router` | `http` | an in-memory service, and the HTTP router on top of it |
 //! | `followers` | `follow` | a member and a follower on in-memory stores |
 //! | `small_disk` | `small-disk` | a small file system for tests that fill a disk |
-//! | `fuzz` | `follow`, `gossip`, `http`, `merkle` | the entry points of the fuzz targets |
+//! | `fuzz` | `bundle`, `follow`, `gossip`, `http`, `merkle` | the entry points of the fuzz targets |
 //!
 //! Some helpers use the types of the crate under test. They work in that crate's integration tests, but not
 //! in its unit tests. Cargo compiles a second copy of the crate for the unit tests, and the types of the two

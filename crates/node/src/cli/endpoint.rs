@@ -77,7 +77,7 @@ impl EndpointArgs {
         self.connect_with_options(no_retry_options())
     }
 
-    fn connect_with_options(&self, options: ClientOptions) -> Result<RemoteClient, CliError> {
+    pub(super) fn connect_with_options(&self, options: ClientOptions) -> Result<RemoteClient, CliError> {
         let options = self.add_credentials(options)?;
         if self.endpoint.is_empty() {
             return RemoteClient::local(options);
@@ -137,7 +137,7 @@ impl EndpointArgs {
 
     /// Awaits `response`. If there are several endpoints, the wait is limited to `--next-after`, so that the
     /// caller can try the next endpoint.
-    async fn with_failover_timeout<T, E: Into<CliError>>(
+    pub(super) async fn with_failover_timeout<T, E: Into<CliError>>(
         &self,
         response: impl Future<Output = Result<T, E>>,
     ) -> Result<T, CliError> {

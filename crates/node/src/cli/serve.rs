@@ -91,6 +91,16 @@ pub(crate) fn run(arguments: &ServeArgs) -> Result<(), CliError> {
     super::block_on(builder, serve(loaded, arguments))
 }
 
+/// Prepares this process to run for a long time with little memory, and returns a runtime with one thread.
+pub(super) fn prepare_small_daemon() -> Builder {
+    restart::record_program_path();
+    #[cfg(target_os = "linux")]
+    allocator::apply(Some("0"), true);
+    let mut builder = Builder::new_current_thread();
+    builder.thread_keep_alive(IDLE_THREAD_LIFETIME);
+    builder
+}
+
 async fn serve(loaded: LoadedSettings, arguments: &ServeArgs) -> Result<(), CliError> {
     let LoadedSettings { settings, warnings, .. } = loaded;
     // A failed `exec` in `allocator` makes SIGPIPE fatal. Tokio's handler stays installed, and undoes that.

@@ -4,6 +4,8 @@
 //! The targets in `fuzz/` call them with generated input, and the regular tests call them with the files in
 //! `fuzz/seeds/`.
 
+#[cfg(feature = "bundle")]
+pub mod bundle;
 #[cfg(feature = "gossip")]
 pub mod decoders;
 #[cfg(feature = "merkle")]

@@ -23,16 +23,17 @@ const FOLLOWER_PURGE_DELAY_MS: &str = "5";
 
 /// Applies the options. If `can_restart` is false, this can only prevent further huge pages.
 pub(super) fn configure(settings: &Settings, can_restart: bool) {
+    let is_small = settings.response_memory_max < SMALL_NODE_RESPONSE_BYTES;
+    apply(is_small.then_some("0").or(settings.is_follower().then_some(FOLLOWER_PURGE_DELAY_MS)), can_restart);
+}
+
+pub(super) fn apply(purge_delay_ms: Option<&str>, can_restart: bool) {
     let mut variables = Vec::new();
     if env::var_os(HUGE_PAGES_VARIABLE).is_none() && disable_transparent_huge_pages(true).is_ok() {
         variables.push((HUGE_PAGES_VARIABLE, "0"));
     }
     if env::var_os(PURGE_DELAY_VARIABLE).is_none() {
-        if settings.response_memory_max < SMALL_NODE_RESPONSE_BYTES {
-            variables.push((PURGE_DELAY_VARIABLE, "0"));
-        } else if settings.is_follower() {
-            variables.push((PURGE_DELAY_VARIABLE, FOLLOWER_PURGE_DELAY_MS));
-        }
+        variables.extend(purge_delay_ms.map(|delay| (PURGE_DELAY_VARIABLE, delay)));
     }
     if can_restart && !variables.is_empty() {
         // `exec` returns only on failure, and the node then continues in this process image.

@@ -1,0 +1,513 @@
+//! The agent, as a state machine. Its driver executes one [`Action`] at a time, and passes in the index whenever it
+//! changes. All times are measured from the start of the agent, so the wall clock is irrelevant.
+//!
+//! A revision is *pending* from just before the switch until it has been healthy for its bake time, and then becomes the
+//! *good* revision. If a pending revision fails, the agent restores the good one. If the good one fails, the agent only
+//! reports that, because the outage of a database must not roll back the fleet.
+
+mod reporter;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use api::reports::{AgentReport, AgentState, ERROR_BYTES_MAX};
+use serde::{Deserialize, Serialize};
+
+pub use self::reporter::{Reporter, Status};
+use crate::index::Index;
+use crate::record::{Record, Revision, RevisionId};
+
+const HEALTH_FAILURES_MAX: u32 = 3;
+const INTERRUPTIONS_MAX: u8 = 2;
+/// A reload may return before the application has read the files. An immediate health check would test the old ones, and
+/// an immediate switch could make the application read two revisions.
+const RELOAD_DELAY: Duration = Duration::from_secs(1);
+/// A record can arrive before its parts, so this many failed downloads are not yet a failure. They take about 25 s.
+const QUIET_DOWNLOADS_MAX: u32 = 8;
+
+#[derive(Debug, Clone, Copy)]
+pub struct AgentOptions {
+    pub position: u32,
+    pub has_health_check: bool,
+    pub health_interval: Duration,
+    pub verify_interval: Duration,
+    /// Whether the first successful health check ends every bake time.
+    pub skips_bake: bool,
+}
+
+/// What an agent remembers across restarts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedState {
+    /// The highest ID to which the agent has begun to switch. It ignores lower targets (R8).
+    #[serde(with = "api::text::optional")]
+    pub highest: Option<RevisionId>,
+    /// How often it has begun that switch.
+    pub attempts: u8,
+    /// The reason why it has given that revision up.
+    pub rejection: Option<String>,
+    /// Whether the application may have other files than those of `good` (R12).
+    pub pending: bool,
+    pub good: Option<Revision>,
+}
+
+/// A command of the user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Hook {
+    /// Tests the prepared files.
+    Check,
+    Reload,
+    Health,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// Opens the directory, and results in [`Outcome::Loaded`].
+    Load,
+    Save(SavedState),
+    /// Puts all files of a revision on the disk, beside the current ones (R11). The files of `good` must stay.
+    Prepare {
+        revision: Revision,
+        good: Option<Revision>,
+    },
+    /// Makes the prepared files current. They may be current even if this fails.
+    Switch,
+    Run(Hook, RevisionId),
+    /// Fails unless the current files are those of this revision.
+    Verify(Revision),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Outcome {
+    Done,
+    Loaded(SavedState),
+    /// `Prepare` has downloaded a part, and needs more.
+    Progress,
+    Failed(Fault, String),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// A part cannot be downloaded now.
+    Unavailable,
+    /// The archive is invalid. Each retry downloads it again.
+    Invalid,
+    /// The disk or a command has failed.
+    Local,
+}
+
+/// The kinds of work, the most urgent first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Task {
+    Load,
+    Restore,
+    Save,
+    Verify,
+    Health,
+    Install,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Step {
+    Prepare,
+    Check,
+    MarkPending,
+    Switch,
+    Reload,
+}
+
+/// The failures of a task since it last succeeded.
+struct Retry {
+    count: u32,
+    at: Duration,
+    reason: String,
+    is_quiet: bool,
+}
+
+#[derive(Default)]
+struct Health {
+    /// The first and the last successful check since the newest record arrived.
+    period: Option<(Duration, Duration)>,
+    failures_in_a_row: u32,
+    problem: Option<String>,
+    check_at: Duration,
+}
+
+pub struct Agent {
+    options: AgentOptions,
+    state: SavedState,
+    /// Whether the disk has `state`, or `None` until it has been loaded.
+    is_saved: Option<bool>,
+    target: Option<Record>,
+    /// The name of the newest record.
+    seen: Option<String>,
+    has_tried_index: bool,
+    index_problem: Option<String>,
+    /// The revision that the application has loaded, if that is certain.
+    running: Option<Revision>,
+    bake: Duration,
+    /// The revision to go back to while `running` is `None`.
+    fallback: Option<Revision>,
+    /// The task of the last action.
+    task: Task,
+    /// The next step of an installation or a restoration.
+    job: Option<(Revision, Step)>,
+    retries: BTreeMap<Task, Retry>,
+    health: Health,
+    verify_at: Duration,
+    /// The earliest start of the next installation.
+    install_at: Duration,
+    stall: Option<String>,
+    /// Describes a repair of the current files, until the next installation.
+    repair: Option<String>,
+}
+
+impl Agent {
+    pub fn new(options: AgentOptions) -> Self {
+        Self {
+            options,
+            state: SavedState::default(),
+            is_saved: None,
+            target: None,
+            seen: None,
+            has_tried_index: false,
+            index_problem: None,
+            running: None,
+            bake: Duration::ZERO,
+            fallback: None,
+            task: Task::Load,
+            job: None,
+            retries: BTreeMap::new(),
+            health: Health::default(),
+            verify_at: Duration::ZERO,
+            install_at: Duration::ZERO,
+            stall: None,
+            repair: None,
+        }
+    }
+
+    /// Takes the index, or the reason why it cannot be read. Neither an error nor an empty index changes any file.
+    pub fn handle_index(&mut self, index: Result<Index, String>, now: Duration) {
+        self.has_tried_index = true;
+        let Ok(index) = index.map_err(|reason| self.index_problem = Some(reason)) else { return };
+        let (target, seen) =
+            (index.target(self.options.position).cloned(), index.records.first().map(Record::field));
+        if target.as_ref().map(|record| record.revision) != self.target_revision() {
+            self.retries.remove(&Task::Install);
+        }
+        // Each stage needs new evidence from the agents of the earlier stages, which may have died since (R15).
+        if seen != self.seen && self.health.period.is_some() {
+            self.health.period = Some((now, now));
+            self.health.check_at = self.health.check_at.min(now + self.bake);
+        }
+        (self.target, self.seen, self.index_problem) = (target, seen, index.problem);
+    }
+
+    /// Notes that the current action hangs and cannot be cancelled.
+    pub fn handle_stall(&mut self, reason: String) {
+        self.stall = Some(reason);
+    }
+
+    fn target_revision(&self) -> Option<Revision> {
+        self.target.as_ref().map(|record| record.revision)
+    }
+
+    /// Returns the target if it should be installed.
+    fn wanted(&self) -> Option<Revision> {
+        let present = self.running.or(self.fallback).map(|revision| revision.id);
+        let is_new = |id| id >= self.state.highest && id != present && self.rejection().is_none();
+        self.target_revision().filter(|target| is_new(Some(target.id)))
+    }
+
+    /// Returns the reason for giving up the highest revision, until there is a higher target.
+    fn rejection(&self) -> Option<&String> {
+        self.state
+            .rejection
+            .as_ref()
+            .filter(|_| self.target_revision().map(|target| target.id) <= self.state.highest)
+    }
+
+    /// Returns each task that has work to do, with the time at which it is due.
+    fn schedule(&self) -> impl Iterator<Item = (Task, Duration)> {
+        let retry = |task, is_needed: bool| {
+            is_needed.then(|| (task, self.retries.get(&task).map_or(Duration::ZERO, |retry| retry.at)))
+        };
+        let tasks = [
+            retry(Task::Load, self.is_saved.is_none()),
+            retry(Task::Restore, self.fallback.is_some()),
+            retry(Task::Save, self.is_saved == Some(false)),
+            self.running.map(|_| (Task::Verify, self.verify_at)),
+            self.running.map(|_| (Task::Health, self.health.check_at)),
+            retry(Task::Install, self.is_saved.is_some() && self.wanted().is_some())
+                .map(|(task, due_at)| (task, due_at.max(self.install_at))),
+        ];
+        tasks.into_iter().flatten()
+    }
+
+    pub fn next_deadline(&self) -> Option<Duration> {
+        self.schedule().map(|(_, due_at)| due_at).min()
+    }
+
+    /// Returns the next action. The driver must pass in its outcome before it polls again.
+    pub fn poll_action(&mut self, now: Duration) -> Option<Action> {
+        let wanted = self.wanted();
+        self.job.take_if(|(revision, step)| {
+            self.task == Task::Install && *step < Step::Switch && wanted != Some(*revision)
+        });
+        if self.job.is_none() {
+            self.adopt_target(now);
+            let (task, _) = self.schedule().find(|(_, due_at)| *due_at <= now)?;
+            self.task = task;
+        }
+        let first_step = |revision| (revision, Step::Prepare);
+        self.job = match self.task {
+            Task::Load => return Some(Action::Load),
+            Task::Save => return Some(Action::Save(self.state.clone())),
+            Task::Verify => return Some(Action::Verify(self.running?)),
+            Task::Health => return Some(Action::Run(Hook::Health, self.running?.id)),
+            Task::Restore => self.job.or(self.fallback.map(first_step)),
+            Task::Install => self.job.or(wanted.map(first_step)),
+        };
+        let (revision, step) = self.job?;
+        Some(match step {
+            Step::Prepare => Action::Prepare { revision, good: self.state.good },
+            Step::Check => Action::Run(Hook::Check, revision.id),
+            Step::MarkPending => {
+                self.bake = self.target_bake();
+                Action::Save(self.state_with_pending(revision.id))
+            }
+            Step::Switch => Action::Switch,
+            Step::Reload => Action::Run(Hook::Reload, revision.id),
+        })
+    }
+
+    fn target_bake(&self) -> Duration {
+        let target = self.target.as_ref().filter(|_| !self.options.skips_bake);
+        Duration::from_millis(target.map_or(0, |record| record.bake_ms.into()))
+    }
+
+    /// Accepts a target that has the files of the running revision, without a reload.
+    fn adopt_target(&mut self, now: Duration) {
+        let running_hash = self.running.map(|running| running.content.hash);
+        if let Some(wanted) = self.wanted().filter(|wanted| Some(wanted.content.hash) == running_hash) {
+            let (pending, good) =
+                if self.state.pending { (true, self.state.good) } else { (false, Some(wanted)) };
+            self.state = SavedState { pending, good, ..self.state_with_pending(wanted.id) };
+            (self.running, self.is_saved, self.verify_at) = (Some(wanted), Some(false), now);
+            self.retries.remove(&Task::Install);
+        }
+        if self.running == self.target_revision() {
+            self.bake = self.target_bake();
+        }
+    }
+
+    fn state_with_pending(&self, id: RevisionId) -> SavedState {
+        let attempts = if self.state.highest == Some(id) { self.state.attempts.saturating_add(1) } else { 1 };
+        SavedState { highest: Some(id), attempts, rejection: None, pending: true, good: self.state.good }
+    }
+
+    pub fn handle_outcome(&mut self, outcome: Outcome, now: Duration) {
+        self.stall = None;
+        match (self.task, self.job.take(), outcome) {
+            (_, _, Outcome::Loaded(state)) => self.handle_loaded(state),
+            (task, _, Outcome::Progress) => self.forget_quiet_failures(task),
+            (Task::Health, _, Outcome::Done) => self.handle_healthy(now),
+            (Task::Health, _, Outcome::Failed(_, reason)) => self.handle_unhealthy(reason, now),
+            (Task::Verify, _, Outcome::Done) => self.verify_at = now + self.options.verify_interval,
+            (Task::Verify, _, Outcome::Failed(_, reason)) => {
+                self.repair = Some(format!("the files needed a repair: {reason}"));
+                self.fall_back_to(self.running);
+            }
+            (Task::Install, Some((_, Step::Reload)), Outcome::Failed(_, reason)) => self.give_up(reason, now),
+            (task, job, Outcome::Failed(fault, reason)) => {
+                if matches!(job, Some((_, Step::MarkPending))) {
+                    self.is_saved = Some(false);
+                }
+                // The failure of an earlier target must not delay the current one.
+                if task != Task::Install || job.map(|(revision, _)| revision) == self.target_revision() {
+                    self.retry_later(task, fault, reason, now);
+                }
+            }
+            (_, Some((revision, step)), Outcome::Done) => {
+                self.job = self.finish_step(revision, step, now).map(|next| (revision, next));
+            }
+            (_, None, Outcome::Done) => self.handle_saved(),
+        }
+    }
+
+    fn handle_saved(&mut self) {
+        self.is_saved = Some(true);
+        self.retries.remove(&Task::Save);
+    }
+
+    fn handle_loaded(&mut self, state: SavedState) {
+        self.retries.remove(&Task::Load);
+        (self.running, self.state, self.is_saved) = (state.good, state, Some(true));
+        if self.state.pending {
+            self.fall_back_to(self.state.good);
+            if self.state.attempts >= INTERRUPTIONS_MAX && self.state.good.is_some() {
+                self.state
+                    .rejection
+                    .get_or_insert_with(|| "the installation was interrupted twice".to_owned());
+            }
+        }
+    }
+
+    /// Returns the next step.
+    fn finish_step(&mut self, revision: Revision, step: Step, now: Duration) -> Option<Step> {
+        let has_good_files = self.state.good.is_some_and(|good| good.content.hash == revision.content.hash);
+        match step {
+            Step::Prepare if self.task == Task::Restore => Some(Step::Switch),
+            // A broken check must not keep a revert from replacing a pending revision.
+            Step::Prepare if has_good_files => Some(Step::MarkPending),
+            Step::Prepare => Some(Step::Check),
+            Step::Check => Some(Step::MarkPending),
+            Step::MarkPending => {
+                (self.state, self.repair) = (self.state_with_pending(revision.id), None);
+                self.handle_saved();
+                self.fall_back_to(self.state.good);
+                Some(Step::Switch)
+            }
+            Step::Switch => Some(Step::Reload),
+            Step::Reload => {
+                (self.running, self.fallback) = (Some(revision), None);
+                self.retries.remove(&Task::Restore);
+                self.install_at = now + RELOAD_DELAY;
+                self.health.check_at = if self.options.has_health_check { now + RELOAD_DELAY } else { now };
+                self.verify_at = now + self.options.verify_interval;
+                if self.state.pending && self.state.good == Some(revision) {
+                    (self.state.pending, self.is_saved) = (false, Some(false));
+                }
+                None
+            }
+        }
+    }
+
+    fn handle_healthy(&mut self, now: Duration) {
+        let since = self.health.period.map_or(now, |(since, _)| since);
+        let mut check_at = now + self.options.health_interval;
+        if now < since + self.bake {
+            check_at = check_at.min(since + self.bake);
+        } else if self.state.pending {
+            (self.state.pending, self.state.good, self.is_saved) = (false, self.running, Some(false));
+        }
+        self.health = Health { period: Some((since, now)), check_at, ..Health::default() };
+        if self.wanted().is_none() {
+            self.retries.remove(&Task::Install);
+        }
+    }
+
+    fn handle_unhealthy(&mut self, reason: String, now: Duration) {
+        self.health.failures_in_a_row = self.health.failures_in_a_row.saturating_add(1);
+        self.health.check_at = now + self.options.health_interval;
+        if self.health.failures_in_a_row < HEALTH_FAILURES_MAX {
+            return;
+        }
+        if self.state.pending {
+            return self.give_up(reason, now);
+        }
+        (self.health.period, self.health.problem) = (None, Some(reason));
+    }
+
+    /// Abandons the pending revision. Without a good one, its files stay and the agent tries it again.
+    fn give_up(&mut self, reason: String, now: Duration) {
+        self.fall_back_to(self.state.good);
+        if self.state.good.is_some() {
+            (self.state.rejection, self.is_saved) = (Some(reason), Some(false));
+        } else if self.target_revision().map(|target| target.id) == self.state.highest {
+            self.retry_later(Task::Install, Fault::Local, reason, now);
+        }
+    }
+
+    fn fall_back_to(&mut self, revision: Option<Revision>) {
+        (self.running, self.fallback, self.health) = (None, revision, Health::default());
+    }
+
+    fn forget_quiet_failures(&mut self, task: Task) {
+        self.retries.retain(|other, retry| *other != task || !retry.is_quiet);
+    }
+
+    fn retry_later(&mut self, task: Task, fault: Fault, reason: String, now: Duration) {
+        let count = self.retries.get(&task).map_or(0, |retry| retry.count);
+        let (first_ms, max_ms): (u64, u64) = match fault {
+            Fault::Unavailable => (100, 15_000),
+            Fault::Local => (1_000, 30_000),
+            Fault::Invalid => (5_000, 600_000),
+        };
+        let at = now + Duration::from_millis((first_ms << count.min(16)).min(max_ms));
+        let is_quiet = fault == Fault::Unavailable && count < QUIET_DOWNLOADS_MAX;
+        self.retries.insert(task, Retry { count: count.saturating_add(1), at, reason, is_quiet });
+    }
+
+    fn failure(&self) -> Option<String> {
+        let retry = self.retries.iter().find(|(_, retry)| !retry.is_quiet).map(|(task, retry)| match task {
+            Task::Restore => format!("cannot restore the last good revision: {}", retry.reason),
+            _ => retry.reason.clone(),
+        });
+        self.stall.clone().or(retry).or(self.rejection().cloned())
+    }
+
+    /// Returns `None` until the agent knows its state. A process that is refused the directory must not report at all.
+    pub fn status(&self) -> Option<Status> {
+        if self.is_saved.is_none() && self.failure().is_none() {
+            return None;
+        }
+        let is_index_missing = self.has_tried_index && self.seen.is_none() && self.state.highest.is_some();
+        let (state, error) = if let Some(failure) = self.failure() {
+            (AgentState::Failed, Some(failure))
+        } else if self.health.problem.is_some() {
+            (AgentState::Unhealthy, self.health.problem.clone())
+        } else if self.index_problem.is_some() || is_index_missing {
+            (
+                AgentState::Blocked,
+                self.index_problem.clone().or_else(|| Some("the index is missing".to_owned())),
+            )
+        } else if self.wanted().is_some() || (self.state.highest.is_some() && self.health.period.is_none()) {
+            (AgentState::Installing, self.retries.values().next().map(|retry| retry.reason.clone()))
+        } else if self.running.is_some() {
+            (AgentState::Healthy, self.repair.clone())
+        } else {
+            (AgentState::Waiting, None)
+        };
+        let healthy_for = self.health.period.map(|(since, until)| until.saturating_sub(since));
+        let report = AgentReport {
+            state,
+            installed: self.running.map(|revision| revision.id.to_string()),
+            target: self.target_revision().map(|revision| revision.id.to_string()),
+            seen: self.seen.clone(),
+            healthy_ms: healthy_for.map(|time| time.as_millis() as u64),
+            error: error.map(|error| shorten(&error)),
+            ..AgentReport::default()
+        };
+        let is_canary = self.target.as_ref().is_some_and(|record| !record.is_final());
+        Some(Status { report, has_baked: healthy_for.map(|time| time >= self.bake), is_canary })
+    }
+
+    /// Returns the result of a single synchronisation, or `None` while it continues. No action may be due.
+    pub fn result(&self) -> Option<Result<(), String>> {
+        if let Some(failure) = self.failure().filter(|_| self.has_tried_index) {
+            // While offline, a revision that was given up earlier does not keep the good one from being used.
+            let is_offline = self.target.is_none() && self.retries.is_empty();
+            return Some(if is_offline { Ok(()) } else { Err(failure) });
+        }
+        if !self.has_tried_index || !self.retries.is_empty() || self.wanted().is_some() {
+            return None;
+        }
+        match self.running {
+            Some(_) => (!self.state.pending).then_some(Ok(())),
+            None => Some(Err(self
+                .index_problem
+                .clone()
+                .unwrap_or_else(|| "no revision has been published for this agent".to_owned()))),
+        }
+    }
+}
+
+/// Fits an error into a report. It cuts the middle, because commands state the cause at the start or at the end.
+fn shorten(error: &str) -> String {
+    if error.len() <= ERROR_BYTES_MAX {
+        return error.to_owned();
+    }
+    let head = (0..=ERROR_BYTES_MAX / 2).rev().find_map(|end| error.get(..end));
+    let tail = (error.len() + 3 - ERROR_BYTES_MAX / 2..).find_map(|start| error.get(start..));
+    format!("{}...{}", head.unwrap_or_default(), tail.unwrap_or_default())
+}

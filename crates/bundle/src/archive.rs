@@ -1,0 +1,183 @@
+//! The *archive* of a revision: a tar file compressed with Zstandard, which is stored in *parts*.
+//!
+//! An archive is untrusted. It may contain only regular files, in the ascending order of their paths. The hash covers
+//! the files and not the archive, so it does not depend on a library, and it also verifies an unpacked directory.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read};
+
+use blake3::{Hash, Hasher};
+use serde::{Deserialize, Serialize};
+use tar::{EntryType, Header};
+
+/// A download resumes at the start of a part, so small parts let it advance over a link that keeps breaking.
+pub const PART_BYTES: usize = 64 << 10;
+pub const PARTS_MAX: usize = 128;
+pub const UNPACKED_BYTES_MAX: u64 = 256 << 20;
+/// The maximum number of files, and that of directories.
+pub const FILES_MAX: usize = 10_000;
+const PATH_BYTES_MAX: usize = 512;
+const COMPRESSION_LEVEL: i32 = 9;
+/// The decoder needs a buffer of two to the power of this.
+const WINDOW_LOG: u32 = 21;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct File {
+    pub bytes: Vec<u8>,
+    pub is_executable: bool,
+}
+
+/// The files of a revision, by relative path.
+pub type Files = BTreeMap<String, File>;
+
+/// Identifies the files of a revision.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Content {
+    #[serde(with = "api::text")]
+    pub hash: Hash,
+    /// The total size of the files.
+    pub bytes: u64,
+    pub parts: usize,
+}
+
+#[derive(Debug, Clone)]
+pub struct Archive {
+    pub content: Content,
+    pub bytes: Vec<u8>,
+}
+
+/// Checks the paths and the limits of a series of files, and hashes them.
+#[derive(Default)]
+pub struct FileChecker {
+    hasher: Hasher,
+    files: BTreeSet<String>,
+    directories: BTreeSet<String>,
+    bytes: u64,
+}
+
+impl FileChecker {
+    /// Checks the next file, and returns the hasher to which the caller must write its bytes.
+    pub fn add(&mut self, path: &str, is_executable: bool, size: u64) -> io::Result<&mut Hasher> {
+        let require = |condition: bool, problem: &str| match condition {
+            true => Ok(()),
+            false => Err(io::Error::other(format!("{path:?} {problem}"))),
+        };
+        // An agent reserves the names that start with two dots.
+        let is_plain = |name: &str| !matches!(name, "" | ".") && !name.starts_with("..");
+        require(
+            path.split('/').all(is_plain),
+            "is not a plain relative path, or has a name that starts with '..'",
+        )?;
+        require(!path.contains(char::is_control), "contains a control character")?;
+        require(path.len() <= PATH_BYTES_MAX, "exceeds the limit of 512 bytes for a path")?;
+        require(self.files.last().is_none_or(|last| last.as_str() < path), "is repeated or out of order")?;
+        for parent in path.match_indices('/').filter_map(|(end, _)| path.get(..end)) {
+            require(!self.files.contains(parent), "is below a file")?;
+            self.directories.insert(parent.to_owned());
+        }
+        self.files.insert(path.to_owned());
+        self.bytes = self.bytes.saturating_add(size);
+        require(self.files.len() <= FILES_MAX, "exceeds the limit of 10,000 files")?;
+        require(self.directories.len() <= FILES_MAX, "exceeds the limit of 10,000 directories")?;
+        require(self.bytes <= UNPACKED_BYTES_MAX, "exceeds the limit of 256 MiB for all files")?;
+        Ok(self.hasher.update(path.as_bytes()).update(&[0, is_executable.into()]).update(&size.to_be_bytes()))
+    }
+
+    pub fn finish(&self) -> io::Result<Hash> {
+        if self.files.is_empty() {
+            return Err(io::Error::other("it has no files"));
+        }
+        Ok(self.hasher.finalize())
+    }
+}
+
+impl Archive {
+    pub fn pack(files: &Files) -> io::Result<Self> {
+        let (mut checker, mut encoder) =
+            (FileChecker::default(), zstd::Encoder::new(Vec::new(), COMPRESSION_LEVEL)?);
+        encoder.window_log(WINDOW_LOG)?;
+        let mut builder = tar::Builder::new(encoder);
+        for (path, File { bytes, is_executable }) in files {
+            checker.add(path, *is_executable, bytes.len() as u64)?.update(bytes);
+            let mut header = Header::new_gnu();
+            header.set_size(bytes.len() as u64);
+            header.set_mode(if *is_executable { 0o755 } else { 0o644 });
+            builder.append_data(&mut header, path, bytes.as_slice())?;
+        }
+        let bytes = builder.into_inner()?.finish()?;
+        let parts = bytes.len().div_ceil(PART_BYTES);
+        if parts > PARTS_MAX {
+            return Err(io::Error::other("it exceeds the limit of 8 MiB after compression"));
+        }
+        Ok(Self { content: Content { hash: checker.finish()?, bytes: checker.bytes, parts }, bytes })
+    }
+
+    /// Checks the whole archive against its `content`, without holding a file in memory.
+    pub fn verify(self) -> io::Result<VerifiedArchive> {
+        let mut checker = FileChecker::default();
+        self.for_each_file(|path, is_executable, size, reader| {
+            if size > self.content.bytes.saturating_sub(checker.bytes) {
+                return Err(io::Error::other("it is larger than its record states"));
+            }
+            io::copy(reader, checker.add(path, is_executable, size)?).map(drop)
+        })?;
+        if checker.finish()? != self.content.hash {
+            return Err(io::Error::other("its hash differs from that in its record"));
+        }
+        Ok(VerifiedArchive(self))
+    }
+
+    fn for_each_file(
+        &self,
+        mut visit: impl FnMut(&str, bool, u64, &mut dyn Read) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut decoder = zstd::Decoder::with_buffer(self.bytes.as_slice())?;
+        decoder.window_log_max(WINDOW_LOG)?;
+        let mut long_name: Option<Vec<u8>> = None;
+        // Without `raw`, the library would read an extension header of any size into memory.
+        for entry in tar::Archive::new(decoder).entries()?.raw(true) {
+            let mut entry = entry?;
+            let (kind, size) = (entry.header().entry_type(), entry.size());
+            if kind == EntryType::GNULongName && long_name.is_none() && size <= PATH_BYTES_MAX as u64 + 1 {
+                let name = long_name.insert(Vec::new());
+                entry.read_to_end(name)?;
+                name.pop_if(|byte| *byte == 0);
+                continue;
+            }
+            let path = long_name.take().unwrap_or_else(|| entry.path_bytes().into_owned());
+            let path = String::from_utf8(path).map_err(|_| io::Error::other("a path is not UTF-8"))?;
+            if kind != EntryType::Regular {
+                return Err(io::Error::other(format!("{path:?} is not a regular file")));
+            }
+            visit(&path, entry.header().mode()? & 0o100 != 0, size, &mut entry)?;
+        }
+        Ok(())
+    }
+}
+
+/// An archive that has passed all checks. No other can be unpacked.
+#[derive(Debug)]
+pub struct VerifiedArchive(Archive);
+
+impl VerifiedArchive {
+    pub fn archive(&self) -> &Archive {
+        &self.0
+    }
+
+    /// Calls `visit` with the path, the executable bit and the bytes of each file.
+    pub fn unpack(
+        &self,
+        mut visit: impl FnMut(&str, bool, &mut dyn Read) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.0.for_each_file(|path, is_executable, _, reader| visit(path, is_executable, reader))
+    }
+
+    pub fn to_files(&self) -> io::Result<Files> {
+        let mut files = Files::new();
+        self.unpack(|path, is_executable, reader| {
+            let file = files.entry(path.to_owned()).or_insert(File { bytes: Vec::new(), is_executable });
+            reader.read_to_end(&mut file.bytes).map(drop)
+        })?;
+        Ok(files)
+    }
+}

@@ -1,0 +1,175 @@
+//! `mangrove bundle`, and what its subcommands share.
+
+mod diff;
+mod keys;
+mod list;
+mod publish;
+mod status;
+mod sync;
+
+use std::path::Path;
+use std::time::Duration;
+
+use api::reports::{NAME_RULE, is_name};
+use clap::{Args, Subcommand};
+use client::{Client, ClientOptions, HowMany};
+use command::error::CliError;
+use command::output::{print_stderr, sanitize};
+
+use crate::index::Index;
+use crate::publisher::{RequestError, Store};
+use crate::record::Record;
+pub use crate::system::members::Member;
+use crate::system::remote::Remote;
+
+/// An index or a part is far smaller than this.
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const DURATION_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// The connection options, which the program shares among all of its commands.
+pub trait Connector: Args + Clone + Send + 'static {
+    /// Reads the files with the credentials, and returns a client.
+    fn client(&self, options: ClientOptions) -> Result<Client, CliError>;
+
+    fn members(&self) -> impl Future<Output = Result<Vec<Member>, CliError>>;
+}
+
+/// Put a directory on every server, in stages, and take it back
+#[derive(Debug, Args)]
+pub struct BundleArgs<C: Connector> {
+    #[command(subcommand)]
+    command: BundleCommand<C>,
+}
+
+#[derive(Debug, Subcommand)]
+enum BundleCommand<C: Connector> {
+    /// Publish a directory as the next revision of a bundle
+    ///
+    /// Without --stages, all agents install it at once. The command skips .git and the files that match a pattern in
+    /// DIR/.bundleignore.
+    Publish(Invocation<publish::PublishArgs, C>),
+    /// Run an agent, which keeps the files of a bundle in DIR/current
+    ///
+    /// The agent unpacks a revision, checks it, switches to it, reloads the application and watches its health. If the
+    /// reload or the health check fails, it returns to the last good revision. /bin/sh runs the commands, with the
+    /// variables BUNDLE_NAME and BUNDLE_REVISION.
+    Sync(Invocation<sync::SyncArgs, C>),
+    /// Show how many agents have their revision, and name the others
+    Status(Invocation<status::StatusArgs, C>),
+    /// List the revisions of a bundle, the newest first
+    List(Invocation<list::ListArgs, C>),
+    /// Show how a directory differs from the published files. Exits with 1 if it differs
+    Diff(Invocation<diff::DiffArgs, C>),
+    /// Publish the files of an earlier revision again, for all agents at once
+    Rollback(Invocation<publish::RollbackArgs, C>),
+    /// Create a key for signing revisions, and print its public key
+    Keygen(keys::KeygenArgs),
+}
+
+#[derive(Debug, Args)]
+struct Invocation<A: Args, C: Connector> {
+    /// Name of the bundle
+    #[arg(value_parser = parse_name)]
+    bundle: String,
+
+    #[command(flatten)]
+    arguments: A,
+
+    /// Print the result as JSON
+    #[arg(long)]
+    json: bool,
+
+    #[command(flatten)]
+    connector: C,
+}
+
+impl<C: Connector> BundleArgs<C> {
+    pub fn runs_agent(&self) -> bool {
+        matches!(self.command, BundleCommand::Sync(_))
+    }
+}
+
+pub async fn run(arguments: BundleArgs<impl Connector>) -> Result<(), CliError> {
+    match &arguments.command {
+        BundleCommand::Publish(invocation) => publish::publish(invocation).await,
+        BundleCommand::Sync(invocation) => sync::run(invocation).await,
+        BundleCommand::Status(invocation) => status::run(invocation).await,
+        BundleCommand::List(invocation) => list::run(invocation).await,
+        BundleCommand::Diff(invocation) => diff::run(invocation).await.map_err(CliError::into_inconclusive),
+        BundleCommand::Rollback(invocation) => publish::rollback(invocation).await,
+        BundleCommand::Keygen(arguments) => keys::generate(arguments),
+    }
+}
+
+fn client_options() -> ClientOptions {
+    ClientOptions {
+        connect_time_max: CONNECT_TIMEOUT,
+        retry_time_max: Duration::ZERO,
+        answer_bytes_max: RESPONSE_BYTES_MAX,
+        ..ClientOptions::default()
+    }
+}
+
+impl<A: Args, C: Connector> Invocation<A, C> {
+    fn connect(&self, level: HowMany) -> Result<Remote, CliError> {
+        Ok(Remote { client: self.connector.client(client_options())?, bundle: self.bundle.clone(), level })
+    }
+
+    /// Reads the index from a majority, or else from one node. The result is only for display, so it is not verified.
+    async fn inspect(&self) -> Result<(Remote, Index), CliError> {
+        let mut remote = self.connect(HowMany::Quorum)?;
+        let mut fields = remote.read_index().await;
+        if fields.as_ref().is_err_and(|error| error.is_transient) {
+            remote.level = HowMany::default();
+            fields = Ok(remote.read_index().await?);
+            print_stderr("no majority of the members has responded, so the revisions may be out of date");
+        }
+        let index = Index::parse(&self.bundle, &fields?, &[]);
+        index.problem.iter().for_each(|problem| print_stderr(problem));
+        Ok((remote, index))
+    }
+
+    fn unknown_bundle(&self) -> CliError {
+        CliError::Failed(format!("the bundle {} has no revision", self.bundle))
+    }
+}
+
+impl From<RequestError> for CliError {
+    fn from(error: RequestError) -> Self {
+        Self::Failed(sanitize(&error.reason))
+    }
+}
+
+fn find_revision<'a>(index: &'a Index, prefix: &str) -> Result<&'a Record, CliError> {
+    let mut matches = index.revisions().filter(|record| record.revision.id.to_string().starts_with(prefix));
+    let problem = match (matches.next(), matches.next()) {
+        (Some(record), None) => return Ok(record),
+        (None, _) => "no usable revision",
+        _ => "more than one revision",
+    };
+    Err(CliError::Refused(format!("{problem} starts with {prefix:?}; see mangrove bundle list")))
+}
+
+fn unusable(path: &Path, reason: impl std::fmt::Display) -> CliError {
+    CliError::Refused(sanitize(&format!("cannot use {}: {reason}", path.display())))
+}
+
+fn parse_name(text: &str) -> Result<String, String> {
+    is_name(text).then(|| text.to_owned()).ok_or_else(|| format!("a name must have {NAME_RULE}"))
+}
+
+fn parse_duration(text: &str) -> Result<Duration, String> {
+    let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let is_in_range = (Duration::from_millis(1)..=DURATION_MAX).contains(&duration);
+    is_in_range.then_some(duration).ok_or_else(|| "it must be from 1ms to 7d".to_owned())
+}
+
+fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+fn listen_for_signals() -> Result<command::signals::StopSignals, CliError> {
+    command::signals::StopSignals::listen()
+        .map_err(|error| CliError::Failed(format!("cannot handle signals: {error}")))
+}

@@ -1,0 +1,110 @@
+//! `mangrove bundle diff`.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, ValueHint};
+use command::error::CliError;
+use command::output::{Colour, Screen, escape, print, print_json};
+use serde::Serialize;
+use similar::TextDiff;
+
+use super::{Connector, Invocation, find_revision, unusable};
+use crate::archive::{File, Files};
+use crate::publisher::download;
+use crate::system::source;
+
+const TEXT_BYTES_MAX: usize = 4 << 20;
+/// After this time, the diff of a file is completed without being minimal.
+const DIFF_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Args)]
+pub(super) struct DiffArgs {
+    /// Directory to compare
+    #[arg(value_hint = ValueHint::DirPath)]
+    dir: PathBuf,
+
+    /// Revision to compare with, or the start of its ID [default: the current one]
+    #[arg(long, value_name = "ID")]
+    revision: Option<String>,
+}
+
+#[derive(Serialize)]
+struct Change<'a> {
+    path: &'a str,
+    change: &'static str,
+    /// The new executable bit, if it has changed.
+    executable: Option<bool>,
+    /// A unified diff, unless the file is binary or large.
+    diff: Option<String>,
+}
+
+fn text(file: Option<&File>) -> Option<&str> {
+    let bytes = file.map_or(&[][..], |file| &file.bytes);
+    str::from_utf8(bytes).ok().filter(|text| text.len() <= TEXT_BYTES_MAX && !text.contains('\0'))
+}
+
+fn compare<'a>(path: &'a str, old: Option<&File>, new: Option<&File>) -> Option<Change<'a>> {
+    let change = match (old, new) {
+        _ if old == new => return None,
+        (None, _) => "added",
+        (_, None) => "removed",
+        _ => "changed",
+    };
+    let name =
+        |side: &str, file: Option<&File>| file.map_or("/dev/null".to_owned(), |_| format!("{side}/{path}"));
+    let diff = text(old).zip(text(new)).map(|(old_text, new_text)| {
+        let diff = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(old_text, new_text);
+        diff.unified_diff().header(&name("a", old), &name("b", new)).to_string()
+    });
+    let was_executable = old.is_some_and(|file| file.is_executable);
+    Some(Change {
+        path,
+        change,
+        executable: new.map(|file| file.is_executable).filter(|bit| *bit != was_executable),
+        diff,
+    })
+}
+
+fn render(Change { path, change, executable, diff }: &Change<'_>, screen: Screen) -> String {
+    let mode = executable.map_or("", |bit| if bit { ", now executable" } else { ", no longer executable" });
+    let mut text = screen.paint(Colour::Bold, &format!("{change} {path}{mode}")) + "\n";
+    for line in diff.as_deref().unwrap_or("(binary or large file)").split_terminator('\n') {
+        let line = line.split('\t').map(|part| escape(part.as_bytes())).collect::<Vec<_>>().join("\t");
+        text += &match line.chars().next() {
+            Some('+') => screen.paint(Colour::Green, &line),
+            Some('-') => screen.paint(Colour::Red, &line),
+            _ => line,
+        };
+        text.push('\n');
+    }
+    text
+}
+
+pub(super) async fn run(invocation: &Invocation<DiffArgs, impl Connector>) -> Result<(), CliError> {
+    let DiffArgs { dir, revision } = &invocation.arguments;
+    let new = source::read(dir).map_err(|error| unusable(dir, error))?;
+    let (remote, index) = invocation.inspect().await?;
+    let record = revision
+        .as_ref()
+        .map(|prefix| find_revision(&index, prefix))
+        .transpose()?
+        .or(index.finished().next());
+    let old = match record {
+        Some(record) => download(&remote, record.revision)
+            .await?
+            .to_files()
+            .map_err(|error| CliError::Failed(error.to_string()))?,
+        None => Files::new(),
+    };
+    let paths: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
+    let changes: Vec<Change<'_>> =
+        paths.into_iter().filter_map(|path| compare(path, old.get(path), new.get(path))).collect();
+    if invocation.json {
+        print_json(&changes)?;
+    } else {
+        changes.iter().try_for_each(|change| print(render(change, Screen::stdout())))?;
+    }
+    if changes.is_empty() { Ok(()) } else { Err(CliError::CheckFailed) }
+}

@@ -1,0 +1,249 @@
+//! `mangrove bundle sync`, which drives the agent. Three loops share one thread: they watch the index, execute actions,
+//! and send reports. A disk or a command that hangs therefore stops neither of the other two.
+
+mod executor;
+
+use std::cell::RefCell;
+use std::convert::Infallible;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use api::reports::{AgentReport, AgentState, ReportReceipt};
+use clap::{Args, ValueHint};
+use client::{Error, HowMany};
+use command::error::CliError;
+use command::explain::error_message;
+use command::output::{json_line, print, print_stderr, sanitize};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use self::executor::Executor;
+use super::{
+    Connector, Invocation, client_options, host_name, keys, listen_for_signals, parse_duration, parse_name,
+};
+use crate::agent::{Agent, AgentOptions, Reporter};
+use crate::index::Index;
+use crate::publisher::RequestError;
+use crate::record::position;
+use crate::signature::PublicKey;
+use crate::system::remote::Remote;
+
+/// Many proxies close a request after a minute.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(50);
+const POLL_PAUSE_MIN: Duration = Duration::from_millis(50);
+const POLL_PAUSE_MAX: Duration = Duration::from_secs(10);
+const FAREWELL_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Args)]
+pub(super) struct SyncArgs {
+    /// Directory that the agent manages. It must be new, empty, or from an earlier run
+    #[arg(value_hint = ValueHint::DirPath)]
+    dir: PathBuf,
+
+    /// Name of this agent, which must be unique for the bundle [default: the host name]
+    #[arg(long, value_parser = parse_name)]
+    name: Option<String>,
+
+    /// Command that tests a new revision before the switch. It runs in the directory with the new files
+    #[arg(long, value_name = "COMMAND")]
+    check: Option<String>,
+
+    /// Command that makes the application load the files. It runs in DIR/current
+    #[arg(long, value_name = "COMMAND")]
+    reload: Option<String>,
+
+    /// Command that tests the running application. It runs in DIR/current, and must not fail three times in a row
+    #[arg(long, value_name = "COMMAND")]
+    health: Option<String>,
+
+    /// Time between two health checks
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
+    health_interval: Duration,
+
+    /// Time between two verifications of the installed files. The agent repairs any change
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration)]
+    verify_interval: Duration,
+
+    /// Time after which a command is killed, or the disk is reported to hang
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
+    timeout: Duration,
+
+    /// Install only the revisions that a public key in this file has signed
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    trust: Option<PathBuf>,
+
+    /// Install the current revision and exit. Without a connection, an intact installed revision is a success
+    #[arg(long)]
+    once: bool,
+}
+
+/// The state that the loops share.
+struct Driver<'a> {
+    arguments: &'a SyncArgs,
+    name: String,
+    json: bool,
+    started_at: Instant,
+    agent: RefCell<Agent>,
+    remote: RefCell<Remote>,
+    /// The last status in the log.
+    logged: RefCell<Option<String>>,
+    index_changed: Notify,
+    status_changed: Notify,
+}
+
+pub(super) async fn run(invocation: &Invocation<SyncArgs, impl Connector>) -> Result<(), CliError> {
+    let arguments = &invocation.arguments;
+    let name = arguments.name.clone().map_or_else(|| parse_name(&host_name()), Ok);
+    let name = name.map_err(|reason| {
+        CliError::Refused(format!("the host name is unusable, so pass --name: {reason}"))
+    })?;
+    let trusted = keys::read_public_keys(arguments.trust.as_deref())?;
+    let agent = Agent::new(AgentOptions {
+        position: position(&invocation.bundle, &name),
+        has_health_check: arguments.health.as_ref().is_some_and(|script| !script.is_empty()),
+        health_interval: arguments.health_interval,
+        verify_interval: arguments.verify_interval,
+        skips_bake: arguments.once,
+    });
+    let driver = Driver {
+        arguments,
+        name,
+        json: invocation.json,
+        started_at: Instant::now(),
+        agent: agent.into(),
+        remote: invocation.connect(HowMany::default())?.into(),
+        logged: RefCell::default(),
+        index_changed: Notify::new(),
+        status_changed: Notify::new(),
+    };
+    let (mut signals, mut reporter) = (listen_for_signals()?, Reporter::new(rand::random()));
+    let result = tokio::select! {
+        result = driver.execute_actions() => result,
+        never = driver.watch_index(&invocation.connector, &trusted) => match never {},
+        never = driver.send_reports(&mut reporter) => match never {},
+        () = signals.next() => if arguments.once { Err(CliError::Failed("interrupted".into())) } else { Ok(()) },
+    };
+    let status = driver.agent.borrow().status();
+    if let Some(status) = status {
+        let _ = timeout(FAREWELL_TIMEOUT, driver.send(&reporter.farewell(status, driver.now()))).await;
+    }
+    result
+}
+
+impl Driver<'_> {
+    fn now(&self) -> Duration {
+        self.started_at.elapsed()
+    }
+
+    fn remote(&self) -> Remote {
+        self.remote.borrow().clone()
+    }
+
+    /// Changes the agent, and logs its status if that has changed.
+    fn update<T>(&self, change: impl FnOnce(&mut Agent, Duration) -> T) -> T {
+        let result = change(&mut self.agent.borrow_mut(), self.now());
+        let Some(status) = self.agent.borrow().status() else { return result };
+        self.status_changed.notify_one();
+        let AgentReport { state, installed, target, error, .. } = &status.report;
+        let id =
+            if matches!(state, AgentState::Installing | AgentState::Failed) { target } else { installed };
+        let details = [id, error].into_iter().flatten().map(String::as_str);
+        let line = [state.name()].into_iter().chain(details).collect::<Vec<_>>().join(": ");
+        if self.logged.replace(Some(line.clone())).as_ref() != Some(&line) {
+            if self.json {
+                let event = serde_json::json!({ "state": state, "installed": installed, "target": target, "error": error });
+                let _ = json_line(&event).and_then(print);
+            } else {
+                print_stderr(&sanitize(&line));
+            }
+        }
+        result
+    }
+
+    async fn execute_actions(&self) -> Result<(), CliError> {
+        let mut executor = Executor::new(self)?;
+        loop {
+            while let Some(action) = self.update(Agent::poll_action) {
+                let outcome = executor.execute(action).await?;
+                self.update(|agent, now| agent.handle_outcome(outcome, now));
+            }
+            if let Some(result) = self.agent.borrow().result().filter(|_| self.arguments.once) {
+                return result.map_err(|reason| CliError::Failed(sanitize(&reason)));
+            }
+            let deadline = self.agent.borrow().next_deadline().unwrap_or(Duration::MAX);
+            let _ = timeout(deadline.saturating_sub(self.now()), self.index_changed.notified()).await;
+        }
+    }
+
+    async fn watch_index(&self, connector: &impl Connector, trusted: &[PublicKey]) -> Infallible {
+        let (mut etag, mut pause) = (None, POLL_PAUSE_MIN);
+        loop {
+            let result = self.read_changed_index(&mut etag, trusted).await;
+            let has_failed = result.is_err();
+            if let Some(index) = result.map_err(String::from).transpose() {
+                self.update(|agent, now| agent.handle_index(index, now));
+                self.index_changed.notify_one();
+            }
+            pause = if has_failed { (2 * pause).min(POLL_PAUSE_MAX) } else { POLL_PAUSE_MIN };
+            sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
+            if has_failed {
+                etag = None;
+                // The file with the token or with the CA certificates may have been renewed.
+                let connector = connector.clone();
+                if let Ok(Ok(client)) =
+                    tokio::task::spawn_blocking(move || connector.client(client_options())).await
+                {
+                    self.remote.borrow_mut().client = client;
+                }
+            }
+        }
+    }
+
+    /// Returns `None` if the index has not changed for a while. `etag` is `None` for a read that must not wait, and
+    /// `Some(None)` while there is no index.
+    async fn read_changed_index(
+        &self,
+        etag: &mut Option<Option<String>>,
+        trusted: &[PublicKey],
+    ) -> Result<Option<Index>, RequestError> {
+        let remote = self.remote();
+        let read = match etag {
+            Some(etag) => {
+                remote.client.get_changed(&remote.index_key()?, etag.as_deref(), LONG_POLL_TIMEOUT).await?
+            }
+            None => Some(remote.client.get(&remote.index_key()?).await?),
+        };
+        let Some(read) = read else { return Ok(None) };
+        *etag = Some(read.value.as_ref().map(|value| value.etag.clone()));
+        Ok(Some(Index::parse(&remote.bundle, &remote.to_fields(read.value.as_ref())?, trusted)))
+    }
+
+    async fn send(&self, report: &AgentReport) -> Result<ReportReceipt, String> {
+        let Remote { client, bundle, .. } = self.remote();
+        client.put_report(&bundle, &self.name, report).await.map_err(|error| match error {
+            Error::Problem(problem) if problem.status == 404 => {
+                "a node runs a version without reports".to_owned()
+            }
+            error => error_message(error, false),
+        })
+    }
+
+    async fn send_reports(&self, reporter: &mut Reporter) -> Infallible {
+        let mut is_failing = false;
+        loop {
+            let _ =
+                timeout(reporter.next_deadline().saturating_sub(self.now()), self.status_changed.notified())
+                    .await;
+            let status = self.agent.borrow().status();
+            let Some(report) = status.and_then(|status| reporter.poll_report(status, self.now())) else {
+                continue;
+            };
+            let result = self.send(&report).await;
+            if let (Err(reason), false) = (&result, is_failing) {
+                print_stderr(&format!("cannot send reports: {reason}"));
+            }
+            is_failing = result.is_err();
+            reporter.handle_receipt(result.ok(), self.now());
+        }
+    }
+}

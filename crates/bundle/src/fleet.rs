@@ -1,0 +1,58 @@
+//! Merges the reports of all members into one for each agent.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use api::reports::{AgentState, ReportEntry, SPREAD_PER_AGENT};
+use serde::Serialize;
+
+/// A member whose reports could not be read.
+#[derive(Debug, Clone, Serialize)]
+pub struct Unanswered {
+    pub member: String,
+    /// Whether the cluster considers the member to be down. Its agents then report to the others.
+    pub down: bool,
+    pub reason: String,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Fleet {
+    pub agents: BTreeMap<String, ReportEntry>,
+    /// The names that several running agents share. `agents` has the one in the most urgent state.
+    pub duplicated: BTreeSet<String>,
+    pub unanswered: Vec<Unanswered>,
+}
+
+impl Fleet {
+    pub fn merge(entries: Vec<ReportEntry>, unanswered: Vec<Unanswered>) -> Self {
+        let mut fleet = Self { unanswered, ..Self::default() };
+        let mut by_name: BTreeMap<String, Vec<ReportEntry>> = BTreeMap::new();
+        entries.into_iter().for_each(|entry| by_name.entry(entry.agent.clone()).or_default().push(entry));
+        for (name, mut runs) in by_name {
+            runs.sort_by_key(|entry| (entry.report.run, Reverse(entry.report.uptime_ms)));
+            runs.dedup_by_key(|entry| entry.report.run);
+            runs.sort_by_key(|entry| Reverse(entry.age_ms));
+            let Some(newest) = runs.pop() else { continue };
+            runs.retain(|entry| entry.runs_beside(&newest));
+            if !runs.is_empty() && newest.state() != AgentState::Stopped {
+                fleet.duplicated.insert(name.clone());
+            }
+            let chosen = [newest].into_iter().chain(runs).min_by_key(ReportEntry::state);
+            fleet.agents.extend(chosen.map(|entry| (name, entry)));
+        }
+        fleet
+    }
+
+    /// Returns the agents that have neither stopped nor become silent.
+    pub fn running(&self) -> impl Iterator<Item = &ReportEntry> {
+        self.agents
+            .values()
+            .filter(|entry| !matches!(entry.state(), AgentState::Stopped | AgentState::Silent))
+    }
+
+    /// Returns how long the agents may delay a report.
+    pub fn spread(&self) -> Duration {
+        SPREAD_PER_AGENT * self.agents.len() as u32
+    }
+}

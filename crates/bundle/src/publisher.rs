@@ -1,0 +1,367 @@
+//! The publisher. It advances the stages itself, so the cluster needs no leader.
+//!
+//! Its steps are sequential, so the state machine is written as `async` functions. They use no runtime: every request,
+//! pause and reading of a clock goes through [`Environment`], and the seeded tests poll them one step at a time.
+
+mod gate;
+
+use std::time::Duration;
+
+use api::reports::{AgentState, ReportEntry};
+use bytes::Bytes;
+
+pub use self::gate::Amount;
+use self::gate::{Gate, KnownAgents};
+use crate::archive::{Archive, PART_BYTES, VerifiedArchive};
+use crate::fleet::Fleet;
+use crate::index::{Fields, Index};
+use crate::record::{EVERYONE, FORMAT, Record, Revision, RevisionId, position};
+use crate::signature::{PublicKey, SigningKey};
+
+/// Beyond half of the fields that a hash may have, only publishes that prune are allowed, so a rollback always fits.
+const FIELDS_MAX: usize = 512;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The bounds of the wait for agents to respond to the first record. A restarted member does not know whom to expect.
+const CENSUS_TIME_MIN: Duration = Duration::from_secs(1);
+const CENSUS_TIME_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone)]
+pub struct RequestError {
+    pub reason: String,
+    pub is_transient: bool,
+}
+
+impl From<RequestError> for String {
+    fn from(error: RequestError) -> Self {
+        error.reason
+    }
+}
+
+/// The keys of one bundle. Every request may be repeated, and a write that fails may have been stored.
+pub trait Store {
+    /// Returns whether reads and writes reach a majority of the members.
+    fn uses_quorum(&self) -> bool;
+    fn read_index(&self) -> impl Future<Output = Result<Fields, RequestError>>;
+    fn read_part(&self, id: RevisionId, number: usize) -> impl Future<Output = Result<Bytes, RequestError>>;
+    fn write_part(
+        &self,
+        id: RevisionId,
+        number: usize,
+        bytes: &[u8],
+    ) -> impl Future<Output = Result<(), RequestError>>;
+    fn write_record(&self, field: &str, value: &str) -> impl Future<Output = Result<(), RequestError>>;
+    /// Removes the fields, and then the parts of all revisions below `cutoff`.
+    fn prune(&self, fields: &[Bytes], cutoff: RevisionId) -> impl Future<Output = Result<(), RequestError>>;
+}
+
+/// Everything else outside the publisher.
+pub trait Environment {
+    fn read_reports(&self) -> impl Future<Output = Result<Fleet, String>>;
+    /// Runs the user's own test of a stage, if there is one.
+    fn run_gate_command(&self, id: RevisionId) -> impl Future<Output = Result<(), String>>;
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()>;
+    /// Returns a monotonic time.
+    fn now(&self) -> Duration;
+    /// Returns whether the user has asked the publisher to stop.
+    fn is_interrupted(&self) -> bool;
+    fn show_progress(&self, text: &str);
+}
+
+pub struct Plan {
+    pub bundle: String,
+    pub author: String,
+    pub message: String,
+    /// The wall clock in Unix milliseconds.
+    pub clock_ms: u64,
+    pub random: u64,
+    /// An ID that the new one must exceed.
+    pub after: Option<RevisionId>,
+    pub stages: Vec<Amount>,
+    pub bake_ms: u32,
+    pub tolerate: Amount,
+    /// How long a gate waits beyond the bake time, and how long a request is retried.
+    pub timeout: Duration,
+    /// Whether to wait for the agents even without stages.
+    pub waits: bool,
+    pub replaces_unfinished: bool,
+    pub allows_unsigned: bool,
+    pub kept_revisions: usize,
+    pub key: Option<SigningKey>,
+    /// The keys that must have signed the records that this publisher uses. A revert would otherwise sign forged files.
+    pub trusted: Vec<PublicKey>,
+}
+
+/// The result of a publish that may have reached agents.
+#[derive(Debug)]
+pub struct Rollout {
+    pub revision: Revision,
+    pub error: Option<String>,
+    /// The revision whose files were published again after the error.
+    pub reverted_to: Option<RevisionId>,
+}
+
+/// The reason why a rollout ends early.
+enum Halt {
+    Failed(String),
+    Superseded(RevisionId),
+}
+
+impl From<String> for Halt {
+    fn from(reason: String) -> Self {
+        Self::Failed(reason)
+    }
+}
+
+/// Reads and verifies the archive of a revision.
+pub async fn download(
+    store: &impl Store,
+    Revision { id, content }: Revision,
+) -> Result<VerifiedArchive, RequestError> {
+    let mut bytes = Vec::new();
+    for number in 0..content.parts {
+        bytes.extend_from_slice(&store.read_part(id, number).await?);
+    }
+    let invalid = |error| RequestError {
+        reason: format!("the archive of {id} is invalid: {error}"),
+        is_transient: false,
+    };
+    Archive { content, bytes }.verify().map_err(invalid)
+}
+
+pub struct Publisher<'a, S, E> {
+    pub store: &'a S,
+    pub environment: &'a E,
+    pub plan: &'a Plan,
+}
+
+impl<S: Store, E: Environment> Publisher<'_, S, E> {
+    /// Publishes an archive. After an error, no agent will install it.
+    pub async fn publish(&self, archive: &Archive) -> Result<Rollout, String> {
+        let (plan, is_staged) = (self.plan, !self.plan.stages.is_empty());
+        let revision = Revision { id: self.choose_id().await?, content: archive.content };
+        let fleet = if is_staged || plan.waits { self.read_all_reports().await? } else { Fleet::default() };
+        self.upload(revision.id, archive).await?;
+        let mut record = Record {
+            format: FORMAT,
+            bundle: plan.bundle.clone(),
+            revision,
+            threshold: 0,
+            bake_ms: plan.bake_ms,
+            author: plan.author.clone(),
+            message: plan.message.clone(),
+            is_signed: plan.key.is_some(),
+        };
+        let known =
+            if is_staged { self.take_census(&record).await? } else { self.positions(fleet.running()) };
+        self.check_interrupt()?;
+        let mut result = self.run_stages(&mut record, &known).await;
+        let mut reverted_to = None;
+        match &mut result {
+            Ok(()) => result = self.finish(&record, &known).await,
+            Err(Halt::Failed(reason)) if is_staged => match self.revert(&record).await {
+                Ok(id) => reverted_to = Some(id),
+                Err(cause) => *reason += &format!("; the rollout was not reverted: {cause}"),
+            },
+            Err(_) => {}
+        }
+        let error = result.err().map(|halt| match halt {
+            Halt::Failed(reason) => reason,
+            Halt::Superseded(id) => format!("another publisher has replaced this revision with {id}"),
+        });
+        Ok(Rollout { revision, error, reverted_to })
+    }
+
+    async fn read_index(&self) -> Result<Index, RequestError> {
+        Ok(Index::parse(&self.plan.bundle, &self.store.read_index().await?, &self.plan.trusted))
+    }
+
+    async fn choose_id(&self) -> Result<RevisionId, String> {
+        let (plan, index) = (self.plan, self.read_index().await?);
+        if let Some(record) = index.unfinished().filter(|_| !plan.replaces_unfinished) {
+            return Err(format!(
+                "the rollout of {} is unfinished: wait for it, roll it back, or pass --replace",
+                record.revision.id
+            ));
+        }
+        if plan.key.is_none()
+            && !plan.allows_unsigned
+            && index.records.first().is_some_and(|record| record.is_signed)
+        {
+            return Err(
+                "the bundle is signed, so its agents may ignore this revision: pass --sign or --unsigned"
+                    .into(),
+            );
+        }
+        if index.fields.len() > FIELDS_MAX && !(plan.stages.is_empty() && self.store.uses_quorum()) {
+            return Err(format!(
+                "the index has over {FIELDS_MAX} records: publish with --keep 1, and without --stages and --w"
+            ));
+        }
+        let id = RevisionId::next(index.highest_id().max(plan.after), plan.clock_ms, plan.random);
+        id.ok_or_else(|| "the clock or the highest ID is too far in the future".to_owned())
+    }
+
+    async fn retry<T>(&self, request: impl AsyncFn() -> Result<T, RequestError>) -> Result<T, String> {
+        let deadline = self.environment.now() + self.plan.timeout;
+        loop {
+            match request().await {
+                Err(error) if error.is_transient && self.environment.now() < deadline => {
+                    self.environment.show_progress(&format!("retrying: {}", error.reason));
+                    self.environment.sleep(RETRY_INTERVAL).await;
+                }
+                result => return Ok(result?),
+            }
+        }
+    }
+
+    fn check_interrupt(&self) -> Result<(), String> {
+        if self.environment.is_interrupted() { Err("the publisher was interrupted".into()) } else { Ok(()) }
+    }
+
+    /// Each revision has its own parts (R1), which are stored before its first record (R2).
+    async fn upload(&self, id: RevisionId, archive: &Archive) -> Result<(), String> {
+        for (number, part) in archive.bytes.chunks(PART_BYTES).enumerate() {
+            self.retry(async || self.store.write_part(id, number, part).await).await?;
+        }
+        Ok(())
+    }
+
+    async fn announce(&self, record: &Record) -> Result<(), String> {
+        let (field, value) = (record.field(), record.encode(self.plan.key.as_ref()));
+        self.retry(async || self.store.write_record(&field, &value).await).await
+    }
+
+    /// Fails unless every live member answers, because a stage would cover that member's agents without observing them.
+    async fn read_all_reports(&self) -> Result<Fleet, String> {
+        let fleet = self.environment.read_reports().await?;
+        match fleet.unanswered.iter().find(|member| !member.down) {
+            Some(member) => Err(format!("cannot read the reports of {}: {}", member.member, member.reason)),
+            None => Ok(fleet),
+        }
+    }
+
+    fn positions<'e>(&self, agents: impl Iterator<Item = &'e ReportEntry>) -> KnownAgents {
+        agents.map(|entry| (position(&self.plan.bundle, &entry.agent), entry.agent.clone())).collect()
+    }
+
+    /// Writes a record that covers nobody, and returns the agents that respond to it and are healthy or new.
+    async fn take_census(&self, record: &Record) -> Result<KnownAgents, String> {
+        self.environment.show_progress("waiting for the agents to respond");
+        self.announce(record).await?;
+        let (started_at, field) = (self.environment.now(), Some(record.field()));
+        let is_known = |ReportEntry { report, .. }: &&ReportEntry| {
+            report.seen >= field && (report.healthy_ms.is_some() || report.state == AgentState::Waiting)
+        };
+        loop {
+            self.check_interrupt()?;
+            let (elapsed, fleet) = (self.environment.now() - started_at, self.read_all_reports().await?);
+            let known = self.positions(fleet.running().filter(is_known));
+            let is_complete = !known.is_empty() && known.len() == fleet.running().count();
+            if elapsed >= fleet.spread() + if is_complete { CENSUS_TIME_MIN } else { CENSUS_TIME_MAX } {
+                if let Some(name) = fleet.duplicated.first() {
+                    self.environment
+                        .show_progress(&format!("several agents are named {name}, and count as one"));
+                }
+                let problem =
+                    "no healthy agent has responded, so no stage could be tested: see mangrove bundle status";
+                return if known.is_empty() { Err(problem.into()) } else { Ok(known) };
+            }
+            self.environment.sleep(POLL_INTERVAL + fleet.spread() / 10).await;
+        }
+    }
+
+    /// Passes every gate, and then writes the final record.
+    async fn run_stages(&self, record: &mut Record, known: &KnownAgents) -> Result<(), Halt> {
+        let thresholds = gate::thresholds(known, &self.plan.stages);
+        for (threshold, number) in thresholds.iter().zip(1..) {
+            let stage = format!("stage {number} of {}", thresholds.len() + 1);
+            record.threshold = *threshold;
+            self.announce(record).await?;
+            self.wait_at_gate(record, known, &stage).await?;
+            let verdict = self.environment.run_gate_command(record.revision.id).await;
+            verdict.map_err(|reason| format!("{stage} failed: {reason}"))?;
+            check_newest(&self.retry(async || self.read_index().await).await?, record)?;
+            self.check_interrupt()?;
+        }
+        record.threshold = EVERYONE;
+        Ok(self.announce(record).await?)
+    }
+
+    async fn wait_at_gate(&self, record: &Record, known: &KnownAgents, stage: &str) -> Result<(), Halt> {
+        let deadline =
+            self.environment.now() + Duration::from_millis(record.bake_ms.into()) + self.plan.timeout;
+        let (mut gate, mut spread) = (Gate::new(record, known, self.plan.tolerate), Duration::ZERO);
+        loop {
+            self.check_interrupt()?;
+            let asked_at = self.environment.now();
+            // While the reports cannot be read, the agents count as silent.
+            let fleet = self.environment.read_reports().await.unwrap_or_default();
+            spread = spread.max(fleet.spread());
+            gate.handle_reports(&fleet);
+            self.environment.show_progress(&format!("{stage}: {}", gate.progress()));
+            if let Some(result) = gate.result(asked_at >= deadline + spread) {
+                return Ok(result.map_err(|reason| format!("{stage} failed: {reason}"))?);
+            }
+            // Once a higher revision is finished, this one has nothing left to observe or to revert.
+            if let Ok(index) = self.read_index().await
+                && let Some(newer) = index.finished().find(|other| other.revision.id > record.revision.id)
+            {
+                return Err(Halt::Superseded(newer.revision.id));
+            }
+            self.environment.sleep(POLL_INTERVAL + spread / 10).await;
+        }
+    }
+
+    /// Runs after the final record, when a failure only affects the result.
+    async fn finish(&self, record: &Record, known: &KnownAgents) -> Result<(), Halt> {
+        let index = self.retry(async || self.read_index().await).await?;
+        check_newest(&index, record)?;
+        self.prune(&index, record.revision.id).await;
+        match known.is_empty() {
+            true if self.plan.waits => {
+                Err(Halt::Failed("no agent has reported, so there is none to wait for".into()))
+            }
+            true => Ok(()),
+            false => self.wait_at_gate(record, known, "the last stage").await,
+        }
+    }
+
+    /// Publishes the files of the highest finished revision below the failed one, and returns that revision's ID (R9).
+    async fn revert(&self, failed: &Record) -> Result<RevisionId, String> {
+        self.environment.show_progress("reverting");
+        let index = self.retry(async || self.read_index().await).await?;
+        let source = index.finished().find(|record| record.revision.id < failed.revision.id);
+        let source = source.ok_or("there is no earlier revision")?.revision;
+        let archive = self.retry(async || download(self.store, source).await).await?;
+        let revision = Revision { id: RevisionId { is_revert: true, ..failed.revision.id }, ..source };
+        self.upload(revision.id, archive.archive()).await?;
+        let message = format!("revert to {}", source.id);
+        self.announce(&Record { revision, threshold: EVERYONE, bake_ms: 0, message, ..failed.clone() })
+            .await?;
+        if let Ok(index) = self.read_index().await {
+            self.prune(&index, revision.id).await;
+        }
+        Ok(source.id)
+    }
+
+    /// Deletes everything below a finished revision that is no higher than `own` (R3, R5). A majority must have the final
+    /// record of `own` (R4).
+    async fn prune(&self, index: &Index, own: RevisionId) {
+        let mut finished = index.finished().map(|record| record.revision.id).filter(|id| *id <= own);
+        // With fewer revisions, nothing is deleted. One publish with a wrong key would otherwise erase all the others.
+        let cutoff = finished.nth(self.plan.kept_revisions.saturating_sub(1));
+        let Some(cutoff) = cutoff.filter(|_| self.store.uses_quorum()) else { return };
+        let fields: Vec<Bytes> =
+            index.fields.iter().filter(|field| **field < cutoff.to_string()).cloned().collect();
+        if let Err(error) = self.store.prune(&fields, cutoff).await {
+            self.environment
+                .show_progress(&format!("the old revisions stay until the next publish: {}", error.reason));
+        }
+    }
+}
+
+/// Fails if there is a higher revision, because that one's revert could undo this one (R10).
+fn check_newest(index: &Index, record: &Record) -> Result<(), Halt> {
+    index.highest_id().filter(|id| *id > record.revision.id).map_or(Ok(()), |id| Err(Halt::Superseded(id)))
+}

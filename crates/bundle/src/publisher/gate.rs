@@ -1,0 +1,138 @@
+//! Plans the stages of a rollout, and decides at the *gate* after each one whether the rollout may continue.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::str::FromStr;
+
+use api::reports::AgentState;
+
+use crate::fleet::Fleet;
+use crate::record::Record;
+
+/// The number of agents that an error names.
+const NAMES_MAX: usize = 3;
+
+/// A number of agents.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Amount {
+    Count(usize),
+    Percent(f64),
+}
+
+impl Amount {
+    /// Rounds down.
+    pub fn of(self, total: usize) -> usize {
+        match self {
+            Self::Count(count) => count,
+            Self::Percent(percent) => (total as f64 * percent / 100.0) as usize,
+        }
+    }
+}
+
+impl FromStr for Amount {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let amount = match text.trim().strip_suffix('%') {
+            Some(number) => {
+                number.parse().ok().filter(|percent| (0.0..=100.0).contains(percent)).map(Self::Percent)
+            }
+            None => text.trim().parse().ok().map(Self::Count),
+        };
+        amount.ok_or("expected a number of agents or a percentage, such as 3 or 10%")
+    }
+}
+
+/// The agents that a rollout observes, each with its position.
+pub(super) type KnownAgents = BTreeSet<(u32, String)>;
+
+/// Returns ascending thresholds, each of which covers at least one more known agent (R13).
+pub(super) fn thresholds(known: &KnownAgents, stages: &[Amount]) -> BTreeSet<u32> {
+    let last_agent = |stage: &Amount| known.iter().take(stage.of(known.len()).max(1)).next_back();
+    stages.iter().filter_map(last_agent).map(|(position, _)| position + 1).collect()
+}
+
+#[derive(Debug, PartialEq)]
+enum Verdict {
+    Failed(String),
+    /// The text completes a sentence about the agent if this is still its verdict at the deadline.
+    Undecided(&'static str),
+    Healthy,
+    Excused,
+}
+
+pub(super) struct Gate<'a> {
+    record: &'a Record,
+    /// The verdicts outlast the reports, which a member forgets when it restarts.
+    verdicts: BTreeMap<&'a str, Verdict>,
+    tolerated: usize,
+}
+
+impl<'a> Gate<'a> {
+    pub fn new(record: &'a Record, known: &'a KnownAgents, tolerate: Amount) -> Self {
+        let covered = known.iter().filter(|(position, _)| *position < record.threshold);
+        let verdicts: BTreeMap<_, _> =
+            covered.map(|(_, name)| (name.as_str(), Verdict::Undecided("is silent"))).collect();
+        Self { record, tolerated: tolerate.of(verdicts.len()), verdicts }
+    }
+
+    pub fn handle_reports(&mut self, fleet: &Fleet) {
+        let (id, field) = (Some(self.record.revision.id.to_string()), Some(self.record.field()));
+        for (name, verdict) in
+            self.verdicts.iter_mut().filter(|(_, verdict)| !matches!(verdict, Verdict::Failed(_)))
+        {
+            let Some(report) = fleet.agents.get(*name).map(|entry| &entry.report) else { continue };
+            let failed = || Verdict::Failed(report.error.clone().unwrap_or_default());
+            *verdict = match report.state {
+                AgentState::Failed if report.target == id => failed(),
+                AgentState::Unhealthy if report.installed == id => failed(),
+                _ if report.seen >= field
+                    && report.installed == id
+                    && report.healthy_ms >= Some(self.record.bake_ms.into()) =>
+                {
+                    Verdict::Healthy
+                }
+                // A member may still have a stop from before the rollout, which excuses nothing.
+                AgentState::Stopped if report.seen >= id || self.record.is_final() => Verdict::Excused,
+                AgentState::Blocked if report.installed != id => Verdict::Undecided("is blocked"),
+                _ if report.seen >= field => {
+                    Verdict::Undecided("is silent, or has not been healthy for long enough")
+                }
+                _ => continue,
+            };
+        }
+    }
+
+    /// Returns the numbers of healthy, failed and undecided agents.
+    fn counts(&self) -> [usize; 3] {
+        let count = |matches: fn(&&Verdict) -> bool| self.verdicts.values().filter(matches).count();
+        [
+            count(|verdict| **verdict == Verdict::Healthy),
+            count(|verdict| matches!(verdict, Verdict::Failed(_))),
+            count(|verdict| matches!(verdict, Verdict::Undecided(_))),
+        ]
+    }
+
+    pub fn progress(&self) -> String {
+        let [healthy, failed, _] = self.counts();
+        format!("{healthy} of {} healthy, {failed} failed", self.verdicts.len())
+    }
+
+    /// Returns `None` while the gate must wait. An agent that is undecided at the deadline has failed (R14).
+    pub fn result(&self, is_late: bool) -> Option<Result<(), String>> {
+        let [healthy, failed, undecided] = self.counts();
+        let is_complete = is_late || undecided == 0;
+        if healthy > 0 && failed + undecided <= self.tolerated && (is_complete || !self.record.is_final()) {
+            return Some(Ok(()));
+        }
+        if failed <= self.tolerated && !is_complete {
+            return None;
+        }
+        let reasons = self.verdicts.iter().filter_map(|(name, verdict)| match verdict {
+            Verdict::Failed(reason) => Some(format!("{name}: {reason}")),
+            Verdict::Undecided(reason) if is_late => Some(format!("{name} {reason}")),
+            Verdict::Excused if failed + undecided == 0 => Some(format!("{name} has stopped")),
+            _ => None,
+        });
+        Some(Err(reasons.take(NAMES_MAX).collect::<Vec<_>>().join("; ")))
+    }
+}

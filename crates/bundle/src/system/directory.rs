@@ -1,0 +1,286 @@
+//! The directory of an agent. All functions block.
+//!
+//! ```text
+//! mangrove-bundle                            marks the directory as an agent's
+//! state                                      a checksum and JSON, replaced atomically
+//! archives/HASH                              allows a repair without the cluster
+//! versions/HASH.RANDOM/                      complete and flushed before it gets this name
+//! current/..data -> ../versions/HASH.RANDOM  the switch is one rename
+//! current/NAME -> ..data/NAME                one link for each top-level name
+//! ```
+//!
+//! `current` is a real directory whose links are replaced at each switch, because a program that watches it would not
+//! notice a change of `current` itself.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use walkdir::WalkDir;
+
+use crate::agent::SavedState;
+use crate::archive::{Archive, Content, FILES_MAX, FileChecker, VerifiedArchive};
+
+const MARKER: &str = "mangrove-bundle";
+const DATA_LINK: &str = "..data";
+const STATE_FORMAT: u32 = 1;
+/// The number of versions that stay besides the current, the good and the new one.
+const SPARE_VERSIONS: usize = 1;
+
+#[derive(Serialize, Deserialize)]
+struct StateFile {
+    format: u32,
+    bundle: String,
+    state: SavedState,
+}
+
+pub struct Directory {
+    root: PathBuf,
+    bundle: String,
+    /// Holds the lock.
+    handle: File,
+}
+
+/// Returns whether an error of `open` or `load` needs the operator, so that a retry is pointless.
+pub fn is_permanent(error: &io::Error) -> bool {
+    use ErrorKind::{AlreadyExists, InvalidInput, NotADirectory, PermissionDenied};
+    matches!(error.kind(), InvalidInput | PermissionDenied | NotADirectory | AlreadyExists)
+}
+
+fn refusal(reason: &str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidInput, reason)
+}
+
+impl Directory {
+    pub fn open(root: &Path, bundle: &str) -> io::Result<Self> {
+        create_directory(root)?;
+        let directory = Self { root: root.to_owned(), bundle: bundle.to_owned(), handle: File::open(root)? };
+        directory.handle.try_lock().map_err(|error| match error {
+            TryLockError::WouldBlock => refusal("another agent is using it"),
+            TryLockError::Error(error) => error,
+        })?;
+        if !root.join(MARKER).try_exists()? {
+            if names(root)?.iter().any(|name| name != "lost+found") {
+                return Err(refusal("it is not empty, and no agent has created it"));
+            }
+            directory.mark()?;
+        }
+        Ok(directory)
+    }
+
+    fn mark(&self) -> io::Result<()> {
+        create_file(&self.root.join(MARKER), false)?;
+        sync(&self.root)
+    }
+
+    /// Returns the saved state, or `None` if its file is damaged.
+    pub fn load(&self) -> io::Result<Option<SavedState>> {
+        let bytes = match fs::read(self.root.join("state")) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Some(SavedState::default())),
+            result => result?,
+        };
+        let lines = str::from_utf8(&bytes).ok().and_then(|text| text.split_once('\n'));
+        let Some((_, json)) =
+            lines.filter(|(checksum, json)| *checksum == blake3::hash(json.as_bytes()).to_string())
+        else {
+            return Ok(None);
+        };
+        match serde_json::from_str(json) {
+            Ok(StateFile { format: STATE_FORMAT, bundle, state }) if bundle == self.bundle => Ok(Some(state)),
+            Ok(StateFile { format: STATE_FORMAT, bundle, .. }) => {
+                Err(refusal(&format!("it holds the bundle {bundle}")))
+            }
+            _ => Err(refusal("its state needs a newer version of Mangrove")),
+        }
+    }
+
+    pub fn save(&self, state: SavedState) -> io::Result<()> {
+        let json =
+            serde_json::to_string(&StateFile { format: STATE_FORMAT, bundle: self.bundle.clone(), state })?;
+        let temporary = self.root.join("state.new");
+        remove(&temporary)?;
+        let mut file = create_file(&temporary, false)?;
+        file.write_all(format!("{}\n{json}", blake3::hash(json.as_bytes())).as_bytes())?;
+        file.sync_all()?;
+        fs::rename(temporary, self.root.join("state"))?;
+        sync(&self.root)
+    }
+
+    /// Returns an intact version with this content, if that needs no download.
+    pub fn find(&self, content: Content, good: Option<Content>) -> io::Result<Option<PathBuf>> {
+        let versions = self.root.join("versions");
+        let mut paths = names(&versions)?.into_iter().map(|name| versions.join(name));
+        if let Some(path) = paths.find(|path| holds(path, content) && verify_version(path, content).is_ok()) {
+            // An earlier run may have ended just after it named the version.
+            return sync(&versions).map(|()| Some(path));
+        }
+        let bytes = fs::read(self.root.join("archives").join(stem(content)));
+        let archive = bytes.and_then(|bytes| Archive { content, bytes }.verify());
+        archive.ok().map(|archive| self.unpack(&archive, good)).transpose()
+    }
+
+    /// Writes a new version, and returns its path.
+    pub fn unpack(&self, archive: &VerifiedArchive, good: Option<Content>) -> io::Result<PathBuf> {
+        let Archive { content, bytes } = archive.archive();
+        let [versions, archives, temporary] =
+            ["versions", "archives", "unpacking"].map(|name| self.root.join(name));
+        // Someone may have emptied the directory.
+        create_directory(&self.root)?;
+        if !self.root.join(MARKER).try_exists()? {
+            self.mark()?;
+        }
+        remove(&temporary)?;
+        self.remove_old_versions(*content, good)?;
+        [&versions, &archives].into_iter().try_for_each(|path| create_directory(path))?;
+        // A partial version must not keep a disk full.
+        write_version(archive, &temporary).inspect_err(|_| drop(remove(&temporary)))?;
+        let path = versions.join(format!("{}.{:08x}", stem(*content), rand::random::<u32>()));
+        fs::rename(temporary, &path)?;
+        sync(&versions)?;
+        // The copy is optional and is verified before use, so it needs no flush.
+        let copy = archives.join(stem(*content));
+        if fs::write(&copy, bytes).is_err() {
+            remove(&copy)?;
+        }
+        Ok(path)
+    }
+
+    fn remove_old_versions(&self, new: Content, good: Option<Content>) -> io::Result<()> {
+        let (versions, archives) = (self.root.join("versions"), self.root.join("archives"));
+        let current = match fs::read_link(self.root.join("current").join(DATA_LINK)) {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidInput) => {
+                PathBuf::new()
+            }
+            result => result?,
+        };
+        // If the good content is unpacked again, its existing versions are damaged.
+        let good = good.filter(|good| good.hash != new.hash);
+        let mut old: Vec<PathBuf> = names(&versions)?.iter().map(|name| versions.join(name)).collect();
+        old.retain(|path| {
+            path.file_name() != current.file_name() && !good.is_some_and(|good| holds(path, good))
+        });
+        old.sort_by_cached_key(|path| path.metadata().and_then(|metadata| metadata.modified()).ok());
+        old.iter().rev().skip(SPARE_VERSIONS).try_for_each(|path| remove(path))?;
+        let mut kept = names(&versions)?;
+        kept.extend(good.into_iter().chain([new]).map(|content| stem(content).into()));
+        let is_unused =
+            |archive: &&OsString| kept.iter().all(|version| Path::new(version).file_stem() != Some(archive));
+        names(&archives)?.iter().filter(is_unused).try_for_each(|name| remove(&archives.join(name)))
+    }
+
+    /// Makes a version current. This writes no file, so a restoration works on a full disk.
+    pub fn switch(&self, version: &Path) -> io::Result<()> {
+        let (current, temporary) = (self.root.join("current"), self.root.join("link.new"));
+        let replace_link = |link: PathBuf, target: PathBuf| {
+            if link.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
+                remove(&link)?;
+            }
+            symlink(target, &temporary).and_then(|()| fs::rename(&temporary, link))
+        };
+        let new_names = names(version)?;
+        if new_names.is_empty() {
+            return Err(io::Error::other("the prepared files have disappeared"));
+        }
+        create_directory(&current)?;
+        remove(&temporary)?;
+        replace_link(
+            current.join(DATA_LINK),
+            Path::new("../versions").join(version.file_name().unwrap_or_default()),
+        )?;
+        new_names
+            .iter()
+            .try_for_each(|name| replace_link(current.join(name), Path::new(DATA_LINK).join(name)))?;
+        for name in names(&current)?.difference(&new_names).filter(|name| is_own_link(&current, name)) {
+            fs::remove_file(current.join(name))?;
+        }
+        sync(&current)
+    }
+
+    /// Checks that `current` shows this content.
+    pub fn verify(&self, content: Content) -> io::Result<()> {
+        let current = self.root.join("current");
+        verify_version(&current.join(DATA_LINK), content)?;
+        match names(&current.join(DATA_LINK))?.iter().find(|name| !is_own_link(&current, name)) {
+            Some(name) => Err(io::Error::other(format!("the link {name:?} was replaced or removed"))),
+            None => Ok(()),
+        }
+    }
+}
+
+fn write_version(archive: &VerifiedArchive, root: &Path) -> io::Result<()> {
+    archive.unpack(|path, is_executable, reader| {
+        let path = root.join(path);
+        create_directory(path.parent().unwrap_or(root))?;
+        io::copy(reader, &mut create_file(&path, is_executable)?).map(drop)
+    })?;
+    // Flushing at the end lets the file system commit the files together.
+    WalkDir::new(root).contents_first(true).into_iter().try_for_each(|entry| sync(entry?.path()))?;
+    // A file system that changes names or modes would otherwise cause a repair at every verification.
+    verify_version(root, archive.archive().content)
+}
+
+fn verify_version(root: &Path, content: Content) -> io::Result<()> {
+    let changed = || io::Error::other("a file was changed or damaged");
+    let (mut paths, mut checker) = (BTreeSet::new(), FileChecker::default());
+    for entry in WalkDir::new(root).min_depth(1) {
+        let entry = entry?;
+        if entry.file_type().is_file() && paths.len() < FILES_MAX {
+            paths.insert(
+                entry.path().strip_prefix(root).ok().and_then(Path::to_str).ok_or_else(changed)?.to_owned(),
+            );
+        } else if !entry.file_type().is_dir() {
+            return Err(changed());
+        }
+    }
+    for path in paths {
+        let mut file = File::open(root.join(&path))?;
+        let metadata = file.metadata()?;
+        io::copy(&mut file, checker.add(&path, metadata.mode() & 0o100 != 0, metadata.len())?)?;
+    }
+    if checker.finish()? == content.hash { Ok(()) } else { Err(changed()) }
+}
+
+/// Returns the part of a hash that names files. It is short, so that a link to a version fits into its inode.
+fn stem(content: Content) -> String {
+    content.hash.to_hex().chars().take(16).collect()
+}
+
+fn holds(version: &Path, content: Content) -> bool {
+    version.file_stem().is_some_and(|name| *name == *stem(content))
+}
+
+fn is_own_link(current: &Path, name: &OsString) -> bool {
+    fs::read_link(current.join(name)).is_ok_and(|target| target == Path::new(DATA_LINK).join(name))
+}
+
+/// Lists a directory. A missing one is empty.
+fn names(directory: &Path) -> io::Result<BTreeSet<OsString>> {
+    match fs::read_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeSet::new()),
+        entries => entries?.map(|entry| Ok(entry?.file_name())).collect(),
+    }
+}
+
+fn create_directory(path: &Path) -> io::Result<()> {
+    if path.is_dir() { Ok(()) } else { DirBuilder::new().recursive(true).mode(0o755).create(path) }
+}
+
+fn create_file(path: &Path, is_executable: bool) -> io::Result<File> {
+    File::options().write(true).create_new(true).mode(if is_executable { 0o755 } else { 0o644 }).open(path)
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    match path.symlink_metadata() {
+        Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(path),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        _ => fs::remove_file(path),
+    }
+}
+
+fn sync(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}

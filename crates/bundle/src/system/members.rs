@@ -1,0 +1,80 @@
+//! Reads the reports of all members.
+
+use std::time::{Duration, Instant};
+
+use api::reports::{ReportEntry, is_name};
+use client::{Client, Error};
+use command::explain::error_message;
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use crate::fleet::{Fleet, Unanswered};
+
+const PAGES_MAX: usize = 100;
+/// How long to wait for a member that the cluster considers to be down. It may only be cut off from the other members.
+const DOWN_MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub struct Member {
+    pub name: String,
+    pub is_down: bool,
+    /// A client for each address that may lead to this member, the best first.
+    pub clients: Vec<Client>,
+}
+
+impl Member {
+    /// Returns each report with the time at which it was read.
+    async fn read_reports(&self, bundle: &str) -> Result<Vec<(Instant, ReportEntry)>, String> {
+        let mut result = Err("its address is unknown; pass it with --endpoint".to_owned());
+        for client in &self.clients {
+            result = self.read_pages(client, bundle).await;
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    }
+
+    async fn read_pages(&self, client: &Client, bundle: &str) -> Result<Vec<(Instant, ReportEntry)>, String> {
+        let (mut entries, mut start) = (Vec::new(), String::new());
+        for _ in 0..PAGES_MAX {
+            let asked_at = Instant::now();
+            let page = client.reports(bundle, &start).await.map_err(|error| match error {
+                Error::Problem(problem) if problem.status == 404 => {
+                    "it runs a version without reports".to_owned()
+                }
+                error => error_message(error, false),
+            })?;
+            if page.node != self.name {
+                return Err(format!("its address leads to {}; pass each member with --endpoint", page.node));
+            }
+            entries.extend(
+                page.reports.into_iter().filter(|entry| is_name(&entry.agent)).map(|entry| (asked_at, entry)),
+            );
+            let Some(next) = page.next else { return Ok(entries) };
+            start = next;
+        }
+        Err("its list of reports does not end".to_owned())
+    }
+}
+
+pub async fn read_fleet(members: &[Member], bundle: &str) -> Fleet {
+    let read = async |member: &Member| {
+        let limit = if member.is_down { DOWN_MEMBER_TIMEOUT } else { Duration::MAX };
+        timeout(limit, member.read_reports(bundle)).await.unwrap_or_else(|_| Err("it is down".to_owned()))
+    };
+    let results = join_all(members.iter().map(read)).await;
+    let (mut entries, mut unanswered, now) = (Vec::new(), Vec::new(), Instant::now());
+    for (member, result) in members.iter().zip(results) {
+        match result {
+            // The ages from different members are compared, so they must refer to one moment.
+            Ok(reports) => entries.extend(reports.into_iter().map(|(read_at, entry)| ReportEntry {
+                age_ms: entry.age_ms.saturating_add((now - read_at).as_millis() as u64),
+                ..entry
+            })),
+            Err(reason) => {
+                unanswered.push(Unanswered { member: member.name.clone(), down: member.is_down, reason })
+            }
+        }
+    }
+    Fleet::merge(entries, unanswered)
+}

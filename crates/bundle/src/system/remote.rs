@@ -1,0 +1,119 @@
+//! Reads and writes the keys of a bundle: `bundles/NAME/index` and `bundles/NAME/parts/ID/NUMBER`.
+
+use api::reports::index_key;
+use bytes::Bytes;
+use client::{
+    BatchOptions, Client, Error, HowMany, KeyRange, Part, PutOptions, ReadOptions, Update, UpdateOptions,
+    Value,
+};
+use command::explain::error_message;
+use model::Key;
+
+use crate::archive::PART_BYTES;
+use crate::index::Fields;
+use crate::publisher::{RequestError, Store};
+use crate::record::RevisionId;
+
+const REMOVALS_PER_BATCH: usize = 100;
+
+#[derive(Clone)]
+pub struct Remote {
+    pub client: Client,
+    pub bundle: String,
+    /// The consistency level of reads and writes.
+    pub level: HowMany,
+}
+
+fn request_error(error: Error, is_write: bool) -> RequestError {
+    let is_transient = match &error {
+        Error::Problem(problem) => matches!(problem.status, 408 | 502..=504),
+        error => matches!(error, Error::Unreachable { .. } | Error::Decode { .. }),
+    };
+    RequestError { reason: error_message(error, is_write), is_transient }
+}
+
+impl From<Error> for RequestError {
+    fn from(error: Error) -> Self {
+        request_error(error, false)
+    }
+}
+
+fn permanent(reason: String) -> RequestError {
+    RequestError { reason, is_transient: false }
+}
+
+fn key(text: String) -> Result<Key, RequestError> {
+    Key::new(text).map_err(|error| permanent(error.to_string()))
+}
+
+impl Remote {
+    pub fn index_key(&self) -> Result<Key, RequestError> {
+        key(index_key(&self.bundle))
+    }
+
+    pub fn to_fields(&self, index: Option<&Value>) -> Result<Fields, RequestError> {
+        let fields = index.map_or(Some(Fields::new()), Value::as_hash);
+        fields.ok_or_else(|| permanent(format!("the key {} is not a hash", index_key(&self.bundle))))
+    }
+
+    fn parts_prefix(&self) -> String {
+        format!("bundles/{}/parts/", self.bundle)
+    }
+
+    fn part_key(&self, id: RevisionId, number: usize) -> Result<Key, RequestError> {
+        key(format!("{}{id}/{number}", self.parts_prefix()))
+    }
+
+    async fn read(&self, key: &Key) -> Result<Option<Value>, RequestError> {
+        Ok(self.client.get_with(key, &ReadOptions { r: self.level, ..ReadOptions::default() }).await?.value)
+    }
+}
+
+impl Store for Remote {
+    fn uses_quorum(&self) -> bool {
+        matches!(self.level, HowMany::Quorum | HowMany::All)
+    }
+
+    async fn read_index(&self) -> Result<Fields, RequestError> {
+        self.to_fields(self.read(&self.index_key()?).await?.as_ref())
+    }
+
+    async fn read_part(&self, id: RevisionId, number: usize) -> Result<Bytes, RequestError> {
+        match self.read(&self.part_key(id, number)?).await? {
+            Some(value) if value.bytes.len() <= PART_BYTES => Ok(value.bytes),
+            Some(_) => Err(permanent(format!("part {number} of {id} is too large"))),
+            None => Err(permanent(format!("part {number} of {id} is missing"))),
+        }
+    }
+
+    async fn write_part(&self, id: RevisionId, number: usize, bytes: &[u8]) -> Result<(), RequestError> {
+        let options = PutOptions { w: self.level, ..PutOptions::default() };
+        self.client.put_with(&self.part_key(id, number)?, bytes.to_vec(), &options).await?;
+        Ok(())
+    }
+
+    async fn write_record(&self, field: &str, value: &str) -> Result<(), RequestError> {
+        let update = Update::SetField { name: field.to_owned().into(), value: value.to_owned().into() };
+        let options = UpdateOptions { w: self.level, ..UpdateOptions::default() };
+        let result = self.client.update(&self.index_key()?, &update, &options).await;
+        result.map(drop).map_err(|error| request_error(error, true))
+    }
+
+    async fn prune(&self, fields: &[Bytes], cutoff: RevisionId) -> Result<(), RequestError> {
+        let (key, prefix) = (self.index_key()?, self.parts_prefix());
+        for fields in fields.chunks(REMOVALS_PER_BATCH) {
+            let removals: Vec<_> = fields
+                .iter()
+                .map(|field| (key.clone(), Update::Remove(Part::Field(field.clone()))))
+                .collect();
+            for result in self.client.update_batch(&removals, BatchOptions::default()).await? {
+                result.map_err(|problem| permanent(problem.detail))?;
+            }
+        }
+        // The next publish deletes any parts that this request leaves.
+        let range =
+            KeyRange { end: Some(format!("{prefix}{cutoff}").into()), start: None, prefix: prefix.into() };
+        self.client.delete_range(&range, false).await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,87 @@
+//! Reads the directory that a user publishes.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::fs;
+use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use walkdir::WalkDir;
+
+use crate::archive::{FILES_MAX, File, FileChecker, Files};
+
+const IGNORE_FILE: &str = ".bundleignore";
+
+fn file_error(path: &Path, problem: impl Display) -> io::Error {
+    io::Error::other(format!("{path:?} {problem}"))
+}
+
+fn unreadable(path: &Path, cause: impl Display) -> io::Error {
+    file_error(path, format_args!("cannot be read: {cause}"))
+}
+
+fn read_ignore_file(root: &Path) -> io::Result<Gitignore> {
+    let (mut builder, path) = (GitignoreBuilder::new(root), root.join(IGNORE_FILE));
+    let text = match fs::read(&path) {
+        Ok(bytes) => model::text::decode_text(bytes).map_err(|error| unreadable(&path, error))?,
+        Err(_) if path.symlink_metadata().is_err() => String::new(),
+        Err(error) => return Err(unreadable(&path, error)),
+    };
+    for line in text.lines().chain([".git", &format!("/{IGNORE_FILE}")]) {
+        builder.add_line(None, line).map_err(|error| unreadable(&path, error))?;
+    }
+    builder.build().map_err(|error| unreadable(&path, error))
+}
+
+/// Returns the metadata of each file. A link counts as the file or directory that it leads to.
+fn list(root: &Path) -> io::Result<BTreeMap<String, fs::Metadata>> {
+    let (ignored, mut files) = (read_ignore_file(root)?, BTreeMap::new());
+    let is_ignored = |path: &Path| path != root && ignored.matched(path, path.is_dir()).is_ignore();
+    let entries =
+        WalkDir::new(root).follow_links(true).into_iter().filter_entry(|entry| !is_ignored(entry.path()));
+    for (number, entry) in entries.enumerate() {
+        let entry = match entry {
+            Ok(entry) => entry,
+            Err(error) if error.path().is_some_and(is_ignored) => continue,
+            Err(error) => {
+                let cause =
+                    error.io_error().map_or("it is a link that forms a loop".to_owned(), ToString::to_string);
+                return Err(unreadable(error.path().unwrap_or(root), cause));
+            }
+        };
+        let path = entry.path().strip_prefix(root).map_err(io::Error::other)?;
+        if number > 2 * FILES_MAX {
+            return Err(io::Error::other("it exceeds the limit of 10,000 files or directories"));
+        } else if entry.path_is_symlink() && !entry.path().canonicalize()?.starts_with(root) {
+            return Err(file_error(path, "is a link that leaves the directory"));
+        } else if entry.file_type().is_file() {
+            files.insert(
+                path.to_str().ok_or_else(|| file_error(path, "is not UTF-8"))?.to_owned(),
+                entry.metadata()?,
+            );
+        } else if !entry.file_type().is_dir() {
+            return Err(file_error(path, "is not a regular file"));
+        }
+    }
+    Ok(files)
+}
+
+pub fn read(directory: &Path) -> io::Result<Files> {
+    let (root, mut files, mut checker) = (directory.canonicalize()?, Files::new(), FileChecker::default());
+    if !root.is_dir() {
+        return Err(io::Error::other("it is not a directory"));
+    }
+    for (path, metadata) in list(&root)? {
+        let (mut bytes, is_executable) = (Vec::new(), metadata.mode() & 0o100 != 0);
+        checker.add(&path, is_executable, metadata.len())?;
+        let size = fs::File::open(root.join(&path))
+            .and_then(|file| file.take(metadata.len() + 1).read_to_end(&mut bytes));
+        if size.map_err(|error| unreadable(path.as_ref(), error))? as u64 != metadata.len() {
+            return Err(file_error(path.as_ref(), "changed while it was read"));
+        }
+        files.insert(path, File { bytes, is_executable });
+    }
+    checker.finish().map(|_| files)
+}

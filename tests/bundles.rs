@@ -1,0 +1,151 @@
+//! Tests `mangrove bundle` with real agents.
+
+mod bad_input;
+mod security;
+pub mod setup;
+mod stages;
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use self::setup::{Agent, publish, run_bundle, wait_agent, wait_count, write_source};
+use crate::support::{Cluster, FAST_REPAIR, assert_fails, parse_json};
+
+#[test]
+fn publishes_compares_lists_and_rolls_back() {
+    let cluster = Cluster::start(3, FAST_REPAIR);
+    let (api, agents) = (cluster.api(0), Agent::start_many(&cluster, 3));
+    wait_count(api, "waiting", 3);
+    publish(api, "one", &["--wait", "-m", "first $(exit)"]).expect_code(0);
+    agents.iter().for_each(|agent| agent.assert_files("one"));
+    assert_eq!(
+        fs::metadata(agents[0].path("web/current/bin/run")).unwrap().permissions().mode() & 0o100,
+        0o100
+    );
+
+    let source = write_source("two");
+    let diff = || run_bundle(api, "diff", &[source.path().to_str().unwrap()]);
+    let text = diff().expect_code(1).stdout_text();
+    assert!(
+        ["removed one.conf", "added two.conf", "-one\n+two\n"].iter().all(|part| text.contains(part)),
+        "{text}"
+    );
+    publish(api, "two", &["--wait"]).expect_code(0);
+    assert_eq!(diff().expect_code(0).stdout_text(), "");
+    publish(api, "two", &["--wait"]).expect_code(0);
+    run_bundle(api, "rollback", &["--wait"]).expect_code(0);
+    for agent in &agents {
+        agent.assert_files("one");
+        assert_eq!(agent.loads(), ["one", "two", "one"], "equal files need no reload");
+    }
+    let list = parse_json(&run_bundle(api, "list", &["--json"]).expect_code(0));
+    assert_eq!([&list[0]["state"], &list[3]["message"]], ["current", "first $(exit)"]);
+    let metrics = api.fetch("/metrics").unwrap().text();
+    assert!(metrics.contains("mangrove_bundle_agents{bundle=\"web\",state=\"healthy\"} 1\n"), "{metrics}");
+    assert!(api.fetch("/dashboard/bundles?name=web&state=healthy").unwrap().text().contains("shop-0"));
+
+    for version in ["three", "four", "five"] {
+        publish(api, version, &["--wait", "--keep=2"]).expect_code(0);
+    }
+    assert_eq!(api.list_keys("bundles/web/parts/").len(), 2);
+    assert_eq!(parse_json(&run_bundle(api, "list", &["--json"])).as_array().unwrap().len(), 2);
+    for kept in ["web/versions", "web/archives"] {
+        assert_eq!(fs::read_dir(agents[0].path(kept)).unwrap().count(), 3);
+    }
+}
+
+#[test]
+fn agent_returns_to_its_last_good_revision() {
+    let cluster = Cluster::start(1, &[]);
+    let (api, mut agent) = (cluster.api(0), Agent::start_with_revision(&cluster, &[]));
+    for (version, cause) in [
+        ("bad-check", "the check failed (exit status: 1): bad-check"),
+        ("bad-reload", "the reload failed"),
+        ("bad-health", "the health check failed"),
+    ] {
+        let output = publish(api, version, &["--wait"]).expect_code(1);
+        assert!(output.stderr.contains(&format!("shop-0: {cause}")), "{}", output.stderr);
+        agent.wait_loaded("one");
+    }
+    agent.kill();
+    agent.start();
+    publish(api, "two", &["--wait"]).expect_code(0);
+    assert!(!agent.loads().contains(&"bad-check".to_owned()));
+
+    // An outage after the bake time is only reported.
+    fs::write(agent.path("outage"), "").unwrap();
+    wait_agent(api, "unhealthy", "the health check failed");
+    agent.assert_files("two");
+    fs::remove_file(agent.path("outage")).unwrap();
+    wait_count(api, "current", 1);
+    agent.stop();
+    wait_count(api, "stopped", 1);
+}
+
+#[test]
+fn agent_keeps_and_repairs_its_files_while_offline() {
+    let mut cluster = Cluster::start(1, &[]);
+    let mut agent = Agent::start_with_revision(&cluster, &["--verify-interval=200ms"]);
+    cluster.nodes[0].kill9();
+    fs::write(agent.path("web/current/version"), "edited").unwrap();
+    agent.wait_loaded("one");
+    // A member forgets its reports, and the agent repeats its own when it reconnects.
+    cluster.nodes[0].start_and_wait();
+    wait_agent(cluster.api(0), "current", "needed a repair");
+    cluster.nodes[0].kill9();
+    agent.kill();
+    fs::remove_file(agent.path("web/current/one.conf")).unwrap();
+    agent.run_once().expect_code(0);
+    agent.assert_files("one");
+    Agent::new(cluster.temp_dir(), "new", &cluster.nodes[0].url()).run_once().expect_code(1);
+}
+
+#[test]
+fn publishers_on_both_sides_of_a_partition_converge() {
+    let cluster = Cluster::start(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
+    let agents = Agent::start_many(&cluster, 3);
+    publish(cluster.api(0), "one", &["--w=all"]).expect_code(0);
+    cluster.api(2).isolate("10m");
+    publish(cluster.api(0), "majority", &["--keep=1"]).expect_code(0);
+    assert_fails(publish(cluster.api(2), "minority", &[]), 1, "nothing was published");
+    publish(cluster.api(2), "minority", &["--w=1"]).expect_code(0);
+    agents[0].wait_loaded("majority");
+    agents[2].wait_loaded("minority");
+    cluster.heal(2);
+    agents.iter().for_each(|agent| agent.wait_loaded("minority"));
+    wait_count(cluster.api(1), "current", 3);
+}
+
+#[test]
+fn status_names_agents_that_are_duplicated_or_ahead_and_members_that_do_not_answer() {
+    let mut cluster = Cluster::start(3, FAST_REPAIR);
+    let id = parse_json(&publish(cluster.api(0), "one", &["--json"]).expect_code(0))["revision"].clone();
+    let ahead = "9000000000000-0000000000000000-0";
+    for (member, agent, run, uptime_ms, installed) in [
+        (0, "twin", 1, 900_000, id.clone()),
+        (1, "twin", 2, 900_000, id.clone()),
+        (0, "moved", 3, 2, id),
+        (1, "moved", 3, 1, ahead.into()),
+        (1, "restored", 4, 1, ahead.into()),
+    ] {
+        let report = serde_json::json!({ "run": run, "uptime_ms": uptime_ms, "state": "healthy", "installed": installed });
+        let (target, headers) = (format!("/v1/reports/web/{agent}"), [("content-type", "application/json")]);
+        assert!(
+            cluster
+                .api(member)
+                .send(hyper::Method::PUT, &target, &headers, report.to_string())
+                .unwrap()
+                .is_success()
+        );
+    }
+    cluster.nodes[2].kill9();
+    let text = run_bundle(cluster.api(0), "status", &[]).expect_code(0).stdout_text();
+    let expected =
+        ["1 ahead, 2 current", "the reports of n3 are missing", "restored", "several agents have this name"];
+    assert!(expected.iter().all(|part| text.contains(part)) && !text.contains("moved"), "{text}");
+    assert!(
+        publish(cluster.api(0), "two", &["--after", ahead])
+            .stdout_text()
+            .starts_with("published 9000000000001-")
+    );
+}

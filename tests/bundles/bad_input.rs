@@ -1,0 +1,134 @@
+//! Tests bad sources, bad archives, and bad surroundings of an agent.
+
+use std::fs::{self, File};
+use std::os::unix::fs::symlink;
+use std::os::unix::net::UnixListener;
+use std::path::Path;
+
+use bundle::archive::Archive;
+use bundle::record::{EVERYONE, FORMAT, Record, Revision, RevisionId};
+use test_support::fuzz::bundle::{forge_archive, raw_tar};
+
+use super::setup::{Agent, publish, run_bundle, wait_agent, write_source};
+use crate::support::{Api, Cluster, WAIT_TIMEOUT, assert_fails, is_running, random_bytes, wait_until};
+
+#[test]
+fn bad_source_gets_one_sentence_and_publishes_nothing() {
+    type Spoil = fn(&Path) -> std::io::Result<()>;
+    let cluster = Cluster::start(1, &[]);
+    let cases: [(Spoil, &str); 9] = [
+        (|_| Ok(()), "it has no files"),
+        (|dir| fs::remove_dir(dir), "No such file"),
+        (|dir| symlink("../outside", dir.join("link")), "\"link\" is a link that leaves"),
+        (|dir| symlink("nowhere", dir.join("link")), "link\" cannot be read"),
+        (|dir| symlink(".", dir.join("link")), "forms a loop"),
+        (|dir| UnixListener::bind(dir.join("socket")).map(drop), "\"socket\" is not a regular file"),
+        (|dir| fs::write(dir.join("a\nb"), ""), "control character"),
+        (|dir| File::create(dir.join("big"))?.set_len(300 << 20), "\"big\" exceeds the limit of 256 MiB"),
+        (|dir| fs::write(dir.join("big"), random_bytes(1, 8 << 20)), "limit of 8 MiB"),
+    ];
+    fs::write(cluster.temp_dir().join("outside"), "").unwrap();
+    for (spoil, expected) in cases {
+        let source = tempfile::tempdir_in(cluster.temp_dir()).unwrap();
+        spoil(source.path()).unwrap();
+        assert_fails(run_bundle(cluster.api(0), "publish", &[source.path().to_str().unwrap()]), 2, expected);
+    }
+    assert_eq!(cluster.api(0).list_keys("bundles/"), [""; 0]);
+}
+
+#[test]
+fn source_skips_ignored_files_and_follows_inner_links() {
+    let (cluster, source) = (Cluster::start(1, &[]), write_source("one"));
+    let path = |name| source.path().join(name);
+    let patterns: Vec<u8> = "\u{feff}*.bak\r\n.#*\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    fs::write(path(".bundleignore"), patterns).unwrap();
+    fs::create_dir(path(".git")).unwrap();
+    fs::write(path(".git/HEAD"), "").unwrap();
+    fs::rename(path("one.conf"), path("bin/one.bak")).unwrap();
+    symlink("bin/one.bak", path("one.conf")).unwrap();
+    symlink("nowhere", path(".#lock")).unwrap();
+    run_bundle(cluster.api(0), "publish", &[source.path().to_str().unwrap()]).expect_code(0);
+    let agent = Agent::new(cluster.temp_dir(), "shop", &cluster.nodes[0].url());
+    agent.run_once().expect_code(0);
+    agent.assert_files("one");
+}
+
+/// Publishes an archive without the checks of the publisher.
+fn store(api: Api, number: u64, Archive { content, bytes }: Archive) {
+    let id = RevisionId { time_ms: 9_000_000_000_000 + number, random: 0, is_revert: false };
+    let (author, message, bake_ms, is_signed) = Default::default();
+    let revision = Revision { id, content };
+    let record = Record {
+        format: FORMAT,
+        bundle: "web".into(),
+        revision,
+        threshold: EVERYONE,
+        bake_ms,
+        author,
+        message,
+        is_signed,
+    };
+    api.put(&format!("bundles/web/parts/{id}/0"), bytes);
+    api.put(&format!("bundles/web/index?field={}", record.field()), record.encode(None));
+}
+
+#[test]
+fn agent_reports_a_bad_archive_or_index_and_keeps_its_files() {
+    let cluster = Cluster::start(1, &[]);
+    let (api, agent) = (cluster.api(0), Agent::start_with_revision(&cluster, &[]));
+    let archive = |path, size| forge_archive(&raw_tar(&[(path, b'0', size)]));
+    for (number, archive, cause) in [
+        (1, archive("../../escaped", 1), "not a plain relative path"),
+        (2, archive("bomb", 20 << 20), "larger than its record"),
+        (3, Archive { content: archive("a", 1).content, ..archive("b", 1) }, "hash differs"),
+    ] {
+        store(api, number, archive);
+        wait_agent(api, "failed", cause);
+    }
+    api.delete("bundles/web/index");
+    wait_agent(api, "blocked", "the index is missing");
+    api.put("bundles/web/index?field=x", "junk");
+    wait_agent(api, "blocked", "is damaged");
+    api.delete("bundles/web/index");
+    api.put("bundles/web/index", "junk");
+    agent.wait_log("is not a hash");
+    agent.assert_files("one");
+    assert!(agent.loads() == ["one"] && !agent.path("escaped").exists());
+}
+
+#[test]
+fn command_that_hangs_ends_with_its_children_at_the_timeout_or_with_the_agent() {
+    let cluster = Cluster::start(1, &[]);
+    let mut agent = Agent::start_with_revision(&cluster, &["--timeout=5s"]);
+    publish(cluster.api(0), "hangs", &[]).expect_code(0);
+    for kills_agent in [false, true] {
+        let pid: u32 = wait_until("the check runs", WAIT_TIMEOUT, || {
+            let pid = fs::read_to_string(agent.path("sleeper")).unwrap_or_default().trim().parse();
+            pid.ok().filter(|pid| is_running(*pid)).ok_or(String::new())
+        });
+        if kills_agent {
+            agent.kill();
+        }
+        wait_agent(cluster.api(0), "failed", "the check timed out");
+        wait_until("the child has ended", WAIT_TIMEOUT, || {
+            if is_running(pid) { Err(String::new()) } else { Ok(()) }
+        });
+    }
+    agent.assert_files("one");
+}
+
+#[test]
+fn agent_refuses_a_foreign_directory_and_survives_a_damaged_state() {
+    let cluster = Cluster::start(1, &[]);
+    let mut agent = Agent::start_with_revision(&cluster, &[]);
+    assert_fails(agent.run_once(), 2, "another agent is using it");
+    agent.stop();
+    fs::write(agent.path("web/state"), "junk").unwrap();
+    assert!(agent.run_once().expect_code(0).stderr.contains("the state file is damaged"));
+    let other_bundle =
+        ["bundle", "sync", "db", "--name=a", agent.path("web").to_str().unwrap()].map(str::to_owned);
+    assert_fails(crate::support::run_cli(cluster.api(0), &other_bundle), 2, "it holds the bundle web");
+    fs::remove_file(agent.path("web/mangrove-bundle")).unwrap();
+    assert_fails(agent.run_once(), 2, "it is not empty");
+    agent.assert_files("one");
+}
