@@ -1,6 +1,7 @@
 //! Tests `mangrove bundle` with real agents.
 
 mod bad_input;
+mod kills;
 mod security;
 pub mod setup;
 mod stages;

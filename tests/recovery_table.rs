@@ -9,8 +9,11 @@
 
 #![cfg(target_os = "linux")]
 
+mod agent;
 mod setup;
 
+use std::fmt::Debug;
+use std::panic::RefUnwindSafe;
 use std::path::Path;
 use std::sync::Mutex;
 use std::thread;
@@ -52,6 +55,23 @@ enum Fault {
     /// Large values are overwritten at full speed. The test measures the peak instead of enforcing a limit.
     MemoryLimit,
 }
+
+const ALL_FAULTS: [Fault; 14] = [
+    Fault::DiskFull,
+    Fault::DiskNearlyFull,
+    Fault::DiskHung,
+    Fault::DiskFailing,
+    Fault::StoreFailing,
+    Fault::DiskReadOnly,
+    Fault::DiskUnreadable,
+    Fault::FlippedBit,
+    Fault::LinkThin,
+    Fault::LinkFlaky,
+    Fault::LinkSilent,
+    Fault::ClockAhead,
+    Fault::CertificateRenewed,
+    Fault::MemoryLimit,
+];
 
 impl Fault {
     /// Returns the texts and the metrics that name this fault. A node must report one of each.
@@ -252,7 +272,7 @@ fn check(case @ Case(.., moment): Case, shim: &Path) {
     });
 }
 
-fn check_all(cases: Vec<Case>) {
+fn check_all<C: Copy + Debug + RefUnwindSafe + Send>(cases: Vec<C>, check: fn(C, &Path)) {
     let shim_dir = tempfile::tempdir().unwrap();
     let shim = build_fault_shim(shim_dir.path());
     let (pending, failed) = (Mutex::new(cases), Mutex::new(Vec::new()));
@@ -275,7 +295,7 @@ fn check_all(cases: Vec<Case>) {
 #[test]
 fn nodes_recover_from_a_sample_of_the_faults() {
     use {Fault::*, Moment::*, Role::*};
-    check_all(vec![
+    let cases = vec![
         Case(StoreFailing, Member, "sled", WhileRunning),
         Case(DiskNearlyFull, Member, "fjall", WhileRunning),
         Case(DiskHung, Member, "fjall", WhileRunning),
@@ -285,34 +305,18 @@ fn nodes_recover_from_a_sample_of_the_faults() {
         Case(FlippedBit, Leaf, "sled", WhileRunning),
         Case(LinkFlaky, Leaf, "fjall", WhileRunning),
         Case(ClockAhead, Relay, "fjall", AtStart),
-    ]);
+    ];
+    check_all(cases, check);
 }
 
 #[test]
 #[ignore = "takes several minutes: .ci/run recovery runs it"]
 fn nodes_recover_from_every_fault() {
-    use Fault::*;
-    let faults = [
-        DiskFull,
-        DiskNearlyFull,
-        DiskHung,
-        DiskFailing,
-        StoreFailing,
-        DiskReadOnly,
-        DiskUnreadable,
-        FlippedBit,
-        LinkThin,
-        LinkFlaky,
-        LinkSilent,
-        ClockAhead,
-        CertificateRenewed,
-        MemoryLimit,
-    ];
     let mut cases = Vec::new();
     for role in [Role::Leaf, Role::Relay, Role::Member] {
         for engine in ["sled", "fjall"] {
             for moment in [Moment::WhileRunning, Moment::AtStart] {
-                cases.extend(faults.map(|fault| Case(fault, role, engine, moment)));
+                cases.extend(ALL_FAULTS.map(|fault| Case(fault, role, engine, moment)));
             }
         }
     }
@@ -322,5 +326,5 @@ fn nodes_recover_from_every_fault() {
         selection.split(',').any(|words| words.split_whitespace().all(|word| name.contains(word)))
     });
     assert!(!cases.is_empty(), "TEST_CASES matches no case");
-    check_all(cases);
+    check_all(cases, check);
 }

@@ -208,17 +208,21 @@ impl Setup {
     /// evicts them before it kills a process.
     pub fn check_memory(&self) {
         let Case(Fault::MemoryLimit, role, ..) = self.case else { return };
-        let status = fs::read_to_string(format!("/proc/{}/status", self.cluster.nodes[1].pid())).unwrap();
-        let kib = |name| -> u64 {
-            status.split_once(name).unwrap().1.split_whitespace().next().unwrap().parse().unwrap()
-        };
-        let peak_mib = (kib("VmHWM:") - kib("RssFile:")) >> 10;
+        let peak_mib = peak_memory_mib(self.cluster.nodes[1].pid());
         println!("{:?}: the peak was {peak_mib} MiB", self.case);
         assert!(peak_mib < if role == Role::Member { 256 } else { 96 }, "the node would have been killed");
     }
 }
 
-fn fill_disk(path: &Path, free_bytes: u64) {
+pub fn peak_memory_mib(pid: u32) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let kib = |name| -> u64 {
+        status.split_once(name).unwrap().1.split_whitespace().next().unwrap().parse().unwrap()
+    };
+    (kib("VmHWM:") - kib("RssFile:")) >> 10
+}
+
+pub fn fill_disk(path: &Path, free_bytes: u64) {
     let mut file = fs::File::create(path).unwrap();
     let written = std::io::copy(&mut std::io::repeat(0), &mut file);
     assert_eq!(written.unwrap_err().kind(), std::io::ErrorKind::StorageFull);
@@ -226,7 +230,7 @@ fn fill_disk(path: &Path, free_bytes: u64) {
 }
 
 /// Flips a bit in each file that contains `needle`.
-fn flip_bit(dir: &Path, needle: &[u8]) {
+pub fn flip_bit(dir: &Path, needle: &[u8]) {
     use std::os::unix::fs::FileExt;
     let (mut paths, mut count) = (vec![dir.to_owned()], 0);
     while let Some(path) = paths.pop() {

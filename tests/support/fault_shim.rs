@@ -12,10 +12,13 @@ use std::process::Command;
 /// `$FAIL_STORE` fails only the syncs of the store's files. `$READ_ONLY` fails all changes of files, as after the kernel
 /// has remounted a faulty disk; `mount` cannot do that while files are open for writing.
 /// While that named by `$CLOCK_AHEAD` does, the clock is two hours ahead.
+///
+/// The store of a bundle's agent is its unpacked files. With `$KILL_AT=N`, Mangrove is killed before its Nth change of a file.
 const SHIM_SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
+#include <signal.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -26,18 +29,24 @@ const SHIM_SOURCE: &str = r#"
 #include <unistd.h>
 static int is_on(const char *name) { return getenv(name) && access(getenv(name), F_OK) == 0; }
 static void hold(const char *name) { while (is_on(name)) usleep(20000); }
-static int is_in_store(int fd) {
+static int is_in(int fd, const char *one, const char *other) {
     char link[32], path[4096] = {0};
     sprintf(link, "/proc/self/fd/%d", fd);
-    return readlink(link, path, sizeof path - 1) > 0 && (strstr(path, "/engine/") || strstr(path, "/replicas/"));
+    return readlink(link, path, sizeof path - 1) > 0 && (strstr(path, one) || strstr(path, other));
 }
+static int is_in_bundle(int fd) { return is_in(fd, "/unpacking/", "/versions/"); }
+static int is_in_store(int fd) { return is_in(fd, "/engine/", "/replicas/") || is_in_bundle(fd); }
+static int is_mangrove(void) { return strcmp(program_invocation_short_name, "mangrove") == 0; }
+static int count_change(void) { static int count; return is_mangrove() && ++count == atoi(getenv("KILL_AT")) && raise(SIGKILL); }
 static int is_data_file(int fd) { struct stat file; return fd > 2 && fstat(fd, &file) == 0 && S_ISREG(file.st_mode); }
-#define CHANGE(applies, ...) (is_on("READ_ONLY") && (applies) ? (errno = EROFS, -1) : syscall(__VA_ARGS__))
+#define CHANGE(applies, ...) (getenv("KILL_AT") && (applies) && count_change(), \
+    is_on("READ_ONLY") && (applies) ? (errno = EROFS, -1) : syscall(__VA_ARGS__))
 ssize_t write(int fd, const void *data, size_t count) { return CHANGE(is_data_file(fd), SYS_write, fd, data, count); }
 ssize_t pwrite64(int fd, const void *data, size_t count, off64_t at) { return CHANGE(1, SYS_pwrite64, fd, data, count, at); }
 int ftruncate64(int fd, off64_t length) { return CHANGE(1, SYS_ftruncate, fd, length); }
 int mkdir(const char *path, mode_t mode) { return CHANGE(1, SYS_mkdirat, AT_FDCWD, path, mode); }
 int unlink(const char *path) { return CHANGE(1, SYS_unlinkat, AT_FDCWD, path, 0); }
+int symlink(const char *target, const char *path) { return CHANGE(1, SYS_symlinkat, target, AT_FDCWD, path); }
 int rename(const char *from, const char *to) { return CHANGE(1, SYS_renameat2, AT_FDCWD, from, AT_FDCWD, to, 0); }
 int open64(const char *path, int flags, ...) {
     va_list rest;
@@ -56,6 +65,9 @@ int clock_gettime(clockid_t id, struct timespec *time) {
     int result = syscall(SYS_clock_gettime, id, time);
     if (id == CLOCK_REALTIME && is_on("CLOCK_AHEAD")) time->tv_sec += 7200;
     return result;
+}
+ssize_t read(int fd, void *buffer, size_t count) {
+    return is_on("FAIL_READ") && is_in_bundle(fd) ? (errno = EIO, -1) : syscall(SYS_read, fd, buffer, count);
 }
 ssize_t pread64(int fd, void *buffer, size_t count, off64_t offset) {
     if (count > 10000 && getenv("HANG_READ") && rename(getenv("HANG_READ"), getenv("HELD_READ")) == 0) hold("HELD_READ");
