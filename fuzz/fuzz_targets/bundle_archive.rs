@@ -1,0 +1,6 @@
+//! Fuzzes the reader of a bundle's archives with arbitrary input.
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| {
+    test_support::fuzz::bundle::fuzz_archive(data);
+});
