@@ -499,6 +499,25 @@ tests:
           - labels: ALERTS{alertname="MangroveFollowersMissing", alertstate="firing", severity="ticket", job="mangrove"}
             value: 1
 
+  - name: an agent that keeps failing is reported, but not the last report of one that has moved
+    interval: 1m
+    input_series:
+      - series: mangrove_serving{job="mangrove", instance="n1"}
+        values: 1x60
+      - series: mangrove_bundle_agents{job="mangrove", instance="n1", bundle="web", state="failed"}
+        values: 1x11 0x18 1x30
+      - series: mangrove_bundle_agents{job="mangrove", instance="n1", bundle="web", state="silent"}
+        values: 0x11 1x49
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing"}[30m])
+        eval_time: 30m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 50m
+        exp_samples:
+          - labels: ALERTS{alertname="MangroveBundleAgentsFailing", alertstate="firing", severity="ticket", job="mangrove", bundle="web"}
+            value: 1
+
   - name: occasional refusals are normal, but one follower that keeps retrying is not
     interval: 1m
     input_series:

@@ -166,6 +166,18 @@ groups:
           description: They receive no writes. `mangrove followers list` names them.
           runbook: docs/runbook.md#mangrovefollowersmissing
 
+      - alert: MangroveBundleAgentsFailing
+        # A member counts the last state of an agent that has moved to another member for 11 minutes, and then counts it as
+        # silent. The alert therefore waits longer than that, and ignores silent agents.
+        expr: sum by (job, bundle) (mangrove_bundle_agents{state=~"failed|unhealthy|blocked"}) > 0
+        for: 15m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "Agents of the bundle {{ $labels.bundle }} are failing: {{ $value }}."
+          description: They lack their revision, or their application is unhealthy. `mangrove bundle status` names them.
+          runbook: docs/runbook.md#mangrovebundleagentsfailing
+
       - alert: MangroveFollowersRefused
         # A refused follower retries at least every 10 s, so a single one exceeds the threshold.
         expr: |
