@@ -166,3 +166,23 @@ fn all_members_list_a_roster_of_several_pages() {
     let results = Results::of("--part roster --roster-size 2500 --idle-seconds 1");
     assert_eq!(results.note("listing the roster"), "2500 followers");
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn bundle_parts_measure_agents_and_reports() {
+    let results =
+        Results::of("--part bundle,idle-agent,reports --agents 3 --reports 30 --rounds 1 --idle-seconds 1");
+    for name in [
+        "revision on all agents",
+        "rollback on all agents",
+        "idle agent private memory, max",
+        "bundle status",
+    ] {
+        assert!(results.value(name) > 0.0, "{results:#?}");
+    }
+    assert!(results.note("CPU of the members with idle reports").starts_with("all members"));
+    assert!(
+        results.stderr.contains("skipping the idle disk writes")
+            || results.value("idle agent disk writes, max") == 0.0
+    );
+}

@@ -4,6 +4,7 @@
 //! output.
 
 mod affinity;
+mod agents;
 mod args;
 mod catch_up;
 mod fill;
@@ -14,6 +15,7 @@ mod memory;
 mod nodes;
 mod proxy;
 mod recovery;
+mod reports;
 mod roster;
 mod stats;
 mod thin_link;
@@ -92,6 +94,16 @@ async fn run_parts(runner: &mut Runner<'_>, emit: RowSink<'_>) -> Result<(), Cli
     }
     if arguments.includes(Part::Recovery) {
         runner.with_fleet(1, 1, async |fleet| recovery::measure(fleet, arguments, emit).await).await?;
+    }
+    if arguments.includes(Part::Bundle) || arguments.includes(Part::IdleAgent) {
+        runner
+            .with_fleet(MEMBER_COUNT, 0, async |fleet| agents::measure(fleet, arguments, emit).await)
+            .await?;
+    }
+    if arguments.includes(Part::Reports) {
+        runner
+            .with_fleet(MEMBER_COUNT, 0, async |fleet| reports::measure(fleet, arguments, emit).await)
+            .await?;
     }
     Ok(())
 }

@@ -71,6 +71,10 @@ impl BenchCluster {
         Ok(Arc::new(Host::from_address(self.cluster.slot(index)?.client_address)))
     }
 
+    pub(crate) fn work_dir(&self) -> &Path {
+        &self.work_dir
+    }
+
     pub(crate) fn name(&self, index: usize) -> Result<String, CliError> {
         Ok(self.cluster.slot(index)?.name.clone())
     }

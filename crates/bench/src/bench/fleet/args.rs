@@ -44,7 +44,7 @@ pub(crate) struct FleetArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 200, value_parser = value_parser!(u64).range(1..=1_000_000))]
     pub(super) writes: u64,
 
-    /// Duration of the idle measurement. A follower verifies its data once a minute (idle, roster)
+    /// Duration of the idle measurement. A follower verifies its data once a minute (idle, roster, idle-agent, reports)
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = value_parser!(u64).range(1..=86_400))]
     pub(super) idle_seconds: u64,
 
@@ -80,7 +80,15 @@ pub(crate) struct FleetArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = value_parser!(u64).range(1..=50_000))]
     pub(super) roster_size: u64,
 
-    /// Number of rounds, of which the median is reported (load, members)
+    /// Number of agents that install a bundle (bundle, idle-agent)
+    #[arg(long, value_name = "COUNT", default_value_t = 200, value_parser = value_parser!(u16).range(1..=1_000))]
+    pub(super) agents: u16,
+
+    /// Number of scripted agents that send reports (reports)
+    #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = value_parser!(u32).range(1..=50_000))]
+    pub(super) reports: u32,
+
+    /// Number of rounds, of which the median is reported (load, members, bundle, reports)
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = value_parser!(u16).range(1..=100))]
     pub(super) rounds: u16,
 
@@ -117,6 +125,12 @@ pub(super) enum Part {
     Recovery,
     /// Memory and CPU time of a member with a large roster, and the time to list it
     Roster,
+    /// Time until a bundle of 100 kB, and then its rollback, is on all agents
+    Bundle,
+    /// Memory, CPU time and disk writes of an idle agent
+    IdleAgent,
+    /// Time for the status of many agents, and the CPU time that their reports cost the members
+    Reports,
 }
 
 impl FleetArgs {
@@ -161,6 +175,9 @@ impl FleetArgs {
             (Part::Members, 2 * usize::from(self.members), 0),
             (Part::Memory, 3, self.keys),
             (Part::Roster, MEMBER_COUNT, 0),
+            (Part::Bundle, MEMBER_COUNT, 0),
+            (Part::IdleAgent, MEMBER_COUNT, 0),
+            (Part::Reports, MEMBER_COUNT, 0),
             (Part::ThinLink, 2, 0),
             (Part::Recovery, 2, self.keys),
         ];
@@ -169,6 +186,7 @@ impl FleetArgs {
             let large_bytes = match part {
                 Part::Memory => 4 * self.large_values * memory::LARGE_VALUES.value_bytes as u64,
                 Part::Recovery => 4 * self.fault_seconds * recovery::VALUE_BYTES as u64,
+                Part::Bundle | Part::IdleAgent => u64::from(self.agents) * 1_000_000 / nodes as u64,
                 _ => 0,
             };
             estimate_disk_bytes(nodes as u64, keys, DATASET.key_bytes, DATASET.value_bytes)

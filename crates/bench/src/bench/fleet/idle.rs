@@ -19,19 +19,19 @@ use crate::output;
 const SETTLE_DELAY: Duration = Duration::from_secs(12);
 
 /// The resource usage of a process at one moment.
-struct Usage {
+pub(super) struct Usage {
     sampled_at: Instant,
     cpu: CpuSample,
     resident_bytes: u64,
     /// The part of `resident_bytes` that is not a mapped file, such as the program, which processes share.
-    private_bytes: u64,
+    pub(super) private_bytes: u64,
     threads: u64,
     /// The bytes written to disk since the process started, or 0 if the kernel does not count them.
-    written_bytes: u64,
+    pub(super) written_bytes: u64,
 }
 
 impl Usage {
-    fn read(pid: u32) -> Option<Self> {
+    pub(super) fn read(pid: u32) -> Option<Self> {
         let read_number = |file: &str, label: &str| {
             let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;
             text.lines()
@@ -51,7 +51,7 @@ impl Usage {
         })
     }
 
-    fn cpu_ms_per_second_since(&self, earlier: &Self) -> f64 {
+    pub(super) fn cpu_ms_per_second_since(&self, earlier: &Self) -> f64 {
         let elapsed = self.sampled_at.duration_since(earlier.sampled_at);
         self.cpu.since(&earlier.cpu).as_secs_f64() * 1000.0 / elapsed.as_secs_f64()
     }
@@ -151,7 +151,7 @@ fn read_usage(fleet: &Fleet) -> Option<Vec<Usage>> {
 }
 
 /// Sleeps for `duration`, which must be whole seconds, and displays the progress.
-async fn pause(label: &str, duration: Duration) {
+pub(super) async fn pause(label: &str, duration: Duration) {
     let seconds = duration.as_secs();
     let mut status_line = StatusLine::new(seconds, false);
     for second in 0..seconds {
