@@ -4,7 +4,7 @@ source .ci/builds.sh
 
 # Each tier also includes the steps of the tiers above it.
 quick_steps=(fmt scripts clippy test)
-default_steps=(large api redis migration metrics chart browser doc deny advisories fuzz package containers simulate)
+default_steps=(large api redis migration nginx metrics chart browser doc deny advisories fuzz package containers simulate)
 release_steps=(upgrade chaos recovery fjall msrv kubernetes source)
 # This step needs only CPU time. It starts first, at the lowest priority, and runs whenever the other steps wait.
 background_step=simulate
@@ -31,7 +31,7 @@ step_fmt() { cargo fmt --all --check; }
 
 step_scripts() {
     require shellcheck
-    shellcheck --external-sources --check-sourced .ci/run .ci/release .ci/check-release deploy/debian/build
+    shellcheck --external-sources --check-sourced .ci/run .ci/release .ci/check-release deploy/debian/build deploy/bundles/run-nginx
     require actionlint
     actionlint
 }
@@ -72,6 +72,11 @@ step_redis() {
 step_migration() {
     require consul etcd etcdctl redis-cli redis-server pzstd
     run_ignored_system_tests docs::migration
+}
+
+step_nginx() {
+    require curl nginx
+    run_ignored_system_tests bundles::nginx
 }
 
 step_metrics() {

@@ -42,6 +42,7 @@ install_tool() {
     etcd | etcdctl) install_from_conda "$1" etcd=3.4 ;;
     haproxy) install_haproxy ;;
     helm) install_from_conda "$1" kubernetes-helm ;;
+    nginx) update_debian_index && extract_from_debian nginx usr/sbin/nginx ;;
     prometheus-redis-exporter) update_debian_index && extract_from_debian "$1" "usr/bin/$1" ;;
     promtool) install_promtool ;;
     pzstd) install_from_debian zstd ;;

@@ -25,6 +25,14 @@
 #     docker compose -f deploy/compose.yaml port --index=1 follower 7710
 #     docker compose -f deploy/compose.yaml --profile followers down
 #
+# With nginx servers whose configuration is a bundle (docs/bundles.md), once the nodes are running:
+#
+#     docker compose -f deploy/compose.yaml --profile bundles up -d --scale nginx=5
+#     docker compose -f deploy/compose.yaml run --rm bundle publish web /conf        # /conf is deploy/bundles/nginx
+#     docker compose -f deploy/compose.yaml run --rm bundle status web
+#     curl "http://$(docker compose -f deploy/compose.yaml port --index=1 nginx 8080)"
+#     docker compose -f deploy/compose.yaml --profile bundles down
+#
 # With Prometheus and its alerts on http://127.0.0.1:9090, and Grafana on http://127.0.0.1:3000/d/mangrove:
 #
 #     docker compose -f deploy/compose.yaml --profile observe up --build
@@ -158,6 +166,45 @@ services:
       MANGROVE_INSECURE: "true"
     ports:
       - "127.0.0.1::7710"
+
+  # Runs only with the profile `bundles`. Each container has an agent, which starts nginx once a revision exists.
+  nginx:
+    image: mangrove-nginx:local
+    build: bundles
+    profiles:
+      - bundles
+    restart: on-failure
+    ports:
+      - "127.0.0.1::8080"
+    tmpfs:
+      - /tmp:mode=1777
+    networks:
+      - cluster
+    environment:
+      MANGROVE_ENDPOINTS: http://n1:7710,http://n2:7710,http://n3:7710
+    read_only: true
+    cap_drop:
+      - ALL
+    security_opt:
+      - no-new-privileges:true
+
+  # Runs `mangrove bundle` on the nodes' network, if you select this service.
+  bundle:
+    image: mangrove:local
+    profiles:
+      - bundle-command
+    entrypoint: ["/usr/bin/tini", "--", "mangrove", "bundle"]
+    volumes:
+      - ./bundles/nginx:/conf:ro
+    networks:
+      - cluster
+    environment:
+      MANGROVE_ENDPOINTS: http://n1:7710,http://n2:7710,http://n3:7710
+    read_only: true
+    cap_drop:
+      - ALL
+    security_opt:
+      - no-new-privileges:true
 
   # Runs only if you select this service or its profile.
   bench:

@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod kills;
+mod nginx;
 mod security;
 pub mod setup;
 mod stages;

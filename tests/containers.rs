@@ -250,3 +250,18 @@ fn cluster_survives_growth_upgrade_restore_shrink_and_majority_loss() {
     wait_equal_roots(&nodes);
     assert_everywhere(&nodes, "alone", Some("v"));
 }
+
+#[test]
+#[ignore = "needs Docker; .ci/run runs them explicitly"]
+fn nginx_containers_serve_a_published_bundle() {
+    let cluster = ComposeCluster::up("bundles");
+    let compose = |line: &str| cluster.compose(&Vec::from_iter(line.split(' ')));
+    compose("--profile bundles up -d --build --scale nginx=2 nginx");
+    compose("run --rm -T bundle publish web /conf");
+    let nginx = Api { address: compose("--profile bundles port --index=1 nginx 8080").parse().unwrap() };
+    wait_until("both agents are healthy, and nginx serves the bundle", WAIT_TIMEOUT, || {
+        let text = nginx.fetch("/")?.text() + &compose("run --rm -T bundle status web");
+        if text.starts_with("Hello from") && text.contains("2 current") { Ok(()) } else { Err(text) }
+    });
+    compose("run --rm -T bundle publish web /conf --stages=1 --bake=1s");
+}

@@ -171,7 +171,7 @@ impl ComposeCluster {
         id
     }
 
-    fn compose(&self, arguments: &[&str]) -> String {
+    pub fn compose(&self, arguments: &[&str]) -> String {
         self.try_compose(arguments).unwrap_or_else(|error| panic!("{error}"))
     }
 
@@ -203,7 +203,7 @@ impl Drop for ComposeCluster {
             }
         }
         // The Compose plugin removes only the containers of the profiles that it is given.
-        let down = ["--profile", "followers", "down", "--volumes", "--timeout", "10"];
+        let down = ["--profile", "followers", "--profile", "bundles", "down", "--volumes", "--timeout", "10"];
         if let Err(error) = self.try_compose(&down) {
             eprintln!("the cluster could not be taken down: {error}");
         }

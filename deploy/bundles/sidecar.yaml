@@ -1,0 +1,57 @@
+# nginx with an agent as its sidecar. Build the image from the Dockerfile in this directory, and set the endpoint.
+#
+#     mangrove bundle publish web deploy/bundles/nginx
+#     kubectl create secret generic web-agent --from-literal=token="$(mangrove token new web-agent --read bundles/web/ --report)"
+#     kubectl apply -f deploy/bundles/sidecar.yaml
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: web
+spec:
+  replicas: 3
+  selector:
+    matchLabels: {app: web}
+  template:
+    metadata:
+      labels: {app: web}
+    spec:
+      # The agent sends a signal to nginx. Its name is that of the pod.
+      shareProcessNamespace: true
+      enableServiceLinks: false
+      securityContext: {runAsNonRoot: true, runAsUser: 7710, fsGroup: 7710}
+      volumes:
+        - {name: data, emptyDir: {}}
+        - {name: tmp, emptyDir: {}}
+      initContainers:
+        - name: first-revision
+          image: &image mangrove-nginx:local
+          command: [mangrove, bundle, sync, web, /data/web, --once]
+          args:
+            - &check --check=nginx -t -q -c "$PWD/nginx.conf"
+          env: &env
+            - {name: MANGROVE_ENDPOINTS, value: "http://mangrove:7710"}
+            - name: MANGROVE_TOKEN
+              valueFrom:
+                secretKeyRef: {name: web-agent, key: token, optional: true}
+          # Mount the whole directory, because the links in `current` lead to `versions`.
+          volumeMounts: &mounts
+            - {name: data, mountPath: /data}
+            - {name: tmp, mountPath: /tmp}
+      containers:
+        - name: nginx
+          image: *image
+          command: [nginx, -c, /data/web/current/nginx.conf, -g, "daemon off;"]
+          volumeMounts: *mounts
+          readinessProbe:
+            httpGet: {path: /version, port: 8080}
+        - name: agent
+          image: *image
+          command: [mangrove, bundle, sync, web, /data/web]
+          args:
+            - *check
+            - --reload=nginx -s reload -c "$PWD/nginx.conf"
+            - --health=grep -qxF "return 200 $$(curl -fsS http://127.0.0.1:8080/version);" version.conf
+          env: *env
+          volumeMounts: *mounts
+          resources:
+            requests: {cpu: 5m, memory: 16Mi}
