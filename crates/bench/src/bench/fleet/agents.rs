@@ -32,8 +32,9 @@ fn failed(error: impl Error) -> CliError {
 /// Returns a `mangrove bundle` command that uses the member at `index`.
 fn command(fleet: &Fleet, index: usize, name: &str) -> Result<Command, CliError> {
     let mut command = Command::new(std::env::current_exe().map_err(failed)?);
-    command.args(["bundle", name, BUNDLE, "--endpoint", &fleet.nodes.host(index)?.url]);
+    command.args(["bundle", name, BUNDLE, "--endpoint", &fleet.url(index)?]);
     command.current_dir(fleet.nodes.work_dir()).env_clear().stdin(Stdio::null()).kill_on_drop(true);
+    command.envs(fleet.certificate.iter().map(|path| ("MANGROVE_CA", path)));
     Ok(command)
 }
 

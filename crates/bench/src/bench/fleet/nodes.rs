@@ -1,10 +1,13 @@
 //! Starts the members and followers of a measurement, and waits for them to reach a state.
 
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Client, ClusterView, Liveness};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use client::{Client, ClientOptions, ClusterView, Liveness};
 use command::cluster::FollowerOptions;
 use command::progress::{Progress, StatusLine};
 use model::Key;
@@ -39,6 +42,10 @@ pub(super) fn require(condition: bool, reason: impl FnOnce() -> String) -> Resul
     if condition { Ok(()) } else { Err(Pending(reason())) }
 }
 
+fn https_error(error: impl std::error::Error) -> CliError {
+    CliError::Failed(format!("cannot set up HTTPS: {error}"))
+}
+
 /// Local members and followers, which are identified by their index in `nodes`.
 #[derive(Debug)]
 pub(super) struct Fleet {
@@ -46,6 +53,8 @@ pub(super) struct Fleet {
     pub(super) members: Range<usize>,
     pub(super) followers: Range<usize>,
     pub(super) wait_timeout: Duration,
+    /// The file with the certificate of the nodes, if they serve HTTPS.
+    pub(super) certificate: Option<PathBuf>,
     member_flags: Vec<String>,
     relay_flags: Vec<String>,
 }
@@ -71,13 +80,37 @@ impl Fleet {
             members: 0..member_count,
             followers: member_count..member_count + follower_count,
             wait_timeout: Duration::from_secs(arguments.wait_seconds),
+            certificate: None,
             member_flags,
             relay_flags,
         })
     }
 
+    /// Makes the members serve HTTPS with a self-signed P-256 certificate. Only `url` and `client` then lead to them.
+    pub(super) fn enable_https(&mut self) -> Result<(), CliError> {
+        let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).map_err(https_error)?;
+        for (name, label, der) in [
+            ("http-cert", "CERTIFICATE", issued.cert.der().to_vec()),
+            ("http-key", "PRIVATE KEY", issued.signing_key.serialize_der()),
+        ] {
+            let path = self.nodes.work_dir().join(name);
+            let pem = format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", STANDARD.encode(der));
+            std::fs::write(&path, pem).map_err(https_error)?;
+            self.nodes.add_common_flag(&format!("--{name}"), path);
+        }
+        self.certificate = Some(self.nodes.work_dir().join("http-cert"));
+        Ok(())
+    }
+
+    pub(super) fn url(&self, index: usize) -> Result<String, CliError> {
+        let scheme = if self.certificate.is_some() { "https" } else { "http" };
+        Ok(format!("{scheme}://{}", self.nodes.host(index)?.address()))
+    }
+
     pub(super) fn client(&self, index: usize) -> Result<Client, CliError> {
-        self.nodes.host(index)?.control_client()
+        let Some(path) = &self.certificate else { return self.nodes.host(index)?.control_client() };
+        let authorities = Some(std::fs::read(path).map_err(https_error)?);
+        Ok(Client::with([self.url(index)?], ClientOptions { authorities, ..ClientOptions::default() })?)
     }
 
     pub(super) fn member_hosts(&self) -> Result<Vec<Arc<Host>>, CliError> {

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use api::reports::{AgentReport, AgentState, REPORT_INTERVAL};
-use client::Client;
 use tokio::time::{Instant, sleep_until};
 
 use super::agents::{BUNDLE, count_current, publish};
@@ -18,6 +17,7 @@ pub(super) async fn measure(
     arguments: &FleetArgs,
     emit: RowSink<'_>,
 ) -> Result<(), CliError> {
+    fleet.enable_https()?;
     fleet.start_members().await?;
     let (id, count, started_at) = (publish(fleet, 0).await?, arguments.reports, Instant::now());
     // Each report has a new connection, because an idle agent does not keep one for that long.
@@ -32,7 +32,7 @@ pub(super) async fn measure(
             healthy_ms: Some(86_400_000),
             error: None,
         };
-        let client = Client::new([&fleet.nodes.host(number as usize % fleet.members.len())?.url])?;
+        let client = fleet.client(number as usize % fleet.members.len())?;
         client.put_report(BUNDLE, &format!("web-frontend-{number:07}"), &report).await?;
         Ok(())
     };
@@ -64,7 +64,7 @@ pub(super) async fn measure(
     }
     let cpu_ms_per_second =
         fleet.nodes.cpu_time_since(&before).as_secs_f64() * 1_000.0 / window.as_secs_f64();
-    let note = "all members together, including their own idle work; without TLS";
+    let note = "all members together, including their own idle work; one TLS handshake per report";
     emit(
         ResultRow::new("CPU of the members with idle reports", cpu_ms_per_second, "ms a second")
             .with_note(note),
