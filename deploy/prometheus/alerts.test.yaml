@@ -518,6 +518,25 @@ tests:
           - labels: ALERTS{alertname="MangroveBundleAgentsFailing", alertstate="firing", severity="ticket", job="mangrove", bundle="web"}
             value: 1
 
+  - name: silent agents are reported once no other agent is left
+    interval: 1m
+    input_series:
+      - series: mangrove_serving{job="mangrove", instance="n1"}
+        values: 1x60
+      - series: mangrove_bundle_agents{job="mangrove", instance="n1", bundle="web", state="healthy"}
+        values: 1x30 0x29
+      - series: mangrove_bundle_agents{job="mangrove", instance="n1", bundle="web", state="silent"}
+        values: 1x30 2x29
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 30m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 55m
+        exp_samples:
+          - labels: ALERTS{alertname="MangroveBundleAgentsSilent", alertstate="firing", severity="ticket", job="mangrove", bundle="web"}
+            value: 1
+
   - name: occasional refusals are normal, but one follower that keeps retrying is not
     interval: 1m
     input_series:

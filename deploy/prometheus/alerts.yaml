@@ -178,6 +178,19 @@ groups:
           description: They lack their revision, or their application is unhealthy. `mangrove bundle status` names them.
           runbook: docs/runbook.md#mangrovebundleagentsfailing
 
+      - alert: MangroveBundleAgentsSilent
+        # An agent whose token is refused cannot report that.
+        expr: |
+          sum by (job, bundle) (mangrove_bundle_agents{state="silent"}) > 0
+          unless sum by (job, bundle) (mangrove_bundle_agents{state!~"silent|stopped"}) > 0
+        for: 20m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "All agents of the bundle {{ $labels.bundle }} have stopped reporting."
+          description: They probably receive no revisions. Their token may have expired.
+          runbook: docs/runbook.md#mangrovebundleagentssilent
+
       - alert: MangroveFollowersRefused
         # A refused follower retries at least every 10 s, so a single one exceeds the threshold.
         expr: |
