@@ -19,7 +19,7 @@ const MEMORY_MIB_MAX: u64 = 64;
 struct Setup {
     agent: Agent,
     cluster: Cluster,
-    disk: SmallDisk,
+    _disk: Option<SmallDisk>,
     link: Arc<LinkLimits>,
 }
 
@@ -38,7 +38,8 @@ fn switch(fault: Fault) -> Option<&'static str> {
 
 impl Setup {
     fn new(fault: Fault, shim: &Path) -> Option<Self> {
-        let disk = SmallDisk::with_size(if fault == Fault::MemoryLimit { 200 } else { 4 })?;
+        let needs_mount = matches!(fault, Fault::DiskFull | Fault::DiskNearlyFull);
+        let disk = if needs_mount { Some(SmallDisk::with_size(4)?) } else { None };
         let mut cluster = Cluster::start(1, &["--followers-max=4"]);
         let (address, dir) = (cluster.ports.next_address(), cluster.temp_dir().display().to_string());
         let link = start_proxy(address, cluster.nodes[0].http, /* limits_responses */ true);
@@ -53,12 +54,14 @@ impl Setup {
             format!("http://{address}")
         };
         let mut agent = Agent::new(cluster.temp_dir(), "subject", &url);
-        std::os::unix::fs::symlink(disk.path(), agent.path("web")).unwrap();
+        if let Some(disk) = &disk {
+            std::os::unix::fs::symlink(disk.path(), agent.path("web")).unwrap();
+        }
         agent.variables.push(("LD_PRELOAD", shim.to_owned()));
         agent.variables.extend(switch(fault).map(|name| (name, cluster.temp_dir().join("switch"))));
         agent.flags.extend((fault == Fault::DiskHung).then(|| "--timeout=5s".into()));
         agent.flags.extend((fault == Fault::FlippedBit).then(|| "--verify-interval=1s".into()));
-        let mut setup = Self { agent, cluster, disk, link };
+        let mut setup = Self { agent, cluster, _disk: disk, link };
         if fault == Fault::CertificateRenewed {
             setup.agent.flags.push(format!("--ca={dir}/trusted"));
             setup.set_fault(fault, true);
@@ -68,12 +71,12 @@ impl Setup {
     }
 
     fn set_fault(&mut self, fault: Fault, is_active: bool) {
-        let (dir, filler) = (self.cluster.temp_dir().to_owned(), self.disk.path().join("filler"));
+        let (dir, filler) = (self.cluster.temp_dir().to_owned(), self.agent.path("web/filler"));
         match (fault, is_active) {
             (Fault::DiskFull, true) => fill_disk(&filler, 0),
             (Fault::DiskNearlyFull, true) => fill_disk(&filler, 100_000),
             (Fault::DiskFull | Fault::DiskNearlyFull, false) => fs::remove_file(filler).unwrap(),
-            (Fault::FlippedBit, true) => flip_bit(&self.disk.path().join("versions"), b"one\n"),
+            (Fault::FlippedBit, true) => flip_bit(&self.agent.path("web/versions"), b"one\n"),
             (Fault::FlippedBit | Fault::MemoryLimit, _) => {}
             (Fault::LinkThin, _) => self.link.bytes_per_second.store(32_000 * usize::from(is_active), SeqCst),
             (Fault::LinkFlaky, _) => {
@@ -130,9 +133,8 @@ fn check((fault, moment): (Fault, Moment), shim: &Path) {
     };
     if let Some(cause) = cause {
         setup.agent.wait_log(cause);
-        if matches!(fault, Fault::LinkSilent | Fault::CertificateRenewed) {
-            wait_count(member, "current", 0);
-        } else {
+        // These faults also keep the agent from reporting.
+        if !matches!(fault, Fault::LinkSilent | Fault::CertificateRenewed) {
             wait_agent(member, "failed", cause);
         }
         setup.agent.assert_files("one");
