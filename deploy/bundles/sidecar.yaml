@@ -40,7 +40,10 @@ spec:
       containers:
         - name: nginx
           image: *image
-          command: [nginx, -c, /data/web/current/nginx.conf, -g, "daemon off;"]
+          # If nginx cannot start with a revision, it must try the next one sooner than Kubernetes would restart it.
+          command: [sh, -c]
+          args:
+            - trap 'kill -s QUIT $!; wait; exit' TERM; while :; do nginx -c "/data/web/current/nginx.conf" -g 'daemon off;' & wait; sleep 1; done
           volumeMounts: *mounts
           readinessProbe:
             httpGet: {path: /version, port: 8080}
@@ -49,7 +52,8 @@ spec:
           command: [mangrove, bundle, sync, web, /data/web]
           args:
             - *check
-            - --reload=nginx -s reload -c "$PWD/nginx.conf"
+            # The signal fails while nginx is down, so only the health check decides.
+            - --reload=nginx -s reload -c "$PWD/nginx.conf" || true
             - --health=grep -qxF "return 200 $$(curl -fsS http://127.0.0.1:8080/version);" version.conf
           env: *env
           volumeMounts: *mounts

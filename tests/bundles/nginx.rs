@@ -22,6 +22,8 @@ use crate::support::{
 };
 
 const RECIPE: &str = include_str!("../../deploy/bundles/run-nginx");
+const SIDECAR: &str = include_str!("../../deploy/bundles/sidecar.yaml");
+const UNIT: &str = include_str!("../../deploy/bundles/mangrove-bundle@.service");
 const SERVER_COUNT: usize = 10;
 
 struct Server {
@@ -30,7 +32,7 @@ struct Server {
 }
 
 impl Server {
-    fn start(host: PathBuf, url: &str) -> Self {
+    fn start(host: PathBuf, url: &str, script: &str, health_interval: &str) -> Self {
         fs::create_dir_all(host.join("bin")).unwrap();
         let path = std::env::var("PATH").unwrap() + ":/usr/sbin";
         for (name, line) in [
@@ -42,8 +44,10 @@ impl Server {
         }
         std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_mangrove"), host.join("bin/mangrove")).unwrap();
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", RECIPE, "run-nginx"]).arg(host.join("web"));
-        command.args(["--endpoint", url, "--health-interval=1s", "--name"]).arg(host.file_name().unwrap());
+        command.args(["-c", script, "run-nginx"]).arg(host.join("web"));
+        command
+            .args(["--endpoint", url, "--health-interval", health_interval, "--name"])
+            .arg(host.file_name().unwrap());
         command.env_clear().env("HOST", &host).env("PATH", format!("{}/bin:{path}", host.display()));
         command.stderr(fs::File::create(host.join("log")).unwrap());
         Self { _agent: ChildGuard(command.spawn().unwrap()), host }
@@ -99,7 +103,12 @@ fn ten_servers_under_load_fail_no_request_and_mix_no_revisions() {
     let (api, busy_address) = (cluster.api(0), cluster.ports.next_address());
     publish(api, 1, "", &[]).expect_code(0);
     let start = |number: usize| {
-        Server::start(cluster.temp_dir().join(format!("web-{number}")), &cluster.nodes[number % 3].url())
+        Server::start(
+            cluster.temp_dir().join(format!("web-{number}")),
+            &cluster.nodes[number % 3].url(),
+            RECIPE,
+            "1s",
+        )
     };
     let servers: Vec<Server> = (0..SERVER_COUNT).map(start).collect();
     crate::support::wait_until("nginx has started", WAIT_TIMEOUT, || {
@@ -147,4 +156,42 @@ fn ten_servers_under_load_fail_no_request_and_mix_no_revisions() {
     let server_counts =
         [6, 7, 8, 9, 10].map(|version| responses.iter().filter(|seen| seen.contains(&version)).count());
     assert_eq!(server_counts, [SERVER_COUNT, 0, 1, 0, SERVER_COUNT]);
+}
+
+/// Returns the rest of the first line that contains `marker`.
+fn text_after<'a>(text: &'a str, marker: &str) -> &'a str {
+    text.lines().find_map(|line| line.split_once(marker)).unwrap().1
+}
+
+#[test]
+fn systemd_example_has_the_tested_commands() {
+    for (variable, prefix) in [("CHECK=", "check="), ("HEALTH=", "--health ")] {
+        assert_eq!(text_after(UNIT, variable), text_after(RECIPE, prefix));
+    }
+}
+
+/// Runs the commands of the pod's three containers as local processes.
+#[test]
+#[ignore = "needs nginx: .ci/run nginx runs it"]
+fn sidecar_recovers_from_a_first_revision_with_which_nginx_cannot_start() {
+    let mut cluster = Cluster::start(1, &[]);
+    let (api, busy_address) = (cluster.api(0), cluster.ports.next_address());
+    let _listener = listen(busy_address);
+    publish(api, 1, &format!("listen {busy_address};"), &[]).expect_code(0);
+    let [check, reload, health, server] = ["--check=", "--reload=", "--health=", "- trap "]
+        .map(|marker| text_after(SIDECAR, marker).replace("$$", "$").replace("/data/web", "$1"));
+    // The loop ends with the agent, as it would with the pod. Unlike a port, a socket file outlasts a failed start.
+    let server = server.replace("while :;", r#"while kill -0 $$ && rm -f "$HOST/http.sock";"#);
+    let script = format!(
+        "mangrove bundle sync web \"$@\" --check '{check}' --once || exit
+        (trap {server}) &
+        exec mangrove bundle sync web \"$@\" --check '{check}' --reload '{reload}' --health '{health}'"
+    );
+    // A start of nginx that fails takes seconds, so the agent keeps its default interval.
+    let server = Server::start(cluster.temp_dir().join("pod"), &cluster.nodes[0].url(), &script, "5s");
+    wait_count(api, "unhealthy", 1);
+    for version in [2, 3] {
+        publish(api, version, "", &["--wait"]).expect_code(0);
+        assert_eq!(server.request(), version);
+    }
 }
