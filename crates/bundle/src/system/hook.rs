@@ -16,8 +16,10 @@ use crate::record::RevisionId;
 /// This script leads the command's process group, and kills it if its input closes without a line. That happens at the
 /// timeout and also if this process is killed, so a leftover reload cannot race with the next run's.
 const GUARD_SCRIPT: &str = "read -r line || kill -s KILL 0";
+/// The shell enters the directory itself, because `spawn` would block the agent's only thread while a mount hangs.
+const LAUNCH_SCRIPT: &str = r#"cd -P -- "$1" && exec /bin/sh -c "$2""#;
 const OUTPUT_BYTES_MAX: usize = 2_048;
-/// How long the output of a failed command may take to end. A daemon that it has started keeps the pipe open.
+/// How long the output of a command may take to end. A daemon that it has started keeps the pipe open.
 const OUTPUT_TIMEOUT: Duration = Duration::from_millis(200);
 const SECRET_VARIABLE_PREFIXES: [&str; 3] = ["MANGROVE_TOKEN", "MANGROVE_SECRET", "MANGROVE_FOLLOW_TOKEN"];
 
@@ -49,10 +51,12 @@ impl HookCommand<'_> {
         let mut guard = shell(GUARD_SCRIPT).env_clear().stdin(Stdio::piped()).process_group(0).spawn()?;
         let (group, mut guard_input) = guard.id().zip(guard.stdin.take()).ok_or(io::ErrorKind::BrokenPipe)?;
         let (reader, writer) = io::pipe()?;
-        let mut child = shell(self.script)
+        let mut child = shell(LAUNCH_SCRIPT)
+            .arg("sh")
+            .arg(self.directory)
+            .arg(self.script)
             .env("BUNDLE_NAME", self.bundle)
             .env("BUNDLE_REVISION", self.id.to_string())
-            .current_dir(self.directory)
             .stdin(Stdio::null())
             .stdout(writer.try_clone()?)
             .stderr(writer)
@@ -65,11 +69,10 @@ impl HookCommand<'_> {
         };
         let _ = guard_input.write_all(b"\n").await;
         let _ = guard.wait().await;
-        if !status.success() {
-            let _ = timeout(OUTPUT_TIMEOUT, read_tail(&mut reader, output)).await;
+        if timeout(OUTPUT_TIMEOUT, read_tail(&mut reader, output)).await.is_err() {
+            // A closed pipe would kill a daemon that writes to it, so the reader must outlive this process.
+            shell("exec cat >/dev/null 2>&1").stdin(reader.into_blocking_fd()?).process_group(0).spawn()?;
         }
-        // A closed pipe would kill a daemon that writes to it.
-        tokio::spawn(async move { read_tail(&mut reader, &mut Vec::new()).await });
         Ok(status)
     }
 }
