@@ -11,8 +11,11 @@ use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use walkdir::WalkDir;
 
 use crate::archive::{FILES_MAX, File, FileChecker, Files};
+use crate::signature::SigningKey;
 
 const IGNORE_FILE: &str = ".bundleignore";
+/// A larger file is not tested for being a signing key.
+const KEY_BYTES_MAX: usize = 1_024;
 
 fn file_error(path: &Path, problem: impl Display) -> io::Error {
     io::Error::other(format!("{path:?} {problem}"))
@@ -24,6 +27,9 @@ fn unreadable(path: &Path, cause: impl Display) -> io::Error {
 
 fn read_ignore_file(root: &Path) -> io::Result<Gitignore> {
     let (mut builder, path) = (GitignoreBuilder::new(root), root.join(IGNORE_FILE));
+    if path.exists() && !path.is_file() {
+        return Err(file_error(&path, "is not a regular file"));
+    }
     let text = match fs::read(&path) {
         Ok(bytes) => model::text::decode_text(bytes).map_err(|error| unreadable(&path, error))?,
         Err(_) if path.symlink_metadata().is_err() => String::new(),
@@ -68,6 +74,11 @@ fn list(root: &Path) -> io::Result<BTreeMap<String, fs::Metadata>> {
     Ok(files)
 }
 
+fn is_signing_key(bytes: &[u8]) -> bool {
+    bytes.len() <= KEY_BYTES_MAX
+        && model::text::decode_text(bytes.to_vec()).is_ok_and(|text| SigningKey::parse(&text).is_some())
+}
+
 pub fn read(directory: &Path) -> io::Result<Files> {
     let (root, mut files, mut checker) = (directory.canonicalize()?, Files::new(), FileChecker::default());
     if !root.is_dir() {
@@ -80,6 +91,10 @@ pub fn read(directory: &Path) -> io::Result<Files> {
             .and_then(|file| file.take(metadata.len() + 1).read_to_end(&mut bytes));
         if size.map_err(|error| unreadable(path.as_ref(), error))? as u64 != metadata.len() {
             return Err(file_error(path.as_ref(), "changed while it was read"));
+        }
+        if is_signing_key(&bytes) {
+            let problem = format!("is a secret signing key: move it, or list it in {IGNORE_FILE}");
+            return Err(file_error(path.as_ref(), problem));
         }
         files.insert(path, File { bytes, is_executable });
     }
