@@ -11,7 +11,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use self::setup::{Agent, publish, run_bundle, wait_agent, wait_count, write_source};
-use crate::support::{Cluster, FAST_REPAIR, assert_fails, parse_json};
+use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, parse_json, wait_until};
 
 #[test]
 fn publishes_compares_lists_and_rolls_back() {
@@ -54,12 +54,19 @@ fn publishes_compares_lists_and_rolls_back() {
     for kept in ["web/versions", "web/archives"] {
         assert_eq!(fs::read_dir(agents[0].path(kept)).unwrap().count(), 3);
     }
+
+    // Equal revisions do not displace the one that a rollback needs.
+    (0..3).for_each(|_| drop(publish(api, "five", &["--keep=2"]).expect_code(0)));
+    assert_eq!(api.list_keys("bundles/web/parts/").len(), 3);
+    run_bundle(api, "rollback", &["--wait"]).expect_code(0);
+    agents[0].assert_files("four");
 }
 
 #[test]
 fn agent_returns_to_its_last_good_revision() {
     let cluster = Cluster::start(1, &[]);
     let (api, mut agent) = (cluster.api(0), Agent::start_with_revision(&cluster, &[]));
+    let first = parse_json(&run_bundle(api, "status", &["--json"]))["revision"].clone();
     for (version, cause) in [
         ("bad-check", "the check failed (exit status: 1): bad-check"),
         ("bad-reload", "the reload failed"),
@@ -69,8 +76,17 @@ fn agent_returns_to_its_last_good_revision() {
         assert!(output.stderr.contains(&format!("shop-0: {cause}")), "{}", output.stderr);
         agent.wait_loaded("one");
     }
+    wait_until("the restoration is saved", WAIT_TIMEOUT, || {
+        let state = fs::read_to_string(agent.path("web/state")).unwrap();
+        state.contains("\"pending\":false").then_some(()).ok_or(state)
+    });
     agent.kill();
+    let loads = agent.loads();
+    assert!(agent.run_once().expect_code(1).stderr.contains("the health check failed"));
+    assert_eq!(agent.loads(), loads, "a rejection survives a restart");
+    wait_agent(api, "stopped", "the health check failed");
     agent.start();
+    wait_count(api, "failed", 1);
     publish(api, "two", &["--wait"]).expect_code(0);
     assert!(!agent.loads().contains(&"bad-check".to_owned()));
 
@@ -78,8 +94,11 @@ fn agent_returns_to_its_last_good_revision() {
     fs::write(agent.path("outage"), "").unwrap();
     wait_agent(api, "unhealthy", "the health check failed");
     agent.assert_files("two");
+    // A rollback holds although the outage continues.
+    run_bundle(api, "rollback", &["--wait", "--to", first.as_str().unwrap()]).expect_code(1);
     fs::remove_file(agent.path("outage")).unwrap();
     wait_count(api, "current", 1);
+    agent.assert_files("one");
     agent.stop();
     wait_count(api, "stopped", 1);
 }
@@ -90,6 +109,8 @@ fn agent_keeps_and_repairs_its_files_while_offline() {
     let mut agent = Agent::start_with_revision(&cluster, &["--verify-interval=200ms"]);
     cluster.nodes[0].kill9();
     fs::write(agent.path("web/current/version"), "edited").unwrap();
+    agent.wait_loaded("one");
+    fs::write(agent.path("web/current/stray.conf"), "").unwrap();
     agent.wait_loaded("one");
     // A member forgets its reports, and the agent repeats its own when it reconnects.
     cluster.nodes[0].start_and_wait();
@@ -150,4 +171,53 @@ fn status_names_agents_that_are_duplicated_or_ahead_and_members_that_do_not_answ
             .stdout_text()
             .starts_with("published 9000000000001-")
     );
+}
+
+#[test]
+fn agent_without_room_for_a_waiting_read_polls_and_stays_healthy() {
+    let cluster = Cluster::start(1, &["--watches-max=1"]);
+    let agents = Agent::start_many(&cluster, 2);
+    let logs = || agents.iter().map(Agent::log).collect::<String>();
+    wait_until("an agent polls", WAIT_TIMEOUT, || logs().contains("polls").then_some(()).ok_or_else(logs));
+    publish(cluster.api(0), "one", &[]).expect_code(0);
+    wait_count(cluster.api(0), "current", 2);
+    assert!(!logs().contains("blocked"), "{}", logs());
+}
+
+#[test]
+fn rollback_skips_a_revision_that_the_agents_failed_to_install() {
+    let cluster = Cluster::start(1, &[]);
+    let (api, agent) = (cluster.api(0), Agent::start_with_revision(&cluster, &[]));
+    assert!(publish(api, "bad-check", &["--wait"]).expect_code(1).stderr.contains("stays current"));
+    publish(api, "two", &["--wait"]).expect_code(0);
+    assert_eq!(parse_json(&run_bundle(api, "list", &["--json"]))[1]["state"], "failed");
+    run_bundle(api, "rollback", &["--wait"]).expect_code(0);
+    agent.assert_files("one");
+}
+
+#[test]
+fn waiting_publisher_observes_an_agent_that_it_did_not_know() {
+    let cluster = Cluster::start(1, &[]);
+    let (api, mut known) = (cluster.api(0), Agent::start_with_revision(&cluster, &[]));
+    let mut late = Agent::new(cluster.temp_dir(), "late", &cluster.nodes[0].url());
+    fs::write(late.path("outage"), "").unwrap();
+    let publisher = std::thread::spawn(move || publish(api, "two", &["--wait", "--bake=1h"]));
+    known.wait_loaded("two");
+    late.start();
+    assert!(publisher.join().unwrap().expect_code(1).stderr.contains("late: the health check failed"));
+    known.stop();
+}
+
+#[test]
+fn daemon_from_a_reload_can_write_output_after_the_agent_has_exited() {
+    let cluster = Cluster::start(1, &[]);
+    let mut agent = Agent::new(cluster.temp_dir(), "shop", &cluster.nodes[0].url());
+    agent.flags.retain(|flag| !flag.starts_with("--reload"));
+    agent.flags.push(
+        r#"--reload=(while kill -0 $PPID; do sleep 1; done; echo log && cat version >"$HOST/loads") &"#
+            .into(),
+    );
+    publish(cluster.api(0), "one", &[]).expect_code(0);
+    agent.run_once().expect_code(0);
+    agent.wait_loaded("one");
 }

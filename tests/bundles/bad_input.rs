@@ -1,22 +1,32 @@
 //! Tests bad sources, bad archives, and bad surroundings of an agent.
 
 use std::fs::{self, File};
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
+use std::process::Command;
 
 use bundle::archive::Archive;
 use bundle::record::{EVERYONE, FORMAT, Record, Revision, RevisionId};
+use bundle::signature::SigningKey;
 use test_support::fuzz::bundle::{forge_archive, raw_tar};
 
 use super::setup::{Agent, publish, run_bundle, wait_agent, write_source};
-use crate::support::{Api, Cluster, WAIT_TIMEOUT, assert_fails, is_running, random_bytes, wait_until};
+use crate::support::{Api, Cluster, WAIT_TIMEOUT, assert_fails, is_running, random_bytes, run, wait_until};
 
 #[test]
 fn bad_source_gets_one_sentence_and_publishes_nothing() {
     type Spoil = fn(&Path) -> std::io::Result<()>;
     let cluster = Cluster::start(1, &[]);
-    let cases: [(Spoil, &str); 9] = [
+    let cases: [(Spoil, &str); 11] = [
+        (
+            |dir| Command::new("mkfifo").arg(dir.join(".bundleignore")).status().map(drop),
+            "is not a regular file",
+        ),
+        (
+            |dir| fs::write(dir.join("key"), SigningKey::encode([1; 32]) + "\r\n"),
+            "\"key\" is a secret signing key",
+        ),
         (|_| Ok(()), "it has no files"),
         (|dir| fs::remove_dir(dir), "No such file"),
         (|dir| symlink("../outside", dir.join("link")), "\"link\" is a link that leaves"),
@@ -53,6 +63,45 @@ fn source_skips_ignored_files_and_follows_inner_links() {
     agent.assert_files("one");
 }
 
+#[test]
+fn file_without_read_permission_is_named() {
+    let (cluster, source) = (Cluster::start(1, &[]), write_source("one"));
+    let file = source.path().join("one.conf");
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o000)).unwrap();
+    let mut command = Command::new("env");
+    // Root can read any file until it drops these capabilities.
+    if File::open(file).is_ok() {
+        command.args(["setpriv", "--inh-caps=-all", "--bounding-set=-dac_override,-dac_read_search"]);
+    }
+    command.args([
+        env!("CARGO_BIN_EXE_mangrove"),
+        "bundle",
+        "publish",
+        "web",
+        "--endpoint",
+        &cluster.nodes[0].url(),
+    ]);
+    assert_fails(run(command.arg(source.path()), WAIT_TIMEOUT), 2, "\"one.conf\" cannot be read");
+}
+
+#[test]
+fn publish_overtakes_or_names_an_invalid_field() {
+    let cluster = Cluster::start(1, &[]);
+    let (api, agent) = (cluster.api(0), Agent::new(cluster.temp_dir(), "shop", &cluster.nodes[0].url()));
+    let spoil = |field: &str| api.put(&format!("bundles/web/index?field={field}"), "junk");
+    let field = |time_ms: u128| format!("{time_ms}-0000000000000000-0.ffffffff");
+    publish(api, "one", &[]).expect_code(0);
+    spoil("x");
+    spoil(&field(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() + 3_600_000));
+    assert!(agent.run_once().expect_code(1).stderr.contains("is damaged"));
+    publish(api, "two", &[]).expect_code(0);
+    agent.run_once().expect_code(0);
+    run_bundle(api, "rollback", &[]).expect_code(0);
+    let distant = field(9_000_000_000_000);
+    spoil(&distant);
+    assert!(publish(api, "two", &[]).expect_code(0).stderr.contains(&distant));
+}
+
 /// Publishes an archive without the checks of the publisher.
 fn store(api: Api, number: u64, Archive { content, bytes }: Archive) {
     let id = RevisionId { time_ms: 9_000_000_000_000 + number, random: 0, is_revert: false };
@@ -66,6 +115,8 @@ fn store(api: Api, number: u64, Archive { content, bytes }: Archive) {
         bake_ms,
         author,
         message,
+        withdraws: None,
+        fixes: None,
         is_signed,
     };
     api.put(&format!("bundles/web/parts/{id}/0"), bytes);

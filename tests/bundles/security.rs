@@ -30,6 +30,8 @@ fn agent_and_revert_use_only_signed_revisions() {
     wait_count(api, "current", 1);
 
     assert_fails(publish(api, "forged", &[]), 1, "pass --sign");
+    assert_fails(publish(api, "forged", &[&sign_other, "--stages=1"]), 1, "could not be reverted");
+    assert_fails(publish(api, "forged", &[&sign_other]), 1, "another key has signed");
     for flag in ["--unsigned", &sign_other] {
         let id = parse_json(&publish(api, "forged", &[flag, "--json"]).expect_code(0))["revision"].clone();
         wait_agent(api, "blocked", &format!("{}.ffffffff has no signature", id.as_str().unwrap()));
@@ -100,5 +102,10 @@ fn agent_reports_through_a_follower_with_a_token_that_cannot_write() {
         &["bundle", "publish", "web", source.path().to_str().unwrap(), "--wait"],
     )
     .expect_code(0);
+    agent.stop();
+    // A refusal is not an outage.
+    agent.variables.pop();
+    agent.flags[3] = cluster.nodes[0].url();
+    agent.run_once().expect_code(1);
     agent.assert_files("one");
 }

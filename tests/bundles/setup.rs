@@ -155,7 +155,7 @@ impl Agent {
         assert!(process.wait_exit().success());
     }
 
-    fn log(&self) -> String {
+    pub fn log(&self) -> String {
         fs::read_to_string(self.path("log")).unwrap_or_default()
     }
 

@@ -4,14 +4,16 @@ use std::fs;
 
 use super::setup::{Agent, publish, run_bundle, wait_count, write_source};
 use crate::support::{
-    ChildGuard, Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, mangrove, parse_json, send_signal,
-    wait_until,
+    ChildGuard, Cluster, FAST_REPAIR, SmallDisk, WAIT_TIMEOUT, assert_fails, mangrove, parse_json,
+    send_signal, wait_until,
 };
 
+/// Returns the agents in the order in which the stages reach them.
 fn start_fleet(member_count: usize) -> (Cluster, Vec<Agent>) {
     let cluster = Cluster::start(member_count, FAST_REPAIR);
     publish(cluster.api(0), "one", &[]).expect_code(0);
-    let agents = Agent::start_many(&cluster, 4);
+    let mut agents = Agent::start_many(&cluster, 4);
+    agents.sort_by_key(|agent| bundle::record::position("web", &agent.flags[1]));
     wait_count(cluster.api(0), "current", 4);
     (cluster, agents)
 }
@@ -59,7 +61,7 @@ fn bad_revision_reaches_only_the_first_stage_and_is_reverted() {
 #[test]
 fn gate_tolerates_failures_and_excuses_a_clean_stop() {
     let (cluster, agents) = start_fleet(1);
-    let pid = agents[0].process.as_ref().unwrap().0.id();
+    let pid = agents[2].process.as_ref().unwrap().0.id();
     let gate = format!("--gate=kill {pid}; touch '{}'", agents[1].path("outage").display());
     let output =
         publish(cluster.api(0), "two", &["--stages=1", "--bake=1s", "--tolerate=1", &gate]).expect_code(0);
@@ -69,8 +71,8 @@ fn gate_tolerates_failures_and_excuses_a_clean_stop() {
 #[test]
 fn stopped_publisher_reverts_and_a_killed_one_leaves_its_rollout() {
     let (cluster, agents) = start_fleet(1);
-    for signal in ["TERM", "KILL"] {
-        let (source, mut command) = (write_source(signal), mangrove());
+    for (signal, version) in [("TERM", "stopped"), ("KILL", "killed"), ("KILL", "replaced")] {
+        let (source, mut command) = (write_source(version), mangrove());
         command.args([
             "bundle",
             "publish",
@@ -83,16 +85,18 @@ fn stopped_publisher_reverts_and_a_killed_one_leaves_its_rollout() {
         let mut publisher =
             ChildGuard(command.arg(source.path()).stderr(std::process::Stdio::null()).spawn().unwrap());
         wait_until("the canary has the revision", WAIT_TIMEOUT, || {
-            (count_loads(&agents, signal) > 0).then_some(()).ok_or(String::new())
+            (count_loads(&agents, version) > 0).then_some(()).ok_or(String::new())
         });
         send_signal(publisher.0.id(), signal);
         assert!(!publisher.wait_exit().success());
-        if signal == "KILL" {
+        if version == "replaced" {
+            publish(cluster.api(0), "one", &["--replace"]).expect_code(0);
+        } else if version == "killed" {
             assert_fails(publish(cluster.api(0), "two", &[]), 1, "is unfinished");
             run_bundle(cluster.api(0), "rollback", &[]).expect_code(0);
         }
         agents.iter().for_each(|agent| agent.wait_loaded("one"));
-        assert_eq!(count_loads(&agents, signal), 1);
+        assert_eq!(count_loads(&agents, version), 1);
     }
 }
 
@@ -104,4 +108,72 @@ fn rollout_without_agents_does_not_start() {
     );
     Agent::new(cluster.temp_dir(), "late", &cluster.nodes[0].url()).run_once().expect_code(1);
     publish(cluster.api(0), "one", &[]).expect_code(0);
+}
+
+#[test]
+fn revert_at_the_second_stage_holds_during_an_outage_and_skips_a_rejected_revision() {
+    let (cluster, agents) = start_fleet(1);
+    let (api, outage) = (cluster.api(0), agents[0].path("outage"));
+    publish(api, "bad-reload", &[]).expect_code(0);
+    wait_count(api, "failed", 4);
+    agents.iter().for_each(|agent| agent.wait_loaded("one"));
+    let gate = format!(
+        "--gate=if grep two '{}'; then touch '{}'; false; fi",
+        agents[1].path("loads").display(),
+        outage.display()
+    );
+    let errors = publish(api, "two", &["--stages=1,2", "--bake=500ms", &gate]).expect_code(1).stderr;
+    assert!(errors.contains("stage 2 of 3 failed"), "{errors}");
+    wait_count(api, "current", 3);
+    wait_count(api, "failed", 1);
+    fs::remove_file(outage).unwrap();
+    wait_count(api, "current", 4);
+    agents.iter().for_each(|agent| agent.assert_files("one"));
+    assert_eq!(agents[3].loads(), ["one", "bad-reload", "one"]);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn publisher_reverts_when_its_terminal_closes() {
+    use std::process::{Command, Stdio};
+    let ((cluster, agents), source) = (start_fleet(1), write_source("two"));
+    let line = format!(
+        "exec '{}' bundle publish web . --stages=1 --bake=10m --endpoint {}",
+        env!("CARGO_BIN_EXE_mangrove"),
+        cluster.nodes[0].url()
+    );
+    let mut command = Command::new("script");
+    command.args(["-qc", &line, "/dev/null"]).current_dir(source.path());
+    let Ok(terminal) = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().map(ChildGuard) else {
+        return println!("SKIPPED: script is not installed");
+    };
+    agents[0].wait_loaded("two");
+    drop(terminal);
+    agents[0].wait_loaded("one");
+}
+
+#[test]
+fn revert_reaches_an_agent_whose_disk_has_filled_up() {
+    let Some(disk) = SmallDisk::with_size(1) else {
+        return println!("SKIPPED: cannot mount a small disk here");
+    };
+    let cluster = Cluster::start(1, &[]);
+    let mut agent = Agent::new(cluster.temp_dir(), "shop", &cluster.nodes[0].url());
+    std::os::unix::fs::symlink(disk.path(), agent.path("web")).unwrap();
+    publish(cluster.api(0), "one", &[]).expect_code(0);
+    agent.start();
+    wait_count(cluster.api(0), "current", 1);
+    let gate = format!("--gate=head -c 2000000 /dev/zero >'{}/filler'", disk.path().display());
+    publish(cluster.api(0), "two", &["--stages=1", "--bake=500ms", &gate]).expect_code(1);
+    wait_count(cluster.api(0), "current", 1);
+    assert_eq!(agent.loads(), ["one", "two", "one"]);
+}
+
+#[test]
+fn rollout_that_could_not_be_reverted_does_not_start() {
+    let cluster = Cluster::start(1, &[]);
+    let api = cluster.api(0);
+    let id = parse_json(&publish(api, "one", &["--json"]).expect_code(0))["revision"].clone();
+    api.put(&format!("bundles/web/parts/{}/0", id.as_str().unwrap()), "junk");
+    assert_fails(publish(api, "two", &["--stages=1"]), 1, "could not be reverted");
 }

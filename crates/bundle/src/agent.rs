@@ -6,15 +6,18 @@
 //! reports that, because the outage of a database must not roll back the fleet.
 
 mod reporter;
+mod state;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api::reports::{AgentReport, AgentState, ERROR_BYTES_MAX};
-use serde::{Deserialize, Serialize};
 
 pub use self::reporter::{Reporter, Status};
+pub use self::state::SavedState;
+use crate::archive::Content;
 use crate::index::Index;
+use crate::publisher::RequestError;
 use crate::record::{Record, Revision, RevisionId};
 
 const HEALTH_FAILURES_MAX: u32 = 3;
@@ -22,7 +25,7 @@ const INTERRUPTIONS_MAX: u8 = 2;
 /// A reload may return before the application has read the files. An immediate health check would test the old ones, and
 /// an immediate switch could make the application read two revisions.
 const RELOAD_DELAY: Duration = Duration::from_secs(1);
-/// A record can arrive before its parts, so this many failed downloads are not yet a failure. They take about 25 s.
+/// A record can arrive before its parts, so this many failed downloads are not yet reported. They take about 25 s.
 const QUIET_DOWNLOADS_MAX: u32 = 8;
 
 #[derive(Debug, Clone, Copy)]
@@ -33,21 +36,6 @@ pub struct AgentOptions {
     pub verify_interval: Duration,
     /// Whether the first successful health check ends every bake time.
     pub skips_bake: bool,
-}
-
-/// What an agent remembers across restarts.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SavedState {
-    /// The highest ID to which the agent has begun to switch. It ignores lower targets (R8).
-    #[serde(with = "api::text::optional")]
-    pub highest: Option<RevisionId>,
-    /// How often it has begun that switch.
-    pub attempts: u8,
-    /// The reason why it has given that revision up.
-    pub rejection: Option<String>,
-    /// Whether the application may have other files than those of `good` (R12).
-    pub pending: bool,
-    pub good: Option<Revision>,
 }
 
 /// A command of the user.
@@ -120,6 +108,7 @@ struct Retry {
     count: u32,
     at: Duration,
     reason: String,
+    fault: Fault,
     is_quiet: bool,
 }
 
@@ -128,6 +117,7 @@ struct Health {
     /// The first and the last successful check since the newest record arrived.
     period: Option<(Duration, Duration)>,
     failures_in_a_row: u32,
+    /// The reason why the last check failed, if it did.
     problem: Option<String>,
     check_at: Duration,
 }
@@ -142,9 +132,13 @@ pub struct Agent {
     seen: Option<String>,
     has_tried_index: bool,
     index_problem: Option<String>,
+    /// Whether that problem is an outage, rather than a refusal or an invalid record.
+    is_offline: bool,
     /// The revision that the application has loaded, if that is certain.
     running: Option<Revision>,
     bake: Duration,
+    /// The files that the current installation takes back.
+    withdrawn: Option<Content>,
     /// The revision to go back to while `running` is `None`.
     fallback: Option<Revision>,
     /// The task of the last action.
@@ -171,8 +165,10 @@ impl Agent {
             seen: None,
             has_tried_index: false,
             index_problem: None,
+            is_offline: false,
             running: None,
             bake: Duration::ZERO,
+            withdrawn: None,
             fallback: None,
             task: Task::Load,
             job: None,
@@ -186,9 +182,10 @@ impl Agent {
     }
 
     /// Takes the index, or the reason why it cannot be read. Neither an error nor an empty index changes any file.
-    pub fn handle_index(&mut self, index: Result<Index, String>, now: Duration) {
+    pub fn handle_index(&mut self, index: Result<Index, RequestError>, now: Duration) {
         self.has_tried_index = true;
-        let Ok(index) = index.map_err(|reason| self.index_problem = Some(reason)) else { return };
+        self.is_offline = index.as_ref().is_err_and(|error| error.is_transient);
+        let Ok(index) = index.map_err(|error| self.index_problem = Some(error.reason)) else { return };
         let (target, seen) =
             (index.target(self.options.position).cloned(), index.records.first().map(Record::field));
         if target.as_ref().map(|record| record.revision) != self.target_revision() {
@@ -254,6 +251,7 @@ impl Agent {
             self.task == Task::Install && *step < Step::Switch && wanted != Some(*revision)
         });
         if self.job.is_none() {
+            self.refuse_rejected_revert();
             self.adopt_target(now);
             let (task, _) = self.schedule().find(|(_, due_at)| *due_at <= now)?;
             self.task = task;
@@ -273,7 +271,8 @@ impl Agent {
             Step::Check => Action::Run(Hook::Check, revision.id),
             Step::MarkPending => {
                 self.bake = self.target_bake();
-                Action::Save(self.state_with_pending(revision.id))
+                self.withdrawn = self.target.as_ref().and_then(|record| record.withdraws);
+                Action::Save(self.state.with_pending(revision))
             }
             Step::Switch => Action::Switch,
             Step::Reload => Action::Run(Hook::Reload, revision.id),
@@ -285,24 +284,33 @@ impl Agent {
         Duration::from_millis(target.map_or(0, |record| record.bake_ms.into()))
     }
 
+    /// Stays with the good revision if a revert has files that were given up here. Only a user can have them tried again.
+    fn refuse_rejected_revert(&mut self) {
+        let is_refused = |wanted: &Revision| wanted.id.is_revert && self.state.has_rejected(wanted.content);
+        let Some((wanted, good)) = self.wanted().filter(is_refused).zip(self.state.good) else { return };
+        self.state = SavedState { pending: self.state.pending, ..self.state.with_pending(wanted) };
+        self.state.reject("the revert has files that have failed here before".to_owned());
+        self.is_saved = Some(false);
+        if self.state.pending {
+            self.fall_back_to(Some(good));
+        }
+    }
+
     /// Accepts a target that has the files of the running revision, without a reload.
     fn adopt_target(&mut self, now: Duration) {
         let running_hash = self.running.map(|running| running.content.hash);
         if let Some(wanted) = self.wanted().filter(|wanted| Some(wanted.content.hash) == running_hash) {
-            let (pending, good) =
-                if self.state.pending { (true, self.state.good) } else { (false, Some(wanted)) };
-            self.state = SavedState { pending, good, ..self.state_with_pending(wanted.id) };
+            self.state = self.state.with_pending(wanted);
+            self.state.withdraw(self.target.as_ref().and_then(|record| record.withdraws), wanted.content);
+            if self.state.is_good(wanted.content) {
+                self.state.accept(wanted);
+            }
             (self.running, self.is_saved, self.verify_at) = (Some(wanted), Some(false), now);
             self.retries.remove(&Task::Install);
         }
         if self.running == self.target_revision() {
             self.bake = self.target_bake();
         }
-    }
-
-    fn state_with_pending(&self, id: RevisionId) -> SavedState {
-        let attempts = if self.state.highest == Some(id) { self.state.attempts.saturating_add(1) } else { 1 };
-        SavedState { highest: Some(id), attempts, rejection: None, pending: true, good: self.state.good }
     }
 
     pub fn handle_outcome(&mut self, outcome: Outcome, now: Duration) {
@@ -345,16 +353,14 @@ impl Agent {
         if self.state.pending {
             self.fall_back_to(self.state.good);
             if self.state.attempts >= INTERRUPTIONS_MAX && self.state.good.is_some() {
-                self.state
-                    .rejection
-                    .get_or_insert_with(|| "the installation was interrupted twice".to_owned());
+                self.state.reject("the installation was interrupted twice".to_owned());
             }
         }
     }
 
     /// Returns the next step.
     fn finish_step(&mut self, revision: Revision, step: Step, now: Duration) -> Option<Step> {
-        let has_good_files = self.state.good.is_some_and(|good| good.content.hash == revision.content.hash);
+        let has_good_files = self.state.is_good(revision.content);
         match step {
             Step::Prepare if self.task == Task::Restore => Some(Step::Switch),
             // A broken check must not keep a revert from replacing a pending revision.
@@ -362,7 +368,7 @@ impl Agent {
             Step::Prepare => Some(Step::Check),
             Step::Check => Some(Step::MarkPending),
             Step::MarkPending => {
-                (self.state, self.repair) = (self.state_with_pending(revision.id), None);
+                (self.state, self.repair) = (self.state.with_pending(revision), None);
                 self.handle_saved();
                 self.fall_back_to(self.state.good);
                 Some(Step::Switch)
@@ -374,8 +380,12 @@ impl Agent {
                 self.install_at = now + RELOAD_DELAY;
                 self.health.check_at = if self.options.has_health_check { now + RELOAD_DELAY } else { now };
                 self.verify_at = now + self.options.verify_interval;
-                if self.state.pending && self.state.good == Some(revision) {
-                    (self.state.pending, self.is_saved) = (false, Some(false));
+                if self.task == Task::Install && self.state.withdraw(self.withdrawn, revision.content) {
+                    self.is_saved = Some(false);
+                }
+                if self.state.pending && has_good_files {
+                    self.state.accept(revision);
+                    self.is_saved = Some(false);
                 }
                 None
             }
@@ -387,8 +397,9 @@ impl Agent {
         let mut check_at = now + self.options.health_interval;
         if now < since + self.bake {
             check_at = check_at.min(since + self.bake);
-        } else if self.state.pending {
-            (self.state.pending, self.state.good, self.is_saved) = (false, self.running, Some(false));
+        } else if let Some(running) = self.running.filter(|_| self.state.pending) {
+            self.state.accept(running);
+            self.is_saved = Some(false);
         }
         self.health = Health { period: Some((since, now)), check_at, ..Health::default() };
         if self.wanted().is_none() {
@@ -399,20 +410,22 @@ impl Agent {
     fn handle_unhealthy(&mut self, reason: String, now: Duration) {
         self.health.failures_in_a_row = self.health.failures_in_a_row.saturating_add(1);
         self.health.check_at = now + self.options.health_interval;
+        self.health.problem = Some(reason.clone());
         if self.health.failures_in_a_row < HEALTH_FAILURES_MAX {
             return;
         }
         if self.state.pending {
             return self.give_up(reason, now);
         }
-        (self.health.period, self.health.problem) = (None, Some(reason));
+        self.health.period = None;
     }
 
     /// Abandons the pending revision. Without a good one, its files stay and the agent tries it again.
     fn give_up(&mut self, reason: String, now: Duration) {
         self.fall_back_to(self.state.good);
         if self.state.good.is_some() {
-            (self.state.rejection, self.is_saved) = (Some(reason), Some(false));
+            self.state.reject(reason);
+            self.is_saved = Some(false);
         } else if self.target_revision().map(|target| target.id) == self.state.highest {
             self.retry_later(Task::Install, Fault::Local, reason, now);
         }
@@ -435,11 +448,23 @@ impl Agent {
         };
         let at = now + Duration::from_millis((first_ms << count.min(16)).min(max_ms));
         let is_quiet = fault == Fault::Unavailable && count < QUIET_DOWNLOADS_MAX;
-        self.retries.insert(task, Retry { count: count.saturating_add(1), at, reason, is_quiet });
+        self.retries.insert(task, Retry { count: count.saturating_add(1), at, reason, fault, is_quiet });
+    }
+
+    /// Returns why the target cannot be downloaded. That says nothing about its files, so a gate waits for its deadline.
+    fn download_problem(&self) -> Option<String> {
+        let retry = self.retries.get(&Task::Install)?;
+        (retry.fault == Fault::Unavailable && !retry.is_quiet).then(|| retry.reason.clone())
     }
 
     fn failure(&self) -> Option<String> {
-        let retry = self.retries.iter().find(|(_, retry)| !retry.is_quiet).map(|(task, retry)| match task {
+        let is_failure = |(task, retry): &(&Task, &Retry)| match task {
+            Task::Install => retry.fault != Fault::Unavailable,
+            // A gate would blame the new target, which may be the remedy.
+            Task::Restore if self.wanted().is_some() => false,
+            _ => !retry.is_quiet,
+        };
+        let retry = self.retries.iter().find(is_failure).map(|(task, retry)| match task {
             Task::Restore => format!("cannot restore the last good revision: {}", retry.reason),
             _ => retry.reason.clone(),
         });
@@ -454,14 +479,19 @@ impl Agent {
         let is_index_missing = self.has_tried_index && self.seen.is_none() && self.state.highest.is_some();
         let (state, error) = if let Some(failure) = self.failure() {
             (AgentState::Failed, Some(failure))
-        } else if self.health.problem.is_some() {
+        } else if self.health.failures_in_a_row >= HEALTH_FAILURES_MAX {
             (AgentState::Unhealthy, self.health.problem.clone())
         } else if self.index_problem.is_some() || is_index_missing {
             (
                 AgentState::Blocked,
                 self.index_problem.clone().or_else(|| Some("the index is missing".to_owned())),
             )
-        } else if self.wanted().is_some() || (self.state.highest.is_some() && self.health.period.is_none()) {
+        } else if let Some(problem) = self.download_problem() {
+            (AgentState::Blocked, Some(problem))
+        } else if self.wanted().is_some()
+            || self.is_saved == Some(false)
+            || (self.state.highest.is_some() && self.health.period.is_none())
+        {
             (AgentState::Installing, self.retries.values().next().map(|retry| retry.reason.clone()))
         } else if self.running.is_some() {
             (AgentState::Healthy, self.repair.clone())
@@ -479,21 +509,28 @@ impl Agent {
             ..AgentReport::default()
         };
         let is_canary = self.target.as_ref().is_some_and(|record| !record.is_final());
-        Some(Status { report, has_baked: healthy_for.map(|time| time >= self.bake), is_canary })
+        let failing_check = self.health.problem.as_deref().filter(|_| self.state.pending).map(shorten);
+        Some(Status {
+            report,
+            failing_check,
+            has_baked: healthy_for.map(|time| time >= self.bake),
+            is_canary,
+        })
     }
 
     /// Returns the result of a single synchronisation, or `None` while it continues. No action may be due.
     pub fn result(&self) -> Option<Result<(), String>> {
-        if let Some(failure) = self.failure().filter(|_| self.has_tried_index) {
+        let intact = self.index_problem.clone().filter(|_| !self.is_offline).map_or(Ok(()), Err);
+        if let Some(failure) = self.failure().or(self.download_problem()).filter(|_| self.has_tried_index) {
             // While offline, a revision that was given up earlier does not keep the good one from being used.
-            let is_offline = self.target.is_none() && self.retries.is_empty();
-            return Some(if is_offline { Ok(()) } else { Err(failure) });
+            let has_no_target = self.target.is_none() && self.retries.is_empty();
+            return Some(if has_no_target { intact } else { Err(failure) });
         }
         if !self.has_tried_index || !self.retries.is_empty() || self.wanted().is_some() {
             return None;
         }
         match self.running {
-            Some(_) => (!self.state.pending).then_some(Ok(())),
+            Some(_) => (!self.state.pending).then_some(intact),
             None => Some(Err(self
                 .index_problem
                 .clone()

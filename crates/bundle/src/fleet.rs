@@ -7,6 +7,8 @@ use std::time::Duration;
 use api::reports::{AgentState, ReportEntry, SPREAD_PER_AGENT};
 use serde::Serialize;
 
+use crate::record::RevisionId;
+
 /// A member whose reports could not be read.
 #[derive(Debug, Clone, Serialize)]
 pub struct Unanswered {
@@ -49,6 +51,19 @@ impl Fleet {
         self.agents
             .values()
             .filter(|entry| !matches!(entry.state(), AgentState::Stopped | AgentState::Silent))
+    }
+
+    /// Returns the revision that most agents have failed to install, and the one that they run instead.
+    pub fn common_failure(&self) -> Option<(RevisionId, RevisionId)> {
+        let mut counts = BTreeMap::<_, usize>::new();
+        for ReportEntry { report, .. } in self.running() {
+            if report.state == AgentState::Failed && report.installed < report.target {
+                *counts.entry((&report.target, &report.installed)).or_default() += 1;
+            }
+        }
+        let half = self.running().count() / 2;
+        let ((target, installed), _) = counts.into_iter().find(|(_, count)| *count > half)?;
+        Some((target.as_ref()?.parse().ok()?, installed.as_ref()?.parse().ok()?))
     }
 
     /// Returns how long the agents may delay a report.

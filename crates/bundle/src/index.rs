@@ -10,6 +10,11 @@ use crate::signature::PublicKey;
 /// The untrusted fields of an index, by name.
 pub type Fields = BTreeMap<Bytes, Bytes>;
 
+/// Returns the ID in the name of a field, whose value may be invalid.
+pub fn field_id(field: &[u8]) -> Option<RevisionId> {
+    str::from_utf8(field).ok()?.split_once('.')?.0.parse().ok()
+}
+
 #[derive(Debug, Clone, Default)]
 pub struct Index {
     /// The valid records, the newest first.
@@ -23,10 +28,12 @@ pub struct Index {
 impl Index {
     pub fn parse(bundle: &str, fields: &Fields, trusted: &[PublicKey]) -> Self {
         let mut index = Self { fields: fields.keys().cloned().collect(), ..Self::default() };
-        for (number, (field, value)) in fields.iter().rev().enumerate() {
+        // No publish can overtake a field without an ID, so it matters only if there is no other.
+        let newest = fields.keys().max_by_key(|field| field_id(field));
+        for (field, value) in fields.iter().rev() {
             match Record::decode(bundle, field, value, trusted) {
                 Ok(record) => index.records.push(record),
-                Err(reason) if number == 0 => {
+                Err(reason) if Some(field) == newest => {
                     index.problem = Some(format!("the record {} {reason}", field.escape_ascii()))
                 }
                 Err(_) => {}
@@ -59,10 +66,15 @@ impl Index {
         self.records.chunk_by(|a, b| a.revision.id == b.revision.id).filter_map(<[Record]>::first)
     }
 
+    pub fn has_failed(&self, id: RevisionId) -> bool {
+        self.records.iter().any(|record| record.fixes == Some(id))
+    }
+
     /// Returns the revision that a rollback restores by default.
     pub fn previous(&self) -> Option<&Record> {
         let newest = self.target(0)?;
         self.finished()
+            .filter(|record| !self.has_failed(record.revision.id))
             .find(|record| !newest.is_final() || record.revision.content.hash != newest.revision.content.hash)
     }
 }

@@ -7,24 +7,28 @@ mod gate;
 
 use std::time::Duration;
 
-use api::reports::{AgentState, ReportEntry};
+use api::reports::{AgentState, ReportEntry, index_key};
 use bytes::Bytes;
 
 pub use self::gate::Amount;
 use self::gate::{Gate, KnownAgents};
-use crate::archive::{Archive, PART_BYTES, VerifiedArchive};
+use crate::archive::{Archive, Content, PART_BYTES, VerifiedArchive};
 use crate::fleet::Fleet;
-use crate::index::{Fields, Index};
+use crate::index::{Fields, Index, field_id};
 use crate::record::{EVERYONE, FORMAT, Record, Revision, RevisionId, position};
 use crate::signature::{PublicKey, SigningKey};
 
 /// Beyond half of the fields that a hash may have, only publishes that prune are allowed, so a rollback always fits.
 const FIELDS_MAX: usize = 512;
+/// A new ID overtakes an invalid record only up to this far ahead of the clock, so a forged one cannot use up the IDs.
+const INVALID_LEAD_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The bounds of the wait for agents to respond to the first record. A restarted member does not know whom to expect.
 const CENSUS_TIME_MIN: Duration = Duration::from_secs(1);
 const CENSUS_TIME_MAX: Duration = Duration::from_secs(10);
+/// Without a census, this is how long agents that a restarted member has forgotten get to report.
+const WAIT_TIME_MIN: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone)]
 pub struct RequestError {
@@ -51,8 +55,13 @@ pub trait Store {
         bytes: &[u8],
     ) -> impl Future<Output = Result<(), RequestError>>;
     fn write_record(&self, field: &str, value: &str) -> impl Future<Output = Result<(), RequestError>>;
-    /// Removes the fields, and then the parts of all revisions below `cutoff`.
-    fn prune(&self, fields: &[Bytes], cutoff: RevisionId) -> impl Future<Output = Result<(), RequestError>>;
+    /// Removes the fields, and then the parts of all revisions below `cutoff` except `spared`.
+    fn prune(
+        &self,
+        fields: &[Bytes],
+        cutoff: RevisionId,
+        spared: Option<RevisionId>,
+    ) -> impl Future<Output = Result<(), RequestError>>;
 }
 
 /// Everything else outside the publisher.
@@ -77,6 +86,10 @@ pub struct Plan {
     pub random: u64,
     /// An ID that the new one must exceed.
     pub after: Option<RevisionId>,
+    /// The files that a rollback takes back.
+    pub withdraws: Option<Content>,
+    /// See [`Record::fixes`]. A publisher that waits for the agents finds it out itself.
+    pub fixes: Option<RevisionId>,
     pub stages: Vec<Amount>,
     pub bake_ms: u32,
     pub tolerate: Amount,
@@ -97,6 +110,8 @@ pub struct Plan {
 pub struct Rollout {
     pub revision: Revision,
     pub error: Option<String>,
+    /// Whether the revision is the target of all agents, even after an error.
+    pub is_current: bool,
     /// The revision whose files were published again after the error.
     pub reverted_to: Option<RevisionId>,
 }
@@ -150,26 +165,36 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
             bake_ms: plan.bake_ms,
             author: plan.author.clone(),
             message: plan.message.clone(),
+            withdraws: plan.withdraws,
+            fixes: fleet
+                .common_failure()
+                .map(|(id, _)| id)
+                .or(plan.fixes)
+                .filter(|_| plan.withdraws.is_none()),
             is_signed: plan.key.is_some(),
         };
-        let known =
-            if is_staged { self.take_census(&record).await? } else { self.positions(fleet.running()) };
+        let (known, fleet) = if is_staged {
+            self.take_census(&record).await?
+        } else {
+            (self.positions(fleet.running()), fleet)
+        };
         self.check_interrupt()?;
         let mut result = self.run_stages(&mut record, &known).await;
-        let mut reverted_to = None;
+        let (is_finished, mut reverted_to) = (result.is_ok(), None);
         match &mut result {
             Ok(()) => result = self.finish(&record, &known).await,
-            Err(Halt::Failed(reason)) if is_staged => match self.revert(&record).await {
+            Err(Halt::Failed(reason)) if is_staged => match self.revert(&record, &fleet).await {
                 Ok(id) => reverted_to = Some(id),
                 Err(cause) => *reason += &format!("; the rollout was not reverted: {cause}"),
             },
             Err(_) => {}
         }
+        let is_current = is_finished && !matches!(result, Err(Halt::Superseded(_)));
         let error = result.err().map(|halt| match halt {
             Halt::Failed(reason) => reason,
             Halt::Superseded(id) => format!("another publisher has replaced this revision with {id}"),
         });
-        Ok(Rollout { revision, error, reverted_to })
+        Ok(Rollout { revision, error, is_current, reverted_to })
     }
 
     async fn read_index(&self) -> Result<Index, RequestError> {
@@ -177,7 +202,8 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
     }
 
     async fn choose_id(&self) -> Result<RevisionId, String> {
-        let (plan, index) = (self.plan, self.read_index().await?);
+        let (plan, fields) = (self.plan, self.store.read_index().await?);
+        let index = Index::parse(&plan.bundle, &fields, &plan.trusted);
         if let Some(record) = index.unfinished().filter(|_| !plan.replaces_unfinished) {
             return Err(format!(
                 "the rollout of {} is unfinished: wait for it, roll it back, or pass --replace",
@@ -198,13 +224,54 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
                 "the index has over {FIELDS_MAX} records: publish with --keep 1, and without --stages and --w"
             ));
         }
-        let id = RevisionId::next(index.highest_id().max(plan.after), plan.clock_ms, plan.random);
-        id.ok_or_else(|| "the clock or the highest ID is too far in the future".to_owned())
+        if !plan.stages.is_empty() {
+            self.check_revert_source(&index).await.map_err(|reason| {
+                format!("{reason}, so a failed stage could not be reverted: publish once without --stages")
+            })?;
+        }
+        if index.records.is_empty()
+            && Index::parse(&plan.bundle, &fields, &[]).records.first().is_some_and(|record| record.is_signed)
+        {
+            return Err(
+                "another key has signed this bundle: to change keys, pass the old one in --trust".into()
+            );
+        }
+        // Agents that trust other keys may have installed a revision whose records are invalid here.
+        let named = index.fields.iter().filter_map(|field| field_id(field));
+        let named = named.filter(|id| id.time_ms <= plan.clock_ms + INVALID_LEAD_MS_MAX).max();
+        let id = RevisionId::next(index.highest_id().max(named).max(plan.after), plan.clock_ms, plan.random);
+        let id = id.ok_or("the clock or the highest ID is too far in the future")?;
+        for field in index.fields.iter().filter(|field| field_id(field) > Some(id)) {
+            self.environment.show_progress(&format!(
+                "the invalid field {} of {} lies in the future, and blocks agents: remove it with mangrove delete --field",
+                field.escape_ascii(),
+                index_key(&plan.bundle)
+            ));
+        }
+        Ok(id)
     }
 
-    async fn retry<T>(&self, request: impl AsyncFn() -> Result<T, RequestError>) -> Result<T, String> {
+    async fn check_revert_source(&self, index: &Index) -> Result<(), String> {
+        match index.finished().next() {
+            Some(record) => Ok(download(self.store, record.revision).await.map(drop)?),
+            None if index.fields.iter().any(|field| field.ends_with(b".ffffffff")) => {
+                Err("no earlier revision is readable and trusted".into())
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Repeats a request for the revision `id`. Only a revert continues after an interruption.
+    async fn retry<T>(
+        &self,
+        id: RevisionId,
+        request: impl AsyncFn() -> Result<T, RequestError>,
+    ) -> Result<T, String> {
         let deadline = self.environment.now() + self.plan.timeout;
         loop {
+            if !id.is_revert {
+                self.check_interrupt()?;
+            }
             match request().await {
                 Err(error) if error.is_transient && self.environment.now() < deadline => {
                     self.environment.show_progress(&format!("retrying: {}", error.reason));
@@ -222,21 +289,24 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
     /// Each revision has its own parts (R1), which are stored before its first record (R2).
     async fn upload(&self, id: RevisionId, archive: &Archive) -> Result<(), String> {
         for (number, part) in archive.bytes.chunks(PART_BYTES).enumerate() {
-            self.retry(async || self.store.write_part(id, number, part).await).await?;
+            self.retry(id, async || self.store.write_part(id, number, part).await).await?;
         }
         Ok(())
     }
 
     async fn announce(&self, record: &Record) -> Result<(), String> {
         let (field, value) = (record.field(), record.encode(self.plan.key.as_ref()));
-        self.retry(async || self.store.write_record(&field, &value).await).await
+        self.retry(record.revision.id, async || self.store.write_record(&field, &value).await).await
     }
 
     /// Fails unless every live member answers, because a stage would cover that member's agents without observing them.
-    async fn read_all_reports(&self) -> Result<Fleet, String> {
-        let fleet = self.environment.read_reports().await?;
+    async fn read_all_reports(&self) -> Result<Fleet, RequestError> {
+        let transient = |reason| RequestError { reason, is_transient: true };
+        let fleet = self.environment.read_reports().await.map_err(transient)?;
         match fleet.unanswered.iter().find(|member| !member.down) {
-            Some(member) => Err(format!("cannot read the reports of {}: {}", member.member, member.reason)),
+            Some(member) => {
+                Err(transient(format!("cannot read the reports of {}: {}", member.member, member.reason)))
+            }
             None => Ok(fleet),
         }
     }
@@ -245,8 +315,8 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
         agents.map(|entry| (position(&self.plan.bundle, &entry.agent), entry.agent.clone())).collect()
     }
 
-    /// Writes a record that covers nobody, and returns the agents that respond to it and are healthy or new.
-    async fn take_census(&self, record: &Record) -> Result<KnownAgents, String> {
+    /// Writes a record that covers nobody, and returns the agents that respond to it and are healthy or new, and all reports.
+    async fn take_census(&self, record: &Record) -> Result<(KnownAgents, Fleet), String> {
         self.environment.show_progress("waiting for the agents to respond");
         self.announce(record).await?;
         let (started_at, field) = (self.environment.now(), Some(record.field()));
@@ -254,8 +324,8 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
             report.seen >= field && (report.healthy_ms.is_some() || report.state == AgentState::Waiting)
         };
         loop {
-            self.check_interrupt()?;
-            let (elapsed, fleet) = (self.environment.now() - started_at, self.read_all_reports().await?);
+            let elapsed = self.environment.now() - started_at;
+            let fleet = self.retry(record.revision.id, async || self.read_all_reports().await).await?;
             let known = self.positions(fleet.running().filter(is_known));
             let is_complete = !known.is_empty() && known.len() == fleet.running().count();
             if elapsed >= fleet.spread() + if is_complete { CENSUS_TIME_MIN } else { CENSUS_TIME_MAX } {
@@ -263,9 +333,17 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
                     self.environment
                         .show_progress(&format!("several agents are named {name}, and count as one"));
                 }
+                // A stage also covers the unknown agents whose positions lie between those of the known ones.
+                let (healthy, total) =
+                    (known.len(), fleet.running().filter(|entry| entry.report.seen >= field).count());
+                if 2 * healthy < total {
+                    return Err(format!(
+                        "only {healthy} of {total} agents are healthy, so a stage would reach too many that it cannot test: roll back, or publish without --stages"
+                    ));
+                }
                 let problem =
                     "no healthy agent has responded, so no stage could be tested: see mangrove bundle status";
-                return if known.is_empty() { Err(problem.into()) } else { Ok(known) };
+                return if known.is_empty() { Err(problem.into()) } else { Ok((known, fleet)) };
             }
             self.environment.sleep(POLL_INTERVAL + fleet.spread() / 10).await;
         }
@@ -278,29 +356,37 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
             let stage = format!("stage {number} of {}", thresholds.len() + 1);
             record.threshold = *threshold;
             self.announce(record).await?;
-            self.wait_at_gate(record, known, &stage).await?;
+            let mut gate = Gate::new(record, known, self.plan.tolerate);
+            self.wait_at_gate(&mut gate, &stage).await?;
             let verdict = self.environment.run_gate_command(record.revision.id).await;
             verdict.map_err(|reason| format!("{stage} failed: {reason}"))?;
-            check_newest(&self.retry(async || self.read_index().await).await?, record)?;
-            self.check_interrupt()?;
+            // An agent may have failed while the command ran.
+            self.wait_at_gate(&mut gate, &stage).await?;
+            check_newest(&self.retry(record.revision.id, async || self.read_index().await).await?, record)?;
         }
         record.threshold = EVERYONE;
         Ok(self.announce(record).await?)
     }
 
-    async fn wait_at_gate(&self, record: &Record, known: &KnownAgents, stage: &str) -> Result<(), Halt> {
+    async fn wait_at_gate(&self, gate: &mut Gate<'_>, stage: &str) -> Result<(), Halt> {
+        let (record, mut spread) = (gate.record, Duration::ZERO);
+        let (started_at, has_census) = (self.environment.now(), !self.plan.stages.is_empty());
         let deadline =
             self.environment.now() + Duration::from_millis(record.bake_ms.into()) + self.plan.timeout;
-        let (mut gate, mut spread) = (Gate::new(record, known, self.plan.tolerate), Duration::ZERO);
         loop {
             self.check_interrupt()?;
             let asked_at = self.environment.now();
             // While the reports cannot be read, the agents count as silent.
             let fleet = self.environment.read_reports().await.unwrap_or_default();
             spread = spread.max(fleet.spread());
+            if !has_census {
+                gate.admit(&fleet);
+            }
             gate.handle_reports(&fleet);
             self.environment.show_progress(&format!("{stage}: {}", gate.progress()));
-            if let Some(result) = gate.result(asked_at >= deadline + spread) {
+            if let Some(result) = gate.result(asked_at >= deadline + spread)
+                && (has_census || result.is_err() || asked_at >= started_at + WAIT_TIME_MIN + spread)
+            {
                 return Ok(result.map_err(|reason| format!("{stage} failed: {reason}"))?);
             }
             // Once a higher revision is finished, this one has nothing left to observe or to revert.
@@ -315,7 +401,7 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
 
     /// Runs after the final record, when a failure only affects the result.
     async fn finish(&self, record: &Record, known: &KnownAgents) -> Result<(), Halt> {
-        let index = self.retry(async || self.read_index().await).await?;
+        let index = self.retry(record.revision.id, async || self.read_index().await).await?;
         check_newest(&index, record)?;
         self.prune(&index, record.revision.id).await;
         match known.is_empty() {
@@ -323,22 +409,41 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
                 Err(Halt::Failed("no agent has reported, so there is none to wait for".into()))
             }
             true => Ok(()),
-            false => self.wait_at_gate(record, known, "the last stage").await,
+            false => {
+                self.wait_at_gate(&mut Gate::new(record, known, self.plan.tolerate), "the last stage").await
+            }
         }
     }
 
-    /// Publishes the files of the highest finished revision below the failed one, and returns that revision's ID (R9).
-    async fn revert(&self, failed: &Record) -> Result<RevisionId, String> {
+    /// Publishes the files of the highest finished revision below the failed one, and returns that revision's ID (R9). If
+    /// most agents had failed to install it `before` the rollout, it takes the last one that has not failed (R17).
+    async fn revert(&self, failed: &Record, before: &Fleet) -> Result<RevisionId, String> {
         self.environment.show_progress("reverting");
-        let index = self.retry(async || self.read_index().await).await?;
-        let source = index.finished().find(|record| record.revision.id < failed.revision.id);
-        let source = source.ok_or("there is no earlier revision")?.revision;
-        let archive = self.retry(async || download(self.store, source).await).await?;
-        let revision = Revision { id: RevisionId { is_revert: true, ..failed.revision.id }, ..source };
+        let id = RevisionId { is_revert: true, ..failed.revision.id };
+        let index = self.retry(id, async || self.read_index().await).await?;
+        // A revert would have no effect, and that revision's publisher may have pruned the right files.
+        if let Some(newer) = index.finished().find(|record| record.revision.id > id) {
+            return Err(format!("another publisher has replaced it with {}", newer.revision.id));
+        }
+        let mut earlier =
+            index.finished().map(|record| record.revision).filter(|other| other.id < failed.revision.id);
+        let highest = earlier.next().ok_or("there is no earlier revision")?;
+        let failure = before.common_failure().filter(|(id, _)| *id == highest.id);
+        let is_usable = |id| failure.is_some_and(|(_, running)| id == running || !index.has_failed(id));
+        let source = earlier.find(|other| is_usable(other.id)).unwrap_or(highest);
+        let archive = self.retry(id, async || download(self.store, source).await).await?;
+        let (revision, withdraws) = (Revision { id, ..source }, Some(failed.revision.content));
         self.upload(revision.id, archive.archive()).await?;
         let message = format!("revert to {}", source.id);
-        self.announce(&Record { revision, threshold: EVERYONE, bake_ms: 0, message, ..failed.clone() })
-            .await?;
+        self.announce(&Record {
+            revision,
+            threshold: EVERYONE,
+            bake_ms: 0,
+            message,
+            withdraws,
+            ..failed.clone()
+        })
+        .await?;
         if let Ok(index) = self.read_index().await {
             self.prune(&index, revision.id).await;
         }
@@ -352,9 +457,16 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
         // With fewer revisions, nothing is deleted. One publish with a wrong key would otherwise erase all the others.
         let cutoff = finished.nth(self.plan.kept_revisions.saturating_sub(1));
         let Some(cutoff) = cutoff.filter(|_| self.store.uses_quorum()) else { return };
-        let fields: Vec<Bytes> =
-            index.fields.iter().filter(|field| **field < cutoff.to_string()).cloned().collect();
-        if let Err(error) = self.store.prune(&fields, cutoff).await {
+        // Reverts repeat the same files, and must not displace the revision that a rollback needs.
+        let mut revisions = index.finished().map(|record| record.revision);
+        let hash = revisions.find(|revision| revision.id <= own).map(|revision| revision.content.hash);
+        let previous =
+            revisions.find(|revision| Some(revision.content.hash) != hash && !index.has_failed(revision.id));
+        let spared =
+            previous.map(|revision| revision.id).filter(|id| *id < cutoff && self.plan.kept_revisions > 1);
+        let is_old = |field: &&Bytes| field_id(field).is_none_or(|id| id < cutoff && Some(id) != spared);
+        let fields: Vec<Bytes> = index.fields.iter().filter(is_old).cloned().collect();
+        if let Err(error) = self.store.prune(&fields, cutoff, spared).await {
             self.environment
                 .show_progress(&format!("the old revisions stay until the next publish: {}", error.reason));
         }

@@ -77,6 +77,12 @@ pub struct Record {
     pub bake_ms: u32,
     pub author: String,
     pub message: String,
+    /// The files that a revert or a rollback takes back. Agents do not return to them if this revision is unhealthy (R16).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub withdraws: Option<Content>,
+    /// The revision that most agents had failed to install when this one was published. A rollback skips it.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "api::text::optional")]
+    pub fixes: Option<RevisionId>,
     /// Whether the record was read with a signature, which may not have been verified.
     #[serde(skip)]
     pub is_signed: bool,

@@ -18,7 +18,7 @@ fn key(seed: u8) -> SigningKey {
     SigningKey::parse(&SigningKey::encode([seed; 32])).unwrap()
 }
 
-fn record() -> Record {
+pub fn record() -> Record {
     let id = RevisionId { time_ms: 1_700_000_000_000, random: 7, is_revert: true };
     Record {
         format: FORMAT,
@@ -28,6 +28,8 @@ fn record() -> Record {
         bake_ms: 60_000,
         author: "ci".into(),
         message: "two\nlines".into(),
+        withdraws: None,
+        fixes: None,
         is_signed: true,
     }
 }
@@ -44,6 +46,9 @@ fn formats_are_frozen() {
     golden.check_round_trip("Record", &record, record.encode(Some(&key(1))).as_bytes(), |bytes| {
         Record::decode("web", record.field().as_bytes(), bytes, &[key(1).public_key()])
     });
+    let revert =
+        Record { withdraws: Some(record.revision.content), fixes: Some(record.revision.id), ..record };
+    golden.check_encoding("withdrawal", revert.encode(None).as_bytes());
     golden.finish();
 }
 

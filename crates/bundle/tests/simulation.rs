@@ -2,16 +2,18 @@
 //!
 //! Three members and three followers exchange single keys in a random order. Members are partitioned, lose a disk, or
 //! are all restored from a backup. Publishers have skewed clocks, and stall or die between any two requests. Agents crash
-//! around any action, change endpoints, and have failing disks. Reports are lost. A bad revision fails its check, becomes
+//! around any action, change endpoints, and have failing disks. Reports are lost. A bad revision fails its check or reload, becomes
 //! unhealthy, or silences its host. The model omits tombstone collection, and refills a lost disk at once.
 
 mod host;
+mod scenarios;
 mod session;
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::{Context, Waker};
 
+use bundle::record::RevisionId;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 
@@ -62,9 +64,9 @@ impl Run<'_> {
         let kind = |count| Kind::ALL[self.world.pick(count)];
         let request = [
             Request::Staged(kind(3)),
-            Request::Staged(kind(6)),
-            Request::Staged(kind(6)),
-            Request::Plain(kind(3)),
+            Request::Staged(kind(7)),
+            Request::Staged(kind(7)),
+            Request::Plain(kind(4)),
             Request::Rollback,
         ];
         let number = self.world.pick(request.len());
@@ -99,7 +101,9 @@ fn simulate(seed: u64, sabotage: Option<Sabotage>) -> World {
     world.is_calm.set(true);
     world.isolated.set(None);
     for (source, revert) in world.reverts.take() {
-        let undoes_success = world.successes.borrow().iter().any(|id| source < *id && *id < revert);
+        let is_good = |id: &&RevisionId| !world.announced.borrow()[&id.to_string()].0.is_bad();
+        let undoes_success =
+            world.successes.borrow().iter().filter(is_good).any(|id| source < *id && *id < revert);
         world.require(!undoes_success, "a revert undoes a publish that reported success");
     }
     if fault == "restore" {
@@ -156,15 +160,15 @@ fn rollouts_survive_faults_with_many_seeds() {
 #[test]
 fn simulation_detects_each_broken_rule() {
     for (sabotage, first_seed, violation) in [
-        (Sabotage::PartsWithoutQuorum, 2, "the current revision is missing or incomplete"),
-        (Sabotage::PruneUnlistedParts, 288, "the current revision is missing or incomplete"),
-        (Sabotage::ReadsWithoutQuorum, 109, "a publish loses to one that had already finished"),
+        (Sabotage::PartsWithoutQuorum, 41, "the current revision is missing or incomplete"),
+        (Sabotage::PruneUnlistedParts, 412, "the current revision is missing or incomplete"),
+        (Sabotage::ReadsWithoutQuorum, 111, "a publish loses to one that had already finished"),
         (Sabotage::NoClock, 6, "an agent ignores a new revision"),
-        (Sabotage::ForgetHighest, 7, "an agent returns to a superseded revision"),
-        (Sabotage::HideUnfinished, 30, "a revert undoes a publish that reported success"),
-        (Sabotage::ForgetPending, 4, "an agent vouches for files that are not loaded"),
-        (Sabotage::OverstateHealth, 5, "a bad revision passes a gate"),
-        (Sabotage::IgnoreCheck, 5, "a revision that fails its check is loaded"),
+        (Sabotage::ForgetHighest, 11, "an agent returns to a superseded revision"),
+        (Sabotage::HideUnfinished, 31, "a revert undoes a publish that reported success"),
+        (Sabotage::ForgetPending, 7, "an agent vouches for files that are not loaded"),
+        (Sabotage::OverstateHealth, 19, "a bad revision passes a gate"),
+        (Sabotage::IgnoreCheck, 8, "a revision that fails its check is loaded"),
     ] {
         let fails = |seed: &u64| simulate(*seed, Some(sabotage)).violations.take().contains(violation);
         let seed = (first_seed..first_seed + 2_000).find(fails);

@@ -14,6 +14,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone)]
 pub struct Status {
     pub report: AgentReport,
+    /// The error of a pending revision whose last health check has failed.
+    pub failing_check: Option<String>,
     /// Whether the revision has been healthy for its bake time, or `None` if it is not healthy.
     pub has_baked: Option<bool>,
     /// Whether the agent's target is an unfinished revision.
@@ -87,7 +89,10 @@ impl Reporter {
     }
 
     /// Returns the last report of this run. A gate excuses an agent that has stopped, so a stop must not hide a failure.
-    pub fn farewell(&self, Status { report, .. }: Status, now: Duration) -> AgentReport {
+    pub fn farewell(&self, Status { mut report, failing_check, .. }: Status, now: Duration) -> AgentReport {
+        if failing_check.is_some() && report.state != AgentState::Failed {
+            (report.state, report.error) = (AgentState::Unhealthy, failing_check);
+        }
         let has_failed = matches!(report.state, AgentState::Failed | AgentState::Unhealthy);
         let state = if has_failed { report.state } else { AgentState::Stopped };
         AgentReport { run: self.run, uptime_ms: now.as_millis() as u64 + 1, state, ..report }

@@ -36,6 +36,8 @@ fn to_view<'a>(index: &Index, record: &'a Record) -> RevisionView<'a> {
         if record.threshold == 0 { "announced" } else { "unfinished" }
     } else if id != revert && index.finished().any(|other| other.revision.id == revert) {
         "reverted"
+    } else if index.has_failed(id) {
+        "failed"
     } else if record.is_final() {
         "replaced"
     } else {

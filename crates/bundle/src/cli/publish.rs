@@ -1,6 +1,7 @@
 //! `mangrove bundle publish` and `mangrove bundle rollback`, which drive the publisher.
 
 use std::cell::{Cell, RefCell};
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -8,6 +9,7 @@ use clap::{Args, ValueHint, value_parser};
 use client::HowMany;
 use command::error::{CliError, EXIT_INTERRUPTED};
 use command::output::{print, print_json, print_stderr, sanitize};
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::{
     Connector, Invocation, Member, find_revision, host_name, keys, listen_for_signals, parse_duration,
@@ -28,6 +30,8 @@ const STAGES_MAX: usize = 16;
 const STAGED_BAKE_DEFAULT: Duration = Duration::from_secs(60);
 const MESSAGE_BYTES_MAX: usize = 256;
 const AUTHOR_BYTES_MAX: usize = 64;
+/// A publish that does not wait for the agents goes ahead without their reports after this time.
+const REPORTS_TIMEOUT: Duration = Duration::from_secs(2);
 const MEMBERSHIP_LIFETIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
@@ -134,6 +138,8 @@ impl RolloutArgs {
             clock_ms: UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
             random: rand::random(),
             after: self.after,
+            withdraws: None,
+            fixes: None,
             stages: Vec::new(),
             bake_ms: 0,
             tolerate: self.tolerate,
@@ -160,13 +166,23 @@ pub(super) async fn publish(invocation: &Invocation<PublishArgs, impl Connector>
     let archive =
         source::read(dir).and_then(|files| Archive::pack(&files)).map_err(|error| unusable(dir, error))?;
     let bake = bake.or(stages.first().map(|_| STAGED_BAKE_DEFAULT)).unwrap_or_default();
+    let fixes =
+        if stages.is_empty() && !rollout.wait { find_failed_revision(invocation).await } else { None };
     let plan = Plan {
+        fixes,
         stages: stages.clone(),
         bake_ms: bake.as_millis() as u32,
         replaces_unfinished: *replace,
         ..rollout.to_plan(&invocation.bundle)?
     };
     roll_out(invocation, &remote, &plan, gate.as_deref(), &archive).await
+}
+
+async fn find_failed_revision(invocation: &Invocation<impl Args, impl Connector>) -> Option<RevisionId> {
+    let read = async {
+        read_fleet(&invocation.connector.members().await.ok()?, &invocation.bundle).await.common_failure()
+    };
+    tokio::time::timeout(REPORTS_TIMEOUT, read).await.ok()?.map(|(id, _)| id)
 }
 
 pub(super) async fn rollback(invocation: &Invocation<RollbackArgs, impl Connector>) -> Result<(), CliError> {
@@ -184,6 +200,7 @@ pub(super) async fn rollback(invocation: &Invocation<RollbackArgs, impl Connecto
         })?,
     };
     print_stderr(&format!("restoring the files of {}", source.revision.id));
+    plan.withdraws = index.target(0).map(|record| record.revision.content);
     if rollout.message.is_none() {
         plan.message = format!("roll back to {}", source.revision.id);
     }
@@ -203,7 +220,10 @@ async fn roll_out(
         &Process { connector, plan, gate, started_at: Instant::now(), members, is_interrupted, progress };
     let (publisher, mut signals) = (Publisher { store, environment, plan }, listen_for_signals()?);
     let second_signal = async {
-        signals.next().await;
+        tokio::select! {
+            () = signals.next() => {}
+            Some(()) = terminal_closed() => {}
+        }
         print_stderr("stopping; a second signal leaves the rollout where it is");
         environment.is_interrupted.set(true);
         signals.next().await;
@@ -212,7 +232,7 @@ async fn roll_out(
         result = publisher.publish(archive) => result,
         () = second_signal => std::process::exit(EXIT_INTERRUPTED.into()),
     };
-    let Rollout { revision, error, reverted_to } =
+    let Rollout { revision, error, is_current, reverted_to } =
         result.map_err(|reason| CliError::Failed(sanitize(&format!("nothing was published: {reason}"))))?;
     let (id, reverted_to) = (revision.id.to_string(), reverted_to.map(|id| id.to_string()));
     let printed = match (invocation.json, &error) {
@@ -223,9 +243,17 @@ async fn roll_out(
         (false, Some(_)) => Ok(()),
     };
     let Some(error) = error else { return printed };
-    let outcome =
-        reverted_to.map_or("may still be on agents".to_owned(), |id| format!("was reverted to {id}"));
+    let outcome = match reverted_to {
+        Some(id) => format!("was reverted to {id}"),
+        None if is_current => format!("stays current: undo it with mangrove bundle rollback {}", plan.bundle),
+        None => "may still be on agents".to_owned(),
+    };
     Err(CliError::Failed(sanitize(&format!("{error}; the revision {id} {outcome}"))))
+}
+
+/// Waits for SIGHUP. Returns `None` at once without a terminal, as under `nohup`.
+async fn terminal_closed() -> Option<()> {
+    std::io::stderr().is_terminal().then(|| signal(SignalKind::hangup()))?.ok()?.recv().await
 }
 
 /// The publisher's real environment.

@@ -3,7 +3,7 @@
 
 mod executor;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -87,6 +87,8 @@ struct Driver<'a> {
     remote: RefCell<Remote>,
     /// The last status in the log.
     logged: RefCell<Option<String>>,
+    /// Whether the log says that a waiting read was refused.
+    has_polled: Cell<bool>,
     index_changed: Notify,
     status_changed: Notify,
 }
@@ -113,6 +115,7 @@ pub(super) async fn run(invocation: &Invocation<SyncArgs, impl Connector>) -> Re
         agent: agent.into(),
         remote: invocation.connect(HowMany::default())?.into(),
         logged: RefCell::default(),
+        has_polled: false.into(),
         index_changed: Notify::new(),
         status_changed: Notify::new(),
     };
@@ -125,7 +128,12 @@ pub(super) async fn run(invocation: &Invocation<SyncArgs, impl Connector>) -> Re
     };
     let status = driver.agent.borrow().status();
     if let Some(status) = status {
-        let _ = timeout(FAREWELL_TIMEOUT, driver.send(&reporter.farewell(status, driver.now()))).await;
+        let mut report = reporter.farewell(status, driver.now());
+        // The report keeps its error, but later rollouts must not wait for this agent.
+        if arguments.once {
+            report.state = AgentState::Stopped;
+        }
+        let _ = timeout(FAREWELL_TIMEOUT, driver.send(&report)).await;
     }
     result
 }
@@ -176,15 +184,23 @@ impl Driver<'_> {
     }
 
     async fn watch_index(&self, connector: &impl Connector, trusted: &[PublicKey]) -> Infallible {
-        let (mut etag, mut pause) = (None, POLL_PAUSE_MIN);
+        let (mut etag, mut backoff) = (None, POLL_PAUSE_MIN);
         loop {
+            let was_waiting = etag.is_some();
             let result = self.read_changed_index(&mut etag, trusted).await;
             let has_failed = result.is_err();
-            if let Some(index) = result.map_err(String::from).transpose() {
+            if let Some(index) = result.transpose() {
                 self.update(|agent, now| agent.handle_index(index, now));
                 self.index_changed.notify_one();
             }
-            pause = if has_failed { (2 * pause).min(POLL_PAUSE_MAX) } else { POLL_PAUSE_MIN };
+            // Only a waiting read ends the backoff, because a node may refuse those while it answers the others.
+            let pause = if has_failed || etag.is_none() {
+                backoff = (2 * backoff).min(POLL_PAUSE_MAX);
+                backoff
+            } else {
+                backoff = if was_waiting { POLL_PAUSE_MIN } else { backoff };
+                POLL_PAUSE_MIN
+            };
             sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
             if has_failed {
                 etag = None;
@@ -208,8 +224,21 @@ impl Driver<'_> {
     ) -> Result<Option<Index>, RequestError> {
         let remote = self.remote();
         let read = match etag {
-            Some(etag) => {
-                remote.client.get_changed(&remote.index_key()?, etag.as_deref(), LONG_POLL_TIMEOUT).await?
+            Some(known) => {
+                match remote
+                    .client
+                    .get_changed(&remote.index_key()?, known.as_deref(), LONG_POLL_TIMEOUT)
+                    .await
+                {
+                    Err(Error::Problem(problem)) if problem.kind.ends_with(":overloaded") => {
+                        if !self.has_polled.replace(true) {
+                            print_stderr("the node has no room for a waiting read, so the agent polls");
+                        }
+                        *etag = None;
+                        None
+                    }
+                    result => result?,
+                }
             }
             None => Some(remote.client.get(&remote.index_key()?).await?),
         };

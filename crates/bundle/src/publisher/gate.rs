@@ -55,24 +55,33 @@ pub(super) fn thresholds(known: &KnownAgents, stages: &[Amount]) -> BTreeSet<u32
 enum Verdict {
     Failed(String),
     /// The text completes a sentence about the agent if this is still its verdict at the deadline.
-    Undecided(&'static str),
+    Undecided(String),
     Healthy,
     Excused,
 }
 
 pub(super) struct Gate<'a> {
-    record: &'a Record,
+    pub record: &'a Record,
     /// The verdicts outlast the reports, which a member forgets when it restarts.
-    verdicts: BTreeMap<&'a str, Verdict>,
-    tolerated: usize,
+    verdicts: BTreeMap<String, Verdict>,
+    tolerate: Amount,
 }
 
 impl<'a> Gate<'a> {
-    pub fn new(record: &'a Record, known: &'a KnownAgents, tolerate: Amount) -> Self {
+    pub fn new(record: &'a Record, known: &KnownAgents, tolerate: Amount) -> Self {
         let covered = known.iter().filter(|(position, _)| *position < record.threshold);
         let verdicts: BTreeMap<_, _> =
-            covered.map(|(_, name)| (name.as_str(), Verdict::Undecided("is silent"))).collect();
-        Self { record, tolerated: tolerate.of(verdicts.len()), verdicts }
+            covered.map(|(_, name)| (name.clone(), Verdict::Undecided("is silent".into()))).collect();
+        Self { record, tolerate, verdicts }
+    }
+
+    /// Also observes the running agents that were not known. The record must cover all.
+    pub fn admit(&mut self, fleet: &Fleet) {
+        for entry in fleet.running() {
+            self.verdicts
+                .entry(entry.agent.clone())
+                .or_insert_with(|| Verdict::Undecided("is silent".into()));
+        }
     }
 
     pub fn handle_reports(&mut self, fleet: &Fleet) {
@@ -80,7 +89,7 @@ impl<'a> Gate<'a> {
         for (name, verdict) in
             self.verdicts.iter_mut().filter(|(_, verdict)| !matches!(verdict, Verdict::Failed(_)))
         {
-            let Some(report) = fleet.agents.get(*name).map(|entry| &entry.report) else { continue };
+            let Some(report) = fleet.agents.get(name).map(|entry| &entry.report) else { continue };
             let failed = || Verdict::Failed(report.error.clone().unwrap_or_default());
             *verdict = match report.state {
                 AgentState::Failed if report.target == id => failed(),
@@ -93,9 +102,11 @@ impl<'a> Gate<'a> {
                 }
                 // A member may still have a stop from before the rollout, which excuses nothing.
                 AgentState::Stopped if report.seen >= id || self.record.is_final() => Verdict::Excused,
-                AgentState::Blocked if report.installed != id => Verdict::Undecided("is blocked"),
+                AgentState::Blocked if report.installed != id => {
+                    Verdict::Undecided(format!("is blocked: {}", report.error.as_deref().unwrap_or_default()))
+                }
                 _ if report.seen >= field => {
-                    Verdict::Undecided("is silent, or has not been healthy for long enough")
+                    Verdict::Undecided("is silent, or has not been healthy for long enough".into())
                 }
                 _ => continue,
             };
@@ -120,11 +131,13 @@ impl<'a> Gate<'a> {
     /// Returns `None` while the gate must wait. An agent that is undecided at the deadline has failed (R14).
     pub fn result(&self, is_late: bool) -> Option<Result<(), String>> {
         let [healthy, failed, undecided] = self.counts();
-        let is_complete = is_late || undecided == 0;
-        if healthy > 0 && failed + undecided <= self.tolerated && (is_complete || !self.record.is_final()) {
+        let tolerated = self.tolerate.of(self.verdicts.len());
+        // If all agents have stopped, they may only be restarting.
+        let is_complete = is_late || (undecided == 0 && healthy + failed > 0);
+        if healthy > 0 && failed + undecided <= tolerated && (is_complete || !self.record.is_final()) {
             return Some(Ok(()));
         }
-        if failed <= self.tolerated && !is_complete {
+        if failed <= tolerated && !is_complete {
             return None;
         }
         let reasons = self.verdicts.iter().filter_map(|(name, verdict)| match verdict {

@@ -27,6 +27,7 @@ use crate::archive::{Archive, Content, FILES_MAX, FileChecker, VerifiedArchive};
 
 const MARKER: &str = "mangrove-bundle";
 const DATA_LINK: &str = "..data";
+const STATE_BYTES_RESERVED: usize = 8_192;
 const STATE_FORMAT: u32 = 1;
 /// The number of versions that stay besides the current, the good and the new one.
 const SPARE_VERSIONS: usize = 1;
@@ -106,7 +107,9 @@ impl Directory {
         let mut file = create_file(&temporary, false)?;
         file.write_all(format!("{}\n{json}", blake3::hash(json.as_bytes())).as_bytes())?;
         file.sync_all()?;
-        fs::rename(temporary, self.root.join("state"))?;
+        fs::rename(&temporary, self.root.join("state"))?;
+        // This reserves room for the next state, so that a revert works on a disk that has filled up since.
+        let _ = fs::write(temporary, [b' '; STATE_BYTES_RESERVED]);
         sync(&self.root)
     }
 
@@ -194,8 +197,8 @@ impl Directory {
         new_names
             .iter()
             .try_for_each(|name| replace_link(current.join(name), Path::new(DATA_LINK).join(name)))?;
-        for name in names(&current)?.difference(&new_names).filter(|name| is_own_link(&current, name)) {
-            fs::remove_file(current.join(name))?;
+        for name in names(&current)?.difference(&new_names).filter(|name| *name != DATA_LINK) {
+            remove(&current.join(name))?;
         }
         sync(&current)
     }
@@ -204,7 +207,11 @@ impl Directory {
     pub fn verify(&self, content: Content) -> io::Result<()> {
         let current = self.root.join("current");
         verify_version(&current.join(DATA_LINK), content)?;
-        match names(&current.join(DATA_LINK))?.iter().find(|name| !is_own_link(&current, name)) {
+        let expected = names(&current.join(DATA_LINK))?;
+        if let Some(name) = names(&current)?.difference(&expected).find(|name| *name != DATA_LINK) {
+            return Err(io::Error::other(format!("{name:?} was added")));
+        }
+        match expected.iter().find(|name| !is_own_link(&current, name)) {
             Some(name) => Err(io::Error::other(format!("the link {name:?} was replaced or removed"))),
             None => Ok(()),
         }

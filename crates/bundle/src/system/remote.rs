@@ -99,7 +99,12 @@ impl Store for Remote {
         result.map(drop).map_err(|error| request_error(error, true))
     }
 
-    async fn prune(&self, fields: &[Bytes], cutoff: RevisionId) -> Result<(), RequestError> {
+    async fn prune(
+        &self,
+        fields: &[Bytes],
+        cutoff: RevisionId,
+        spared: Option<RevisionId>,
+    ) -> Result<(), RequestError> {
         let (key, prefix) = (self.index_key()?, self.parts_prefix());
         for fields in fields.chunks(REMOVALS_PER_BATCH) {
             let removals: Vec<_> = fields
@@ -110,10 +115,15 @@ impl Store for Remote {
                 result.map_err(|problem| permanent(problem.detail))?;
             }
         }
-        // The next publish deletes any parts that this request leaves.
-        let range =
-            KeyRange { end: Some(format!("{prefix}{cutoff}").into()), start: None, prefix: prefix.into() };
-        self.client.delete_range(&range, false).await?;
+        // The next publish deletes any parts that these requests leave.
+        let mut start = None;
+        for end in spared.into_iter().chain([cutoff]) {
+            let range =
+                KeyRange { start, end: Some(format!("{prefix}{end}").into()), prefix: prefix.clone().into() };
+            self.client.delete_range(&range, false).await?;
+            // The tilde sorts after the number of every part.
+            start = Some(format!("{prefix}{end}/~").into());
+        }
         Ok(())
     }
 }

@@ -30,6 +30,8 @@ pub struct Host {
     prepared: Option<(Revision, bool)>,
     linked: Option<Kind>,
     pub loaded: Option<Kind>,
+    pub failed_reloads: usize,
+    pub is_broken: bool,
     /// The time at which a bad revision takes effect.
     breaks_at: Duration,
     highest_switch: Option<RevisionId>,
@@ -76,6 +78,13 @@ impl Host {
         }
         process.outcome = action.map(|action| self.execute(action, process.follower, world));
         self.process = Some(process);
+    }
+
+    /// Stops the agent cleanly. It starts again at its next step.
+    pub fn stop(&mut self, world: &World) {
+        let Process { agent, reporter, started_at, follower, .. } = self.process.take().unwrap();
+        let report = reporter.farewell(agent.status().unwrap(), world.now.get() - started_at);
+        world.reports.borrow_mut().insert((follower - 3, self.name.clone()), (world.now.get(), report));
     }
 
     fn report(&self, process: &mut Process, world: &World, now: Duration) {
@@ -143,6 +152,13 @@ impl Host {
                 (self.linked, self.highest_switch) =
                     (Some(Kind::of(content)), self.highest_switch.max(Some(id)));
             }
+            Action::Run(Hook::Reload, _) if self.linked == Some(Kind::FailsReload) => {
+                self.failed_reloads += 1;
+                return outcome(false);
+            }
+            Action::Run(Hook::Health, _) if self.is_broken || world.now.get() < world.outage_until.get() => {
+                return outcome(false);
+            }
             Action::Run(Hook::Reload, _) => {
                 world.require(
                     self.linked != Some(Kind::FailsCheck),
@@ -168,7 +184,8 @@ impl Host {
         };
         let has_bad_files = self.state.good.is_some() && self.loaded.unwrap().is_bad();
         world.require(!has_bad_files, "an application stays on a bad revision");
-        let was_interrupted_twice = self.state.highest == Some(id) && self.state.attempts >= 2;
+        let was_interrupted_twice = self.state.highest == Some(id)
+            && (self.state.attempts >= 2 || (id.is_revert && self.state.rejected.contains(&content)));
         if self.state.highest > Some(id) {
             world.require(has_lost_writes, "an agent is ahead of the index");
         } else if !Kind::of(content).is_bad() && !was_interrupted_twice {

@@ -4,6 +4,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use api::reports::ReportEntry;
+use bundle::archive::Content;
 use bundle::fleet::Fleet;
 use bundle::index::{Fields, Index};
 use bundle::publisher::{Amount, Environment, Plan, Publisher, RequestError, Store, download};
@@ -35,17 +36,21 @@ fn unavailable() -> RequestError {
 }
 
 impl Session<'_> {
-    async fn previous_kind(&self) -> Option<Kind> {
-        let revision = Index::parse(BUNDLE, &self.read_index().await.ok()?, &[]).previous()?.revision;
-        Some(Kind::of(download(self, revision).await.ok()?.archive().content))
+    /// Returns the files that a rollback restores, and those that it takes back.
+    async fn plan_rollback(&self) -> Option<(Kind, Option<Content>)> {
+        let index = Index::parse(BUNDLE, &self.read_index().await.ok()?, &[]);
+        let archive = download(self, index.previous()?.revision).await.ok()?;
+        Some((Kind::of(archive.archive().content), index.target(0).map(|record| record.revision.content)))
     }
 
     pub async fn run(self, request: Request) {
         let kind = match request {
-            Request::Plain(kind) | Request::Staged(kind) => Some(kind),
-            Request::Rollback => self.previous_kind().await,
+            Request::Plain(kind) | Request::Staged(kind) => Some((kind, None)),
+            Request::Rollback => self.plan_rollback().await,
         };
-        let (Some(kind), world, is_staged) = (kind, self.world, matches!(request, Request::Staged(_))) else {
+        let (Some((kind, withdraws)), world, is_staged) =
+            (kind, self.world, matches!(request, Request::Staged(_)))
+        else {
             return;
         };
         let clock_ms = world.now.get().as_millis() as u64 + world.pick(2 * SKEW_MS as usize) as u64;
@@ -56,6 +61,8 @@ impl Session<'_> {
             clock_ms: if world.has(Sabotage::NoClock) { 0 } else { clock_ms },
             random: world.pick(1 << 30) as u64,
             after: None,
+            fixes: self.read_reports().await.unwrap_or_default().common_failure().map(|(id, _)| id),
+            withdraws,
             stages: if is_staged { vec![Amount::Count(1), Amount::Percent(60.0)] } else { Vec::new() },
             bake_ms: if is_staged { BAKE_MS } else { 0 },
             tolerate: Amount::Percent(2.0),
@@ -150,13 +157,20 @@ impl Store for Session<'_> {
         self.write(None, field, value.as_bytes()).await
     }
 
-    async fn prune(&self, fields: &[Bytes], cutoff: RevisionId) -> Result<(), RequestError> {
+    async fn prune(
+        &self,
+        fields: &[Bytes],
+        cutoff: RevisionId,
+        spared: Option<RevisionId>,
+    ) -> Result<(), RequestError> {
         next_step().await;
         self.world.delete(self.member, None, |field| fields.contains(field));
         let index = self.world.read(self.member, None);
         for (id, number) in self.world.live_parts(self.member) {
             let is_listed = index.keys().any(|field| field.starts_with(id.to_string().as_bytes()));
-            if id < cutoff || (!is_listed && self.world.has(Sabotage::PruneUnlistedParts)) {
+            if (id < cutoff && Some(id) != spared)
+                || (!is_listed && self.world.has(Sabotage::PruneUnlistedParts))
+            {
                 next_step().await;
                 self.world.delete(self.member, Some((id, number)), |_| true);
             }
@@ -167,6 +181,9 @@ impl Store for Session<'_> {
 
 impl Environment for Session<'_> {
     async fn read_reports(&self) -> Result<Fleet, String> {
+        if self.world.hides_reports.get() {
+            return Err("unavailable".into());
+        }
         let reports = self.world.reports.borrow();
         let reachable = reports.iter().filter(|((member, _), _)| Some(*member) != self.world.isolated.get());
         let entries = reachable.map(|((_, agent), (received_at, report))| ReportEntry {
@@ -178,6 +195,7 @@ impl Environment for Session<'_> {
     }
 
     async fn run_gate_command(&self, _: RevisionId) -> Result<(), String> {
+        self.sleep(self.world.gate_until.get().saturating_sub(self.now())).await;
         Ok(())
     }
 
@@ -193,7 +211,7 @@ impl Environment for Session<'_> {
     }
 
     fn is_interrupted(&self) -> bool {
-        self.world.fault(0.002)
+        self.world.is_interrupted.get() || self.world.fault(0.002)
     }
 
     fn show_progress(&self, _: &str) {}

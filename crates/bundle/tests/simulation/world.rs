@@ -46,19 +46,31 @@ pub enum Kind {
     A,
     B,
     C,
+    FailsReload,
     FailsCheck,
     Unhealthy,
     SilencesHost,
+    /// It is healthy on one host, and causes an outage once it runs on three.
+    Overloads,
     Last,
 }
 
 impl Kind {
-    pub const ALL: [Self; 7] =
-        [Self::A, Self::B, Self::C, Self::FailsCheck, Self::Unhealthy, Self::SilencesHost, Self::Last];
+    pub const ALL: [Self; 9] = [
+        Self::A,
+        Self::B,
+        Self::C,
+        Self::FailsReload,
+        Self::FailsCheck,
+        Self::Unhealthy,
+        Self::SilencesHost,
+        Self::Overloads,
+        Self::Last,
+    ];
 
     /// Returns an archive of two parts.
     pub fn archive(self) -> &'static Archive {
-        static ARCHIVES: LazyLock<[Archive; 7]> = LazyLock::new(|| {
+        static ARCHIVES: LazyLock<[Archive; 9]> = LazyLock::new(|| {
             Kind::ALL.map(|kind| {
                 let bytes = StdRng::seed_from_u64(kind as u64).random_iter().take(PART_BYTES).collect();
                 Archive::pack(&[("file".into(), File { bytes, is_executable: false })].into()).unwrap()
@@ -72,7 +84,7 @@ impl Kind {
     }
 
     pub fn is_bad(self) -> bool {
-        matches!(self, Self::FailsCheck | Self::Unhealthy | Self::SilencesHost)
+        matches!(self, Self::FailsReload | Self::FailsCheck | Self::Unhealthy | Self::SilencesHost)
     }
 }
 
@@ -88,6 +100,12 @@ pub struct World {
     pub kept_revisions: usize,
     pub now: Cell<Duration>,
     pub is_calm: Cell<bool>,
+    /// Every health check fails until this time.
+    pub outage_until: Cell<Duration>,
+    /// The gate command runs until this time.
+    pub gate_until: Cell<Duration>,
+    pub is_interrupted: Cell<bool>,
+    pub hides_reports: Cell<bool>,
     /// Three members, and then three followers.
     pub nodes: RefCell<[Node; 6]>,
     /// The field and the value of each write.
