@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::net::TcpStream;
 
-use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT};
+use crate::support::{Api, Cluster, FAST_REPAIR, WAIT_TIMEOUT, wait_until};
+use hyper::Method;
 use jiff::Timestamp;
 
 /// Simulates a partition: runs `first` while only n1 is up, and then `second` while only n2 and n3 are up.
@@ -52,6 +53,54 @@ fn concurrent_writes_stay_siblings_until_resolved() {
     cluster.wait_in_sync(Timestamp::now());
     for api in cluster.apis() {
         assert_eq!(api.siblings("key").values, string_set(&["both"]));
+    }
+}
+
+#[test]
+fn conflicts_are_counted_across_restarts_until_resolved() {
+    let mut cluster = Cluster::start(3, &[FAST_REPAIR, &["--followers-max", "1"]].concat());
+    let write = |api: Api, method, target: &str| {
+        wait_until(target, WAIT_TIMEOUT, || {
+            match api.send(Method::clone(&method), &format!("/v1/kv/{target}"), &[], "")? {
+                response if response.is_success() => Ok(()),
+                response => Err(response.text()),
+            }
+        });
+    };
+    // A member accepts these types during a partition only if it has seen that all members support them.
+    cluster.apis().into_iter().for_each(|api| write(api, Method::PATCH, "counter?incr=1"));
+    let write_side = |api: Api, mixed| {
+        api.put("plain", "value");
+        write(api, Method::PATCH, "counter?incr=1");
+        ["hash?field=f", "set?element=e", mixed]
+            .into_iter()
+            .for_each(|target| write(api, Method::PUT, target));
+    };
+    run_on_separate_sides(
+        &mut cluster,
+        |cluster| write_side(cluster.api(0), "mixed?field=f"),
+        |cluster| write_side(cluster.api(1), "mixed"),
+    );
+    let follower = cluster.add_follower("f1", &[0], &[]);
+    cluster.nodes[follower].start_and_wait();
+    wait_for_conflicts(&cluster, &["mixed", "plain"]);
+
+    cluster.nodes[1].stop();
+    cluster.nodes[2].kill9();
+    cluster.nodes[1..3].iter_mut().for_each(|node| node.start_and_wait());
+    wait_for_conflicts(&cluster, &["mixed", "plain"]);
+    cluster.api(1).put("plain", "resolved");
+    wait_for_conflicts(&cluster, &["mixed"]);
+    cluster.api(2).delete("mixed");
+    wait_for_conflicts(&cluster, &[]);
+}
+
+fn wait_for_conflicts(cluster: &Cluster, keys: &[&str]) {
+    for api in cluster.apis() {
+        wait_until(format!("the conflicts are {keys:?}"), WAIT_TIMEOUT, || {
+            let count = api.metric("mangrove_conflicted_keys") as usize;
+            if count == keys.len() { Ok(()) } else { Err(count.to_string()) }
+        });
     }
 }
 

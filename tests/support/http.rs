@@ -129,6 +129,15 @@ impl Api {
         self.send(Method::GET, target, &[], "")
     }
 
+    /// Returns the value of one series of `/metrics`.
+    #[track_caller]
+    pub fn metric(self, series: &str) -> f64 {
+        let text = self.fetch("/metrics").unwrap().text();
+        text.lines()
+            .find_map(|line| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok())
+            .expect(series)
+    }
+
     pub fn try_put(self, key: &str, value: impl Into<Bytes>) -> Result<Response, String> {
         self.send(Method::PUT, &key_path(key), &[], value)
     }

@@ -142,8 +142,11 @@ fn check_store_rows(golden_text: &str) -> GoldenFile {
         let name = ["entries", "key index", "expiry", "metadata", "tombstones"][space.index()];
         // The identity row stores a hash of the digest key (the secret for hashing entries). Earlier releases
         // do not write this row, so it is checked separately below and left out of the second store.
-        for (index, (key, value)) in
-            read_rows(&*engine, space).into_iter().filter(|row| row.0 != IDENTITY_KEY).enumerate()
+        // They do not write the counts of conflicts either, which a store recomputes if it cannot read them.
+        for (index, (key, value)) in read_rows(&*engine, space)
+            .into_iter()
+            .filter(|row| row.0 != IDENTITY_KEY && row.0 != b"conflicts")
+            .enumerate()
         {
             let key = golden.check_encoding(&format!("{name}, row {index}: key"), &key);
             let value = golden.check_encoding(&format!("{name}, row {index}: value"), &value);

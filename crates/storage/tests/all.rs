@@ -6,6 +6,7 @@ mod change_log;
 mod clean_stop;
 mod common;
 mod concurrent_writers;
+mod conflicts;
 mod conformance;
 mod convert;
 mod damage;

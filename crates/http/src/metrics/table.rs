@@ -181,6 +181,8 @@ table! {
     }
     "How much is stored, and what delays garbage collection?" {
         KEYS Gauge "mangrove_keys" [] "Keys with at least one value.";
+        CONFLICTED_KEYS Gauge "mangrove_conflicted_keys" []
+            "Keys with more than one value. An expired value counts until it is removed.";
         TOMBSTONES Gauge "mangrove_tombstones" [] "Tombstones in the Merkle tree.";
         TREE_BYTES Gauge "mangrove_tree_bytes" [] "Memory used by the Merkle tree and the sketch.";
         GC_ENABLED Gauge "mangrove_forgets_deletes" []

@@ -10,6 +10,7 @@ use std::sync::PoisonError;
 use merkle::RangeDigest;
 use model::{DigestKey, Hlc, KEY_BYTES_MAX};
 
+use super::conflicts::CONFLICTS_KEY;
 use super::{EntryStats, GcCursor, Store, StoreError, TombstoneStats};
 use crate::checksum;
 use crate::engine::{Batch, Engine, Space};
@@ -134,6 +135,11 @@ impl Store {
             gc_cursor: state.gc_cursor.clone(),
         };
         let mut batch = Batch::new();
+        batch.put(
+            Space::Metadata,
+            CONFLICTS_KEY,
+            self.lock_conflicts().encode(marker.root, &self.digest_key),
+        );
         batch.put(Space::Metadata, CLEAN_STOP_KEY, marker.encode(&self.digest_key));
         // The marker replaces the checksum checkpoint, which detects lost writes after a crash.
         checksum::remove_checkpoint(&*self.engine, &mut batch)?;

@@ -23,6 +23,7 @@
 //! | `open`, `open_report` | opening a store, and the report of what was found |
 //! | `scan` | full scans of an engine, including the parallel scan at startup |
 //! | `clean_stop` | the shutdown marker that lets the next start skip verification |
+//! | `conflicts` | counting and locating the keys that have more than one value |
 //! | `flush` | flushing, and waking the flusher |
 //! | `changes` | access to the change log |
 //! | `replication_log` | the log of changed entries, which feeds followers |
@@ -39,6 +40,7 @@ mod budget;
 mod bulk;
 mod changes;
 mod clean_stop;
+mod conflicts;
 mod damage;
 mod error;
 mod expiry_log;
@@ -193,6 +195,8 @@ pub struct Store {
     peer_data_budget: budget::PeerBudget,
     expiry_notifier: ExpiryNotifier,
     deferred_index_keys: DeferredIndexKeys,
+    /// Changes only under the write lock. It has its own lock, so that readers do not wait for the disk.
+    conflicts: Mutex<conflicts::ConflictCounts>,
     open_report: OpenReport,
 }
 

@@ -9,6 +9,7 @@ use merkle::Tree;
 use model::DigestKey;
 
 use super::clean_stop::{CLEAN_STOP_KEY, CleanStopMarker};
+use super::conflicts::ConflictCounts;
 use super::damage::{
     DAMAGED_RECORDS_MAX, DataLoss, LossHandler, clear_damaged_pages, remove_damaged_records,
 };
@@ -116,7 +117,7 @@ impl Store {
             }
             reset_metadata(&*engine, &digest_key, checksum.as_mut())?;
         }
-        let StartupScanResult { tree, stats, report, .. } = scan_result;
+        let StartupScanResult { tree, stats, conflicts, report, .. } = scan_result;
         tracing::info!(
             entries = report.intact_record_count,
             verified = report.fully_verified,
@@ -150,6 +151,7 @@ impl Store {
             replication_log: Default::default(),
             churn: Default::default(),
             peer_data_budget: Default::default(),
+            conflicts: Mutex::new(conflicts),
             open_report: report,
         };
         match damage_reason {
@@ -211,14 +213,19 @@ fn scan_records(
     let mut matches_clean_stop = true;
     if let Some(clean_stop) = CleanStopMarker::read(engine, digest_key) {
         let tree = Tree::with_capacity(clean_stop.root.count);
-        let scan_result =
-            scan_all(engine, digest_key, ScanMode::DigestsOnly, tree, &clean_stop.gc_cursor, progress);
+        let saved_conflicts = ConflictCounts::read(engine, clean_stop.root, digest_key);
+        let mode = if saved_conflicts.is_some() { ScanMode::DigestsOnly } else { ScanMode::CountConflicts };
+        let scan_result = scan_all(engine, digest_key, mode, tree, &clean_stop.gc_cursor, progress);
         matches_clean_stop =
             scan_result.tree.root() == clean_stop.root && scan_result.report.damaged_count == 0;
         let key_index_intact = !engine.may_lose_writes_out_of_order()
             || scan_result.stored_fingerprints.key_index == scan_result.expected_fingerprints.key_index;
         if matches_clean_stop && key_index_intact && clean_stop.gc_cursor.time <= gc_bounds.watermark {
-            return (StartupScanResult { stats: clean_stop.stats, ..scan_result }, clean_stop.gc_cursor);
+            let conflicts = saved_conflicts.unwrap_or(scan_result.conflicts);
+            return (
+                StartupScanResult { stats: clean_stop.stats, conflicts, ..scan_result },
+                clean_stop.gc_cursor,
+            );
         }
         tracing::warn!("the store does not match its clean stop marker; verifying every record");
     }

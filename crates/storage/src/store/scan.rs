@@ -14,6 +14,7 @@ use std::thread;
 use merkle::Tree;
 use model::{DigestKey, Entry, Key};
 
+use super::conflicts::{ConflictCounts, has_conflict};
 use super::txn::{EntryState, IndexTimes};
 use super::{EntryStats, GcCursor, OpenReport, StoreError, record, txn};
 use crate::checksum;
@@ -37,6 +38,8 @@ pub(super) enum ScanMode {
     Verify,
     /// Reads only the digests. Also fingerprints the key index if the engine can silently lose writes.
     DigestsOnly,
+    /// Like `DigestsOnly`, but decodes each record in order to count the conflicts.
+    CountConflicts,
 }
 
 /// The result of scanning all entries.
@@ -46,6 +49,8 @@ pub(super) struct StartupScanResult {
     pub(super) checksum: u64,
     /// The entry counters. A [`ScanMode::DigestsOnly`] scan leaves them at zero.
     pub(super) stats: EntryStats,
+    /// Empty after a [`ScanMode::DigestsOnly`] scan.
+    pub(super) conflicts: ConflictCounts,
     pub(super) report: OpenReport,
     /// The engine key of each damaged record and a description of its damage, sorted by engine key.
     pub(super) damaged_records: Vec<(Box<[u8]>, String)>,
@@ -73,6 +78,7 @@ struct ScanChunk {
     /// The `(token, digest)` pairs of the records that belong in the tree.
     digests: Vec<(u64, u128)>,
     stats: EntryStats,
+    conflict_tokens: Vec<u64>,
     expected_fingerprints: IndexFingerprints,
     /// The engine key of each damaged record and a description of its damage.
     damaged_records: Vec<(Box<[u8]>, String)>,
@@ -115,6 +121,7 @@ pub(super) fn scan_all(
         tree,
         checksum: 0,
         stats: EntryStats::default(),
+        conflicts: ConflictCounts::default(),
         report,
         damaged_records: Vec::new(),
         expected_fingerprints,
@@ -175,6 +182,7 @@ impl StartupScanResult {
         self.checksum = self.checksum.wrapping_add(chunk.checksum);
         self.report.intact_record_count += chunk.intact_record_count;
         self.stats.merge(&chunk.stats);
+        chunk.conflict_tokens.iter().for_each(|token| self.conflicts.add(*token));
         self.expected_fingerprints.key_index.merge(&chunk.expected_fingerprints.key_index);
         self.expected_fingerprints.time_indexes.merge(&chunk.expected_fingerprints.time_indexes);
     }
@@ -207,10 +215,9 @@ impl Scanner<'_> {
         let (first, next) = ([slice], slice.checked_add(1).map(|next| [next]));
         let from = if slice == 0 { Bound::Unbounded } else { Bound::Included(&first[..]) };
         let to = next.as_ref().map_or(Bound::Unbounded, |next| Bound::Excluded(&next[..]));
-        let value_part = if self.mode == ScanMode::Verify {
-            ValuePart::Full
-        } else {
-            ValuePart::Prefix(record::HEADER_BYTES)
+        let value_part = match self.mode {
+            ScanMode::Verify | ScanMode::CountConflicts => ValuePart::Full,
+            ScanMode::DigestsOnly => ValuePart::Prefix(record::HEADER_BYTES),
         };
         let mut visit = |engine_key: &[u8], value: &[u8]| {
             self.scan_record(engine_key, value, &mut chunk);
@@ -241,19 +248,24 @@ impl Scanner<'_> {
                     },
                 )
             }
-            ScanMode::Verify => record::decode_engine_key(engine_key).and_then(|(token, key)| {
-                let (digest, entry) = record::decode(&key, value, self.digest_key)?;
-                let times = IndexTimes::from_entry(&entry);
-                times.add_to_fingerprint(&mut chunk.expected_fingerprints.time_indexes, token);
-                let entry_state = EntryState::new(
-                    record::RecordHeader::new(&entry, digest),
-                    engine_key,
-                    value.len(),
-                    self.gc_cursor,
-                );
-                chunk.stats.add(entry_state);
-                Ok((token, digest, entry_state))
-            }),
+            ScanMode::Verify | ScanMode::CountConflicts => {
+                record::decode_engine_key(engine_key).and_then(|(token, key)| {
+                    let (digest, entry) = record::decode(&key, value, self.digest_key)?;
+                    let times = IndexTimes::from_entry(&entry);
+                    times.add_to_fingerprint(&mut chunk.expected_fingerprints.time_indexes, token);
+                    let entry_state = EntryState::new(
+                        record::RecordHeader::new(&entry, digest),
+                        engine_key,
+                        value.len(),
+                        self.gc_cursor,
+                    );
+                    chunk.stats.add(entry_state);
+                    chunk
+                        .conflict_tokens
+                        .extend((has_conflict(&entry) && !key.is_reserved()).then_some(token));
+                    Ok((token, digest, entry_state))
+                })
+            }
         };
         match decoded {
             Ok((token, digest, entry_state)) => {
@@ -274,10 +286,10 @@ impl Scanner<'_> {
                 key_index: self.key_index_fingerprint()?,
                 time_indexes: txn::time_index_fingerprint(self.engine)?,
             },
-            ScanMode::DigestsOnly if self.engine.may_lose_writes_out_of_order() => {
+            _ if self.engine.may_lose_writes_out_of_order() => {
                 IndexFingerprints { key_index: self.key_index_fingerprint()?, ..IndexFingerprints::default() }
             }
-            ScanMode::DigestsOnly => IndexFingerprints::default(),
+            ScanMode::DigestsOnly | ScanMode::CountConflicts => IndexFingerprints::default(),
         })
     }
 

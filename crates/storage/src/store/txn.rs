@@ -8,9 +8,10 @@
 use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
-use model::{DigestKey, Entry, Hlc, Key};
+use model::{DigestKey, Entry, Hlc, Key, RESERVED_PREFIX};
 
 use super::GcCursor;
+use super::conflicts::has_conflict;
 use super::record::{RecordHeader, decode, decode_engine_key, split_engine_key, tombstone_gc_time};
 use crate::checksum::{self, Checksum};
 use crate::engine::{Batch, Engine, EngineError, Space, ValuePart};
@@ -75,6 +76,7 @@ pub(super) struct PreviousRecord {
     pub(super) entry_state: EntryState,
     /// The result of `hash_siblings`. A write appears in the change log only if it changes this hash.
     siblings_hash: u64,
+    has_conflict: bool,
     /// The size of the engine key and the record, or 0 if there was none.
     bytes: usize,
 }
@@ -96,6 +98,7 @@ impl PreviousRecord {
             times,
             entry_state,
             siblings_hash: hash_siblings(&loaded.entry),
+            has_conflict: has_conflict(&loaded.entry),
             bytes,
         }
     }
@@ -133,6 +136,7 @@ pub(super) struct RecordSummary {
     header: RecordHeader,
     pub(super) times: IndexTimes,
     siblings_hash: u64,
+    has_conflict: bool,
 }
 
 impl RecordSummary {
@@ -141,6 +145,7 @@ impl RecordSummary {
             header: RecordHeader::new(entry, digest),
             times: IndexTimes::from_entry(entry),
             siblings_hash: hash_siblings(entry),
+            has_conflict: has_conflict(entry),
         }
     }
 }
@@ -167,6 +172,8 @@ pub(super) struct WriteTxn<'a> {
     index_deletes: Vec<(Space, Box<[u8]>)>,
     /// The written keys that have a row in the expiry index, with its time.
     expiries: Vec<(&'a [u8], Hlc)>,
+    /// The tokens of the keys that gain (true) or lose (false) a conflict.
+    conflict_changes: Vec<(u64, bool)>,
     /// The total size of the records that are written.
     written_bytes: usize,
     /// The total size of the old records that are replaced or removed.
@@ -225,6 +232,10 @@ impl<'a> WriteTxn<'a> {
                 self.index_puts.extend(new_time.map(|time| (space, encode_index_row(time, engine_key))));
                 self.index_deletes.extend(old_time.map(|time| (space, encode_index_row(time, engine_key))));
             }
+        }
+        let has_conflict = new_record.as_ref().is_some_and(|(summary, _)| summary.has_conflict);
+        if has_conflict != previous.has_conflict && !key.starts_with(RESERVED_PREFIX) {
+            self.conflict_changes.push((token, has_conflict));
         }
         let siblings_hash = new_record.as_ref().map_or(0, |(summary, _)| summary.siblings_hash);
         let change_log_offset = (siblings_hash != previous.siblings_hash).then_some(self.write_count());
@@ -335,6 +346,12 @@ impl Store {
             state.stats.add(change.new_state);
             for snapshot in state.snapshots.values_mut() {
                 snapshot.record_change(change.token, change.key, old_digest, new_digest);
+            }
+        }
+        for &(token, has_conflict) in &txn.conflict_changes {
+            match has_conflict {
+                true => self.lock_conflicts().add(token),
+                false => self.lock_conflicts().remove(token),
             }
         }
         let seq = match write_count {

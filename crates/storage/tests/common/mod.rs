@@ -183,6 +183,8 @@ pub fn list_all(store: &Store, prefix: &[u8], limit: usize) -> Vec<(Key, Entry)>
 pub fn assert_contents(store: &Store, expected: &EntryMap) {
     assert_eq!(store.root(), root_of(expected));
     assert_eq!(store.counts(), counts_of(expected));
+    let conflicts = expected.iter().filter(|(key, entry)| entry.siblings().len() > 1 && !key.is_reserved());
+    assert_eq!(store.conflict_count(), conflicts.count() as u64);
     let listed = list_all(store, b"", 64);
     assert!(listed.iter().map(|(k, e)| (k, e)).eq(live_entries(expected)), "listing differs");
     for (key, entry) in expected {

@@ -142,6 +142,8 @@ impl MetricsCollector {
             supervisor.has_disk_error()
                 || replica.is_some_and(|replica| replica.store.stop_reason().is_some()),
         );
+        encoder
+            .write_optional(&metric::CONFLICTED_KEYS, replica.map(|replica| replica.store.conflict_count()));
         let watch_stats = replica.map(|replica| replica.watches.stats()).unwrap_or_default();
         encoder.write_value(&metric::WATCHES, watch_stats.open);
         encoder.write_value(&metric::WATCHES_MAX, watch_stats.max);
