@@ -312,3 +312,46 @@ fn missing_follower_is_counted_and_can_be_searched() {
         text => Err(text),
     });
 }
+
+/// Returns the text of every element that matches.
+fn texts(browser: &Browser, selector: &str) -> Vec<String> {
+    let script = format!("return [...document.querySelectorAll({selector:?})].map(cell => cell.innerText)");
+    serde_json::from_value(browser.run_script(&script)).unwrap()
+}
+
+#[test]
+#[ignore = "needs Chromium: .ci/run browser"]
+fn hashes_and_sets_are_tables() {
+    let cluster = Cluster::start(1, FLAGS);
+    let (api, browser) = (cluster.api(0), Browser::start());
+    let long_text = "é".repeat(3_000);
+    for (field, value) in [
+        ("東京", "<b>east</b>".as_bytes()),
+        ("full name", b"Ada"),
+        ("icon", b"\x89PNG"),
+        ("", b""),
+        ("notes & more", long_text.as_bytes()),
+    ] {
+        api.put(&format!("user?field={}", crate::support::percent_encode(field.as_bytes())), value.to_vec());
+    }
+    for element in ["%3Ci%3E", "a%E2%80%AEb", "caf%C3%A9"] {
+        api.put(&format!("tags?element={element}"), "");
+    }
+    browser.open(api, "/dashboard/keys");
+    assert_eq!(texts(&browser, ".keys td:nth-child(3)"), ["set", "hash"]);
+    browser.open(api, "/dashboard/key?key=tags");
+    assert_eq!(texts(&browser, ".collection tr"), ["3 elements", "<i>", "a%E2%80%AEb", "café"]);
+    check_layout_and_screenshot(&browser, "set");
+    browser.open(api, "/dashboard/key?key=user");
+    assert_eq!(
+        texts(&browser, ".collection tbody th"),
+        ["(empty)", "full name", "icon", "notes & more", "東京"]
+    );
+    let mut values = texts(&browser, ".collection td");
+    assert!(values.remove(3).starts_with(&format!("{}…", "é".repeat(256))));
+    assert_eq!(values, ["(empty)", "Ada", "89 50 4e 47", "<b>east</b>"]);
+    let link = browser.run_script("return document.querySelector('.collection a').getAttribute('href')");
+    assert_eq!(api.fetch(link.as_str().unwrap()).unwrap().text(), long_text);
+    check_layout_and_screenshot(&browser, "hash");
+    assert_eq!(browser.take_console_log(), [""; 0]);
+}

@@ -245,7 +245,7 @@ fn listings_watches_and_the_dashboard_show_assembled_values() {
     assert_eq!(run_cli(api, &["list", "t/", "--count"]).expect_code(0).stdout_text().trim(), "2");
     let page = api.fetch("/dashboard/key?key=t/user").unwrap().text();
     assert!(
-        page.contains(api::HASH_CONTENT_TYPE) && !page.contains("Edit this value") && !page.contains("<b>"),
+        page.contains("<bdi>hash</bdi>") && !page.contains("Edit this value") && !page.contains("<b>"),
         "{page}"
     );
 }

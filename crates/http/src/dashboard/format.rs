@@ -79,9 +79,14 @@ pub(super) fn percent_encode(bytes: impl AsRef<[u8]>) -> String {
 
 /// Returns a key as text if all of its characters are printable, and percent-encoded otherwise.
 pub(super) fn display_key(key: &Key) -> String {
-    match std::str::from_utf8(key.as_bytes()) {
+    display_name(key.as_bytes())
+}
+
+/// Like `display_key`, for a prefix, a field name or an element.
+pub(super) fn display_name(name: &[u8]) -> String {
+    match std::str::from_utf8(name) {
         Ok(text) if text.chars().all(is_printable) => text.to_owned(),
-        _ => key.to_percent(),
+        _ => model::prefix_to_percent(name),
     }
 }
 

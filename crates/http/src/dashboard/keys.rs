@@ -9,6 +9,7 @@ use maud::{Markup, html};
 use model::Key;
 use service::{GetResponse, ListItem, ListPage, ListRow, SiblingData};
 
+use super::collections::render_collection;
 use super::format::{self, format_bytes, pluralize, time_ago, utc_time};
 
 pub(super) const KEYS_PER_PAGE: usize = 100;
@@ -100,9 +101,14 @@ fn render_metadata(item: &ListItem, now_ms: u64) -> Markup {
     // The dot is the ID of the write, and `hlc` is its hybrid logical clock timestamp.
     html! {
         td.number { (format_bytes(item.size)) }
-        td { bdi { (item.content_type.as_deref().unwrap_or("\u{2013}")) } @if item.sibling_count > 1 { " " span.state.differs { (item.sibling_count) " siblings" } } }
+        td { bdi { (item.content_type.as_deref().map_or("\u{2013}", type_label)) } @if item.sibling_count > 1 { " " span.state.differs { (item.sibling_count) " siblings" } } }
         td { (time_ago(item.dot.hlc.millis(), now_ms)) }
     }
+}
+
+/// Returns `counter`, `hash` or `set` for such a value, and the media type for any other.
+fn type_label(content_type: &str) -> &str {
+    api::type_name(content_type).unwrap_or(content_type)
 }
 
 /// Renders the siblings of a key, and the forms for writing and deleting it.
@@ -165,15 +171,18 @@ fn render_sibling(sibling: &SiblingData, key: &Key, now_ms: u64, is_winner: bool
     html! {
         article.value data-kind=[sibling.content_type.as_deref()] data-crlf[text.is_some_and(|text| text.contains('\r'))]
             data-left=[sibling.expires_ms.map(|expires_ms| expires_ms.saturating_sub(now_ms))] data-until=[sibling.expires_ms.map(|expires_ms| utc_time(expires_ms, now_ms))] {
-            @match preview_text(&sibling.value) {
+            @if let Some(table) = render_collection(sibling, is_winner.then_some(key)) {
+                (table)
+            } @else if let Some(text) = preview_text(&sibling.value) {
                 // HTML parsers drop the first newline in a `pre`. This extra newline preserves a leading
                 // newline in the value.
-                Some(text) => pre tabindex="0" { "\n" (text) },
-                None => pre.hex tabindex="0" { (hex_dump(&sibling.value)) },
+                pre tabindex="0" { "\n" (text) }
+            } @else {
+                pre.hex tabindex="0" { (hex_dump(&sibling.value)) }
             }
             @if size == 0 { p.quiet { "The value is empty." } }
             p.quiet {
-                (format_bytes(size as u64)) ", " bdi { (sibling.content_type.as_deref().unwrap_or("no content type")) } ", written "
+                (format_bytes(size as u64)) ", " bdi { (sibling.content_type.as_deref().map_or("no content type", type_label)) } ", written "
                 (time_ago(sibling.dot.hlc.millis(), now_ms))
                 @if let Some(expires_ms) = sibling.expires_ms { ", expires " (utc_time(expires_ms, now_ms)) }
                 "."

@@ -10,6 +10,7 @@
 //! | `bundles` | the agents of bundles |
 //! | `differences` | the comparison of this node with another member |
 //! | `keys` | the key browser and editor |
+//! | `collections` | the tables of hashes and sets |
 //! | `sign_in` | the sign-in form, for nodes that require access tokens |
 //! | `format` | formatting of numbers, times and keys |
 //!
@@ -22,6 +23,7 @@
 
 mod bundles;
 mod charts;
+mod collections;
 mod differences;
 #[cfg(test)]
 pub(crate) mod fixtures;
