@@ -355,3 +355,18 @@ fn hashes_and_sets_are_tables() {
     check_layout_and_screenshot(&browser, "hash");
     assert_eq!(browser.take_console_log(), [""; 0]);
 }
+
+#[test]
+#[ignore = "needs Chromium: .ci/run browser"]
+fn new_key_is_created_in_the_open_folder() {
+    let cluster = Cluster::start(1, FLAGS);
+    let (api, browser) = (cluster.api(0), Browser::start());
+    for folder in ["folder/", "caf%C3%A9%20100%25/", "%FF%0A/"] {
+        browser.open(api, &format!("/dashboard/keys?prefix={folder}"));
+        browser.run_script("document.querySelector('#name').value += 'new key'");
+        browser.type_text("#value", "soup");
+        browser.click(".write button");
+        browser.wait_text("#key pre", "soup");
+        assert_eq!(api.get_text(&format!("{folder}new%20key")).as_deref(), Some("soup"));
+    }
+}

@@ -42,7 +42,7 @@ pub(super) fn render_listing(page: &ListPage, prefix: &[u8], now_ms: u64) -> Mar
         }
         section #new {
             h2 { "Write a key" }
-            (render_write_form(None, None, &WritePrecondition::default()))
+            (render_write_form(WriteTarget::NewKey { prefix }, None, &WritePrecondition::default()))
         }
     }
 }
@@ -135,7 +135,7 @@ pub(super) fn render_key(key: &Key, entry: Option<&GetResponse>, now_ms: u64) ->
         }
         section #write {
             h2 { (match siblings.len() { 0 => "Write a value", 1 => "Replace the value", _ => "Replace all siblings with one value" }) }
-            (render_write_form(Some(key), siblings.first(), &precondition))
+            (render_write_form(WriteTarget::Key(key), siblings.first(), &precondition))
             @if !siblings.is_empty() {
                 details data-script hidden {
                     summary { "Delete this key" }
@@ -263,13 +263,26 @@ impl<'a> WritePrecondition<'a> {
     }
 }
 
+#[derive(Clone, Copy)]
+enum WriteTarget<'a> {
+    Key(&'a Key),
+    /// The user completes the key.
+    NewKey {
+        prefix: &'a [u8],
+    },
+}
+
 /// Renders the form for writing a value. The script submits it as a PUT to the HTTP API. A plain HTML form
 /// cannot send a PUT, so other sites cannot forge the request.
 fn render_write_form(
-    key: Option<&Key>,
+    target: WriteTarget<'_>,
     current_sibling: Option<&SiblingData>,
     precondition: &WritePrecondition<'_>,
 ) -> Markup {
+    let (key, prefix) = match target {
+        WriteTarget::Key(key) => (Some(key), None),
+        WriteTarget::NewKey { prefix } => (None, Some(prefix)),
+    };
     let content_type = current_sibling
         .filter(|sibling| is_plain(sibling))
         .map_or(Some("text/plain"), |sibling| sibling.content_type.as_deref());
@@ -280,9 +293,11 @@ fn render_write_form(
     let placeholder = "The current value cannot be edited as text. What you enter here replaces it.";
     html! {
         form.write data-writes data-script hidden data-put=[key.map(Key::to_percent)] data-context=[precondition.context] data-match=[precondition.etags.as_deref()] {
-            @if key.is_none() {
+            @if let Some(prefix) = prefix {
                 label for="name" { "Key" }
-                input #name name="key" required maxlength="1024" autocomplete="off" spellcheck="false";
+                // A prefix that is not text is displayed percent-encoded, so the script needs its exact bytes.
+                input #name name="key" value=(format::display_name(prefix)) data-prefix=(format::percent_encode(prefix))
+                    required maxlength="1024" autocomplete="off" spellcheck="false";
             }
             label for="value" { "Value" }
             // HTML parsers drop the first newline in a `textarea`. The extra newline preserves a leading

@@ -63,10 +63,15 @@ function buildPut({ original = {}, elements }) {
   return { body, ttl: remainingMs > 0 ? `&ttl=${remainingMs}ms` : undefined };
 }
 
+// Percent-encodes the key in an input field, which starts out with the prefix of the page.
+function encodeNewKey({ value, defaultValue, dataset }) {
+  return value.startsWith(defaultValue) ? dataset.prefix + encodeURIComponent(value.slice(defaultValue.length)) : encodeURIComponent(value);
+}
+
 // Submits a write or a delete through the HTTP API. Browsers do not allow such requests from other origins.
 async function submitWrite(form) {
   const { put, remove, context, match } = form.dataset;
-  const key = remove ?? put ?? encodeURIComponent(form.elements.key.value);
+  const key = remove ?? put ?? encodeNewKey(form.elements.key);
   // These headers ensure that the request replaces only the values that the page displayed.
   const headers = context ? { "Mangrove-Context": context } : match ? { "If-Match": match } : { "If-None-Match": "*" };
   const output = form.querySelector("output");
