@@ -370,3 +370,40 @@ fn new_key_is_created_in_the_open_folder() {
         assert_eq!(api.get_text(&format!("{folder}new%20key")).as_deref(), Some("soup"));
     }
 }
+
+/// Follows the links to further pages, and returns the keys of all pages.
+fn keys_of_all_pages(browser: &Browser, api: Api) -> Vec<String> {
+    let mut keys = Vec::new();
+    loop {
+        let page = texts(browser, ".keys tbody th");
+        assert!(page.len() <= 100);
+        keys.extend(page);
+        let next = browser.run_script("return document.querySelector('[rel=next]')?.getAttribute('href')");
+        let Some(next) = next.as_str() else { return keys };
+        browser.open(api, next);
+    }
+}
+
+#[test]
+#[ignore = "needs Chromium: .ci/run browser"]
+fn search_finds_keys_in_all_folders() {
+    let cluster = Cluster::start(1, FLAGS);
+    let (api, browser) = (cluster.api(0), Browser::start());
+    for number in 0..120 {
+        api.put(&format!("shops/{number:03}/Men%C3%BC%20%26%20prices"), "soup");
+        api.put(&format!("shops/{number:03}/hours"), "9 to 5");
+    }
+    browser.open(api, "/dashboard/keys");
+    browser.type_text("#search", "MENÜ &");
+    browser.click("#keys button");
+    browser.wait_text("#result", "100 matches among the first 200 keys");
+    let expected: Vec<String> = (0..120).map(|number| format!("shops/{number:03}/Menü & prices")).collect();
+    assert_eq!(keys_of_all_pages(&browser, api), expected);
+    browser.type_text("#prefix", "shops/01");
+    browser.click("#keys button");
+    browser.wait_text("#result", "10 matches among 20 keys");
+    check_layout_and_screenshot(&browser, "search");
+    browser.click(".keys a");
+    browser.wait_text("#key h1", "shops/010/Menü & prices");
+    assert_eq!(browser.take_console_log(), [""; 0]);
+}

@@ -90,6 +90,7 @@ fn http_reads(event_id: &str) -> Vec<(&'static str, Vec<u8>)> {
         ),
         ("export", get("/v1/export", "*/*")),
         ("dashboard's listing", get("/dashboard/keys?prefix=large/", "*/*")),
+        ("dashboard's search", get("/dashboard/keys?search=large/", "*/*")),
         ("dashboard's key", get("/dashboard/key?key=texts", "*/*")),
     ]
 }

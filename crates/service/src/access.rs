@@ -203,6 +203,19 @@ impl Access {
             .forbidden(&format!("{allowed_description}, as set by --{verb} of `mangrove token new`"), verb))
     }
 
+    /// Returns sorted, disjoint prefixes that cover the keys under `prefix` that the client may read. Fails if there
+    /// are no such keys.
+    pub fn readable_prefixes(&self, prefix: &[u8]) -> Result<Vec<Vec<u8>>, AccessError> {
+        let Err(error) = self.check_prefix(Permission::Read, prefix) else {
+            return Ok(vec![prefix.to_vec()]);
+        };
+        let mut prefixes = self.prefixes(Permission::Read).to_vec();
+        prefixes.retain(|allowed| allowed.starts_with(prefix));
+        prefixes.sort();
+        prefixes.dedup_by(|later, earlier| later.starts_with(earlier));
+        if prefixes.is_empty() { Err(error) } else { Ok(prefixes) }
+    }
+
     /// Checks that the client may read or write at least some keys.
     pub fn check_has_any_key_permission(&self) -> Result<(), AccessError> {
         self.check_authenticated()?;

@@ -22,27 +22,49 @@ const HEX_PREVIEW_BYTES: usize = 256;
 pub(super) fn render_listing(page: &ListPage, prefix: &[u8], now_ms: u64) -> Markup {
     html! {
         section #keys {
-            h1 { "Keys" }
-            form role="search" {
-                label for="prefix" { "Prefix" }
-                input #prefix name="prefix" value=(String::from_utf8_lossy(prefix)) autocomplete="off" spellcheck="false" maxlength="1024";
-                button { "Show" }
-            }
-            (render_breadcrumbs(prefix))
+            (render_heading(prefix, ""))
             @if page.rows.is_empty() { p.quiet { "No keys have this prefix." } }
-            div.scrolls {
-                table.keys {
-                    thead { tr { th { "key" } th.number { "size" } th { "type" } th { "written" } } }
-                    tbody { @for row in &page.rows { (render_row(row, prefix, now_ms)) } }
-                }
-            }
+            (render_table(&page.rows, prefix, now_ms))
             @if let Some(next) = &page.next_page_key {
-                p { a rel="next" href={ "/dashboard/keys?prefix=" (format::percent_encode(prefix)) "&start=" (next.to_percent()) } { "Next page" } }
+                p.more { a rel="next" href={ "/dashboard/keys?prefix=" (format::percent_encode(prefix)) "&start=" (next.to_percent()) } { "Next page" } }
             }
         }
         section #new {
             h2 { "Write a key" }
             (render_write_form(WriteTarget::NewKey { prefix }, None, &WritePrecondition::default()))
+        }
+    }
+}
+
+/// Renders the title, the search form and the path of a list of keys.
+pub(super) fn render_heading(prefix: &[u8], search_text: &str) -> Markup {
+    html! {
+        h1 { "Keys" }
+        form role="search" {
+            (render_search_field("prefix", "Prefix", &String::from_utf8_lossy(prefix)))
+            (render_search_field("search", "Name contains", search_text))
+            button { "Show" }
+        }
+        (render_breadcrumbs(prefix))
+    }
+}
+
+pub(super) fn render_search_field(name: &str, label: &str, value: &str) -> Markup {
+    html! {
+        label.field { (label) input id=(name) name=(name) value=(value) autocomplete="off" spellcheck="false" maxlength="1024"; }
+    }
+}
+
+/// Renders keys with their metadata. Their names omit the directory part of `prefix`.
+pub(super) fn render_table(rows: &[ListRow], prefix: &[u8], now_ms: u64) -> Markup {
+    html! {
+        @if !rows.is_empty() {
+            div.scrolls {
+                table.keys {
+                    thead { tr { th { "key" } th.number { "size" } th { "type" } th { "written" } } }
+                    tbody { @for row in rows { (render_row(row, prefix, now_ms)) } }
+                }
+            }
         }
     }
 }
@@ -77,7 +99,7 @@ fn render_row(row: &ListRow, prefix: &[u8], now_ms: u64) -> Markup {
         ListRow::CommonPrefix(directory) => html! {
             tr {
                 th scope="row" colspan="4" {
-                    a href={ "/dashboard/keys?prefix=" (directory.to_percent()) } { bdi { (last_segment(directory.as_bytes())) } }
+                    a href={ "/dashboard/keys?prefix=" (directory.to_percent()) } { bdi { (relative_key(directory, prefix)) } }
                 }
             }
         },

@@ -10,6 +10,7 @@
 //! | `bundles` | the agents of bundles |
 //! | `differences` | the comparison of this node with another member |
 //! | `keys` | the key browser and editor |
+//! | `search` | the search by key name |
 //! | `collections` | the tables of hashes and sets |
 //! | `sign_in` | the sign-in form, for nodes that require access tokens |
 //! | `format` | formatting of numbers, times and keys |
@@ -33,6 +34,7 @@ mod keys;
 mod members;
 mod overview;
 mod roster;
+mod search;
 mod sign_in;
 mod summary;
 
@@ -50,15 +52,17 @@ use futures_util::future::select;
 use futures_util::stream::unfold;
 use futures_util::{FutureExt, StreamExt};
 use maud::{DOCTYPE, Markup, html};
-use model::{KEY_BYTES_MAX, Key, SiblingSelection};
+use model::{Key, SiblingSelection};
 use service::{
-    Access, AccessError, ListRequest, NodeView, ReadOptions, RosterRequest, Service, ServiceHandle,
+    Access, AccessError, ListPage, ListRequest, ListRow, NodeView, ReadOptions, RosterRequest, Service,
+    ServiceHandle,
 };
 
 use self::overview::{OverviewData, render_overview};
 pub(crate) use self::sign_in::{handle_unauthenticated, sign_in, sign_in_page};
 use crate::access::redact_problem;
 use crate::app::App;
+use crate::list::check_key_length;
 use crate::middleware::AdmittedRequest;
 use crate::problem::{Problem, ProblemKind};
 use crate::routes::route_not_found;
@@ -200,21 +204,31 @@ async fn followers_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access
 }
 
 async fn keys_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
-    let mut query = Query::parse(parts.uri.query(), &["prefix", "start"])?;
-    let (prefix, start) = (query.take("prefix").unwrap_or_default(), query.take("start"));
-    if prefix.len() > KEY_BYTES_MAX || start.as_ref().is_some_and(|start| start.len() > KEY_BYTES_MAX) {
-        let detail = format!("A key or prefix is limited to {KEY_BYTES_MAX} bytes.");
-        return Err(Problem::new(ProblemKind::BadParameter, detail));
+    let mut query = Query::parse(parts.uri.query(), &["prefix", "start", "search"])?;
+    let mut take = |name| check_key_length(name, query.take(name));
+    let prefix = take("prefix")?.unwrap_or_default();
+    let range = KeyRange { prefix: prefix.clone(), start: take("start")?, end: None };
+    if let Some(text) = take("search")?.filter(|text| !text.is_empty()) {
+        let text = String::from_utf8_lossy(&text);
+        let page = search::search(&app.service, access, &range, &text).await?;
+        return Ok(("Keys".to_owned(), search::render_page(&page, &range, &text, now_ms())));
     }
-    let request = ListRequest {
-        range: KeyRange { prefix: prefix.clone(), start, end: None },
-        reverse: false,
-        delimiter: b"/".to_vec(),
-        // Lists the metadata of each value, without the value itself.
-        show: Show::Heads,
-        limit: keys::KEYS_PER_PAGE,
+    let readable_prefixes = access.readable_prefixes(&prefix)?;
+    let page = if readable_prefixes.contains(&prefix) {
+        let request = ListRequest {
+            range,
+            reverse: false,
+            delimiter: b"/".to_vec(),
+            // Lists the metadata of each value, without the value itself.
+            show: Show::Heads,
+            limit: keys::KEYS_PER_PAGE,
+        };
+        app.service.list(access, request).await?
+    } else {
+        // The client may read only parts of this folder, so the page links to those.
+        let folders = readable_prefixes.into_iter().filter_map(|prefix| Key::new(prefix).ok());
+        ListPage { rows: folders.map(ListRow::CommonPrefix).collect(), ..ListPage::default() }
     };
-    let page = app.service.list(access, request).await?;
     Ok(("Keys".to_owned(), keys::render_listing(&page, &prefix, now_ms())))
 }
 

@@ -1,6 +1,6 @@
 //! Tests the dashboard's pages, including their content security policy and the escaping of keys and values.
 
-use test_support::fake::sample_fleet_view;
+use test_support::fake::{InjectedFailure, sample_fleet_view};
 use test_support::router::TestApi;
 
 const XSS_PAYLOAD: &str = "\"'><script>alert(1)</script><img src=x onerror=alert(1)>";
@@ -65,6 +65,7 @@ async fn escapes_keys_values_and_content_types() {
     for path in [
         "/dashboard/keys".to_owned(),
         format!("/dashboard/keys?prefix={key}"),
+        format!("/dashboard/keys?search={key}"),
         format!("/dashboard/key?key={key}"),
         format!("/dashboard/differences?peer={key}"),
         "/dashboard/differences?peer=b".to_owned(),
@@ -175,4 +176,17 @@ async fn follower_shows_its_upstream_instead_of_the_members() {
     assert_eq!(differences.status, 409);
     assert!(differences.text().contains("Open the dashboard of a member."));
     assert_eq!(api.get("/dashboard/key?key=a").await.status, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_search_stops_and_can_be_continued() {
+    let api = TestApi::new();
+    for number in 0..3_000 {
+        api.fake.add_sibling(format!("k{number:04}").as_bytes(), b"", None);
+    }
+    api.fake.state.lock().unwrap().failure = Some(InjectedFailure::Delay(std::time::Duration::from_secs(2)));
+    let page = api.get("/dashboard/keys?search=2999").await.text();
+    assert!(page.contains("0 matches among the first 2,048 keys") && page.contains("start=k2048"), "{page}");
+    let page = api.get("/dashboard/keys?search=2999&start=k2048").await.text();
+    assert!(page.contains(">k2999<") && !page.contains("Continue"), "{page}");
 }

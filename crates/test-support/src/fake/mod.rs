@@ -95,6 +95,8 @@ pub enum InjectedFailure {
     Error(ServiceError),
     Panic,
     Hang,
+    /// Each call succeeds after this time.
+    Delay(Duration),
 }
 
 impl FakeService {
@@ -134,6 +136,10 @@ impl FakeService {
             None => Ok(()),
             Some(InjectedFailure::Error(error)) => Err(error),
             Some(InjectedFailure::Panic) => panic!("injected panic"),
+            Some(InjectedFailure::Delay(delay)) => {
+                tokio::time::sleep(delay).await;
+                Ok(())
+            }
             Some(InjectedFailure::Hang) => {
                 tokio::time::sleep(Duration::from_secs(60)).await;
                 Ok(())
