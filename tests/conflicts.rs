@@ -101,6 +101,10 @@ fn wait_for_conflicts(cluster: &Cluster, keys: &[&str]) {
             let count = api.metric("mangrove_conflicted_keys") as usize;
             if count == keys.len() { Ok(()) } else { Err(count.to_string()) }
         });
+        let page = api.fetch("/dashboard/conflicts").unwrap().text();
+        let listed: Vec<&str> =
+            page.split('"').filter_map(|text| text.strip_prefix("/dashboard/key?key=")).collect();
+        assert_eq!(listed, keys);
     }
 }
 

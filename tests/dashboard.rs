@@ -407,3 +407,67 @@ fn search_finds_keys_in_all_folders() {
     browser.wait_text("#key h1", "shops/010/Menü & prices");
     assert_eq!(browser.take_console_log(), [""; 0]);
 }
+
+#[test]
+#[ignore = "needs Chromium: .ci/run browser"]
+fn conflicts_of_a_partition_are_counted_listed_and_resolved() {
+    let cluster = Cluster::start(2, FLAGS);
+    let (api, browser) = (cluster.api(0), Browser::start());
+    browser.open(api, "/");
+    assert_eq!(browser.text("#conflict-note"), "");
+    cluster.api(1).isolate("10m");
+    let keys: Vec<String> = (0..130).map(|number| format!("menu/{number:03}")).collect();
+    for key in &keys {
+        api.put(key, "fish");
+        cluster.api(1).put(key, "rice");
+    }
+    api.put("menu/agreed", "soup");
+    cluster.heal(1);
+    browser.wait_text("#conflict-note", "130 keys have conflicts");
+    check_layout_and_screenshot(&browser, "overview-conflicts");
+    browser.click("#conflict-note a");
+    browser.wait_text("#conflicts", "2 siblings");
+    let mut listed = keys_of_all_pages(&browser, api);
+    listed.sort();
+    assert_eq!(listed, keys);
+    browser.open(api, "/dashboard/conflicts?prefix=menu/00");
+    check_layout_and_screenshot(&browser, "conflicts");
+    browser.click(".keys a");
+    browser.wait_text("#key", "2 values were written concurrently");
+    browser.click(".write button");
+    browser.wait_text("#write", "Replace the value");
+    browser.open(api, "/dashboard/conflicts?prefix=menu/00");
+    browser.wait_text("#conflicts", "129 keys have conflicts");
+    assert_eq!(keys_of_all_pages(&browser, api), keys[1..10]);
+    assert_eq!(browser.take_console_log(), [""; 0]);
+}
+
+#[test]
+#[ignore = "needs Chromium: .ci/run browser"]
+fn lists_show_only_keys_that_the_token_may_read() {
+    let (cluster, secret) = start_with_access_tokens(1);
+    let (api, browser, admin_token) = (cluster.api(0), Browser::start(), operator_token(&secret));
+    let arguments = ["token", "new", "key-reader", "--read=c/d/", "--read=a/", "--read=a/b/"];
+    let access_token = run_cli_with_token(&admin_token, api, &arguments).expect_code(0).stdout_text();
+    let authorization = format!("Bearer {admin_token}");
+    for key in ["a/b/key", "b/key", "c/d/key", "c/key"].repeat(2) {
+        let target = format!("/v1/kv/{key}?add=true");
+        assert!(
+            api.send(Method::PUT, &target, &[("authorization", &authorization)], "").unwrap().is_success()
+        );
+    }
+    browser.open(api, "/");
+    browser.type_text("#token", access_token.trim());
+    browser.click("#sign-in button");
+    browser.wait_text("body", "You are signed in");
+    for (page, expected) in [
+        ("keys", &["a/", "c/d/"][..]),
+        ("keys?search=key", &["a/b/key", "c/d/key"]),
+        ("keys?search=key&start=b", &["c/d/key"]),
+        ("conflicts", &["a/b/key", "c/d/key"]),
+        ("conflicts?prefix=c", &["c/d/key"]),
+    ] {
+        browser.open(api, &format!("/dashboard/{page}"));
+        assert_eq!(keys_of_all_pages(&browser, api), expected, "{page}");
+    }
+}

@@ -95,6 +95,18 @@ pub trait DataService {
     /// Same as [`Self::get`].
     fn list(&self, request: ListRequest) -> impl Future<Output = Result<ListPage, ServiceError>> + Send;
 
+    /// Returns about `limit` keys that have more than one unexpired value and start with one of `prefixes`, in no
+    /// useful order. The first page has the cursor 0.
+    ///
+    /// # Errors
+    /// Same as [`Self::get`].
+    fn list_conflicts(
+        &self,
+        prefixes: Vec<Vec<u8>>,
+        cursor: u32,
+        limit: usize,
+    ) -> impl Future<Output = Result<ConflictPage, ServiceError>> + Send;
+
     /// Counts the live, unexpired keys in a range.
     ///
     /// # Errors
@@ -331,6 +343,14 @@ pub struct ScanPage {
     pub next_cursor: u64,
     /// The memory that is reserved for this response.
     pub memory: MemoryPermit,
+}
+
+/// One page of the keys that have more than one value. It may be empty even if more pages follow.
+#[derive(Debug, Default)]
+pub struct ConflictPage {
+    pub keys: Vec<(Key, ListItem)>,
+    /// `None` on the last page.
+    pub next_cursor: Option<u32>,
 }
 
 /// One row of a listing.

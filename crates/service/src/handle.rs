@@ -160,6 +160,18 @@ impl<S: Service> ServiceHandle<S> {
         self.service.list(request).await.map_err(|error| access.redact_error(error))
     }
 
+    /// Lists the conflicts under `prefix`, omitting the keys that the client may not read.
+    pub async fn list_conflicts(
+        &self,
+        access: &Access,
+        prefix: &[u8],
+        cursor: u32,
+        limit: usize,
+    ) -> Result<crate::ConflictPage, ServiceError> {
+        let prefixes = access.readable_prefixes(prefix)?;
+        self.service.list_conflicts(prefixes, cursor, limit).await.map_err(|error| access.redact_error(error))
+    }
+
     pub async fn count(&self, access: &Access, range: KeyRange) -> Result<u64, ServiceError> {
         access.check_prefix(Read, &range.prefix)?;
         self.service.count(range).await.map_err(|error| access.redact_error(error))
@@ -464,6 +476,11 @@ impl<S: Service> ServiceHandle<S> {
     pub fn member_pairs(&self, access: &Access) -> Result<Vec<PairView>, AccessError> {
         access.check_authenticated()?;
         Ok(self.service.member_pairs())
+    }
+
+    pub fn conflict_count(&self, access: &Access) -> Result<u64, AccessError> {
+        access.check_authenticated()?;
+        Ok(self.service.conflict_count())
     }
 
     pub async fn repairs(&self, access: &Access) -> Result<Repairs, AccessError> {

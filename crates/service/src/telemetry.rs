@@ -16,6 +16,9 @@ pub trait TelemetryService {
     /// empty in a cluster of more than 50 members.
     fn member_pairs(&self) -> Vec<PairView>;
 
+    /// Returns the number of keys that have more than one value on this node. This must be cheap.
+    fn conflict_count(&self) -> u64;
+
     /// Returns the running and recent repair sessions, even if the node is not ready.
     fn repairs(&self) -> impl Future<Output = Repairs> + Send;
 

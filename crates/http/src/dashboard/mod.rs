@@ -11,6 +11,7 @@
 //! | `differences` | the comparison of this node with another member |
 //! | `keys` | the key browser and editor |
 //! | `search` | the search by key name |
+//! | `conflicts` | the list of keys that have more than one value |
 //! | `collections` | the tables of hashes and sets |
 //! | `sign_in` | the sign-in form, for nodes that require access tokens |
 //! | `format` | formatting of numbers, times and keys |
@@ -25,6 +26,7 @@
 mod bundles;
 mod charts;
 mod collections;
+mod conflicts;
 mod differences;
 #[cfg(test)]
 pub(crate) mod fixtures;
@@ -98,6 +100,7 @@ pub(crate) async fn dashboard<S: Service>(
         "bundles" => (Tab::Bundles, bundles::page(app, parts, access).boxed()),
         "keys" => (Tab::Keys, keys_page(app, parts, access).boxed()),
         "key" => (Tab::Keys, key_page(app, parts, access).boxed()),
+        "conflicts" => (Tab::Conflicts, conflicts_page(app, parts, access).boxed()),
         name => return asset_response(name).ok_or_else(route_not_found),
     };
     // The page is rendered last, so that it is not held during a wait before it is charged to the memory budget.
@@ -136,6 +139,7 @@ async fn load_overview_data<S: Service>(
             .list_followers(access, &RosterRequest::default())
             .map(|roster| roster.counts)
             .unwrap_or_default(),
+        conflict_count: service.conflict_count(access)?,
         history: service.status_history(access)?,
         // A *drill* is a simulated partition: an operator isolates this node for a limited time.
         isolated_until_ms: service.drills(access)?.isolated_until_ms,
@@ -232,6 +236,18 @@ async fn keys_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> 
     Ok(("Keys".to_owned(), keys::render_listing(&page, &prefix, now_ms())))
 }
 
+async fn conflicts_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
+    let mut query = Query::parse(parts.uri.query(), &["prefix", "cursor"])?;
+    let prefix = check_key_length("prefix", query.take("prefix"))?.unwrap_or_default();
+    let cursor = query.take("cursor").map_or(Ok(0), |cursor| String::from_utf8_lossy(&cursor).parse());
+    let cursor = cursor.map_err(|_| {
+        Problem::new(ProblemKind::BadParameter, "'cursor' is invalid. Omit it to see the first page.")
+    })?;
+    let page = app.service.list_conflicts(access, &prefix, cursor, keys::KEYS_PER_PAGE).await?;
+    let total = app.service.conflict_count(access)?;
+    Ok(("Conflicts".to_owned(), conflicts::render_page(page, &prefix, total, now_ms())))
+}
+
 async fn key_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
     let key_bytes = Query::parse(parts.uri.query(), &["key"])?.take("key").unwrap_or_default();
     let key: Key = target::key_from_bytes(key_bytes)?;
@@ -258,15 +274,17 @@ enum Tab {
     Overview,
     Differences,
     Keys,
+    Conflicts,
     Followers,
     Bundles,
 }
 
 /// The navigation bar: each tab with its URL path and its label.
-const TABS: [(Tab, &str, &str); 5] = [
+const TABS: [(Tab, &str, &str); 6] = [
     (Tab::Overview, "/", "Overview"),
     (Tab::Differences, "/dashboard/differences", "Differences"),
     (Tab::Keys, "/dashboard/keys", "Keys"),
+    (Tab::Conflicts, "/dashboard/conflicts", "Conflicts"),
     (Tab::Followers, "/dashboard/followers", "Followers"),
     (Tab::Bundles, "/dashboard/bundles", "Bundles"),
 ];
@@ -307,9 +325,9 @@ fn render_layout<S: Service>(
     main: &Markup,
 ) -> Markup {
     let is_live = tab == Tab::Overview;
-    let tabs = TABS
-        .into_iter()
-        .filter(|(item, ..)| matches!(item, Tab::Overview | Tab::Keys) || !app.service.is_follower());
+    let tabs = TABS.into_iter().filter(|(item, ..)| {
+        matches!(item, Tab::Overview | Tab::Keys | Tab::Conflicts) || !app.service.is_follower()
+    });
     html! {
         (DOCTYPE)
         html lang="en" {

@@ -11,6 +11,7 @@ use maud::{Markup, html};
 use service::{ClusterView, GcBlockerView, PairView, SampleView};
 
 use super::charts::{render_rates, render_timeline};
+use super::conflicts;
 use super::followers::{render_fleet, render_upstream, summarize_follower};
 use super::format::{duration, format_bytes, format_count, pluralize, time_ago, utc_time};
 use super::members::{render_members, render_sync_matrix};
@@ -29,6 +30,7 @@ pub(super) struct OverviewData {
     pub repairs: Repairs,
     pub followers: FollowersView,
     pub roster: RosterCounts,
+    pub conflict_count: u64,
     pub history: Vec<SampleView>,
     /// If an operator has isolated this node on purpose (a *drill*), the time at which the isolation ends, in
     /// Unix milliseconds.
@@ -44,6 +46,7 @@ pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Marku
             section #verdict class=(summary.severity.css_class()) {
                 h1 { (summary.title) }
                 @for sentence in &summary.detail { p { (sentence) } }
+                (conflicts::render_note(data.conflict_count))
             }
             (render_upstream(follower))
             (render_node(view, now_ms))
@@ -58,6 +61,7 @@ pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Marku
             @if let Some(until) = data.isolated_until_ms {
                 p { strong { "A partition drill is isolating " (view.node.name) " from the other members until " (utc_time(until, now_ms)) "." } }
             }
+            (conflicts::render_note(data.conflict_count))
             (render_timeline(&data.history, summary.severity, now_ms))
         }
         @if !view.members.is_empty() {
@@ -281,6 +285,7 @@ mod tests {
                 repairs: repairs_view(Some(running_session())),
                 followers: FollowersView::default(),
                 roster: RosterCounts::default(),
+                conflict_count: 0,
                 history,
                 isolated_until_ms: None,
             };

@@ -106,6 +106,7 @@ async fn access_token_prefixes_apply_to_every_route() {
         ("GET", "/dashboard/keys?prefix=app/", 200),
         ("GET", "/dashboard/keys?prefix=etc", 403),
         ("GET", "/dashboard/keys?prefix=etc&search=a", 403),
+        ("GET", "/dashboard/conflicts?prefix=etc", 403),
         ("GET", "/dashboard/key?key=etc", 403),
         ("GET", "/dashboard/differences", 403),
         ("GET", "/v1/export?prefix=app/", 200),

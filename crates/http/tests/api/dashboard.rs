@@ -66,6 +66,7 @@ async fn escapes_keys_values_and_content_types() {
         "/dashboard/keys".to_owned(),
         format!("/dashboard/keys?prefix={key}"),
         format!("/dashboard/keys?search={key}"),
+        format!("/dashboard/conflicts?prefix={key}"),
         format!("/dashboard/key?key={key}"),
         format!("/dashboard/differences?peer={key}"),
         "/dashboard/differences?peer=b".to_owned(),

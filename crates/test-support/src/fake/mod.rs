@@ -321,6 +321,23 @@ impl DataService for FakeService {
         Ok(self.list_page(&request))
     }
 
+    async fn list_conflicts(
+        &self,
+        prefixes: Vec<Vec<u8>>,
+        _: u32,
+        _: usize,
+    ) -> Result<service::ConflictPage, ServiceError> {
+        self.start_call().await?;
+        let mut page = service::ConflictPage::default();
+        for (key, siblings) in &self.state.lock().unwrap().entries {
+            if siblings.len() > 1 && prefixes.iter().any(|prefix| key.starts_with(prefix)) {
+                let item = service::ListItem::from_winner(&siblings[0], siblings.len(), false);
+                page.keys.push((Key::new(key.clone()).unwrap(), item));
+            }
+        }
+        Ok(page)
+    }
+
     async fn count(&self, range: KeyRange) -> Result<u64, ServiceError> {
         self.start_call().await?;
         Ok(self.live_keys_in(&range).len() as u64)
@@ -493,6 +510,10 @@ impl AdminService for FakeService {
 }
 
 impl TelemetryService for FakeService {
+    fn conflict_count(&self) -> u64 {
+        self.state.lock().unwrap().entries.values().filter(|siblings| siblings.len() > 1).count() as u64
+    }
+
     async fn cluster_view(&self) -> ClusterView {
         let mut view = sample_cluster_view(self.state.lock().unwrap().entries.len() as u64);
         if self.forwarder.get().is_some() {

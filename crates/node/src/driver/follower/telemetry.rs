@@ -235,6 +235,10 @@ impl TelemetryService for FollowerNodeService {
         Vec::new()
     }
 
+    fn conflict_count(&self) -> u64 {
+        self.state.serving().map_or(0, |serving| serving.replica.store.conflict_count())
+    }
+
     async fn repairs(&self) -> Repairs {
         Repairs {
             node: self.state.name.clone(),

@@ -111,6 +111,15 @@ impl DataService for NodeService {
         listing::list(self.replica_for_read()?, request).await
     }
 
+    async fn list_conflicts(
+        &self,
+        prefixes: Vec<Vec<u8>>,
+        cursor: u32,
+        limit: usize,
+    ) -> Result<service::ConflictPage, ServiceError> {
+        listing::list_conflicts(self.replica_for_read()?, prefixes, cursor, limit).await
+    }
+
     async fn count(&self, range: KeyRange) -> Result<u64, ServiceError> {
         listing::count(|| self.replica_for_read(), range).await
     }

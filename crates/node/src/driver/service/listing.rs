@@ -7,7 +7,10 @@ use api::{KeyRange, RangeDeleted, Show};
 use gossip::clock::ExpiryClockReading;
 use gossip::requests::WriteOp;
 use model::{Hlc, Key, Preconditions, Value};
-use service::{ListItem, ListPage, ListRequest, ListRow, MemoryPermit, ScanPage, ServiceError, WriteOptions};
+use service::{
+    ConflictPage, ListItem, ListPage, ListRequest, ListRow, MemoryPermit, ScanPage, ServiceError,
+    WriteOptions,
+};
 use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow, StoreError};
 
 use super::responses::to_sibling_data;
@@ -23,6 +26,11 @@ const SCAN_PAGE_ROWS: usize = 512;
 const SCAN_PAGE_BYTES: usize = 4 << 20;
 /// A scan's cursor is a key's hash position without this many low bits, so that every client can parse it as a number.
 const SCAN_CURSOR_SHIFT: u32 = 12;
+/// A page of conflicts ends once it has read this many entries, or this many bytes of them.
+const CONFLICT_PAGE_ENTRIES: usize = 64 << 10;
+const CONFLICT_PAGE_BYTES: usize = 32 << 20;
+/// The size of each read for such a page.
+const CONFLICT_READ_BYTES: usize = 1 << 20;
 /// The number of keys deleted per page. A range delete waits for the disk once per page.
 const DELETE_PAGE_KEYS: usize = 1_024;
 /// How long a range delete may run. It then stops and returns the key at which to continue.
@@ -89,6 +97,59 @@ pub(crate) async fn scan(
         Ok(ScanPage { keys: keys.collect(), next_cursor: next_cursor.unwrap_or(0), memory })
     });
     page.await?.map_err(|error| to_service_error(&error))
+}
+
+/// Lists conflicts in the order of their hash positions. The cursor is the upper half of a hash position.
+pub(crate) async fn list_conflicts(
+    replica: Arc<Replica>,
+    prefixes: Vec<Vec<u8>>,
+    cursor: u32,
+    limit: usize,
+) -> Result<ConflictPage, ServiceError> {
+    let mut memory = None;
+    replica.read_memory.reserve_read(&mut memory, 2 * CONFLICT_READ_BYTES).await?;
+    let page = run_blocking(&replica, move |replica| {
+        let _memory = memory;
+        read_conflicts(replica, &prefixes, cursor, limit)
+    });
+    page.await?.map_err(|error| to_service_error(&error))
+}
+
+fn read_conflicts(
+    replica: &Replica,
+    prefixes: &[Vec<u8>],
+    mut cursor: u32,
+    limit: usize,
+) -> Result<ConflictPage, StoreError> {
+    let (store, time) = (&replica.store, replica.now_for_expiry());
+    let visibility = replica.visibility_at(time);
+    let (mut keys, mut entry_count, mut bytes, mut last_key) = (Vec::new(), 0, 0, None);
+    let mut next_range = store.next_conflict_range(u64::from(cursor) << u32::BITS);
+    while let Some((first, last)) = next_range.clone().map(std::ops::RangeInclusive::into_inner) {
+        let read = store.read_range(last_key.as_ref(), first, last, CONFLICT_READ_BYTES, SCAN_PAGE_ROWS)?;
+        for (key, stored) in read.rows {
+            let is_full =
+                keys.len() >= limit || entry_count >= CONFLICT_PAGE_ENTRIES || bytes >= CONFLICT_PAGE_BYTES;
+            // A page cannot end between two keys that have the same cursor.
+            let previous_cursor = std::mem::replace(&mut cursor, (key.token().0 >> u32::BITS) as u32);
+            if is_full && cursor != previous_cursor {
+                return Ok(ConflictPage { keys, next_cursor: Some(cursor) });
+            }
+            entry_count += 1;
+            bytes += stored.entry.estimated_size();
+            let is_listed =
+                !key.is_reserved() && prefixes.iter().any(|prefix| key.as_bytes().starts_with(prefix));
+            if is_listed && visibility.count(&stored.entry) > 1 {
+                let item = to_list_item(visibility.values(&stored.entry), time, Show::Heads);
+                keys.extend(item.map(|item| (key.clone(), item)));
+            }
+            last_key = Some(key);
+        }
+        if !read.has_more {
+            next_range = last.checked_add(1).and_then(|token| store.next_conflict_range(token));
+        }
+    }
+    Ok(ConflictPage { keys, next_cursor: None })
 }
 
 /// Counts the keys in a range. `replica_for_read` is called for each page, and fails if the node stops serving.

@@ -22,6 +22,10 @@ impl TelemetryService for NodeService {
         self.node_state.pair_views()
     }
 
+    fn conflict_count(&self) -> u64 {
+        self.node_state.member().map_or(0, |member| member.replica.store.conflict_count())
+    }
+
     fn repairs(&self) -> impl Future<Output = Repairs> + Send {
         std::future::ready(self.node_state.repairs_view())
     }
