@@ -58,7 +58,7 @@ impl<S: Sync> FromRequestParts<S> for KeyRequest {
             Method::PUT => (Permission::Write, &["key", "ttl", "add", "w", "timeout", "field", "element"]),
             Method::PATCH => (Permission::Write, &["key", "incr", "ttl", "w", "timeout"]),
             Method::DELETE => (Permission::Write, &["key", "w", "timeout", "field", "element"]),
-            _ => (Permission::Read, &["key", "siblings", "r", "timeout", "wait", "field", "element"]),
+            _ => (Permission::Read, &["key", "siblings", "r", "timeout", "wait", "field", "element", "raw"]),
         };
         let (key, query) = match parts.uri.path().strip_prefix("/v1/kv/") {
             Some(encoded_key) => {

@@ -56,6 +56,12 @@ pub(crate) fn parse_read_options(
         let detail = "'siblings' cannot be combined with 'field' or 'element'. Send only one of them.";
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
+    // Consul needs `raw` to return the bare value, which is the default here.
+    if query.take("raw").is_some() && siblings != SiblingSelection::Winner {
+        let detail =
+            "'raw' returns one value, so it cannot be combined with 'siblings'. Send only one of them.";
+        return Err(Problem::new(ProblemKind::BadParameter, detail));
+    }
     Ok(ReadOptions { siblings, part, r, timeout, context, trace })
 }
 

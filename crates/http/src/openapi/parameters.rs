@@ -244,12 +244,13 @@ pub(crate) fn put_params() -> [Parameter; 2] {
     ]
 }
 
-pub(crate) fn get_params() -> [Parameter; 2] {
+pub(crate) fn get_params() -> [Parameter; 3] {
     let description = "Wait until the value no longer matches `If-None-Match`, for at most this duration \
                        (up to 10 min). Cannot be combined with `siblings`.";
     [
         query("siblings", boolean(), "Return all siblings, the latest first."),
         query("wait", duration_schema(), description),
+        query("raw", string(), "Has no effect, and needs no value. Consul requires it for the bare value."),
     ]
 }
 

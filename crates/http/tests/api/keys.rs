@@ -249,3 +249,13 @@ async fn every_read_has_as_of_header() {
     }
     assert_eq!(api.put("/v1/kv/a", "w").await.header("mangrove-as-of"), None);
 }
+
+#[tokio::test]
+async fn raw_returns_the_bare_value() {
+    let api = TestApi::new();
+    api.put("/v1/kv/a", "value").await;
+    for target in ["/v1/kv/a?raw", "/v1/kv/a?raw=true", "/v1/kv/a?raw=1", "/v1/kv?key=a&raw"] {
+        assert_eq!(api.get(target).await.text(), "value", "{target}");
+    }
+    api.get("/v1/kv/a?raw&siblings=true").await.assert_problem(400, "bad-parameter");
+}

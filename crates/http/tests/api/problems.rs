@@ -89,8 +89,8 @@ async fn rejects_invalid_targets_without_storing() {
 async fn errors_list_known_parameters_and_allowed_methods() {
     let api = TestApi::new();
     for (target, expected_detail) in [
-        ("/v1/kv/a?x=1", "Known: siblings, r, timeout, wait, field, element."),
-        ("/v1/kv?key=a&x=1", "Known: key, siblings, r, timeout, wait, field, element."),
+        ("/v1/kv/a?x=1", "Known: siblings, r, timeout, wait, field, element, raw."),
+        ("/v1/kv?key=a&x=1", "Known: key, siblings, r, timeout, wait, field, element, raw."),
         ("/v1/kv?x=1", "Known: prefix, start, end, limit,"),
     ] {
         let document = api.get(target).await.assert_problem(400, "unknown-parameter");
