@@ -11,7 +11,7 @@ use std::sync::Arc;
 use api::{KeyRange, RangeDeleted, ResultView};
 use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version, header};
 use axum::response::Response;
 use bytes::Bytes;
 use model::{Dot, Key};
@@ -36,8 +36,15 @@ const MAJORITY: HeaderName = HeaderName::from_static(service::MAJORITY_HEADER);
 const DOT: HeaderName = HeaderName::from_static("mangrove-dot");
 
 /// The request headers that are forwarded unchanged.
-const REQUEST_HEADERS: [HeaderName; 6] =
-    [header::IF_MATCH, header::IF_NONE_MATCH, CONTEXT, header::CONTENT_TYPE, header::ACCEPT, TRACE_PARENT];
+const REQUEST_HEADERS: [HeaderName; 7] = [
+    header::IF_MATCH,
+    header::IF_NONE_MATCH,
+    CONTEXT,
+    header::CONTENT_TYPE,
+    header::ACCEPT,
+    header::VIA,
+    TRACE_PARENT,
+];
 
 /// The response headers that describe the connection to the seed (RFC 9110, 7.6.1), and are not relayed.
 const HOP_BY_HOP_HEADERS: [&str; 7] =
@@ -133,6 +140,9 @@ impl<'a, S: Service> Forwarding<'a, S> {
             let values = self.parts.headers.get_all(&name).iter();
             headers.extend(values.map(|value| (name.to_string(), Bytes::copy_from_slice(value.as_bytes()))));
         }
+        // A gateway appends itself to `Via`, and may use a pseudonym (RFC 9110, 7.6.3).
+        let via = if self.parts.version == Version::HTTP_10 { "1.0 mangrove" } else { "1.1 mangrove" };
+        headers.push((header::VIA.to_string(), via.into()));
         // If this node requires tokens, it has already rejected a malformed `Authorization` header.
         if let Ok(Some(access_token)) = extract_access_token(self.parts, self.app.options.https) {
             headers.push((header::AUTHORIZATION.to_string(), format!("Bearer {access_token}").into()));

@@ -92,6 +92,7 @@ async fn forwards_only_the_access_token_and_the_end_to_end_headers() {
             ("connection", "keep-alive"),
             ("expect", "100-continue"),
             ("x-other", "1"),
+            ("via", "1.0 proxy"),
         ];
         assert!(pair.follower.call("PUT", "/v1/kv/app/web/a", &headers, "1").await.status.is_success());
         let expected = [
@@ -102,6 +103,8 @@ async fn forwards_only_the_access_token_and_the_end_to_end_headers() {
             "if-none-match: \"y\"",
             "mangrove-hops: 1",
             &format!("traceparent: {trace}"),
+            "via: 1.0 proxy",
+            "via: 1.1 mangrove",
         ];
         assert_eq!(header_lines(&pair.take_requests()[0]), expected);
     }
