@@ -96,3 +96,15 @@ fn writes_without_a_context_token_name_their_dot_and_can_be_read_back() {
     assert!(response.unwrap().json()["dot"].as_str().and_then(model::Dot::parse).is_some());
     assert!(has_waited_in_full(started_at) || follower.fetch("/v1/kv/hash?field=0").unwrap().status == 404);
 }
+
+#[test]
+fn forwarded_read_above_the_size_limit_names_the_limit() {
+    let mut cluster = Cluster::start(1, &[MEMBER_FLAGS, &["--value-bytes-max", "16MiB"]].concat());
+    let follower = cluster.add_follower("f1", &[0], &[]);
+    cluster.nodes[follower].start_and_wait();
+    // JSON needs six bytes for each control character.
+    cluster.api(0).put("large?field=f", vec![1; 11 << 20]);
+    let response = cluster.api(follower).fetch("/v1/kv/large?r=all").unwrap();
+    assert_eq!(response.problem_type().as_deref(), Some("answer-too-large"));
+    assert!(response.text().contains("Send the request to a member"), "{}", response.text());
+}

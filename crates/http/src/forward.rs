@@ -123,11 +123,16 @@ impl<'a, S: Service> Forwarding<'a, S> {
             body,
         };
         self.forwarder.forward(request).await.map_err(|error| match error {
-            // The reason can contain the URL of the seed, which only admins may see.
-            ServiceError::Timeout { .. } if !is_admin => {
-                let reason = "this follower forwarded the request, but received no response".to_owned();
-                ServiceError::Timeout { reason }.into()
-            }
+ServiceError::Timeout { mut reason } => {
+// The reason can contain the URL of the seed, which only admins may see.
+if !is_admin { reason = "this follower forwarded the request, but received no response".into(); }
+match self.parts.method.is_safe() {
+true => Problem::retryable(ProblemKind::Timeout, service::to_sentence(&reason) + " Try again."),
+false => ServiceError::Timeout { reason }.into(),
+}
+}
+ServiceError::ResponseTooLarge { limit_bytes } => Problem::new(ProblemKind::ResponseTooLarge,
+format!("A follower forwards at most {limit_bytes} bytes of a response. Send the request to a member.")),
             error => error.into(),
         })
     }

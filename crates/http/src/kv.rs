@@ -507,7 +507,14 @@ pub(crate) mod spec {
                 params::if_match_for_read(),
             ])
             .response(StatusCode::NOT_MODIFIED, "The client already has the latest version.", &headers, [])
-            .problems(&[COMMON_PROBLEMS, KEY_PROBLEMS, FORWARDING_PROBLEMS, QUORUM_PROBLEMS, READ_PROBLEMS])
+            .problems(&[
+                COMMON_PROBLEMS,
+                KEY_PROBLEMS,
+                FORWARDING_PROBLEMS,
+                QUORUM_PROBLEMS,
+                READ_PROBLEMS,
+                &[ResponseTooLarge],
+            ])
     }
 
     fn get() -> OperationSpec {

@@ -672,9 +672,10 @@ kinds! {
     /// A JSON body exceeds 4 KiB, a batch exceeds 32 MiB or 10,000 operations, or an import exceeds 72 MiB.
     BodyTooLarge PAYLOAD_TOO_LARGE "body-too-large" "The body is too large" NOT_STORED
         "Split it into several requests.";
-    /// This read would bring the total size of the values read in its batch above 16 MiB.
+    /// This read would bring the total size of the values read in its batch above 16 MiB, or a follower has
+    /// forwarded it and the response exceeds 64 MiB.
     ResponseTooLarge PAYLOAD_TOO_LARGE "answer-too-large" "The response would be too large" NOT_STORED
-        "Read this key in another batch, or in a separate request.";
+        "Read this key in another batch, or in a separate request. If a follower has forwarded the read, ask a member.";
     /// The path and query together exceed 16 KiB.
     UriTooLong URI_TOO_LONG "uri-too-long" "The path and query are too long" NOT_STORED
         "Shorten them.";

@@ -17,7 +17,7 @@ use service::{
 use tokio::sync::Semaphore;
 
 use super::seed_client::SeedClient;
-use super::seeds::{Seeds, SendError, reports_cut_off};
+use super::seeds::{RESPONSE_BYTES_MAX, Seeds, SendError, reports_cut_off};
 use super::state::{FollowerState, Serving};
 use crate::driver::memory_pool::MemoryPool;
 use crate::driver::service::listing;
@@ -74,6 +74,7 @@ impl SeedForwarder {
         requires_majority: bool,
     ) -> Result<Option<ForwardedResponse>, ServiceError> {
         let (seeds, mut failures) = (&self.seeds, Vec::new());
+        let is_read = matches!(request.method.as_str(), "GET" | "HEAD");
         let candidates = seeds.urls.iter().enumerate().cycle().skip(seeds.start_request());
         for (index, seed) in candidates.take(seeds.urls.len().min(ATTEMPTS_MAX)) {
             let result = match seeds.verify(index).await {
@@ -86,7 +87,7 @@ impl SeedForwarder {
                 Err(error) => Err(error),
             };
             let is_healthy = |response: &ForwardedResponse| response.status < 500 && response.status != 421;
-            let has_worked = matches!(result, Err(SendError::NoMemory))
+            let has_worked = matches!(result, Err(SendError::NoMemory | SendError::TooLarge))
                 || result.as_ref().is_ok_and(|response| response.iter().all(is_healthy));
             seeds.record_result(index, has_worked);
             match result {
@@ -96,16 +97,20 @@ impl SeedForwarder {
                     None => return Ok(response),
                 },
                 Err(SendError::Unsent(cause)) => failures.push(format!("{seed}: {cause}")),
-                Err(SendError::NoMemory) if request.method == "GET" => return Err(ServiceError::Overloaded),
-                Err(SendError::NoMemory) => {
+                Err(SendError::NoMemory) if is_read => return Err(ServiceError::Overloaded),
+                Err(SendError::TooLarge) if is_read => {
+                    return Err(ServiceError::ResponseTooLarge { limit_bytes: RESPONSE_BYTES_MAX });
+                }
+                // Only a timeout tells clients that the outcome of a write is unknown.
+                Err(SendError::NoMemory | SendError::TooLarge) => {
                     let reason = "this follower forwarded the request, but has no memory for the response; a \
                                   write may have been stored";
                     return Err(ServiceError::Timeout { reason: reason.into() });
                 }
                 Err(SendError::OutcomeUnknown(cause)) => {
+                    let outcome = if is_read { "" } else { "; a write may have been stored" };
                     let reason = format!(
-                        "this follower forwarded the request, but received no complete response ({cause}); a write \
-                         may have been stored"
+                        "this follower forwarded the request, but received no complete response ({cause}){outcome}"
                     );
                     return Err(ServiceError::Timeout { reason });
                 }

@@ -23,7 +23,7 @@ use crate::driver::memory_pool::{MemoryPool, attach_permit};
 
 /// A member may wait this long for a quorum before it responds.
 const RESPONSE_TIMEOUT: Duration = service::TIMEOUT_MAX.saturating_add(Duration::from_secs(5));
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
+pub(super) const RESPONSE_BYTES_MAX: usize = 64 << 20;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// New requests go to the next seed once the current one has left a request unanswered for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
@@ -50,6 +50,8 @@ pub(super) enum SendError {
     OutcomeUnknown(String),
     /// The seed has responded, but the follower has no memory for the response.
     NoMemory,
+    /// The response exceeds `RESPONSE_BYTES_MAX`.
+    TooLarge,
 }
 
 impl From<HttpError> for SendError {
@@ -231,7 +233,9 @@ impl Seeds {
             Ok(Err(SendError::Unsent(cause) | SendError::OutcomeUnknown(cause))) => {
                 Err(SendError::Unsent(cause))
             }
-            Ok(Err(SendError::NoMemory)) => Err(SendError::Unsent("its response is too large".into())),
+            Ok(Err(SendError::NoMemory | SendError::TooLarge)) => {
+                Err(SendError::Unsent("its response is too large".into()))
+            }
             Err(_) => Err(SendError::Unsent("it did not respond in time".into())),
         }
     }
@@ -252,7 +256,10 @@ impl Seeds {
         let mut response = response.inspect_err(|_| self.client.handle_failure())?;
         // A node declares the length of every response that a follower forwards.
         let length = response.headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
-        let length = length.filter(|_| request.method != "HEAD").unwrap_or(0).min(RESPONSE_BYTES_MAX);
+        let length = length.filter(|_| request.method != "HEAD").unwrap_or(0);
+        if length > RESPONSE_BYTES_MAX {
+            return Err(SendError::TooLarge);
+        }
         let mut memory = None;
         if !self.memory.try_reserve_read(&mut memory, length) {
             self.memory.reserve_read(&mut memory, length).await.map_err(|_| SendError::NoMemory)?;
@@ -260,7 +267,7 @@ impl Seeds {
         let mut body = Vec::with_capacity(length);
         while let Some(chunk) = response.chunk().await? {
             if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
-                return Err(SendError::OutcomeUnknown("the response is too large; ask a member".into()));
+                return Err(SendError::TooLarge);
             }
             body.extend_from_slice(&chunk);
         }
