@@ -300,3 +300,19 @@ fn promtool_accepts_metrics_rules_and_queries() {
         run(check.stdin(fs::File::open(&metrics_file).unwrap()), WAIT_TIMEOUT).expect_code(0).stdout_text();
     assert_eq!(findings, "", "promtool reported problems");
 }
+
+#[test]
+fn members_and_followers_count_the_bytes_that_compression_saves() {
+    let mut cluster = Cluster::start(1, &["--followers-max", "2"]);
+    cluster.api(0).put("text", "compressible ".repeat(10_000));
+    for (setting, expected) in [("on", 120_000.0..f64::MAX), ("off", 0.0..1.0)] {
+        let flags = ["--repair-compression", setting];
+        cluster.add_node(&format!("member-{setting}"), &flags).start_and_wait();
+        let follower = cluster.add_follower(&format!("follower-{setting}"), &[0], &flags);
+        cluster.nodes[follower].start_and_wait();
+        for node in &cluster.nodes[follower - 1..] {
+            let saved_bytes = node.api().metric("mangrove_compression_saved_bytes_total");
+            assert!(expected.contains(&saved_bytes), "{}: {saved_bytes}", node.name);
+        }
+    }
+}

@@ -48,6 +48,8 @@ counters! {
     frames_out,
     /// Bytes of frames written, after compression.
     bytes_out,
+    /// Bytes by which compression has shortened the frames received.
+    bytes_in_saved,
     /// Frames rejected because a peer's send queue was full.
     queue_full,
     /// Queued frames that were dropped because the connection closed, the peer was unreachable, or the peer

@@ -32,6 +32,8 @@ const ROOM_PAUSE: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TrafficCounters {
     pub bytes_received: u64,
+    /// The number of bytes by which compression has reduced `bytes_received`.
+    pub bytes_saved: u64,
     pub bytes_sent: u64,
     pub entries_received: u64,
     pub sessions_completed: u64,
@@ -159,7 +161,10 @@ impl Link {
         self.last_heard_at = cx.now;
         self.received_bytes += bytes.len() as u64;
         self.reader.push(bytes);
+        let mut counted_savings = self.reader.saved_bytes();
         while let Some(frame) = self.reader.next_upstream_frame(ENTRIES_BYTES_MAX)? {
+            cx.counters.bytes_saved += self.reader.saved_bytes() - counted_savings;
+            counted_savings = self.reader.saved_bytes();
             match frame {
                 UpstreamFrame::Entries { bounds, entries } => self.handle_entries(bounds, entries, cx)?,
                 UpstreamFrame::Control(control) => self.handle_control(control, cx)?,

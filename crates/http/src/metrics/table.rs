@@ -211,6 +211,9 @@ table! {
             "Bytes of frames written to other members.";
         PEER_BYTES_RECEIVED Counter "mangrove_peer_received_bytes_total" []
             "Bytes of frames received from other members.";
+        COMPRESSION_SAVED_BYTES Counter "mangrove_compression_saved_bytes_total" []
+            "Bytes that compression has saved in the data received from other members, or from a follower's \
+             upstreams.";
         PEER_DIAL_FAILURES Counter "mangrove_peer_dial_failures_total" []
             "Attempts to connect to a member that failed.";
         PEER_FRAMES_DROPPED Counter "mangrove_peer_frames_dropped_total" ["reason"]

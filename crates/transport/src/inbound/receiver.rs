@@ -137,7 +137,8 @@ async fn read_frames(
                 return reason;
             }
         };
-        increment_by(&shared.counters.bytes_in, frame.len());
+        let wire_bytes = frame.len();
+        increment_by(&shared.counters.bytes_in, wire_bytes);
         // The inbox limits the memory of received frames, so it must see their full size.
         let decompressed =
             if is_compressed(&frame) { decompress(&frame, shared.limits.frame_bytes_max) } else { Ok(frame) };
@@ -149,6 +150,7 @@ async fn read_frames(
                 return DisconnectReason::BadInput;
             }
         };
+        increment_by(&shared.counters.bytes_in_saved, frame.len().saturating_sub(wire_bytes));
         increment(&shared.counters.frames_in);
         if let Err(InboxClosed) = shared.event_sender.send_frame(link.peer, link.incarnation, frame).await {
             return DisconnectReason::ShuttingDown;

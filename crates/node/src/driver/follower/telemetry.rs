@@ -271,6 +271,8 @@ impl TelemetryService for FollowerNodeService {
         let warnings = self.state.warnings_with_causes();
         let series = warnings.iter().map(|(warning, cause)| ([warning.kind.as_str(), *cause], true));
         encoder.write_series(&http_api::metric::FOLLOWER_WARNING, series);
+        encoder
+            .write_value(&http_api::metric::COMPRESSION_SAVED_BYTES, self.state.status().traffic.bytes_saved);
         let replica = self.state.serving().map(|serving| serving.replica);
         let FollowerState { metrics, supervisor, tracer, .. } = &*self.state;
         metrics.encode(encoder, supervisor, replica.as_deref(), tracer.as_deref()).await;
