@@ -213,6 +213,27 @@ fn nearly_full_disk_rejects_puts_but_accepts_deletes_and_repair() {
     cluster.wait_equal_roots();
 }
 
+#[test]
+#[ignore = "large: .ci/run large runs it"]
+fn refill_that_stalls_on_a_full_disk_names_the_disk() {
+    let Some(disk) = SmallDisk::with_size(60) else {
+        return println!("SKIPPED: cannot mount a small disk here");
+    };
+    let mut cluster = Cluster::start(1, FAST_REPAIR);
+    for number in 0..80 {
+        cluster.api(0).put(&format!("k/{number}"), random_bytes(number, 1_000_000));
+    }
+    let node = cluster.add_node("n2", &["--disk-kept-free", "25MiB"]);
+    node.data_dir = disk.path().join("n2");
+    node.start();
+    wait_until("/readyz names the disk", WAIT_TIMEOUT, || match node.api().fetch("/readyz")? {
+        response if response.status == 503 && response.text().contains("disk is nearly full") => Ok(()),
+        response => Err(response.text()),
+    });
+    disk.grow(600);
+    node.wait_ready();
+}
+
 /// Starts a single node on a disk of `mib` MiB. Returns `None` if no disk can be mounted.
 fn node_on_small_disk(mib: u32, flags: &[&str]) -> Option<(Cluster, SmallDisk)> {
     let Some(disk) = SmallDisk::with_size(mib) else {

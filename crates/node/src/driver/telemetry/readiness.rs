@@ -59,7 +59,10 @@ impl NodeState {
                 Some("starting: waiting up to 2 s for the first response from another member".into())
             }
             ServingState::Behind => {
-                let behind_reason = describe_behind(&status, self.damage.unresolved_description());
+                let mut behind_reason = describe_behind(&status, self.damage.unresolved_description());
+                if self.full_disk_warning().is_some() {
+                    behind_reason += ". This node's disk is nearly full, so it cannot store the missing values; free up space or enlarge the disk";
+                }
                 Some(match self.isolation() {
                     Some(isolation) => {
                         format!("{behind_reason}. This node is isolated: {}", isolation.reason)
