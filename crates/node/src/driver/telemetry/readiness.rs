@@ -88,6 +88,8 @@ fn leave_message(status: &Status) -> String {
 /// describes the node's damaged records, if any.
 fn describe_behind(status: &Status, damage: Option<String>) -> String {
     let cause_text = match (status.gc.behind_reason, damage) {
+        // Only the placeholder status, which precedes the protocol's first one, has no members.
+        (None, _) if status.members.is_empty() => return "starting".to_owned(),
         (None | Some(BehindReason::Joined), _) => "behind (newly joined)".to_owned(),
         (Some(BehindReason::LostRecords), Some(damage)) => {
             format!("behind ({}: {damage})", BehindReason::LostRecords)
@@ -236,6 +238,14 @@ pub(crate) fn pending_quarantine_note(status: &Status) -> String {
 mod tests {
     use super::*;
     use crate::driver::state::test_status;
+
+    #[test]
+    fn restarted_member_is_not_called_newly_joined() {
+        let mut status = test_status();
+        assert_eq!(describe_behind(&status, None), "starting");
+        status.gc.behind_reason = Some(BehindReason::Joined);
+        assert!(describe_behind(&status, None).starts_with("behind (newly joined)"));
+    }
 
     #[test]
     fn removal_message_warns_until_quarantine_is_complete() {
