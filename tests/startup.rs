@@ -178,3 +178,33 @@ fn idle_node_returns_freed_memory_to_the_system() {
     drop(uploads);
     wait_for_growth("the node returns their memory", |growth| growth <= UPLOADS / 2);
 }
+
+#[test]
+fn directory_of_a_newer_version_is_not_called_damaged() {
+    let mut cluster = Cluster::start(1, &["--followers-max", "1"]);
+    cluster.api(0).put("key", "value");
+    let follower = cluster.add_follower("f1", &[0], &[]);
+    cluster.nodes[follower].start_and_wait();
+    for (node, file) in cluster.nodes.iter_mut().zip(["member", "follower"]) {
+        node.stop();
+        let path = node.data_dir.join(file);
+        let original = std::fs::read(&path).unwrap();
+        storage::small_file::save(&path, 200, &[200]).unwrap();
+        let mut outputs = vec![run(&mut node.command(), WAIT_TIMEOUT).expect_code(2)];
+        if file == "member" {
+            outputs.push(
+                run(mangrove().arg("convert").arg(&node.data_dir).args(["sled", "--compact"]), WAIT_TIMEOUT)
+                    .expect_code(1),
+            );
+        }
+        for message in outputs.into_iter().map(|output| output.stderr) {
+            assert!(
+                message.contains("newer version of Mangrove") && !message.contains("damaged"),
+                "{message}"
+            );
+        }
+        std::fs::write(&path, original).unwrap();
+        node.start_and_wait();
+        assert_eq!(node.api().get_text("key").as_deref(), Some("value"));
+    }
+}

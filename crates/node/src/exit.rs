@@ -91,6 +91,18 @@ pub enum FatalError {
         reason: String,
     },
 
+    /// A newer release has written the data directory. Nothing was changed.
+    #[error(
+        "the data directory {} was written by a newer version of Mangrove ({reason}). Nothing was changed: start \
+         the newer version again, or see \"Downgrading\" in docs/upgrades.md",
+        path.display()
+    )]
+    NewerFormat {
+        path: PathBuf,
+        /// The format versions of the directory and of this binary.
+        reason: String,
+    },
+
     /// The `require_data` setting is on, but the data directory does not contain a member's store. Nothing
     /// was changed.
     #[error(

@@ -87,7 +87,7 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
             target_engine.name()
         ));
     }
-    upgrade_member_file(&dir).map_err(|error| CliError::Failed(error.to_string()))?;
+    upgrade_member_file(&dir).map_err(CliError::Failed)?;
     let options = EngineOptions { cache_bytes: Settings::default().cache_memory, ..EngineOptions::default() };
     // `copied_fraction` is a fixed-point fraction that runs from 0 to 2^32.
     let (progress_total, is_quiet) = (1 << 32, false);

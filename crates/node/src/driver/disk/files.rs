@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use gossip::meta::Meta;
+use gossip::meta::{Meta, MetaError};
 use gossip::policy::reopen::PROBE_INTERVAL;
 use model::{ClusterId, Entry, Key, NodeId};
 use storage::small_file::{self, SmallFileError, ignore_not_found, sync_dir};
@@ -34,16 +34,24 @@ pub struct DamagedFileError {
 ///
 /// # Errors
 /// Returns an error if the file cannot be read or written, or has a newer format.
-pub(crate) fn upgrade_member_file(dir: &DataDir) -> Result<(), SmallFileError> {
+pub(crate) fn upgrade_member_file(dir: &DataDir) -> Result<(), String> {
     let path = dir.file_path(MEMBER_FILE);
-    let Some(saved) = small_file::load(&path)?.filter(|saved| !Meta::has_current_version(&saved.bytes))
-    else {
-        return Ok(());
-    };
-    let reason = "this version of Mangrove cannot read its format";
-    let meta =
-        Meta::decode(&saved.bytes).map_err(|_| SmallFileError::Damaged { path: path.clone(), reason })?;
-    small_file::save(&path, FILE_VERSION, &meta.encode())
+    let saved = small_file::load(&path).map_err(|error| error.to_string())?;
+    let Some(saved) = saved.filter(|saved| !Meta::has_current_version(&saved.bytes)) else { return Ok(()) };
+    let bytes = decode_meta(dir, &saved.bytes).map_err(|error| error.to_string())?.encode();
+    small_file::save(&path, FILE_VERSION, &bytes).map_err(|error| error.to_string())
+}
+
+fn decode_meta(dir: &DataDir, bytes: &[u8]) -> Result<Meta, FatalError> {
+    let path = dir.path().to_owned();
+    Meta::decode(bytes).map_err(|error| match error {
+        // The file's checksum is valid, and this binary reads the formats of all earlier releases.
+        MetaError::UnsupportedVersion(_) => FatalError::NewerFormat { path, reason: error.to_string() },
+        MetaError::Corrupt(_) => {
+            let reason = format!("{} is damaged: {error}", path.join(MEMBER_FILE).display());
+            FatalError::DataDirCorrupt { path, reason }
+        }
+    })
 }
 
 /// The locked data directory and the files in it.
@@ -194,9 +202,7 @@ impl NodeFiles {
     pub fn load_meta(&self) -> Result<Option<Meta>, FatalError> {
         let path = self.dir.file_path(MEMBER_FILE);
         let saved = small_file::load(&path).map_err(|error| self.convert_read_error(error))?;
-        saved.map(|saved| Meta::decode(&saved.bytes)).transpose().map_err(|error| {
-            self.corrupt_dir_error(format!("{} is damaged: {error}", self.path().join(MEMBER_FILE).display()))
-        })
+        saved.map(|saved| decode_meta(&self.dir, &saved.bytes)).transpose()
     }
 
     /// Opens the clock, which resumes above the timestamp limit that is saved in the `clock` file.

@@ -156,7 +156,9 @@ impl FollowerDisk {
         let meta = match small_file::load(&files.dir().file_path(META_FILE)) {
             Ok(None) => return Ok(None),
             Ok(Some(saved)) if saved.version != FollowerMeta::VERSION => {
-                return Err(fatal(&"it was written by a newer version of Mangrove"));
+                let reason =
+                    format!("its format has version {}, not {}", saved.version, FollowerMeta::VERSION);
+                return Err(RecoveryError::Fatal(FatalError::NewerFormat { path: files.path(), reason }));
             }
             Ok(Some(saved)) => FollowerMeta::decode(&saved.bytes).map_err(RecoveryError::damaged)?,
             Err(error @ SmallFileError::Damaged { .. }) => return Err(RecoveryError::damaged(error)),
