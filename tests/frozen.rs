@@ -79,6 +79,7 @@ fn start_and_verify_release(release: &Release) -> Cluster {
         // store opened. The node would report such a loss as damage.
         assert_eq!(get_json("/v1/cluster")["damage"], Value::Null, "{}", node.name);
         assert_member_file_is_upgraded(&node.data_dir);
+        node.wait_log("upgraded the format of the data directory", 1);
         assert!(
             get_json(LIST_TARGET) == expected_json("list.json"),
             "{} lists different keys or values than the release",

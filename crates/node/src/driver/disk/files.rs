@@ -39,7 +39,20 @@ pub(crate) fn upgrade_member_file(dir: &DataDir) -> Result<(), String> {
     let saved = small_file::load(&path).map_err(|error| error.to_string())?;
     let Some(saved) = saved.filter(|saved| !Meta::has_current_version(&saved.bytes)) else { return Ok(()) };
     let bytes = decode_meta(dir, &saved.bytes).map_err(|error| error.to_string())?.encode();
-    small_file::save(&path, FILE_VERSION, &bytes).map_err(|error| error.to_string())
+    small_file::save(&path, FILE_VERSION, &bytes).map_err(|error| error.to_string())?;
+    log_format_change(saved.bytes.first().copied(), bytes.first().copied());
+    Ok(())
+}
+
+/// Logs that the format version, which is the first byte of the encoded metadata, has risen.
+fn log_format_change(from: Option<u8>, to: Option<u8>) {
+    if from.is_some() && from < to {
+        tracing::info!(
+            from,
+            to,
+            "upgraded the format of the data directory; a release that reads only the earlier format can no longer open it"
+        );
+    }
 }
 
 fn decode_meta(dir: &DataDir, bytes: &[u8]) -> Result<Meta, FatalError> {
@@ -70,8 +83,8 @@ fn decode_meta(dir: &DataDir, bytes: &[u8]) -> Result<Meta, FatalError> {
 #[derive(Debug)]
 pub struct NodeFiles {
     dir: DataDir,
-    /// Serializes writes to the `member` file.
-    save_lock: Mutex<()>,
+    /// Serializes writes to the `member` file, and holds the format version of the last one.
+    save_lock: Mutex<Option<u8>>,
     /// The writer of the quarantine file, which is opened on first use.
     quarantine: Mutex<Option<QuarantineWriter>>,
     /// Unset if the operator has disabled the reserve.
@@ -97,7 +110,7 @@ impl NodeFiles {
         })?;
         Ok(Self {
             dir,
-            save_lock: Mutex::new(()),
+            save_lock: Mutex::new(None),
             quarantine: Mutex::new(None),
             reserve: OnceLock::new(),
             retries_saves_until: None,
@@ -247,13 +260,18 @@ impl NodeFiles {
     /// # Errors
     /// Returns an error if the write fails. The previous metadata then remains on disk.
     pub fn try_save_meta(&self, meta: &Meta) -> Result<(), SmallFileError> {
-        let _guard = self.save_lock.lock();
-        let bytes = meta.encode();
+        let mut saved_version = self.save_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let (path, bytes) = (self.dir.file_path(MEMBER_FILE), meta.encode());
+        let previous_version =
+            saved_version.or_else(|| small_file::load(&path).ok()??.bytes.first().copied());
         // A failed save halts the protocol, and the disk may have filled up since the disk monitor last measured it.
         if let Some(reserve) = self.reserve.get() {
             reserve.make_space_for(bytes.len() as u64);
         }
-        small_file::save_with_spare(&self.dir.file_path(MEMBER_FILE), FILE_VERSION, &bytes)
+        small_file::save_with_spare(&path, FILE_VERSION, &bytes)?;
+        *saved_version = bytes.first().copied();
+        log_format_change(previous_version, *saved_version);
+        Ok(())
     }
 
     /// Durably appends unreplicated values to the quarantine file, where an operator can inspect them. `bounds`
