@@ -174,6 +174,30 @@ fn leaving_node_waits_for_peer_to_hand_over_data() {
     cluster.nodes[1].wait_view("a single member", |view| view.members.len() == 1);
 }
 
+#[test]
+fn leaving_node_exits_once_it_learns_of_its_eviction() {
+    for has_unreplicated_write in [false, true] {
+        let mut cluster = Cluster::start(2, FLAGS);
+        let api = cluster.api(1);
+        api.isolate("5m");
+        if has_unreplicated_write {
+            api.put("only/there", "precious");
+        }
+        let leave = std::thread::spawn(move || run_cli(api, &["leave", "--yes"]));
+        wait_until("n2 is leaving", WAIT_TIMEOUT, || match api.fetch("/readyz")?.text() {
+            text if text.contains("is leaving") => Ok(()),
+            text => Err(text),
+        });
+        run_cli(cluster.api(0), &["evict", "n2", "--force", "--yes"]).expect_code(0);
+        api.isolate("1s");
+        let node = &mut cluster.nodes[1];
+        assert_eq!(node.wait_exit().code(), Some(has_unreplicated_write.into()), "{}", node.log());
+        assert_eq!(node.log().contains("Keep its data directory"), has_unreplicated_write);
+        let output = leave.join().unwrap().expect_code(1);
+        assert!(!output.stderr.contains("is not leaving"), "{}", output.stderr);
+    }
+}
+
 /// Returns a cluster in which n3 accepted writes while it was isolated, was evicted, and has restarted.
 fn cluster_with_evicted_node() -> Cluster {
     let mut cluster = Cluster::start(3, FLAGS);

@@ -93,7 +93,7 @@ enum IncarnationExit {
     Stopped,
     /// The node has left its cluster.
     LeftCluster,
-    /// The node was evicted, has completed its quarantine file, and is configured to rejoin.
+    /// The node was evicted, has completed its quarantine file, and either was leaving or is configured to rejoin.
     Evicted,
     /// The node was the only member of a cluster without data. It abandoned that cluster in order to join the
     /// cluster of its seeds.
@@ -304,7 +304,7 @@ impl Node {
                 IncarnationExit::LeftCluster => {
                     return self.handle_left_cluster(had_left_at_start, shutdown).await;
                 }
-                IncarnationExit::Evicted => return self.prepare_rejoin(),
+                IncarnationExit::Evicted => return self.handle_eviction(),
                 IncarnationExit::ClusterDissolved => self.files.remove_cluster_data()?,
                 IncarnationExit::StoreStopped(released_engine) => {
                     (meta, reusable_engine) = (self.files.load_meta()?, released_engine)
@@ -380,6 +380,7 @@ impl Node {
             written_keys: runtime::written_keys::WrittenKeyQueue::default(),
             monotonic_clock,
             status: status_rx,
+            was_leaving: false.into(),
             write_gate: WriteGate::default(),
             pending_requests: Default::default(),
             peer_refusals: Default::default(),
@@ -410,7 +411,7 @@ impl Node {
     ///
     /// - The node shuts down.
     /// - The store has stopped, and can be opened again.
-    /// - The node must switch to its seeds' cluster, or rejoin after an eviction.
+    /// - The node must switch to its seeds' cluster, or rejoin or exit after an eviction.
     /// - Another process has this node's identity.
     /// - The thread exits.
     async fn run_protocol(
@@ -454,7 +455,7 @@ impl Node {
             () = shutdown.cancelled() => Ok(IncarnationExit::Stopped),
             engine = disk::damage::wait_until_must_reopen(&member, &self.reopen_backoff) => Ok(IncarnationExit::StoreStopped(engine)),
             dissolved = startup::bootstrap::wait_until_must_dissolve(self, &member, is_process_restart) => dissolved.map(|()| IncarnationExit::ClusterDissolved),
-            () = self.wait_until_must_rejoin(&member) => Ok(IncarnationExit::Evicted),
+            () = self.wait_until_eviction_ends_incarnation(&member) => Ok(IncarnationExit::Evicted),
             duplicate_error = self.wait_until_duplicate_detected(&member) => Err(duplicate_error),
             result = &mut result_rx => return to_incarnation_exit(result),
         };

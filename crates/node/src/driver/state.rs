@@ -54,6 +54,8 @@ pub struct ActiveMember {
     pub monotonic_clock: MonotonicClock,
     /// The latest status published by the protocol thread.
     pub status: watch::Receiver<Status>,
+    /// Whether the node has been leaving at any time in this incarnation. An eviction clears that from `status`.
+    pub was_leaving: AtomicBool,
     pub write_gate: WriteGate,
     /// The requests that are waiting for a response from the protocol thread.
     pub pending_requests: PendingRequests,

@@ -375,6 +375,10 @@ impl Runtime for NodeRuntime<'_> {
         // the request could pass the check of `status` and then be rejected because `serving` is still false.
         let is_serving = matches!(status.serving, ServingState::Ready | ServingState::Leaving);
         self.driver.serving.send_if_modified(|serving| std::mem::replace(serving, is_serving) != is_serving);
+        self.driver
+            .member
+            .was_leaving
+            .fetch_or(status.leaving.is_some(), std::sync::atomic::Ordering::SeqCst);
         self.driver.status.send_replace(status);
     }
 

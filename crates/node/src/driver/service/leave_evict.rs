@@ -70,16 +70,21 @@ impl ActiveMember {
             Err(error) => return Err(no_response_error(error)),
         }
         let mut status = self.status.clone();
+        let is_evicted =
+            |status: &Status| status.serving == ServingState::Removed && status.leaving.is_none();
         // Wait until the node has left and written its quarantine file, or until the store has failed while
         // that file is still pending.
         let is_finished = |status: &Status| {
             let has_left = status.leaving == Some(LeavingStatus::Left);
-            (has_left && !status.quarantine_pending)
+            ((has_left || is_evicted(status)) && !status.quarantine_pending)
                 || (status.quarantine_pending && status.store_error.is_some())
         };
         let finished = status.wait_for(is_finished);
         let _ = tokio::time::timeout(LEAVE_WAIT_TIMEOUT, finished).await;
         let status = self.status.borrow().clone();
+        if is_evicted(&status) {
+            return Err(self.leave_error(LeaveError::NotAMember));
+        }
         // The move to the quarantine file cannot complete if the store has failed.
         if let (true, Some(_)) = (status.quarantine_pending, &status.store_error) {
             let (_, reason) = leave_progress(&status);

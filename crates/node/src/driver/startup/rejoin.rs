@@ -7,6 +7,8 @@
 //! The store is still open at that time, so the node only renames its `member` file. The next start finds the
 //! renamed file and deletes the rest, which also makes the procedure safe against crashes.
 
+use std::sync::atomic::Ordering;
+
 use gossip::core::{ServingState, Status};
 use tokio_util::sync::CancellationToken;
 
@@ -15,15 +17,35 @@ use crate::driver::{Node, NodeExit};
 use crate::exit::FatalError;
 
 impl Node {
-    /// Completes once this node has been evicted and its quarantine file is complete. Never completes if the
-    /// `rejoin` setting is off.
-    pub(crate) async fn wait_until_must_rejoin(&self, member: &ActiveMember) {
+    /// Completes once this node has been evicted and its quarantine file is complete. Never completes unless the
+    /// node was leaving or the `rejoin` setting is on: the node then keeps running, in order to report its removal.
+    pub(crate) async fn wait_until_eviction_ends_incarnation(&self, member: &ActiveMember) {
         let is_evicted = |status: &Status| {
             status.serving == ServingState::Removed && status.leaving.is_none() && !status.quarantine_pending
         };
-        if !self.settings.rejoin || member.status.clone().wait_for(is_evicted).await.is_err() {
+        if member.status.clone().wait_for(is_evicted).await.is_err()
+            || !(self.settings.rejoin || member.was_leaving.load(Ordering::SeqCst))
+        {
             std::future::pending::<()>().await;
         }
+    }
+
+    /// Decides how the process continues after an eviction has ended the incarnation.
+    pub(crate) fn handle_eviction(&self) -> Result<NodeExit, FatalError> {
+        if self.settings.rejoin {
+            return self.prepare_rejoin();
+        }
+        // After a leave, exit code 0 tells the operator that the disk is no longer needed.
+        if self.files.quarantine_bytes() > 0 {
+            return Err(FatalError::Failed(
+                "this node was evicted before it could hand over its data. Keep its data directory: the writes that \
+                 no other member is known to have are in its quarantine file (mangrove quarantine list)".into(),
+            ));
+        }
+        tracing::info!(
+            "this node was evicted while it was leaving, and is exiting; other members have all of its data"
+        );
+        Ok(NodeExit::Stopped)
     }
 
     /// Decides how the process continues after this node has left its cluster. `had_left_at_start` is true if
