@@ -353,6 +353,9 @@ fn hashes_and_sets_are_tables() {
     let link = browser.run_script("return document.querySelector('.collection a').getAttribute('href')");
     assert_eq!(api.fetch(link.as_str().unwrap()).unwrap().text(), long_text);
     check_layout_and_screenshot(&browser, "hash");
+    browser.type_text("#value", "plain");
+    browser.click(".write button");
+    browser.wait_text("#key pre", "plain");
     assert_eq!(browser.take_console_log(), [""; 0]);
 }
 

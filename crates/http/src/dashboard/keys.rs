@@ -191,7 +191,7 @@ fn render_sibling(sibling: &SiblingData, key: &Key, now_ms: u64, is_winner: bool
     // content type, `data-left` the remaining TTL in milliseconds, and `data-until` the expiry time.
     // `data-crlf` is set if the value has CRLF line endings.
     html! {
-        article.value data-kind=[sibling.content_type.as_deref()] data-crlf[text.is_some_and(|text| text.contains('\r'))]
+        article.value data-kind=[form_content_type(Some(sibling))] data-crlf[text.is_some_and(|text| text.contains('\r'))]
             data-left=[sibling.expires_ms.map(|expires_ms| expires_ms.saturating_sub(now_ms))] data-until=[sibling.expires_ms.map(|expires_ms| utc_time(expires_ms, now_ms))] {
             @if let Some(table) = render_collection(sibling, is_winner.then_some(key)) {
                 (table)
@@ -231,6 +231,13 @@ fn preview_text(value: &[u8]) -> Option<&str> {
 /// Returns `false` for a counter, hash or set, whose JSON form cannot be written back.
 fn is_plain(sibling: &SiblingData) -> bool {
     sibling.content_type.as_deref().and_then(api::type_name).is_none()
+}
+
+/// Returns the content type with which the form starts. A PUT may not have that of a counter, hash or set.
+fn form_content_type(sibling: Option<&SiblingData>) -> Option<&str> {
+    sibling
+        .filter(|sibling| is_plain(sibling))
+        .map_or(Some("text/plain"), |sibling| sibling.content_type.as_deref())
 }
 
 /// Returns the value as text if it can be displayed in full and survives a round trip through a form.
@@ -305,9 +312,7 @@ fn render_write_form(
         WriteTarget::Key(key) => (Some(key), None),
         WriteTarget::NewKey { prefix } => (None, Some(prefix)),
     };
-    let content_type = current_sibling
-        .filter(|sibling| is_plain(sibling))
-        .map_or(Some("text/plain"), |sibling| sibling.content_type.as_deref());
+    let content_type = form_content_type(current_sibling);
     let text = current_sibling.and_then(editable_text);
     // If the current value cannot be edited as text, the text area starts empty. The user must then fill it
     // in, so that a single click cannot overwrite the value with an empty one.
