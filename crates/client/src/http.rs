@@ -57,7 +57,10 @@ type Connector = BoxCloneSyncService<Uri, RecordingStream, BoxError>;
 
 /// An HTTP client. It is cheap to clone, and clones share a connection pool.
 #[derive(Debug, Clone)]
-pub struct Http(Client<Connector, Full<Bytes>>);
+pub struct Http {
+    pool: Client<Connector, Full<Bytes>>,
+    connector: Connector,
+}
 
 /// A response whose body has not been read yet.
 #[derive(Debug)]
@@ -153,7 +156,10 @@ impl Http {
         request_timeout: Duration,
     ) -> Result<Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<>, Response>, HttpError> {
         let deadline = Instant::now() + request_timeout.min(TIMEOUT_MAX);
-        let response = timeout_at(deadline, self.0.request(request.map(Full::new)));
+        // A socket belongs to the runtime that opened it, so this one neither comes from the pool nor ends up there.
+        let client =
+            Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(self.connector.clone());
+        let response = timeout_at(deadline, client.request(request.map(Full::new)));
         let response = response.await.map_err(|_| HttpError::Late)??;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(Ok(TokioIo::new(hyper::upgrade::on(response).await?)));
@@ -189,11 +195,12 @@ impl Http {
     {
         let builder = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
         let connector = Timeout::new(builder.wrap_connector(transport), connect_timeout);
-        let client = Client::builder(TokioExecutor::new())
+        let connector = BoxCloneSyncService::new(connector.map_response(RecordingStream::new));
+        let pool = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-            .build(BoxCloneSyncService::new(connector.map_response(RecordingStream::new)));
-        Self(client)
+            .build(connector.clone());
+        Self { pool, connector }
     }
 
     /// Sends a request to the server in its URI. `request_timeout` bounds the whole exchange, including
@@ -229,7 +236,7 @@ impl Http {
         response_timeout: Duration,
         body_timeout: BodyTimeout,
     ) -> Result<Response, HttpError> {
-        let response = timeout(response_timeout, self.0.request(request.map(Full::new)));
+        let response = timeout(response_timeout, self.pool.request(request.map(Full::new)));
         // `Late` is the public name of the timeout error.
         let (head, body) = response.await.map_err(|_| HttpError::Late)??.into_parts();
         Ok(Response { status: head.status, headers: head.headers, body, body_timeout })

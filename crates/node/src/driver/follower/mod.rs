@@ -78,7 +78,7 @@ pub(super) async fn run(
         Arc::new(FollowerState::new(&settings, id, bound_address, metrics, Arc::clone(supervisor), tracer));
     tracing::info!(name = %settings.name, %id, http = %bound_address, redis = redis_address.map(tracing::field::display), follow = %settings.follow.join(","), "starting");
 
-    let connections = Connections::new();
+    let connections = Connections::new()?;
     let inputs = connections.input_sender();
     let admission = settings.relay.as_ref().map(|_| Admission::new(inputs.clone(), &settings));
     let forwarder = SeedForwarder::new(

@@ -108,6 +108,7 @@ impl Replicator {
         if self.shutdown.is_cancelled() {
             self.execute(follower.announce_stop());
         }
+        self.connections.close_all();
         // A failure loses nothing here: the next start verifies the store and catches up.
         if let Err(failure) = follower.save(&mut self.disk) {
             tracing::warn!(?failure, "the follower's progress cannot be saved");

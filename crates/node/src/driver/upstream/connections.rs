@@ -1,20 +1,25 @@
-//! Connects a thread that runs the `follow` protocol to its sockets. Each connection has a task on the Tokio
-//! runtime, so the thread never waits for a peer, and may block on the disk.
+//! Connects a thread that runs the `follow` protocol to its sockets. Each connection has a task, so the thread
+//! never waits for a peer, and may block on the disk.
+//!
+//! The tasks of children run on the node's runtime, which has accepted their sockets. The thread runs the tasks of its
+//! upstreams itself while it waits for events, so that a frame or a heartbeat wakes no other thread.
 
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
 
 use bytes::Bytes;
 use follow::{Connection, DialError, Event, WINDOW_BYTES};
 use service::FollowerConnection;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::runtime::Handle;
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::exit::FatalError;
 
 /// The size of one read from an upstream, and from a child, which sends little.
 const UPSTREAM_READ_BYTES: usize = 64 << 10;
@@ -26,7 +31,7 @@ const COALESCED_BYTES_MAX: usize = 32 << 10;
 /// How long a closed connection may take to deliver its last frame.
 const LINGER: Duration = Duration::from_secs(1);
 
-pub type InputSender = Sender<Input>;
+pub type InputSender = mpsc::UnboundedSender<Input>;
 
 /// A message to the protocol's thread.
 pub enum Input {
@@ -54,8 +59,11 @@ struct OpenConnection {
 
 pub struct Connections {
     runtime: Handle,
+    /// The runtime of the upstreams' tasks. Only `drop` takes it.
+    local_runtime: Option<Runtime>,
+    upstream_tasks: JoinSet<()>,
     inputs: InputSender,
-    receiver: Receiver<Input>,
+    receiver: mpsc::UnboundedReceiver<Input>,
     open: HashMap<Connection, OpenConnection>,
     last_child_id: u64,
     /// The permits of the reads in the last batch of events.
@@ -63,11 +71,23 @@ pub struct Connections {
 }
 
 impl Connections {
-    /// Creates an empty table whose tasks run on the current runtime.
-    pub fn new() -> Self {
-        let (inputs, receiver) = std::sync::mpsc::channel();
-        let runtime = Handle::current();
-        Self { runtime, inputs, receiver, open: HashMap::new(), last_child_id: 0, read_permits: Vec::new() }
+    /// Creates an empty table whose children use the current runtime.
+    pub fn new() -> Result<Self, FatalError> {
+        let (inputs, receiver) = mpsc::unbounded_channel();
+        let local_runtime = Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .map_err(|error| FatalError::Failed(format!("cannot start a runtime: {error}")))?;
+        Ok(Self {
+            runtime: Handle::current(),
+            local_runtime: Some(local_runtime),
+            upstream_tasks: JoinSet::new(),
+            inputs,
+            receiver,
+            open: HashMap::new(),
+            last_child_id: 0,
+            read_permits: Vec::new(),
+        })
     }
 
     pub fn input_sender(&self) -> InputSender {
@@ -77,13 +97,9 @@ impl Connections {
     /// Waits for an input or the timeout, and returns all waiting events. Returns `None` after `Input::Stop`.
     pub fn next_events(&mut self, timeout: Option<Duration>) -> Option<Vec<Event>> {
         self.read_permits.clear();
-        let first = match self.receiver.recv_timeout(timeout.unwrap_or(Duration::MAX)) {
-            Ok(input) => Some(input),
-            Err(RecvTimeoutError::Timeout) => None,
-            Err(RecvTimeoutError::Disconnected) => return None,
-        };
+        let inputs = self.local_runtime.as_ref()?.block_on(receive(&mut self.receiver, timeout));
         let mut events = Vec::new();
-        for input in first.into_iter().chain(self.receiver.try_iter()).collect::<Vec<_>>() {
+        for input in inputs {
             match input {
                 Input::Stop => return None,
                 Input::Wake => {}
@@ -117,7 +133,7 @@ impl Connections {
         dial: impl Future<Output = Result<S, DialError>> + Send + 'static,
     ) {
         let task = self.register(Connection::Upstream(id));
-        self.runtime.spawn(async move {
+        let run = async move {
             match task.closed.run_until_cancelled(dial).await {
                 Some(Ok(stream)) => {
                     let _ = task.inputs.send(Input::Event(Event::Connected { id }, None));
@@ -128,7 +144,19 @@ impl Connections {
                 }
                 None => {}
             }
-        });
+        };
+        while self.upstream_tasks.try_join_next().is_some() {}
+        if let Some(runtime) = &self.local_runtime {
+            self.upstream_tasks.spawn_on(run, runtime.handle());
+        }
+    }
+
+    /// Closes all connections, and gives the upstreams up to `LINGER` to receive their last frames.
+    pub fn close_all(&mut self) {
+        self.open.clear();
+        if let Some(runtime) = &self.local_runtime {
+            runtime.block_on(std::mem::take(&mut self.upstream_tasks).join_all());
+        }
     }
 
     pub fn send(&mut self, connection: Connection, chunks: Vec<Bytes>) {
@@ -160,6 +188,33 @@ impl Connections {
         self.open.insert(connection, open);
         ConnectionTask { connection, inputs: self.inputs.clone(), queued_writes, queued_bytes, closed }
     }
+}
+
+impl Drop for Connections {
+    fn drop(&mut self) {
+        // Dropping the runtime would wait for a DNS lookup.
+        self.local_runtime.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}
+
+/// Waits for an input or the timeout, and returns all waiting inputs.
+async fn receive(receiver: &mut mpsc::UnboundedReceiver<Input>, timeout: Option<Duration>) -> Vec<Input> {
+    let mut inputs = Vec::new();
+    if receiver.is_empty() && timeout != Some(Duration::ZERO) {
+        let _ = tokio::time::timeout(
+            timeout.unwrap_or(Duration::MAX),
+            receiver.recv_many(&mut inputs, usize::MAX),
+        )
+        .await;
+    }
+    if inputs.is_empty() {
+        // A busy thread must still serve its sockets, and must not take an unread link for a silent one. The first
+        // yield polls the sockets, and the second runs the tasks that this has woken.
+        tokio::task::yield_now().await;
+        tokio::task::yield_now().await;
+        inputs.extend(std::iter::from_fn(|| receiver.try_recv().ok()));
+    }
+    inputs
 }
 
 struct ConnectionTask {

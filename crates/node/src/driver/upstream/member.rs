@@ -34,7 +34,7 @@ pub fn spawn(
     if slots == 0 {
         return Ok(());
     }
-    let connections = Connections::new();
+    let connections = Connections::new()?;
     let inputs = connections.input_sender();
     let upstream = Upstream::new(slots, None, Rules::default(), rand::random());
     node_state.fleet.set_local_status(upstream.status());
