@@ -27,6 +27,9 @@ const DISK_FULL_BYTES_PER_SECOND: u64 = 10_000;
 const ROOM_BYTES: u64 = 4 << 20;
 /// The pause before another session if the disk has room.
 const ROOM_PAUSE: Duration = Duration::from_secs(5);
+/// An initial sync sizes the Merkle tree in advance, because each step of growth reads all entries again. This bounds the
+/// memory that an upstream's mere claim can take.
+const EXPECTED_ENTRIES_MAX: u64 = 1 << 20;
 
 /// The data that a follower has received since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -217,6 +220,11 @@ impl Link {
         self.round_delay = cx.now.saturating_sub(Duration::from_millis(start.started_after_ms));
         let mut session = None;
         if let Some(session_start) = &start.session {
+            if !cx.replica.is_filled() {
+                cx.replica
+                    .store
+                    .set_expected_entries(session_start.tree.root.count.min(EXPECTED_ENTRIES_MAX));
+            }
             let (receiver, frame) = SessionReceiver::open(session_start, &cx.replica.store)?;
             self.send(&ChildFrame::Session { number: receiver.number, frame });
             (session, self.omitted_bytes) = (Some(receiver), 0);
@@ -271,6 +279,7 @@ impl Link {
         if is_session {
             (self.has_completed_round, self.awaits_session) = (true, false);
             cx.counters.sessions_completed += 1;
+            cx.replica.store.set_expected_entries(0);
         }
         if self.has_omissions {
             return Ok(());
