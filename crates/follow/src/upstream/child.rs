@@ -381,6 +381,7 @@ impl Child {
             self.session_due_at = Some(now + SESSION_PAUSE_MIN);
             return;
         };
+        self.outbox.is_in_initial_sync = !self.is_filled;
         self.session_count = self.session_count.wrapping_add(1);
         let session = SessionSender::new(self.session_count, self.width, snapshot, self.use_compression, now);
         self.send_round_start(source, Some(session.start), now);
@@ -420,6 +421,7 @@ impl Child {
 
     fn end_round(&mut self, now: Duration) {
         if let Round::Session(session) = std::mem::replace(&mut self.round, Round::None) {
+            self.outbox.is_in_initial_sync = false;
             let duration = now.saturating_sub(session.started_at);
             self.next_session_at = now + duration.clamp(SESSION_PAUSE_MIN, SESSION_PAUSE_MAX);
         }

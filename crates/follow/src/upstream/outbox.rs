@@ -20,6 +20,8 @@ pub const WINDOW_BYTES: u64 = 4 << 20;
 /// On a slow link, the data in flight is also limited to what the link carries in about this time. Further changes wait
 /// in the log, where the writes of one key coalesce.
 const WINDOW_TIME: Duration = Duration::from_millis(750);
+/// An initial sync has no changes to coalesce, so its link counts as this many times faster. That saves round trips.
+const INITIAL_SYNC_FACTOR: u64 = 4;
 /// The data in flight beyond that limit. It is enough to cause an acknowledgement.
 const WINDOW_BYTES_MIN: u64 = 2 * ACK_BYTES;
 /// A link is *slow* while it carries less than this in `WINDOW_TIME`. Every link starts that way.
@@ -36,6 +38,7 @@ enum Held {
 pub(super) struct Outbox {
     held: VecDeque<Held>,
     pub can_interleave: bool,
+    pub is_in_initial_sync: bool,
     /// The size of all frames before compression, including the held ones.
     pub produced_bytes: u64,
     chunks: Vec<Bytes>,
@@ -69,6 +72,7 @@ impl Outbox {
         Self {
             held: VecDeque::new(),
             can_interleave: features.interleaving,
+            is_in_initial_sync: false,
             produced_bytes: 0,
             chunks: Vec::new(),
             window_bytes,
@@ -103,7 +107,7 @@ impl Outbox {
 
     pub fn send_batch(&mut self, batch: Batch) {
         let is_long =
-            self.recent_bytes.is_some_and(|(bytes, _)| batch.frame.len() as u64 > bytes + WHOLE_FRAME_BYTES);
+            self.link_bytes().is_some_and(|bytes| batch.frame.len() as u64 > bytes + WHOLE_FRAME_BYTES);
         let has_large_entries = self.is_slow() && batch.frame.len() > batch.keys.len() * SLOW_FRAME_BYTES;
         if self.is_holding() || ((is_long || has_large_entries) && self.can_interleave) {
             self.record_batch(&batch);
@@ -208,11 +212,17 @@ impl Outbox {
     pub fn is_window_open(&self) -> bool {
         self.sent_bytes + self.saved_bytes - self.acked_bytes - self.acked_saved_bytes < self.window_bytes
             && self
-                .recent_bytes
-                .is_none_or(|(bytes, _)| self.sent_bytes - self.acked_bytes < bytes + WINDOW_BYTES_MIN)
+                .link_bytes()
+                .is_none_or(|bytes| self.sent_bytes - self.acked_bytes < bytes + WINDOW_BYTES_MIN)
     }
 
     pub fn is_slow(&self) -> bool {
-        self.recent_bytes.is_some_and(|(bytes, _)| bytes < SLOW_LINK_BYTES)
+        self.link_bytes().is_some_and(|bytes| bytes < SLOW_LINK_BYTES)
+    }
+
+    /// Returns what the link is taken to carry in `WINDOW_TIME`.
+    fn link_bytes(&self) -> Option<u64> {
+        self.recent_bytes
+            .map(|(bytes, _)| bytes * if self.is_in_initial_sync { INITIAL_SYNC_FACTOR } else { 1 })
     }
 }
