@@ -98,6 +98,12 @@ fn relay_stays_listed_when_its_upstream_becomes_its_child() {
 }
 
 #[test]
+fn expired_value_with_future_timestamp_does_not_hide_later_write() {
+    let options = PlanOptions { followers: 5, use_types: true, ..PlanOptions::default() };
+    assert_eq!(run_untraced(&Plan::random(9_001_731, options)).0, None);
+}
+
+#[test]
 fn seed_determines_the_run() {
     let trace_hash = |seed| run(&plan(seed), false).trace_hash;
     assert_eq!(trace_hash(3), trace_hash(3));

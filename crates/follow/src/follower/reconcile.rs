@@ -26,7 +26,9 @@ impl Reconciler {
         }
         // A sibling that has expired on one side may have a TTL update on the other, so it is removed afterwards.
         // An entry that has expired as a whole is not kept for an upstream without it, which may never receive it.
-        let is_obsolete = upstream.is_blank() && local.is_fully_expired_at(self.gc_bounds.horizon);
+        // Neither is one that garbage collection is about to drop, whose TTL could otherwise end a live value.
+        let is_obsolete = local.is_fully_expired_at(self.gc_bounds.horizon)
+            && (upstream.is_blank() || self.without_expired(local.clone()).is_blank());
         let (entry, is_exact) =
             self.combine(if is_obsolete { Entry::default() } else { local }, upstream.clone());
         (self.without_expired(entry), is_exact)
@@ -79,5 +81,28 @@ impl Reconciler {
     /// Returns whether the entry is outside the Merkle tree at the round's watermark.
     fn is_collected(&self, entry: &Entry) -> bool {
         entry.siblings().is_empty() && entry.context().max_timestamp() <= self.watermark
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::{Dot, Expiry, WriterId};
+
+    use super::*;
+
+    fn value_with_ttl(written_ms: u64, expires_ms: u64) -> Entry {
+        let (hlc, mut entry) = (Hlc::new(written_ms, 0), Entry::default());
+        let ttl = Ttl { updated: hlc, expiry: Expiry::at(Hlc::new(expires_ms, 0)) };
+        entry.insert(Sibling::with_ttl(Dot { hlc, writer: WriterId(written_ms) }, "v".into(), None, ttl));
+        entry
+    }
+
+    #[test]
+    fn expired_entry_from_a_fast_clock_does_not_end_a_later_value() {
+        let watermark = Hlc::new(100, 0);
+        let reconciler =
+            Reconciler { watermark, gc_bounds: GcBounds::new(watermark, watermark), rules: Rules::default() };
+        let upstream = value_with_ttl(110, 500);
+        assert_eq!(reconciler.reconcile(value_with_ttl(9_000, 50), &upstream), (upstream, true));
     }
 }
