@@ -254,6 +254,15 @@ impl Watches {
         Some((watched, end_seq))
     }
 
+    /// Wakes the dispatcher as soon as the log has a change that it has not scanned.
+    fn wake_on_unscanned_change(&self, store: &Store) {
+        let scanned_seq = self.lock().scanned_seq;
+        let changes = store.changes_after(scanned_seq, 1, /* notify_if_empty */ true);
+        if changes.is_none_or(|changes| changes.last_seq().is_some()) {
+            self.dispatcher_wakeup.notify_one();
+        }
+    }
+
     /// Queues events for the subscribers of their keys, and marks all changes up to `end_seq` as delivered.
     fn deliver(&self, changes: &[RenderedChange], end_seq: Seq) {
         let mut registry = self.lock();

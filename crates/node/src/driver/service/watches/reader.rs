@@ -317,8 +317,10 @@ async fn run_dispatcher(replica: Weak<Replica>, close_guard: CloseOnDrop, draini
     let mut next_dispatch_at = Instant::now();
     loop {
         let changed = async {
-            sleep_until(next_dispatch_at).await;
             watches.dispatcher_wakeup.notified().await;
+            if Instant::now() < next_dispatch_at {
+                sleep_until(next_dispatch_at).await;
+            }
         };
         tokio::select! {
             () = draining.cancelled() => return,
@@ -327,6 +329,8 @@ async fn run_dispatcher(replica: Weak<Replica>, close_guard: CloseOnDrop, draini
                     return;
                 }
                 serving.mark_unchanged();
+                // The other branch may have taken a wakeup before it was cancelled.
+                watches.dispatcher_wakeup.notify_one();
                 if replica.upgrade().is_none_or(|replica| !replica.is_serving()) {
                     watches.disconnect_all(NOT_SERVING_DETAIL);
                 }
@@ -339,7 +343,7 @@ async fn run_dispatcher(replica: Weak<Replica>, close_guard: CloseOnDrop, draini
                     Ok(Some(change_count)) => {
                         let delay = DISPATCH_DELAY_PER_CHANGE.saturating_mul(u32::try_from(change_count).unwrap_or(u32::MAX));
                         next_dispatch_at = started_at + delay.clamp(DISPATCH_DELAY_MIN, DISPATCH_DELAY_MAX);
-                        watches.dispatcher_wakeup.notify_one();
+                        watches.wake_on_unscanned_change(&replica.store);
                     }
                     Err(error) => {
                         tracing::warn!(%error, "disconnecting all watches: the changed keys cannot be read");
