@@ -7,7 +7,7 @@ gossip::define_rules! {
     /// A stale relay would otherwise resurrect a value whose tombstone the follower has removed.
     RejectOlderRounds(F1) = "a follower accepts no round with a lower watermark or horizon than its own",
     /// Children would otherwise take the keys that the node lacks for deletes.
-    BehindNodeStartsNoRound(F2) = "a node that is behind starts no round",
+    BehindNodeStartsNoRound(F2) = "a node that is behind starts no round above its completed watermark",
     /// After an interrupted round, a stale upstream could otherwise undo the deletes of that round.
     RaiseBoundsBeforeApplying(F3) = "a follower persists a round's watermark before it applies entries",
     /// The same could happen if the upstream removes a tombstone in the middle of a round.

@@ -42,6 +42,34 @@ fn small_write_passes_overwrites_of_any_size() {
 }
 
 #[test]
+fn relay_that_stays_behind_fills_a_new_leaf() {
+    let mut fleet = Fleet::new(1);
+    fleet.start_relay(1, None);
+    for step in 1..200 {
+        fill(fleet.store(MEMBER), [key("large")], step, vec![7; 1_000_000]);
+        match step {
+            20 => fill(fleet.store(MEMBER), [key("before")], step, "v"),
+            60 => {
+                _ = fleet.start(
+                    follow::FollowerConfig { seeds: vec![address(RELAY)], ..leaf_config() },
+                    MemoryDisk::default(),
+                )
+            }
+            120 => fill(fleet.store(MEMBER), [key("after")], step, "v"),
+            _ => {}
+        }
+        fleet.advance_watermark(step);
+        fleet.run_on_thin_link();
+        assert!(step < 60 || fleet.status(RELAY).is_behind);
+    }
+    assert!(
+        value_of(fleet.store(LEAF), "before").is_some() && value_of(fleet.store(LEAF), "after").is_some()
+    );
+    (0..1_000).for_each(|_| fleet.run_on_thin_link());
+    fleet.assert_replicated(LEAF);
+}
+
+#[test]
 fn small_write_does_not_share_the_frame_of_a_large_value() {
     let mut fleet = start_site(true);
     fill(fleet.store(MEMBER), [key("flag")], 1, "on");

@@ -298,7 +298,7 @@ impl Follower {
             lineage: replica.meta.lineage,
             digest_key: replica.meta.digest_key.clone(),
             bounds: replica.meta.bounds,
-            is_complete: !replica.meta.is_behind(),
+            complete: replica.meta.complete.unwrap_or_default(),
             membership_hash: replica.meta.membership_hash,
             staleness: replica.staleness(now),
             wall_ms: self.member_clock.map(|clock| clock.wall_ms(now)),

@@ -241,11 +241,23 @@ impl Child {
         (self.last_heard_at + silence_max).min(stalled_since + STALL_TIMEOUT.max(silence_max))
     }
 
+    /// Returns the bounds that a round may claim. Its frames carry the higher ones of a relay that is behind.
+    fn round_bounds(&self, source: &Source) -> Bounds {
+        match self.rules.is_enabled(Rule::BehindNodeStartsNoRound) {
+            true => Bounds { watermark: source.complete, ..source.bounds },
+            false => source.bounds,
+        }
+    }
+
+    /// A relay that is behind starts only sessions. Its feed may omit a key that was deleted below the new watermark.
+    fn can_start_feed_round(&self, source: &Source) -> bool {
+        self.can_start_round(source) && self.round_bounds(source) == source.bounds
+    }
+
     fn can_start_round(&self, source: &Source) -> bool {
         matches!(self.round, Round::None)
             && self.outbox.has_capacity()
-            && (source.is_complete || !self.rules.is_enabled(Rule::BehindNodeStartsNoRound))
-            && (source.bounds.includes(self.outbox.child_bounds)
+            && (self.round_bounds(source).includes(self.outbox.child_bounds)
                 || !self.rules.is_enabled(Rule::RejectOlderRounds))
     }
 
@@ -257,15 +269,16 @@ impl Child {
             self.outbox.send(&Control::Time { wall_ms, at_ms: started_after_ms });
             self.time_due_at = Some(now + TIME_INTERVAL);
         }
+        let bounds = self.round_bounds(source);
         self.outbox.send(&Control::RoundStart(RoundStart {
-            bounds: source.bounds,
+            bounds,
             membership_hash: source.membership_hash,
             started_after_ms,
             staleness_ms: source.staleness.map(|staleness| to_millis(staleness).saturating_add(1)),
             session,
         }));
-        self.outbox.child_bounds = self.outbox.child_bounds.union(source.bounds);
-        self.last_round = (source.bounds, fresh_as_of(source, now));
+        self.outbox.child_bounds = self.outbox.child_bounds.union(bounds);
+        self.last_round = (bounds, fresh_as_of(source, now));
         self.last_sent_at = now;
     }
 
@@ -286,7 +299,7 @@ impl Child {
 
     /// Starts a feed round if there is anything to report.
     pub fn start_feed_round(&mut self, source: &Source, log_end: Seq, now: Duration) {
-        let Some(position) = self.position.filter(|_| self.can_start_round(source)) else { return };
+        let Some(position) = self.position.filter(|_| self.can_start_feed_round(source)) else { return };
         let (last_bounds, last_fresh_as_of) = self.last_round;
         let is_fresher = source.is_relay()
             && fresh_as_of(source, now) > last_fresh_as_of.map(|as_of| as_of + self.interval / 4);
@@ -311,7 +324,7 @@ impl Child {
 
     /// Returns whether a feed round with changes could start now.
     pub fn has_unsent_changes(&self, source: &Source, log_end: Seq) -> bool {
-        self.position.is_some_and(|position| position < log_end) && self.can_start_round(source)
+        self.position.is_some_and(|position| position < log_end) && self.can_start_feed_round(source)
     }
 
     pub fn continue_feed_round(&mut self, feed: &mut FeedReader<'_>, now: Duration) -> Result<(), Refusal> {
@@ -345,7 +358,7 @@ impl Child {
         now: Duration,
     ) -> Result<(), Refusal> {
         let is_blocked =
-            !self.outbox.has_capacity() || (matches!(self.round, Round::None) && !source.is_complete);
+            !self.outbox.has_capacity() || (matches!(self.round, Round::None) && source.is_behind());
         // A child that is not filled serves no reads, so nothing is urgent for it.
         let position =
             self.position.or(self.session().filter(|_| self.is_filled).map(|session| session.snapshot_seq));

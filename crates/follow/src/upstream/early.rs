@@ -1,5 +1,5 @@
 //! Keeps changes flowing to a child whose feed is blocked: by a held frame, or because this relay is behind and can start
-//! no round.
+//! no feed round.
 //!
 //! An *early entry* is the current entry of a key that a later feed round will send again. The child applies it as a part of
 //! its latest round. That is safe, because the entries of a round may be read at any time after its start.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use gossip::clock::Now;
 use gossip::core::{ServingState, Status};
-use model::DigestKey;
+use model::{DigestKey, Hlc};
 use storage::Store;
 
 use crate::frames::{Bounds, Path};
@@ -19,8 +19,8 @@ pub struct Source {
     pub(crate) lineage: Lineage,
     pub(crate) digest_key: DigestKey,
     pub(crate) bounds: Bounds,
-    /// Whether the store has all writes up to the watermark.
-    pub(crate) is_complete: bool,
+    /// The store has all writes up to this time. It is below the watermark while a relay is behind.
+    pub(crate) complete: Hlc,
     pub(crate) membership_hash: u64,
     /// The store has every write that a majority of the members had this long ago.
     pub(crate) staleness: Option<Duration>,
@@ -50,11 +50,11 @@ impl Source {
         now: Now,
         rules: Rules,
     ) -> Option<Self> {
-        let is_complete = match status.serving {
-            ServingState::Ready | ServingState::Leaving => true,
-            ServingState::Behind if !rules.is_enabled(Rule::BehindNodeStartsNoRound) => false,
+        match status.serving {
+            ServingState::Ready | ServingState::Leaving => {}
+            ServingState::Behind if !rules.is_enabled(Rule::BehindNodeStartsNoRound) => {}
             _ => return None,
-        };
+        }
         if store.stop_reason().is_some() {
             return None;
         }
@@ -64,7 +64,7 @@ impl Source {
             lineage: Lineage::of_member(status.cluster, store.get(&reset_key()).ok()?.as_ref()),
             digest_key: digest_key.clone(),
             bounds: Bounds { watermark: status.gc.watermark, horizon: status.gc.horizon },
-            is_complete,
+            complete: status.gc.watermark,
             membership_hash: status.membership_version.short_hash(),
             staleness: status.majority_data_as_of(now).map(|as_of| now.mono.saturating_sub(as_of.mono)),
             path: Path { member_url: own_status.and_then(|member| member.http.clone()), ..Path::default() },
@@ -72,6 +72,10 @@ impl Source {
             requires_token: false,
             session_bytes_per_second: status.governor.limit_bytes_per_second,
         })
+    }
+
+    pub(super) fn is_behind(&self) -> bool {
+        self.complete < self.bounds.watermark
     }
 
     pub(super) fn is_relay(&self) -> bool {
