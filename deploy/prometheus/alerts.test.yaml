@@ -699,6 +699,29 @@ tests:
           - labels: ALERTS{alertname="MangroveRequestsSlow", alertstate="firing", severity="page", job="mangrove", instance="n1", call="patch"}
             value: 1
 
+  - name: Redis clients make mistakes, and later the node fails a tenth of their commands
+    interval: 1m
+    input_series:
+      - series: mangrove_serving{job="mangrove", instance="n1"}
+        values: 1x40
+      - series: mangrove_redis_commands_total{job="mangrove", instance="n1", command="get"}
+        values: 0+900x40
+      - series: mangrove_redis_commands_total{job="mangrove", instance="n1", command="set"}
+        values: 0+100x40
+      - series: mangrove_redis_errors_total{job="mangrove", instance="n1", prefix="ERR"}
+        values: 0+300x40
+      - series: mangrove_redis_server_errors_total{job="mangrove", instance="n1"}
+        values: 0+10x20 300+100x19
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 20m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 35m
+        exp_samples:
+          - labels: ALERTS{alertname="MangroveRedisFails", alertstate="firing", severity="page", job="mangrove"}
+            value: 1
+
   # Tests the query of the dashboard panel "Nodes not serving", with the job name in place of `$job`.
   - name: nodes that are not serving are counted, even if no node can be scraped
     interval: 1m

@@ -261,6 +261,18 @@ groups:
           description: Reads normally take well under a millisecond, and writes take as long as a disk flush.
           runbook: docs/runbook.md#mangroverequestsslow
 
+      - alert: MangroveRedisFails
+        expr: |
+          sum by (job) (rate(mangrove_redis_server_errors_total[5m]))
+            / sum by (job) (rate(mangrove_redis_commands_total[5m])) > 0.05
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of Redis commands fail."
+          description: The nodes cannot run them. Mistakes of clients, such as unknown commands, are not counted.
+          runbook: docs/runbook.md#mangroveredisfails
+
       - alert: MangroveRedisSlow
         expr: |
           histogram_quantile(0.99, sum by (job, instance, le)
