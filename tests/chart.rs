@@ -100,6 +100,11 @@ fn values_that_cannot_work_are_refused_by_name() {
         ("image.tag=sha256:abcd", "A digest belongs in image.digest"),
         ("image.tag=1.0+build", "not a valid tag"),
         ("image.digest=abcd", "digest"),
+        ("redis.enabled=true,redis.port=7711", "redis.port is 7711"),
+        ("redis.enabled=true,service.port=7712", "redis.port is 7712"),
+        ("redis.enabled=true,settings.redis=0.0.0.0:7712", "Set settings.redis_db0_prefix"),
+        ("redis.enabled=true,extraEnv[0].name=MANGROVE_REDIS", "conflicts with MANGROVE_REDIS"),
+        ("followers.settings.redis_db0_prefix=a/", "move it to settings"),
         ("service.port=null", "port"),
     ] {
         let message = helm_template(&["--set", values]).expect_code(1).stderr;
@@ -136,7 +141,7 @@ fn nodes_accept_the_rendered_settings() {
                 &template,
                 "--values",
                 file.to_str().unwrap(),
-                "--set=followers.daemonSet.enabled=true",
+                "--set=followers.daemonSet.enabled=true,redis.enabled=true",
                 "--set",
                 values,
             ];
@@ -145,7 +150,9 @@ fn nodes_accept_the_rendered_settings() {
             command.args(["serve", "--print-config", seed_flag]).envs(literal_variables(&manifest, pod_ip));
             let output = run(&mut command, WAIT_TIMEOUT).expect_code(0);
             assert_eq!(output.stderr, "", "{values}");
-            assert!(output.stdout_text().contains("MANGROVE_VALUE_BYTES_MAX"), "{}", output.stdout_text());
+            for variable in ["MANGROVE_VALUE_BYTES_MAX", "MANGROVE_REDIS_DB0_PREFIX"] {
+                assert!(output.stdout_text().contains(variable), "{}", output.stdout_text());
+            }
         }
     }
 }
@@ -291,4 +298,65 @@ fn followers_are_scraped_in_a_job_of_their_own() {
             "mangrove-local followers mangrove-local own"
         ]
     );
+}
+
+/// Returns a field of the item called `name` in a list of ports or variables.
+fn field_of<'a>(list: &'a Value, name: &str, field: &str) -> Option<&'a str> {
+    list.as_array().unwrap().iter().find(|item| item["name"] == name)?[field].as_str()
+}
+
+/// Returns the containers of the members and of both kinds of followers.
+fn node_containers(manifest: &Manifest) -> [&Value; 3] {
+    ["StatefulSet", "Deployment", "DaemonSet"]
+        .map(|kind| &manifest.all(kind)[0]["spec"]["template"]["spec"]["containers"][0])
+}
+
+#[test]
+#[ignore = "needs Helm; .ci/run chart runs it"]
+fn redis_port_is_reachable_wherever_it_is_served() {
+    for (values, member, follower) in [
+        ("", None, None),
+        // `helm upgrade --reuse-values` lacks the defaults that the installed chart did not have.
+        ("redis=null", None, None),
+        ("redis.enabled=true,redis.port=null", Some("7712"), Some("7712")),
+        ("redis.enabled=true,redis.port=6379,ipv6=true", Some("6379"), Some("6379")),
+        ("redis.enabled=true,followers.settings.redis=false", Some("7712"), None),
+        ("settings.redis=0.0.0.0:6379", Some("6379"), None),
+        ("settings.redis=0.0.0.0:6379,followers.settings.redis=[::]:6380", Some("6379"), Some("6380")),
+        ("settings.redis=127.0.0.1:7712", None, None),
+        ("settings.redis=0.0.0.0:0", None, None),
+        ("settings.redis=off", None, None),
+    ] {
+        let manifest = Manifest::render(values);
+        for (container, port) in node_containers(&manifest).into_iter().zip([member, follower, follower]) {
+            assert_eq!(field_of(&container["ports"], "redis", "containerPort"), port, "{values}");
+            if let Some(port) = port {
+                assert!(field_of(&container["env"], "MANGROVE_REDIS", "value").unwrap().ends_with(port));
+            }
+        }
+        for spec in manifest.all("Service").into_iter().map(|service| &service["spec"]) {
+            let is_member = spec["selector"]["app.kubernetes.io/component"] == "member";
+            let port = if is_member { member } else { follower };
+            assert_eq!(field_of(&spec["ports"], "tcp-redis", "port"), port, "{values}");
+            assert_eq!(field_of(&spec["ports"], "tcp-redis", "targetPort"), port.and(Some("redis")));
+        }
+        let rules = manifest.all("NetworkPolicy")[0]["spec"]["ingress"][1]["ports"].as_array().unwrap();
+        let admitted: BTreeSet<&str> = rules.iter().map(|rule| rule["port"].as_str().unwrap()).collect();
+        assert_eq!(admitted, [Some("7710"), member, follower].into_iter().flatten().collect(), "{values}");
+    }
+}
+
+#[test]
+#[ignore = "needs Helm; .ci/run chart runs it"]
+fn members_and_followers_agree_on_redis_database_0() {
+    for (values, prefix) in [
+        ("redis.enabled=true", Some("redis/0/")),
+        ("redis.enabled=true,settings.redis_db0_prefix=cache/", Some("cache/")),
+        ("settings.redis=0.0.0.0:7712", None),
+        ("settings.redis=0.0.0.0:7712,redis.enabled=true,settings.redis_db0_prefix=", None),
+    ] {
+        for container in node_containers(&Manifest::render(values)) {
+            assert_eq!(field_of(&container["env"], "MANGROVE_REDIS_DB0_PREFIX", "value"), prefix, "{values}");
+        }
+    }
 }

@@ -48,9 +48,13 @@ fn rolling_upgrade_and_restart_fail_no_request() {
 #[ignore = "needs Kubernetes; .ci/run kubernetes runs it"]
 fn scaling_with_helm_fails_no_request() {
     let release = Release::prepare("scale");
-    release.install(&[]);
+    release.install(&["settings.redis=0.0.0.0:7712"]);
     let (ids, pods) = (release.wait_identical(3), release.member_pods());
     release.mangrove("mangrove-0", &["put", "deleted", "v"]).expect_code(0);
+    // With this setting, Redis database 0 is the whole store, and an upgrade must not change that by accident.
+    release.wait_redis_reply("mangrove", "GET deleted", "$1\r\nv");
+    let refusal = release.try_upgrade(&["settings.redis=null,redis.enabled=true"]).expect_code(1).stderr;
+    assert!(refusal.contains("would change the prefix of Redis database 0"), "{refusal}");
     let load = Load::start(&release, "mangrove", "scale", WRITERS);
 
     release.upgrade(&["replicaCount=5"]);

@@ -13,11 +13,25 @@ pub fn wait_follower_count(release: &Release, count: u64) {
     });
 }
 
+fn assert_services_share_redis_database_0(release: &Release) {
+    let services = ["mangrove", "mangrove-follower", "mangrove-local"];
+    for writer in services {
+        release.wait_redis_reply(writer, &format!("SET {writer} on"), "+OK");
+        for reader in services {
+            release.wait_redis_reply(reader, &format!("GET {writer}"), "$2\r\non");
+        }
+    }
+    release.assert_members_have(3, &services.map(|key| format!("redis/0/{key}")));
+}
+
 #[test]
 #[ignore = "needs Kubernetes; .ci/run kubernetes runs it"]
 fn followers_come_and_go_without_a_failed_request() {
     let release = Release::prepare("followers");
-    release.install(&["followers.resources.requests.cpu=1m,followers.resources.requests.memory=16Mi"]);
+    release.install(&[
+        "followers.resources.requests.cpu=1m,followers.resources.requests.memory=16Mi",
+        "redis.enabled=true",
+    ]);
     let (ids, pods) = (release.wait_identical(3), release.member_pods());
     let since = format!("--since-time={:.0}", jiff::Timestamp::now() + jiff::SignedDuration::from_secs(1));
     release.mangrove("mangrove-0", &["put", "flags/dark", "on", "--w", "all"]).expect_code(0);
@@ -38,6 +52,7 @@ fn followers_come_and_go_without_a_failed_request() {
         });
         Load::start(&release, service, "flags/dark", READERS)
     });
+    assert_services_share_redis_database_0(&release);
 
     release.upgrade(&["followers.deployment.replicaCount=20"]);
     release.wait_for_rollout(workloads[0]);

@@ -132,6 +132,20 @@ impl Release {
         self.try_kubectl(&[&["exec", pod, "--", "mangrove"], arguments].concat())
     }
 
+    /// Sends a Redis command from the client pod to a Service, until the reply is `expected`. The image has no Redis
+    /// client, so bash sends an inline command.
+    #[track_caller]
+    pub fn wait_redis_reply(&self, service: &str, command: &str, expected: &str) {
+        let script = r#"exec 3<>"/dev/tcp/$0/7712" && printf '%s\r\nQUIT\r\n' "$1" >&3 && cat <&3"#;
+        wait_until(format!("{service} replies to {command} with {expected:?}"), WAIT_TIMEOUT, || {
+            let output = self.try_kubectl(&[
+                "exec", "client", "--", "timeout", "10", "bash", "-c", script, service, command,
+            ]);
+            let replies = output.stdout_text();
+            if replies == format!("{expected}\r\n+OK\r\n") { Ok(()) } else { Err(replies + &output.stderr) }
+        });
+    }
+
     /// Runs a `mangrove` command with `--json` in the pod of the first member.
     pub fn query(&self, command: &str) -> Result<Value, String> {
         let output = self.mangrove("mangrove-0", &[command, "--json"]);

@@ -53,6 +53,12 @@ service:
   # The appProtocol of every Service's HTTP port. With `tcp`, a service mesh passes connections on without parsing them.
   appProtocol: ""
 
+redis:
+  # Serve the Redis protocol on the members and the followers. settings.redis_db0_prefix then defaults to redis/0/.
+  enabled: false
+  # The port of the pods and of all Services.
+  port: 7712
+
 # Each member's volume. Kubernetes does not let an upgrade change these values.
 persistence:
   size: 10Gi
@@ -114,7 +120,7 @@ securityContext:
       - ALL
 
 networkPolicy:
-  # Allow gossip only between the members, and HTTP only from this release's pods and from `httpFrom`.
+  # Allow gossip only between the members, and HTTP and Redis only from this release's pods and from `httpFrom`.
   enabled: true
   # NetworkPolicy peers. The default is all pods of the namespace. An empty list allows all sources.
   httpFrom:
@@ -144,7 +150,7 @@ followers:
   existingTlsSecret: ""
   # Let the followers feed each other, so that their number is not limited by the members' slots.
   relay: true
-  # The followers' settings. They inherit `value_bytes_max` from the members.
+  # The followers' settings. They inherit `value_bytes_max` and `redis_*` from the members.
   settings:
     drain_time: 10s
     # memory: true

@@ -55,7 +55,7 @@ labels:
 {{ include "mangrove.scheme" (first .) }}://{{ include "mangrove.serviceHost" . }}:{{ int (first .).Values.service.port }}
 {{- end }}
 
-{{/* The ports of a Service that clients use. Takes (list ROOT HTTP_PORT). */}}
+{{/* The ports of a Service that clients use. Takes (list ROOT ROLE HTTP_PORT). */}}
 {{- define "mangrove.servicePorts" -}}
 {{- $root := first . -}}
 - name: {{ include "mangrove.scheme" $root }}
@@ -64,6 +64,11 @@ labels:
   {{- with $root.Values.service.appProtocol }}
   appProtocol: {{ quote . }}
   {{- end }}
+{{- $redisPort := include "mangrove.redisPort" (initial .) | int }}
+{{- if and $redisPort (ne $redisPort (int (last .))) }}
+{{- /* The name's prefix keeps a service mesh from parsing the protocol. */}}
+- {name: tcp-redis, port: {{ $redisPort }}, targetPort: redis}
+{{- end }}
 {{- end }}
 
 {{- define "mangrove.clusterSecretName" -}}

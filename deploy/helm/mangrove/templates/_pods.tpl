@@ -57,7 +57,7 @@ securityContext:
 {{- if kindIs "float64" . }}{{ toJson . }}{{ else if kindIs "slice" . }}{{ join "," . }}{{ else }}{{ . }}{{ end -}}
 {{- end }}
 
-{{/* The environment of a member or follower. Takes (list ROOT SETTINGS). */}}
+{{/* The environment of a member or follower. Takes (list ROOT ROLE SETTINGS). */}}
 {{- define "mangrove.nodeEnv" -}}
 {{- $root := first . -}}
 - name: MANGROVE_NAME
@@ -78,7 +78,11 @@ securityContext:
 - name: MANGROVE_HTTP_KEY
   value: /etc/mangrove/tls/tls.key
 {{- end }}
-{{- range $key, $value := last . }}
+{{- $settings := deepCopy (last .) }}
+{{- range $key, $value := include "mangrove.redisSettings" (initial .) | fromYaml }}{{ $_ := set $settings $key $value }}{{ end }}
+{{- /* An empty prefix selects the node's default, but the node refuses an empty variable. */}}
+{{- if not $settings.redis_db0_prefix }}{{ $_ := unset $settings "redis_db0_prefix" }}{{ end }}
+{{- range $key, $value := $settings }}
 {{- if not (kindIs "invalid" $value) }}
 - name: MANGROVE_{{ upper $key }}
   {{- /* Kubernetes expands $(NAME) unless the dollar sign is doubled. */}}

@@ -14,7 +14,7 @@ spec:
       {{- include "mangrove.containerDefaults" $root | nindent 6 }}
       args: [serve]
       env:
-        {{- include "mangrove.nodeEnv" (list $root $settings) | nindent 8 }}
+        {{- include "mangrove.nodeEnv" (list $root "follower" $settings) | nindent 8 }}
         - name: MANGROVE_FOLLOW
           valueFrom:
             configMapKeyRef: {name: {{ include "mangrove.fullname" $root }}-seeds, key: follow}
@@ -39,6 +39,9 @@ spec:
         {{- end }}
       ports:
         - {name: http, containerPort: 7710}
+        {{- with include "mangrove.redisPort" (list $root "follower") }}
+        - {name: redis, containerPort: {{ . }}}
+        {{- end }}
       {{- include "mangrove.probes" $root | nindent 6 }}
       resources:
         {{- toYaml $followers.resources | nindent 8 }}
@@ -93,7 +96,7 @@ spec:
   selector:
     {{- include "mangrove.selectorLabels" (list . "follower") | nindent 4 }}
   ports:
-    {{- include "mangrove.servicePorts" (list . .Values.service.port) | nindent 4 }}
+    {{- include "mangrove.servicePorts" (list . "follower" .Values.service.port) | nindent 4 }}
 {{- end }}
 
 {{- if .Values.followers.daemonSet.enabled }}
@@ -121,5 +124,5 @@ spec:
   selector:
     {{- include "mangrove.selectorLabels" (list . "local-follower") | nindent 4 }}
   ports:
-    {{- include "mangrove.servicePorts" (list . .Values.service.port) | nindent 4 }}
+    {{- include "mangrove.servicePorts" (list . "follower" .Values.service.port) | nindent 4 }}
 {{- end }}

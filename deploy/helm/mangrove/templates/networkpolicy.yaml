@@ -18,6 +18,9 @@ spec:
               {{- include "mangrove.selectorLabels" (list . "member") | nindent 14 }}
     - ports:
         - {port: 7710, protocol: TCP}
+        {{- range list (include "mangrove.redisPort" (list . "member")) (include "mangrove.redisPort" (list . "follower")) | compact | uniq }}
+        - {port: {{ . }}, protocol: TCP}
+        {{- end }}
       {{- with .Values.networkPolicy.httpFrom }}
       from:
         - podSelector:

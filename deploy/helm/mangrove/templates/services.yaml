@@ -11,7 +11,7 @@ spec:
   selector:
     {{- include "mangrove.selectorLabels" (list . "member") | nindent 4 }}
   ports:
-    {{- include "mangrove.servicePorts" (list . .Values.service.port) | nindent 4 }}
+    {{- include "mangrove.servicePorts" (list . "member" .Values.service.port) | nindent 4 }}
 ---
 apiVersion: v1
 kind: Service
@@ -24,6 +24,6 @@ spec:
   selector:
     {{- include "mangrove.selectorLabels" (list . "member") | nindent 4 }}
   ports:
-    {{- include "mangrove.servicePorts" (list . 7710) | nindent 4 }}
+    {{- include "mangrove.servicePorts" (list . "member" 7710) | nindent 4 }}
     - {name: tcp-gossip, port: 7711, targetPort: gossip}
     - {name: udp-heartbeats, port: 7711, targetPort: heartbeats, protocol: UDP}

@@ -24,7 +24,7 @@ spec:
           {{- include "mangrove.containerDefaults" . | nindent 10 }}
           args: [serve]
           env:
-            {{- include "mangrove.nodeEnv" (list . .Values.settings) | nindent 12 }}
+            {{- include "mangrove.nodeEnv" (list . "member" .Values.settings) | nindent 12 }}
             - name: MANGROVE_GOSSIP
               value: {{ ternary "[::]:7711" "0.0.0.0:7711" .Values.ipv6 | quote }}
             - name: MANGROVE_ADVERTISE
@@ -42,6 +42,9 @@ spec:
             {{- end }}
           ports:
             - {name: http, containerPort: 7710}
+            {{- with include "mangrove.redisPort" (list . "member") }}
+            - {name: redis, containerPort: {{ . }}}
+            {{- end }}
             - {name: gossip, containerPort: 7711}
             - {name: heartbeats, containerPort: 7711, protocol: UDP}
           {{- include "mangrove.probes" . | nindent 10 }}

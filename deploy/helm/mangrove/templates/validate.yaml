@@ -59,3 +59,38 @@
     {{- fail (printf "settings.%s applies only to followers: move it to followers.settings." $key) -}}
   {{- end -}}
 {{- end -}}
+
+{{- if (.Values.redis).enabled -}}
+  {{- $port := default 7712 .Values.redis.port | int -}}
+  {{- if has $port (list 7710 7711 (int .Values.service.port)) -}}
+    {{- fail (printf "redis.port is %d, which HTTP or gossip already uses." $port) -}}
+  {{- end -}}
+  {{- range concat (default list .Values.extraEnv) (default list .Values.followers.extraEnv) -}}
+    {{- if has .name (list "MANGROVE_REDIS" "MANGROVE_REDIS_DB0_PREFIX") -}}
+      {{- fail (printf "redis.enabled conflicts with %s in extraEnv: move that to settings." .name) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- if hasKey .Values.followers.settings "redis_db0_prefix" -}}
+  {{- fail "followers.settings.redis_db0_prefix would give the followers another database 0 than the members: move it to settings." -}}
+{{- end -}}
+
+{{- /* Another prefix hides the keys of database 0, so only an explicit setting may change it. */ -}}
+{{- if kindIs "invalid" .Values.settings.redis_db0_prefix -}}
+  {{- $refusal := "These values would change the prefix of Redis database 0, and hide its keys. To keep them, set settings.redis_db0_prefix=%q." -}}
+  {{- $running := dict -}}
+  {{- range lookup "apps/v1" "StatefulSet" .Release.Namespace $fullname | dig "spec" "template" "spec" "containers" list -}}
+    {{- range .env }}{{ $_ := set $running .name (default "" .value) }}{{ end -}}
+  {{- end -}}
+  {{- $next := include "mangrove.redisSettings" (list . "member") | fromYaml -}}
+  {{- range .Values.extraEnv -}}
+    {{- if eq .name "MANGROVE_REDIS_DB0_PREFIX" }}{{ $_ := set $next "redis_db0_prefix" (default "" .value) }}{{ end -}}
+  {{- end -}}
+  {{- $prefix := get $running "MANGROVE_REDIS_DB0_PREFIX" -}}
+  {{- if and (contains ":" (get $running "MANGROVE_REDIS")) (contains ":" (toString $next.redis)) (ne $prefix (get $next "redis_db0_prefix")) -}}
+    {{- fail (printf $refusal $prefix) -}}
+  {{- end -}}
+  {{- if and (.Values.redis).enabled (contains ":" (toString .Values.settings.redis)) -}}
+    {{- fail `redis.enabled and settings.redis keep Redis database 0 under different prefixes. Set settings.redis_db0_prefix="" if you have used settings.redis so far, and "redis/0/" otherwise.` -}}
+  {{- end -}}
+{{- end -}}
