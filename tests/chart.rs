@@ -360,3 +360,13 @@ fn members_and_followers_agree_on_redis_database_0() {
         }
     }
 }
+
+#[test]
+#[ignore = "needs Helm; .ci/run chart runs it"]
+fn services_that_balance_clients_get_the_session_affinity() {
+    let manifest = Manifest::render("service.sessionAffinity=ClientIP");
+    let mut services = manifest.all("Service");
+    services.retain(|service| service["spec"]["sessionAffinity"] == "ClientIP");
+    let names: Vec<&Value> = services.iter().map(|service| &service["metadata"]["name"]).collect();
+    assert_eq!(names, ["mangrove-follower", "mangrove"]);
+}

@@ -52,6 +52,8 @@ service:
   annotations: {}
   # The appProtocol of every Service's HTTP port. With `tcp`, a service mesh passes connections on without parsing them.
   appProtocol: ""
+  # With ClientIP, this Service and NAME-follower send all connections of a client to one pod while that pod is ready.
+  sessionAffinity: ""
 
 redis:
   # Serve the Redis protocol on the members and the followers. settings.redis_db0_prefix then defaults to redis/0/.

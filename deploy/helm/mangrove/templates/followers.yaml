@@ -93,6 +93,9 @@ kind: Service
 metadata:
   {{- include "mangrove.metadata" (list . "follower" "-follower") | nindent 2 }}
 spec:
+  {{- with .Values.service.sessionAffinity }}
+  sessionAffinity: {{ . }}
+  {{- end }}
   selector:
     {{- include "mangrove.selectorLabels" (list . "follower") | nindent 4 }}
   ports:
