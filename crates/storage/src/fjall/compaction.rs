@@ -227,8 +227,19 @@ impl OpenDatabase {
         files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
     }
 
+    /// Returns the size of the memtables that are not on disk yet. During a flush, it is an upper bound.
     pub(super) fn memtable_bytes(&self) -> u64 {
-        self.db.write_buffer_size()
+        let sizes = self.trees.all().map(|tree| {
+            let active_bytes = tree.tree.active_memtable().size();
+            // The size of a sealed memtable is available only in a sum that counts it once for each version.
+            if tree.sealed_memtable_count() == 0 {
+                active_bytes
+            } else {
+                tree.tree.version_memtable_size_sum()
+            }
+        });
+        // fjall's own total is an upper bound too, because it still counts the memtables that ingestions flushed.
+        self.db.write_buffer_size().min(sizes.iter().sum())
     }
 }
 
@@ -305,6 +316,25 @@ mod tests {
             drop(engine);
             assert_eq!(open_in(temp_dir.path()).get(Space::Entries, b"k").unwrap().unwrap().len(), 500_000);
         }
+    }
+
+    #[test]
+    fn counts_a_memtable_until_an_ingestion_flushes_it() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let engine = open_in(temp_dir.path());
+        for number in 0..1_000_u32 {
+            engine.apply(Batch::new().put(Space::Entries, number.to_be_bytes(), vec![0; 100])).unwrap();
+        }
+        let written = engine.memtable_bytes();
+        assert!(written > 100_000);
+        // This call seals the memtable without scheduling its flush.
+        engine.trees.entries.tree.rotate_memtable().unwrap();
+        assert_eq!(engine.memtable_bytes(), written);
+
+        let record = bytes::Bytes::from(incompressible_value(500));
+        let keys: Vec<[u8; 4]> = (1_000..2_000).map(u32::to_be_bytes).collect();
+        engine.ingest(&keys.iter().map(|key| (&key[..], &record)).collect::<Vec<_>>()).unwrap();
+        assert!(engine.memtable_bytes() < written - 100_000, "{} of {written}", engine.memtable_bytes());
     }
 
     #[test]
