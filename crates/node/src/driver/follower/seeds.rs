@@ -29,6 +29,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// A seed of an older release accepts writes while it is cut off, so it is probed again after this time.
 const OLD_SEED_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// After this long without a request, the seed is probed again if there is another one. The seed may have become
+/// silent, and a write that was sent to it could not be repeated elsewhere.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 /// The minimum time between the starts of two searches for a seed that is not cut off.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 /// How long requests wait for a search, unless a recent one has failed.
@@ -86,6 +89,7 @@ struct SeedChoice {
     seed_count: usize,
     /// The time of the first request since the seed last responded.
     waiting_since: Option<Instant>,
+    last_request_at: Option<Instant>,
     /// The last probe, unless its seed has failed since.
     probe: Option<Probe>,
     /// The last search, unless it has succeeded. While this is set, requests may go to a seed that is cut off.
@@ -98,6 +102,11 @@ impl SeedChoice {
     fn start_request(&mut self, now: Instant) -> usize {
         if self.waiting_since.is_some_and(|since| now >= since + SILENCE_MAX) {
             self.record_result(self.index, false);
+        }
+        if self.last_request_at.replace(now).is_some_and(|at| now >= at + IDLE_TIME_MAX)
+            && self.seed_count > 1
+        {
+            self.probe = None;
         }
         self.waiting_since.get_or_insert(now);
         self.index
@@ -187,6 +196,7 @@ impl Seeds {
             index: probe.index,
             seed_count: choice.seed_count,
             probe: Some(probe),
+            last_request_at: choice.last_request_at,
             ..SeedChoice::default()
         };
     }
@@ -298,6 +308,18 @@ fn is_old_seed_cut_off(response: &ForwardedResponse) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn probes_an_idle_seed_again() {
+        let (probe, start) = (Some(Probe { index: 0, is_cut_off: false, expires_at: None }), Instant::now());
+        let mut choice = SeedChoice { seed_count: 2, probe, ..SeedChoice::default() };
+        for (elapsed, has_probe) in
+            [(Duration::ZERO, true), (IDLE_TIME_MAX / 2, true), (IDLE_TIME_MAX * 2, false)]
+        {
+            assert_eq!((choice.start_request(start + elapsed), choice.probe.is_some()), (0, has_probe));
+            choice.record_result(0, true);
+        }
+    }
 
     #[test]
     fn keeps_a_seed_until_it_fails_or_stays_silent() {
