@@ -124,6 +124,7 @@ impl FollowerState {
             return None;
         }
         let (label, cause) = match &status.link {
+            _ if self.supervisor.watchdog.hang_reason().is_some() => ("disk", "its disk does not respond"),
             None => ("searching", "it has not found an upstream yet"),
             Some(link) if link.is_receiving => {
                 ("too-slow", "its link or its disk is too slow for the data that it receives")
