@@ -43,7 +43,7 @@ const CONSECUTIVE_FAILURES_MAX: usize = 20;
 
 /// Import an export file, or all readable files in a directory with their paths as keys
 ///
-/// The file may come from `mangrove export`, `consul kv export` or `etcdctl get --prefix -w json`, and may be
+/// The file may come from `mangrove export`, `consul kv export` or `etcdctl get --prefix '' -w json`, and may be
 /// compressed with gzip or Zstandard.
 ///
 /// Values that already exist are not written again, so an import is safe to repeat. By default, importing an

@@ -51,8 +51,14 @@ pub(super) fn parse_in_background(
     std::thread::Builder::new().spawn(move || {
         let parser = Parser { sender, offset: Cell::new(0), record_start: Cell::new(0) };
         let mut json = serde_json::Deserializer::from_reader(BufReader::new(LimitedReader(input, &parser)));
-        let result = json.deserialize_any(&parser).and_then(|end| json.end().map(|()| end));
-        let _ = parser.sender.send(result.map_err(|error| describe_error(&error)));
+        let result = json.deserialize_any(&parser).map_err(|error| describe_error(&error));
+        let trailing_text =
+            |_| "continues after its first JSON document: import one output at a time".to_owned();
+        let check_end = |end| match json.end() {
+            Err(error) if error.is_io() => Err(describe_error(&error)),
+            result => result.map(|()| end).map_err(trailing_text),
+        };
+        let _ = parser.sender.send(result.and_then(check_end));
     })?;
     Ok(receiver)
 }
@@ -82,7 +88,7 @@ struct EtcdRecord {
     key: Vec<u8>,
     #[serde(default, deserialize_with = "decode_base64")]
     value: Vec<u8>,
-    lease: Option<IgnoredAny>,
+    lease: Option<serde_json::Value>,
 }
 
 fn decode_base64<'de, D: Deserializer<'de>>(json: D) -> Result<Vec<u8>, D::Error> {
@@ -155,7 +161,7 @@ impl<'de> Visitor<'de> for EtcdRecords<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut records: A) -> Result<(), A::Error> {
         while let Some(EtcdRecord { key, value, lease }) = records.next_element()? {
-            self.0.emit(Record { key, value, loss: lease.map(|_| Loss::Lease) })?;
+            self.0.emit(Record { key, value, loss: lease.filter(|id| *id != 0).map(|_| Loss::Lease) })?;
         }
         Ok(())
     }
@@ -177,6 +183,15 @@ impl Read for LimitedReader<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ignores_a_lease_of_zero_and_names_a_second_document() {
+        let items =
+            parse_in_background(Box::new(&br#"{"kvs": [{"key": "YQ==", "lease": 0}]} {"kvs": []}"#[..]))
+                .unwrap();
+        assert!(matches!(items.recv().unwrap(), Ok(DumpItem::Record(record, _)) if record.loss.is_none()));
+        assert!(matches!(items.recv().unwrap(), Err(reason) if reason.contains("one output at a time")));
+    }
 
     #[test]
     fn yields_records_before_the_end_and_stops_in_an_endless_one() {

@@ -17,7 +17,7 @@ const EXPORT_MAGIC: &[u8] = b"MGVEXPT1";
 
 /// The formats that an import reads, as the end of a sentence.
 pub(super) const SUPPORTED_FORMATS: &str =
-    "an export from `mangrove export`, `consul kv export` or `etcdctl get --prefix -w json`";
+    "an export from `mangrove export`, `consul kv export` or `etcdctl get --prefix '' -w json`";
 
 const RDB_ADVICE: &str = "a Redis RDB file, which only Redis can read: follow docs/migration.md#redis";
 const AOF_ADVICE: &str = "a file of Redis commands: send it to the Redis port, as in docs/migration.md#redis";
@@ -123,7 +123,7 @@ fn recognize(head: &[u8]) -> Result<Format, String> {
     if head.starts_with(EXPORT_MAGIC) || EXPORT_MAGIC.starts_with(head) {
         return Ok(Format::Export);
     }
-    if let [b'[' | b'{', ..] = head.trim_ascii_start() {
+    if let [] | [b'[' | b'{', ..] = head.trim_ascii_start() {
         return Ok(Format::Json);
     }
     let has_signature =
