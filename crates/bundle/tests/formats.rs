@@ -36,7 +36,8 @@ pub fn record() -> Record {
 
 #[test]
 fn formats_are_frozen() {
-    let (mut golden, record) = (GoldenFile::parse(include_str!("formats.txt")), record());
+    let (mut golden, record) =
+        (GoldenFile::parse(include_str!("../../../tests/frozen/bundles.txt")), record());
     golden.check_encoding("position", &position("web", "shop-1").to_be_bytes());
     golden.check_encoding("field", record.field().as_bytes());
     golden.check_encoding(

@@ -112,7 +112,7 @@ fn send_error(error: ServiceError, access: &Access) -> CommandError {
             CommandError::unavailable(format!("nothing was stored, because {reason}"))
         }
         ServiceError::NotReady { .. } => CommandError::unavailable(
-            "nothing was stored, because this follower's seeds are unreachable, busy, not ready or older than 0.4.0",
+            "nothing was stored, because this follower's seeds are unreachable, busy, not ready or older than 0.5.0",
         ),
         ServiceError::Timeout { .. } if !access.is_admin() => CommandError::unavailable(
             "this follower forwarded the command, but received no response; a write may have been stored",
