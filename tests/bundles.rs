@@ -140,6 +140,22 @@ fn publishers_on_both_sides_of_a_partition_converge() {
 }
 
 #[test]
+#[ignore = "large: waits for an isolation warning and for the end of a waiting read"]
+fn agent_leaves_an_isolated_member() {
+    let cluster = Cluster::start(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
+    let endpoints = format!("{},{}", cluster.nodes[2].url(), cluster.nodes[0].url());
+    let mut agent = Agent::new(cluster.temp_dir(), "shop-0", &endpoints);
+    publish(cluster.api(0), "one", &["--w=all"]).expect_code(0);
+    agent.start();
+    agent.wait_loaded("one");
+    cluster.api(2).isolate("10m");
+    publish(cluster.api(0), "two", &[]).expect_code(0);
+    wait_until("the agent has moved", std::time::Duration::from_secs(180), || {
+        agent.loads().contains(&"two".to_owned()).then_some(()).ok_or_else(|| agent.log())
+    });
+}
+
+#[test]
 fn status_names_agents_that_are_duplicated_or_ahead_and_members_that_do_not_answer() {
     let mut cluster = Cluster::start(3, FAST_REPAIR);
     let id = parse_json(&publish(cluster.api(0), "one", &["--json"]).expect_code(0))["revision"].clone();

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use api::{Ready, WarningType};
 use bytes::{Bytes, BytesMut};
 use futures_util::Stream;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
@@ -595,6 +596,26 @@ impl Client {
     /// Returns the endpoints with their indexes, starting with the preferred endpoint.
     fn endpoints_by_preference(&self) -> impl Iterator<Item = (usize, &Endpoint)> {
         self.endpoints.iter().enumerate().cycle().skip(self.lock_preferred().index).take(self.endpoints.len())
+    }
+
+    /// Moves on to the next endpoint if the node in use warns that it is cut off or stale. Such a node still answers, so a
+    /// program that waits for changes should call this from time to time.
+    pub async fn leave_stale_node(&self) {
+        if self.endpoints.len() < 2 {
+            return;
+        }
+        let kinds =
+            [WarningType::Isolated, WarningType::RepairStalled, WarningType::NoUpstream, WarningType::Stale]
+                .map(WarningType::name);
+        let is_stale = |ready: Ready| ready.warnings.iter().any(|warning| kinds.contains(&&*warning.kind));
+        let response = self.send_without_retry(&PreparedRequest::new(Method::GET, "/readyz")).await;
+        if response.and_then(|response| response.json()).is_ok_and(is_stale) {
+            let mut preferred = self.lock_preferred();
+            *preferred = PreferredEndpoint {
+                index: (preferred.index + 1) % self.endpoints.len(),
+                last_response_at: None,
+            };
+        }
     }
 
     /// Records that the endpoint at `index` has just responded.

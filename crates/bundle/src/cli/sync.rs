@@ -242,7 +242,10 @@ impl Driver<'_> {
             }
             None => Some(remote.client.get(&remote.index_key()?).await?),
         };
-        let Some(read) = read else { return Ok(None) };
+        let Some(read) = read else {
+            remote.client.leave_stale_node().await;
+            return Ok(None);
+        };
         *etag = Some(read.value.as_ref().map(|value| value.etag.clone()));
         Ok(Some(Index::parse(&remote.bundle, &remote.to_fields(read.value.as_ref())?, trusted)))
     }
