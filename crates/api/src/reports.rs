@@ -100,10 +100,13 @@ pub struct AgentReport {
     /// The agent's state.
     pub state: AgentState,
     /// The ID of the revision that the application has loaded.
+    #[cfg_attr(feature = "schema", schema(pattern = "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$"))]
     pub installed: Option<String>,
     /// The ID of the highest revision that is meant for the agent.
+    #[cfg_attr(feature = "schema", schema(pattern = "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$"))]
     pub target: Option<String>,
     /// The name of the newest record that the agent has seen.
+    #[cfg_attr(feature = "schema", schema(pattern = "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$"))]
     pub seen: Option<String>,
     /// How long the installed revision has been healthy since the agent saw that record, or null if it is not healthy.
     pub healthy_ms: Option<u64>,
