@@ -337,7 +337,7 @@ fn bundles_and_the_right_to_report_in_mixed_cluster() {
         let output = run_cli_with_token(&token, old, &["list", "bundles/web/"]);
         output.status.success().then_some(()).ok_or(output.stderr)
     });
-    assert_fails(run_cli_with_token(&token, old, &["put", "bundles/web/index", "v"]), 1, "may not write");
+    assert_fails(run_cli_with_token(&token, old, &["put", "bundles/web/index", "v"]), 1, "token 'shop'");
 
     let source = write_source("one");
     let publish = |flag| {
