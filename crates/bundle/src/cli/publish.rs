@@ -77,7 +77,7 @@ struct RolloutArgs {
     #[arg(long, short, value_name = "TEXT", allow_hyphen_values = true)]
     message: Option<String>,
 
-    /// Author of the revision [default: USER@HOST]
+    /// Author of the revision [default: the user and host]
     #[arg(long, value_name = "TEXT")]
     author: Option<String>,
 
