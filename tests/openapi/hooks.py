@@ -42,6 +42,13 @@ def before_call(ctx, case, kwargs):
             # JSON Schema also counts 5.0 as an integer.
             if isinstance(operation.get("incr"), float):
                 operation["incr"] = 5
+        if case.path.startswith("/v1/reports/"):
+            for name in ("run", "uptime_ms", "healthy_ms"):
+                if isinstance(case.body.get(name), float):
+                    case.body[name] = 5
+            # The limit counts bytes, whereas a schema counts characters.
+            if case.body.get("error"):
+                case.body["error"] = case.body["error"][:75]
     # Parameters that do not go together.
     if "siblings" in query:
         query.pop("wait", None)

@@ -94,8 +94,10 @@ impl AgentState {
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct AgentReport {
     /// A random number that identifies this run of the agent.
+    #[cfg_attr(feature = "schema", schema(format = "uint32", maximum = 4_294_967_295_usize))]
     pub run: u32,
     /// The time since the start of the run. It orders the reports of one run.
+    #[cfg_attr(feature = "schema", schema(format = "uint64", maximum = 18_446_744_073_709_551_615_usize))]
     pub uptime_ms: u64,
     /// The agent's state.
     pub state: AgentState,
@@ -109,6 +111,7 @@ pub struct AgentReport {
     #[cfg_attr(feature = "schema", schema(pattern = "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$"))]
     pub seen: Option<String>,
     /// How long the installed revision has been healthy since the agent saw that record, or null if it is not healthy.
+    #[cfg_attr(feature = "schema", schema(format = "uint64", maximum = 18_446_744_073_709_551_615_usize))]
     pub healthy_ms: Option<u64>,
     /// A description of the agent's problem, of at most 300 bytes.
     pub error: Option<String>,

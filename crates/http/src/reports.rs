@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use api::reports::{AgentReport, ERROR_BYTES_MAX, NAME_RULE, PAGE_MAX, is_name};
+use api::reports::{AgentReport, AgentState, ERROR_BYTES_MAX, NAME_RULE, PAGE_MAX, is_name};
 use axum::extract::{FromRequestParts, Request, State};
 use axum::http::Uri;
 use axum::response::Response;
@@ -31,6 +31,9 @@ fn parse_report(body: &[u8]) -> Result<AgentReport, Problem> {
         .map_err(|error| Problem::new(ProblemKind::BadJson, format!("The body is not a report: {error}.")))?;
     if ![&report.installed, &report.target, &report.seen].into_iter().flatten().all(|id| is_name(id)) {
         return Err(bad_field(format!("'installed', 'target' and 'seen' must have {NAME_RULE}.")));
+    }
+    if report.state == AgentState::Unknown {
+        return Err(bad_field("'state' is not a state of an agent.".to_owned()));
     }
     if report.error.as_ref().is_some_and(|error| error.len() > ERROR_BYTES_MAX) {
         return Err(bad_field(format!("'error' is limited to {ERROR_BYTES_MAX} bytes. Shorten it.")));

@@ -9,7 +9,7 @@ async fn reports_are_validated_and_may_come_from_a_newer_agent() {
     let api = TestApi::with_access_tokens(RouterOptions::default());
     for (agent, field, value, status) in [
         ("a", "newer", json!(1), 200),
-        ("a", "state", json!("newer"), 200),
+        ("a", "state", json!("newer"), 400),
         ("a%20b", "run", json!(1), 400),
         ("a", "run", json!(-1), 400),
         ("a", "installed", json!("a\nb"), 400),
