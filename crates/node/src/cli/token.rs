@@ -163,7 +163,7 @@ async fn create_access_token(arguments: NewTokenArgs) -> Result<(), CliError> {
     }
     if right.is_some() && !options.read.is_empty() && !options.read.contains(&String::new()) {
         output::print_stderr(&format!(
-            "warning: --read does not limit replication, so whoever has the token {name} can copy all keys"
+            "warning: --read does not limit replication, so a client with the token {name} can copy all keys"
         ));
     }
     if json {
