@@ -6,7 +6,8 @@
 //! active batches have accumulated, they are joined into one sealed batch. A flush also seals the active
 //! batches. It then applies the sealed batches itself, instead of waking the background thread.
 //!
-//! The batches of a bulk load may stay sealed for longer, until they are worth a file (see `ingestion`).
+//! The batches of a bulk load may stay sealed for longer, until they are worth a file (see `ingestion`). A
+//! *write-through* buffer holds only those, and has no thread: any other batch is in the engine when `apply` returns.
 //!
 //! Reads check the buffered batches first and then the engine. A batch leaves the buffer only after it has
 //! been applied to the engine, so no read misses it. A read of a single record tries a cache before both (see
@@ -53,6 +54,7 @@ pub(crate) struct WriteBuffer<E: Engine + 'static> {
     shared: Arc<Shared<E>>,
     record_cache: Option<RecordCache>,
     thread: Option<JoinHandle<()>>,
+    is_write_through: bool,
 }
 
 struct Shared<E> {
@@ -98,6 +100,12 @@ impl<E: Engine + 'static> WriteBuffer<E> {
         Ok(buffer)
     }
 
+    pub(crate) fn write_through(engine: E) -> WriteBuffer<E> {
+        let mut buffer = WriteBuffer::new(engine, 0);
+        buffer.is_write_through = true;
+        buffer
+    }
+
     /// Creates a buffer without starting its background thread.
     fn new(engine: E, record_cache_bytes: u64) -> WriteBuffer<E> {
         let shared = Arc::new(Shared {
@@ -111,7 +119,7 @@ impl<E: Engine + 'static> WriteBuffer<E> {
             reserve: OnceLock::new(),
         });
         let record_cache = RecordCache::new(record_cache_bytes);
-        WriteBuffer { shared, record_cache, thread: None }
+        WriteBuffer { shared, record_cache, thread: None, is_write_through: false }
     }
 
     fn cache_for(&self, space: Space) -> Option<&RecordCache> {
@@ -129,6 +137,9 @@ impl<E: Engine + 'static> Drop for WriteBuffer<E> {
         drop(state);
         self.shared.work_available.notify_one();
         let _result = self.thread.take().map(JoinHandle::join);
+        if self.is_write_through {
+            let _result = self.shared.apply_all();
+        }
     }
 }
 
@@ -210,6 +221,15 @@ impl<E: Engine> Shared<E> {
                 return;
             }
         }
+    }
+
+    /// Blocks until all writes that are buffered now have been applied.
+    fn apply_all(&self) -> Result<(), EngineError> {
+        let mut state = self.lock();
+        state.seal_active();
+        let up_to = state.sealed_count;
+        drop(state);
+        self.apply_up_to(up_to)
     }
 
     /// Blocks until `target_count` sealed batches have been applied since the buffer was created. The calling
@@ -399,6 +419,10 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         let bytes = value_bytes(batch);
         let ingestion_bytes =
             self.shared.ingestion_policy.admit(batch, self.shared.reserve.get().map(Arc::as_ref));
+        if self.is_write_through && ingestion_bytes.is_none() {
+            self.shared.apply_all()?;
+            return self.shared.engine.apply(batch);
+        }
         let sealed_batch = (ingestion_bytes.is_some()
             || is_large_enough_to_seal(batch.writes().len(), bytes))
         .then(|| SealedBatch::new(batch.clone()))
@@ -426,18 +450,16 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         self.shared.full.store(self.shared.is_backlogged(&state, 1), Ordering::Relaxed);
         let is_due = self.shared.ingestion_policy.is_due(&state.sealed);
         drop(state);
-        if is_due {
+        if is_due && self.is_write_through {
+            self.shared.apply_all()?;
+        } else if is_due {
             self.shared.work_available.notify_one();
         }
         Ok(())
     }
 
     fn flush(&self) -> Result<(), EngineError> {
-        let mut state = self.shared.lock();
-        state.seal_active();
-        let up_to = state.sealed_count;
-        drop(state);
-        self.shared.apply_up_to(up_to)?;
+        self.shared.apply_all()?;
         self.shared.release_reserve_if_needed(0);
         self.shared.engine.flush().inspect_err(|error| self.shared.fail(self.shared.lock(), error))
     }

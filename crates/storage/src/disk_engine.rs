@@ -40,6 +40,7 @@ pub enum EngineProfile {
     ///
     /// In fjall, one thread does all background work. A follower does not wait for flushes, so each batch is passed to the
     /// OS before it becomes visible. A crash of the process then never takes back a value that a client has read.
+    /// Only bulk loads wait in memory, because a follower flushes a store that it has filled before it serves it.
     Follower,
 }
 
@@ -235,7 +236,7 @@ impl EngineKind {
 
     /// Opens an engine directory like [`SledEngine::open`] or [`FjallEngine::open`], and puts a write buffer
     /// in front of the engine. Writes stay in memory until a flush or the buffer's thread applies them.
-    /// fjall gets no buffer with [`EngineProfile::Follower`].
+    /// With [`EngineProfile::Follower`], fjall's buffer holds only the batches of a bulk load.
     ///
     /// # Errors
     /// Returns the errors of those functions. Returns [`EngineError::WrongEngine`], and leaves the directory
@@ -257,7 +258,11 @@ impl EngineKind {
             EngineKind::Sled => open_buffered::<SledEngine>(dir, options),
             EngineKind::Fjall if options.profile == EngineProfile::Follower => {
                 let OpenedEngine { engine, loss_description, created } = open::<FjallEngine>(dir, options)?;
-                Ok(OpenedEngine { engine: Arc::new(engine), loss_description, created })
+                Ok(OpenedEngine {
+                    engine: Arc::new(WriteBuffer::write_through(engine)),
+                    loss_description,
+                    created,
+                })
             }
             EngineKind::Fjall => open_buffered::<FjallEngine>(dir, options),
         }

@@ -8,7 +8,9 @@ use model::{Context, Entry, Expiry, Hlc, Key, Sibling};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
-use storage::{EngineKind, EngineOptions, GcBounds, MemoryEngine, RecordBatch, Reserve, Store};
+use storage::{
+    EngineKind, EngineOptions, EngineProfile, GcBounds, MemoryEngine, RecordBatch, Reserve, Store,
+};
 use test_support::small_disk::SmallDisk;
 
 use crate::common::*;
@@ -155,11 +157,36 @@ fn load_is_readable_at_once_and_after_a_restart(kind: EngineKind) {
     store.flush().unwrap();
     drop(store);
     if kind == EngineKind::Fjall {
-        let journal = std::fs::read(temp_dir.path().join("engine/0.jnl")).unwrap();
-        let logged_bytes = journal.iter().take(16 << 20).filter(|byte| **byte != 0).count();
-        assert!(logged_bytes < LOADED_ENTRIES * 800 / 4, "{logged_bytes} bytes went through the journal");
+        assert_journal_was_bypassed(temp_dir.path());
     }
     assert_contents(&open_on_disk(kind, temp_dir.path(), ""), &expected);
+}
+
+fn assert_journal_was_bypassed(base_dir: &Path) {
+    let journal = std::fs::read(base_dir.join("engine/0.jnl")).unwrap();
+    let logged_bytes = journal.iter().take(16 << 20).filter(|byte| **byte != 0).count();
+    assert!(logged_bytes < LOADED_ENTRIES * 800 / 4, "{logged_bytes} bytes went through the journal");
+}
+
+#[test]
+fn follower_ingests_its_fill_and_passes_later_writes_to_the_os_at_once() {
+    let (temp_dir, entries) = (tempfile::tempdir().unwrap(), loaded_entries());
+    let options =
+        EngineOptions { cache_bytes: 8 << 20, profile: EngineProfile::Follower, ..EngineOptions::default() };
+    let store = open_store(EngineKind::Fjall.open(&temp_dir.path().join("engine"), &options).unwrap().engine);
+    // Each step of a diff may end with a short frame.
+    for batch in entries.chunks(ENTRIES_PER_BATCH).flat_map(|step| step.chunks(ENTRIES_PER_BATCH - 3)) {
+        store.fill_with(batch, |_, _, entry| entry.clone()).unwrap();
+    }
+    let mut expected: EntryMap = entries.iter().cloned().collect();
+    assert_contents(&store, &expected);
+    let (last_key, value) = (&entries[LOADED_ENTRIES - 1].0, b"written after the fill");
+    expected.insert(last_key.clone(), put(&store, last_key, dot(50_000, 2), value).entry);
+    let journal = std::fs::read(temp_dir.path().join("engine/0.jnl")).unwrap();
+    assert!(journal.windows(value.len()).any(|bytes| bytes == value));
+    drop(store);
+    assert_journal_was_bypassed(temp_dir.path());
+    assert_contents(&open_on_disk(EngineKind::Fjall, temp_dir.path(), ""), &expected);
 }
 
 /// Records that wait to be ingested would not fit in the reserve if another process filled the disk.

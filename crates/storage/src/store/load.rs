@@ -84,7 +84,8 @@ impl Store {
         batch: &[(Key, Entry)],
         resolve: impl FnMut(usize, Entry, &Entry) -> Entry,
     ) -> Result<(), StoreError> {
-        match batch.len() < FILL_ENTRIES_MIN {
+        // An ordinary write in the middle of a load would keep the engine from ingesting the next batches.
+        match batch.len() < FILL_ENTRIES_MIN && !self.has_deferred_index_keys() {
             true => self.load_with(batch, resolve),
             false => self.update_with::<LoadAccess>(batch, resolve),
         }
