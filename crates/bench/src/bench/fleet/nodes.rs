@@ -88,10 +88,13 @@ impl Fleet {
 
     /// Makes the members serve HTTPS with a self-signed P-256 certificate. Only `url` and `client` then lead to them.
     pub(super) fn enable_https(&mut self) -> Result<(), CliError> {
-        let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).map_err(https_error)?;
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(https_error)?;
+        let certificate = rcgen::CertificateParams::new(["127.0.0.1".to_owned()])
+            .and_then(|params| params.self_signed(&key))
+            .map_err(https_error)?;
         for (name, label, der) in [
-            ("http-cert", "CERTIFICATE", issued.cert.der().to_vec()),
-            ("http-key", "PRIVATE KEY", issued.signing_key.serialize_der()),
+            ("http-cert", "CERTIFICATE", certificate.der().to_vec()),
+            ("http-key", "PRIVATE KEY", key.serialize_der()),
         ] {
             let path = self.nodes.work_dir().join(name);
             let pem = format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", STANDARD.encode(der));
