@@ -10,6 +10,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("model", &[]),
     ("merkle", &[]),
     ("api", &["model"]),
+    ("history", &["model"]),
     ("storage", &["merkle", "model"]),
     ("gossip", &["api", "merkle", "model", "storage"]),
     ("follow", &["gossip", "merkle", "model", "storage"]),
@@ -33,6 +34,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "command",
             "follow",
             "gossip",
+            "history",
             "http",
             "listener",
             "merkle",
@@ -46,7 +48,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("benches", &["gossip", "merkle", "model", "storage"]),
     (
         "test-support",
-        &["api", "bundle", "follow", "gossip", "http", "merkle", "model", "redis", "service", "storage"],
+        &[
+            "api", "bundle", "follow", "gossip", "history", "http", "merkle", "model", "redis", "service",
+            "storage",
+        ],
     ),
 ];
 

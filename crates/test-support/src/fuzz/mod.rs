@@ -12,6 +12,8 @@ pub mod decoders;
 pub mod diff;
 #[cfg(feature = "follow")]
 pub mod follower_link;
+#[cfg(feature = "history")]
+pub mod history;
 #[cfg(feature = "http")]
 pub mod http;
 #[cfg(feature = "redis")]

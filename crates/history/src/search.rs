@@ -1,0 +1,227 @@
+//! Finds changes by key or by ID. A search keeps only the positions of a bounded number of records.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+
+use model::{Entry, Expiry, Key, compact, prefix_from_percent};
+
+use crate::record::{Body, Stage};
+use crate::scan::Item;
+use crate::{ChangeId, Gap, GapCause, Log, Position};
+
+/// Further gaps widen an earlier one with the same cause.
+const GAPS_MAX: usize = 8;
+const PARTS_MAX: usize = 4_096;
+
+#[derive(Clone, Debug)]
+pub struct Filter {
+    pub prefix: Vec<u8>,
+    /// Whether `prefix` is a whole key.
+    pub is_key: bool,
+    pub times_us: Range<u64>,
+    pub limit: usize,
+}
+
+impl Filter {
+    fn matches(&self, key: &[u8]) -> bool {
+        if self.is_key { key == self.prefix } else { key.starts_with(&self.prefix) }
+    }
+
+    fn overlaps(&self, prefix: &[u8]) -> bool {
+        self.prefix.starts_with(prefix) || self.matches(prefix)
+    }
+
+    /// Returns whether the prefixes of a checkpoint include all selected keys.
+    pub fn is_covered_by(&self, prefixes: &str) -> bool {
+        prefixes
+            .split_terminator(',')
+            .flat_map(prefix_from_percent)
+            .any(|prefix| self.prefix.starts_with(&prefix))
+    }
+}
+
+/// A write, or the first page of a range delete with the totals of all its pages.
+#[derive(Clone, Copy, Debug)]
+pub struct Match {
+    pub position: Position,
+    pub keys: u64,
+    pub unsaved_keys: u64,
+}
+
+#[derive(Debug, Default)]
+pub struct Matches {
+    /// The newest changes, by the time in their IDs.
+    pub changes: BTreeMap<u64, Match>,
+    pub gaps: Vec<Gap>,
+}
+
+impl Matches {
+    fn add_gap(&mut self, gap: Gap, filter: &Filter) {
+        if gap.until_us < filter.times_us.start || gap.from_us >= filter.times_us.end {
+            return;
+        }
+        let can_merge =
+            self.gaps.len() >= GAPS_MAX || matches!(gap.cause, GapCause::Purged | GapCause::OtherPrefixes);
+        match self.gaps.iter_mut().rfind(|earlier| can_merge && earlier.cause == gap.cause) {
+            Some(earlier) => {
+                (earlier.from_us, earlier.until_us) =
+                    (earlier.from_us.min(gap.from_us), earlier.until_us.max(gap.until_us));
+            }
+            None => self.gaps.push(gap),
+        }
+    }
+}
+
+/// A write or a saved page, which is undone in one step.
+#[derive(Clone, Copy, Debug)]
+pub struct Part {
+    pub position: Position,
+    /// The page's second record. It is missing if the delete was interrupted.
+    deleted: Option<Position>,
+    pub is_undone: bool,
+}
+
+/// What a log has of one change.
+#[derive(Debug, Default)]
+pub struct Parts {
+    /// The next parts, by their times.
+    pub parts: BTreeMap<u64, Part>,
+    pub has_more: bool,
+    pub is_found: bool,
+    /// The keys of the whole change that were not saved or have been purged.
+    pub unsaved_keys: u64,
+    /// Whether a gap may have contained further pages.
+    pub has_gap: bool,
+}
+
+/// A key's entries on both sides of a change.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Transition {
+    pub key: Key,
+    pub before: Entry,
+    pub after: Entry,
+}
+
+impl Log {
+    /// Finds the writes to the selected keys, and the range deletes whose prefixes overlap them.
+    pub fn find_changes(&self, filter: &Filter) -> io::Result<Matches> {
+        let (mut found, mut was_covered) = (Matches::default(), true);
+        let is_covered = filter.is_covered_by(&self.config.prefixes);
+        self.scan(|item| {
+            let (position, body) = match item {
+                Item::Gap(gap) => return found.add_gap(gap, filter),
+                Item::Record(position, body) => (position, body),
+            };
+            let gap = |cause| Gap { from_us: position.time_us, until_us: position.time_us, cause };
+            if let Body::Checkpoint { prefixes, .. } = body {
+                was_covered = prefixes == self.config.prefixes || filter.is_covered_by(prefixes);
+            }
+            // The period can span the filter's times without a record in them, so it has no lower bound.
+            if is_covered && !was_covered {
+                found.add_gap(Gap { from_us: 0, ..gap(GapCause::OtherPrefixes) }, filter);
+            }
+            let (time_us, keys, unsaved_keys) = match body {
+                Body::Purged { prefix } if filter.overlaps(prefix) => {
+                    return found.add_gap(gap(GapCause::Purged), filter);
+                }
+                Body::Write(write) if filter.matches(write.key) => (position.time_us, 1, 0),
+                Body::Page(page) if filter.overlaps(page.prefix) => match page.stage {
+                    Stage::Saved { keys } => {
+                        (page.started_us, keys, keys.saturating_sub(page.entries().count() as u32))
+                    }
+                    Stage::Deleted { unsaved_keys, .. } => (page.started_us, unsaved_keys, unsaved_keys),
+                },
+                _ => return,
+            };
+            if filter.times_us.contains(&time_us) {
+                let change =
+                    found.changes.entry(time_us).or_insert(Match { position, keys: 0, unsaved_keys: 0 });
+                change.keys += u64::from(keys);
+                change.unsaved_keys += u64::from(unsaved_keys);
+                if found.changes.len() > filter.limit {
+                    found.changes.pop_first();
+                }
+            }
+        })?;
+        Ok(found)
+    }
+
+    /// Finds the parts of a change that are later than `after_us`. `member` is the name of the log's owner.
+    pub fn find_parts(&self, id: &ChangeId, member: &str, after_us: u64) -> io::Result<Parts> {
+        let (mut found, mut has_ended) = (Parts::default(), false);
+        self.scan(|item| {
+            let (position, body) = match item {
+                Item::Gap(gap) => {
+                    return found.has_gap |= !has_ended && (found.is_found || gap.until_us >= id.time_us);
+                }
+                Item::Record(position, body) => (position, body),
+            };
+            match body {
+                Body::Write(_) if position.time_us == id.time_us && member == id.member => {
+                    found.is_found = true
+                }
+                Body::Page(page) if page.started_us == id.time_us && page.member == id.member => {
+                    found.is_found = true;
+                    match page.stage {
+                        Stage::Saved { keys } => {
+                            found.unsaved_keys +=
+                                u64::from(keys).saturating_sub(page.entries().count() as u64)
+                        }
+                        Stage::Deleted { saved_us, unsaved_keys, is_last } => {
+                            found.unsaved_keys += u64::from(unsaved_keys);
+                            has_ended = is_last;
+                            let saved = saved_us.and_then(|time_us| found.parts.get_mut(&time_us));
+                            return saved.into_iter().for_each(|part| part.deleted = Some(position));
+                        }
+                    }
+                }
+                Body::Undone { target_us } => {
+                    return found
+                        .parts
+                        .get_mut(&target_us)
+                        .into_iter()
+                        .for_each(|part| part.is_undone = true);
+                }
+                _ => return,
+            }
+            if position.time_us > after_us {
+                found.parts.insert(position.time_us, Part { position, deleted: None, is_undone: false });
+                found.has_more |= found.parts.len() > PARTS_MAX && found.parts.pop_last().is_some();
+            }
+        })?;
+        Ok(found)
+    }
+
+    pub fn read_part(&self, part: Part) -> io::Result<Vec<Transition>> {
+        let decode = |bytes| compact::decode(bytes).map_err(io::Error::other);
+        let to_key = |bytes: &[u8]| Key::new(bytes.to_vec()).map_err(io::Error::other);
+        let (mut buffer, mut second_buffer) = (Vec::new(), Vec::new());
+        let saved = match self.read(part.position, &mut buffer)? {
+            Body::Write(write) => {
+                return Ok(vec![Transition {
+                    key: to_key(write.key)?,
+                    before: decode(write.before)?,
+                    after: decode(write.after)?,
+                }]);
+            }
+            Body::Page(page) => page,
+            _ => return Ok(Vec::new()),
+        };
+        let (mut entries, mut last_dot) = (BTreeMap::from_iter(saved.entries()), saved.last_dot);
+        if let Some(position) = part.deleted
+            && let Body::Page(deleted) = self.read(position, &mut second_buffer)?
+        {
+            entries.extend(deleted.entries());
+            last_dot = deleted.last_dot;
+        }
+        let to_transition = |(key, entry)| {
+            let before = decode(entry)?;
+            let mut context = before.context().clone();
+            context.insert(last_dot);
+            let after = Entry::from_parts(context, Vec::new(), Expiry::NEVER).map_err(io::Error::other)?;
+            Ok(Transition { key: to_key(key)?, before, after })
+        };
+        entries.into_iter().map(to_transition).collect()
+    }
+}
