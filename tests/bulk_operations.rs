@@ -209,11 +209,14 @@ fn prefix_delete_replicates_and_is_not_undone_by_returning_node() {
     );
     assert_eq!(get_json(api, "/v1/kv?count=true")["count"], 4_500);
     assert_eq!(
-        run_cli(api, &["delete", "--prefix", "dir01/", "--yes"]).expect_code(0).stdout_text(),
+        run_cli(api, &["delete", "--prefix", "dir01/", "--yes", "--no-undo"]).expect_code(0).stdout_text(),
         "1500 keys deleted\n"
     );
     let partial = api.send(Method::DELETE, "/v1/kv?prefix=dir00/&limit=1400", &[], "").unwrap().json();
-    assert_eq!(partial, json!({"keys": 1_400, "dry_run": false, "next": "dir00/1400"}));
+    assert_eq!(
+        partial,
+        json!({"keys": 1_400, "dry_run": false, "next": "dir00/1400", "undo": partial["undo"]})
+    );
     assert_eq!(get_json(api, "/v1/kv?count=true")["count"], 1_600);
     // The node that missed the deletes must not resurrect the keys.
     cluster.nodes[2].start_and_wait();
@@ -224,7 +227,7 @@ fn prefix_delete_replicates_and_is_not_undone_by_returning_node() {
     }
     let report =
         parse_json(&run_cli(api, &["delete", "--prefix", "", "--all", "--yes", "--json"]).expect_code(0));
-    assert_eq!(report, json!({"keys": 1_600, "dry_run": false}));
+    assert_eq!(report, json!({"keys": 1_600, "dry_run": false, "undo": report["undo"]}));
     cluster.wait_everywhere("dir02/0000", None);
 }
 
@@ -351,7 +354,7 @@ fn prefix_delete_command_waits_for_the_requested_members() {
         run_cli(api, &["delete", "--prefix", prefix, "--yes", "--w", w, "--timeout", timeout])
     };
     delete("p/", "9", "20s").expect_code(1);
-    assert_eq!(delete("p/", "all", "20s").expect_code(0).stdout_text(), "1 key deleted\n");
+    assert!(delete("p/", "all", "20s").expect_code(0).stdout_text().starts_with("1 key deleted; to undo"));
     assert_eq!(cluster.api(1).list_keys(""), ["q/1"]);
     cluster.nodes[1].kill9();
     delete("q/", "all", "100ms").expect_code(1);

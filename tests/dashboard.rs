@@ -474,3 +474,29 @@ fn lists_show_only_keys_that_the_token_may_read() {
         assert_eq!(keys_of_all_pages(&browser, api), expected, "{page}");
     }
 }
+
+#[test]
+#[ignore = "needs Chromium: .ci/run browser"]
+fn key_page_shows_diffs_and_undoes_a_change() {
+    let (mut cluster, browser) = (Cluster::start(2, &["--history-prefix=flags/"]), Browser::start());
+    let (api, good) = (cluster.api(0), "theme = dark\nlimit = 10");
+    cluster.api(1).put("flags/ui?w=all", good);
+    cluster.api(1).put("flags/ui?w=all", "theme = dark\nlimit = <b>0");
+    browser.open(api, "/dashboard/key?key=flags/ui");
+    browser.wait_text(".change del", "- limit = 10");
+    browser.wait_text(".change ins", "+ limit = <b>0");
+    browser.click(".change:last-of-type summary");
+    browser.click(".change:last-of-type button");
+    browser.wait_text(".change:last-of-type output", "changed later, and left alone: 1");
+    check_layout_and_screenshot(&browser, "key-history");
+    browser.click(".change summary");
+    browser.click(".change button");
+    browser.wait_text(".change strong", "undo");
+    cluster.wait_everywhere("flags/ui", Some(good));
+    browser.open(api, "/dashboard/key?key=other");
+    browser.wait_text("#history", "--history-prefix");
+    cluster.nodes[1].stop();
+    browser.open(api, "/dashboard/key?key=flags/ui");
+    browser.wait_text("#history", "incomplete. n2 did not respond");
+    assert_eq!(browser.take_console_log(), [""; 0]);
+}

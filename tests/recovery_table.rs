@@ -10,6 +10,7 @@
 #![cfg(target_os = "linux")]
 
 mod agent;
+mod history;
 mod setup;
 
 use std::fmt::Debug;

@@ -43,6 +43,7 @@ mod followers;
 mod frozen;
 mod gate;
 mod governor;
+mod history;
 mod idle_connections;
 mod import_formats;
 mod import_restore;

@@ -262,3 +262,20 @@ pub fn reports(cluster: &mut Cluster) {
     assert_eq!(get_json(cluster.api(0), "/v1/reports/web")["reports"][0]["agent"], "shop-1");
     assert!(get_json(cluster.api(1), "/v1/reports/web")["reports"][0].is_null());
 }
+
+pub fn history(cluster: &mut Cluster) {
+    cluster.api(0).put("undone/a", "v");
+    request(cluster.api(0), Method::DELETE, "/v1/kv?prefix=undone/", &[], "", 200);
+    let listing = get_json(cluster.api(1), "/v1/history?prefix=undone/&range_deletes=true");
+    let post = |target, body: &Value, status| {
+        request(cluster.api(2), Method::POST, target, &[JSON], &body.to_string(), status).json()
+    };
+    assert_eq!(post("/v1/undo", &json!({"id": listing["changes"][0]["id"]}), 200)["restored"], 1);
+    cluster.wait_everywhere("undone/a", Some("v"));
+    assert_eq!(post("/v1/history/purge", &json!({"prefix": "undone/"}), 200)["purged"], 1);
+    post("/v1/undo", &json!({"id": "n1-0"}), 404);
+    post("/v1/history/purge", &json!({}), 400);
+    for query in ["key=a&prefix=a", "key=", "since=1", "limit=0", "limit=1001", "start=x"] {
+        request(cluster.api(0), Method::GET, &format!("/v1/history?{query}"), &[], "", 400);
+    }
+}

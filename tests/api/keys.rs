@@ -159,8 +159,10 @@ pub fn delete_range(cluster: &mut Cluster) {
     };
     assert_eq!(delete("prefix=range/&dry_run=true"), json!({"keys": 5, "dry_run": true, "next": null}));
     cluster.assert_everywhere("range/0", Some("v"));
-    assert_eq!(delete("prefix=range/&end=range/1"), json!({"keys": 1, "dry_run": false, "next": null}));
-    assert_eq!(delete("prefix=range/"), json!({"keys": 4, "dry_run": false, "next": null}));
+    let first = delete("prefix=range/&end=range/1");
+    let undo = json!({"id": first["undo"]["id"].as_str().unwrap(), "seconds": 86_400, "unsaved": 0});
+    assert_eq!(first, json!({"keys": 1, "dry_run": false, "next": null, "undo": undo}));
+    assert_eq!(delete("prefix=range/&undo=false"), json!({"keys": 4, "dry_run": false, "next": null}));
     cluster.wait_everywhere("range/4", None);
 }
 

@@ -359,3 +359,38 @@ fn bundles_and_the_right_to_report_in_mixed_cluster() {
         agent.assert_files("one");
     }
 }
+
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn history_names_an_earlier_member_and_survives_going_back() {
+    use crate::history::{cli, column, delete, undo};
+    let old_binary = old_binary();
+    if has_flag(&old_binary, "--history-prefix") {
+        return;
+    }
+    let mut cluster = Cluster::start(1, &["--history-prefix=*"]);
+    let joiner = cluster.add_node("n2", FAST_REPAIR);
+    joiner.start_with(command_with_binary(&old_binary, joiner));
+    cluster.start_all();
+    let (new, old) = (cluster.api(0), cluster.api(1));
+    for options in ["--no-undo", "--w=all"] {
+        new.put("a/1?w=all", "v");
+        assert_eq!(cli(old, &format!("delete --prefix a/ --yes {options}"), 0)["undo"]["unsaved"], 1);
+    }
+    assert_eq!(column(&cli(new, "history a/1", 3)["members"], "/state"), ["recording", "outdated"]);
+    crate::support::assert_fails(run_cli(old, &["history", "a/1"]), 1, "a version without history");
+    new.put("a/1", "v");
+    let id = delete(new, "a/");
+    if supports_types(&old_binary) {
+        let node = &mut cluster.nodes[0];
+        node.stop();
+        let flags = std::mem::take(&mut node.flags);
+        node.start_with(command_with_binary(&old_binary, node));
+        node.wait_ready();
+        node.stop();
+        node.flags = flags;
+        cluster.start_all();
+        assert_eq!(column(&cli(new, "history a/1", 3)["members"], "/gaps/0/cause")[0], "interrupted");
+    }
+    assert_eq!(undo(new, &id, 0), [1, 0, 0]);
+}

@@ -67,6 +67,10 @@ def before_call(ctx, case, kwargs):
             query.pop(name, None)
     if "keys" in query:
         query.pop("values", None)
+    if case.path == "/v1/history" and "key" in query:
+        query.pop("prefix", None)
+    if "dry_run" in query and query.get("undo") not in ("true", "false"):
+        query.pop("undo", None)
     # A node that has left ends.
     if case.path == "/v1/cluster/leave":
         case.body = {}

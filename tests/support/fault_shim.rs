@@ -11,6 +11,7 @@ use std::process::Command;
 /// While the file named by `$FAIL` exists, syncs fail, and likewise large reads for `$FAIL_READ`.
 /// `$FAIL_STORE` fails only the syncs of the store's files. `$READ_ONLY` fails all changes of files, as after the kernel
 /// has remounted a faulty disk; `mount` cannot do that while files are open for writing.
+/// `$HANG_HISTORY` and `$FAIL_HISTORY` affect only the syncs of the history files.
 /// While that named by `$CLOCK_AHEAD` does, the clock is two hours ahead.
 ///
 /// The store of a bundle's agent is its unpacked files. With `$KILL_AT=N`, Mangrove is killed before its Nth change of a file.
@@ -36,6 +37,7 @@ static int is_in(int fd, const char *one, const char *other) {
 }
 static int is_in_bundle(int fd) { return is_in(fd, "/unpacking/", "/versions/"); }
 static int is_in_store(int fd) { return is_in(fd, "/engine/", "/replicas/") || is_in_bundle(fd); }
+static int is_in_history(int fd) { return is_in(fd, "/history/writes", "/history/deletes"); }
 static int is_mangrove(void) { return strcmp(program_invocation_short_name, "mangrove") == 0; }
 static int count_change(void) { static int count; return is_mangrove() && ++count == atoi(getenv("KILL_AT")) && raise(SIGKILL); }
 static int is_data_file(int fd) { struct stat file; return fd > 2 && fstat(fd, &file) == 0 && S_ISREG(file.st_mode); }
@@ -57,6 +59,8 @@ int open64(const char *path, int flags, ...) {
 }
 static int sync_file(long call, int fd) {
     hold("HANG");
+    if (is_on("HANG_HISTORY") && is_in_history(fd)) hold("HANG_HISTORY");
+    if (is_on("FAIL_HISTORY") && is_in_history(fd)) return errno = EIO, -1;
     return is_on("FAIL") || (is_on("FAIL_STORE") && is_in_store(fd)) ? (errno = EIO, -1) : CHANGE(1, call, fd);
 }
 int fsync(int fd) { return sync_file(SYS_fsync, fd); }

@@ -21,6 +21,7 @@
 mod cluster;
 mod followers;
 pub mod format;
+pub mod history;
 mod kv;
 mod list;
 pub mod operations;

@@ -187,6 +187,9 @@ pub struct DeletedView {
     #[serde(with = "text::next")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
     pub next: Option<Key>,
+    /// How to undo the delete. Absent with `undo=false`, for an empty range, and in a dry run without `undo=true`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub undo: Option<crate::history::UndoOffer>,
 }
 
 // The response to a request that counts the keys in a range.

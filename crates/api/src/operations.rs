@@ -312,7 +312,7 @@ pub struct ResultView {
 
 /// A value in JSON. It is returned as text if the request asked for text and the value is valid UTF-8, and
 /// otherwise in base64.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Content {
     /// The value, base64-encoded in JSON.

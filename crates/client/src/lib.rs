@@ -32,6 +32,7 @@
 //! | `types` | Counters, hashes, sets and TTL updates |
 //! | `list`, `batch` | Operations on many keys |
 //! | `watch` | Streams of changes |
+//! | `history` | The history of keys, and undo |
 //! | `transfer` | Exports and imports |
 //! | `cluster`, `tokens` | Cluster administration and access tokens |
 //! | `followers` | The status, the roster and the reset of followers (read-only replicas) |
@@ -59,6 +60,7 @@ mod cluster;
 mod endpoint;
 mod error;
 mod followers;
+mod history;
 pub mod http;
 mod kv;
 mod list;
@@ -69,6 +71,10 @@ mod transfer;
 mod types;
 mod watch;
 
+pub use api::history::{
+    HistoryGap, HistoryQuery, HistoryView, MemberHistory, Purged, RangeDeleteOutcome, RecordedChange,
+    RecordedValue, UndoMode, UndoOffer, UndoRequest, Undone,
+};
 pub use api::reports::{AgentReport, AgentState, ReportEntry, ReportReceipt, ReportsView};
 pub use api::{
     Brake, Changed, Drills, Governor, Imported, KeyRange, Leave, LeaveState, Listed, Liveness, Problem,
@@ -91,7 +97,7 @@ pub use kv::{
     BatchOptions, DeleteOptions, Deleted, Head, Headed, PutOptions, Read, ReadOptions, Siblings, Value,
     Written,
 };
-pub use list::{Listing, Page, Row};
+pub use list::{Listing, Page, RangeDeleteOptions, Row};
 pub use model::{ClusterId, HowMany, Part, Tags};
 pub use send::{Client, ClientOptions};
 pub use tokens::{AccessToken, AccessTokenOptions, NewAccessToken};

@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 
+use api::history::{RangeDeleteOutcome, UndoMode};
 use api::{CountView, KeyRange, KeyRepr, Listed, PageView, RangeDeleted, Show};
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use hyper::Method;
@@ -10,7 +11,7 @@ use serde::Deserialize;
 
 use crate::endpoint::url_encode;
 use crate::send::PreparedRequest;
-use crate::{Client, Error};
+use crate::{BatchOptions, Client, Error};
 
 /// The page size that [`Client::keys`] requests.
 const KEY_STREAM_PAGE_SIZE: usize = 1_000;
@@ -77,6 +78,19 @@ pub struct Listing {
     pub show: Show,
     /// The maximum number of rows, or `None` for no limit.
     pub limit: Option<u64>,
+}
+
+/// Options for a range delete.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RangeDeleteOptions {
+    /// Whether the prefix may be empty.
+    pub everything: bool,
+    /// Whether to only count the keys, and those that could not be saved.
+    pub dry_run: bool,
+    /// Whether the node saves the deleted values for [`Client::undo`].
+    pub undo: UndoMode,
+    /// The members that must store the deletes. An older node rejects any but the default with the problem `unknown-parameter`.
+    pub quorum: BatchOptions,
 }
 
 /// One row of a listing.
@@ -169,15 +183,47 @@ impl Client {
     /// Returns [`Error::BadRequest`] without sending anything if the prefix is empty and `everything` is
     /// `false`. This guards against deleting all keys by accident.
     pub async fn delete_range(&self, range: &KeyRange, everything: bool) -> Result<RangeDeleted, Error> {
+        let options = RangeDeleteOptions { everything, ..RangeDeleteOptions::default() };
+        let RangeDeleteOutcome { keys, next, .. } = self.delete_range_with(range, &options).await?;
+        Ok(RangeDeleted { keys, next })
+    }
+
+    /// Like [`Client::delete_range`], but with options, and the result says how to undo the delete.
+    ///
+    /// # Errors
+    /// See [`Client::delete_range`].
+    pub async fn delete_range_with(
+        &self,
+        range: &KeyRange,
+        options: &RangeDeleteOptions,
+    ) -> Result<RangeDeleteOutcome, Error> {
         let mut target = format!("/v1/kv?{}", range_query(range));
         if range.prefix.is_empty() {
-            if !everything {
+            if !options.everything {
                 let reason = "an empty prefix matches all keys, which must be requested explicitly";
                 return Err(Error::BadRequest { reason: reason.to_owned() });
             }
             target += "&all=true";
         }
-        self.send(PreparedRequest::new(Method::DELETE, target)).await?.json()
+        if options.dry_run {
+            target += "&dry_run=true";
+        }
+        let undo = match &options.undo {
+            UndoMode::Off => "&undo=false".to_owned(),
+            _ if options.dry_run => "&undo=true".to_owned(),
+            UndoMode::On => String::new(),
+            UndoMode::Continue(id) => format!("&undo={}", url_encode(id.as_bytes())),
+        };
+        let request = |undo: &str| {
+            options.quorum.apply_to(PreparedRequest::new(Method::DELETE, format!("{target}{undo}")))
+        };
+        match self.send(request(&undo)?).await {
+            // An older node does not know the parameter, and saves nothing.
+            Err(Error::Problem(problem)) if problem.slug() == "unknown-parameter" && !undo.is_empty() => {
+                self.send(request("")?).await?.json()
+            }
+            response => response?.json(),
+        }
     }
 
     /// Deletes all keys that have the given non-empty prefix, and returns how many were deleted.
@@ -187,9 +233,10 @@ impl Client {
     /// delete the rest.
     pub async fn delete_prefix(&self, prefix: &[u8]) -> Result<u64, Error> {
         let mut range = KeyRange::prefix(prefix);
-        let mut deleted_count = 0;
+        let (mut deleted_count, mut options) = (0, RangeDeleteOptions::default());
         loop {
-            let result = self.delete_range(&range, false).await?;
+            let result = self.delete_range_with(&range, &options).await?;
+            options.undo = result.undo.and_then(|offer| offer.id).map_or(options.undo, UndoMode::Continue);
             deleted_count += result.keys;
             let Some(next) = result.next else { return Ok(deleted_count) };
             range.start = Some(next.as_bytes().to_vec());

@@ -98,6 +98,7 @@ pub struct Client {
     hedge_delay: Duration,
     request_timeout: Duration,
     allows_slow_transfers: bool,
+    is_import: bool,
     retry_timeout: Duration,
     pub(crate) response_bytes_max: usize,
 }
@@ -249,6 +250,7 @@ impl Client {
             request_timeout: options.request_time_max,
             // The default timeout is an idle timeout, whereas one that the user chose is a deadline.
             allows_slow_transfers: options.request_time_max == ClientOptions::default().request_time_max,
+            is_import: false,
             retry_timeout: options.retry_time_max,
             response_bytes_max: options.answer_bytes_max,
         })
@@ -331,6 +333,12 @@ impl Client {
         Self { allows_slow_transfers: true, ..self }
     }
 
+    /// Marks this client's writes as the parts of an import, which gives them a line in the node's audit log.
+    #[must_use]
+    pub fn for_import(self) -> Self {
+        Self { is_import: true, ..self }
+    }
+
     /// Sends a request to one endpoint, and returns a successful response without reading its body. An error
     /// response is read completely and converted to an `Error`.
     ///
@@ -347,6 +355,9 @@ impl Client {
         *http_request.headers_mut() = request.headers.clone();
         if let Some(authorization) = &self.authorization {
             http_request.headers_mut().insert(AUTHORIZATION, authorization.clone());
+        }
+        if self.is_import {
+            http_request.headers_mut().insert("mangrove-import", HeaderValue::from_static("true"));
         }
         let use_idle_timeout = self.allows_slow_transfers || timeout_override.is_some();
         let request_timeout =

@@ -28,6 +28,8 @@ impl Capabilities {
     pub const EXPIRY_RULES: Self = Self(64);
     /// The node can decode [`crate::wire::Frame::Roster`].
     pub const ROSTER: Self = Self(128);
+    /// The node can decode [`crate::wire::Frame::History`].
+    pub const HISTORY: Self = Self(256);
     /// Every capability of this version.
     pub const ALL: Self = Self(
         Self::MEMBER_GC.0
@@ -37,7 +39,8 @@ impl Capabilities {
             | Self::BULK_LOAD.0
             | Self::TYPES.0
             | Self::EXPIRY_RULES.0
-            | Self::ROSTER.0,
+            | Self::ROSTER.0
+            | Self::HISTORY.0,
     );
 
     /// Creates a set from its wire encoding, ignoring the bits that this version does not know.

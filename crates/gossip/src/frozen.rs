@@ -296,6 +296,7 @@ fn frame_encoding_is_stable() {
             Frame::RangeResponse { request_id: 8, summary: Some(Box::new(summary)) },
         FleetSummary "Frame::FleetSummary" = Frame::FleetSummary(Bytes::from_static(b"summary")),
         Roster "Frame::Roster" = Frame::Roster(Bytes::from_static(b"roster")),
+        History "Frame::History" = Frame::History(Bytes::from_static(b"history")),
         TypeSupportRequest "Frame::TypeSupportRequest" = Frame::TypeSupportRequest(vec![NodeId(1)]),
         TypeSupportResponse "Frame::TypeSupportResponse" =
             Frame::TypeSupportResponse { members: vec![NodeId(1)], are_types_enabled: true },

@@ -86,6 +86,8 @@ pub enum Frame {
     ExpiryRulesEnabled,
     /// Changes to the roster of followers. As for `FleetSummary`, the `follow` crate defines the encoding.
     Roster(Bytes),
+    /// A question about the changes that the receiver has recorded, or its answer. The driver defines the encoding.
+    History(Bytes),
 }
 
 impl Frame {
@@ -115,6 +117,7 @@ impl Frame {
             Self::ExpiryRulesEnabled => Capabilities::EXPIRY_RULES,
             Self::FleetSummary(_) => Capabilities::FLEET_SUMMARY,
             Self::Roster(_) => Capabilities::ROSTER,
+            Self::History(_) => Capabilities::HISTORY,
         }
     }
 
@@ -146,6 +149,7 @@ impl Frame {
                 | Self::RangeResponse { .. }
                 | Self::FleetSummary(_)
                 | Self::Roster(_)
+                | Self::History(_)
                 | Self::ExpiryRulesEnabled
                 | Self::TypeSupportRequest(_)
                 | Self::TypeSupportResponse { .. }

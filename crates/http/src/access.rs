@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use service::{Access, AccessError, REDACTED_DETAIL};
 use tokio::runtime::Handle;
 
@@ -119,6 +119,9 @@ pub(crate) fn unauthorized(reason: &str) -> Problem {
 /// The path whose audit events are coalesced, because one import may consist of thousands of requests.
 const IMPORT_PATH: &str = "/v1/import";
 
+/// Marks the ordinary writes with which `mangrove import` stores files and deletes added keys.
+pub(crate) const IMPORT: HeaderName = HeaderName::from_static("mangrove-import");
+
 /// How often the repeated requests of an import are summarized in the audit log.
 const COALESCE_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -130,10 +133,21 @@ pub(crate) struct AuditGuard<'a> {
 }
 
 impl<'a> AuditGuard<'a> {
-    /// Returns `None` if the request is read-only or does not need an admin token.
+    /// Returns `None` if the request is read-only or does not need an admin token. A write of an import is logged at once.
     pub fn start(auth: AuthRequirement, parts: &Parts, access: &Access, log: &'a AuditLog) -> Option<Self> {
-        let is_admin_action =
-            auth == AuthRequirement::Admin && parts.method != Method::GET && parts.method != Method::HEAD;
+        let is_write = parts.method != Method::GET && parts.method != Method::HEAD;
+        if is_write && auth == AuthRequirement::KeyAccess && parts.headers.contains_key(IMPORT) {
+            // The event omits the key, the port and the status, so that all writes of the import are coalesced.
+            log.record(AuditEvent {
+                actor: access.display_name().to_owned(),
+                client_addr: ClientInfo::address(parts)
+                    .map_or_else(String::new, |addr| addr.ip().to_string()),
+                is_import_write: true,
+                method: parts.method.clone(),
+                ..AuditEvent::default()
+            });
+        }
+        let is_admin_action = is_write && auth == AuthRequirement::Admin;
         // `then_some` would construct and drop a guard, and thus log an event, for every request.
         is_admin_action.then(|| {
             let event = AuditEvent {
@@ -141,6 +155,8 @@ impl<'a> AuditGuard<'a> {
                 client_addr: ClientInfo::address(parts).map_or_else(String::new, |addr| addr.to_string()),
                 method: parts.method.clone(),
                 path: parts.uri.path().to_owned(),
+                query: parts.uri.query().map(str::to_owned),
+                is_import_write: false,
                 status: None,
             };
             AuditGuard { log, event }
@@ -168,6 +184,9 @@ struct AuditEvent {
     client_addr: String,
     method: Method,
     path: String,
+    /// The query tells a restore from an import, and both from a dry run.
+    query: Option<String>,
+    is_import_write: bool,
     /// `None` if the client disconnected before the response.
     status: Option<u16>,
 }
@@ -177,11 +196,15 @@ impl AuditEvent {
     fn log(&self, repeats: Option<u64>) {
         // The field names and the message are documented, and operators search for them. "An admin's act"
         // means an admin action, and `more` is the number of repeats.
-        let AuditEvent { actor, client_addr, method, path, status } = self;
+        let AuditEvent { actor, client_addr, method, path, query, is_import_write, status } = self;
+        if *is_import_write {
+            let verb = if method == Method::PUT { "writes files" } else { "deletes added keys" };
+            return tracing::info!(target: "audit", by = actor, from = client_addr, more = repeats, "an import {verb}");
+        }
         // The action may have taken effect even though the client disconnected.
         let client_disconnected = status.is_none().then_some(true);
         tracing::info!(
-            target: "audit", by = actor, from = client_addr, %method, path, status,
+            target: "audit", by = actor, from = client_addr, %method, path, query, status,
             client_gone = client_disconnected, more = repeats, "an admin's act"
         );
     }
@@ -201,7 +224,7 @@ struct CoalescedEvents {
 
 impl AuditLog {
     fn record(&self, event: AuditEvent) {
-        if event.path != IMPORT_PATH {
+        if event.path != IMPORT_PATH && !event.is_import_write {
             return event.log(None);
         }
         let mut coalesced = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -70,7 +70,8 @@ pub(crate) async fn run_batch<S: Service>(
     let charge_budget =
         |response| reserve_response_memory(response, client_ip, &app.options.limits.response_memory);
     let as_of = app.follower_as_of();
-    let request = BatchRequest { operations, w: write_replicas, timeout, trace: trace_span };
+    let request =
+        BatchRequest { operations, w: write_replicas, timeout, trace: trace_span, ..BatchRequest::default() };
     match (app.service.batch(&access, request).await, forwarding) {
         (Err(ServiceError::MemberRequired { .. }), Some((forwarding, bytes))) => {
             forward_batch(forwarding, bytes, format, charge_budget).await

@@ -36,7 +36,8 @@ const MAJORITY: HeaderName = HeaderName::from_static(service::MAJORITY_HEADER);
 const DOT: HeaderName = HeaderName::from_static("mangrove-dot");
 
 /// The request headers that are forwarded unchanged.
-const REQUEST_HEADERS: [HeaderName; 7] = [
+const REQUEST_HEADERS: [HeaderName; 8] = [
+    crate::access::IMPORT,
     header::IF_MATCH,
     header::IF_NONE_MATCH,
     CONTEXT,

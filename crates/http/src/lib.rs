@@ -27,6 +27,7 @@ mod dashboard;
 mod followers;
 mod forward;
 mod forwarded_redis;
+mod history;
 mod kv;
 mod list;
 mod metrics;

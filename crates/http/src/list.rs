@@ -5,9 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::history::{RangeDeleteOutcome, UndoMode};
 use api::{
     Content, CountView, DeletedView, FolderView, ItemView, KeyRange, LastLine, ListView, Listed, NameView,
-    PageView, RangeDeleted, RowView, Show,
+    PageView, RowView, Show,
 };
 use axum::RequestExt;
 use axum::body::Body;
@@ -21,8 +22,8 @@ use listener::{BudgetReservation, MemoryBudget};
 use model::{KEY_BYTES_MAX, Key};
 use serde::Serialize;
 use service::{
-    Access, ListItem, ListPage, ListRequest, ListRow, Permission, Service, ServiceError, ServiceHandle,
-    rfc3339,
+    Access, ListItem, ListPage, ListRequest, ListRow, Permission, RangeDeleteRequest, Service, ServiceError,
+    ServiceHandle, rfc3339,
 };
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep};
@@ -34,7 +35,7 @@ use crate::body::empty_body_without_length;
 use crate::budget::{BUDGETED_RESPONSE_BYTES_MIN, budgeted_chunk};
 use crate::forward::Forwarding;
 use crate::middleware::AdmittedRequest;
-use crate::options::CONTEXT;
+use crate::options::{CONTEXT, parse_write_options};
 use crate::problem::{Problem, ProblemKind};
 use crate::server::ClientInfo;
 use crate::target::{Query, has_any_param};
@@ -199,7 +200,8 @@ pub(crate) async fn delete<S: Service>(
     }
     let (parts, _) = request.into_parts();
     reject_single_key_headers(&parts.headers)?;
-    let mut query = Query::parse(parts.uri.query(), &DELETE_PARAMETERS)?;
+    let mut query =
+        Query::parse(parts.uri.query(), &[&DELETE_PARAMETERS[..], &["undo", "w", "timeout"]].concat())?;
     let range = parse_range(&mut query)?;
     access.check_prefix(Permission::Write, &range.prefix)?;
     let limit = parse_limit(query.take("limit"), u64::MAX)?;
@@ -209,20 +211,45 @@ pub(crate) async fn delete<S: Service>(
                       prefix, or confirm with all=true.";
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
+    let undo = query.take("undo").map(|text| match &text[..] {
+        b"true" => UndoMode::On,
+        b"false" => UndoMode::Off,
+        id => UndoMode::Continue(String::from_utf8_lossy(id).into_owned()),
+    });
+    let options = parse_write_options(&mut query, &parts.headers)?;
     if dry_run {
+        if matches!(undo, Some(UndoMode::Continue(_))) {
+            return Err(Problem::new(
+                ProblemKind::BadParameter,
+                "In a dry run, 'undo' must be true or false.",
+            ));
+        }
+        // The estimate reads the values, so it is made only on request.
+        let wants_estimate = undo == Some(UndoMode::On);
+        if let Some(forwarding) = Forwarding::new(&app, &parts).filter(|_| wants_estimate) {
+            return forwarding.relay(forwarding.send(Bytes::new()).await?);
+        }
         let as_of = app.follower_as_of();
-        let matching_count = app.service.count_deletable(&access, range).await?;
-        let key_count = limit.map_or(matching_count, |limit| limit.min(matching_count));
-        return Ok(as_of.add_to(json_response(&DeletedView { keys: key_count, dry_run, next: None })?));
+        let keys = app.service.count_deletable(&access, range.clone()).await?.min(limit.unwrap_or(u64::MAX));
+        let undo =
+            if wants_estimate { Some(app.service.estimate_undo(&access, range, keys).await?) } else { None };
+        return Ok(as_of.add_to(json_response(&DeletedView { keys, dry_run, next: None, undo })?));
     }
-    let result = app.service.delete_range(&access, range.clone(), limit.unwrap_or(u64::MAX)).await;
-    let RangeDeleted { keys, next } = match (result, Forwarding::new(&app, &parts)) {
+    let request = RangeDeleteRequest {
+        range: range.clone(),
+        limit,
+        undo: undo.unwrap_or_default(),
+        is_flush: false,
+        options,
+    };
+    let result = app.service.delete_range(&access, request).await;
+    let RangeDeleteOutcome { keys, next, undo } = match (result, Forwarding::new(&app, &parts)) {
         (Err(ServiceError::MemberRequired { .. }), Some(forwarding)) => {
             return forwarding.forward_range_delete(range).await;
         }
         (result, _) => result?,
     };
-    json_response(&DeletedView { keys, dry_run, next })
+    json_response(&DeletedView { keys, dry_run, next, undo })
 }
 
 /// Rejects the precondition headers and the context token header. They describe a single key, so they cannot
@@ -497,11 +524,21 @@ pub(crate) mod spec {
             .tag(tag::BULK)
             .parameters(params::range_params())
             .parameters(params::range_delete_params())
+            .parameters(params::write_options())
             .json_response::<DeletedView>("The number of keys that were deleted, or would be in a dry run.")
             .problems(&[
                 COMMON_PROBLEMS,
                 FORWARDING_PROBLEMS,
-                &[BadLimit, BadHeader, KeyMissing, WritesStopped],
+                &[
+                    BadLimit,
+                    BadHeader,
+                    KeyMissing,
+                    WritesStopped,
+                    NoSuchChange,
+                    ClusterTooSmall,
+                    TooFewMembers,
+                    TooFewCopies,
+                ],
             ])
     }
 }

@@ -155,7 +155,7 @@ async fn admit_and_run<S: Service>(
         Err(problem) if route.auth == AuthRequirement::DashboardPage => {
             return dashboard::handle_unauthenticated(parts.uri.path(), problem);
         }
-        access => access?,
+        access => access?.with_address(ClientInfo::address(&parts)),
     };
     let audit_guard = AuditGuard::start(route.auth, &parts, &access, &app.audit_log);
     let (is_get, client_addr, is_admin) =

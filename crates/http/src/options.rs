@@ -35,6 +35,7 @@ pub(crate) fn parse_write_options(query: &mut Query, headers: &HeaderMap) -> Res
         timeout: parse_timeout(query)?,
         conditions,
         trace,
+        ..WriteOptions::default()
     })
 }
 

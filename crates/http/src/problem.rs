@@ -9,8 +9,8 @@ use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use model::Key;
 use service::{
-    ACCESS_TOKEN_NAME_BYTES_MAX, ACCESS_TOKEN_PREFIXES_MAX, RefusalKind, ServiceError, TIMEOUT_MAX,
-    ValidationError, to_sentence,
+    ACCESS_TOKEN_NAME_BYTES_MAX, ACCESS_TOKEN_PREFIXES_MAX, HistoryFailure, RefusalKind, ServiceError,
+    TIMEOUT_MAX, ValidationError, to_sentence,
 };
 
 use crate::access::unauthorized;
@@ -131,6 +131,11 @@ impl From<ServiceError> for Problem {
                 ),
             ),
             ServiceError::Overloaded => overloaded(),
+            ServiceError::History { kind, detail } => match kind {
+                HistoryFailure::UnknownId => Problem::new(Kind::NoSuchChange, detail),
+                HistoryFailure::ExpiredId => Problem::new(Kind::ChangeExpired, detail),
+                HistoryFailure::MemberUnavailable => Problem::new(Kind::HistoryUnavailable, detail),
+            },
             ServiceError::BadTtl { reason } => bad_ttl(&reason),
             ServiceError::ValueTooLarge { limit_bytes } => value_too_large(limit_bytes),
             ServiceError::ResponseTooLarge { .. }
@@ -596,6 +601,12 @@ kinds! {
     /// No access token has this name.
     NoSuchAccessToken NOT_FOUND "no-such-token" "No such access token" NOT_STORED
         "List them: `GET /v1/tokens`.";
+    /// This cluster has not issued the ID of the change.
+    NoSuchChange NOT_FOUND "no-such-change" "No such change" NOT_STORED
+        "Check the ID. `GET /v1/history` lists the changes.";
+    /// The ID is valid, but the values of the change have expired, or were purged or lost.
+    ChangeExpired NOT_FOUND "change-expired" "The change has expired" NOT_STORED
+        "Import an export instead.";
     /// The API has no such path.
     NoSuchRoute NOT_FOUND "no-such-route" "No such path" NOT_STORED
         "See `/openapi.json`.";
@@ -734,6 +745,9 @@ kinds! {
     /// This node does not yet have all writes that the read's `Mangrove-Context` covers.
     ContextNotReplicated SERVICE_UNAVAILABLE "not-seen-yet" "The context token's writes have not arrived yet" NOT_STORED
         "Try again with a longer `timeout`, or use the node that issued the token.";
+    /// An undo or a purge needs a member that is down, outdated or failing.
+    HistoryUnavailable SERVICE_UNAVAILABLE "history-unavailable" "A member cannot take part" MAYBE_STORED
+        "Repair the member that `detail` names. It is safe to repeat the request.";
     /// A leave or eviction has started but not finished, an import was only partly stored, or a follower
     /// received no response to a request that it forwarded.
     Timeout SERVICE_UNAVAILABLE "timed-out" "The operation timed out" MAYBE_STORED

@@ -27,7 +27,7 @@ fn take_text(query: &mut Query, name: &str) -> Option<String> {
         .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn take_parsed<T>(
+pub(crate) fn take_parsed<T>(
     query: &mut Query,
     name: &str,
     expected: &str,

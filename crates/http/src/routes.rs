@@ -21,8 +21,8 @@ use crate::middleware::handle_request;
 use crate::problem::{Problem, ProblemKind};
 use crate::target::has_any_param;
 use crate::{
-    access_tokens, batch, cluster, dashboard, followers, kv, list, metrics, openapi, reports, roster,
-    transfer, tree, update, watch,
+    access_tokens, batch, cluster, dashboard, followers, history, kv, list, metrics, openapi, reports,
+    roster, transfer, tree, update, watch,
 };
 
 /// Defines `ROUTES` and `with_handlers`. Each row has a method, a path, an `AuthRequirement`, a `RequestKind`
@@ -97,6 +97,9 @@ routes! {
     GET    "/v1/export"            KeyAccess      Export      transfer::export::<S>;
     POST   "/v1/import"            Admin          Import      transfer::import::<S>;
     POST   "/v1/recover"           Admin          Import      transfer::recover::<S>;
+    GET    "/v1/history"           Admin          Cluster     history::list::<S>;
+    POST   "/v1/history/purge"     Admin          Cluster     history::purge::<S>;
+    POST   "/v1/undo"              Admin          Import      history::undo::<S>;
     GET    "/metrics"              AnyAccessToken Probe       metrics::all_metrics::<S>;
     GET    "/healthz"              Probe          Probe       cluster::health;
     GET    "/readyz"               Probe          Probe       cluster::ready::<S>;

@@ -7,7 +7,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::response::Response;
 use model::{ExportEntry, ExportHeader, ExportItem, ExportReader, Hlc};
-use service::{ImportRequest, RecoveryRequest, Service};
+use service::{Author, ImportRequest, RecoveryRequest, Service};
 
 use crate::app::{App, json_response};
 use crate::body::{BodyGuard, BodyLimits, empty_body_without_length};
@@ -63,9 +63,8 @@ pub(crate) async fn import<S: Service>(
     let limits = BodyLimits { bytes_max: IMPORT_BYTES_MAX, ..app.body_limits };
     let (bytes, _memory_reservation) = app.read_body(&mut body, &limits).await.map_err(reword_size_error)?;
     let (header, entries) = parse_export(&bytes)?;
-    json_response(
-        &app.service.import(&access, ImportRequest { header, entries, undelete, restore, dry_run }).await?,
-    )
+    let request = ImportRequest { author: Author::default(), header, entries, undelete, restore, dry_run };
+    json_response(&app.service.import(&access, request).await?)
 }
 
 /// Recovers the entries of a quarantine file.
@@ -87,7 +86,8 @@ pub(crate) async fn recover<S: Service>(
     let limits = BodyLimits { bytes_max: IMPORT_BYTES_MAX, ..app.body_limits };
     let (bytes, _memory_reservation) = app.read_body(&mut body, &limits).await.map_err(reword_size_error)?;
     let (header, entries) = parse_export(&bytes)?;
-    let request = RecoveryRequest { header, entries, replicated_until, undelete, dry_run };
+    let request =
+        RecoveryRequest { author: Author::default(), header, entries, replicated_until, undelete, dry_run };
     json_response(&app.service.recover(&access, request).await?)
 }
 

@@ -19,6 +19,7 @@ mod followers;
 mod frozen;
 mod get;
 mod health;
+mod history;
 mod import;
 mod init;
 mod keys;
@@ -39,6 +40,7 @@ mod secret;
 mod serve;
 mod status;
 mod token;
+mod undo;
 mod update;
 mod upgrade_check;
 mod verify;
@@ -86,6 +88,8 @@ enum Command {
     List(list::ListArgs),
     Watch(watch::WatchArgs),
     Batch(batch::BatchArgs),
+    History(history::HistoryArgs),
+    Undo(undo::UndoArgs),
     Bundle(bundle::BundleArgs),
     Status(status::StatusArgs),
     Members(members::MembersArgs),
@@ -191,6 +195,8 @@ async fn execute(command: Command) -> Result<(), CliError> {
         Command::Watch(arguments) => watch::run(arguments).await,
         Command::Batch(arguments) => batch::run(arguments).await,
         Command::Bundle(arguments) => ::bundle::cli::run(arguments).await,
+        Command::History(arguments) => history::run(arguments).await,
+        Command::Undo(arguments) => undo::run(arguments).await,
         Command::Status(arguments) => status::run(arguments).await,
         Command::Members(arguments) => members::run(arguments).await,
         Command::Followers(arguments) => followers::run(arguments).await,

@@ -3,11 +3,13 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use api::history::UndoMode;
 use api::{KeyRange, Show};
 use bytes::Bytes;
 use model::{Action, Condition, Key, NewTtl, Operation, Outcome, ValueType};
 use service::{
-    Access, ListRequest, ListRow, MemoryPermit, Service, ServiceError, UpdateRequest, WriteOptions,
+    Access, ListRequest, ListRow, MemoryPermit, RangeDeleteRequest, Service, ServiceError, UpdateRequest,
+    WriteOptions,
 };
 use tokio::task::coop::consume_budget;
 
@@ -285,14 +287,20 @@ impl<S: Service> Keyspace<'_, S> {
             }
         }
         for database in databases {
-            let mut range = KeyRange::prefix(database.prefix(b""));
-            while let Some(next) =
-                self.server.service.delete_range(self.access, range.clone(), u64::MAX).await?.next
+            let range = KeyRange::prefix(database.prefix(b""));
+            // Routine flushes would displace the saved values of real mistakes.
+            let mut request = RangeDeleteRequest {
+                range,
+                undo: UndoMode::Off,
+                is_flush: true,
+                ..RangeDeleteRequest::default()
+            };
+            while let Some(next) = self.server.service.delete_range(self.access, request.clone()).await?.next
             {
-                range.start = Some(next.as_bytes().to_vec());
+                request.range.start = Some(next.as_bytes().to_vec());
             }
             if let Some(report) = &mut self.write_report {
-                report.record_flush(range.prefix);
+                report.record_flush(request.range.prefix);
             }
         }
         Ok(Reply::OK)

@@ -93,7 +93,7 @@ impl<S: Service> Session<S> {
             access_token: None,
             access: match service.requires_access_token() {
                 true => Err(CommandError::unauthenticated()),
-                false => Ok(service.unauthenticated_access()),
+                false => Ok(service.unauthenticated_access().with_address(Some(address))),
             },
             is_overloaded: false,
             transaction: None,
@@ -155,12 +155,14 @@ impl<S: Service> Session<S> {
         let permit = Arc::clone(&self.server.options.limits.permits).try_acquire_owned().ok();
         self.is_overloaded = permit.is_none();
         if let Some(access_token) = self.access_token.as_deref().filter(|_| !self.is_overloaded) {
-            self.access = self.server.service.authenticate(access_token).await.map_err(|error| match error {
-                ServiceError::BadAccessToken { reason } => {
-                    CommandError::with_prefix(ErrorPrefix::NoAuth, reason)
-                }
-                error => error.into(),
-            });
+            let access = self.server.service.authenticate(access_token).await;
+            self.access =
+                access.map(|access| access.with_address(Some(self.address))).map_err(|error| match error {
+                    ServiceError::BadAccessToken { reason } => {
+                        CommandError::with_prefix(ErrorPrefix::NoAuth, reason)
+                    }
+                    error => error.into(),
+                });
         }
         Pipeline { started_at, _permit: permit }
     }
@@ -461,7 +463,8 @@ impl<S: Service> Session<S> {
     async fn authenticate(&mut self, password: &[u8]) -> Result<(), CommandError> {
         if self.server.service.requires_access_token() {
             let access_token = String::from_utf8_lossy(password).trim().to_owned();
-            self.access = Ok(self.server.service.authenticate(&access_token).await?);
+            self.access =
+                Ok(self.server.service.authenticate(&access_token).await?.with_address(Some(self.address)));
             self.access_token = Some(access_token);
         }
         if let Some(forwarding) = &mut self.forwarding {

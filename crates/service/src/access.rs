@@ -1,12 +1,13 @@
 //! A client's permissions: which keys and operations it may use, and which details it may see.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use api::{FollowRight, FollowersView};
 use model::{Key, Operation, prefix_to_percent};
 use thiserror::Error;
 
-use crate::{ClusterView, Readiness, ServiceError, Warning};
+use crate::{Author, ClusterView, Readiness, ServiceError, Warning};
 
 /// The text that non-admins see in place of details that could reveal keys or member names.
 pub const REDACTED_DETAIL: &str = "Use an admin token to see the reason.";
@@ -81,7 +82,7 @@ pub enum AccessError {
 /// must therefore authenticate each request, or close the connection when
 /// [`crate::ServiceHandle::wait_for_revocation`] completes.
 #[derive(Clone)]
-pub struct Access(Client);
+pub struct Access(Client, Author);
 
 #[derive(Clone)]
 enum Client {
@@ -101,15 +102,30 @@ struct VerifiedToken {
 
 impl Access {
     pub(crate) fn unauthenticated(policy: AccessPolicy) -> Self {
-        Access(match policy {
-            AccessPolicy::Open => Client::Unrestricted,
-            AccessPolicy::RequireAccessToken => Client::Anonymous,
-        })
+        Access(
+            match policy {
+                AccessPolicy::Open => Client::Unrestricted,
+                AccessPolicy::RequireAccessToken => Client::Anonymous,
+            },
+            Author::default(),
+        )
     }
 
     pub(crate) fn authenticated(identity: Identity, access_token: &str) -> Self {
         let access_token = access_token.to_owned();
-        Access(Client::Authenticated(Arc::new(VerifiedToken { identity, access_token })))
+        let author = Author { name: Some(identity.name.as_str().into()), address: None };
+        Access(Client::Authenticated(Arc::new(VerifiedToken { identity, access_token })), author)
+    }
+
+    /// Adds the client's address, which the history and the audit log show with its changes.
+    #[must_use]
+    pub fn with_address(mut self, address: Option<SocketAddr>) -> Self {
+        self.1.address = address;
+        self
+    }
+
+    pub(crate) fn author(&self) -> Author {
+        self.1.clone()
     }
 
     fn verified_token(&self) -> Option<&VerifiedToken> {

@@ -89,6 +89,12 @@ pub trait AdminService {
         request: RecoveryRequest,
     ) -> impl Future<Output = Result<Recovered, ServiceError>> + Send;
 
+    /// Returns the recorded changes.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::MemberRequired`] on a follower.
+    fn history(&self) -> Result<&dyn crate::HistoryService, ServiceError>;
+
     /// Returns the entry counts and hashes of one range of the Merkle tree, all taken at the same instant.
     ///
     /// # Errors
@@ -171,6 +177,8 @@ pub type ExportStream = BoxStream<'static, Result<Bytes, ServiceError>>;
 /// A request to import exported entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportRequest {
+    /// The client, for the history of keys.
+    pub author: crate::Author,
     /// The header of the export that the entries come from.
     pub header: ExportHeader,
     /// The entries.
@@ -186,6 +194,8 @@ pub struct ImportRequest {
 /// A request to recover the entries of a removed member's quarantine file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecoveryRequest {
+    /// The client, for the history of keys.
+    pub author: crate::Author,
     /// Names the cluster from which the member was removed.
     pub header: ExportHeader,
     /// The member's whole entries.

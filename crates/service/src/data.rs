@@ -8,7 +8,8 @@
 
 use std::time::Duration;
 
-use api::{KeyRange, RangeDeleted, Show};
+use api::history::RangeDeleteOutcome;
+use api::{KeyRange, Show};
 use bytes::Bytes;
 use model::{Dot, HowMany, Key, Part, Preconditions, SiblingSelection, SpanRef, ValueType};
 use tokio::sync::OwnedSemaphorePermit;
@@ -116,16 +117,15 @@ pub trait DataService {
     /// Deletes the keys in a range. All siblings of each key are deleted, as in [`Self::delete`] without a
     /// context token.
     ///
-    /// The call stops after `limit` keys (at least 1) or after a few seconds, and returns once the deletes
+    /// The call stops at the limit on keys or after a few seconds, and returns once the deletes
     /// are durable. If the future is dropped, the deletion stops between two keys.
     ///
     /// # Errors
     /// Same as [`Self::delete`]. Some keys may have been deleted despite the error.
     fn delete_range(
         &self,
-        range: KeyRange,
-        limit: u64,
-    ) -> impl Future<Output = Result<RangeDeleted, ServiceError>> + Send;
+        request: crate::RangeDeleteRequest,
+    ) -> impl Future<Output = Result<RangeDeleteOutcome, ServiceError>> + Send;
 
     /// Runs operations in order, so that each one sees the effects of the earlier ones. Returns once all
     /// writes are durable on the requested number of members.
@@ -170,6 +170,8 @@ pub trait DataService {
 /// The options of a put or a delete.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WriteOptions {
+    /// The client, for the history of keys.
+    pub author: crate::Author,
     /// The number of members that must durably store the write before it is acknowledged.
     pub w: HowMany,
     /// The time to wait for those members, from 1 ms to [`TIMEOUT_MAX`]. `None` selects the service's
@@ -400,6 +402,8 @@ impl ListItem {
 /// A client's batch.
 #[derive(Debug, Clone, Default)]
 pub struct BatchRequest {
+    /// The client, for the history of keys.
+    pub author: crate::Author,
     /// The operations, in execution order. Each write has its own preconditions, but `w` and `timeout` apply
     /// to the whole batch.
     pub operations: Vec<BatchOperation>,

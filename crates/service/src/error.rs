@@ -225,6 +225,14 @@ pub enum ServiceError {
         /// The URL of a member or, if the follower knows none, of a seed.
         member: String,
     },
+    /// An undo or a purge failed. It is safe to repeat either.
+    #[error("{detail}")]
+    History {
+        /// The reason for the failure.
+        kind: crate::HistoryFailure,
+        /// Complete sentences for the client.
+        detail: String,
+    },
     /// The wait for the operation timed out. The operation may have completed, or may complete shortly.
     #[error("timed out: {reason}")]
     Timeout {

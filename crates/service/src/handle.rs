@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::history::{HistoryQuery, HistoryView, Purged, RangeDeleteOutcome, UndoOffer, UndoRequest, Undone};
 use api::reports::{AgentReport, ReportReceipt, ReportsView};
 use api::{
     Drills, FollowersForgotten, FollowersReset, FollowersView, FollowersWaited, Imported, KeyRange, Leave,
-    RangeDeleted, RepairBegun, Repairs, RosterView, TreeRange,
+    RepairBegun, Repairs, RosterView, TreeRange,
 };
 use futures_util::{FutureExt, StreamExt, TryFutureExt};
 use model::{ClusterId, Key, SpanRef, TraceParent};
@@ -101,9 +102,10 @@ impl<S: Service> ServiceHandle<S> {
 
 /// The methods of [`crate::DataService`], which need permissions on keys.
 impl<S: Service> ServiceHandle<S> {
-    pub async fn put(&self, access: &Access, request: PutRequest) -> Result<PutResponse, ServiceError> {
+    pub async fn put(&self, access: &Access, mut request: PutRequest) -> Result<PutResponse, ServiceError> {
         access.check_key(Write, &request.key)?;
         check_timeout(request.options.timeout)?;
+        request.options.author = access.author();
         self.service.put(request).await.map_err(|error| access.redact_error(error))
     }
 
@@ -121,20 +123,22 @@ impl<S: Service> ServiceHandle<S> {
     pub async fn delete(
         &self,
         access: &Access,
-        request: DeleteRequest,
+        mut request: DeleteRequest,
     ) -> Result<DeleteResponse, ServiceError> {
         access.check_key(Write, &request.key)?;
         check_timeout(request.options.timeout)?;
+        request.options.author = access.author();
         self.service.delete(request).await.map_err(|error| access.redact_error(error))
     }
 
     pub async fn start_update(
         &self,
         access: &Access,
-        request: UpdateRequest,
+        mut request: UpdateRequest,
     ) -> Result<PendingUpdate, ServiceError> {
         access.check_operations(&request.key, &request.operations)?;
         check_timeout(request.options.timeout)?;
+        request.options.author = access.author();
         let mut pending =
             self.service.start_update(request).await.map_err(|error| access.redact_error(error))?;
         if let Some(acknowledgement) = pending.acknowledgement.take_if(|_| !access.is_admin()) {
@@ -186,15 +190,20 @@ impl<S: Service> ServiceHandle<S> {
     pub async fn delete_range(
         &self,
         access: &Access,
-        range: KeyRange,
-        limit: u64,
-    ) -> Result<RangeDeleted, ServiceError> {
-        access.check_prefix(Write, &range.prefix)?;
-        self.service.delete_range(range, limit).await.map_err(|error| access.redact_error(error))
+        mut request: crate::RangeDeleteRequest,
+    ) -> Result<RangeDeleteOutcome, ServiceError> {
+        access.check_prefix(Write, &request.range.prefix)?;
+        check_timeout(request.options.timeout)?;
+        request.options.author = access.author();
+        self.service.delete_range(request).await.map_err(|error| access.redact_error(error))
     }
 
     /// Rejects the whole batch if the client lacks permission for any of its operations.
-    pub async fn batch(&self, access: &Access, request: BatchRequest) -> Result<BatchResponse, ServiceError> {
+    pub async fn batch(
+        &self,
+        access: &Access,
+        mut request: BatchRequest,
+    ) -> Result<BatchResponse, ServiceError> {
         access.check_has_any_key_permission()?;
         for operation in &request.operations {
             match operation {
@@ -205,6 +214,7 @@ impl<S: Service> ServiceHandle<S> {
             }
         }
         check_timeout(request.timeout)?;
+        request.author = access.author();
         let redact = |error| access.redact_error(error);
         let BatchResponse { outcomes, memory } = self.service.batch(request).await.map_err(redact)?;
         Ok(BatchResponse {
@@ -295,6 +305,7 @@ impl<S: Service> ServiceHandle<S> {
     ) -> Result<Imported, ServiceError> {
         access.check_admin()?;
         request.entries.retain(|exported| !exported.key.is_reserved());
+        request.author = access.author();
         self.service.import(request).await
     }
 
@@ -305,6 +316,7 @@ impl<S: Service> ServiceHandle<S> {
     ) -> Result<api::Recovered, ServiceError> {
         access.check_admin()?;
         request.entries.retain(|saved| !saved.key.is_reserved());
+        request.author = access.author();
         self.service.recover(request).await
     }
 
@@ -353,6 +365,45 @@ impl<S: Service> ServiceHandle<S> {
     pub fn isolate(&self, access: &Access, duration: Duration) -> Result<Drills, ServiceError> {
         access.check_admin()?;
         self.service.isolate(duration)
+    }
+}
+
+/// The methods of [`crate::HistoryService`]. Old values need admin rights, because a token that is issued today must not
+/// reveal yesterday's password.
+impl<S: Service> ServiceHandle<S> {
+    pub async fn list_changes(
+        &self,
+        access: &Access,
+        query: HistoryQuery,
+        timeout: Duration,
+    ) -> Result<HistoryView, ServiceError> {
+        access.check_admin()?;
+        self.service.history()?.list_changes(query, timeout).await
+    }
+
+    pub async fn undo(&self, access: &Access, request: UndoRequest) -> Result<Undone, ServiceError> {
+        access.check_admin()?;
+        self.service.history()?.undo(request, access.author()).await
+    }
+
+    pub async fn purge_history(&self, access: &Access, prefix: Vec<u8>) -> Result<Purged, ServiceError> {
+        access.check_admin()?;
+        self.service.history()?.purge(prefix, access.author()).await
+    }
+
+    /// Needs the same permission as the delete.
+    pub async fn estimate_undo(
+        &self,
+        access: &Access,
+        range: KeyRange,
+        key_count: u64,
+    ) -> Result<UndoOffer, ServiceError> {
+        access.check_prefix(Write, &range.prefix)?;
+        self.service
+            .history()?
+            .estimate_undo(range, key_count)
+            .await
+            .map_err(|error| access.redact_error(error))
     }
 }
 

@@ -26,10 +26,13 @@ const ENCODER: EventEncoder = EventEncoder { name: "test", encode: |_| Bytes::fr
 const KEY_READS: &[&str] = &["get", "watch_key", "batch get"];
 const KEY_WRITES: &[&str] = &["put", "delete", "batch put", "batch delete"];
 const RANGE_READS: &[&str] = &["list", "count", "watch", "export"];
-const RANGE_WRITES: &[&str] = &["delete_range", "count_deletable"];
+const RANGE_WRITES: &[&str] = &["delete_range", "count_deletable", "estimate_undo"];
 const TOKEN_OPERATIONS: &[&str] = &["list_access_tokens", "create_access_token", "revoke_access_token"];
 const ADMIN_OPERATIONS: &[&str] = &[
     "import",
+    "list_changes",
+    "undo",
+    "purge_history",
     "tree_range",
     "compare",
     "start_repair",
@@ -65,6 +68,7 @@ fn watch_request(prefix: &str) -> WatchRequest {
 fn import_request(names: &[&str]) -> ImportRequest {
     let to_entry = |name: &&str| ExportEntry { key: to_key(name), entry: Entry::default(), hash: [0; 16] };
     ImportRequest {
+        author: Default::default(),
         header: ExportHeader { cluster: ClusterId([9; 16]), started_ms: 0, prefix: Vec::new() },
         entries: names.iter().map(to_entry).collect(),
         undelete: true,
@@ -97,7 +101,14 @@ async fn call(handle: &Handle, access: &Access, operation: &str, name: &str) -> 
         }
         "count" => handle.count(access, range).await.map(drop),
         "watch" => handle.watch(access, watch_request(name), ENCODER).await.map(drop),
-        "delete_range" => handle.delete_range(access, range, 9).await.map(drop),
+        "delete_range" => handle
+            .delete_range(access, service::RangeDeleteRequest { range, ..Default::default() })
+            .await
+            .map(drop),
+        "estimate_undo" => handle.estimate_undo(access, range, 9).await.map(drop),
+        "list_changes" => handle.list_changes(access, Default::default(), Duration::ZERO).await.map(drop),
+        "undo" => handle.undo(access, Default::default()).await.map(drop),
+        "purge_history" => handle.purge_history(access, name.into()).await.map(drop),
         "count_deletable" => handle.count_deletable(access, range).await.map(drop),
         "list_access_tokens" => handle.list_access_tokens(access).await.map(drop),
         "create_access_token" => {

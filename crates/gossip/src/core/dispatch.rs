@@ -68,7 +68,8 @@ impl Core {
             | Frame::MembershipVersions { .. }
             | Frame::ExpiryRulesEnabled
             | Frame::FleetSummary(_)
-            | Frame::Roster(_) => {}
+            | Frame::Roster(_)
+            | Frame::History(_) => {}
             Frame::MembershipUpdate(update) => {
                 if self.peers.handle_membership_update(&update, &mut self.node, env) {
                     self.poll_membership_updates(env);

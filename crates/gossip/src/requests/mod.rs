@@ -12,6 +12,7 @@
 //! | [`coordinator`] | the limits on writes, and the replacement of siblings by context |
 //! | [`import`] | importing values from an export |
 //! | [`recovery`] | applying the writes that only a removed member had |
+//! | [`undo`] | returning a key to its state before a recorded change |
 //! | [`reads`] | which members take part in a read, and what the client receives |
 //!
 //! A `Rule` is a safety rule that only the simulator can disable.
@@ -21,6 +22,7 @@ pub mod import;
 pub mod operations;
 pub mod reads;
 pub mod recovery;
+pub mod undo;
 
 use std::time::Duration;
 
@@ -141,6 +143,8 @@ pub struct WriteCoordinator<'a> {
     pub incarnation: WriterId,
     pub limits: &'a WriteLimits,
     pub snapshot: ServingSnapshot,
+    /// Sees the stored entry under the store's write lock, before [`Self::edit`] changes it.
+    pub observe: &'a dyn Fn(&Entry),
 }
 
 /// The result of a successful write.
@@ -241,6 +245,7 @@ impl WriteCoordinator<'_> {
         edit: impl FnOnce(Entry, &EntryEditor<'_>) -> Result<Option<Entry>, WriteRejection>,
     ) -> Result<UpdateOutcome, UpdateError<WriteRejection>> {
         self.store.update(key, |entry| {
+            (self.observe)(&entry);
             self.with_editor(|editor| {
                 let is_met =
                     conditions.is_empty() || conditions.are_met_by(&editor.visibility().values(&entry));

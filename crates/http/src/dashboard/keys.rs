@@ -253,7 +253,7 @@ fn editable_text(sibling: &SiblingData) -> Option<&str> {
     (cr_count == 0 || (cr_count == crlf_count && lf_count == crlf_count)).then_some(text)
 }
 
-fn hex_dump(value: &[u8]) -> String {
+pub(super) fn hex_dump(value: &[u8]) -> String {
     let lines = value.get(..HEX_PREVIEW_BYTES).unwrap_or(value).chunks(16);
     let format_line =
         |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" ");

@@ -10,6 +10,7 @@
 //! | `bundles` | the agents of bundles |
 //! | `differences` | the comparison of this node with another member |
 //! | `keys` | the key browser and editor |
+//! | `history` | the changes of a key, with diffs and undo buttons |
 //! | `search` | the search by key name |
 //! | `conflicts` | the list of keys that have more than one value |
 //! | `collections` | the tables of hashes and sets |
@@ -32,6 +33,7 @@ mod differences;
 pub(crate) mod fixtures;
 mod followers;
 mod format;
+mod history;
 mod keys;
 mod members;
 mod overview;
@@ -249,11 +251,14 @@ async fn conflicts_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access
 }
 
 async fn key_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
-    let key_bytes = Query::parse(parts.uri.query(), &["key"])?.take("key").unwrap_or_default();
-    let key: Key = target::key_from_bytes(key_bytes)?;
+    let mut query = Query::parse(parts.uri.query(), &["key", "start"])?;
+    let key: Key = target::key_from_bytes(query.take("key").unwrap_or_default())?;
+    let start = crate::roster::take_parsed(&mut query, "start", "a number", |text| text.parse().ok())?;
+    // The history comes first, so that the value's memory is not held while other members respond.
+    let history = history::section(&app.service, access, &key, start).await;
     let options = ReadOptions { siblings: SiblingSelection::All, ..ReadOptions::default() };
     let entry = app.service.get(access, key.clone(), options).await?;
-    Ok((format::display_key(&key), keys::render_key(&key, entry.as_ref(), now_ms())))
+    Ok((format::display_key(&key), html! { (keys::render_key(&key, entry.as_ref(), now_ms())) (history) }))
 }
 
 // The page layout, static assets and security headers.

@@ -94,11 +94,33 @@ async function submitWrite(form) {
   }
 }
 
+// Undoes a change. A large range delete needs several requests.
+async function submitUndo(form) {
+  const [output, headers, problems] = [form.querySelector("output"), { "Content-Type": "application/json" }, []];
+  let start, restored = 0, newer = 0;
+  output.textContent = "Working\u2026";
+  try {
+    do {
+      const response = await fetch("/v1/undo", { method: "POST", headers, body: JSON.stringify({ id: form.dataset.undo, start }) });
+      const result = await response.json();
+      problems.push(...(result.problems ?? [result.detail]));
+      restored += result.restored ?? 0;
+      newer += result.newer ?? 0;
+      start = result.next;
+    } while (start);
+  } catch {
+    problems.push("This node is not responding. It is safe to try again.");
+  }
+  if (newer) problems.push(`Keys that were changed later, and left alone: ${newer}.`);
+  if (restored && !problems.length) location.reload();
+  else output.textContent = `Keys restored: ${restored}. ${problems.join(" ") || "Nothing is left to undo."}`;
+}
+
 for (const element of document.querySelectorAll("[data-script]")) element.hidden = false;
 document.addEventListener("submit", (event) => {
-  if (!event.target.matches("[data-writes]")) return;
+  if (!event.target.matches("[data-writes], [data-undo]")) return;
   event.preventDefault();
-  submitWrite(event.target);
+  (event.target.matches("[data-undo]") ? submitUndo : submitWrite)(event.target);
 });
 document.addEventListener("click", (event) => {
   if (!event.target.matches(".use")) return;

@@ -293,6 +293,17 @@ table! {
              unhealthy, blocked, silent, installing, waiting, healthy and stopped. Aggregate with sum. An \
              agent that has moved to another member counts here too, and as silent after 11 minutes.";
     }
+    "Can changes be undone?" {
+        HISTORY_BYTES Gauge "mangrove_history_bytes" ["log"]
+            "The size of a member's history files. The log is writes, for the keys under history_prefix, or \
+             deletes, for the values that range deletes have saved.";
+        HISTORY_RECORDS Counter "mangrove_history_records_total" ["log"]
+            "Records written to the history. A write has one, and each page of a range delete two.";
+        HISTORY_LOST Counter "mangrove_history_lost_records_total" ["log"]
+            "Records dropped because the disk was full, failing or too slow.";
+        HISTORY_FAILING Gauge "mangrove_history_failing" ["log"]
+            "1 if the latest write to the history has failed or hangs. Writes and deletes continue.";
+    }
     "Is the process healthy?" {
         CPU_SECONDS Counter "process_cpu_seconds_total" [] "CPU time used by the process.";
         RESIDENT_MEMORY Gauge "process_resident_memory_bytes" [] "Resident memory of the process.";

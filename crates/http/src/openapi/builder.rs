@@ -21,6 +21,7 @@ pub(crate) use crate::problem::ProblemKind::{self, *};
 pub(crate) mod tag {
     pub(crate) const KEYS: &str = "keys";
     pub(crate) const BULK: &str = "many keys";
+    pub(crate) const HISTORY: &str = "history";
     pub(crate) const CLUSTER: &str = "cluster";
     pub(crate) const FOLLOWERS: &str = "followers";
     pub(crate) const BUNDLES: &str = "bundles";

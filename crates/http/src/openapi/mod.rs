@@ -134,6 +134,7 @@ mod tests {
             crate::batch::spec::operations(),
             crate::watch::spec::operations(),
             crate::transfer::spec::operations(),
+            crate::history::spec::operations(),
             crate::cluster::spec::operations(),
             crate::followers::spec::operations(),
             crate::roster::spec::operations(),
@@ -166,6 +167,7 @@ mod tests {
         let tags = [
             tag::KEYS,
             tag::BULK,
+            tag::HISTORY,
             tag::CLUSTER,
             tag::FOLLOWERS,
             tag::BUNDLES,

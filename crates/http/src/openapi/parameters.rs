@@ -304,12 +304,18 @@ pub(crate) fn list_params() -> [Parameter; 6] {
 }
 
 /// Describes the parameters of a range delete, apart from its range.
-pub(crate) fn range_delete_params() -> [Parameter; 3] {
+pub(crate) fn range_delete_params() -> [Parameter; 4] {
     let integer_schema = ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1));
     [
         query("limit", integer_schema, "The maximum number of keys to delete."),
         query("dry_run", boolean(), "Count the keys that would be deleted, without deleting them."),
         query("all", boolean(), "Confirms that any key may be deleted. Required if there is no `prefix`."),
+        query(
+            "undo",
+            string().pattern(Some("^(true|false|[!-~]+-[0-9a-f]+)$")),
+            "With `false`, the deleted values are not saved. The `undo.id` of an earlier response continues that \
+             delete. With `true`, a dry run estimates how many keys cannot be saved.",
+        ),
     ]
 }
 

@@ -87,6 +87,9 @@ async fn access_token_prefixes_apply_to_every_route() {
         ("GET", "/v1/kv/app/db/1", 200),
         ("GET", "/v1/kv?key=app%2Fdb%2F1", 200),
         ("GET", "/v1/kv/etc", 403),
+        ("GET", "/v1/history?key=app/web/1", 403),
+        ("POST", "/v1/undo", 403),
+        ("POST", "/v1/history/purge", 403),
         ("HEAD", "/v1/kv/etc", 403),
         ("GET", "/v1/kv/etc?wait=1s", 403),
         ("PUT", "/v1/kv/app/web/2", 201),
@@ -282,4 +285,13 @@ async fn sign_in_sets_http_only_same_site_cookie() {
     let signed_in = https_api.call("POST", "/dashboard/sign-in", &form_headers, "token=web").await;
     let cookie = signed_in.header("set-cookie").unwrap();
     assert!(cookie.starts_with("__Host-mangrove-token=web; Path=/;") && cookie.ends_with("; Secure"));
+}
+
+#[tokio::test]
+async fn page_of_a_key_shows_its_history_as_text_and_only_to_admins() {
+    let api = api_with_auth();
+    for (access_token, count) in [("root", 2), ("web", 0)] {
+        let response = api.call_as(access_token, "GET", "/dashboard/key?key=app/web/1", "").await;
+        assert_eq!((response.status.as_u16(), response.text().matches("&lt;i&gt;").count()), (200, count));
+    }
 }

@@ -2,10 +2,12 @@
 
 use std::ffi::{OsStr, OsString};
 use std::pin::pin;
+use std::time::Duration;
 
 use clap::Args;
 use client::{
-    BatchOptions, Client, DeleteOptions, Error, HowMany, KeyRange, Listing, Operation, Show, Update,
+    BatchOptions, Client, DeleteOptions, Error, HowMany, KeyRange, Listing, Operation, RangeDeleteOptions,
+    RangeDeleteOutcome, Show, UndoMode, UndoOffer, Update,
 };
 use command::explain::explain_write_error;
 use command::progress::Progress;
@@ -17,7 +19,7 @@ use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
 use super::keys::{self, NonOptionParser};
 use super::options::{WriteArgs, WriteQuorumArgs};
-use super::output::{self, pluralize};
+use super::output::{self, pluralize, sanitize};
 use super::update::{self, PartArgs};
 
 /// Delete a key, or all keys with a prefix. A missing key is not an error
@@ -49,6 +51,10 @@ pub(crate) struct DeleteArgs {
     #[arg(long, requires = "prefix")]
     all: bool,
 
+    /// Do not save the values for mangrove undo
+    #[arg(long, requires = "prefix", conflicts_with = "key")]
+    no_undo: bool,
+
     /// Print the result as JSON
     #[arg(long, requires = "prefix")]
     json: bool,
@@ -63,11 +69,41 @@ pub(crate) struct DeleteArgs {
 }
 
 /// The output of `delete --prefix --json`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 struct PrefixDeleteReport {
     /// The number of keys that were deleted, or would be deleted in a dry run.
     keys: u64,
     dry_run: bool,
+    undo: UndoOffer,
+    /// An older follower cannot pass an ID on, so each of its requests gets another one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    further_undo_ids: Vec<String>,
+}
+
+impl PrefixDeleteReport {
+    fn add(&mut self, outcome: &RangeDeleteOutcome) {
+        self.keys += outcome.keys;
+        self.undo.unsaved += outcome.undo.as_ref().map_or(outcome.keys, |offer| offer.unsaved);
+        if let Some(UndoOffer { id: Some(id), seconds, .. }) = &outcome.undo {
+            self.undo.seconds =
+                if self.undo.id.is_some() { self.undo.seconds.min(*seconds) } else { *seconds };
+            if self.undo.id.get_or_insert_with(|| id.clone()) != id {
+                self.further_undo_ids.push(id.clone());
+            }
+        }
+    }
+
+    fn undo_hint(&self) -> Option<String> {
+        let ids = [self.undo.id.as_ref().filter(|_| self.undo.unsaved < self.keys)?]
+            .into_iter()
+            .chain(&self.further_undo_ids);
+        let commands: Vec<_> = ids.map(|id| format!("mangrove undo {}", sanitize(id))).collect();
+        let time = match self.undo.seconds {
+            seconds if seconds.is_multiple_of(3_600) => format!("{}h", seconds / 3_600),
+            seconds => humantime::format_duration(Duration::from_secs(seconds)).to_string(),
+        };
+        Some(format!("; to undo within {time}: {}", commands.join("; ")))
+    }
 }
 
 pub(crate) async fn run(arguments: DeleteArgs) -> Result<(), CliError> {
@@ -105,14 +141,28 @@ async fn delete_by_prefix(
     prefix: &OsStr,
     arguments: &DeleteArgs,
 ) -> Result<(), CliError> {
-    let mut range = KeyRange::prefix(keys::parse_prefix(prefix)?);
+    let range = KeyRange::prefix(keys::parse_prefix(prefix)?);
     if range.prefix.is_empty() && !arguments.all {
         let message = "an empty --prefix matches every key: pass --all if you intend that";
         return Err(CliError::Refused(message.to_owned()));
     }
     let total = remote.client.count(&range).await?;
+    let undo = if arguments.no_undo { UndoMode::Off } else { UndoMode::On };
+    let mut options = RangeDeleteOptions { everything: arguments.all, undo, ..RangeDeleteOptions::default() };
+    let mut preview = PrefixDeleteReport { dry_run: arguments.dry_run, ..PrefixDeleteReport::default() };
+    // The estimate is optional, because it needs a member and the permission to write, unlike the count.
+    if total > 0
+        && (arguments.dry_run || !arguments.yes)
+        && let Ok(estimate) = remote
+            .client
+            .delete_range_with(&range, &RangeDeleteOptions { dry_run: true, ..options.clone() })
+            .await
+    {
+        preview.undo = estimate.undo.unwrap_or(UndoOffer { unsaved: total, ..UndoOffer::default() });
+        warn_about_unsaved(&preview, "would not be", arguments);
+    }
     if arguments.dry_run || total == 0 {
-        return print_result(total, arguments);
+        return print_result(&PrefixDeleteReport { keys: total, ..preview }, arguments);
     }
     let encoded_prefix = keys::percent_encode(&range.prefix);
     let require_yes_without_terminal = true;
@@ -124,38 +174,84 @@ async fn delete_by_prefix(
             pluralize(total, "key that starts", "keys that start")
         ),
     )?;
-    let progress = Progress::new("deleting keys", total);
     let WriteQuorumArgs { w, timeout } = arguments.options.quorum;
-    let mut replicated_count = None;
     if w != HowMany::default() {
-        replicated_count =
-            Some(delete_listed_keys(remote, &range, BatchOptions { w, timeout }, &progress).await?);
+        options.quorum = BatchOptions { w, timeout };
     }
-    // A range delete cannot wait for other members, but it also finds the keys that a listing omits: those that have
-    // expired on this node, or that a follower has not received yet.
-    let mut deleted_count = replicated_count.unwrap_or(0);
+    let report = delete_range(remote, range, options, total).await?;
+    warn_about_unsaved(&report, "could not be", arguments);
+    print_result(&report, arguments)
+}
+
+async fn delete_range(
+    remote: &RemoteClient,
+    mut range: KeyRange,
+    mut options: RangeDeleteOptions,
+    total: u64,
+) -> Result<PrefixDeleteReport, CliError> {
+    let progress = Progress::new("deleting keys", total);
+    let (mut report, mut replicated_count) = (PrefixDeleteReport::default(), None);
     loop {
-        let batch = remote.client.delete_range(&range, arguments.all).await;
-        let batch = batch.map_err(|error| match explain_write_error(error) {
-            CliError::Failed(reason) => CliError::Failed(format!(
-                "{deleted_count} of {total} keys were deleted before an error: {}. Run the command again to continue",
-                reason.trim_end_matches('.')
-            )),
-            other => other,
-        })?;
-        deleted_count += batch.keys;
-        progress.add(batch.keys);
-        let Some(next) = batch.next else { break };
+        let outcome = match remote.client.delete_range_with(&range, &options).await {
+            // The range delete of an older node cannot wait for other members. It still runs afterwards, to find the keys
+            // that a listing omits: those that have expired on this node, or that a follower has not received yet.
+            Err(Error::Problem(problem))
+                if problem.slug() == "unknown-parameter" && options.quorum != BatchOptions::default() =>
+            {
+                let keys = delete_listed_keys(remote, &range, std::mem::take(&mut options.quorum), &progress)
+                    .await?;
+                report.add(&RangeDeleteOutcome { keys, ..RangeDeleteOutcome::default() });
+                replicated_count = Some(report.keys);
+                continue;
+            }
+            result => result.map_err(|error| explain_interruption(error, &report, total, &options))?,
+        };
+        report.add(&outcome);
+        progress.add(outcome.keys);
+        let Some(next) = outcome.next else { break };
         range.start = Some(next.as_bytes().to_vec());
+        if let Some(id) = report.undo.id.clone().filter(|_| options.undo == UndoMode::On) {
+            options.undo = UndoMode::Continue(id);
+        }
     }
     drop(progress);
-    if let Some(late_count @ 1..) = replicated_count.map(|count| deleted_count - count) {
+    if let Some(late_count @ 1..) = replicated_count.map(|count| report.keys - count) {
         let keys = pluralize(late_count, "key", "keys");
         output::print_stderr(&format!(
             "warning: --w did not apply to {keys} that arrived during the command"
         ));
     }
-    print_result(deleted_count, arguments)
+    Ok(report)
+}
+
+fn explain_interruption(
+    error: Error,
+    report: &PrefixDeleteReport,
+    total: u64,
+    options: &RangeDeleteOptions,
+) -> CliError {
+    let may_be_saved = options.undo != UndoMode::Off
+        && !matches!(&error, Error::Problem(problem) if problem.stored_nothing());
+    let general_hint =
+        may_be_saved.then(|| "; to undo it, find its ID with: mangrove history --range-deletes".to_owned());
+    match explain_write_error(error) {
+        CliError::Failed(reason) => CliError::Failed(format!(
+            "{} of {total} keys were deleted before an error: {}. Run the command again to continue{}",
+            report.keys,
+            reason.trim_end_matches('.'),
+            report.undo_hint().or(general_hint).unwrap_or_default()
+        )),
+        other => other,
+    }
+}
+
+fn warn_about_unsaved(report: &PrefixDeleteReport, verb: &str, arguments: &DeleteArgs) {
+    if report.undo.unsaved > 0 && !arguments.no_undo {
+        let keys = pluralize(report.undo.unsaved, "key", "keys");
+        output::print_stderr(&format!(
+            "warning: {keys} {verb} saved for an undo; check the member's disk, its --undo-bytes-max and its version"
+        ));
+    }
 }
 
 /// Lists the keys in `range` and deletes them in batches. Returns their number.
@@ -203,11 +299,11 @@ pub(super) async fn delete_keys(
     Ok(())
 }
 
-fn print_result(key_count: u64, arguments: &DeleteArgs) -> Result<(), CliError> {
-    let dry_run = arguments.dry_run;
+fn print_result(report: &PrefixDeleteReport, arguments: &DeleteArgs) -> Result<(), CliError> {
     if arguments.json {
-        return output::print_json(&PrefixDeleteReport { keys: key_count, dry_run });
+        return output::print_json(report);
     }
-    let keys = pluralize(key_count, "key", "keys");
-    output::print(format!("{keys} {}\n", if dry_run { "would be deleted" } else { "deleted" }))
+    let (keys, verb) =
+        (pluralize(report.keys, "key", "keys"), if report.dry_run { "would be deleted" } else { "deleted" });
+    output::print(format!("{keys} {verb}{}\n", report.undo_hint().unwrap_or_default()))
 }

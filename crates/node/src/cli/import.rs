@@ -98,7 +98,8 @@ pub(crate) async fn run(arguments: ImportArgs) -> Result<(), CliError> {
     }
     let from_export::FromExportArgs { dry_run, delete_added, yes, .. } = arguments.file_options;
     let (directory, jobs) = (arguments.dir.unwrap_or_default(), usize::from(arguments.jobs));
-    let remote = arguments.endpoints.connect()?;
+    let mut remote = arguments.endpoints.connect()?;
+    remote.client = remote.client.for_import();
     let scan = from_directory::scan_directory(&directory, &prefix, &arguments.exclude)?;
     from_export::wait_until_reachable(&remote.client).await?;
     let mut added_keys = Vec::new();

@@ -9,6 +9,7 @@
 //! | `disk` | the node's files, and monitoring for low free space, damaged records and hung operations |
 //! | `security` | secrets and certificates, and reloading them |
 //! | `telemetry` | status, readiness, metrics and traces |
+//! | `history` | recording changes, so that they can be listed and undone |
 //! | `upstream` | serving followers |
 //! | `follower` | running as a follower instead of a member |
 //! | `replica` | the open store, the state that local reads need, and the supervision of the disk in both roles |
@@ -22,6 +23,7 @@
 mod disk;
 mod follower;
 mod freed_memory;
+mod history;
 mod memory_pool;
 mod replica;
 mod runtime;
@@ -57,7 +59,7 @@ use runtime::clock::{IncarnationClock, SharedClock, wall_ms};
 use runtime::protocol::{ProtocolDriver, ProtocolOutput};
 pub(crate) use service::responses::render;
 pub(crate) use startup::systemd::is_under_service_manager;
-use state::{ActiveMember, NodeIdentity, NodeState, WriteGate, initial_status};
+use state::{ActiveMember, NodeIdentity, NodeParts, NodeState, WriteGate, initial_status};
 use storage::Engine;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -166,6 +168,7 @@ async fn run_member(
     if name != settings.name.to_string() {
         tracing::warn!(%name, "the data directory stores a different node name; using the stored name");
     }
+    let changes = history::ChangeHistory::start(&settings, &files, meta.is_none())?;
     let clock = files.open_clock()?;
     let limits = WriteLimits {
         value_bytes_max: usize::try_from(settings.value_bytes_max).unwrap_or(usize::MAX),
@@ -194,15 +197,8 @@ async fn run_member(
         certificate_resolver,
     );
     let (tracer, exporter) = telemetry::traces::start_exporter(&settings, &name)?.unzip();
-    let node_state = NodeState::new(
-        node_identity,
-        limits,
-        drills,
-        metrics,
-        Arc::clone(supervisor),
-        transport.clone(),
-        tracer,
-    );
+    let parts = NodeParts { drills, metrics, changes, tracer };
+    let node_state = NodeState::new(node_identity, limits, parts, Arc::clone(supervisor), transport.clone());
     let node_state = Arc::clone(node_state_cell.get_or_init(|| Arc::new(node_state)));
     transport.set_rpc_handler(service::quorum::digest_request_handler(&node_state));
     let join_request = JoinRequest {
@@ -248,7 +244,9 @@ async fn run_member(
         node.transport.shutdown(DRAIN_TIMEOUT),
         telemetry::traces::shutdown_exporter(exporter)
     );
-    close_store(&node.node_state, result).await
+    let result = close_store(&node.node_state, result).await;
+    Arc::clone(&node.node_state.changes).close().await;
+    result
 }
 
 /// Flushes and closes the store, and records that the shutdown was clean. An error in `result` takes precedence.
@@ -305,7 +303,12 @@ impl Node {
                     return self.handle_left_cluster(had_left_at_start, shutdown).await;
                 }
                 IncarnationExit::Evicted => return self.handle_eviction(),
-                IncarnationExit::ClusterDissolved => self.files.remove_cluster_data()?,
+                IncarnationExit::ClusterDissolved => {
+                    self.files.remove_cluster_data()?;
+                    // The values of one cluster must not be restored in another.
+                    let _ =
+                        tokio::time::timeout(DRAIN_TIMEOUT, self.node_state.changes.purge(Vec::new())).await;
+                }
                 IncarnationExit::StoreStopped(released_engine) => {
                     (meta, reusable_engine) = (self.files.load_meta()?, released_engine)
                 }

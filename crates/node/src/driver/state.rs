@@ -20,6 +20,7 @@ use transport::Transport;
 use super::disk::damage::DamageTracker;
 use super::disk::files::NodeFiles;
 use super::disk::watchdog::{OperationTracker, Watchdog};
+use super::history::ChangeHistory;
 use super::replica::{Replica, Supervisor};
 use super::runtime::clock::{IncarnationClock, MonotonicClock};
 use super::runtime::pending_requests::PendingRequests;
@@ -160,6 +161,7 @@ pub struct NodeState {
     /// Runs drills if the settings allow them. A drill isolates this node from its peers for a limited time.
     pub drills: DrillController,
     pub fleet: Fleet,
+    pub changes: Arc<ChangeHistory>,
     transport: Transport,
     phase: RwLock<Phase>,
 }
@@ -170,6 +172,14 @@ pub struct NodeIdentity {
     pub name: String,
     pub http: String,
     pub gossip: String,
+}
+
+/// The components that a `NodeState` takes over.
+pub struct NodeParts {
+    pub drills: DrillController,
+    pub metrics: MetricsCollector,
+    pub changes: Arc<ChangeHistory>,
+    pub tracer: Option<Arc<Tracer>>,
 }
 
 enum Phase {
@@ -183,11 +193,9 @@ impl NodeState {
     pub fn new(
         identity: NodeIdentity,
         limits: WriteLimits,
-        drills: DrillController,
-        metrics: MetricsCollector,
+        NodeParts { drills, metrics, changes, tracer }: NodeParts,
         supervisor: Arc<Supervisor>,
         transport: Transport,
-        tracer: Option<Arc<Tracer>>,
     ) -> Self {
         let NodeIdentity { node, name, http, gossip } = identity;
         let phase = RwLock::new(Phase::Starting("starting".into()));
@@ -207,6 +215,7 @@ impl NodeState {
             watchdog: Arc::clone(&supervisor.watchdog),
             supervisor,
             fleet: Fleet::default(),
+            changes,
             tracer,
             transport,
             drills,

@@ -45,6 +45,7 @@ pub(crate) struct ImplicitDefault {
 pub(crate) enum SettingGroup {
     Node,
     Followers,
+    History,
     Security,
     Limits,
     Tuning,
@@ -52,13 +53,21 @@ pub(crate) enum SettingGroup {
 }
 
 impl SettingGroup {
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Node, Self::Followers, Self::Security, Self::Limits, Self::Tuning, Self::Testing];
+    pub(crate) const ALL: [Self; 7] = [
+        Self::Node,
+        Self::Followers,
+        Self::History,
+        Self::Security,
+        Self::Limits,
+        Self::Tuning,
+        Self::Testing,
+    ];
 
     pub(crate) fn title(self) -> &'static str {
         match self {
             Self::Node => "The node",
             Self::Followers => "Followers",
+            Self::History => "History and undo",
             Self::Security => "Security",
             Self::Limits => "Limits",
             Self::Tuning => "Tuning",

@@ -169,6 +169,33 @@ pub(super) const HOST_NAMES: Syntax<Vec<String>> = Syntax {
     format: |items| format_list(items),
 };
 
+/// Percent-encoded key prefixes, or `*` for all keys. Each write is compared with all of them, so their number is small.
+pub(super) const KEY_PREFIXES: Syntax<Vec<Vec<u8>>> = Syntax {
+    value_name: "PREFIX,...",
+    parse: |text, _| {
+        let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
+        let parse = |item: &str| match item {
+            "*" => Some(Vec::new()),
+            // A pattern such as `app/*`, or a list with spaces for commas, would silently record nothing.
+            _ if item.contains(['*', ' ']) => None,
+            _ => model::prefix_from_percent(item).ok(),
+        };
+        items.map(parse).collect::<Option<Vec<_>>>().filter(|prefixes| prefixes.len() <= 64)
+    },
+    format: |prefixes| {
+        let format = |prefix: &Vec<u8>| {
+            if prefix.is_empty() { "*".to_owned() } else { model::prefix_to_percent(prefix) }
+        };
+        format_list(&prefixes.iter().map(format).collect::<Vec<_>>())
+    },
+};
+
+/// The size of a log of changes, or 0 to disable the log.
+pub(super) const LOG_SIZE: Syntax<u64> = Syntax {
+    parse: |text, _| parse_size(text).filter(|bytes| *bytes == 0 || (1 << 20..=4 << 30).contains(bytes)),
+    ..SIZE
+};
+
 fn format_list(items: &[String]) -> Option<String> {
     (!items.is_empty()).then(|| items.join(","))
 }

@@ -33,9 +33,9 @@ use super::memory::{
 use super::setting::{ImplicitDefault, Setting, SettingGroup};
 use super::syntax::{
     ACCESS_TOKEN, ADVERTISED_ADDRESS, BIND_ADDRESS, DIRECTORY, DURABILITY, DURATION, ENGINE, EVICTION_DELAY,
-    FILE, FOLLOWER_SLOTS, FOUNDING_POLICY, HOST_NAMES, LIMIT, LOG_FORMAT, LOG_LEVEL, NODE_NAME, NODE_URL,
-    NODE_URLS, NUMBER, OPTIONAL_BIND_ADDRESS, OPTIONAL_SIZE, RATIO, REDIS_PREFIX, REPAIR_METHOD, REPAIR_RATE,
-    SCRUB_RATE, SECRETS, SEEDS, SIZE, STALENESS_LIMIT, SWITCH, Syntax, URL, ZONE,
+    FILE, FOLLOWER_SLOTS, FOUNDING_POLICY, HOST_NAMES, KEY_PREFIXES, LIMIT, LOG_FORMAT, LOG_LEVEL, LOG_SIZE,
+    NODE_NAME, NODE_URL, NODE_URLS, NUMBER, OPTIONAL_BIND_ADDRESS, OPTIONAL_SIZE, RATIO, REDIS_PREFIX,
+    REPAIR_METHOD, REPAIR_RATE, SCRUB_RATE, SECRETS, SEEDS, SIZE, STALENESS_LIMIT, SWITCH, Syntax, URL, ZONE,
 };
 use super::values::{NodeName, PATH_EXPECTED, in_range};
 use super::{
@@ -390,6 +390,51 @@ define_settings! {
             default: None,
             default_help: "the system's certificate authorities",
             example: "/etc/mangrove/ca.crt",
+        }
+    }
+
+    History {
+        history_prefix: Vec<Vec<u8>> {
+            summary: "Record who changes the keys with these prefixes, with their old and new values",
+            details: "`*` selects all keys. A member records only the writes that it accepts, so set the same \
+                prefixes on all members. `mangrove history` shows the records.",
+            syntax: KEY_PREFIXES,
+            expected: "up to 64 percent-encoded prefixes without spaces or wildcards, like flags/,app/, or *",
+            default: Vec::new(),
+            default_help: "no keys",
+            example: "flags/",
+        }
+
+        history_retention: Duration {
+            summary: "How long this member keeps recorded writes",
+            syntax: DURATION,
+            range: 1_000 * MS..=365 * DAY,
+            expected: "a duration from 1s to 365d",
+            default: 30 * DAY,
+        }
+
+        history_bytes_max: u64 {
+            summary: "Disk space for recorded writes; the oldest go first",
+            details: "`0` records nothing, and removes the existing files.",
+            syntax: LOG_SIZE,
+            expected: "a size from 1MiB to 4GiB, or 0",
+            default: 256 << 20,
+        }
+
+        undo_retention: Duration {
+            summary: "How long this member keeps the values of a range delete, for mangrove undo",
+            syntax: DURATION,
+            range: 1_000 * MS..=365 * DAY,
+            expected: "a duration from 1s to 365d",
+            default: DAY,
+        }
+
+        undo_bytes_max: u64 {
+            summary: "Disk space for the values of range deletes; the oldest go first",
+            details: "`0` saves nothing, and removes the existing files.",
+            syntax: LOG_SIZE,
+            expected: "a size from 1MiB to 4GiB, or 0",
+            default: 256 << 20,
         }
     }
 

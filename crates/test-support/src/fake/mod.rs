@@ -2,6 +2,7 @@
 //! point of view it follows the same rules as the real service.
 
 mod followers;
+mod history;
 mod members;
 mod multi_key;
 mod reports;
@@ -15,7 +16,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use api::{Brake, Drills, Governor, Imported, Leave, LeaveState, RepairBegun, RepairTotals, Repairs};
-use api::{FollowRight, FollowersView, KeyRange, RangeDeleted, WithFollowRight};
+use api::{FollowRight, FollowersView, KeyRange, WithFollowRight};
 use futures_util::StreamExt;
 use futures_util::stream::{iter, unfold};
 use http_api::metric;
@@ -343,9 +344,12 @@ impl DataService for FakeService {
         Ok(self.live_keys_in(&range).len() as u64)
     }
 
-    async fn delete_range(&self, range: KeyRange, limit: u64) -> Result<RangeDeleted, ServiceError> {
+    async fn delete_range(
+        &self,
+        request: service::RangeDeleteRequest,
+    ) -> Result<api::history::RangeDeleteOutcome, ServiceError> {
         self.start_member_call().await?;
-        self.apply_range_delete(&range, limit).await
+        self.apply_range_delete(&request.range, request.limit.unwrap_or(u64::MAX)).await
     }
 
     async fn batch(&self, request: BatchRequest) -> Result<BatchResponse, ServiceError> {
@@ -385,6 +389,11 @@ impl DataService for FakeService {
 }
 
 impl AdminService for FakeService {
+    fn history(&self) -> Result<&dyn service::HistoryService, ServiceError> {
+        service::FollowerService::roster(self)?;
+        Ok(self)
+    }
+
     async fn authenticate(&self, access_token: &str) -> Result<Identity, ServiceError> {
         let rights = match access_token {
             "root" => Rights { admin: true, ..Rights::default() },

@@ -1,6 +1,7 @@
 //! Listings, range deletes and batches for the fake service, implemented as linear scans.
 
-use api::{KeyRange, RangeDeleted, Show};
+use api::history::RangeDeleteOutcome;
+use api::{KeyRange, Show};
 use model::Key;
 use service::{
     BatchGetResponse, BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, DataService, ListItem,
@@ -74,7 +75,7 @@ impl FakeService {
         &self,
         range: &KeyRange,
         limit: u64,
-    ) -> Result<RangeDeleted, ServiceError> {
+    ) -> Result<RangeDeleteOutcome, ServiceError> {
         let keys = self.live_keys_in(range);
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let next = keys.get(limit).map(|next| Key::new(next.clone()).unwrap());
@@ -82,7 +83,7 @@ impl FakeService {
         for key in &deleted {
             self.state.lock().unwrap().entries.get_mut(key).unwrap().clear();
         }
-        Ok(RangeDeleted { keys: deleted.len() as u64, next })
+        Ok(RangeDeleteOutcome { keys: deleted.len() as u64, next, undo: None })
     }
 
     pub async fn apply_batch(&self, request: BatchRequest) -> BatchOutcomes {

@@ -123,12 +123,12 @@ mod tests {
     fn gives_each_setting_to_the_nodes_that_use_it() {
         let settings = "--secret-file /d/secret --log-level warn --staleness-max=1m --rumors off";
         insta::assert_snapshot!(commands(2, settings).unwrap().join("\n"), @r"
-        m serve --name n1 --data-dir /d/n1 --http 127.0.0.1:7710 --gossip 127.0.0.1:7711 --found --allow-drills --secret-file /d/secret --log-level warn --rumors off --followers-max 4
+        m serve --name n1 --data-dir /d/n1 --http 127.0.0.1:7710 --gossip 127.0.0.1:7711 --found --allow-drills --history-prefix '*' --secret-file /d/secret --log-level warn --rumors off --followers-max 4
         m serve --name f1 --data-dir /d/f1 --http 127.0.0.1:7720 --follow http://127.0.0.1:7710 --relay http://127.0.0.1:7720 --log-level warn --staleness-max=1m
         m serve --name f2 --data-dir /d/f2 --http 127.0.0.1:7721 --follow http://127.0.0.1:7710 --log-level warn --staleness-max=1m
         ");
         let lines = commands(1, "--memory --followers-max 9").unwrap();
-        assert!(lines[0].ends_with("--allow-drills --followers-max 9"), "{lines:?}");
+        assert!(lines[0].ends_with("--allow-drills --history-prefix '*' --followers-max 9"), "{lines:?}");
         assert!(lines[1].contains("--memory") && !lines[1].contains("--data-dir"), "{lines:?}");
         assert!(!commands(0, "").unwrap()[0].contains("--followers-max"));
     }

@@ -142,11 +142,11 @@ mod tests {
 
         n1  http://127.0.0.1:7710  gossip 127.0.0.1:7711  pid 71
             to restart it after killing it:
-            /bin/mangrove serve --name n1 --data-dir /d/n1 --http 127.0.0.1:7710 --gossip 127.0.0.1:7711 --join 127.0.0.1:7721 --found --allow-drills
+            /bin/mangrove serve --name n1 --data-dir /d/n1 --http 127.0.0.1:7710 --gossip 127.0.0.1:7711 --join 127.0.0.1:7721 --found --allow-drills --history-prefix '*'
 
         n2  http://127.0.0.1:7720  gossip 127.0.0.1:7721  pid 72
             to restart it after killing it:
-            /bin/mangrove serve --name n2 --data-dir /d/n2 --http 127.0.0.1:7720 --gossip 127.0.0.1:7721 --join 127.0.0.1:7711 --allow-drills
+            /bin/mangrove serve --name n2 --data-dir /d/n2 --http 127.0.0.1:7720 --gossip 127.0.0.1:7721 --join 127.0.0.1:7711 --allow-drills --history-prefix '*'
 
 
         All 2 nodes are ready. Write to one, read from another:

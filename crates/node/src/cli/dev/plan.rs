@@ -77,6 +77,9 @@ pub(super) fn plan_nodes(
         if !extra_args.iter().any(|argument| argument.to_string_lossy().starts_with(ALLOW_DRILLS_FLAG)) {
             arguments.push(ALLOW_DRILLS_FLAG.into());
         }
+        if !extra_args.iter().any(|argument| argument.to_string_lossy().starts_with("--history-prefix")) {
+            arguments.extend(["--history-prefix".into(), "*".into()]);
+        }
         arguments.extend(extra_args.iter().cloned());
         NodePlan { slot: slot.clone(), role: NodeRole::Member, arguments }
     };
@@ -117,9 +120,9 @@ mod tests {
             nodes.iter().map(|node| node.shell_command(Path::new("/bin/mangrove"))).collect();
         // `--found` lets n1 create the cluster.
         insta::assert_snapshot!(commands.join("\n"), @r"
-        /bin/mangrove serve --name n1 --data-dir '/data/my dev/n1' --http 127.0.0.1:7710 --gossip 127.0.0.1:7711 --join 127.0.0.1:7721,127.0.0.1:7731 --found --allow-drills --rumors off
-        /bin/mangrove serve --name n2 --data-dir '/data/my dev/n2' --http 127.0.0.1:7720 --gossip 127.0.0.1:7721 --join 127.0.0.1:7711,127.0.0.1:7731 --allow-drills --rumors off
-        /bin/mangrove serve --name n3 --data-dir '/data/my dev/n3' --http 127.0.0.1:7730 --gossip 127.0.0.1:7731 --join 127.0.0.1:7711,127.0.0.1:7721 --allow-drills --rumors off
+        /bin/mangrove serve --name n1 --data-dir '/data/my dev/n1' --http 127.0.0.1:7710 --gossip 127.0.0.1:7711 --join 127.0.0.1:7721,127.0.0.1:7731 --found --allow-drills --history-prefix '*' --rumors off
+        /bin/mangrove serve --name n2 --data-dir '/data/my dev/n2' --http 127.0.0.1:7720 --gossip 127.0.0.1:7721 --join 127.0.0.1:7711,127.0.0.1:7731 --allow-drills --history-prefix '*' --rumors off
+        /bin/mangrove serve --name n3 --data-dir '/data/my dev/n3' --http 127.0.0.1:7730 --gossip 127.0.0.1:7731 --join 127.0.0.1:7711,127.0.0.1:7721 --allow-drills --history-prefix '*' --rumors off
         ");
     }
 

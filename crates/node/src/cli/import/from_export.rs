@@ -370,7 +370,7 @@ async fn restore_pass(job: &ImportJob<'_>, dry_run: bool) -> Result<ImportReport
                     |key: &Key| Changed { key: key.to_percent(), change: DELETED_CHANGE_LABEL.to_owned() };
                 report.record_changes(keys.iter().map(change));
             } else {
-                delete_keys(&job.remote.client, &keys, BatchOptions::default()).await?;
+                delete_keys(&job.remote.client.clone().for_import(), &keys, BatchOptions::default()).await?;
             }
         }
     }

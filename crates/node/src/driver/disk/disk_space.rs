@@ -48,6 +48,9 @@ const RECORD_OVERHEAD_BYTES: u64 = 128;
 /// Writes from other members must leave this many bytes free, in addition to half of the engine's headroom.
 const PEER_MIN_FREE_BYTES: u64 = 4 << 20;
 
+/// The history leaves at least this much space above the threshold, for the writes between two measurements.
+const HISTORY_MARGIN_BYTES: u64 = 8 << 20;
+
 /// A disk *has room* if a store on it would accept this many bytes from peers.
 pub const ROOM_BYTES_MIN: u64 = 256 << 10;
 
@@ -114,6 +117,23 @@ impl DiskMeasurement {
         self.free.saturating_add(reusable).saturating_sub(required_free).min(self.free) / WRITE_AMPLIFICATION
     }
 
+    /// Returns `min_free` and the threshold.
+    fn limits(self, configured_min_free: Option<u64>) -> (u64, u64) {
+        let (min_free, headroom) = match configured_min_free {
+            Some(min_free) => (min_free, self.engine.headroom.min(HEADROOM_BYTES_MAX)),
+            None => ((self.size / MIN_FREE_DIVISOR).min(DEFAULT_MIN_FREE_CAP_BYTES), self.engine.headroom),
+        };
+        (min_free, min_free.saturating_add(headroom))
+    }
+
+    /// Returns the space that the history may add, which is negative if it must release some.
+    fn spare_bytes(self, configured_min_free: Option<u64>) -> i64 {
+        let (min_free, threshold) = self.limits(configured_min_free);
+        let needed = threshold.saturating_sub(self.engine.reusable).max(min_free);
+        let margin = min_free.clamp(HISTORY_MARGIN_BYTES, DEFAULT_MIN_FREE_CAP_BYTES);
+        i64::try_from(self.free).unwrap_or(i64::MAX).saturating_sub_unsigned(needed.saturating_add(margin))
+    }
+
     /// Returns what the measurement would be with `bytes` more free space.
     pub fn after_freeing(self, bytes: u64) -> Self {
         Self { free: self.free.saturating_add(bytes), ..self }
@@ -168,15 +188,13 @@ impl DiskSpace {
     /// `disk_kept_free` setting.
     fn apply_measurement(
         &self,
-        DiskMeasurement { free, size, engine }: DiskMeasurement,
+        measurement @ DiskMeasurement { free, engine, .. }: DiskMeasurement,
         configured_min_free: Option<u64>,
     ) -> bool {
-        let (min_free, headroom) = match configured_min_free {
-            Some(0) => return false,
-            Some(min_free) => (min_free, engine.headroom.min(HEADROOM_BYTES_MAX)),
-            None => ((size / MIN_FREE_DIVISOR).min(DEFAULT_MIN_FREE_CAP_BYTES), engine.headroom),
-        };
-        let threshold = min_free.saturating_add(headroom);
+        if configured_min_free == Some(0) {
+            return false;
+        }
+        let (min_free, threshold) = measurement.limits(configured_min_free);
         // `reusable`, the unused space inside the engine's files, is only an estimate. Count it only while at
         // least a quarter of `min_free` is really free.
         let usable = if free >= min_free / 4 { free.saturating_add(engine.reusable) } else { free };
@@ -200,11 +218,20 @@ impl DiskSpace {
 pub fn spawn_monitor(node_state: &Arc<NodeState>, settings: &Settings, stop: CancellationToken) {
     let (node_state, supervisor) = (Arc::clone(node_state), Arc::clone(&node_state.supervisor));
     let (engine_dir, configured_min_free) = (settings.data_dir.join("engine"), settings.disk_kept_free);
+    let data_dir = settings.data_dir.clone();
     let check = move || {
         let (supervisor, space) = (&node_state.supervisor, &node_state.supervisor.disk_space);
         supervisor.check_disk();
         node_state.set_damaged_engine_dirs(storage::list_damaged_dirs(&engine_dir));
-        let measured = supervisor.refresh_budgets().or_else(|| DiskMeasurement::measure(&engine_dir, None));
+        let measure = || supervisor.refresh_budgets().or_else(|| DiskMeasurement::measure(&engine_dir, None));
+        let mut measured = measure();
+        // The engine's needs count only if it shares the history's disk.
+        let history_disk = DiskMeasurement::measure(&data_dir, None)
+            .map(|disk| measured.filter(|engine_disk| engine_disk.size == disk.size).unwrap_or(disk));
+        if history_disk.is_some_and(|disk| node_state.changes.fit_into(disk.spare_bytes(configured_min_free)))
+        {
+            measured = measure();
+        }
         if measured.is_some_and(|measured| space.apply_measurement(measured, configured_min_free)) {
             log_low_space_transition(space);
         }

@@ -78,6 +78,7 @@ fn decode_meta(dir: &DataDir, bytes: &[u8]) -> Result<Meta, FatalError> {
 /// | `clock` | an upper bound on the timestamps that the clock has issued |
 /// | `engine/` | the store |
 /// | `quarantine` | unreplicated values, set aside for an operator after this node was removed or restored from a backup |
+/// | `history/` | the changes that this member has recorded |
 /// | `reserve` | no data, only disk space that is released when the disk is full |
 /// | `damaged` | the raw bytes of damaged records |
 #[derive(Debug)]

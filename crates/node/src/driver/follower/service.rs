@@ -5,9 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{
-    Drills, FollowersReset, FollowersView, Imported, KeyRange, Leave, RangeDeleted, RepairBegun, TreeRange,
-};
+use api::{Drills, FollowersReset, FollowersView, Imported, KeyRange, Leave, RepairBegun, TreeRange};
 use follow::frames::to_millis;
 use gossip::requests::reads::ReadPlan;
 use model::{ClusterId, HowMany, Key};
@@ -118,7 +116,10 @@ impl DataService for FollowerNodeService {
         listing::count(|| self.replica_for_read(), range).await
     }
 
-    async fn delete_range(&self, _: KeyRange, _: u64) -> Result<RangeDeleted, ServiceError> {
+    async fn delete_range(
+        &self,
+        _: service::RangeDeleteRequest,
+    ) -> Result<api::history::RangeDeleteOutcome, ServiceError> {
         self.member_required()
     }
 
@@ -147,6 +148,10 @@ impl DataService for FollowerNodeService {
 }
 
 impl AdminService for FollowerNodeService {
+    fn history(&self) -> Result<&dyn service::HistoryService, ServiceError> {
+        self.member_required()
+    }
+
     async fn authenticate(&self, access_token: &str) -> Result<Identity, ServiceError> {
         let access_token = access_tokens::parse(access_token)?;
         if access_token.name == OPERATOR_NAME {

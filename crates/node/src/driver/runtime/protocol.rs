@@ -192,6 +192,12 @@ impl ProtocolDriver {
                 }
                 None
             }
+            Ok(Frame::History(message)) => {
+                if self.core.meta().membership.contains(peer) {
+                    self.node_state.changes.exchange.handle_message(peer, message);
+                }
+                None
+            }
             Ok(Frame::FleetSummary(bytes)) => {
                 match FleetSummary::decode(&bytes) {
                     Ok(summary) if self.core.meta().membership.contains(peer) => {
@@ -223,9 +229,11 @@ impl ProtocolDriver {
     ) -> Option<Event> {
         match transport_event {
             TransportEvent::Accepted { peer, incarnation, contact, capabilities, .. } => {
+                self.node_state.changes.exchange.handle_connection(peer, capabilities);
                 Some(Event::Connected { peer, incarnation, address: Some(contact.gossip), capabilities })
             }
             TransportEvent::Dialed { peer, incarnation, capabilities } => {
+                self.node_state.changes.exchange.handle_connection(peer, capabilities);
                 self.member.peer_refusals.clear_refusal(peer);
                 Some(Event::Connected { peer, incarnation, address: None, capabilities })
             }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use api::{Drills, Imported, Leave, RepairBegun, TreeRange};
 use gossip::core::ServingState;
+use history::record::Cause;
 use service::{
     AccessToken, AccessTokenRequest, AdminService, EvictionView, ExportStream, Identity, ImportRequest,
     NewAccessToken, ServiceError, TreeComparison, TreePath, WriteOptions,
@@ -36,7 +37,8 @@ impl AdminService for NodeService {
     }
 
     async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {
-        let write = self.admit_write(&WriteOptions::default())?.for_many_keys();
+        let options = WriteOptions { author: request.author.clone(), ..WriteOptions::default() };
+        let write = self.admit_change(&options, Cause::Import)?.for_many_keys();
         if !request.dry_run {
             let siblings = request.entries.iter().flat_map(|exported| exported.entry.siblings());
             self.node_state
@@ -48,7 +50,8 @@ impl AdminService for NodeService {
     }
 
     async fn recover(&self, request: service::RecoveryRequest) -> Result<api::Recovered, ServiceError> {
-        let write = self.admit_write(&WriteOptions::default())?.for_many_keys();
+        let options = WriteOptions { author: request.author.clone(), ..WriteOptions::default() };
+        let write = self.admit_change(&options, Cause::Import)?.for_many_keys();
         if !request.dry_run {
             let siblings = request.entries.iter().flat_map(|saved| saved.entry.siblings());
             self.node_state
@@ -57,6 +60,10 @@ impl AdminService for NodeService {
                 .admit_write(siblings.map(|sibling| sibling.value().len()).sum())?;
         }
         self.abort_on_disk_hang(super::recovery::recover(write, request)).await
+    }
+
+    fn history(&self) -> Result<&dyn service::HistoryService, ServiceError> {
+        Ok(self)
     }
 
     async fn tree_range(&self, path: TreePath) -> Result<TreeRange, ServiceError> {

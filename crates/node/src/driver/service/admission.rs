@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use futures_util::{StreamExt, stream};
 use gossip::requests::AccessKind;
+use history::record::Cause;
 use model::{Entry, HowMany, Key};
 use service::{MemoryPermit, ServiceError, WriteOptions};
 use storage::{Seq, UpdateOutcome};
@@ -16,6 +17,7 @@ use tokio::sync::Semaphore;
 
 use super::quorum::Quorum;
 use super::{NodeService, ServingMember};
+use crate::driver::history::Recorder;
 use crate::driver::state::{NodeState, WritePermit};
 
 /// The maximum number of keys that one write replicates concurrently.
@@ -40,10 +42,20 @@ impl Drop for LocalWrite {
 impl NodeService {
     /// Checks that the node can accept a write with these options.
     pub(super) fn admit_write(&self, options: &WriteOptions) -> Result<AdmittedWrite, ServiceError> {
+        self.admit_change(options, Cause::Request)
+    }
+
+    /// Like `admit_write`, with the cause that the history shows.
+    pub(super) fn admit_change(
+        &self,
+        options: &WriteOptions,
+        cause: Cause,
+    ) -> Result<AdmittedWrite, ServiceError> {
         if let Some(reason) = self.node_state.watchdog.hang_reason() {
             return Err(ServiceError::NotReady { reason });
         }
-        let serving = self.member_for_access(AccessKind::Write)?;
+        let mut serving = self.member_for_access(AccessKind::Write)?;
+        serving.recorder = Recorder::new(&self.node_state.changes, &options.author, cause);
         let quorum = serving.member.resolve_quorum(options.w, options.timeout, options.trace)?;
         let local_write = LocalWrite {
             node_state: Arc::downgrade(&self.node_state),

@@ -98,15 +98,16 @@ async fn run_operations(
     service: &NodeService,
     request: BatchRequest,
 ) -> Result<(BatchProgress, Option<MultiKeyWrite>), ServiceError> {
-    let BatchRequest { operations, w, timeout, trace } = request;
+    let BatchRequest { author, operations, w, timeout, trace } = request;
     let mut progress = BatchProgress::default();
     if let Some(keys) = keys_if_read_only(&operations) {
         let member = service.member_for_read()?;
         progress.run_gets(&member.replica, member.membership_hash(), keys).await;
         return Ok((progress, None));
     }
-    let mut write =
-        service.admit_write(&WriteOptions { w, timeout, trace, ..WriteOptions::default() })?.for_many_keys();
+    let mut write = service
+        .admit_write(&WriteOptions { author, w, timeout, trace, ..WriteOptions::default() })?
+        .for_many_keys();
     let (mut operations, mut operation_count) = (operations.into_iter().peekable(), 0);
     while let Some(operation) = operations.next() {
         progress.run(service, &mut write, operation, &mut operations).await;

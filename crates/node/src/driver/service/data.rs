@@ -1,6 +1,7 @@
 //! Implements `DataService`: reads, writes and watches of keys.
 
-use api::{KeyRange, RangeDeleted};
+use api::KeyRange;
+use api::history::RangeDeleteOutcome;
 use gossip::quorum::entry_digest;
 use gossip::requests::reads::ReadPlan;
 use gossip::requests::{AccessKind, ServingSnapshot, WriteOp};
@@ -8,12 +9,12 @@ use model::{Entry, Key};
 use service::{
     BatchRequest, BatchResponse, ChangeStream, DataService, DeleteRequest, DeleteResponse, EventEncoder,
     EventStream, GetResponse, Limits, ListPage, ListRequest, PendingUpdate, PutRequest, PutResponse,
-    ReadOptions, ScanPage, ServiceError, UpdateRequest, WatchRequest,
+    RangeDeleteRequest, ReadOptions, ScanPage, ServiceError, UpdateRequest, WatchRequest,
 };
 
 use super::quorum::ReadResult;
 use super::write::to_put_op;
-use super::{NodeService, ServingMember, batch, listing, update, watches};
+use super::{NodeService, ServingMember, batch, listing, range_delete, update, watches};
 use crate::driver::replica::LocalRead;
 use crate::driver::state::ActiveMember;
 
@@ -33,7 +34,7 @@ impl DataService for NodeService {
     async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
         // `member` is this node's state as a cluster member. `watermark` is the time up to which every member
         // has every write.
-        let ServingMember { member, snapshot: ServingSnapshot { watermark, .. } } =
+        let ServingMember { member, snapshot: ServingSnapshot { watermark, .. }, .. } =
             self.member_for_access(AccessKind::Read)?;
         let quorum = member.resolve_quorum(options.r, options.timeout, options.trace)?;
         let timer = self.node_state.latency.start_timer();
@@ -124,8 +125,8 @@ impl DataService for NodeService {
         listing::count(|| self.replica_for_read(), range).await
     }
 
-    async fn delete_range(&self, range: KeyRange, limit: u64) -> Result<RangeDeleted, ServiceError> {
-        self.abort_on_disk_hang(listing::delete_range(self, range, limit)).await
+    async fn delete_range(&self, request: RangeDeleteRequest) -> Result<RangeDeleteOutcome, ServiceError> {
+        self.abort_on_disk_hang(Box::pin(range_delete::delete_range(self, request))).await
     }
 
     async fn batch(&self, request: BatchRequest) -> Result<BatchResponse, ServiceError> {

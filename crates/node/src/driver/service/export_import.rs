@@ -318,6 +318,7 @@ impl Importer {
         let store = &self.write.serving.member.replica.store;
         let mut outcomes: Vec<_> = chunk.iter().map(|_| None).collect();
         let mut needs_reservation = false;
+        let recorder = &self.write.serving.recorder;
         let result = store.load_with(chunk, |index, stored_entry, exported| {
             let Some(outcome) = outcomes.get_mut(index).filter(|_| !needs_reservation) else {
                 return stored_entry;
@@ -330,6 +331,10 @@ impl Importer {
             match with_coordinator(&self.write.serving, |coordinator| coordinator.with_editor(import)) {
                 Ok(ImportedEntry { statuses, entry: new_entry }) => {
                     *outcome = Some(Ok(EntryOutcome { statuses, is_changed: new_entry.is_some() }));
+                    // The record is queued at once, because a chunk of small entries can replace very large ones.
+                    if let Some(((key, _), new_entry)) = chunk.get(index).zip(new_entry.as_ref()) {
+                        recorder.record(key, recorder.observe(key, &stored_entry), new_entry);
+                    }
                     new_entry.unwrap_or(stored_entry)
                 }
                 Err(error) => {

@@ -1,21 +1,15 @@
-//! Lists, scans, counts and deletes ranges of keys.
+//! Lists, scans and counts ranges of keys.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use api::{KeyRange, RangeDeleted, Show};
+use api::{KeyRange, Show};
 use gossip::clock::ExpiryClockReading;
-use gossip::requests::WriteOp;
-use model::{Hlc, Key, Preconditions, Value};
-use service::{
-    ConflictPage, ListItem, ListPage, ListRequest, ListRow, MemoryPermit, ScanPage, ServiceError,
-    WriteOptions,
-};
+use model::{Hlc, Key, Value};
+use service::{ConflictPage, ListItem, ListPage, ListRequest, ListRow, MemoryPermit, ScanPage, ServiceError};
 use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow, StoreError};
 
 use super::responses::to_sibling_data;
-use super::write::apply_write;
-use super::{NodeService, to_service_error};
+use super::to_service_error;
 
 use crate::driver::replica::Replica;
 
@@ -31,10 +25,6 @@ const CONFLICT_PAGE_ENTRIES: usize = 64 << 10;
 const CONFLICT_PAGE_BYTES: usize = 32 << 20;
 /// The size of each read for such a page.
 const CONFLICT_READ_BYTES: usize = 1 << 20;
-/// The number of keys deleted per page. A range delete waits for the disk once per page.
-const DELETE_PAGE_KEYS: usize = 1_024;
-/// How long a range delete may run. It then stops and returns the key at which to continue.
-const DELETE_TIME_BUDGET: Duration = Duration::from_secs(5);
 /// The number of writes after which a request yields to other tasks.
 pub(crate) const WRITES_PER_YIELD: usize = 32;
 
@@ -58,7 +48,7 @@ pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<
             Some(ListRow::Key(key, Some(to_list_item(visibility.values(&entry), now_for_expiry, show)?)))
         }
     };
-    read_page(replica, query, limit, move |page, memory| ListPage {
+    read_page(replica, query, limit, LIST_BYTES_MAX, move |page, memory| ListPage {
         rows: page.rows.into_iter().filter_map(to_list_row).collect(),
         next_page_key: page.next,
         memory,
@@ -163,96 +153,25 @@ pub(crate) async fn count(
     loop {
         let count_page = |page: ListingPage, _| (page.rows.len() as u64, page.next);
         let (page_key_count, next) =
-            read_page(replica_for_read()?, query.clone(), COUNT_PAGE_KEYS, count_page).await?;
+            read_page(replica_for_read()?, query.clone(), COUNT_PAGE_KEYS, LIST_BYTES_MAX, count_page)
+                .await?;
         count += page_key_count;
         let Some(next) = next else { return Ok(count) };
         query.start = Some(next.as_bytes().to_vec());
     }
 }
 
-/// Deletes up to `limit` keys of a range.
-///
-/// If an error occurs after some keys were deleted, this returns `Ok` with the count and the key at which to
-/// continue. If the error persists, the client's next request receives it.
-pub(crate) async fn delete_range(
-    service: &NodeService,
-    range: KeyRange,
-    limit: u64,
-) -> Result<RangeDeleted, ServiceError> {
-    let deadline = Instant::now() + DELETE_TIME_BUDGET;
-    // With `now` at zero, the listing includes expired values. They are deleted too, because they may still
-    // be visible on other nodes.
-    let mut query = ListingQuery { now: Hlc::ZERO, ..to_listing_query(range) };
-    let (mut progress, mut remaining) = (RangeDeleted::default(), limit);
-    loop {
-        let page_size =
-            usize::try_from(remaining).map_or(DELETE_PAGE_KEYS, |remaining| remaining.min(DELETE_PAGE_KEYS));
-        let (deleted_count, scanned, next) = match delete_page(service, &query, page_size).await {
-            Ok(page_result) => page_result,
-            // `progress.next` is unset only on the first page, when nothing has been deleted yet.
-            Err(error) if progress.next.is_none() => return Err(error),
-            Err(_) => return Ok(progress),
-        };
-        progress.keys += deleted_count;
-        remaining = remaining.saturating_sub(scanned);
-        progress.next = next;
-        let Some(next) = &progress.next else { return Ok(progress) };
-        if remaining == 0 || Instant::now() >= deadline {
-            return Ok(progress);
-        }
-        query.start = Some(next.as_bytes().to_vec());
-    }
-}
-
-/// Deletes the first page of a listing and waits once for the disk.
-///
-/// Returns the number of deleted keys that had an unexpired value, the number of keys scanned, and the first
-/// key of the next page.
-async fn delete_page(
-    service: &NodeService,
-    query: &ListingQuery,
-    keys_max: usize,
-) -> Result<(u64, u64, Option<Key>), ServiceError> {
-    // The page is read before the admission, so that the wait for memory does not count as a write in flight.
-    let (ListingPage { rows, next }, _memory) =
-        read_page(service.replica_for_read()?, query.clone(), keys_max, |page, memory| (page, memory))
-            .await?;
-    let mut write = service.admit_write(&WriteOptions::default())?.for_many_keys();
-    let (mut next, mut deleted_count, mut scanned) = (next, 0, 0);
-    for (row, row_number) in rows.iter().zip(1..) {
-        let ListingRow::Key(key, _) = row else { continue };
-        let (had_no_value, outcome) =
-            match apply_write(&write.serving, key, None, &Preconditions::default(), &WriteOp::Delete).await {
-                Ok(applied) => applied,
-                // Fail if nothing was deleted yet. Otherwise end the page here, so that the next page retries
-                // this key.
-                Err(error) if write.key_count() == 0 => return Err(error),
-                Err(_) => {
-                    next = Some(key.clone());
-                    break;
-                }
-            };
-        scanned = row_number;
-        deleted_count += u64::from(outcome.changed && !had_no_value);
-        write.record(key.clone(), outcome);
-        if row_number % WRITES_PER_YIELD == 0 {
-            tokio::task::yield_now().await;
-        }
-    }
-    write.wait_durable().await?;
-    Ok((deleted_count, scanned as u64, next))
-}
-
-fn to_listing_query(range: KeyRange) -> ListingQuery {
+pub(super) fn to_listing_query(range: KeyRange) -> ListingQuery {
     let KeyRange { prefix, start, end } = range;
     ListingQuery { prefix, start, end, ..ListingQuery::default() }
 }
 
 /// Reads and converts a page on a blocking thread, once there is memory for it.
-async fn read_page<T: Send + 'static>(
+pub(super) async fn read_page<T: Send + 'static>(
     replica: Arc<Replica>,
     query: ListingQuery,
     limit: usize,
+    bytes_max: usize,
     convert: impl FnOnce(ListingPage, MemoryPermit) -> T + Copy + Send + 'static,
 ) -> Result<T, ServiceError> {
     let (mut memory, mut reserved_bytes) = (None, 0);
@@ -260,7 +179,7 @@ async fn read_page<T: Send + 'static>(
         let (query, mut task_memory) = (query.clone(), memory.take());
         let read = move |replica: &Replica| {
             let mut reserve = |bytes| replica.read_memory.try_reserve_read(&mut task_memory, bytes);
-            let page = replica.store.list_reserving(&query, limit, LIST_BYTES_MAX, &mut reserve)?;
+            let page = replica.store.list_reserving(&query, limit, bytes_max, &mut reserve)?;
             Ok(convert(page, task_memory))
         };
         match run_blocking(&replica, read).await? {

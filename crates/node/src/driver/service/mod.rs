@@ -12,9 +12,11 @@ mod data;
 pub(super) mod drill;
 pub(super) mod export_import;
 mod followers;
+mod history;
 pub(super) mod leave_evict;
 pub(super) mod listing;
 pub(super) mod quorum;
+mod range_delete;
 mod recovery;
 pub(super) mod repairs;
 mod reports;
@@ -37,6 +39,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::batch::REPLICATIONS_MAX;
 use self::reports::MemberReports;
+use crate::driver::history::Recorder;
 use crate::driver::replica::Replica;
 use crate::driver::state::{ActiveMember, NodeState};
 
@@ -49,6 +52,7 @@ pub struct NodeService {
     draining: CancellationToken,
     /// Limits the number of keys, across all batches, that are waiting for replication.
     pub(crate) replication_permits: Arc<Semaphore>,
+    history_permits: Arc<Semaphore>,
     reports: Arc<MemberReports>,
 }
 
@@ -57,6 +61,7 @@ pub struct NodeService {
 pub(crate) struct ServingMember {
     pub member: Arc<ActiveMember>,
     pub snapshot: ServingSnapshot,
+    pub recorder: Recorder,
 }
 
 impl NodeService {
@@ -74,7 +79,9 @@ impl NodeService {
             client_drain,
             draining,
             replication_permits: Arc::new(Semaphore::new(REPLICATIONS_MAX)),
+            history_permits: Arc::new(Semaphore::new(history::CONCURRENT_TASKS_MAX)),
         };
+        service.spawn_history_responder();
         ServiceHandle::new(Arc::new(service), policy)
     }
 
@@ -106,7 +113,9 @@ impl NodeService {
     fn member_for_access(&self, access: AccessKind) -> Result<ServingMember, ServiceError> {
         let member = self.node_state.member().ok_or_else(|| self.not_ready_error())?;
         let snapshot = requests::serving_snapshot(&member.status.borrow(), access, member.limits.rules);
-        snapshot.map(|snapshot| ServingMember { member, snapshot }).ok_or_else(|| self.not_ready_error())
+        snapshot
+            .map(|snapshot| ServingMember { member, snapshot, recorder: Recorder::default() })
+            .ok_or_else(|| self.not_ready_error())
     }
 
     /// Returns an error if the disk is too full for client writes. Deletes and repairs skip this check,

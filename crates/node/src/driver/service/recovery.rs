@@ -63,7 +63,9 @@ async fn recover_key(
     let member = &serving_member.member;
     loop {
         member.wait_for_write_capacity().await;
+        let mut replaced = None;
         let update = |stored: Entry| {
+            replaced = serving_member.recorder.observe(key, &stored);
             let recover = |editor: &EntryEditor<'_>| {
                 report.siblings = editor.visibility().count(&stored) as u64;
                 recover_entry(&stored, saved, options, editor)
@@ -74,7 +76,10 @@ async fn recover_key(
             Ok(recovered.entry.filter(|_| !is_dry_run))
         };
         match member.replica.blocking_limiter.run_write(|| member.replica.store.update(key, update)).await {
-            Ok(updated) => return Ok(Ok(updated)),
+            Ok(updated) => {
+                serving_member.recorder.record(key, replaced, &updated.entry);
+                return Ok(Ok(updated));
+            }
             Err(UpdateError::Rejected(OperationError::NeedsReservation(required))) => {
                 reserve_clock(member, required).await?
             }

@@ -64,8 +64,10 @@ impl NodeService {
     ) -> Result<(UpdateResponse, UpdateOutcome), ServiceError> {
         let UpdateRequest { key, operations, options, describes_key } = request;
         self.check_space_for_update(request)?;
-        let OperationsOutcome { updated, outcomes } = coordinate(serving_member, key, |coordinator| {
-            coordinator.run_operations(key, operations, &options.conditions)
+        let (outcomes, updated) = coordinate(serving_member, key, |coordinator| {
+            let OperationsOutcome { updated, outcomes } =
+                coordinator.run_operations(key, operations, &options.conditions)?;
+            Ok((outcomes, updated))
         })
         .await?;
         let member = &serving_member.member;

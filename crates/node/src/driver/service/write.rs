@@ -3,6 +3,7 @@
 //! A write is applied under the store's write lock. Once it is durable, it is acknowledged, and the gossip protocol
 //! pushes it to the other members as a *rumor*.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use gossip::clock::ReservationRequired;
@@ -73,15 +74,16 @@ pub(crate) async fn apply_write(
     let client_context = context_token
         .map(|text| serving_member.member.replica.decode_context_token(key, text))
         .transpose()?;
-    let outcome = coordinate(serving_member, key, |coordinator| {
-        coordinator.write(key, op, client_context.as_ref(), conditions)
-    });
-    outcome.await.map(|outcome| (outcome.created, outcome.updated))
+    coordinate(serving_member, key, |coordinator| {
+        let outcome = coordinator.write(key, op, client_context.as_ref(), conditions)?;
+        Ok((outcome.created, outcome.updated))
+    })
+    .await
 }
 
 /// Lends a write coordinator to `write`.
 pub(super) fn with_coordinator<T>(
-    ServingMember { member, snapshot }: &ServingMember,
+    ServingMember { member, snapshot, .. }: &ServingMember,
     write: impl FnOnce(&WriteCoordinator<'_>) -> T,
 ) -> T {
     write(&WriteCoordinator {
@@ -92,19 +94,31 @@ pub(super) fn with_coordinator<T>(
         incarnation: member.incarnation,
         limits: &member.limits,
         snapshot: *snapshot,
+        observe: &|_| {},
     })
 }
 
-/// Runs `write`, which updates `key` in the store, once the disk and the clock allow it.
+/// Runs `write`, which updates `key` in the store, once the disk and the clock allow it, and records the change.
 pub(super) async fn coordinate<T>(
     serving_member: &ServingMember,
     key: &Key,
-    write: impl Fn(&WriteCoordinator<'_>) -> Result<T, UpdateError<WriteRejection>>,
-) -> Result<T, ServiceError> {
-    let member = &serving_member.member;
+    write: impl Fn(&WriteCoordinator<'_>) -> Result<(T, UpdateOutcome), UpdateError<WriteRejection>>,
+) -> Result<(T, UpdateOutcome), ServiceError> {
+    let ServingMember { member, recorder, .. } = serving_member;
+    let write_and_record = |coordinator: &WriteCoordinator<'_>| {
+        let replaced = Cell::new(None);
+        let observe = |stored: &Entry| replaced.set(recorder.observe(key, stored));
+        write(&WriteCoordinator { observe: &observe, ..*coordinator })
+            .inspect(|(_, updated)| recorder.record(key, replaced.take(), &updated.entry))
+    };
     loop {
         member.wait_for_write_capacity().await;
-        match member.replica.blocking_limiter.run_write(|| with_coordinator(serving_member, &write)).await {
+        match member
+            .replica
+            .blocking_limiter
+            .run_write(|| with_coordinator(serving_member, write_and_record))
+            .await
+        {
             Ok(outcome) => return Ok(outcome),
             Err(UpdateError::Rejected(WriteRejection::LimitExceeded(limit_error))) => {
                 return Err(write_limit_error(limit_error));

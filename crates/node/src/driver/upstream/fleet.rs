@@ -70,7 +70,7 @@ impl Fleet {
 }
 
 /// Sends a frame whose loss a later one makes up for.
-pub(super) fn send_best_effort(transport: &Transport, peer: NodeId, frame: &Frame) {
+pub fn send_best_effort(transport: &Transport, peer: NodeId, frame: &Frame) {
     let Ok(bytes) = wire::encode(frame) else { return };
     let required_capabilities = frame.required_capabilities();
     let _ = transport

@@ -1,0 +1,55 @@
+//! The history of keys, and undoing changes. These calls need an admin token and a member.
+
+use api::history::{HistoryQuery, HistoryView, Purged, UndoRequest, Undone};
+use hyper::Method;
+use serde_json::json;
+
+use crate::endpoint::url_encode;
+use crate::send::PreparedRequest;
+use crate::{Client, Error};
+
+impl Client {
+    /// Returns one page of the changes that all members have recorded. A member that does not respond is no error, so
+    /// check [`HistoryView::complete`].
+    ///
+    /// # Errors
+    /// Returns the problem `no-such-route` if the node runs a version without history.
+    pub async fn history(&self, query: &HistoryQuery) -> Result<HistoryView, Error> {
+        let parameters = [
+            Some(format!("{}={}", if query.is_key { "key" } else { "prefix" }, url_encode(&query.prefix))),
+            query.range_deletes.then(|| "range_deletes=true".to_owned()),
+            query.since.map(|since| format!("since={}ms", since.as_millis())),
+            query.start.map(|start| format!("start={start}")),
+            query.limit.map(|limit| format!("limit={limit}")),
+        ];
+        let target =
+            format!("/v1/history?{}", parameters.into_iter().flatten().collect::<Vec<_>>().join("&"));
+        self.send(PreparedRequest::new(Method::GET, target)).await?.json()
+    }
+
+    /// Undoes a write or a range delete, with as many requests as that takes. Keys that were changed later stay as they
+    /// are. Check [`Undone::problems`] for keys that could not be restored.
+    ///
+    /// # Errors
+    /// Returns the problem `no-such-change`, `change-expired` or `history-unavailable`. After an error some keys may
+    /// already be restored, and it is safe to call this again.
+    pub async fn undo(&self, request: &UndoRequest) -> Result<Undone, Error> {
+        let (mut request, mut total) = (request.clone(), Undone::default());
+        loop {
+            total.add(self.post_json("/v1/undo", &json!(request)).await?);
+            // A faulty server must not cause an infinite loop.
+            if total.next.is_none() || total.next == request.start {
+                return Ok(total);
+            }
+            request.start.clone_from(&total.next);
+        }
+    }
+
+    /// Removes the recorded and saved values of the keys with a prefix from every member. An empty prefix selects all keys.
+    ///
+    /// # Errors
+    /// Returns the problem `history-unavailable` if a member has not confirmed the purge. The others have then purged.
+    pub async fn purge_history(&self, prefix: &[u8]) -> Result<Purged, Error> {
+        self.post_json("/v1/history/purge", &json!({ "prefix": model::prefix_to_percent(prefix) })).await
+    }
+}

@@ -1,0 +1,190 @@
+//! `mangrove history`: lists or purges the changes that the members have recorded.
+
+use std::ffi::OsString;
+use std::num::NonZeroUsize;
+use std::time::Duration;
+
+use api::format::format_bytes;
+use api::history::PAGE_MAX;
+use clap::{Args, Subcommand};
+use client::{Error, HistoryQuery, HistoryView, MemberHistory, RecordedChange, RecordedValue};
+use command::explain::{explain_read_error, explain_write_error};
+
+use super::endpoint::EndpointArgs;
+use super::error::CliError;
+use super::keys;
+use super::output::{self, escape, pluralize, sanitize};
+
+/// The bytes of a value that the text output shows.
+const SHOWN_BYTES_MAX: usize = 200;
+
+/// Show who changed a key, when, and its old and new values
+///
+/// The members record the keys that their --history-prefix selects, and all range deletes. This needs an admin token.
+/// The exit code is 3 if changes may be missing from the list.
+#[derive(Debug, Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    disable_help_subcommand = true
+)]
+pub(crate) struct HistoryArgs {
+    #[command(subcommand)]
+    command: Option<HistoryCommand>,
+
+    /// The key, percent-encoded as in the output of mangrove list
+    #[arg(value_name = "KEY", required_unless_present_any = ["prefix", "range_deletes"], conflicts_with = "prefix")]
+    key: Option<OsString>,
+
+    /// Show the changes of every key with this prefix
+    #[arg(long, value_name = "PREFIX")]
+    prefix: Option<OsString>,
+
+    /// Show only the range deletes that have saved their keys
+    #[arg(long)]
+    range_deletes: bool,
+
+    /// Show only the changes of this recent period, such as 1h
+    #[arg(long, value_name = "DURATION", value_parser = http_api::parse_duration)]
+    since: Option<Duration>,
+
+    /// Show this many of the newest changes
+    #[arg(long, value_name = "NUMBER", default_value = "100")]
+    limit: NonZeroUsize,
+
+    /// Print the result as JSON, with up to 32 KiB of each value
+    #[arg(long)]
+    json: bool,
+
+    #[command(flatten)]
+    endpoints: EndpointArgs,
+}
+
+#[derive(Debug, Subcommand)]
+enum HistoryCommand {
+    Purge(PurgeArgs),
+}
+
+/// Remove the old values of keys from every member. Their changes can then no longer be undone
+#[derive(Debug, Args)]
+struct PurgeArgs {
+    /// The prefix of the keys, percent-encoded like keys
+    #[arg(long, value_name = "PREFIX")]
+    prefix: OsString,
+
+    /// Allow an empty --prefix, which selects every key
+    #[arg(long)]
+    all: bool,
+
+    /// Skip the confirmation prompt
+    #[arg(long)]
+    yes: bool,
+
+    /// Print the result as JSON
+    #[arg(long)]
+    json: bool,
+
+    #[command(flatten)]
+    endpoints: EndpointArgs,
+}
+
+/// Converts an error with `explain`, unless it comes from an older member.
+pub(super) fn explain_with(explain: fn(Error) -> CliError) -> impl Fn(Error) -> CliError {
+    move |error| match error {
+        Error::Problem(problem) if problem.slug() == "no-such-route" => CliError::Failed(
+            "the node runs a version without history: upgrade it, or use another member".to_owned(),
+        ),
+        error => explain(error),
+    }
+}
+
+pub(crate) async fn run(arguments: HistoryArgs) -> Result<(), CliError> {
+    if let Some(HistoryCommand::Purge(arguments)) = arguments.command {
+        return purge(arguments).await;
+    }
+    let mut query = match &arguments.key {
+        Some(key) => HistoryQuery::key(&keys::parse_key(key)?),
+        None => HistoryQuery {
+            prefix: keys::parse_prefix(&arguments.prefix.unwrap_or_default())?,
+            ..HistoryQuery::default()
+        },
+    };
+    (query.range_deletes, query.since) = (arguments.range_deletes, arguments.since);
+    let (client, limit) = (arguments.endpoints.connect()?.client, arguments.limit.get());
+    let fetch = async |start, count: usize| {
+        let query = HistoryQuery { start, limit: Some(count.min(PAGE_MAX)), ..query.clone() };
+        client.history(&query).await.map_err(explain_with(explain_read_error))
+    };
+    let mut view = fetch(None, limit).await?;
+    while view.next.is_some() && view.changes.len() < limit {
+        let mut page = fetch(view.next, limit - view.changes.len()).await?;
+        page.problems.retain(|problem| !view.problems.contains(problem));
+        view.problems.extend(page.problems);
+        view.changes.extend(page.changes);
+        (view.next, view.complete) = (page.next, page.complete && view.problems.is_empty());
+    }
+    match arguments.json {
+        true => output::print_json(&view)?,
+        false if view.changes.is_empty() && view.complete => output::print_stderr("no changes are recorded"),
+        false => output::print(view.changes.iter().map(format_change).collect::<String>())?,
+    }
+    check_complete(view)
+}
+
+fn check_complete(mut view: HistoryView) -> Result<(), CliError> {
+    view.problems.extend(view.next.map(|_| "There are older changes; raise --limit to see them.".to_owned()));
+    let problems = sanitize(&view.problems.join(" "));
+    if view.complete {
+        Ok(())
+    } else if view.changes.is_empty()
+        && view.members.iter().all(|member| member.state == MemberHistory::NOT_RECORDING)
+    {
+        Err(CliError::Failed(format!("there is no history: {problems}")))
+    } else {
+        Err(CliError::Partial(format!("this history is incomplete: {problems}")))
+    }
+}
+
+fn format_change(change: &RecordedChange) -> String {
+    let RecordedChange { id, time, action, key, .. } = change;
+    let (by, from) =
+        (change.by.as_deref().unwrap_or("anybody"), change.from.as_deref().unwrap_or("an unknown address"));
+    let heading = |subject| sanitize(&format!("{time}  {id}  {action} {subject}  by {by} from {from}"));
+    if action == RecordedChange::RANGE_DELETE {
+        let saved = change.keys.saturating_sub(change.unsaved);
+        return format!(
+            "{}\n  {}, {saved} saved\n",
+            heading(format!("{key}*")),
+            pluralize(change.keys, "key", "keys")
+        );
+    }
+    let old = change.old.iter().map(|value| format_value('-', value));
+    let values: String = old.chain(change.new.iter().map(|value| format_value('+', value))).collect();
+    format!("{}\n{values}", heading(key.clone()))
+}
+
+fn format_value(sign: char, value: &RecordedValue) -> String {
+    let shown = value.bytes().get(..SHOWN_BYTES_MAX).unwrap_or(value.bytes());
+    let rest = ((shown.len() as u64) < value.size).then(|| format!("... ({})", format_bytes(value.size)));
+    let expiry = value.expires.as_ref().map(|time| format!(" (expires {})", sanitize(time)));
+    format!("  {sign} {}{}{}\n", escape(shown), rest.unwrap_or_default(), expiry.unwrap_or_default())
+}
+
+async fn purge(arguments: PurgeArgs) -> Result<(), CliError> {
+    let (client, prefix) = (arguments.endpoints.connect()?.client, keys::parse_prefix(&arguments.prefix)?);
+    if prefix.is_empty() && !arguments.all {
+        return Err(CliError::Refused(
+            "an empty --prefix matches every key: pass --all if you intend that".to_owned(),
+        ));
+    }
+    let prompt = format!(
+        "This removes the old values of all keys that start with '{}'",
+        keys::percent_encode(&prefix)
+    );
+    output::confirm(arguments.yes, /* require_yes_without_terminal */ true, &prompt)?;
+    let result = client.purge_history(&prefix).await.map_err(explain_with(explain_write_error))?;
+    match arguments.json {
+        true => output::print_json(&result),
+        false => output::print(format!("{} purged\n", pluralize(result.purged, "record", "records"))),
+    }
+}

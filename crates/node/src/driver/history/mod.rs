@@ -1,0 +1,150 @@
+//! A member's two logs of changes: the writes under its `history_prefix`, and the keys that its range deletes have saved.
+//!
+//! `service::history` answers the requests that read them.
+
+pub mod exchange;
+mod recorder;
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::UNIX_EPOCH;
+
+use history::record::{Body, Link, Record};
+use history::{Log, LogConfig, LogStats, STALL_TIMEOUT};
+use http_api::metric;
+use model::prefix_to_percent;
+use service::MetricsEncoder;
+use storage::small_file;
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use self::exchange::Exchange;
+pub use self::recorder::{Recorder, to_client};
+use super::disk::files::NodeFiles;
+use crate::exit::FatalError;
+use crate::settings::Settings;
+
+/// Times follow a clock that is set back by more than this.
+const CLOCK_STEP_US: u64 = 1_000_000;
+
+pub struct ChangeHistory {
+    pub writes: Arc<Log>,
+    pub deletes: Arc<Log>,
+    pub prefixes: Vec<Vec<u8>>,
+    pub exchange: Exchange,
+    last_time_us: AtomicU64,
+    reader: Arc<Mutex<()>>,
+    files: Arc<NodeFiles>,
+}
+
+pub fn wall_us() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64
+}
+
+/// The seal is the clock's reservation, because every run raises it, even one of a version without history.
+fn read_seal(files: &NodeFiles) -> u64 {
+    let saved = small_file::load(&files.dir().file_path("clock")).ok().flatten();
+    saved.and_then(|saved| saved.bytes.try_into().ok()).map_or(0, u64::from_be_bytes)
+}
+
+impl ChangeHistory {
+    /// Call this before the clock is opened.
+    pub fn start(
+        settings: &Settings,
+        files: &Arc<NodeFiles>,
+        is_new_member: bool,
+    ) -> Result<Arc<Self>, FatalError> {
+        let start = |name, bytes_max, retention, prefixes, link| {
+            let dir = files.dir().file_path("history").join(name);
+            let config =
+                LogConfig { name, dir, bytes_max, retention, prefixes, discards_existing: is_new_member };
+            Log::start(config, wall_us(), link)
+                .map_err(|error| FatalError::Failed(format!("cannot start the history thread: {error}")))
+        };
+        let prefixes =
+            if settings.history_bytes_max > 0 { settings.history_prefix.clone() } else { Vec::new() };
+        let encoded = prefixes.iter().map(|prefix| prefix_to_percent(prefix) + ",").collect();
+        let link = if is_new_member { Link::Anything } else { Link::Seal(read_seal(files)) };
+        Ok(Arc::new(Self {
+            writes: start("writes", settings.history_bytes_max, settings.history_retention, encoded, link)?,
+            // Saved keys are durable before they are deleted, so a crash leaves no gap in this log.
+            deletes: start(
+                "deletes",
+                settings.undo_bytes_max,
+                settings.undo_retention,
+                String::new(),
+                Link::Anything,
+            )?,
+            prefixes,
+            exchange: Exchange::default(),
+            last_time_us: AtomicU64::new(0),
+            reader: Arc::default(),
+            files: Arc::clone(files),
+        }))
+    }
+
+    /// Returns the time for a new record, which differs from all recent ones.
+    pub fn next_time_us(&self) -> u64 {
+        let now = wall_us();
+        let next = |last: u64| if (now..now + CLOCK_STEP_US).contains(&last) { last + 1 } else { now };
+        self.last_time_us
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)))
+            .map_or(now, next)
+    }
+
+    /// Runs `task` on a blocking thread. Tasks run one at a time, which bounds their memory, and the threads that a hung
+    /// disk can hold.
+    pub async fn with_files<T: Send + 'static>(
+        self: &Arc<Self>,
+        task: impl FnOnce(&Self) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let (history, guard) = (Arc::clone(self), Arc::clone(&self.reader).lock_owned().await);
+        spawn_blocking(move || {
+            let _guard = guard;
+            task(&history)
+        })
+        .await?
+    }
+
+    pub async fn purge(self: &Arc<Self>, prefix: Vec<u8>) -> io::Result<u64> {
+        self.with_files(move |history| {
+            let (writes, deletes) = (history.writes.purge(&prefix), history.deletes.purge(&prefix));
+            Ok(writes? + deletes?)
+        })
+        .await
+    }
+
+    /// Lets the logs grow by `spare_bytes`, or shrinks them if that is negative. Saved deletes take precedence. Returns
+    /// whether files were removed.
+    pub fn fit_into(&self, spare_bytes: i64) -> bool {
+        let (writes, deletes) = (self.writes.stats().bytes, self.deletes.stats().bytes);
+        let total = (writes + deletes).saturating_add_signed(spare_bytes);
+        let for_writes = total.saturating_sub(deletes).min(total / 2);
+        self.writes.limit_to(for_writes) | self.deletes.limit_to(total - writes.min(for_writes))
+    }
+
+    /// Records a clean stop. No write may be in flight.
+    pub async fn close(self: Arc<Self>) {
+        let close = move || {
+            self.deletes.close();
+            if !self.prefixes.is_empty() {
+                let body = Body::Stop { seal: read_seal(&self.files) };
+                self.writes.append(&Record { time_us: self.next_time_us(), body });
+            }
+            self.writes.close();
+        };
+        let _ = timeout(STALL_TIMEOUT, spawn_blocking(close)).await;
+    }
+
+    pub fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
+        let series = |value: fn(LogStats) -> u64| {
+            [&self.writes, &self.deletes].map(|log| ([log.config.name], value(log.stats())))
+        };
+        encoder.write_series(&metric::HISTORY_BYTES, series(|stats| stats.bytes));
+        encoder.write_series(&metric::HISTORY_RECORDS, series(|stats| stats.written));
+        encoder.write_series(&metric::HISTORY_LOST, series(|stats| stats.lost));
+        encoder.write_series(&metric::HISTORY_FAILING, series(|stats| stats.is_failing.into()));
+    }
+}

@@ -1,0 +1,36 @@
+//! The history of the fake service. Every query finds one write, whose author and value are markup.
+
+use std::time::Duration;
+
+use api::history::{
+    HistoryQuery, HistoryView, Purged, RecordedChange, RecordedValue, UndoOffer, UndoRequest, Undone,
+};
+use api::{Content, KeyRange};
+use service::{Author, HistoryFuture, HistoryService};
+
+use super::FakeService;
+
+impl HistoryService for FakeService {
+    fn list_changes(&self, _: HistoryQuery, _: Duration) -> HistoryFuture<'_, HistoryView> {
+        let content = Content { value: None, text: Some("<i>former".into()) };
+        let old =
+            vec![RecordedValue { content, size: 9, truncated: false, content_type: None, expires: None }];
+        let change =
+            RecordedChange { by: Some("<i>author".into()), keys: 1, old, ..RecordedChange::default() };
+        Box::pin(async {
+            Ok(HistoryView { changes: vec![change], complete: true, ..HistoryView::default() })
+        })
+    }
+
+    fn undo(&self, _: UndoRequest, _: Author) -> HistoryFuture<'_, Undone> {
+        Box::pin(async { Ok(Undone::default()) })
+    }
+
+    fn purge(&self, _: Vec<u8>, _: Author) -> HistoryFuture<'_, Purged> {
+        Box::pin(async { Ok(Purged::default()) })
+    }
+
+    fn estimate_undo(&self, _: KeyRange, _: u64) -> HistoryFuture<'_, UndoOffer> {
+        Box::pin(async { self.start_member_call().await.map(|()| UndoOffer::default()) })
+    }
+}

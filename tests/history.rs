@@ -1,0 +1,402 @@
+//! Tests the history of keys, undo and the audit lines of bulk changes, as an operator uses them.
+
+use std::fs;
+
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::support::{
+    Api, Cluster, FAST_REPAIR, Node, RedisClient, WAIT_TIMEOUT, assert_fails, mangrove, operator_token,
+    parse_json, random_bytes, run, run_cli, run_cli_with_token, start_with_access_tokens, wait_until,
+};
+
+const RECORD: &[&str] = &["--history-prefix=flags/", "--repair-interval=200ms"];
+const JSON: (&str, &str) = ("content-type", "application/json");
+
+/// Runs a command with `--json`, and checks its exit code.
+#[track_caller]
+pub fn cli(api: Api, command: &str, code: i32) -> Value {
+    parse_json(&run_cli(api, &command.split(' ').chain(["--json"]).collect::<Vec<_>>()).expect_code(code))
+}
+
+#[track_caller]
+fn send(api: Api, method: Method, target: &str, body: &str) -> Value {
+    let response = api.send_retrying_unavailable(method, target, &[JSON], body);
+    assert!(response.is_success(), "{target}: {}", response.text());
+    serde_json::from_slice(&response.body).unwrap_or_default()
+}
+
+fn fill(api: Api, prefix: &str, count: usize) {
+    let puts: Vec<_> =
+        (0..count).map(|n| json!({"op": "put", "key": format!("{prefix}{n:04}"), "text": "v"})).collect();
+    for operations in puts.chunks(500) {
+        send(api, Method::POST, "/v1/batch", &json!({ "operations": operations }).to_string());
+    }
+}
+
+#[track_caller]
+pub fn delete(api: Api, prefix: &str) -> String {
+    cli(api, &format!("delete --prefix {prefix} --yes"), 0)["undo"]["id"].as_str().unwrap().to_owned()
+}
+
+/// Returns the numbers of restored, unchanged and newer keys.
+#[track_caller]
+pub fn undo(api: Api, id: &str, code: i32) -> [u64; 3] {
+    let result = cli(api, &format!("undo {id} --yes"), code);
+    ["restored", "unchanged", "newer"].map(|name| result[name].as_u64().unwrap())
+}
+
+fn newest_id(api: Api, query: &str) -> String {
+    send(api, Method::GET, &format!("/v1/history?{query}"), "")["changes"][0]["id"]
+        .as_str()
+        .unwrap()
+        .to_owned()
+}
+
+/// Returns the text at `pointer` in each item of a list.
+pub fn column<'a>(list: &'a Value, pointer: &str) -> Vec<&'a str> {
+    list.as_array()
+        .unwrap()
+        .iter()
+        .map(|item| item.pointer(pointer).and_then(Value::as_str).unwrap_or(""))
+        .collect()
+}
+
+#[track_caller]
+fn wait_audit(node: &Node, fragments: &[&str]) {
+    wait_until(format!("an audit line has {fragments:?}"), WAIT_TIMEOUT, || {
+        let log = node.log();
+        log.lines().any(|line| fragments.iter().all(|text| line.contains(text))).then_some(()).ok_or(log)
+    });
+}
+
+fn files_contain(node: &Node, text: &str) -> bool {
+    let mut files = walkdir::WalkDir::new(node.data_dir.join("history")).into_iter().flatten();
+    files.any(|file| String::from_utf8_lossy(&fs::read(file.path()).unwrap_or_default()).contains(text))
+}
+
+fn start_with_redis(cluster: &mut Cluster, index: usize) -> RedisClient {
+    let address = cluster.ports.next_address();
+    cluster.nodes[index].flags.push(format!("--redis={address}"));
+    cluster.nodes[index].start_and_wait();
+    RedisClient::connect(address)
+}
+
+#[test]
+fn range_delete_is_undone_at_another_member_and_later_changes_stay() {
+    let cluster = Cluster::start(3, FAST_REPAIR);
+    let [first, second, third] = [0, 1, 2].map(|index| cluster.api(index));
+    fill(first, "app/", 1_100);
+    cluster.wait_equal_roots();
+    assert!(!cluster.nodes[0].data_dir.join("history").exists());
+    let text = run_cli(first, &["delete", "--prefix", "app/", "--yes"]).expect_code(0).stdout_text();
+    let id = text.strip_prefix("1100 keys deleted; to undo within 24h: mangrove undo ").unwrap().trim();
+    wait_audit(&cluster.nodes[0], &["a range delete ended", "app/", "1100", "127.0.0.1:", id]);
+    cluster.wait_equal_roots();
+    second.put("app/0001", "later");
+    for (api, key) in [(first, "app/0002"), (third, "app/0003")] {
+        api.put(key, "later");
+        api.delete(key);
+    }
+    let refusal = run_cli(second, &["undo", id]).expect_code(2).stderr;
+    assert!(
+        ["restore  app/0000", "skip     app/0001", "1097 keys: pass --yes"]
+            .iter()
+            .all(|text| refusal.contains(text)),
+        "{refusal}"
+    );
+    assert_eq!(cli(second, &format!("undo {id} --dry-run"), 3)["restored"], 1_097);
+    assert_eq!(first.list_keys("app/"), ["app/0001"]);
+    assert_eq!(undo(third, id, 3), [1_097, 0, 3]);
+    wait_audit(&cluster.nodes[2], &["an undo began", id]);
+    third.delete("app/0004?w=all");
+    assert_eq!(undo(second, id, 3), [0, 1_096, 4]);
+    cluster.wait_equal_roots();
+    assert_eq!((second.list_keys("app/").len(), second.get_text("app/0001")), (1_097, Some("later".into())));
+}
+
+#[test]
+fn undo_sees_a_write_that_has_not_replicated_and_names_a_member_that_is_down() {
+    let mut cluster = Cluster::start(2, &["--rumors=off", "--anti-entropy=off"]);
+    let (first, second) = (cluster.api(0), cluster.api(1));
+    for key in ["a/1", "a/2", "b/1"] {
+        first.put(&format!("{key}?w=all"), "old");
+    }
+    let ids = ["a/", "b/"].map(|prefix| delete(first, prefix));
+    second.put("a/1", "later");
+    assert_eq!(first.get_text("a/1"), None);
+    assert_eq!(undo(first, &ids[0], 3), [1, 0, 1]);
+    assert_eq!(first.siblings("a/1").values, ["later".to_owned()].into());
+    cluster.nodes[1].stop();
+    cluster.nodes[0].wait_view("n2 is down", |view| view.all_peers_are("down"));
+    assert_fails(run_cli(first, &["undo", &ids[1], "--yes"]), 1, "n2. Start them, or force");
+    assert_eq!(undo(first, &format!("{} --force", ids[1]), 3), [1, 0, 0]);
+}
+
+#[test]
+fn range_delete_that_a_kill_interrupted_is_found_and_undone() {
+    let mut cluster = Cluster::start(2, FAST_REPAIR);
+    let api = cluster.api(0);
+    fill(api, "app/", 2_100);
+    cluster.wait_equal_roots();
+    // The paused member holds the delete after its first page.
+    cluster.nodes[1].pause();
+    let command = std::thread::spawn(move || {
+        run_cli(api, &["delete", "--prefix=app/", "--yes", "--w=all", "--timeout=20s"])
+    });
+    wait_until("the first page is deleted", WAIT_TIMEOUT, || api.get_text("app/1023").map_or(Ok(()), Err));
+    api.put("flushes-the-deletes", "v");
+    cluster.nodes[0].kill9();
+    cluster.nodes[1].resume();
+    assert!(command.join().unwrap().expect_code(1).stderr.contains("mangrove history --range-deletes"));
+    cluster.start_all();
+    assert_eq!(api.list_keys("app/").len(), 2_100 - 1_024);
+    let listing = cli(cluster.api(1), "history --range-deletes", 0);
+    assert_eq!(undo(cluster.api(1), column(&listing["changes"], "/id")[0], 0)[0], 1_024);
+    assert_eq!(api.list_keys("app/").len(), 2_100);
+}
+
+#[test]
+fn requests_of_one_range_delete_share_an_id_across_members() {
+    let cluster = Cluster::start(2, FAST_REPAIR);
+    fill(cluster.api(0), "app/", 5);
+    cluster.wait_equal_roots();
+    let first = send(cluster.api(0), Method::DELETE, "/v1/kv?prefix=app/&limit=2", "");
+    let id = first["undo"]["id"].as_str().unwrap();
+    send(cluster.api(1), Method::DELETE, &format!("/v1/kv?prefix=app/&start=app/0002&undo={id}"), "");
+    assert_eq!(cli(cluster.api(0), "history --range-deletes", 0)["changes"][0]["keys"], 5);
+    assert_eq!(undo(cluster.api(1), id, 0), [5, 0, 0]);
+}
+
+#[test]
+fn every_way_to_write_is_recorded_and_listed_at_any_member() {
+    let mut cluster = Cluster::new(2, &[RECORD, &["--followers-max=1"]].concat());
+    let mut redis = start_with_redis(&mut cluster, 0);
+    cluster.start_all();
+    cluster.add_follower("f1", &[0], &[]);
+    let mut forwarded = start_with_redis(&mut cluster, 2);
+    let (api, file) = (cluster.api(0), cluster.temp_dir().join("export").display().to_string());
+    cluster.api(1).put("flags/dark?w=all", "http");
+    api.put("other", "unrecorded");
+    run_cli(api, &["export", &file]).expect_code(0);
+    send(
+        api,
+        Method::POST,
+        "/v1/batch",
+        r#"{"operations":[{"op":"put","key":"flags/dark","text":"batch"}]}"#,
+    );
+    redis.expect(&[("SET flags/dark redis", "OK"), ("DEL flags/absent", "0")]);
+    cluster.api(2).put("flags/dark", "follower");
+    forwarded.expect(&[("SET flags/dark \x1b[2J", "OK")]);
+    run_cli(api, &["import", &file, "--restore", "--yes"]).expect_code(0);
+    wait_audit(&cluster.nodes[0], &["/v1/import", "restore=true"]);
+    api.delete("flags/dark");
+    assert_eq!(undo(cluster.api(1), &newest_id(api, "key=flags/dark"), 0), [1, 0, 0]);
+
+    let changes = &cli(cluster.api(1), "history --prefix flags/ --since 1h", 0)["changes"];
+    let values = ["http", "", "http", "\x1b[2J", "follower", "redis", "batch", "http", ""];
+    assert_eq!(
+        (&column(changes, "/new/0/text")[..], &column(changes, "/old/0/text")[..]),
+        (&values[..8], &values[1..])
+    );
+    assert_eq!(column(changes, "/action")[..4], ["undo", "delete", "import", "write"]);
+    assert!(column(changes, "/from").iter().all(|address| address.starts_with("127.0.0.1:")), "{changes}");
+    let text = run_cli(api, &["history", "flags/dark"]).expect_code(0).stdout_text();
+    assert!(text.contains("\n  - batch\n  + redis\n") && !text.contains('\x1b'), "{text}");
+    // The key has the value of its first write again, but through later writes.
+    assert_eq!(undo(api, column(changes, "/id")[7], 3), [0, 0, 1]);
+    assert_fails(run_cli(api, &["history", "other"]), 1, "--history-prefix");
+    assert!(!files_contain(&cluster.nodes[0], "unrecorded"));
+    assert_eq!(undo(api, &delete(cluster.api(2), "flags/"), 0), [1, 0, 0]);
+}
+
+#[test]
+fn undo_restores_every_type_of_value() {
+    let mut cluster = Cluster::new(1, RECORD);
+    let (mut redis, api) = (start_with_redis(&mut cluster, 0), cluster.api(0));
+    redis.expect(&[
+        ("INCRBY flags/n 5", "5"),
+        ("HSET flags/h a 1 b 2", "2"),
+        ("SADD flags/s x y", "2"),
+        ("SET flags/t v EX 900", "OK"),
+    ]);
+    send(api, Method::PUT, "/v1/kv/flags/two", "1");
+    api.put("flags/two?add=true", random_bytes(1, 100_000));
+    let state = || {
+        let describe = |key: String| {
+            let siblings = &send(api, Method::GET, &format!("/v1/kv/{key}?siblings=true"), "")["siblings"];
+            format!(
+                "{key} {:?}",
+                ["/value", "/content_type", "/expires"].map(|field| column(siblings, field))
+            )
+        };
+        api.list_keys("flags/").into_iter().map(describe).collect::<Vec<_>>()
+    };
+    let before = state();
+    for command in [
+        "INCR flags/n",
+        "DEL flags/n",
+        "HSET flags/h a 9 c 3",
+        "HDEL flags/h b",
+        "SET flags/h text",
+        "SREM flags/s x",
+        "EXPIRE flags/s 600",
+        "PERSIST flags/t",
+        "EXPIRE flags/t 600",
+        "SET flags/two one",
+        "SADD flags/new x",
+    ] {
+        redis.call(command);
+        let id = newest_id(api, "prefix=flags/");
+        assert_eq!([undo(api, &id, 0), undo(api, &id, 0)], [[1, 0, 0], [0, 1, 0]], "{command}");
+        assert!(state() == before, "{command}");
+    }
+    let id = delete(api, "flags/");
+    cluster.nodes[0].stop();
+    let engine =
+        if std::env::var("TEST_ENGINE").is_ok_and(|name| name == "fjall") { "sled" } else { "fjall" };
+    run(mangrove().arg("convert").arg(&cluster.nodes[0].data_dir).arg(engine), WAIT_TIMEOUT).expect_code(0);
+    cluster.nodes[0].flags.push(format!("--engine={engine}"));
+    cluster.start_all();
+    assert_eq!(undo(api, &id, 0), [5, 0, 0]);
+    assert!(state() == before);
+}
+
+#[test]
+fn incomplete_history_names_its_reason() {
+    let mut cluster = Cluster::start(2, RECORD);
+    let api = cluster.api(0);
+    // These values need several pages from each member.
+    let values: Vec<_> = (0..9).map(|number| format!("{number}{}", "é".repeat(20_000))).collect();
+    values
+        .iter()
+        .enumerate()
+        .for_each(|(number, value)| drop(cluster.api(number % 2).put("flags/a?w=all", value.clone())));
+    cluster.nodes[1].stop();
+    assert_eq!(column(&cli(api, "history flags/a", 3)["members"], "/state"), ["recording", "unreachable"]);
+    cluster.start_all();
+    let all = cli(api, "history flags/a", 0);
+    assert_eq!(
+        column(&all["changes"], "/new/0/text").iter().map(|text| &text[..1]).collect::<String>(),
+        "876543210"
+    );
+    assert_eq!((&all["complete"], &all["changes"][0]["new"][0]["truncated"]), (&json!(true), &json!(true)));
+    assert_eq!(cli(api, "history flags/a --limit 8", 3)["complete"], false);
+    cluster.nodes[1].kill9();
+    cluster.start_all();
+    let expect = |text: &str| {
+        wait_until(text, WAIT_TIMEOUT, || {
+            let stderr = run_cli(api, &["history", "flags/a"]).expect_code(3).stderr;
+            stderr.contains(text).then_some(()).ok_or(stderr)
+        })
+    };
+    expect("it crashed");
+    cli(api, "history flags/a --since 1ms", 0);
+    cluster.add_node("n3", FAST_REPAIR).start_and_wait();
+    expect("n3 does not record this key");
+    run_cli(cluster.api(2), &["leave", "--yes"]).expect_code(0);
+    expect("n3 was removed");
+}
+
+#[test]
+fn purge_no_undo_and_flush_leave_no_values() {
+    let mut cluster = Cluster::new(2, &[RECORD, &["--redis-db0-prefix=cache/"]].concat());
+    let (mut redis, api) = (start_with_redis(&mut cluster, 0), cluster.api(0));
+    cluster.start_all();
+    for key in ["flags/secret", "app/secret", "gone/secret", "cache/secret"] {
+        cluster.api(1).put(&format!("{key}?w=all"), "hunter2");
+    }
+    for prefix in ["gone/", "flags/"] {
+        assert_eq!(
+            cli(api, &format!("delete --prefix {prefix} --yes --no-undo"), 0)["undo"]["id"],
+            Value::Null
+        );
+    }
+    redis.expect(&[("FLUSHDB", "OK")]);
+    wait_audit(&cluster.nodes[0], &["a flush ended", "cache/", "127.0.0.1:"]);
+    assert_eq!(column(&cli(api, "history flags/secret", 0)["changes"], "/action"), ["range-delete", "write"]);
+    assert!(!files_contain(&cluster.nodes[0], "hunter2"));
+    api.put("app/other", "v");
+    let id = delete(api, "app/");
+    assert!(cluster.nodes.iter().all(|node| files_contain(node, "hunter2")));
+    for prefix in ["app/s", "flags/"] {
+        assert_eq!(cli(api, &format!("history purge --prefix {prefix} --yes"), 0)["purged"], 1);
+    }
+    assert!(!cluster.nodes.iter().any(|node| files_contain(node, "hunter2")));
+    wait_audit(&cluster.nodes[0], &["a purge of the history", "app/s"]);
+    assert_eq!(undo(api, &id, 3), [1, 0, 0]);
+    cluster.nodes[1].stop();
+    assert_fails(run_cli(api, &["history", "purge", "--prefix=app/", "--yes"]), 1, "n2 did not respond");
+}
+
+#[test]
+fn keys_beyond_the_size_limit_are_announced_deleted_and_counted() {
+    let cluster = Cluster::start(1, &["--undo-bytes-max=3MiB"]);
+    let api = cluster.api(0);
+    (0..10).for_each(|number| drop(api.put(&format!("big/{number}"), random_bytes(number, 600_000))));
+    let warning = run_cli(api, &["delete", "--prefix=big/", "--dry-run"]).expect_code(0).stderr;
+    assert!(warning.contains("6 keys would not be saved"), "{warning}");
+    let report = cli(api, "delete --prefix big/ --yes", 0);
+    assert_eq!((&report["keys"], &report["undo"]["unsaved"]), (&json!(10), &json!(6)));
+    assert_eq!(undo(api, report["undo"]["id"].as_str().unwrap(), 3), [4, 0, 0]);
+    assert!(api.get_value("big/0") == Some(random_bytes(0, 600_000)));
+}
+
+#[test]
+fn unknown_and_expired_ids_are_told_apart() {
+    let cluster = Cluster::start(1, &["--undo-retention=1s"]);
+    let api = cluster.api(0);
+    api.put("a/1", "hunter2");
+    let id = delete(api, "a/");
+    let mistyped = format!("{}{}", &id[..id.len() - 1], if id.ends_with('0') { 1 } else { 0 });
+    for unknown in [&mistyped, "n1", "é-éé", ""] {
+        assert_fails(run_cli(api, &["undo", unknown]), 1, "The ID is unknown");
+    }
+    wait_until("the values are gone", WAIT_TIMEOUT, || {
+        (!files_contain(&cluster.nodes[0], "hunter2")).then_some(()).ok_or_else(String::new)
+    });
+    assert_fails(run_cli(api, &["undo", &id]), 1, "has expired");
+}
+
+#[test]
+fn changes_name_their_token_and_only_admins_see_them() {
+    let (mut cluster, secret) = start_with_access_tokens(1);
+    let (api, admin) = (cluster.api(0), operator_token(&secret));
+    cluster.nodes[0].stop();
+    cluster.nodes[0].flags.push("--history-prefix=*".into());
+    let mut redis = start_with_redis(&mut cluster, 0);
+    let web = run_cli_with_token(&admin, api, &["token", "new", "web", "--read=a/", "--write=a/"])
+        .expect_code(0)
+        .stdout_text();
+    let (web, dir) = (web.trim(), tempfile::tempdir().unwrap());
+    redis.expect(&[(&format!("AUTH {web}"), "OK"), ("SET a/1 hunter2", "OK")]);
+    fs::write(dir.path().join("2"), "v").unwrap();
+    run_cli_with_token(
+        web,
+        api,
+        &["import", "--dir", dir.path().to_str().unwrap(), "--prefix=a/", "--delete-added", "--yes"],
+    )
+    .expect_code(0);
+    run_cli_with_token(web, api, &["delete", "--prefix=a/", "--yes"]).expect_code(0);
+    for message in ["an import writes files", "an import deletes added keys", "a range delete began"] {
+        wait_audit(&cluster.nodes[0], &[message, "web", "127.0.0.1"]);
+    }
+    let listing =
+        parse_json(&run_cli_with_token(&admin, api, &["history", "--prefix=", "--json"]).expect_code(3));
+    assert_eq!(column(&listing["changes"], "/by"), ["web"; 5], "the token's reserved key is not recorded");
+    assert_eq!(column(&listing["members"], "/gaps/0/cause"), ["not-retained"]);
+    let (authorization, id) = (format!("Bearer {web}"), &listing["changes"][0]["id"]);
+    for (method, target, body, status) in [
+        (Method::GET, "/v1/history?key=a/1", String::new(), 403),
+        (Method::POST, "/v1/undo", json!({ "id": id }).to_string(), 403),
+        (Method::POST, "/v1/history/purge", json!({"prefix": "a/"}).to_string(), 403),
+        (Method::GET, "/dashboard/key?key=a/1", String::new(), 200),
+    ] {
+        let response = api.send(method, target, &[JSON, ("authorization", &authorization)], body).unwrap();
+        assert!(
+            response.status == status && !response.text().contains("hunter2"),
+            "{target}: {}",
+            response.text()
+        );
+    }
+}
