@@ -225,3 +225,13 @@ fn watch_scenario_measures_watch_overhead() {
     assert!(rows[0]["note"].as_str().unwrap().ends_with("; 0 events"), "{rows:#?}");
     assert_dir_empty(temp_dir.path());
 }
+
+#[test]
+fn history_benchmark_compares_variants_and_searches_a_full_history() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let arguments = ["history", "--keys=100", "--rounds=1", "--history-mib=1", "--json"];
+    let rows = parse_json_lines(&run_bench(temp_dir.path(), &arguments).expect_code(0));
+    assert!(rows[..5].iter().all(|row| row["rate_percent"].as_f64() > Some(0.0)), "{rows:?}");
+    assert!(rows[6]["changes"] == 100 && rows[6]["history_bytes"].as_u64() > Some(0), "{rows:?}");
+    assert_dir_empty(temp_dir.path());
+}

@@ -4,6 +4,7 @@ mod connection;
 mod dataset;
 mod fill;
 mod fleet;
+mod history;
 mod load;
 mod measure;
 mod nodes;
@@ -19,7 +20,7 @@ use client::Client;
 use super::error::CliError;
 use super::signals::StopSignals;
 
-/// Benchmark request throughput, the cost of repair, and a fleet of followers
+/// Benchmark request throughput, the costs of repair and history, and a fleet of followers
 #[derive(Debug, Args)]
 pub struct BenchArgs {
     #[command(subcommand)]
@@ -31,6 +32,7 @@ enum BenchCommand {
     Repair(Box<repair::RepairArgs>),
     Load(Box<load::LoadArgs>),
     Fleet(Box<fleet::FleetArgs>),
+    History(history::HistoryArgs),
 }
 
 /// Runs the selected benchmark. A stop signal aborts it and kills any nodes that it started.
@@ -42,6 +44,7 @@ pub async fn run(arguments: BenchArgs) -> Result<(), CliError> {
     match arguments.command {
         BenchCommand::Repair(arguments) => repair::run(*arguments, stop_signal).await,
         BenchCommand::Load(arguments) => load::run(*arguments, stop_signal).await,
+        BenchCommand::History(arguments) => history::run(&arguments, stop_signal).await,
         BenchCommand::Fleet(arguments) => fleet::run(&arguments, stop_signal).await,
     }
 }
