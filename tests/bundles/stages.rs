@@ -177,3 +177,15 @@ fn rollout_that_could_not_be_reverted_does_not_start() {
     api.put(&format!("bundles/web/parts/{}/0", id.as_str().unwrap()), "junk");
     assert_fails(publish(api, "two", &["--stages=1"]), 1, "could not be reverted");
 }
+
+#[test]
+fn each_failed_agent_has_its_own_line() {
+    let (cluster, _agents) = start_fleet(1);
+    let output = publish(cluster.api(0), "bad-check", &["--wait", "--tolerate=3", "--json"]).expect_code(1);
+    let lines =
+        output.stderr.lines().filter(|line| line.starts_with("  shop-") && line.contains("the check failed"));
+    assert_eq!(lines.count(), 4, "{}", output.stderr);
+    let result = parse_json(&output);
+    assert_eq!(result["failed_agents"][3]["name"], "shop-3");
+    assert!(result["error"].as_str().unwrap().contains("shop-0: the check failed"), "{result}");
+}

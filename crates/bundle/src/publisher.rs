@@ -10,7 +10,7 @@ use std::time::Duration;
 use api::reports::{AgentState, ReportEntry, index_key};
 use bytes::Bytes;
 
-pub use self::gate::Amount;
+pub use self::gate::{AgentProblem, Amount};
 use self::gate::{Gate, KnownAgents};
 use crate::archive::{Archive, Content, PART_BYTES, VerifiedArchive};
 use crate::fleet::Fleet;
@@ -110,6 +110,8 @@ pub struct Plan {
 pub struct Rollout {
     pub revision: Revision,
     pub error: Option<String>,
+    /// The agents that have caused the error.
+    pub failed_agents: Vec<AgentProblem>,
     /// Whether the revision is the target of all agents, even after an error.
     pub is_current: bool,
     /// The revision whose files were published again after the error.
@@ -118,13 +120,13 @@ pub struct Rollout {
 
 /// The reason why a rollout ends early.
 enum Halt {
-    Failed(String),
+    Failed(String, Vec<AgentProblem>),
     Superseded(RevisionId),
 }
 
 impl From<String> for Halt {
     fn from(reason: String) -> Self {
-        Self::Failed(reason)
+        Self::Failed(reason, Vec::new())
     }
 }
 
@@ -183,18 +185,21 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
         let (is_finished, mut reverted_to) = (result.is_ok(), None);
         match &mut result {
             Ok(()) => result = self.finish(&record, &known).await,
-            Err(Halt::Failed(reason)) if is_staged => match self.revert(&record, &fleet).await {
+            Err(Halt::Failed(reason, _)) if is_staged => match self.revert(&record, &fleet).await {
                 Ok(id) => reverted_to = Some(id),
                 Err(cause) => *reason += &format!("; the rollout was not reverted: {cause}"),
             },
             Err(_) => {}
         }
         let is_current = is_finished && !matches!(result, Err(Halt::Superseded(_)));
-        let error = result.err().map(|halt| match halt {
-            Halt::Failed(reason) => reason,
-            Halt::Superseded(id) => format!("another publisher has replaced this revision with {id}"),
-        });
-        Ok(Rollout { revision, error, is_current, reverted_to })
+        let (error, failed_agents) = match result {
+            Ok(()) => (None, Vec::new()),
+            Err(Halt::Failed(reason, agents)) => (Some(reason), agents),
+            Err(Halt::Superseded(id)) => {
+                (Some(format!("another publisher has replaced this revision with {id}")), Vec::new())
+            }
+        };
+        Ok(Rollout { revision, error, failed_agents, is_current, reverted_to })
     }
 
     async fn read_index(&self) -> Result<Index, RequestError> {
@@ -387,7 +392,7 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
             if let Some(result) = gate.result(asked_at >= deadline + spread)
                 && (has_census || result.is_err() || asked_at >= started_at + WAIT_TIME_MIN + spread)
             {
-                return Ok(result.map_err(|reason| format!("{stage} failed: {reason}"))?);
+                return result.map_err(|agents| Halt::Failed(format!("{stage} failed"), agents));
             }
             // Once a higher revision is finished, this one has nothing left to observe or to revert.
             if let Ok(index) = self.read_index().await
@@ -406,7 +411,7 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
         self.prune(&index, record.revision.id).await;
         match known.is_empty() {
             true if self.plan.waits => {
-                Err(Halt::Failed("no agent has reported, so there is none to wait for".into()))
+                Err("no agent has reported, so there is none to wait for".to_owned().into())
             }
             true => Ok(()),
             false => {

@@ -18,7 +18,7 @@ use super::{
 use crate::archive::Archive;
 use crate::fleet::Fleet;
 use crate::index::Index;
-use crate::publisher::{Amount, Environment, Plan, Publisher, Rollout, Store, download};
+use crate::publisher::{AgentProblem, Amount, Environment, Plan, Publisher, Rollout, Store, download};
 use crate::record::RevisionId;
 use crate::signature::SigningKey;
 use crate::system::hook::HookCommand;
@@ -27,6 +27,9 @@ use crate::system::remote::Remote;
 use crate::system::source;
 
 const STAGES_MAX: usize = 16;
+/// The number of agents that a message lists, and the number in the one-line `error` of the JSON output.
+const LISTED_AGENTS_MAX: usize = 20;
+const INLINE_AGENTS_MAX: usize = 3;
 const STAGED_BAKE_DEFAULT: Duration = Duration::from_secs(60);
 const MESSAGE_BYTES_MAX: usize = 256;
 const AUTHOR_BYTES_MAX: usize = 64;
@@ -232,12 +235,33 @@ async fn roll_out(
         result = publisher.publish(archive) => result,
         () = second_signal => std::process::exit(EXIT_INTERRUPTED.into()),
     };
-    let Rollout { revision, error, is_current, reverted_to } =
+    let rollout =
         result.map_err(|reason| CliError::Failed(sanitize(&format!("nothing was published: {reason}"))))?;
+    print_result(plan, rollout, invocation.json)
+}
+
+fn describe_agent(AgentProblem { name, reason }: &AgentProblem) -> String {
+    sanitize(&format!("{name}: {reason}"))
+}
+
+/// Returns a line for each agent, each preceded by a line break.
+fn list_agents(agents: &[AgentProblem]) -> String {
+    let omitted = agents.len().saturating_sub(LISTED_AGENTS_MAX);
+    let rest = (omitted > 0).then(|| format!("and {omitted} more"));
+    let lines = agents.iter().take(LISTED_AGENTS_MAX).map(describe_agent).chain(rest);
+    lines.map(|line| format!("\n  {line}")).collect()
+}
+
+fn print_result(plan: &Plan, rollout: Rollout, json: bool) -> Result<(), CliError> {
+    let Rollout { revision, error, failed_agents, is_current, reverted_to } = rollout;
     let (id, reverted_to) = (revision.id.to_string(), reverted_to.map(|id| id.to_string()));
-    let printed = match (invocation.json, &error) {
+    let causes = Vec::from_iter(failed_agents.iter().take(INLINE_AGENTS_MAX).map(describe_agent)).join("; ");
+    let summary =
+        error.clone().map(|error| if causes.is_empty() { error } else { format!("{error}: {causes}") });
+    let printed = match (json, &error) {
         (true, _) => print_json(&serde_json::json!({
-            "bundle": plan.bundle, "revision": id, "error": error, "reverted_to": reverted_to,
+            "bundle": plan.bundle, "revision": id, "error": summary, "reverted_to": reverted_to,
+            "failed_agents": failed_agents,
         })),
         (false, None) => print(format!("published {id}\n")),
         (false, Some(_)) => Ok(()),
@@ -248,7 +272,8 @@ async fn roll_out(
         None if is_current => format!("stays current: undo it with mangrove bundle rollback {}", plan.bundle),
         None => "may still be on agents".to_owned(),
     };
-    Err(CliError::Failed(sanitize(&format!("{error}; the revision {id} {outcome}"))))
+    let text = sanitize(&format!("{error}; the revision {id} {outcome}")) + &list_agents(&failed_agents);
+    Err(CliError::Failed(text))
 }
 
 /// Waits for SIGHUP. Returns `None` at once without a terminal, as under `nohup`.

@@ -4,12 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
 use api::reports::AgentState;
+use serde::Serialize;
 
 use crate::fleet::Fleet;
 use crate::record::Record;
 
-/// The number of agents that an error names.
-const NAMES_MAX: usize = 3;
+/// An agent that a failed rollout names.
+#[derive(Debug, Clone, Serialize)]
+pub struct AgentProblem {
+    pub name: String,
+    pub reason: String,
+}
 
 /// A number of agents.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -129,7 +134,7 @@ impl<'a> Gate<'a> {
     }
 
     /// Returns `None` while the gate must wait. An agent that is undecided at the deadline has failed (R14).
-    pub fn result(&self, is_late: bool) -> Option<Result<(), String>> {
+    pub fn result(&self, is_late: bool) -> Option<Result<(), Vec<AgentProblem>>> {
         let [healthy, failed, undecided] = self.counts();
         let tolerated = self.tolerate.of(self.verdicts.len());
         // If all agents have stopped, they may only be restarting.
@@ -140,12 +145,15 @@ impl<'a> Gate<'a> {
         if failed <= tolerated && !is_complete {
             return None;
         }
-        let reasons = self.verdicts.iter().filter_map(|(name, verdict)| match verdict {
-            Verdict::Failed(reason) => Some(format!("{name}: {reason}")),
-            Verdict::Undecided(reason) if is_late => Some(format!("{name} {reason}")),
-            Verdict::Excused if failed + undecided == 0 => Some(format!("{name} has stopped")),
-            _ => None,
+        let problems = self.verdicts.iter().filter_map(|(name, verdict)| {
+            let reason = match verdict {
+                Verdict::Failed(reason) => reason.clone(),
+                Verdict::Undecided(reason) if is_late => format!("it {reason}"),
+                Verdict::Excused if failed + undecided == 0 => "it has stopped".to_owned(),
+                _ => return None,
+            };
+            Some(AgentProblem { name: name.clone(), reason })
         });
-        Some(Err(reasons.take(NAMES_MAX).collect::<Vec<_>>().join("; ")))
+        Some(Err(problems.collect()))
     }
 }
