@@ -74,6 +74,7 @@ fn agent_returns_to_its_last_good_revision() {
     ] {
         let output = publish(api, version, &["--wait"]).expect_code(1);
         assert!(output.stderr.contains(&format!("shop-0: {cause}")), "{}", output.stderr);
+        assert!(!output.stderr.contains("stage"), "{}", output.stderr);
         agent.wait_loaded("one");
     }
     wait_until("the restoration is saved", WAIT_TIMEOUT, || {

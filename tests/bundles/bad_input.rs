@@ -130,7 +130,7 @@ fn agent_reports_a_bad_archive_or_index_and_keeps_its_files() {
     let archive = |path, size| forge_archive(&raw_tar(&[(path, b'0', size)]));
     for (number, archive, cause) in [
         (1, archive("../../escaped", 1), "not a plain relative path"),
-        (2, archive("bomb", 20 << 20), "larger than its record"),
+        (2, archive("bomb", 20 << 20), "larger than its published size"),
         (3, Archive { content: archive("a", 1).content, ..archive("b", 1) }, "hash differs"),
     ] {
         store(api, number, archive);

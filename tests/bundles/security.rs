@@ -34,7 +34,7 @@ fn agent_and_revert_use_only_signed_revisions() {
     assert_fails(publish(api, "forged", &[&sign_other]), 1, "another key has signed");
     for flag in ["--unsigned", &sign_other] {
         let id = parse_json(&publish(api, "forged", &[flag, "--json"]).expect_code(0))["revision"].clone();
-        wait_agent(api, "blocked", &format!("{}.ffffffff has no signature", id.as_str().unwrap()));
+        wait_agent(api, "blocked", &format!("the revision {} has no signature", id.as_str().unwrap()));
         assert_fails(
             run_bundle(api, "rollback", &[&sign, "--to", id.as_str().unwrap()]),
             2,

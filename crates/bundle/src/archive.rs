@@ -117,12 +117,12 @@ impl Archive {
         let mut checker = FileChecker::default();
         self.for_each_file(|path, is_executable, size, reader| {
             if size > self.content.bytes.saturating_sub(checker.bytes) {
-                return Err(io::Error::other("it is larger than its record states"));
+                return Err(io::Error::other("it is larger than its published size"));
             }
             io::copy(reader, checker.add(path, is_executable, size)?).map(drop)
         })?;
         if checker.finish()? != self.content.hash {
-            return Err(io::Error::other("its hash differs from that in its record"));
+            return Err(io::Error::other("its hash differs from the published one"));
         }
         Ok(VerifiedArchive(self))
     }

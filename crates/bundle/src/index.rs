@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use api::reports::index_key;
 use bytes::Bytes;
 
 use crate::record::{Record, RevisionId};
@@ -34,7 +35,12 @@ impl Index {
             match Record::decode(bundle, field, value, trusted) {
                 Ok(record) => index.records.push(record),
                 Err(reason) if Some(field) == newest => {
-                    index.problem = Some(format!("the record {} {reason}", field.escape_ascii()))
+                    index.problem = Some(match field_id(field) {
+                        Some(id) => format!("the revision {id} {reason}"),
+                        None => {
+                            format!("the field {} of {} {reason}", field.escape_ascii(), index_key(bundle))
+                        }
+                    })
                 }
                 Err(_) => {}
             }

@@ -226,7 +226,7 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
         }
         if index.fields.len() > FIELDS_MAX && !(plan.stages.is_empty() && self.store.uses_quorum()) {
             return Err(format!(
-                "the index has over {FIELDS_MAX} records: publish with --keep 1, and without --stages and --w"
+                "the list of revisions has over {FIELDS_MAX} entries: publish with --keep 1, and without --stages and --w"
             ));
         }
         if !plan.stages.is_empty() {
@@ -415,7 +415,8 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
             }
             true => Ok(()),
             false => {
-                self.wait_at_gate(&mut Gate::new(record, known, self.plan.tolerate), "the last stage").await
+                let stage = if self.plan.stages.is_empty() { "the rollout" } else { "the last stage" };
+                self.wait_at_gate(&mut Gate::new(record, known, self.plan.tolerate), stage).await
             }
         }
     }

@@ -123,7 +123,7 @@ impl Record {
             .filter(|record: &Self| record.format == FORMAT)
             .ok_or(UNREADABLE)?;
         if record.bundle != bundle || record.field().as_bytes() != field {
-            return Err("belongs to another bundle, revision or stage");
+            return Err("was published under another name");
         }
         if record.revision.content.parts > PARTS_MAX || record.revision.content.bytes > UNPACKED_BYTES_MAX {
             return Err("exceeds the size limits");

@@ -73,7 +73,7 @@ fn invalid_archive_is_rejected_despite_a_matching_hash() {
     reject(&[("a\nb", b'0', 1)], "control character");
     reject(&[("a", b'0', 1), ("a", b'0', 1)], "repeated");
     reject(&[("a", b'0', 1), ("a.b", b'0', 1), ("a/b", b'0', 1)], "below a file");
-    reject(&[("a", b'0', 600_000), ("b", b'0', 600_000)], "larger than its record");
+    reject(&[("a", b'0', 600_000), ("b", b'0', 600_000)], "larger than its published size");
     reject(&[], "no files");
     let names: Vec<String> = (0..10_001).map(|number| format!("{number:05}")).collect();
     reject(&names.iter().map(|name| (name.as_str(), b'0', 0)).collect::<Vec<_>>(), "10,000 files");
