@@ -238,3 +238,19 @@ fn daemon_from_a_reload_can_write_output_after_the_agent_has_exited() {
     agent.run_once().expect_code(0);
     agent.wait_loaded("one");
 }
+
+#[test]
+fn log_has_times_and_does_not_call_a_restart_an_installation() {
+    let cluster = Cluster::start(1, &[]);
+    let mut agent = Agent::start_with_revision(&cluster, &[]);
+    agent.stop();
+    agent.start();
+    agent.wait_log("healthy");
+    agent.stop();
+    let log = agent.log();
+    assert!(
+        log.lines().all(|line| line.split(' ').next().unwrap().parse::<jiff::Timestamp>().is_ok()),
+        "{log}"
+    );
+    assert!(log.contains("checking the installed revision") && !log.contains("installing"), "{log}");
+}

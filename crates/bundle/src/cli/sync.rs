@@ -6,7 +6,7 @@ mod executor;
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use api::reports::{AgentReport, AgentState, ReportReceipt};
 use clap::{Args, ValueHint};
@@ -138,6 +138,29 @@ pub(super) async fn run(invocation: &Invocation<SyncArgs, impl Connector>) -> Re
     result
 }
 
+fn timestamp() -> String {
+    humantime::format_rfc3339_seconds(SystemTime::now().max(SystemTime::UNIX_EPOCH)).to_string()
+}
+
+fn log(text: &str) {
+    print_stderr(&format!("{} {}", timestamp(), sanitize(text)));
+}
+
+/// Returns the line that the log has for a report.
+fn describe(AgentReport { state, installed, target, error, .. }: &AgentReport) -> String {
+    let (label, id) = match state {
+        AgentState::Waiting => ("waiting for the first revision", &None),
+        AgentState::Installing if installed.is_some() && installed >= target => {
+            ("checking the installed revision", installed)
+        }
+        AgentState::Installing if target.is_none() => ("recovering from an incomplete installation", &None),
+        AgentState::Installing | AgentState::Failed => (state.name(), target),
+        _ => (state.name(), installed),
+    };
+    let details = [id, error].into_iter().flatten().map(String::as_str);
+    [label].into_iter().chain(details).collect::<Vec<_>>().join(": ")
+}
+
 impl Driver<'_> {
     fn now(&self) -> Duration {
         self.started_at.elapsed()
@@ -153,16 +176,13 @@ impl Driver<'_> {
         let Some(status) = self.agent.borrow().status() else { return result };
         self.status_changed.notify_one();
         let AgentReport { state, installed, target, error, .. } = &status.report;
-        let id =
-            if matches!(state, AgentState::Installing | AgentState::Failed) { target } else { installed };
-        let details = [id, error].into_iter().flatten().map(String::as_str);
-        let line = [state.name()].into_iter().chain(details).collect::<Vec<_>>().join(": ");
+        let line = describe(&status.report);
         if self.logged.replace(Some(line.clone())).as_ref() != Some(&line) {
             if self.json {
-                let event = serde_json::json!({ "state": state, "installed": installed, "target": target, "error": error });
+                let event = serde_json::json!({ "time": timestamp(), "state": state, "installed": installed, "target": target, "error": error });
                 let _ = json_line(&event).and_then(print);
             } else {
-                print_stderr(&sanitize(&line));
+                log(&line);
             }
         }
         result
@@ -232,7 +252,7 @@ impl Driver<'_> {
                 {
                     Err(Error::Problem(problem)) if problem.kind.ends_with(":overloaded") => {
                         if !self.has_polled.replace(true) {
-                            print_stderr("the node has no room for a waiting read, so the agent polls");
+                            log("the node has no room for a waiting read, so the agent polls");
                         }
                         *etag = None;
                         None
@@ -272,7 +292,7 @@ impl Driver<'_> {
             };
             let result = self.send(&report).await;
             if let (Err(reason), false) = (&result, is_failing) {
-                print_stderr(&format!("cannot send reports: {reason}"));
+                log(&format!("cannot send reports: {reason}"));
             }
             is_failing = result.is_err();
             reporter.handle_receipt(result.ok(), self.now());

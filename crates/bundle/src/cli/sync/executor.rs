@@ -6,11 +6,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use command::error::CliError;
-use command::output::print_stderr;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::Driver;
+use super::{Driver, log};
 use crate::agent::{Action, Fault, Hook, Outcome};
 use crate::archive::{Archive, Content};
 use crate::cli::unusable;
@@ -94,9 +93,7 @@ impl<'a> Executor<'a> {
         }
         let state = self.in_directory(Directory::load).await?;
         if state.is_none() {
-            print_stderr(
-                "the state file is damaged; the files stay until the current revision is installed again",
-            );
+            log("the state file is damaged; the files stay until the current revision is installed again");
         }
         Ok(Outcome::Loaded(state.unwrap_or_default()))
     }
