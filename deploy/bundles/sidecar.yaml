@@ -54,7 +54,7 @@ spec:
             - *check
             # The signal fails while nginx is down, so only the health check decides.
             - --reload=nginx -s reload -c "$PWD/nginx.conf" || true
-            - --health=grep -qxF "return 200 $$(curl -fsS http://127.0.0.1:8080/version);" version.conf
+            - --health=v=$$(curl -fsS http://127.0.0.1:8080/version) || exit; grep -qxF "return 200 $v;" version.conf || { echo "nginx serves version $v, not that of version.conf"; exit 1; }
           env: *env
           volumeMounts: *mounts
           resources:

@@ -134,12 +134,15 @@ fn ten_servers_under_load_fail_no_request_and_mix_no_revisions() {
         );
         run_bundle(api, "rollback", &["--wait"]).expect_code(0);
         // With a port that is in use, nginx accepts the check and the reload, but keeps its old configuration.
-        for (version, directive) in
-            [(8, "if ($uri = /version) { return 500; }"), (9, &format!("listen {busy_address};"))]
-        {
+        for (version, directive, cause) in [
+            (8, "if ($uri = /version) { return 500; }", "error: 500"),
+            (9, &format!("listen {busy_address};"), "nginx serves version 6, not"),
+        ] {
             let errors = publish(api, version, directive, &staged).expect_code(1).stderr;
             assert!(
-                errors.contains("the health check failed") && errors.contains("was reverted"),
+                errors.contains("the health check failed")
+                    && errors.contains(cause)
+                    && errors.contains("was reverted"),
                 "{errors}"
             );
             wait_count(api, "current", SERVER_COUNT);
