@@ -50,6 +50,13 @@ fn bad_revision_reaches_only_the_first_stage_and_is_reverted() {
             "{}",
             output.stderr
         );
+        let unreverted = &parse_json(&output)["unreverted_agents"];
+        if version == "fatal" {
+            assert_eq!(unreverted[0]["name"], agents[0].flags[1]);
+        } else {
+            assert_eq!(unreverted, &serde_json::json!([]));
+            agents[0].assert_files("one");
+        }
         agents.iter_mut().filter(|agent| agent.loads().contains(&"fatal".into())).for_each(Agent::start);
         wait_count(cluster.api(0), "current", 4);
         agents.iter().for_each(|agent| agent.assert_files("one"));
@@ -188,4 +195,18 @@ fn each_failed_agent_has_its_own_line() {
     let result = parse_json(&output);
     assert_eq!(result["failed_agents"][3]["name"], "shop-3");
     assert!(result["error"].as_str().unwrap().contains("shop-0: the check failed"), "{result}");
+}
+
+#[test]
+fn publisher_names_an_agent_that_cannot_go_back() {
+    let cluster = Cluster::start(1, &[]);
+    let mut agent = Agent::start_with_revision(&cluster, &[]);
+    agent.stop();
+    agent.flags.retain(|flag| !flag.starts_with("--check"));
+    agent.flags.push("--check=grep -q two version".into());
+    agent.start();
+    let flags = ["--stages=1", "--bake=500ms", "--gate=false", "--timeout=8s"];
+    let errors = publish(cluster.api(0), "two", &flags).expect_code(1).stderr;
+    assert!(errors.contains("may still have the revision:\n  shop-0: the check failed"), "{errors}");
+    agent.assert_files("two");
 }

@@ -3,6 +3,7 @@
 //! Its steps are sequential, so the state machine is written as `async` functions. They use no runtime: every request,
 //! pause and reading of a clock goes through [`Environment`], and the seeded tests poll them one step at a time.
 
+mod confirmation;
 mod gate;
 
 use std::time::Duration;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use api::reports::{AgentState, ReportEntry, index_key};
 use bytes::Bytes;
 
+use self::confirmation::Confirmation;
 pub use self::gate::{AgentProblem, Amount};
 use self::gate::{Gate, KnownAgents};
 use crate::archive::{Archive, Content, PART_BYTES, VerifiedArchive};
@@ -29,6 +31,8 @@ const CENSUS_TIME_MIN: Duration = Duration::from_secs(1);
 const CENSUS_TIME_MAX: Duration = Duration::from_secs(10);
 /// Without a census, this is how long agents that a restarted member has forgotten get to report.
 const WAIT_TIME_MIN: Duration = Duration::from_secs(3);
+/// An interrupted publisher may be killed within seconds, so it waits no longer for the agents to confirm its revert.
+const INTERRUPTED_WAIT_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
 pub struct RequestError {
@@ -116,6 +120,8 @@ pub struct Rollout {
     pub is_current: bool,
     /// The revision whose files were published again after the error.
     pub reverted_to: Option<RevisionId>,
+    /// The agents that have not confirmed the revert.
+    pub unreverted_agents: Vec<AgentProblem>,
 }
 
 /// The reason why a rollout ends early.
@@ -191,6 +197,8 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
             },
             Err(_) => {}
         }
+        let unreverted_agents =
+            if reverted_to.is_some() { self.confirm_revert(&record, &known).await } else { Vec::new() };
         let is_current = is_finished && !matches!(result, Err(Halt::Superseded(_)));
         let (error, failed_agents) = match result {
             Ok(()) => (None, Vec::new()),
@@ -199,7 +207,7 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
                 (Some(format!("another publisher has replaced this revision with {id}")), Vec::new())
             }
         };
-        Ok(Rollout { revision, error, failed_agents, is_current, reverted_to })
+        Ok(Rollout { revision, error, failed_agents, is_current, reverted_to, unreverted_agents })
     }
 
     async fn read_index(&self) -> Result<Index, RequestError> {
@@ -454,6 +462,24 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
             self.prune(&index, revision.id).await;
         }
         Ok(source.id)
+    }
+
+    /// Waits until the agents have left the `failed` revision, and returns those that have not done so by the deadline.
+    async fn confirm_revert(&self, failed: &Record, known: &KnownAgents) -> Vec<AgentProblem> {
+        let (mut confirmation, started_at) = (Confirmation::new(failed, known), self.environment.now());
+        loop {
+            let elapsed = self.environment.now() - started_at;
+            let fleet = self.environment.read_reports().await.unwrap_or_default();
+            confirmation.handle_reports(&fleet);
+            self.environment.show_progress(&format!("the revert: {}", confirmation.progress()));
+            let unconfirmed = confirmation.unconfirmed();
+            let is_late = elapsed >= self.plan.timeout + fleet.spread()
+                || (elapsed >= INTERRUPTED_WAIT_MAX && self.environment.is_interrupted());
+            if unconfirmed.is_empty() || is_late {
+                return unconfirmed;
+            }
+            self.environment.sleep(POLL_INTERVAL + fleet.spread() / 10).await;
+        }
     }
 
     /// Deletes everything below a finished revision that is no higher than `own` (R3, R5). A majority must have the final

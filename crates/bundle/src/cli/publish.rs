@@ -92,7 +92,7 @@ struct RolloutArgs {
     #[arg(long, value_name = "AGENTS", default_value = "2%")]
     tolerate: Amount,
 
-    /// How long to wait for agents beyond the bake time, for the gate command, and for a cluster that stops responding
+    /// How long to wait for agents beyond the bake time and after a revert, for the gate command, and for a cluster that stops responding
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_duration)]
     timeout: Duration,
 
@@ -253,7 +253,7 @@ fn list_agents(agents: &[AgentProblem]) -> String {
 }
 
 fn print_result(plan: &Plan, rollout: Rollout, json: bool) -> Result<(), CliError> {
-    let Rollout { revision, error, failed_agents, is_current, reverted_to } = rollout;
+    let Rollout { revision, error, failed_agents, is_current, reverted_to, unreverted_agents } = rollout;
     let (id, reverted_to) = (revision.id.to_string(), reverted_to.map(|id| id.to_string()));
     let causes = Vec::from_iter(failed_agents.iter().take(INLINE_AGENTS_MAX).map(describe_agent)).join("; ");
     let summary =
@@ -261,7 +261,7 @@ fn print_result(plan: &Plan, rollout: Rollout, json: bool) -> Result<(), CliErro
     let printed = match (json, &error) {
         (true, _) => print_json(&serde_json::json!({
             "bundle": plan.bundle, "revision": id, "error": summary, "reverted_to": reverted_to,
-            "failed_agents": failed_agents,
+            "failed_agents": failed_agents, "unreverted_agents": unreverted_agents,
         })),
         (false, None) => print(format!("published {id}\n")),
         (false, Some(_)) => Ok(()),
@@ -272,7 +272,11 @@ fn print_result(plan: &Plan, rollout: Rollout, json: bool) -> Result<(), CliErro
         None if is_current => format!("stays current: undo it with mangrove bundle rollback {}", plan.bundle),
         None => "may still be on agents".to_owned(),
     };
-    let text = sanitize(&format!("{error}; the revision {id} {outcome}")) + &list_agents(&failed_agents);
+    let mut text = sanitize(&format!("{error}; the revision {id} {outcome}")) + &list_agents(&failed_agents);
+    if !unreverted_agents.is_empty() {
+        text += "\nthese agents have not confirmed the revert, and may still have the revision:";
+        text += &list_agents(&unreverted_agents);
+    }
     Err(CliError::Failed(text))
 }
 
