@@ -210,3 +210,38 @@ fn publisher_names_an_agent_that_cannot_go_back() {
     assert!(errors.contains("may still have the revision:\n  shop-0: the check failed"), "{errors}");
     agent.assert_files("two");
 }
+
+/// Fails a stage with a gate command that breaks the third member, which is the publisher's only endpoint.
+fn assert_reverts_after(cluster: &Cluster, fault: &str, level: &str) {
+    let agent = Agent::start_with_revision(cluster, &[]);
+    let flags = ["--stages=1", "--bake=500ms", "--timeout=30s", level, &format!("--gate={fault}; false")];
+    let errors = publish(cluster.api(2), "two", &flags).expect_code(1).stderr;
+    assert!(errors.contains("retrying") && errors.contains("was reverted"), "{errors}");
+    assert_eq!(agent.loads(), ["one", "two", "one"]);
+}
+
+#[test]
+fn revert_outlasts_the_death_of_its_member() {
+    let cluster = Cluster::start(3, FAST_REPAIR);
+    assert_reverts_after(&cluster, &format!("kill -s KILL {}", cluster.nodes[2].pid()), "--w=all");
+}
+
+#[test]
+fn revert_and_rollback_avoid_a_member_whose_disk_has_filled_up() {
+    let Some(disk) = SmallDisk::with_size(60) else {
+        return println!("SKIPPED: cannot mount a small disk here");
+    };
+    let mut cluster = Cluster::new(3, FAST_REPAIR);
+    cluster.nodes[2].data_dir = disk.path().join("n3");
+    cluster.nodes[2].flags.push("--disk-kept-free=25MiB".into());
+    cluster.start_all();
+    let fill = format!(
+        "head -c 45000000 /dev/zero >'{}/filler'; while '{}' put probe v --endpoint {}; do sleep 0.2; done",
+        disk.path().display(),
+        env!("CARGO_BIN_EXE_mangrove"),
+        cluster.nodes[2].url()
+    );
+    assert_reverts_after(&cluster, &fill, "--w=quorum");
+    publish(cluster.api(0), "three", &[]).expect_code(0);
+    run_bundle(cluster.api(2), "rollback", &[]).expect_code(0);
+}

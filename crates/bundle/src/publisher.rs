@@ -26,6 +26,8 @@ const FIELDS_MAX: usize = 512;
 const INVALID_LEAD_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A revert outlasts a request to a member that hangs, even if the plan has a shorter timeout.
+const REVERT_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 /// The bounds of the wait for agents to respond to the first record. A restarted member does not know whom to expect.
 const CENSUS_TIME_MIN: Duration = Duration::from_secs(1);
 const CENSUS_TIME_MAX: Duration = Duration::from_secs(10);
@@ -50,6 +52,8 @@ impl From<RequestError> for String {
 pub trait Store {
     /// Returns whether reads and writes reach a majority of the members.
     fn uses_quorum(&self) -> bool;
+    /// Lets later requests succeed with a majority, even if the user has asked for all members.
+    fn require_only_majority(&self) {}
     fn read_index(&self) -> impl Future<Output = Result<Fields, RequestError>>;
     fn read_part(&self, id: RevisionId, number: usize) -> impl Future<Output = Result<Bytes, RequestError>>;
     fn write_part(
@@ -280,7 +284,9 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
         id: RevisionId,
         request: impl AsyncFn() -> Result<T, RequestError>,
     ) -> Result<T, String> {
-        let deadline = self.environment.now() + self.plan.timeout;
+        let timeout =
+            if id.is_revert { self.plan.timeout.max(REVERT_TIMEOUT_MIN) } else { self.plan.timeout };
+        let deadline = self.environment.now() + timeout;
         loop {
             if !id.is_revert {
                 self.check_interrupt()?;
@@ -433,6 +439,7 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
     /// most agents had failed to install it `before` the rollout, it takes the last one that has not failed (R17).
     async fn revert(&self, failed: &Record, before: &Fleet) -> Result<RevisionId, String> {
         self.environment.show_progress("reverting");
+        self.store.require_only_majority();
         let id = RevisionId { is_revert: true, ..failed.revision.id };
         let index = self.retry(id, async || self.read_index().await).await?;
         // A revert would have no effect, and that revision's publisher may have pruned the right files.

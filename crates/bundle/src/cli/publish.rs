@@ -21,6 +21,7 @@ use crate::index::Index;
 use crate::publisher::{AgentProblem, Amount, Environment, Plan, Publisher, Rollout, Store, download};
 use crate::record::RevisionId;
 use crate::signature::SigningKey;
+use crate::system::failover::Failover;
 use crate::system::hook::HookCommand;
 use crate::system::members::read_fleet;
 use crate::system::remote::Remote;
@@ -212,13 +213,17 @@ pub(super) async fn rollback(invocation: &Invocation<RollbackArgs, impl Connecto
 
 async fn roll_out(
     invocation: &Invocation<impl Args, impl Connector>,
-    store: &Remote,
+    remote: &Remote,
     plan: &Plan,
     gate: Option<&str>,
     archive: &Archive,
 ) -> Result<(), CliError> {
     let (members, is_interrupted, progress) = Default::default();
     let connector = &invocation.connector;
+    let store = &Failover::new(remote.clone(), async || connector.members().await.ok());
+    if plan.waits || !plan.stages.is_empty() {
+        store.discover().await;
+    }
     let environment =
         &Process { connector, plan, gate, started_at: Instant::now(), members, is_interrupted, progress };
     let (publisher, mut signals) = (Publisher { store, environment, plan }, listen_for_signals()?);

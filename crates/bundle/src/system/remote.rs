@@ -26,7 +26,7 @@ pub struct Remote {
 
 fn request_error(error: Error, is_write: bool) -> RequestError {
     let is_transient = match &error {
-        Error::Problem(problem) => matches!(problem.status, 408 | 502..=504),
+        Error::Problem(problem) => matches!(problem.status, 408 | 500 | 502..=504 | 507 | 508),
         error => matches!(error, Error::Unreachable { .. } | Error::Decode { .. }),
     };
     RequestError { reason: error_message(error, is_write), is_transient }
