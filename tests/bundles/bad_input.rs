@@ -12,7 +12,9 @@ use bundle::signature::SigningKey;
 use test_support::fuzz::bundle::{forge_archive, raw_tar};
 
 use super::setup::{Agent, publish, run_bundle, wait_agent, write_source};
-use crate::support::{Api, Cluster, WAIT_TIMEOUT, assert_fails, is_running, random_bytes, run, wait_until};
+use crate::support::{
+    Api, Cluster, WAIT_TIMEOUT, assert_fails, is_running, random_bytes, run, send_signal, wait_until,
+};
 
 #[test]
 fn bad_source_gets_one_sentence_and_publishes_nothing() {
@@ -182,4 +184,32 @@ fn agent_refuses_a_foreign_directory_and_survives_a_damaged_state() {
     fs::remove_file(agent.path("web/mangrove-bundle")).unwrap();
     assert_fails(agent.run_once(), 2, "it is not empty");
     agent.assert_files("one");
+}
+
+#[test]
+fn removed_directory_gets_exactly_one_agent() {
+    let cluster = Cluster::start(1, &[]);
+    let mut first = Agent::start_with_revision(&cluster, &[]);
+    let (pid, root) = (first.process.as_ref().unwrap().0.id(), first.path("web"));
+    let pause_and_remove = || {
+        send_signal(pid, "STOP");
+        fs::remove_dir_all(&root).unwrap();
+    };
+    pause_and_remove();
+    send_signal(pid, "CONT");
+    wait_agent(cluster.api(0), "current", "needed a repair");
+    first.assert_files("one");
+    assert!(root.join("state").exists());
+    assert_fails(first.run_once(), 2, "another agent is using it");
+
+    pause_and_remove();
+    fs::create_dir(&root).unwrap();
+    let mut second = Agent::new(cluster.temp_dir(), "second", &cluster.nodes[0].url());
+    symlink(&root, second.path("web")).unwrap();
+    second.start();
+    second.wait_loaded("one");
+    send_signal(pid, "CONT");
+    assert_eq!(first.process.take().unwrap().wait_exit().code(), Some(2));
+    first.wait_log("another agent is using it");
+    second.assert_files("one");
 }

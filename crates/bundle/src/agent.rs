@@ -204,6 +204,11 @@ impl Agent {
         self.stall = Some(reason);
     }
 
+    /// Notes that the saved state and the files may be gone.
+    pub fn handle_lost_directory(&mut self, now: Duration) {
+        (self.is_saved, self.verify_at) = (self.is_saved.map(|_| false), now);
+    }
+
     fn target_revision(&self) -> Option<Revision> {
         self.target.as_ref().map(|record| record.revision)
     }

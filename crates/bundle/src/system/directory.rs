@@ -18,6 +18,7 @@ use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 use walkdir::WalkDir;
@@ -43,7 +44,7 @@ pub struct Directory {
     root: PathBuf,
     bundle: String,
     /// Holds the lock.
-    handle: File,
+    handle: Mutex<File>,
 }
 
 /// Returns whether an error of `open` or `load` needs the operator, so that a retry is pointless.
@@ -56,26 +57,58 @@ fn refusal(reason: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidInput, reason)
 }
 
+/// Returns whether the error says that the directory is not this agent's.
+pub fn is_refusal(error: &io::Error) -> bool {
+    error.kind() == ErrorKind::InvalidInput && error.raw_os_error().is_none()
+}
+
+fn mark(root: &Path) -> io::Result<()> {
+    create_file(&root.join(MARKER), false)?;
+    sync(root)
+}
+
+/// Creates the directory if necessary, and returns a handle that holds its lock.
+fn lock(root: &Path) -> io::Result<File> {
+    create_directory(root)?;
+    let handle = File::open(root)?;
+    handle.try_lock().map_err(|error| match error {
+        TryLockError::WouldBlock => refusal("another agent is using it"),
+        TryLockError::Error(error) => error,
+    })?;
+    if !root.join(MARKER).try_exists()? {
+        if names(root)?.iter().any(|name| name != "lost+found") {
+            return Err(refusal("it is not empty, and no agent has created it"));
+        }
+        mark(root)?;
+    }
+    Ok(handle)
+}
+
 impl Directory {
     pub fn open(root: &Path, bundle: &str) -> io::Result<Self> {
-        create_directory(root)?;
-        let directory = Self { root: root.to_owned(), bundle: bundle.to_owned(), handle: File::open(root)? };
-        directory.handle.try_lock().map_err(|error| match error {
-            TryLockError::WouldBlock => refusal("another agent is using it"),
-            TryLockError::Error(error) => error,
-        })?;
-        if !root.join(MARKER).try_exists()? {
-            if names(root)?.iter().any(|name| name != "lost+found") {
-                return Err(refusal("it is not empty, and no agent has created it"));
-            }
-            directory.mark()?;
-        }
-        Ok(directory)
+        Ok(Self { root: root.to_owned(), bundle: bundle.to_owned(), handle: lock(root)?.into() })
     }
 
-    fn mark(&self) -> io::Result<()> {
-        create_file(&self.root.join(MARKER), false)?;
-        sync(&self.root)
+    /// Takes the directory again if someone has removed, replaced or emptied it, and returns whether that was necessary.
+    /// A lock stays with the old directory, so another agent may have been faster.
+    pub fn reclaim(&self) -> io::Result<bool> {
+        let mut handle = self.handle.lock().unwrap_or_else(PoisonError::into_inner);
+        let identity = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
+        let is_locked = match self.root.metadata() {
+            Err(error) if error.kind() == ErrorKind::NotFound => false,
+            found => Some(identity(found?)) == handle.metadata().ok().map(identity),
+        };
+        if !is_locked {
+            let new_handle = lock(&self.root)?;
+            // This refuses the directory of another bundle.
+            self.load()?;
+            *handle = new_handle;
+        } else if self.root.join(MARKER).try_exists()? {
+            return Ok(false);
+        } else {
+            mark(&self.root)?;
+        }
+        Ok(true)
     }
 
     /// Returns the saved state, or `None` if its file is damaged.
@@ -131,11 +164,6 @@ impl Directory {
         let Archive { content, bytes } = archive.archive();
         let [versions, archives, temporary] =
             ["versions", "archives", "unpacking"].map(|name| self.root.join(name));
-        // Someone may have emptied the directory.
-        create_directory(&self.root)?;
-        if !self.root.join(MARKER).try_exists()? {
-            self.mark()?;
-        }
         remove(&temporary)?;
         self.remove_old_versions(*content, good)?;
         [&versions, &archives].into_iter().try_for_each(|path| create_directory(path))?;

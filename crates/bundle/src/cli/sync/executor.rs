@@ -10,12 +10,12 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::{Driver, log};
-use crate::agent::{Action, Fault, Hook, Outcome};
+use crate::agent::{Action, Agent, Fault, Hook, Outcome};
 use crate::archive::{Archive, Content};
 use crate::cli::unusable;
 use crate::publisher::Store;
 use crate::record::{Revision, RevisionId};
-use crate::system::directory::{Directory, is_permanent};
+use crate::system::directory::{Directory, is_permanent, is_refusal};
 use crate::system::hook::HookCommand;
 
 pub(super) struct Executor<'a> {
@@ -38,7 +38,14 @@ impl<'a> Executor<'a> {
     /// Fails only if the agent must exit.
     pub async fn execute(&mut self, action: Action) -> Result<Outcome, CliError> {
         let (done, prepared) = (|()| Outcome::Done, self.prepared.clone());
+        let claim = match self.reclaim().await {
+            Err(error) if is_refusal(&error) => return Err(unusable(&self.root, error)),
+            claim => claim,
+        };
         let result = match action {
+            // A fault of the disk must not count as the failure of a command.
+            Action::Run(hook, id) => Ok(self.run(hook, id).await),
+            _ if claim.is_err() => claim.map(done),
             Action::Load => match self.load().await {
                 Err(error) if is_permanent(&error) => return Err(unusable(&self.root, error)),
                 result => result,
@@ -46,7 +53,6 @@ impl<'a> Executor<'a> {
             Action::Save(state) => self.in_directory(|directory| directory.save(state)).await.map(done),
             Action::Prepare { revision, good } => self.prepare(revision, good.map(|good| good.content)).await,
             Action::Switch => self.in_directory(move |directory| directory.switch(&prepared)).await.map(done),
-            Action::Run(hook, id) => Ok(self.run(hook, id).await),
             Action::Verify(revision) => {
                 self.in_directory(move |directory| directory.verify(revision.content)).await.map(done)
             }
@@ -58,6 +64,14 @@ impl<'a> Executor<'a> {
             }
             result => Ok(result.unwrap_or_else(|error| Outcome::Failed(Fault::Local, describe(error)))),
         }
+    }
+
+    async fn reclaim(&self) -> io::Result<()> {
+        if self.directory.is_some() && self.in_directory(Directory::reclaim).await? {
+            log("the directory was removed, replaced or emptied, so the agent restores it");
+            self.driver.update(Agent::handle_lost_directory);
+        }
+        Ok(())
     }
 
     /// Runs blocking work on another thread. Work that hangs is reported, but it must end before the next action starts.
