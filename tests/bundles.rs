@@ -254,3 +254,18 @@ fn log_has_times_and_does_not_call_a_restart_an_installation() {
     );
     assert!(log.contains("checking the installed revision") && !log.contains("installing"), "{log}");
 }
+
+#[test]
+fn clean_restarts_during_the_bake_time_do_not_reject_a_revision() {
+    let cluster = Cluster::start(1, &[]);
+    let mut agent = Agent::start_with_revision(&cluster, &[]);
+    let result = parse_json(&publish(cluster.api(0), "two", &["--bake=1h", "--json"]).expect_code(0));
+    let healthy = format!("healthy: {}", result["revision"].as_str().unwrap());
+    agent.wait_log(&healthy);
+    for _ in 0..2 {
+        agent.stop();
+        agent.start();
+        agent.wait_log(&healthy);
+    }
+    agent.assert_files("two");
+}

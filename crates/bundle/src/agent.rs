@@ -209,6 +209,14 @@ impl Agent {
         (self.is_saved, self.verify_at) = (self.is_saved.map(|_| false), now);
     }
 
+    /// Returns the state to save at a clean stop, if the stop must not count as an interruption. It does count during the
+    /// reload, which may have caused it, and after a failed health check.
+    pub fn state_after_stop(&self) -> Option<SavedState> {
+        let is_baking = self.state.pending && self.running.is_some() && self.health.problem.is_none();
+        is_baking
+            .then(|| SavedState { attempts: self.state.attempts.saturating_sub(1), ..self.state.clone() })
+    }
+
     fn target_revision(&self) -> Option<Revision> {
         self.target.as_ref().map(|record| record.revision)
     }

@@ -24,6 +24,8 @@ use crate::signature::{PublicKey, SigningKey};
 const FIELDS_MAX: usize = 512;
 /// A new ID overtakes an invalid record only up to this far ahead of the clock, so a forged one cannot use up the IDs.
 const INVALID_LEAD_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
+/// Restarts of agents extend the time limit of a gate by up to this factor.
+const GATE_EXTENSION_MAX: u32 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A revert outlasts a request to a member that hangs, even if the plan has a shorter timeout.
@@ -390,8 +392,8 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
     async fn wait_at_gate(&self, gate: &mut Gate<'_>, stage: &str) -> Result<(), Halt> {
         let (record, mut spread) = (gate.record, Duration::ZERO);
         let (started_at, has_census) = (self.environment.now(), !self.plan.stages.is_empty());
-        let deadline =
-            self.environment.now() + Duration::from_millis(record.bake_ms.into()) + self.plan.timeout;
+        let time_limit = Duration::from_millis(record.bake_ms.into()) + self.plan.timeout;
+        let mut deadline = started_at + time_limit;
         loop {
             self.check_interrupt()?;
             let asked_at = self.environment.now();
@@ -402,6 +404,11 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
                 gate.admit(&fleet);
             }
             gate.handle_reports(&fleet);
+            // An agent that restarts begins its bake time again.
+            if let Some(uptime) = gate.shortest_uptime(&fleet) {
+                deadline = (asked_at.saturating_sub(uptime) + time_limit)
+                    .clamp(deadline, started_at + GATE_EXTENSION_MAX * time_limit);
+            }
             self.environment.show_progress(&format!("{stage}: {}", gate.progress()));
             if let Some(result) = gate.result(asked_at >= deadline + spread)
                 && (has_census || result.is_err() || asked_at >= started_at + WAIT_TIME_MIN + spread)

@@ -130,3 +130,12 @@ fn rollback_whose_reload_fails_leaves_the_good_revision() {
     driver.run(5, |action| matches!(action, Action::Run(Hook::Reload, _)));
     assert_eq!(driver.saved.good.unwrap().content, content(1));
 }
+
+#[test]
+fn stop_after_a_failed_health_check_counts_as_an_interruption() {
+    let mut driver = Driver::new();
+    driver.run(1, is_health_check);
+    assert_eq!(driver.agent.state_after_stop().unwrap().attempts, 0);
+    driver.run(1, is_health_check);
+    assert_eq!((driver.agent.state_after_stop(), driver.saved.attempts), (None, 1));
+}

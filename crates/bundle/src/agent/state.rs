@@ -15,7 +15,7 @@ pub struct SavedState {
     pub highest: Option<RevisionId>,
     /// The files of that revision.
     pub attempted: Option<Content>,
-    /// How often it has begun that switch.
+    /// How often it has begun that switch, not counting the attempts that a clean stop has ended.
     pub attempts: u8,
     /// The reason why it has given that revision up.
     pub rejection: Option<String>,

@@ -21,7 +21,7 @@ use self::executor::Executor;
 use super::{
     Connector, Invocation, client_options, host_name, keys, listen_for_signals, parse_duration, parse_name,
 };
-use crate::agent::{Agent, AgentOptions, Reporter};
+use crate::agent::{Action, Agent, AgentOptions, Reporter};
 use crate::index::Index;
 use crate::publisher::RequestError;
 use crate::record::position;
@@ -120,12 +120,17 @@ pub(super) async fn run(invocation: &Invocation<SyncArgs, impl Connector>) -> Re
         status_changed: Notify::new(),
     };
     let (mut signals, mut reporter) = (listen_for_signals()?, Reporter::new(rand::random()));
+    let mut executor = Executor::new(&driver)?;
     let result = tokio::select! {
-        result = driver.execute_actions() => result,
+        result = driver.execute_actions(&mut executor) => result,
         never = driver.watch_index(&invocation.connector, &trusted) => match never {},
         never = driver.send_reports(&mut reporter) => match never {},
         () = signals.next() => if arguments.once { Err(CliError::Failed("interrupted".into())) } else { Ok(()) },
     };
+    let state = driver.agent.borrow().state_after_stop();
+    if let Some(state) = state {
+        let _ = timeout(FAREWELL_TIMEOUT, executor.execute(Action::Save(state))).await;
+    }
     let status = driver.agent.borrow().status();
     if let Some(status) = status {
         let mut report = reporter.farewell(status, driver.now());
@@ -188,8 +193,7 @@ impl Driver<'_> {
         result
     }
 
-    async fn execute_actions(&self) -> Result<(), CliError> {
-        let mut executor = Executor::new(self)?;
+    async fn execute_actions(&self, executor: &mut Executor<'_>) -> Result<(), CliError> {
         loop {
             while let Some(action) = self.update(Agent::poll_action) {
                 let outcome = executor.execute(action).await?;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
+use std::time::Duration;
 
 use api::reports::AgentState;
 use serde::Serialize;
@@ -116,6 +117,13 @@ impl<'a> Gate<'a> {
                 _ => continue,
             };
         }
+    }
+
+    /// Returns the time since the last start of an agent that the gate still waits for.
+    pub fn shortest_uptime(&self, fleet: &Fleet) -> Option<Duration> {
+        let undecided = self.verdicts.iter().filter(|(_, verdict)| matches!(verdict, Verdict::Undecided(_)));
+        let entries = undecided.filter_map(|(name, _)| fleet.agents.get(name));
+        entries.map(|entry| Duration::from_millis(entry.report.uptime_ms.saturating_add(entry.age_ms))).min()
     }
 
     /// Returns the numbers of healthy, failed and undecided agents.

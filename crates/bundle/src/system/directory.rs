@@ -133,6 +133,8 @@ impl Directory {
     }
 
     pub fn save(&self, state: SavedState) -> io::Result<()> {
+        // The save at a stop may overlap with an earlier one.
+        let _guard = self.handle.lock().unwrap_or_else(PoisonError::into_inner);
         let json =
             serde_json::to_string(&StateFile { format: STATE_FORMAT, bundle: self.bundle.clone(), state })?;
         let temporary = self.root.join("state.new");

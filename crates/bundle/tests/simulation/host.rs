@@ -83,6 +83,9 @@ impl Host {
     /// Stops the agent cleanly. It starts again at its next step.
     pub fn stop(&mut self, world: &World) {
         let Process { agent, reporter, started_at, follower, .. } = self.process.take().unwrap();
+        if let Some(state) = agent.state_after_stop() {
+            self.state = state;
+        }
         let report = reporter.farewell(agent.status().unwrap(), world.now.get() - started_at);
         world.reports.borrow_mut().insert((follower - 3, self.name.clone()), (world.now.get(), report));
     }

@@ -163,3 +163,19 @@ fn interrupted_publisher_stops_retrying() {
     run.advance(8);
     assert!(run.publishers.is_empty());
 }
+
+#[test]
+fn gate_outlasts_some_clean_restarts_but_not_endless_ones() {
+    for (restarts, expected) in [(3, Kind::B), (20, Kind::A)] {
+        let world = World::new(1, None);
+        let mut run = Run::with_revision(&world);
+        let canary = run.reach_canary();
+        run.advance(8);
+        for _ in 0..restarts {
+            run.hosts[canary].stop(&world);
+            run.advance(20);
+        }
+        run.finish();
+        assert_eq!(run.count(expected), 5, "{restarts} restarts");
+    }
+}
