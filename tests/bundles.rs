@@ -269,3 +269,32 @@ fn clean_restarts_during_the_bake_time_do_not_reject_a_revision() {
     }
     agent.assert_files("two");
 }
+
+#[test]
+fn failed_agent_reports_again_to_a_restarted_member() {
+    let mut cluster = Cluster::start(1, &[]);
+    let _agent = Agent::start_with_revision(&cluster, &[]);
+    publish(cluster.api(0), "bad-check", &["--wait"]).expect_code(1);
+    cluster.nodes[0].kill9();
+    cluster.nodes[0].start_and_wait();
+    wait_agent(cluster.api(0), "failed", "the check failed");
+}
+
+#[test]
+#[ignore = "large: waits for the end of a waiting read"]
+fn agent_reports_again_after_moving_to_another_endpoint() {
+    let mut cluster = Cluster::start(3, FAST_REPAIR);
+    let _agents = [1, 2].map(|member| {
+        let endpoints = format!("{},{}", cluster.nodes[member].url(), cluster.nodes[0].url());
+        let mut agent = Agent::new(cluster.temp_dir(), &format!("shop-{member}"), &endpoints);
+        agent.start();
+        agent
+    });
+    wait_count(cluster.api(0), "waiting", 2);
+    publish(cluster.api(0), "one", &["--wait"]).expect_code(0);
+    cluster.nodes[1].stop();
+    cluster.nodes[1].start_and_wait();
+    cluster.nodes[2].kill9();
+    cluster.nodes[2].start_and_wait();
+    wait_count(cluster.api(0), "current", 2);
+}

@@ -60,6 +60,13 @@ impl Reporter {
         self.due_at
     }
 
+    /// Schedules the report again, because the member may have restarted and forgotten it.
+    pub fn handle_reconnection(&mut self, now: Duration) {
+        if self.status.is_some() {
+            self.due_at = self.due_at.min(now + self.share_of(self.spread));
+        }
+    }
+
     pub fn poll_report(&mut self, status: Status, now: Duration) -> Option<AgentReport> {
         if self.status.as_ref().is_none_or(|last| last.essentials() != status.essentials()) {
             let delay = match status.report.state {

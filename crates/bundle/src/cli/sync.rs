@@ -30,6 +30,8 @@ use crate::system::remote::Remote;
 
 /// Many proxies close a request after a minute.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(50);
+/// A waiting read that misses its timeout by more than this was cut short, or the client has repeated it at another node.
+const LONG_POLL_TOLERANCE: Duration = Duration::from_secs(1);
 const POLL_PAUSE_MIN: Duration = Duration::from_millis(50);
 const POLL_PAUSE_MAX: Duration = Duration::from_secs(10);
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -89,6 +91,8 @@ struct Driver<'a> {
     logged: RefCell<Option<String>>,
     /// Whether the log says that a waiting read was refused.
     has_polled: Cell<bool>,
+    /// Whether the connection was lost and is back, until the reporter has learned of it.
+    has_reconnected: Cell<bool>,
     index_changed: Notify,
     status_changed: Notify,
 }
@@ -116,6 +120,7 @@ pub(super) async fn run(invocation: &Invocation<SyncArgs, impl Connector>) -> Re
         remote: invocation.connect(HowMany::default())?.into(),
         logged: RefCell::default(),
         has_polled: false.into(),
+        has_reconnected: false.into(),
         index_changed: Notify::new(),
         status_changed: Notify::new(),
     };
@@ -208,11 +213,20 @@ impl Driver<'_> {
     }
 
     async fn watch_index(&self, connector: &impl Connector, trusted: &[PublicKey]) -> Infallible {
-        let (mut etag, mut backoff) = (None, POLL_PAUSE_MIN);
+        let (mut etag, mut backoff, mut was_disrupted) = (None, POLL_PAUSE_MIN, false);
         loop {
-            let was_waiting = etag.is_some();
+            let (was_waiting, asked_at) = (etag.is_some(), Instant::now());
             let result = self.read_changed_index(&mut etag, trusted).await;
             let has_failed = result.is_err();
+            let has_expired = matches!(result, Ok(None)) && etag.is_some();
+            let is_disrupted = has_failed
+                || (has_expired && asked_at.elapsed().abs_diff(LONG_POLL_TIMEOUT) > LONG_POLL_TOLERANCE);
+            // A member that is stopping may still accept a report, so the next read causes one too.
+            if !has_failed && (is_disrupted || was_disrupted) {
+                self.has_reconnected.set(true);
+                self.status_changed.notify_one();
+            }
+            was_disrupted = is_disrupted;
             if let Some(index) = result.transpose() {
                 self.update(|agent, now| agent.handle_index(index, now));
                 self.index_changed.notify_one();
@@ -290,6 +304,9 @@ impl Driver<'_> {
             let _ =
                 timeout(reporter.next_deadline().saturating_sub(self.now()), self.status_changed.notified())
                     .await;
+            if self.has_reconnected.take() {
+                reporter.handle_reconnection(self.now());
+            }
             let status = self.agent.borrow().status();
             let Some(report) = status.and_then(|status| reporter.poll_report(status, self.now())) else {
                 continue;
