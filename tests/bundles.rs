@@ -180,8 +180,13 @@ fn status_names_agents_that_are_duplicated_or_ahead_and_members_that_do_not_answ
     }
     cluster.nodes[2].kill9();
     let text = run_bundle(cluster.api(0), "status", &[]).expect_code(0).stdout_text();
-    let expected =
-        ["1 ahead, 2 current", "the reports of n3 are missing", "restored", "several agents have this name"];
+    let expected = [
+        "1 ahead, 2 current",
+        "the reports of n3 are missing",
+        "agents may be missing, because n",
+        "restored",
+        "several agents have this name",
+    ];
     assert!(expected.iter().all(|part| text.contains(part)) && !text.contains("moved"), "{text}");
     assert!(
         publish(cluster.api(0), "two", &["--after", ahead])

@@ -13,7 +13,7 @@ use super::{Connector, Invocation};
 use crate::fleet::Unanswered;
 use crate::index::Index;
 use crate::record::position;
-use crate::system::members::read_fleet;
+use crate::system::members::{read_fleet, recently_started};
 
 const ROWS_MAX: usize = 50;
 /// The states of an agent relative to the index, the most urgent first.
@@ -46,6 +46,7 @@ struct StatusView<'a> {
     counts: BTreeMap<&'static str, usize>,
     agents: Vec<AgentView<'a>>,
     unanswered: &'a [Unanswered],
+    recently_started: Vec<&'a str>,
 }
 
 fn to_view<'a>(bundle: &str, index: &Index, entry: &'a ReportEntry, duplicated: bool) -> AgentView<'a> {
@@ -64,7 +65,8 @@ fn to_view<'a>(bundle: &str, index: &Index, entry: &'a ReportEntry, duplicated: 
 
 pub(super) async fn run(invocation: &Invocation<StatusArgs, impl Connector>) -> Result<(), CliError> {
     let bundle = invocation.bundle.as_str();
-    let fleet = read_fleet(&invocation.connector.members().await?, bundle).await;
+    let members = invocation.connector.members().await?;
+    let fleet = read_fleet(&members, bundle).await;
     // The index is read last, so that a concurrent publish does not make agents appear to be ahead.
     let (_, index) = invocation.inspect().await?;
     if index.records.is_empty() && fleet.agents.is_empty() {
@@ -85,6 +87,7 @@ pub(super) async fn run(invocation: &Invocation<StatusArgs, impl Connector>) -> 
             .into(),
         agents,
         unanswered: &fleet.unanswered,
+        recently_started: recently_started(&members, &fleet).await,
     };
     if invocation.json { print_json(&view) } else { print(render(&view, invocation.arguments.all)) }
 }
@@ -104,6 +107,10 @@ fn render(view: &StatusView<'_>, lists_all: bool) -> String {
     );
     for Unanswered { member, reason, .. } in view.unanswered {
         text += &(sanitize(&format!("the reports of {member} are missing: {reason}")) + "\n");
+    }
+    if !view.recently_started.is_empty() {
+        let names = sanitize(&view.recently_started.join(", "));
+        text += &format!("agents may be missing, because {names} started less than five minutes ago\n");
     }
     let mut listed = view.agents.iter().filter(|agent| {
         lists_all

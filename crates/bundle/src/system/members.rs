@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use api::reports::{ReportEntry, is_name};
+use api::reports::{REPORT_INTERVAL, ReportEntry, is_name};
 use client::{Client, Error};
 use command::explain::error_message;
 use futures_util::future::join_all;
@@ -32,6 +32,17 @@ impl Member {
             }
         }
         result
+    }
+
+    async fn read_uptime(&self) -> Option<Duration> {
+        for client in &self.clients {
+            if let Ok(view) = client.cluster().await
+                && view.node.name == self.name
+            {
+                return Some(Duration::from_millis(view.node.uptime_ms));
+            }
+        }
+        None
     }
 
     async fn read_pages(&self, client: &Client, bundle: &str) -> Result<Vec<(Instant, ReportEntry)>, String> {
@@ -77,4 +88,13 @@ pub async fn read_fleet(members: &[Member], bundle: &str) -> Fleet {
         }
     }
     Fleet::merge(entries, unanswered)
+}
+
+/// Returns the members that have answered, but may not have run for long enough to hear from each of their agents.
+pub async fn recently_started<'a>(members: &'a [Member], fleet: &Fleet) -> Vec<&'a str> {
+    let answered =
+        members.iter().filter(|member| fleet.unanswered.iter().all(|other| other.member != member.name));
+    let uptimes = join_all(answered.clone().map(Member::read_uptime)).await;
+    let recent = answered.zip(uptimes).filter(|(_, uptime)| *uptime < Some(REPORT_INTERVAL));
+    recent.map(|(member, _)| member.name.as_str()).collect()
 }
