@@ -145,6 +145,8 @@ fn agent_reports_a_bad_archive_or_index_and_keeps_its_files() {
     api.delete("bundles/web/index");
     api.put("bundles/web/index", "junk");
     agent.wait_log("is not a hash");
+    wait_agent(api, "blocked", "is not a hash");
+    assert!(run_bundle(api, "status", &[]).expect_code(1).stderr.contains("is not a hash"));
     agent.assert_files("one");
     assert!(agent.loads() == ["one"] && !agent.path("escaped").exists());
 }

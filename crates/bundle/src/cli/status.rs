@@ -49,9 +49,17 @@ struct StatusView<'a> {
     recently_started: Vec<&'a str>,
 }
 
-fn to_view<'a>(bundle: &str, index: &Index, entry: &'a ReportEntry, duplicated: bool) -> AgentView<'a> {
+fn to_view<'a>(
+    bundle: &str,
+    index: Option<&Index>,
+    entry: &'a ReportEntry,
+    duplicated: bool,
+) -> AgentView<'a> {
     let ReportEntry { agent, age_ms, report } = entry;
-    let target = index.target(position(bundle, agent)).map(|record| record.revision.id.to_string());
+    let target = match index {
+        Some(index) => index.target(position(bundle, agent)).map(|record| record.revision.id.to_string()),
+        None => report.target.clone(),
+    };
     let state = match entry.state() {
         AgentState::Healthy if report.installed == target => "current",
         AgentState::Healthy if report.installed > target => "ahead",
@@ -68,20 +76,23 @@ pub(super) async fn run(invocation: &Invocation<StatusArgs, impl Connector>) -> 
     let members = invocation.connector.members().await?;
     let fleet = read_fleet(&members, bundle).await;
     // The index is read last, so that a concurrent publish does not make agents appear to be ahead.
-    let (_, index) = invocation.inspect().await?;
-    if index.records.is_empty() && fleet.agents.is_empty() {
-        return Err(invocation.unknown_bundle());
+    let inspection = invocation.inspect().await;
+    let index = inspection.as_ref().ok().map(|(_, index)| index);
+    if index.is_none_or(|index| index.records.is_empty()) && fleet.agents.is_empty() {
+        return Err(inspection.err().unwrap_or_else(|| invocation.unknown_bundle()));
     }
     let agents = fleet
         .agents
         .iter()
-        .map(|(name, entry)| to_view(bundle, &index, entry, fleet.duplicated.contains(name)));
+        .map(|(name, entry)| to_view(bundle, index, entry, fleet.duplicated.contains(name)));
     let mut agents: Vec<AgentView<'_>> = agents.collect();
     agents.sort_by_key(|agent| STATES.iter().position(|state| *state == agent.state));
     let view = StatusView {
         bundle,
-        revision: index.finished().next().map(|record| record.revision.id.to_string()),
-        unfinished: index.unfinished().map(|record| record.revision.id.to_string()),
+        revision: index
+            .and_then(|index| index.finished().next())
+            .map(|record| record.revision.id.to_string()),
+        unfinished: index.and_then(Index::unfinished).map(|record| record.revision.id.to_string()),
         counts: STATES
             .map(|state| (state, agents.iter().filter(|agent| agent.state == state).count()))
             .into(),
@@ -89,7 +100,9 @@ pub(super) async fn run(invocation: &Invocation<StatusArgs, impl Connector>) -> 
         unanswered: &fleet.unanswered,
         recently_started: recently_started(&members, &fleet).await,
     };
-    if invocation.json { print_json(&view) } else { print(render(&view, invocation.arguments.all)) }
+    let printed =
+        if invocation.json { print_json(&view) } else { print(render(&view, invocation.arguments.all)) };
+    inspection.and(printed)
 }
 
 fn render(view: &StatusView<'_>, lists_all: bool) -> String {
