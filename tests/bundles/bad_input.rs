@@ -20,7 +20,12 @@ use crate::support::{
 fn bad_source_gets_one_sentence_and_publishes_nothing() {
     type Spoil = fn(&Path) -> std::io::Result<()>;
     let cluster = Cluster::start(1, &[]);
-    let cases: [(Spoil, &str); 11] = [
+    let cases: [(Spoil, &str); 13] = [
+        (|dir| symlink("..", dir.join("..data")), "..data\" is a link that leaves"),
+        (
+            |dir| fs::create_dir_all(dir.join("..1/new")).and_then(|()| symlink("..1", dir.join("..data"))),
+            "new\" cannot be read",
+        ),
         (
             |dir| Command::new("mkfifo").arg(dir.join(".bundleignore")).status().map(drop),
             "is not a regular file",
@@ -214,4 +219,26 @@ fn removed_directory_gets_exactly_one_agent() {
     assert_eq!(first.process.take().unwrap().wait_exit().code(), Some(2));
     first.wait_log("another agent is using it");
     second.assert_files("one");
+}
+
+#[test]
+fn source_may_be_a_config_map_or_the_current_files_of_an_agent() {
+    let (cluster, source) = (Cluster::start(1, &[]), write_source("one"));
+    for (directory, names) in [("bin", &["run"][..]), (".", &["bin", "one.conf", "version"])] {
+        let path = |name| source.path().join(directory).join(name);
+        fs::create_dir(path("..2026_01_01")).unwrap();
+        symlink("..2026_01_01", path("..data")).unwrap();
+        for name in names {
+            fs::rename(path(name), path("..data").join(name)).unwrap();
+            symlink(format!("..data/{name}"), path(name)).unwrap();
+        }
+    }
+    let agent = Agent::new(cluster.temp_dir(), "shop", &cluster.nodes[0].url());
+    for directory in [source.path(), &agent.path("web/current")] {
+        for command in ["publish", "diff"] {
+            run_bundle(cluster.api(0), command, &[directory.to_str().unwrap()]).expect_code(0);
+        }
+        agent.run_once().expect_code(0);
+        agent.assert_files("one");
+    }
 }

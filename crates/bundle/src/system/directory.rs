@@ -27,7 +27,7 @@ use crate::agent::SavedState;
 use crate::archive::{Archive, Content, FILES_MAX, FileChecker, VerifiedArchive};
 
 const MARKER: &str = "mangrove-bundle";
-const DATA_LINK: &str = "..data";
+pub const DATA_LINK: &str = "..data";
 const STATE_BYTES_RESERVED: usize = 8_192;
 const STATE_FORMAT: u32 = 1;
 /// The number of versions that stay besides the current, the good and the new one.
@@ -246,6 +246,13 @@ impl Directory {
             None => Ok(()),
         }
     }
+}
+
+/// Returns whether `current` and `version`, which must be canonical, are those directories of one agent.
+pub fn is_version_of(current: &Path, version: &Path) -> bool {
+    current.ends_with("current")
+        && current.with_file_name(MARKER).is_file()
+        && version.parent() == Some(&current.with_file_name("versions"))
 }
 
 fn write_version(archive: &VerifiedArchive, root: &Path) -> io::Result<()> {
