@@ -11,7 +11,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use self::setup::{Agent, publish, run_bundle, wait_agent, wait_count, write_source};
-use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, parse_json, wait_until};
+use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, parse_json, run_cli, wait_until};
 
 #[test]
 fn publishes_compares_lists_and_rolls_back() {
@@ -302,4 +302,27 @@ fn agent_reports_again_after_moving_to_another_endpoint() {
     cluster.nodes[2].kill9();
     cluster.nodes[2].start_and_wait();
     wait_count(cluster.api(0), "current", 2);
+}
+
+#[test]
+fn list_without_a_name_shows_every_bundle() {
+    let cluster = Cluster::start(1, &[]);
+    let api = cluster.api(0);
+    let list = || parse_json(&run_cli(api, &["bundle", "list", "--json"]).expect_code(0));
+    for key in ["bundles/note", "bundles/unpublished/parts/1/0"] {
+        api.put(key, "junk");
+    }
+    assert_eq!(list(), serde_json::json!([]));
+    api.put("bundles/broken/index", "junk");
+    for version in ["one", "two"] {
+        publish(api, version, &["-m", version]).expect_code(0);
+    }
+    let list = list();
+    assert_eq!(list[0]["error"], "the key bundles/broken/index is not a hash");
+    assert_eq!([&list[1]["bundle"], &list[1]["revision"]["message"]], ["web", "two"]);
+    let text = run_cli(api, &["bundle", "list"]).expect_code(0).stdout_text();
+    assert_eq!(
+        Vec::from_iter(text.lines().filter_map(|line| line.split_whitespace().next())),
+        ["bundle", "broken", "web"]
+    );
 }

@@ -29,6 +29,7 @@ const CLUSTER_COMMANDS: &[&str] = &[
     "bundle sync | web $HOME/web --name shop-1 --once --json",
     "bundle status | web --json",
     "bundle list | web --json",
+    "bundle list | --json",
     "status | --json",
     "members | --json",
     "followers list | --json",

@@ -57,8 +57,8 @@ enum BundleCommand<C: Connector> {
     Sync(Invocation<sync::SyncArgs, C>),
     /// Show how many agents have their revision, and name the others
     Status(Invocation<status::StatusArgs, C>),
-    /// List the revisions of a bundle, the newest first
-    List(Invocation<list::ListArgs, C>),
+    /// List the revisions of a bundle, the newest first, or all bundles
+    List(list::ListArgs<C>),
     /// Show how a directory differs from the published files. Exits with 1 if it differs
     Diff(Invocation<diff::DiffArgs, C>),
     /// Publish the files of an earlier revision again, for all agents at once
@@ -95,7 +95,7 @@ pub async fn run(arguments: BundleArgs<impl Connector>) -> Result<(), CliError> 
         BundleCommand::Publish(invocation) => publish::publish(invocation).await,
         BundleCommand::Sync(invocation) => sync::run(invocation).await,
         BundleCommand::Status(invocation) => status::run(invocation).await,
-        BundleCommand::List(invocation) => list::run(invocation).await,
+        BundleCommand::List(arguments) => list::run(arguments).await,
         BundleCommand::Diff(invocation) => diff::run(invocation).await.map_err(CliError::into_inconclusive),
         BundleCommand::Rollback(invocation) => publish::rollback(invocation).await,
         BundleCommand::Keygen(arguments) => keys::generate(arguments),
@@ -116,23 +116,31 @@ impl<A: Args, C: Connector> Invocation<A, C> {
         Ok(Remote { client: self.connector.client(client_options())?, bundle: self.bundle.clone(), level })
     }
 
-    /// Reads the index from a majority, or else from one node. The result is only for display, so it is not verified.
     async fn inspect(&self) -> Result<(Remote, Index), CliError> {
         let mut remote = self.connect(HowMany::Quorum)?;
-        let mut fields = remote.read_index().await;
-        if fields.as_ref().is_err_and(|error| error.is_transient) {
-            remote.level = HowMany::default();
-            fields = Ok(remote.read_index().await?);
-            print_stderr("no majority of the members has responded, so the revisions may be out of date");
-        }
-        let index = Index::parse(&self.bundle, &fields?, &[]);
+        let index = inspect(&mut remote).await?;
         index.problem.iter().for_each(|problem| print_stderr(problem));
         Ok((remote, index))
     }
 
     fn unknown_bundle(&self) -> CliError {
-        CliError::Failed(format!("the bundle {} has no revision", self.bundle))
+        unknown_bundle(&self.bundle)
     }
+}
+
+/// Reads the index from a majority, or else from one node. The result is only for display, so it is not verified.
+async fn inspect(remote: &mut Remote) -> Result<Index, RequestError> {
+    let mut fields = remote.read_index().await;
+    if remote.uses_quorum() && fields.as_ref().is_err_and(|error| error.is_transient) {
+        remote.level = HowMany::default();
+        fields = Ok(remote.read_index().await?);
+        print_stderr("no majority of the members has responded, so the revisions may be out of date");
+    }
+    Ok(Index::parse(&remote.bundle, &fields?, &[]))
+}
+
+fn unknown_bundle(name: &str) -> CliError {
+    CliError::Failed(format!("the bundle {name} has no revision"))
 }
 
 impl From<RequestError> for CliError {

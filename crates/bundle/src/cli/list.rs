@@ -3,16 +3,38 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
+use client::HowMany;
 use command::error::CliError;
-use command::output::{Screen, TableCell, format_bytes, print, print_json, sanitize};
+use command::output::{Screen, TableCell, format_bytes, print, print_json, print_stderr, sanitize};
 use serde::Serialize;
 
-use super::{Connector, Invocation};
+use super::{Connector, client_options, inspect, parse_name, unknown_bundle};
 use crate::index::Index;
 use crate::record::{Record, Revision, RevisionId};
+use crate::system::remote::{Remote, list_names};
+
+const COLUMNS: [&str; 6] = ["revision", "state", "time", "size", "author", "message"];
 
 #[derive(Debug, Args)]
-pub(super) struct ListArgs {}
+pub(super) struct ListArgs<C: Connector> {
+    /// Name of the bundle [default: list every bundle with its newest revision]
+    #[arg(value_parser = parse_name)]
+    bundle: Option<String>,
+
+    /// Print the result as JSON
+    #[arg(long)]
+    json: bool,
+
+    #[command(flatten)]
+    connector: C,
+}
+
+#[derive(Serialize)]
+struct BundleView<'a> {
+    bundle: &'a str,
+    revision: Option<RevisionView<'a>>,
+    error: Option<&'a str>,
+}
 
 #[derive(Serialize)]
 struct RevisionView<'a> {
@@ -55,18 +77,61 @@ fn to_view<'a>(index: &Index, record: &'a Record) -> RevisionView<'a> {
     }
 }
 
-pub(super) async fn run(invocation: &Invocation<ListArgs, impl Connector>) -> Result<(), CliError> {
-    let (_, index) = invocation.inspect().await?;
+fn to_cells(view: &RevisionView<'_>) -> Vec<TableCell> {
+    let cells = [&view.id, view.state, &view.time, &format_bytes(view.bytes), view.author, view.message];
+    cells.map(|text| TableCell::plain(sanitize(text))).into()
+}
+
+pub(super) async fn run(arguments: &ListArgs<impl Connector>) -> Result<(), CliError> {
+    let ListArgs { bundle, json, connector } = arguments;
+    let client = connector.client(client_options())?;
+    let remote = Remote { client, bundle: bundle.clone().unwrap_or_default(), level: HowMany::Quorum };
+    if bundle.is_some() { list_revisions(remote, *json).await } else { list_bundles(remote, *json).await }
+}
+
+async fn list_revisions(mut remote: Remote, json: bool) -> Result<(), CliError> {
+    let index = inspect(&mut remote).await?;
+    index.problem.iter().for_each(|problem| print_stderr(problem));
     let views: Vec<RevisionView<'_>> = index.revisions().map(|record| to_view(&index, record)).collect();
     if views.is_empty() {
-        return Err(invocation.unknown_bundle());
+        return Err(unknown_bundle(&remote.bundle));
     }
-    if invocation.json {
+    if json {
         return print_json(&views);
     }
-    let rows = views.iter().map(|view| {
-        let cells = [&view.id, view.state, &view.time, &format_bytes(view.bytes), view.author, view.message];
-        cells.map(|text| TableCell::plain(sanitize(text))).into()
+    print(Screen::stdout().table(&COLUMNS, views.iter().map(to_cells).collect()))
+}
+
+async fn list_bundles(mut remote: Remote, json: bool) -> Result<(), CliError> {
+    let mut indexes = Vec::new();
+    for name in list_names(&remote.client).await? {
+        remote.bundle.clone_from(&name);
+        match inspect(&mut remote).await {
+            Ok(index) if index.fields.is_empty() => {}
+            Ok(index) => indexes.push((name, index)),
+            Err(error) if error.is_transient => return Err(error.into()),
+            Err(error) => indexes.push((name, Index { problem: Some(error.reason), ..Index::default() })),
+        }
+    }
+    let views = indexes.iter().map(|(bundle, index)| BundleView {
+        bundle,
+        revision: index.target(0).or(index.records.first()).map(|record| to_view(index, record)),
+        error: index.problem.as_deref(),
     });
-    print(Screen::stdout().table(&["revision", "state", "time", "size", "author", "message"], rows.collect()))
+    if json {
+        return print_json(&views.collect::<Vec<_>>());
+    }
+    if indexes.is_empty() {
+        print_stderr("no bundle has been published");
+        return Ok(());
+    }
+    let mut rows = Vec::new();
+    for BundleView { bundle, revision, error } in views {
+        error.iter().for_each(|error| print_stderr(&sanitize(&format!("{bundle}: {error}"))));
+        let mut row = revision.as_ref().map(to_cells).unwrap_or_default();
+        row.resize_with(COLUMNS.len(), || TableCell::plain("-".to_owned()));
+        row.insert(0, TableCell::plain(bundle.to_owned()));
+        rows.push(row);
+    }
+    print(Screen::stdout().table(&[&["bundle"][..], &COLUMNS].concat(), rows))
 }

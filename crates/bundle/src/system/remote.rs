@@ -1,12 +1,13 @@
 //! Reads and writes the keys of a bundle: `bundles/NAME/index` and `bundles/NAME/parts/ID/NUMBER`.
 
-use api::reports::index_key;
+use api::reports::{index_key, is_name};
 use bytes::Bytes;
 use client::{
-    BatchOptions, Client, Error, HowMany, KeyRange, Part, PutOptions, ReadOptions, Update, UpdateOptions,
-    Value,
+    BatchOptions, Client, Error, HowMany, KeyRange, Listing, Part, PutOptions, ReadOptions, Show, Update,
+    UpdateOptions, Value,
 };
 use command::explain::error_message;
+use futures_util::TryStreamExt;
 use model::Key;
 
 use crate::archive::PART_BYTES;
@@ -44,6 +45,21 @@ fn permanent(reason: String) -> RequestError {
 
 fn key(text: String) -> Result<Key, RequestError> {
     Key::new(text).map_err(|error| permanent(error.to_string()))
+}
+
+/// Returns the valid names that have keys below `bundles/` on one node.
+pub async fn list_names(client: &Client) -> Result<Vec<String>, RequestError> {
+    let listing = Listing {
+        range: KeyRange::prefix(b"bundles/".as_slice()),
+        delimiter: b"/".into(),
+        show: Show::Keys,
+        ..Listing::default()
+    };
+    let rows: Vec<_> = client.list_stream(&listing).try_collect().await?;
+    let names = rows.iter().filter_map(|row| {
+        str::from_utf8(row.name().as_bytes()).ok()?.strip_prefix("bundles/")?.strip_suffix('/')
+    });
+    Ok(names.filter(|name| is_name(name)).map(str::to_owned).collect())
 }
 
 impl Remote {
