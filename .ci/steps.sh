@@ -236,7 +236,7 @@ step_kubernetes() {
         "${tests[@]}"
     elif [ -x "$shared/kubernetes" ] && [ "$(id -u)" = 0 ]; then
         build_test_images
-        docker save --output "$scratch/images.tar" "$TEST_IMAGE" "$TEST_OLD_IMAGE"
+        docker save --output "$scratch/images.tar" "$TEST_IMAGE" "$TEST_OLD_IMAGE" "$TEST_NGINX_IMAGE"
         # The cluster has no network, so the tests are built first.
         cargo test --workspace --locked --test system --no-run
         # shellcheck disable=SC2016 # The inner shell expands the arguments.
@@ -249,18 +249,19 @@ step_kubernetes() {
 build_test_images() {
     build_image
     build_old_image 2b7d561
-    export TEST_IMAGE=mangrove:local TEST_OLD_IMAGE=mangrove:2b7d561
+    quietly docker build --tag mangrove-nginx:local deploy/bundles
+    export TEST_IMAGE=mangrove:local TEST_OLD_IMAGE=mangrove:2b7d561 TEST_NGINX_IMAGE=mangrove-nginx:local
 }
 
 load_test_images_into_kind() {
     local context
     context=$(kubectl config current-context)
     if [[ $context != kind-* ]]; then
-        echo "$context is not a kind cluster: push the images to a registry that it can use, and set TEST_IMAGE and TEST_OLD_IMAGE" >&2
+        echo "$context is not a kind cluster: push the images to a registry that it can use, and set TEST_IMAGE, TEST_NGINX_IMAGE and TEST_OLD_IMAGE" >&2
         return 1
     fi
     build_test_images
-    kind load docker-image --name "${context#kind-}" "$TEST_IMAGE" "$TEST_OLD_IMAGE"
+    kind load docker-image --name "${context#kind-}" "$TEST_IMAGE" "$TEST_OLD_IMAGE" "$TEST_NGINX_IMAGE"
 }
 
 # No tier includes this step, because its failures may be unrelated to the change under test.

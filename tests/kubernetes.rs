@@ -2,8 +2,10 @@
 //!
 //! The tests need `helm`, `kubectl` and a default storage class. The cluster must be able to run the image in
 //! `TEST_IMAGE`, which is `mangrove:local` by default. If `TEST_OLD_IMAGE` is set, an upgrade from that image is
-//! tested too. `.ci/run kubernetes` builds both images and runs these tests.
+//! tested too. `TEST_NGINX_IMAGE` is the image of `deploy/bundles/Dockerfile`, by default `mangrove-nginx:local`.
+//! `.ci/run kubernetes` builds these images and runs the tests.
 
+mod bundles;
 mod followers;
 mod load;
 mod release;

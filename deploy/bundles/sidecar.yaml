@@ -18,13 +18,14 @@ spec:
       # The agent sends a signal to nginx. Its name is that of the pod.
       shareProcessNamespace: true
       enableServiceLinks: false
-      securityContext: {runAsNonRoot: true, runAsUser: 7710, fsGroup: 7710}
+      securityContext: {runAsNonRoot: true, runAsUser: 7710, fsGroup: 7710, seccompProfile: {type: RuntimeDefault}}
       volumes:
         - {name: data, emptyDir: {}}
         - {name: tmp, emptyDir: {}}
       initContainers:
         - name: first-revision
           image: &image mangrove-nginx:local
+          securityContext: &security {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           command: [mangrove, bundle, sync, web, /data/web, --once]
           args:
             - &check --check=nginx -t -q -c "$PWD/nginx.conf"
@@ -40,6 +41,7 @@ spec:
       containers:
         - name: nginx
           image: *image
+          securityContext: *security
           # If nginx cannot start with a revision, it must try the next one sooner than Kubernetes would restart it.
           command: [sh, -c]
           args:
@@ -49,6 +51,7 @@ spec:
             httpGet: {path: /version, port: 8080}
         - name: agent
           image: *image
+          securityContext: *security
           command: [mangrove, bundle, sync, web, /data/web]
           args:
             - *check
