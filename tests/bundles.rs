@@ -32,16 +32,19 @@ fn publishes_compares_lists_and_rolls_back() {
         ["removed one.conf", "added two.conf", "-one\n+two\n"].iter().all(|part| text.contains(part)),
         "{text}"
     );
+    let changes = run_bundle(api, "diff", &[source.path().to_str().unwrap(), "--json"]).expect_code(1);
+    assert!(parse_json(&changes).to_string().contains("two.conf"));
     publish(api, "two", &["--wait"]).expect_code(0);
     assert_eq!(diff().expect_code(0).stdout_text(), "");
     publish(api, "two", &["--wait"]).expect_code(0);
-    run_bundle(api, "rollback", &["--wait"]).expect_code(0);
+    let result = parse_json(&run_bundle(api, "rollback", &["--wait", "--json"]).expect_code(0));
     for agent in &agents {
         agent.assert_files("one");
         assert_eq!(agent.loads(), ["one", "two", "one"], "equal files need no reload");
     }
     let list = parse_json(&run_bundle(api, "list", &["--json"]).expect_code(0));
     assert_eq!([&list[0]["state"], &list[3]["message"]], ["current", "first $(exit)"]);
+    assert_eq!(list[0]["id"], result["revision"]);
     let metrics = api.fetch("/metrics").unwrap().text();
     assert!(metrics.contains("mangrove_bundle_agents{bundle=\"web\",state=\"healthy\"} 1\n"), "{metrics}");
     assert!(api.fetch("/dashboard/bundles?name=web&state=healthy").unwrap().text().contains("shop-0"));
@@ -179,9 +182,19 @@ fn status_names_agents_that_are_duplicated_or_ahead_and_members_that_do_not_answ
         );
     }
     cluster.nodes[2].kill9();
+    let (headers, report) =
+        ([("content-type", "application/json")], r#"{"run":5,"uptime_ms":1,"state":"silent"}"#);
+    assert!(
+        cluster
+            .api(0)
+            .send(hyper::Method::PUT, "/v1/reports/web/shop-40", &headers, report)
+            .unwrap()
+            .is_success()
+    );
     let text = run_bundle(cluster.api(0), "status", &[]).expect_code(0).stdout_text();
     let expected = [
-        "1 ahead, 2 current",
+        "1 ahead, 2 current, 1 silent",
+        "shop-40",
         "the reports of n3 are missing",
         "agents may be missing, because n",
         "restored",

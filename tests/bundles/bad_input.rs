@@ -20,7 +20,11 @@ use crate::support::{
 fn bad_source_gets_one_sentence_and_publishes_nothing() {
     type Spoil = fn(&Path) -> std::io::Result<()>;
     let cluster = Cluster::start(1, &[]);
-    let cases: [(Spoil, &str); 13] = [
+    let cases: [(Spoil, &str); 14] = [
+        (
+            |dir| (0..=10_000).try_for_each(|number| fs::write(dir.join(number.to_string()), "")),
+            "10,000 files",
+        ),
         (|dir| symlink("..", dir.join("..data")), "..data\" is a link that leaves"),
         (
             |dir| fs::create_dir_all(dir.join("..1/new")).and_then(|()| symlink("..1", dir.join("..data"))),

@@ -109,3 +109,24 @@ fn agent_reports_through_a_follower_with_a_token_that_cannot_write() {
     agent.run_once().expect_code(1);
     agent.assert_files("one");
 }
+
+#[test]
+fn names_and_messages_never_reach_a_shell() {
+    let (cluster, source) = (Cluster::start(1, &[]), write_source("one"));
+    let (api, text) = (cluster.api(0), r#"$(cd $HOST; touch ran)'$(cd $HOST; touch ran)'"x""#);
+    let parent = cluster.temp_dir().join(text);
+    fs::create_dir(&parent).unwrap();
+    fs::write(source.path().join(text), "").unwrap();
+    run_bundle(api, "publish", &[source.path().to_str().unwrap(), "-m", text, "--author", text])
+        .expect_code(0);
+    let mut agent = Agent::new(&parent, "shop", &cluster.nodes[0].url());
+    agent.variables = vec![("HOST", cluster.temp_dir().to_owned())];
+    agent.run_once().expect_code(0);
+    assert!(agent.path("web/current").join(text).exists());
+    assert!(cluster.temp_dir().join("loads").exists() && !cluster.temp_dir().join("ran").exists());
+    assert_eq!(parse_json(&run_bundle(api, "list", &["--json"]))[0]["message"], text);
+    agent.flags[1] = text.into();
+    for output in [agent.run_once(), crate::support::run_cli(api, &["bundle", "status", text])] {
+        assert!(output.expect_code(2).stderr.contains("a name must have"));
+    }
+}
