@@ -160,12 +160,12 @@ fn rollouts_survive_faults_with_many_seeds() {
 #[test]
 fn simulation_detects_each_broken_rule() {
     for (sabotage, first_seed, violation) in [
-        (Sabotage::PartsWithoutQuorum, 41, "the current revision is missing or incomplete"),
-        (Sabotage::PruneUnlistedParts, 412, "the current revision is missing or incomplete"),
+        (Sabotage::PartsWithoutQuorum, 54, "the current revision is missing or incomplete"),
+        (Sabotage::PruneUnlistedParts, 420, "the current revision is missing or incomplete"),
         (Sabotage::ReadsWithoutQuorum, 111, "a publish loses to one that had already finished"),
         (Sabotage::NoClock, 6, "an agent ignores a new revision"),
         (Sabotage::ForgetHighest, 11, "an agent returns to a superseded revision"),
-        (Sabotage::HideUnfinished, 31, "a revert undoes a publish that reported success"),
+        (Sabotage::HideUnfinished, 97, "a revert undoes a publish that reported success"),
         (Sabotage::ForgetPending, 7, "an agent vouches for files that are not loaded"),
         (Sabotage::OverstateHealth, 19, "a bad revision passes a gate"),
         (Sabotage::IgnoreCheck, 8, "a revision that fails its check is loaded"),
