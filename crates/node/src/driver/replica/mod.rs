@@ -129,7 +129,7 @@ impl Replica {
             monotonic_clock: MonotonicClock::start(),
             rules: Rules::default(),
         });
-        watches::spawn_dispatcher(&replica, draining.clone());
+        watches::spawn_dispatcher(&replica, settings.is_follower(), draining.clone());
         Ok(replica)
     }
 

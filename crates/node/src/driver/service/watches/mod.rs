@@ -18,6 +18,7 @@
 mod expiry;
 mod queue;
 mod reader;
+mod wakeup;
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Bound;

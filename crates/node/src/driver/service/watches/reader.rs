@@ -21,7 +21,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::queue::QueueItem;
-use super::{EventFormat, Interest, Registry, RenderedChange, Subscription, WatchedChange, Watches, expiry};
+use super::{
+    EventFormat, Interest, Registry, RenderedChange, Subscription, WatchedChange, Watches, expiry, wakeup,
+};
 use crate::driver::memory_pool::attach_permit;
 use crate::driver::replica::Replica;
 use crate::driver::service::responses::visible_sibling_data;
@@ -303,9 +305,10 @@ impl Drop for CloseOnDrop {
 
 /// Spawns the dispatcher, and the task that notifies watches of expired values. Both run until the node shuts
 /// down (`draining` is cancelled) or the replica is dropped.
-pub fn spawn_dispatcher(replica: &Arc<Replica>, draining: CancellationToken) {
+pub fn spawn_dispatcher(replica: &Arc<Replica>, is_follower: bool, draining: CancellationToken) {
     let notify = Arc::clone(&replica.watches.dispatcher_wakeup);
-    replica.store.on_change(Box::new(move || notify.notify_one()));
+    let through_pipe = is_follower.then(|| wakeup::through_pipe(Arc::clone(&notify)).ok()).flatten();
+    replica.store.on_change(through_pipe.unwrap_or_else(|| Box::new(move || notify.notify_one())));
     let close_guard = CloseOnDrop(Arc::clone(&replica.watches));
     expiry::spawn_expiry_task(replica, draining.clone());
     tokio::spawn(run_dispatcher(Arc::downgrade(replica), close_guard, draining));
