@@ -29,6 +29,10 @@ use crate::settings::Settings;
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a full disk is measured at the start, and how often the log is checked for missing warnings.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A disk on which the store may accept this many bytes is measured less often. A burst that spends them causes a
+/// measurement by itself.
+const AMPLE_BUDGET_BYTES: u64 = 1 << 30;
+const AMPLE_MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 /// The search for a fresher upstream starts this long before `staleness_max` would end the reads.
 const MOVE_TIME: Duration = Duration::from_secs(7);
 
@@ -55,6 +59,8 @@ struct LoopState {
     logged_warnings: (Duration, Vec<(String, &'static str)>),
     /// The time of the last check of the disk, and the number of entries received by then.
     last_disk_check: (Duration, u64),
+    /// The free space needs no measurement before this time.
+    ample_until: Duration,
 }
 
 impl Replicator {
@@ -259,8 +265,11 @@ impl Replicator {
         let has_new_entries = entries_received != checked_entries;
         if now >= checked_at + MEASURE_INTERVAL {
             supervisor.check_disk();
-            if has_new_entries || is_disk_full {
-                supervisor.refresh_budgets();
+            if (has_new_entries && now >= state.ample_until) || is_disk_full {
+                let budget = supervisor.refresh_budgets().map_or(0, |measured| measured.peer_budget(None));
+                if budget >= AMPLE_BUDGET_BYTES {
+                    state.ample_until = now + AMPLE_MEASURE_INTERVAL;
+                }
             }
             state.last_disk_check = (now, entries_received);
         }
