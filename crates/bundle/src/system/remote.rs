@@ -136,7 +136,8 @@ impl Store for Remote {
         for end in spared.into_iter().chain([cutoff]) {
             let range =
                 KeyRange { start, end: Some(format!("{prefix}{end}").into()), prefix: prefix.clone().into() };
-            self.client.delete_range(&range, false).await?;
+            let options = client::RangeDeleteOptions { undo: client::UndoMode::Off, ..Default::default() };
+            self.client.delete_range_with(&range, &options).await?;
             // The tilde sorts after the number of every part.
             start = Some(format!("{prefix}{end}/~").into());
         }
