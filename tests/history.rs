@@ -145,15 +145,36 @@ fn range_delete_that_a_kill_interrupted_is_found_and_undone() {
         run_cli(api, &["delete", "--prefix=app/", "--yes", "--w=all", "--timeout=20s"])
     });
     wait_until("the first page is deleted", WAIT_TIMEOUT, || api.get_text("app/1023").map_or(Ok(()), Err));
-    api.put("flushes-the-deletes", "v");
+    // The first key has been deleted, whereas the second has only been saved.
+    let rewritten = ["app/0001", "app/1500"];
+    rewritten.iter().for_each(|key| drop(api.put(key, "later")));
     cluster.nodes[0].kill9();
     cluster.nodes[1].resume();
     assert!(command.join().unwrap().expect_code(1).stderr.contains("mangrove history --range-deletes"));
     cluster.start_all();
-    assert_eq!(api.list_keys("app/").len(), 2_100 - 1_024);
+    assert_eq!(api.list_keys("app/").len(), 2_100 - 1_023);
+    api.delete("app/1501");
     let listing = cli(cluster.api(1), "history --range-deletes", 0);
-    assert_eq!(undo(cluster.api(1), column(&listing["changes"], "/id")[0], 0)[0], 1_024);
-    assert_eq!(api.list_keys("app/").len(), 2_100);
+    assert_eq!(undo(cluster.api(1), column(&listing["changes"], "/id")[0], 3)[0], 1_023);
+    assert_eq!((api.list_keys("app/").len(), api.get_text("app/1501")), (2_099, None));
+    rewritten.iter().for_each(|key| assert_eq!(api.siblings(key).values, ["later".to_owned()].into()));
+}
+
+#[test]
+fn undo_ignores_the_keys_that_a_failed_delete_saved_but_did_not_reach() {
+    let cluster = Cluster::start(2, FAST_REPAIR);
+    let api = cluster.api(0);
+    fill(api, "app/", 1_100);
+    cluster.wait_equal_roots();
+    cluster.nodes[1].pause();
+    assert!(!api.send(Method::DELETE, "/v1/kv?prefix=app/&w=all&timeout=1ms", &[], "").unwrap().is_success());
+    cluster.nodes[1].resume();
+    api.put("app/1050", "later");
+    api.delete("app/1050");
+    cluster.wait_equal_roots();
+    let changes = &cli(api, "history --range-deletes", 0)["changes"];
+    assert_eq!(undo(api, column(changes, "/id")[0], 0), [1_024, 0, 0]);
+    assert_eq!((api.get_text("app/1050"), &changes[0]["keys"]), (None, &json!(1_024)));
 }
 
 #[test]

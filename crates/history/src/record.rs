@@ -112,7 +112,8 @@ pub struct Page<'a> {
 pub enum Stage {
     /// The entries are about to be deleted. After a purge, there are fewer of them than `keys`.
     Saved { keys: u32 },
-    /// The entries are those that changed between the record at `saved_us` and their deletion.
+    /// The entries are those that changed between the record at `saved_us` and their deletion. An entry of zero bytes
+    /// marks a key that was not deleted.
     Deleted { saved_us: Option<u64>, unsaved_keys: u32, is_last: bool },
 }
 
@@ -197,6 +198,12 @@ fn push_field(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
 pub fn push_entry(entries: &mut Vec<u8>, key: &[u8], entry: &Entry) {
     push_field(entries, |out| out.extend_from_slice(key));
     push_field(entries, |out| compact::encode_into(entry, out));
+}
+
+/// Appends a key that a page has saved but not deleted.
+pub fn push_kept_key(entries: &mut Vec<u8>, key: &[u8]) {
+    push_field(entries, |out| out.extend_from_slice(key));
+    push_field(entries, |_| {});
 }
 
 impl<'a> Page<'a> {

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use model::{Entry, Expiry, Key, compact, prefix_from_percent};
 
-use crate::record::{Body, Stage};
+use crate::record::{Body, Page, Stage};
 use crate::scan::Item;
 use crate::{ChangeId, Gap, GapCause, Log, Position};
 
@@ -138,6 +138,10 @@ impl Log {
                 let change =
                     found.changes.entry(time_us).or_insert(Match { position, keys: 0, unsaved_keys: 0 });
                 change.keys += u64::from(keys);
+                if let Body::Page(page @ Page { stage: Stage::Deleted { .. }, .. }) = body {
+                    let kept = page.entries().filter(|(_, entry)| entry.is_empty());
+                    change.keys = change.keys.saturating_sub(kept.count() as u64);
+                }
                 change.unsaved_keys += u64::from(unsaved_keys);
                 if found.changes.len() > filter.limit {
                     found.changes.pop_first();
@@ -213,6 +217,7 @@ impl Log {
             && let Body::Page(deleted) = self.read(position, &mut second_buffer)?
         {
             entries.extend(deleted.entries());
+            entries.retain(|_, entry| !entry.is_empty());
             last_dot = deleted.last_dot;
         }
         let to_transition = |(key, entry)| {

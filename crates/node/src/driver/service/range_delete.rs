@@ -10,7 +10,7 @@ use api::history::{RangeDeleteOutcome, UndoMode, UndoOffer};
 use futures_util::future::OptionFuture;
 use gossip::requests::WriteOp;
 use history::ChangeId;
-use history::record::{Body, Page, Record, Stage, push_entry};
+use history::record::{Body, Page, Record, Stage, push_entry, push_kept_key};
 use model::{ClusterId, Context, Dot, Entry, Hlc, Key, Preconditions, WriterId, prefix_to_percent};
 use service::{HistoryFailure, MemoryPermit, RangeDeleteRequest, ServiceError};
 use storage::{ListingPage, ListingQuery, ListingRow, UpdateOutcome};
@@ -39,8 +39,6 @@ struct ListedPage {
     /// Each key, with the context of the entry that was read for saving.
     keys: Vec<(Key, Option<Context>)>,
     next: Option<Key>,
-    /// The time of the record that has the entries, if it is durable.
-    saved_us: Option<u64>,
 }
 
 /// Returns a page, its encoded entries if the query includes them, and their memory.
@@ -56,7 +54,7 @@ async fn list_page(
             entry.iter().for_each(|entry| push_entry(&mut entries, key.as_bytes(), entry));
             keys.push((key, entry.map(|entry| entry.context().clone())));
         }
-        (ListedPage { keys, next, saved_us: None }, entries, memory)
+        (ListedPage { keys, next }, entries, memory)
     };
     read_page(service.replica_for_read()?, query, keys_max.min(PAGE_KEYS) as usize, PAGE_BYTES, encode).await
 }
@@ -122,18 +120,19 @@ pub(super) async fn delete_range(
 
     let mut page = delete.prepare_page(delete.request.range.start.clone(), remaining).await?;
     if page.keys.is_empty() {
-        return Ok(RangeDeleteOutcome { next: page.next, ..RangeDeleteOutcome::default() });
+        return Ok(RangeDeleteOutcome { next: page.next.take(), ..RangeDeleteOutcome::default() });
     }
     delete.audit("began", None);
     let (mut totals, mut next) = (Totals { delete: &delete, keys: 0, unsaved: 0 }, None);
     loop {
         remaining = remaining.saturating_sub(page.keys.len() as u64);
         // The next page is read and saved while this one is deleted.
-        let start = page.next.as_ref().filter(|_| remaining > 0 && Instant::now() < deadline);
+        let page_end = page.next.clone();
+        let start = page_end.as_ref().filter(|_| remaining > 0 && Instant::now() < deadline);
         let prepare = OptionFuture::from(
             start.map(|key| delete.prepare_page(Some(key.as_bytes().to_vec()), remaining)),
         );
-        let (prepared, deleted) = tokio::join!(prepare, delete.delete_page(&page, &mut totals));
+        let (prepared, deleted) = tokio::join!(prepare, delete.delete_page(page, &mut totals));
         next = match deleted {
             Ok(next) => next,
             // A repeated request would not find the keys that lack copies.
@@ -143,7 +142,7 @@ pub(super) async fn delete_range(
             Err(_) => break,
         };
         match prepared {
-            Some(Ok(prepared)) if next == page.next => page = prepared,
+            Some(Ok(prepared)) if next == page_end => page = prepared,
             _ => break,
         }
     }
@@ -194,47 +193,51 @@ impl RangeDelete {
         self: &Arc<Self>,
         start: Option<Vec<u8>>,
         keys_max: u64,
-    ) -> Result<ListedPage, ServiceError> {
+    ) -> Result<OpenPage, ServiceError> {
         // With `now` at zero, the listing includes expired values. They are deleted too, because they may still
         // be visible on other nodes.
         let (include_entries, range) = (self.undo_id.is_some(), self.request.range.clone());
         let query = ListingQuery { now: Hlc::ZERO, start, include_entries, ..to_listing_query(range) };
-        let (mut page, entries, memory) = list_page(&self.service, query, keys_max).await?;
+        let (ListedPage { keys, next }, entries, memory) = list_page(&self.service, query, keys_max).await?;
+        let mut page = OpenPage {
+            delete: Arc::clone(self),
+            keys,
+            next,
+            saved_us: None,
+            is_saved: false,
+            deleted_count: 0,
+            last_dot: Dot { hlc: Hlc::ZERO, writer: self.writer },
+            changed_entries: Vec::new(),
+            unsaved_keys: 0,
+            is_last: false,
+        };
         // A delete that exceeds the log must not displace its own first pages, which it has reported as saved.
-        if (1..=self.history().deletes.room_since(self.id.time_us)).contains(&(entries.len() as u64)) {
-            let (delete, stage) = (Arc::clone(self), Stage::Saved { keys: page.keys.len() as u32 });
-            let save = move || {
-                let _memory = memory;
-                let record = delete.to_record(stage, Dot { hlc: Hlc::MAX, writer: delete.writer }, &entries);
-                delete.history().deletes.append_durably(&record).then_some(record.time_us)
-            };
-            page.saved_us = spawn_blocking(save).await.ok().flatten();
+        if !(1..=self.history().deletes.room_since(self.id.time_us)).contains(&(entries.len() as u64)) {
+            return Ok(page);
         }
-        Ok(page)
+        let save = move || {
+            let (_memory, stage) = (memory, Stage::Saved { keys: page.keys.len() as u32 });
+            let record = page.delete.to_record(stage, Dot { hlc: Hlc::MAX, ..page.last_dot }, &entries);
+            page.saved_us = Some(record.time_us);
+            page.is_saved = page.delete.history().deletes.append_durably(&record);
+            page
+        };
+        spawn_blocking(save).await.map_err(|_| self.service.not_ready_error())
     }
 
     /// Returns the key at which to continue.
     async fn delete_page(
         &self,
-        page: &ListedPage,
+        mut page: OpenPage,
         totals: &mut Totals<'_>,
     ) -> Result<Option<Key>, ServiceError> {
-        let last_dot = Dot { hlc: Hlc::ZERO, writer: self.writer };
-        let mut end = PageEnd {
-            delete: self,
-            saved_us: page.saved_us,
-            last_dot,
-            changed_entries: Vec::new(),
-            unsaved_keys: 0,
-            is_last: false,
-        };
         let (mut write, mut next) =
             (self.service.admit_write(&self.request.options)?.for_many_keys(), page.next.clone());
         if self.request.undo == UndoMode::Off {
             write.serving.recorder = Recorder::default();
         }
         for ((key, context), row_number) in page.keys.iter().zip(1..) {
-            let result = match end.changed_entries.len() < PAGE_BYTES {
+            let result = match page.changed_entries.len() < PAGE_BYTES {
                 true => delete_key(&write.serving, key, page.saved_us.and(context.as_ref())).await,
                 false => Err(ServiceError::Overloaded),
             };
@@ -249,15 +252,16 @@ impl RangeDelete {
             };
             changed_entry
                 .iter()
-                .for_each(|entry| push_entry(&mut end.changed_entries, key.as_bytes(), entry));
+                .for_each(|entry| push_entry(&mut page.changed_entries, key.as_bytes(), entry));
             let own_dots = updated
                 .entry
                 .context()
                 .latest_dots()
                 .filter(|dot| dot.writer == write.serving.member.incarnation);
-            end.last_dot = own_dots.fold(end.last_dot, Dot::max);
-            let is_unsaved = had_value && page.saved_us.is_none();
-            end.unsaved_keys += u32::from(is_unsaved);
+            page.last_dot = own_dots.fold(page.last_dot, Dot::max);
+            let is_unsaved = had_value && !page.is_saved;
+            page.deleted_count = row_number;
+            page.unsaved_keys += u32::from(is_unsaved);
             totals.unsaved += u64::from(is_unsaved);
             totals.keys += u64::from(had_value);
             write.record(key.clone(), updated);
@@ -265,26 +269,39 @@ impl RangeDelete {
                 tokio::task::yield_now().await;
             }
         }
-        end.is_last = next.is_none();
-        drop(end);
+        page.is_last = next.is_none();
+        drop(page);
         write.wait_durable().await?;
         write.replicate(&self.service.replication_permits).await.into_values().next().map_or(Ok(next), Err)
     }
 }
 
-/// A page's second record. It is queued on drop, because the request can be cancelled between two keys.
-struct PageEnd<'a> {
-    delete: &'a RangeDelete,
+/// A page from its listing until its second record. That record is queued on drop, because the request can fail or be
+/// cancelled at any point. Without it, an undo would take this member's later deletes for those of the page.
+struct OpenPage {
+    delete: Arc<RangeDelete>,
+    keys: Vec<(Key, Option<Context>)>,
+    next: Option<Key>,
+    /// The time of the first record. A slow disk can store that record although `is_saved` is false.
     saved_us: Option<u64>,
+    is_saved: bool,
+    deleted_count: usize,
     last_dot: Dot,
     changed_entries: Vec<u8>,
     unsaved_keys: u32,
     is_last: bool,
 }
 
-impl Drop for PageEnd<'_> {
+impl Drop for OpenPage {
     fn drop(&mut self) {
-        let Self { delete, saved_us, last_dot, unsaved_keys, is_last, .. } = *self;
+        let Self { ref delete, saved_us, last_dot, unsaved_keys, is_last, .. } = *self;
+        if saved_us.is_some() {
+            for (key, _) in self.keys.iter().skip(self.deleted_count) {
+                push_kept_key(&mut self.changed_entries, key.as_bytes());
+            }
+        } else if self.deleted_count == 0 && !is_last {
+            return;
+        }
         let record = delete.to_record(
             Stage::Deleted { saved_us, unsaved_keys, is_last },
             last_dot,
