@@ -1,10 +1,12 @@
 //! Tests the history of keys, undo and the audit lines of bulk changes, as an operator uses them.
 
 use std::fs;
+use std::sync::atomic::Ordering;
 
 use hyper::Method;
 use serde_json::{Value, json};
 
+use crate::stalls::put_behind_proxy;
 use crate::support::{
     Api, Cluster, FAST_REPAIR, Node, RedisClient, WAIT_TIMEOUT, assert_fails, mangrove, operator_token,
     parse_json, random_bytes, run, run_cli, run_cli_with_token, start_with_access_tokens, wait_until,
@@ -175,6 +177,26 @@ fn undo_ignores_the_keys_that_a_failed_delete_saved_but_did_not_reach() {
     let changes = &cli(api, "history --range-deletes", 0)["changes"];
     assert_eq!(undo(api, column(changes, "/id")[0], 0), [1_024, 0, 0]);
     assert_eq!((api.get_text("app/1050"), &changes[0]["keys"]), (None, &json!(1_024)));
+}
+
+#[test]
+fn undo_is_refused_while_its_delete_runs() {
+    let mut cluster = Cluster::new(2, FAST_REPAIR);
+    let (link, api) = (put_behind_proxy(&mut cluster, 1), cluster.api(0));
+    cluster.start_all();
+    fill(api, "app/", 1_100);
+    cluster.wait_equal_roots();
+    let first = send(api, Method::DELETE, "/v1/kv?prefix=app/&limit=1", "");
+    let id = first["undo"]["id"].as_str().unwrap();
+    link.bytes_per_second.store(4_000, Ordering::SeqCst);
+    let target = format!("/v1/kv?prefix=app/&w=all&timeout=20s&undo={id}");
+    let request = std::thread::spawn(move || send(api, Method::DELETE, &target, ""));
+    wait_until("the delete has begun", WAIT_TIMEOUT, || api.get_text("app/0001").map_or(Ok(()), Err));
+    let refusal = api.send(Method::POST, "/v1/undo", &[JSON], json!({ "id": id }).to_string()).unwrap();
+    assert!(refusal.status == 503 && refusal.text().contains("still running"), "{}", refusal.text());
+    link.bytes_per_second.store(0, Ordering::SeqCst);
+    let deleted = 1 + request.join().unwrap()["keys"].as_u64().unwrap();
+    assert_eq!((undo(api, id, 0), api.list_keys("app/").len()), ([deleted, 0, 0], 1_100));
 }
 
 #[test]

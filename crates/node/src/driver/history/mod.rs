@@ -6,12 +6,12 @@ pub mod exchange;
 mod recorder;
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, Weak};
 use std::time::UNIX_EPOCH;
 
 use history::record::{Body, Link, Record};
-use history::{Log, LogConfig, LogStats, STALL_TIMEOUT};
+use history::{ChangeId, Log, LogConfig, LogStats, STALL_TIMEOUT};
 use http_api::metric;
 use model::prefix_to_percent;
 use service::MetricsEncoder;
@@ -34,6 +34,7 @@ pub struct ChangeHistory {
     pub deletes: Arc<Log>,
     pub prefixes: Vec<Vec<u8>>,
     pub exchange: Exchange,
+    running_deletes: std::sync::Mutex<Vec<Weak<ChangeId>>>,
     last_time_us: AtomicU64,
     reader: Arc<Mutex<()>>,
     files: Arc<NodeFiles>,
@@ -79,6 +80,7 @@ impl ChangeHistory {
             )?,
             prefixes,
             exchange: Exchange::default(),
+            running_deletes: Default::default(),
             last_time_us: AtomicU64::new(0),
             reader: Arc::default(),
             files: Arc::clone(files),
@@ -92,6 +94,20 @@ impl ChangeHistory {
         self.last_time_us
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)))
             .map_or(now, next)
+    }
+
+    /// Counts a range delete as running until the result is dropped.
+    pub fn begin_delete(&self, id: ChangeId) -> Arc<ChangeId> {
+        let (id, mut running) =
+            (Arc::new(id), self.running_deletes.lock().unwrap_or_else(PoisonError::into_inner));
+        running.retain(|other| other.strong_count() > 0);
+        running.push(Arc::downgrade(&id));
+        id
+    }
+
+    pub fn is_deleting(&self, id: &ChangeId) -> bool {
+        let running = self.running_deletes.lock().unwrap_or_else(PoisonError::into_inner);
+        running.iter().filter_map(Weak::upgrade).any(|other| *other == *id)
     }
 
     /// Runs `task` on a blocking thread. Tasks run one at a time, which bounds their memory, and the threads that a hung

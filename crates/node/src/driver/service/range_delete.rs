@@ -81,7 +81,7 @@ pub(super) async fn estimate_undo(
 struct RangeDelete {
     service: NodeService,
     request: RangeDeleteRequest,
-    id: ChangeId,
+    id: Arc<ChangeId>,
     /// The text of `id`, or `None` if nothing is saved.
     undo_id: Option<String>,
     writer: WriterId,
@@ -108,10 +108,10 @@ pub(super) async fn delete_range(
 ) -> Result<RangeDeleteOutcome, ServiceError> {
     let (member, history) = (service.member_for_read()?, &service.node_state.changes);
     member.resolve_quorum(request.options.w, None, None)?;
-    let id = match &request.undo {
+    let id = history.begin_delete(match &request.undo {
         UndoMode::Continue(text) => parse_id(text, member.replica.cluster)?,
         _ => ChangeId { member: service.node_state.name.clone(), time_us: history.next_time_us() },
-    };
+    });
     let (wants_undo, config) = (request.undo != UndoMode::Off, &history.deletes.config);
     let undo_id = (wants_undo && config.bytes_max > 0).then(|| id.to_text(member.replica.cluster));
     let (deadline, mut remaining) = (Instant::now() + TIME_BUDGET, request.limit.unwrap_or(u64::MAX));

@@ -1,6 +1,7 @@
 //! Undoes a change. The member that has its records makes the new writes, so old values need no protocol of their own.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,14 +12,15 @@ use gossip::liveness::LivenessState;
 use gossip::requests::WriteRejection;
 use gossip::requests::operations::OperationError;
 use gossip::requests::undo::{UndoStatus, classify, restore};
-use history::ChangeId;
 use history::record::{Body, Cause, Record};
-use history::search::Transition;
-use model::{Dot, Hlc, HowMany, NodeId, Preconditions};
+use history::search::{Parts, Transition};
+use history::{ChangeId, Log};
+use model::{HowMany, NodeId, Preconditions};
 use serde::{Deserialize, Serialize};
 use service::{Author, HistoryFailure, ServiceError, WriteOptions};
 
 use super::{Answer, NodeService, TASK_TIMEOUT, Task, TaskResult, audit_fields, failure, removed_since};
+use crate::driver::history::ChangeHistory;
 use crate::driver::history::exchange::AskError;
 use crate::driver::service::admission::MultiKeyWrite;
 use crate::driver::service::quorum::ReadResult;
@@ -123,6 +125,27 @@ pub(super) async fn undo(
     Ok(Undone { next: (!unfinished.is_empty()).then(|| unfinished.join(".")), ..total })
 }
 
+fn find_parts(
+    history: &ChangeHistory,
+    id: &ChangeId,
+    name: &str,
+    after_us: u64,
+) -> io::Result<(Arc<Log>, Parts)> {
+    let was_deleting = history.is_deleting(id);
+    let found = history.deletes.find_parts(id, name, after_us)?;
+    if was_deleting || history.is_deleting(id) {
+        return Err(io::Error::other("the delete is still running; stop it, or wait for its end"));
+    }
+    if found.is_found || name != id.member {
+        return Ok((Arc::clone(&history.deletes), found));
+    }
+    // A write has a single record, so no gap can hide a part of it.
+    Ok((
+        Arc::clone(&history.writes),
+        Parts { has_gap: false, ..history.writes.find_parts(id, name, after_us)? },
+    ))
+}
+
 pub(super) async fn undo_locally(
     service: &NodeService,
     request: &UndoRequest,
@@ -132,15 +155,8 @@ pub(super) async fn undo_locally(
     let (history, name) = (&service.node_state.changes, service.node_state.name.clone());
     let member = service.node_state.member().ok_or("it is starting")?;
     let id = ChangeId::parse(&request.id, member.replica.cluster).ok_or("the ID is invalid")?;
-    let search =
-        history.with_files(move |history| match history.deletes.find_parts(&id, &name, after_us)? {
-            found if found.is_found || name != id.member => {
-                Ok((Arc::clone(&history.deletes), found.has_gap, found))
-            }
-            // A write has a single record, so no gap can hide a part of it.
-            _ => Ok((Arc::clone(&history.writes), false, history.writes.find_parts(&id, &name, after_us)?)),
-        });
-    let (log, has_gap, mut found) = search.await?;
+    let (log, mut found) =
+        history.with_files(move |history| find_parts(history, &id, &name, after_us)).await?;
     let mut answer = MemberUndone { is_found: found.is_found, ..MemberUndone::default() };
     if found.is_found && after_us == 0 {
         let (problems, unsaved) = (&mut answer.undone.problems, found.unsaved_keys);
@@ -148,7 +164,8 @@ pub(super) async fn undo_locally(
             (unsaved > 0).then(|| format!("has not saved, or has purged, {unsaved} of the deleted keys")),
         );
         problems.extend(
-            has_gap
+            found
+                .has_gap
                 .then(|| "may have lost some of the deleted keys, because a file is damaged or gone".into()),
         );
     }
@@ -161,15 +178,11 @@ pub(super) async fn undo_locally(
     while let Some((time_us, part)) = found.parts.pop_first() {
         let part_log = Arc::clone(&log);
         let transitions = history.with_files(move |_| part_log.read_part(part)).await?;
-        // A page of this run that has no end yet may still be deleted, and must then remain undoable.
-        let open_end = Dot { hlc: Hlc::MAX, writer: member.incarnation };
-        let is_open =
-            transitions.first().is_some_and(|transition| transition.after.context().covers(open_end));
         let undone = service
             .abort_on_disk_hang(undo_part(service, transitions, &options, request.dry_run, part.is_undone))
             .await?;
         // The mark keeps a second undo from restoring a key whose later delete has been garbage-collected.
-        if !request.dry_run && !part.is_undone && !is_open && undone.problems.is_empty() {
+        if !request.dry_run && !part.is_undone && undone.problems.is_empty() {
             log.append(&Record {
                 time_us: history.next_time_us(),
                 body: Body::Undone { target_us: time_us },
