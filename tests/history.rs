@@ -200,6 +200,20 @@ fn undo_is_refused_while_its_delete_runs() {
 }
 
 #[test]
+fn undo_survives_a_kill_with_interval_durability() {
+    let mut cluster = Cluster::start(1, &["--durability=interval"]);
+    let api = cluster.api(0);
+    api.put("app/1", "v");
+    let id = delete(api, "app/");
+    cluster.nodes[0].stop();
+    cluster.start_all();
+    assert_eq!(undo(api, &id, 0), [1, 0, 0]);
+    cluster.nodes[0].kill9();
+    cluster.start_all();
+    assert_eq!(undo(api, &id, 0), [0, 1, 0]);
+}
+
+#[test]
 fn requests_of_one_range_delete_share_an_id_across_members() {
     let cluster = Cluster::start(2, FAST_REPAIR);
     fill(cluster.api(0), "app/", 5);

@@ -183,6 +183,7 @@ pub(super) async fn undo_locally(
             .await?;
         // The mark keeps a second undo from restoring a key whose later delete has been garbage-collected.
         if !request.dry_run && !part.is_undone && undone.problems.is_empty() {
+            service.abort_on_disk_hang(flush_store(&member)).await?;
             log.append(&Record {
                 time_us: history.next_time_us(),
                 body: Body::Undone { target_us: time_us },
@@ -196,6 +197,12 @@ pub(super) async fn undo_locally(
     }
     history.with_files(move |_| Ok(log.flush())).await?;
     Ok(answer)
+}
+
+/// With `--durability interval`, a crash could otherwise keep the mark of an undo and lose its writes.
+async fn flush_store(member: &ActiveMember) -> Result<(), ServiceError> {
+    let flushed = member.replica.flusher.wait_durable(member.replica.store.last_assigned_seq());
+    flushed.await.map_err(|error| member.handle_write_error(&error))
 }
 
 async fn undo_part(
