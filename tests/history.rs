@@ -214,6 +214,32 @@ fn undo_survives_a_kill_with_interval_durability() {
 }
 
 #[test]
+fn history_and_undo_cross_a_thin_link_in_several_requests() {
+    let mut cluster = Cluster::new(2, &["--history-prefix=flags/"]);
+    let (link, first, second) = (put_behind_proxy(&mut cluster, 1), cluster.api(0), cluster.api(1));
+    cluster.start_all();
+    (0..30).for_each(|number| drop(first.put(&format!("flags/{number}"), random_bytes(number, 20_000))));
+    let id = delete(first, "flags/");
+    cluster.wait_equal_roots();
+    link.bytes_per_second.store(8_000, Ordering::SeqCst);
+    let page = send(second, Method::GET, "/v1/history?prefix=flags/", "");
+    assert!(page["problems"] == json!([]) && page["next"].is_u64(), "{}", page["problems"]);
+    let (mut request, mut counts) = (json!({ "id": id }), Vec::new());
+    while counts.is_empty() || request["start"].is_string() {
+        let result = send(second, Method::POST, "/v1/undo", &request.to_string());
+        assert_eq!((&result["problems"], &result["unchanged"]), (&json!([]), &json!(0)));
+        counts.push(result["restored"].as_u64().unwrap());
+        request["start"] = result["next"].clone();
+        link.bytes_per_second.store(0, Ordering::SeqCst);
+    }
+    assert!(counts.len() > 1 && counts.iter().sum::<u64>() == 30, "{counts:?}");
+    // The command follows the cursor itself.
+    let id = delete(first, "flags/");
+    link.bytes_per_second.store(200_000, Ordering::SeqCst);
+    assert_eq!((undo(second, &id, 0), second.list_keys("flags/").len()), ([30, 0, 0], 30));
+}
+
+#[test]
 fn requests_of_one_range_delete_share_an_id_across_members() {
     let cluster = Cluster::start(2, FAST_REPAIR);
     fill(cluster.api(0), "app/", 5);

@@ -9,7 +9,9 @@ use super::Moment::{self, AtStart, WhileRunning};
 use super::setup::{fill_disk, flip_bit};
 use super::{Fault, check_all, value};
 use crate::history::{cli, column, delete, undo};
-use crate::support::{Cluster, Node, SmallDisk, WAIT_TIMEOUT, random_bytes, run, wait_until};
+use crate::support::{
+    Cluster, Node, SmallDisk, WAIT_TIMEOUT, parse_json, random_bytes, run, run_cli, wait_until,
+};
 
 fn check(case @ (fault, moment): (Fault, Moment), shim: &Path) {
     let Some(disk) = SmallDisk::with_size(8) else {
@@ -81,7 +83,7 @@ fn check(case @ (fault, moment): (Fault, Moment), shim: &Path) {
     assert_eq!(undo(api, &delete(api, "after/"), 0), [1, 0, 0], "{case:?}");
     let is_damaged = fault == Fault::FlippedBit;
     assert_eq!(undo(api, &old_id, if is_damaged { 3 } else { 0 })[0], u64::from(!is_damaged), "{case:?}");
-    let listing = api.fetch("/v1/history?key=old/1").unwrap().json();
+    let listing = parse_json(&run_cli(api, &["history", "old/1", "--json"]));
     assert_eq!(column(&listing["changes"], "/action").contains(&"write"), !is_damaged, "{case:?}");
 }
 

@@ -73,7 +73,7 @@ impl Matches {
     }
 }
 
-/// A write or a saved page, which is undone in one step.
+/// A write or a saved page, which is marked as undone as a whole.
 #[derive(Clone, Copy, Debug)]
 pub struct Part {
     pub position: Position,

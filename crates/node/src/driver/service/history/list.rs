@@ -23,8 +23,8 @@ use crate::driver::history::{ChangeHistory, wall_us};
 use crate::driver::render;
 
 const PAGE_DEFAULT: usize = 100;
-/// A member's answer ends at this size, because replication waits behind it on a thin link.
-const ANSWER_BYTES: usize = 128 << 10;
+/// The limit on a member's answer, unless it has only one change. The answer must cross a link of 64 kbit/s in time.
+const ANSWER_BYTES: usize = 64 << 10;
 /// The bytes that are shown of a key's values on each side of a change.
 const SHOWN_BYTES_MAX: usize = 32 << 10;
 
@@ -140,12 +140,12 @@ fn read_page(
     }
     let (mut page, mut bytes) = (MemberPage::default(), 0);
     for (time_us, (log, found)) in matches.into_iter().rev() {
-        if page.changes.len() == limit || bytes >= ANSWER_BYTES {
+        let change = read_change(log, found, ChangeId { member: name.to_owned(), time_us }, cluster)?;
+        bytes += serde_json::to_vec(&change)?.len();
+        if page.changes.len() == limit || (bytes > ANSWER_BYTES && !page.changes.is_empty()) {
             page.next = page.changes.last().map(|(time_us, _)| *time_us);
             break;
         }
-        let change = read_change(log, found, ChangeId { member: name.to_owned(), time_us }, cluster)?;
-        bytes += serde_json::to_vec(&change)?.len();
         page.changes.push((time_us, change));
     }
 

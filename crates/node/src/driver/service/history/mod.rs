@@ -35,7 +35,7 @@ type TaskResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 #[serde(rename_all = "snake_case")]
 enum Task {
     List { query: HistoryQuery, since_us: Option<u64> },
-    Undo { request: UndoRequest, author: Author, after_us: u64 },
+    Undo { request: UndoRequest, author: Author, start: undo::Progress },
     Purge { prefix: Vec<u8> },
 }
 
@@ -90,8 +90,8 @@ impl NodeService {
     async fn run_task(&self, task: &[u8]) -> TaskResult<Value> {
         Ok(match serde_json::from_slice(task)? {
             Task::List { query, since_us } => to_value(list::list_locally(self, query, since_us).await?)?,
-            Task::Undo { request, author, after_us } => {
-                to_value(undo::undo_locally(self, &request, author, after_us).await?)?
+            Task::Undo { request, author, start } => {
+                to_value(undo::undo_locally(self, &request, author, start).await?)?
             }
             Task::Purge { prefix } => self.node_state.changes.purge(prefix).await?.into(),
         })
@@ -185,7 +185,7 @@ mod tests {
     fn tasks_and_answers_are_frozen() {
         for task in [
             r#"{"list":{"query":{"prefix":[97],"is_key":true,"range_deletes":false,"since":null,"start":9,"limit":1},"since_us":5}}"#,
-            r#"{"undo":{"request":{"id":"i","dry_run":true,"force":false},"author":{"name":"ci","address":"10.0.0.7:1"},"after_us":5}}"#,
+            r#"{"undo":{"request":{"id":"i","dry_run":true,"force":false},"author":{"name":"ci","address":"10.0.0.7:1"},"start":{"after_us":5,"keys_left":2}}}"#,
             r#"{"purge":{"prefix":[97]}}"#,
         ] {
             assert_round_trip::<Task>(task);
@@ -195,7 +195,7 @@ mod tests {
         );
         assert_round_trip::<undo::MemberUndone>(concat!(
             r#"{"is_found":true,"undone":{"restored":1,"unchanged":2,"newer":3,"#,
-            r#""restored_keys":[],"newer_keys":[],"problems":[],"next":null},"next":5}"#
+            r#""restored_keys":[],"newer_keys":[],"problems":[],"next":null},"next":{"after_us":5,"keys_left":2}}"#
         ));
     }
 }

@@ -28,8 +28,17 @@ use crate::driver::service::range_delete::parse_id;
 use crate::driver::service::write::coordinate;
 use crate::driver::state::ActiveMember;
 
-/// A member starts no further part after this time.
+/// A member starts no further step after this time.
 const TIME_BUDGET: Duration = Duration::from_secs(3);
+/// The time for each read of a step, and for the replication of its writes.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
+/// A *step* reads, restores and replicates some keys of a part. The first one suits a link of 64 kbit/s, and the size
+/// doubles after each quick step.
+const STEP_BYTES_MIN: usize = 8 << 10;
+const STEP_BYTES_MAX: usize = 2 << 20;
+const QUICK_STEP: Duration = Duration::from_millis(500);
+/// An estimate of the traffic for a key, apart from its entry.
+const KEY_OVERHEAD_BYTES: usize = 256;
 const CONCURRENT_READS_MAX: usize = 32;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -37,15 +46,28 @@ pub(super) struct MemberUndone {
     is_found: bool,
     /// Its problems lack the member's name as their subject.
     undone: Undone,
-    /// The `after_us` of the next task, if parts remain.
-    next: Option<u64>,
+    next: Option<Progress>,
 }
 
-/// A cursor lists the members that have not finished, each with its `after_us`.
-fn parse_cursor(text: &str) -> Option<BTreeMap<NodeId, u64>> {
+/// The point at which a member continues an undo.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Progress {
+    /// The parts up to this time are done.
+    after_us: u64,
+    /// If this is not 0, only so many keys remain of the part at `after_us + 1`. They are counted from the part's end, so
+    /// that a purge cannot make the undo miss one.
+    keys_left: usize,
+}
+
+/// A cursor lists the members that have not finished.
+fn parse_cursor(text: &str) -> Option<BTreeMap<NodeId, Progress>> {
     let parse_item = |item: &str| {
-        let (node, time) = item.split_once('-')?;
-        Some((NodeId(node.parse().ok()?), time.parse().ok()?))
+        let (node, progress) = item.split_once('-')?;
+        let (time, keys) = progress.split_once('-')?;
+        Some((
+            NodeId(node.parse().ok()?),
+            Progress { after_us: time.parse().ok()?, keys_left: keys.parse().ok()? },
+        ))
     };
     text.split('.').map(parse_item).collect()
 }
@@ -87,8 +109,8 @@ pub(super) async fn undo(
         tracing::info!(target: "audit", by, from, id = request.id, force = request.force, "an undo began");
     }
     let task_for = |node| {
-        let after_us = cursor.as_ref().map_or(Some(0), |cursor| cursor.get(&node).copied())?;
-        Some(Task::Undo { request: request.clone(), author: author.clone(), after_us })
+        let start = cursor.as_ref().map_or(Some(Progress::default()), |cursor| cursor.get(&node).copied())?;
+        Some(Task::Undo { request: request.clone(), author: author.clone(), start })
     };
     let (mut total, mut is_found, mut unfinished) = (Undone::default(), false, Vec::new());
     for Answer { id: node, name, result } in
@@ -97,7 +119,9 @@ pub(super) async fn undo(
         match result {
             Ok(mut answer) => {
                 is_found |= answer.is_found;
-                unfinished.extend(answer.next.map(|time_us| format!("{}-{time_us}", node.0)));
+                unfinished.extend(
+                    answer.next.map(|next| format!("{}-{}-{}", node.0, next.after_us, next.keys_left)),
+                );
                 answer.undone.problems.iter_mut().for_each(|problem| *problem = format!("{name} {problem}."));
                 total.add(answer.undone);
             }
@@ -150,15 +174,15 @@ pub(super) async fn undo_locally(
     service: &NodeService,
     request: &UndoRequest,
     author: Author,
-    after_us: u64,
+    start: Progress,
 ) -> TaskResult<MemberUndone> {
     let (history, name) = (&service.node_state.changes, service.node_state.name.clone());
     let member = service.node_state.member().ok_or("it is starting")?;
     let id = ChangeId::parse(&request.id, member.replica.cluster).ok_or("the ID is invalid")?;
     let (log, mut found) =
-        history.with_files(move |history| find_parts(history, &id, &name, after_us)).await?;
+        history.with_files(move |history| find_parts(history, &id, &name, start.after_us)).await?;
     let mut answer = MemberUndone { is_found: found.is_found, ..MemberUndone::default() };
-    if found.is_found && after_us == 0 {
+    if found.is_found && start == Progress::default() {
         let (problems, unsaved) = (&mut answer.undone.problems, found.unsaved_keys);
         problems.extend(
             (unsaved > 0).then(|| format!("has not saved, or has purged, {unsaved} of the deleted keys")),
@@ -174,23 +198,49 @@ pub(super) async fn undo_locally(
         .ok()
         .and_then(NonZeroU16::new);
     let w = live_count.filter(|_| request.force).map_or(HowMany::All, HowMany::Members);
-    let (options, started_at) = (WriteOptions { w, author, ..WriteOptions::default() }, Instant::now());
-    while let Some((time_us, part)) = found.parts.pop_first() {
+    let options = WriteOptions { w, author, timeout: Some(QUORUM_TIMEOUT), ..WriteOptions::default() };
+    let (started_at, mut step_bytes, mut has_progressed) = (Instant::now(), STEP_BYTES_MIN, false);
+    'parts: while let Some((time_us, part)) = found.parts.pop_first() {
         let part_log = Arc::clone(&log);
-        let transitions = history.with_files(move |_| part_log.read_part(part)).await?;
-        let undone = service
-            .abort_on_disk_hang(undo_part(service, transitions, &options, request.dry_run, part.is_undone))
-            .await?;
+        let mut transitions = history.with_files(move |_| part_log.read_part(part)).await?;
+        if start.keys_left > 0 && start.after_us == time_us - 1 {
+            transitions.drain(..transitions.len().saturating_sub(start.keys_left));
+        }
+        let mut has_failed = false;
+        while !transitions.is_empty() {
+            let position = Progress { after_us: time_us - 1, keys_left: transitions.len() };
+            let (step, step_started_at) = (take_step(&mut transitions, step_bytes), Instant::now());
+            let undo = undo_step(service, step, &options, request.dry_run, part.is_undone);
+            let undone = match service.abort_on_disk_hang(undo).await {
+                // On a thin link, the reads wait behind the retries of the last step's writes.
+                Err(ServiceError::TooFewResponses { .. }) if has_progressed && !has_failed => {
+                    answer.next = Some(position);
+                    break 'parts;
+                }
+                result => result?,
+            };
+            has_progressed = true;
+            has_failed |= !undone.problems.is_empty();
+            answer.undone.add(undone);
+            if step_started_at.elapsed() < QUICK_STEP {
+                step_bytes = STEP_BYTES_MAX.min(2 * step_bytes);
+            }
+            // The next task would not know of a failure, and would mark the part.
+            if started_at.elapsed() >= TIME_BUDGET && !transitions.is_empty() && !has_failed {
+                answer.next = Some(Progress { keys_left: transitions.len(), ..position });
+                break 'parts;
+            }
+        }
         // The mark keeps a second undo from restoring a key whose later delete has been garbage-collected.
-        if !request.dry_run && !part.is_undone && undone.problems.is_empty() {
+        if !request.dry_run && !part.is_undone && !has_failed {
             service.abort_on_disk_hang(flush_store(&member)).await?;
             log.append(&Record {
                 time_us: history.next_time_us(),
                 body: Body::Undone { target_us: time_us },
             });
         }
-        answer.undone.add(undone);
-        answer.next = (found.has_more || !found.parts.is_empty()).then_some(time_us);
+        answer.next = (found.has_more || !found.parts.is_empty())
+            .then_some(Progress { after_us: time_us, keys_left: 0 });
         if started_at.elapsed() >= TIME_BUDGET {
             break;
         }
@@ -205,7 +255,18 @@ async fn flush_store(member: &ActiveMember) -> Result<(), ServiceError> {
     flushed.await.map_err(|error| member.handle_write_error(&error))
 }
 
-async fn undo_part(
+/// Removes the first transitions that fit into `bytes_max`, and at least one.
+fn take_step(transitions: &mut Vec<Transition>, bytes_max: usize) -> Vec<Transition> {
+    let mut bytes = 0;
+    let fits = |Transition { key, before, .. }: &&Transition| {
+        bytes += KEY_OVERHEAD_BYTES + key.as_bytes().len() + before.estimated_size();
+        bytes <= bytes_max
+    };
+    let count = transitions.iter().take_while(fits).count().max(1);
+    transitions.drain(..count).collect()
+}
+
+async fn undo_step(
     service: &NodeService,
     transitions: Vec<Transition>,
     options: &WriteOptions,
@@ -247,7 +308,7 @@ async fn read_status(
     members: HowMany,
 ) -> Result<(Transition, UndoStatus), ServiceError> {
     let (Transition { key, before, after }, quorum) =
-        (&transition, member.resolve_quorum(members, None, None)?);
+        (&transition, member.resolve_quorum(members, Some(QUORUM_TIMEOUT), None)?);
     let stored = if !quorum.is_local_only()
         && let ReadResult::Merged(entry) = member.quorum_read_via_protocol(quorum, key.clone(), None).await?
     {
