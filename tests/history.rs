@@ -8,8 +8,9 @@ use serde_json::{Value, json};
 
 use crate::stalls::put_behind_proxy;
 use crate::support::{
-    Api, Cluster, FAST_REPAIR, Node, RedisClient, WAIT_TIMEOUT, assert_fails, mangrove, operator_token,
-    parse_json, random_bytes, run, run_cli, run_cli_with_token, start_with_access_tokens, wait_until,
+    Api, Cluster, FAST_REPAIR, Node, RedisClient, WAIT_TIMEOUT, assert_fails, copy_dir, mangrove,
+    operator_token, parse_json, random_bytes, run, run_cli, run_cli_with_token, start_with_access_tokens,
+    wait_until,
 };
 
 const RECORD: &[&str] = &["--history-prefix=flags/", "--repair-interval=200ms"];
@@ -379,6 +380,43 @@ fn incomplete_history_names_its_reason() {
     expect("n3 does not record this key");
     run_cli(cluster.api(2), &["leave", "--yes"]).expect_code(0);
     expect("n3 was removed");
+}
+
+#[test]
+fn restored_data_directory_has_a_gap() {
+    let mut cluster = Cluster::start(2, RECORD);
+    let (api, dir, copy) =
+        (cluster.api(0), cluster.nodes[0].data_dir.clone(), cluster.temp_dir().join("copy"));
+    api.put("flags/a?w=all", "v");
+    cluster.nodes[0].stop();
+    copy_dir(&dir, &copy);
+    cluster.start_all();
+    delete(api, "flags/");
+    let deleted_at = jiff::Timestamp::now();
+    wait_until("the watermark passes the delete", 2 * WAIT_TIMEOUT, || {
+        let status = &api.fetch("/v1/cluster")?.json()["forgetting"];
+        let watermark = status["watermark"].as_str().and_then(|text| text.parse::<jiff::Timestamp>().ok());
+        api.put("marker", "");
+        (watermark > Some(deleted_at)).then_some(()).ok_or(status.to_string())
+    });
+    let causes = |query: &str| {
+        let page = send(api, Method::GET, &format!("/v1/history?{query}"), "");
+        column(&page["members"], "/gaps/0/cause").concat()
+    };
+    assert_eq!(["key=flags/a", "range_deletes=true"].map(causes), ["", ""], "a restart is no gap");
+    cluster.nodes.iter_mut().for_each(Node::stop);
+    fs::remove_dir_all(&dir).unwrap();
+    copy_dir(&copy, &dir);
+    cluster.nodes[0].start_and_wait();
+    if dir.metadata().unwrap().created().is_ok() {
+        assert_eq!(causes("key=flags/a"), "interrupted", "copied files need no other member");
+    }
+    cluster.start_all();
+    wait_until("the other member reveals the restore", WAIT_TIMEOUT, || {
+        // The member refuses requests while it catches up.
+        let page = api.fetch("/v1/history?range_deletes=true")?.json();
+        (page["members"][0]["gaps"][0]["cause"] == "interrupted").then_some(()).ok_or(page.to_string())
+    });
 }
 
 #[test]

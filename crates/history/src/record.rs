@@ -50,6 +50,11 @@ pub enum Body<'a> {
         #[serde(serialize_with = "as_bytes")]
         prefix: &'a [u8],
     },
+    /// The files were restored from a copy, which lacks the records of this period.
+    RolledBack {
+        from_us: u64,
+        until_us: u64,
+    },
 }
 
 /// What precedes a checkpoint if no record is missing.

@@ -21,7 +21,7 @@ pub struct Gap {
 pub enum GapCause {
     /// The records were removed for their age or for space, or recording had not begun.
     NotRetained,
-    /// The member crashed, or ran without recording.
+    /// The member crashed, was restored from a copy, or ran without recording.
     Interrupted,
     /// The disk was full, failing or too slow.
     Dropped,
@@ -78,6 +78,9 @@ impl Log {
         let mut handle = |segment, item: Option<(u64, Record<'_>)>| match item {
             Some((offset, record)) => {
                 chain.advance(&record).into_iter().for_each(|gap| visit(Item::Gap(gap)));
+                if let Body::RolledBack { from_us, until_us } = record.body {
+                    visit(Item::Gap(Gap { from_us, until_us, cause: GapCause::Interrupted }));
+                }
                 visit(Item::Record(Position { segment, offset, time_us: record.time_us }, record.body));
             }
             None => chain.is_damaged = true,

@@ -229,6 +229,9 @@ fn formats_are_frozen() {
     golden.check_encoding("segment", &segment);
     let text = id().to_text(ClusterId([9; 16]));
     golden.check_encoding("id", text.as_bytes());
+    let mut frame = Vec::new();
+    Record { time_us: 9, body: Body::RolledBack { from_us: 5, until_us: 7 } }.encode_into(&mut frame);
+    golden.check_encoding("rolled back", &frame);
     golden.finish();
     assert_eq!(fuzz_file(&segment), bodies.len());
     assert_eq!([9, 8].map(|byte| ChangeId::parse(&text, ClusterId([byte; 16]))), [Some(id()), None]);

@@ -393,6 +393,7 @@ impl Node {
         });
         let env =
             Env { now: member.monotonic_clock.now(), store: &member.replica.store, clock: &*member.clock };
+        let rollback_detector = history::RollbackDetector::new(&meta);
         let (core, initial_actions) = Core::start(self.core_config(), meta, contact, rand::random(), env);
         let protocol = ProtocolDriver {
             core,
@@ -405,6 +406,7 @@ impl Node {
             join_replies: BTreeMap::new(),
             io_runtime: tokio::runtime::Handle::current(),
             replica_spans: telemetry::traces::ReplicaSpans::default(),
+            rollback_detector,
             has_left: false,
         };
         self.run_protocol(protocol, initial_actions, inbox, events_rx, is_process_restart, stop_signals).await

@@ -4,6 +4,7 @@
 
 pub mod exchange;
 mod recorder;
+mod rollback;
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,6 +23,7 @@ use tokio::time::timeout;
 
 use self::exchange::Exchange;
 pub use self::recorder::{Recorder, to_client};
+pub use self::rollback::RollbackDetector;
 use super::disk::files::NodeFiles;
 use crate::exit::FatalError;
 use crate::settings::Settings;
@@ -45,9 +47,13 @@ pub fn wall_us() -> u64 {
 }
 
 /// The seal is the clock's reservation, because every run raises it, even one of a version without history.
+/// It includes the creation time of that file, which tells a copy from the original.
 fn read_seal(files: &NodeFiles) -> u64 {
-    let saved = small_file::load(&files.dir().file_path("clock")).ok().flatten();
-    saved.and_then(|saved| saved.bytes.try_into().ok()).map_or(0, u64::from_be_bytes)
+    let path = files.dir().file_path("clock");
+    let saved = small_file::load(&path).ok().flatten();
+    let created = path.metadata().and_then(|file| file.created()).unwrap_or(UNIX_EPOCH);
+    let reservation = saved.and_then(|saved| saved.bytes.try_into().ok()).map_or(0, u64::from_be_bytes);
+    reservation ^ created.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as u64
 }
 
 impl ChangeHistory {

@@ -31,6 +31,7 @@ use super::join_screen::JoinScreen;
 use super::repair_pool::{RepairPool, log_dot_collisions};
 use crate::driver::disk::files::NodeFiles;
 use crate::driver::disk::watchdog::{DiskOperation, OperationTracker};
+use crate::driver::history::RollbackDetector;
 use crate::driver::state::{ActiveMember, NodeState};
 use crate::driver::telemetry::connectivity::ConnectivityLogger;
 use crate::driver::telemetry::latency::LATENCY_WINDOW;
@@ -57,6 +58,7 @@ pub struct ProtocolDriver {
     /// The open tracing spans for quorum requests from peers. Each span is part of the trace of a client
     /// request that the peer coordinates.
     pub replica_spans: ReplicaSpans,
+    pub rollback_detector: RollbackDetector,
     /// True once this node has left its cluster.
     pub has_left: bool,
 }
@@ -174,6 +176,7 @@ impl ProtocolDriver {
                 clock: &*self.member.clock,
             };
             let actions = self.core.handle(event, env);
+            self.rollback_detector.poll(self.core.meta(), &self.node_state.changes);
             self.execute(actions, background)
         })
     }

@@ -174,7 +174,9 @@ fn read_page(
 fn describe_gap(gap: Gap) -> (HistoryGap, String) {
     let (cause, reason) = match gap.cause {
         GapCause::NotRetained => ("not-retained", "it has no older records"),
-        GapCause::Interrupted => ("interrupted", "it crashed, or ran without recording"),
+        GapCause::Interrupted => {
+            ("interrupted", "it crashed, was restored from a copy, or ran without recording")
+        }
         GapCause::Dropped => ("dropped", "its disk was full, failing or too slow"),
         GapCause::Damaged => ("damaged", "a file is damaged"),
         GapCause::Purged => ("purged", "they were purged"),
