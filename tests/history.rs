@@ -242,7 +242,7 @@ fn history_and_undo_cross_a_thin_link_in_several_requests() {
 
 #[test]
 fn requests_of_one_range_delete_share_an_id_across_members() {
-    let cluster = Cluster::start(2, FAST_REPAIR);
+    let mut cluster = Cluster::start(2, FAST_REPAIR);
     fill(cluster.api(0), "app/", 5);
     cluster.wait_equal_roots();
     let first = send(cluster.api(0), Method::DELETE, "/v1/kv?prefix=app/&limit=2", "");
@@ -250,6 +250,11 @@ fn requests_of_one_range_delete_share_an_id_across_members() {
     send(cluster.api(1), Method::DELETE, &format!("/v1/kv?prefix=app/&start=app/0002&undo={id}"), "");
     assert_eq!(cli(cluster.api(0), "history --range-deletes", 0)["changes"][0]["keys"], 5);
     assert_eq!(undo(cluster.api(1), id, 0), [5, 0, 0]);
+    cluster.nodes[0].stop();
+    fs::remove_dir_all(cluster.nodes[0].data_dir.join("history")).unwrap();
+    cluster.start_all();
+    let result = cli(cluster.api(0), &format!("undo {id} --yes"), 3);
+    assert_eq!(result["problems"], json!(["n1 no longer has its part of the change."]));
 }
 
 #[test]

@@ -48,15 +48,18 @@ struct Chain {
     time_us: u64,
     seal: Option<u64>,
     is_damaged: bool,
+    /// Whether older segments than the first one have been removed.
+    is_trimmed: bool,
 }
 
 impl Chain {
     /// Returns the gap before `record`, if there is one.
     fn advance(&mut self, &Record { time_us, body }: &Record<'_>) -> Option<Gap> {
         let seal = if let Body::Stop { seal } = body { Some(seal) } else { None };
-        let last = std::mem::replace(self, Self { time_us, seal, is_damaged: false });
+        let last = std::mem::replace(self, Self { time_us, seal, ..Self::default() });
         let cause = match body {
             _ if last.is_damaged => GapCause::Damaged,
+            _ if last.is_trimmed => GapCause::NotRetained,
             Body::Checkpoint { link: Link::Previous | Link::Seal(_), .. } if last.time_us == 0 => {
                 GapCause::NotRetained
             }
@@ -74,7 +77,9 @@ impl Chain {
 impl Log {
     /// Visits everything that was appended before this call, in that order.
     pub(crate) fn scan(&self, mut visit: impl FnMut(Item<'_>)) -> io::Result<()> {
-        let (snapshot, mut chain) = (self.snapshot()?, Chain::default());
+        let snapshot = self.snapshot()?;
+        let is_trimmed = snapshot.segments.first().is_some_and(|segment| segment.number > 0);
+        let mut chain = Chain { is_trimmed, ..Chain::default() };
         let mut handle = |segment, item: Option<(u64, Record<'_>)>| match item {
             Some((offset, record)) => {
                 chain.advance(&record).into_iter().for_each(|gap| visit(Item::Gap(gap)));

@@ -155,6 +155,17 @@ fn restart_is_a_gap_unless_the_seal_and_the_prefixes_match() {
 }
 
 #[test]
+fn displaced_records_of_an_earlier_run_are_a_gap() {
+    let (dir, value) = (tempdir().unwrap(), vec![0; 40 << 10]);
+    for (time_us, gaps) in [(10, vec![]), (11, vec![GapCause::NotRetained])] {
+        let log = start(config(dir.path()));
+        log.append(&write(time_us, "a/key", &value));
+        assert_eq!(list(&log), (vec![time_us], gaps));
+        log.close();
+    }
+}
+
+#[test]
 fn idle_log_creates_nothing_and_removes_expired_files() {
     let dir = tempdir().unwrap();
     let log = start(LogConfig { retention: Duration::from_millis(100), ..config(dir.path()) });

@@ -150,6 +150,10 @@ impl ChangeHistory {
     /// Records a clean stop. No write may be in flight.
     pub async fn close(self: Arc<Self>) {
         let close = move || {
+            // Only a further record reveals that the last ones were lost.
+            if self.deletes.stats().lost > 0 {
+                self.deletes.append(&Record { time_us: self.next_time_us(), body: Body::Stop { seal: 0 } });
+            }
             self.deletes.close();
             if !self.prefixes.is_empty() {
                 let body = Body::Stop { seal: read_seal(&self.files) };

@@ -116,6 +116,8 @@ pub(super) async fn list_locally(
 ) -> TaskResult<MemberPage> {
     let cluster = service.node_state.member().ok_or("it is starting")?.replica.cluster;
     let name = service.node_state.name.clone();
+    // If this member's clock is behind, its recent changes precede the time that the asking member has computed.
+    let since_us = since_us.min(query.since.map(time_before));
     Ok(service
         .node_state
         .changes

@@ -113,12 +113,16 @@ pub(super) async fn undo(
         Some(Task::Undo { request: request.clone(), author: author.clone(), start })
     };
     let (mut total, mut is_found, mut unfinished) = (Undone::default(), false, Vec::new());
+    let mut emptied = Vec::new();
     for Answer { id: node, name, result } in
         service.ask_members::<MemberUndone>(&member, TASK_TIMEOUT, task_for).await?
     {
         match result {
             Ok(mut answer) => {
                 is_found |= answer.is_found;
+                if !answer.is_found && (name == id.member || cursor.is_some()) {
+                    emptied.push(format!("{name} no longer has its part of the change."));
+                }
                 unfinished.extend(
                     answer.next.map(|next| format!("{}-{}-{}", node.0, next.after_us, next.keys_left)),
                 );
@@ -141,6 +145,7 @@ pub(super) async fn undo(
         );
         return Err(failure(HistoryFailure::ExpiredId, detail));
     }
+    total.problems.extend(emptied);
     if cursor.is_none() && removed_since(&member, id.time_us).contains(&id.member) {
         total
             .problems
