@@ -241,6 +241,23 @@ fn history_and_undo_cross_a_thin_link_in_several_requests() {
 }
 
 #[test]
+fn either_of_two_concurrent_range_deletes_can_be_undone() {
+    let cluster = Cluster::start(2, &["--rumors=off", "--anti-entropy=off"]);
+    let (first, second) = (cluster.api(0), cluster.api(1));
+    for key in ["a/same", "a/rewritten-before", "a/rewritten-after"] {
+        first.put(&format!("{key}?w=all"), "old");
+    }
+    second.put("a/rewritten-before", "new");
+    let ids = [first, second].map(|api| delete(api, "a/"));
+    second.put("a/rewritten-after", "new");
+    second.delete("a/rewritten-after");
+    assert_eq!(undo(first, &ids[0], 3), [1, 0, 2]);
+    assert_eq!(second.list_keys("a/"), ["a/same"]);
+    assert_eq!(undo(first, &ids[1], 3), [1, 1, 1]);
+    assert_eq!(first.get_text("a/rewritten-before"), Some("new".into()));
+}
+
+#[test]
 fn requests_of_one_range_delete_share_an_id_across_members() {
     let mut cluster = Cluster::start(2, FAST_REPAIR);
     fill(cluster.api(0), "app/", 5);

@@ -1,10 +1,12 @@
 //! Finds changes by key or by ID. A search keeps only the positions of a bounded number of records.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 
-use model::{Entry, Expiry, Key, compact, prefix_from_percent};
+use model::{Dot, Entry, Expiry, Key, compact, prefix_from_percent};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::record::{Body, Page, Stage};
 use crate::scan::Item;
@@ -103,7 +105,56 @@ pub struct Transition {
     pub after: Entry,
 }
 
+/// The part of a range delete that affects one key. Members exchange it as JSON.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct KeyDelete {
+    /// The latest dots of the deleted entry.
+    seen: Vec<Dot>,
+    last_dot: Dot,
+}
+
+impl Transition {
+    /// Returns a hash of the key.
+    pub fn fingerprint(&self) -> u64 {
+        xxh3_64(self.key.as_bytes())
+    }
+
+    /// Counts another delete as a part of this change, and returns true, unless it has removed a write that is unknown here.
+    pub fn include(&mut self, other: &KeyDelete) -> bool {
+        let is_covered = other.seen.iter().all(|dot| self.before.context().covers(*dot));
+        if is_covered {
+            self.after.record_write(other.last_dot, Expiry::NEVER);
+        }
+        is_covered
+    }
+}
+
 impl Log {
+    /// Finds the last range delete of each key with one of these fingerprints.
+    pub fn find_deletes(&self, fingerprints: &BTreeSet<u64>) -> io::Result<BTreeMap<u64, KeyDelete>> {
+        // Each delete has the time of its page.
+        let mut found = BTreeMap::<u64, (u64, KeyDelete)>::new();
+        self.scan(|item| {
+            let Item::Record(Position { time_us, .. }, Body::Page(page)) = item else { return };
+            let page_us = match page.stage {
+                Stage::Deleted { saved_us: Some(saved_us), .. } => saved_us,
+                _ => time_us,
+            };
+            let entries = page.entries().map(|(key, entry)| (xxh3_64(key), entry));
+            for (hash, entry) in entries.filter(|(hash, _)| fingerprints.contains(hash)) {
+                match compact::decode(entry).map(|entry| entry.context().latest_dots().collect()) {
+                    Ok(seen) => found.insert(hash, (page_us, KeyDelete { seen, last_dot: page.last_dot })),
+                    // The page has not deleted the key.
+                    Err(_) => found.remove(&hash),
+                };
+            }
+            for (_, delete) in found.values_mut().filter(|(time_us, _)| *time_us == page_us) {
+                delete.last_dot = page.last_dot;
+            }
+        })?;
+        Ok(found.into_iter().map(|(hash, (_, delete))| (hash, delete)).collect())
+    }
+
     /// Finds the writes to the selected keys, and the range deletes whose prefixes overlap them.
     pub fn find_changes(&self, filter: &Filter) -> io::Result<Matches> {
         let (mut found, mut was_covered) = (Matches::default(), true);
@@ -227,6 +278,9 @@ impl Log {
             let after = Entry::from_parts(context, Vec::new(), Expiry::NEVER).map_err(io::Error::other)?;
             Ok(Transition { key: to_key(key)?, before, after })
         };
-        entries.into_iter().map(to_transition).collect()
+        let mut transitions = entries.into_iter().map(to_transition).collect::<io::Result<Vec<_>>>()?;
+        // Another delete has reached these keys first.
+        transitions.retain(|transition| transition.before.is_live());
+        Ok(transitions)
     }
 }

@@ -19,7 +19,7 @@ use crate::driver::upstream::fleet::send_best_effort;
 const QUESTION: u8 = 0;
 const ANSWER: u8 = 1;
 const QUEUED_QUESTIONS_MAX: usize = 128;
-const QUESTION_BYTES_MAX: usize = 16 << 10;
+const QUESTION_BYTES_MAX: usize = 32 << 10;
 /// How often a waiting question checks whether its member can still answer.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 

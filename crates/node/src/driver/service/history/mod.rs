@@ -4,12 +4,13 @@
 mod list;
 mod undo;
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::time::Duration;
 
 use api::KeyRange;
 use api::history::{HistoryQuery, HistoryView, Purged, UndoOffer, UndoRequest, Undone};
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::{FutureExt, StreamExt, stream};
 use model::{NodeId, prefix_to_percent};
 use serde::de::DeserializeOwned;
@@ -37,6 +38,7 @@ enum Task {
     List { query: HistoryQuery, since_us: Option<u64> },
     Undo { request: UndoRequest, author: Author, start: undo::Progress },
     Purge { prefix: Vec<u8> },
+    FindDeletes { fingerprints: BTreeSet<u64> },
 }
 
 struct Answer<T> {
@@ -82,9 +84,12 @@ impl NodeService {
         tokio::spawn(self.draining.clone().run_until_cancelled_owned(responder));
     }
 
-    async fn answer(&self, task: &[u8]) -> Vec<u8> {
-        serde_json::to_vec(&self.run_task(task).boxed().await.map_err(|error| error.to_string()))
-            .unwrap_or_default()
+    /// The future is boxed because a task can ask the members in turn.
+    fn answer<'a>(&'a self, task: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
+        let encode = |result: TaskResult<Value>| {
+            serde_json::to_vec(&result.map_err(|error| error.to_string())).unwrap_or_default()
+        };
+        self.run_task(task).map(encode).boxed()
     }
 
     async fn run_task(&self, task: &[u8]) -> TaskResult<Value> {
@@ -94,6 +99,13 @@ impl NodeService {
                 to_value(undo::undo_locally(self, &request, author, start).await?)?
             }
             Task::Purge { prefix } => self.node_state.changes.purge(prefix).await?.into(),
+            Task::FindDeletes { fingerprints } => {
+                let search = self
+                    .node_state
+                    .changes
+                    .with_files(move |history| history.deletes.find_deletes(&fingerprints));
+                to_value(search.await?)?
+            }
         })
     }
 
@@ -187,9 +199,11 @@ mod tests {
             r#"{"list":{"query":{"prefix":[97],"is_key":true,"range_deletes":false,"since":null,"start":9,"limit":1},"since_us":5}}"#,
             r#"{"undo":{"request":{"id":"i","dry_run":true,"force":false},"author":{"name":"ci","address":"10.0.0.7:1"},"start":{"after_us":5,"keys_left":2}}}"#,
             r#"{"purge":{"prefix":[97]}}"#,
+            r#"{"find_deletes":{"fingerprints":[7]}}"#,
         ] {
             assert_round_trip::<Task>(task);
         }
+        assert_round_trip::<history::search::KeyDelete>(r#"{"seen":[],"last_dot":{"hlc":5,"writer":7}}"#);
         assert_round_trip::<list::MemberPage>(
             r#"{"changes":[],"next":5,"member":{"name":"","state":"recording","prefixes":[],"gaps":[]},"problems":[]}"#,
         );

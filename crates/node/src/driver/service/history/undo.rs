@@ -1,6 +1,6 @@
 //! Undoes a change. The member that has its records makes the new writes, so old values need no protocol of their own.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::num::NonZeroU16;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use gossip::requests::WriteRejection;
 use gossip::requests::operations::OperationError;
 use gossip::requests::undo::{UndoStatus, classify, restore};
 use history::record::{Body, Cause, Record};
-use history::search::{Parts, Transition};
+use history::search::{KeyDelete, Parts, Transition};
 use history::{ChangeId, Log};
 use model::{HowMany, NodeId, Preconditions};
 use serde::{Deserialize, Serialize};
@@ -279,12 +279,19 @@ async fn undo_step(
     is_repeated: bool,
 ) -> Result<Undone, ServiceError> {
     let member = service.member_for_read()?;
-    let reads =
-        stream::iter(transitions).map(|transition| read_status(&member, transition, options.w).boxed());
-    let statuses: Vec<_> = reads.buffered(CONCURRENT_READS_MAX).try_collect().await?;
+    let read_all = |transitions: Vec<Transition>| {
+        let reads =
+            stream::iter(transitions).map(|transition| read_status(&member, transition, options.w).boxed());
+        reads.buffered(CONCURRENT_READS_MAX).try_collect::<Vec<_>>()
+    };
+    let mut keys = read_all(transitions).await?;
+    if !is_repeated && include_concurrent_deletes(service, &member, &mut keys).await? {
+        let transitions = keys.into_iter().map(|key| key.transition).collect();
+        keys = read_all(transitions).await?;
+    }
     let (mut write, mut total) =
         (service.admit_change(options, Cause::Undo)?.for_many_keys(), Undone::default());
-    for (transition, status) in statuses {
+    for KeyStatus { transition, status, .. } in keys {
         let (key, mut undone) = (transition.key.to_percent(), Undone::default());
         let outcome = match status {
             UndoStatus::Restorable if is_repeated => Ok(UndoStatus::Superseded),
@@ -311,7 +318,7 @@ async fn read_status(
     member: &ActiveMember,
     transition: Transition,
     members: HowMany,
-) -> Result<(Transition, UndoStatus), ServiceError> {
+) -> Result<KeyStatus, ServiceError> {
     let (Transition { key, before, after }, quorum) =
         (&transition, member.resolve_quorum(members, Some(QUORUM_TIMEOUT), None)?);
     let stored = if !quorum.is_local_only()
@@ -321,8 +328,48 @@ async fn read_status(
     } else {
         member.replica.read_entry(key).await?
     };
-    let status = classify(&stored.unwrap_or_default(), before, after, member.replica.visibility());
-    Ok((transition, status))
+    let (stored, visibility) = (stored.unwrap_or_default(), member.replica.visibility());
+    let status = classify(&stored, before, after, visibility);
+    let was_deleted_again =
+        status == UndoStatus::Superseded && visibility.count(&stored) + visibility.count(after) == 0;
+    Ok(KeyStatus { fingerprint: was_deleted_again.then(|| transition.fingerprint()), transition, status })
+}
+
+struct KeyStatus {
+    transition: Transition,
+    status: UndoStatus,
+    /// This is set if the change has deleted the key, and so has another one.
+    fingerprint: Option<u64>,
+}
+
+/// A range delete of the same writes at another member is no later change. But its tombstone looks like that of a
+/// rewritten key, so only that member's records can tell. Returns whether there was such a delete.
+async fn include_concurrent_deletes(
+    service: &NodeService,
+    member: &ActiveMember,
+    keys: &mut [KeyStatus],
+) -> Result<bool, ServiceError> {
+    let fingerprints: BTreeSet<u64> = keys.iter().filter_map(|key| key.fingerprint).collect();
+    if fingerprints.is_empty() {
+        return Ok(false);
+    }
+    let (local, down) = (service.node_state.node, down_members(member));
+    let task_for = |node| (node != local).then(|| Task::FindDeletes { fingerprints: fingerprints.clone() });
+    let mut is_found = false;
+    for Answer { name, result, .. } in
+        service.ask_members::<BTreeMap<u64, KeyDelete>>(member, QUORUM_TIMEOUT, task_for).await?
+    {
+        let deletes = match result {
+            Ok(deletes) => deletes,
+            Err(error) if matches!(error, AskError::Outdated) || down.contains(&name) => continue,
+            Err(error) => return Err(failure(HistoryFailure::MemberUnavailable, format!("{name} {error}"))),
+        };
+        for key in &mut *keys {
+            let delete = key.fingerprint.and_then(|hash| deletes.get(&hash));
+            is_found |= delete.is_some_and(|delete| key.transition.include(delete));
+        }
+    }
+    Ok(is_found)
 }
 
 /// Classifies the key again under the store's write lock, and restores it if it may. The inner error affects only this key.
