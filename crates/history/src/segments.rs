@@ -98,8 +98,12 @@ impl Segments {
         self.trim(other_bytes_max.unwrap_or(bytes_max))?;
         other_bytes_max.ok_or_else(|| io::Error::other("the disk or the size limit leaves no room"))?;
         let (now, retention) = (Instant::now(), self.config.retention);
-        let has_room =
-            self.list.back().is_some_and(|segment| segment.bytes < LogConfig::segment_bytes(bytes_max));
+        // Somebody may have removed or truncated the open file.
+        let has_room = self.list.back().is_some_and(|segment| {
+            segment.bytes < LogConfig::segment_bytes(bytes_max)
+                && fs::metadata(self.config.segment_path(segment.number))
+                    .is_ok_and(|file| file.len() == segment.bytes)
+        });
         let (mut file, created_at) = match self.open.take() {
             Some(open) if has_room && now - open.1 < retention / SEGMENTS_PER_RETENTION => open,
             _ => (self.create()?, now),
@@ -120,10 +124,11 @@ impl Segments {
     fn create(&mut self) -> io::Result<File> {
         let (number, path) = (self.next_number, self.config.segment_path(self.next_number));
         self.next_number = number.saturating_add(1);
+        let is_first = self.list.is_empty() || !self.config.dir.exists();
         fs::create_dir_all(&self.config.dir)?;
         let mut file = File::options().append(true).create_new(true).open(&path)?;
         // The first segment may also have created two directories.
-        let mut dirs = self.config.dir.ancestors().take(if self.list.is_empty() { 3 } else { 1 });
+        let mut dirs = self.config.dir.ancestors().take(if is_first { 3 } else { 1 });
         file.write_all(&MAGIC)
             .and_then(|()| dirs.try_for_each(|dir| File::open(dir)?.sync_all()))
             .inspect_err(|_| drop(fs::remove_file(&path)))?;

@@ -166,6 +166,21 @@ fn displaced_records_of_an_earlier_run_are_a_gap() {
 }
 
 #[test]
+fn records_go_to_a_new_file_if_the_open_one_is_removed_or_truncated() {
+    let faults: [fn(&Path) -> std::io::Result<()>; 2] =
+        [|dir| fs::remove_dir_all(dir), |dir| fs::write(dir.join("0000000000"), "")];
+    for fault in faults {
+        let dir = tempdir().unwrap();
+        let log = start(config(dir.path()));
+        assert!(log.append_durably(&write(10, "a/key", b"value")));
+        fault(&log.config.dir).unwrap();
+        assert!(log.append_durably(&write(11, "a/key", b"value")));
+        let (times, gaps) = list(&log);
+        assert_eq!((times, gaps.len()), (vec![11], 1));
+    }
+}
+
+#[test]
 fn idle_log_creates_nothing_and_removes_expired_files() {
     let dir = tempdir().unwrap();
     let log = start(LogConfig { retention: Duration::from_millis(100), ..config(dir.path()) });
