@@ -78,7 +78,8 @@ impl Log {
     /// Visits everything that was appended before this call, in that order.
     pub(crate) fn scan(&self, mut visit: impl FnMut(Item<'_>)) -> io::Result<()> {
         let snapshot = self.snapshot()?;
-        let is_trimmed = snapshot.segments.first().is_some_and(|segment| segment.number > 0);
+        let is_trimmed =
+            snapshot.segments.first().is_some_and(|segment| segment.number > 0 || segment.bytes == 0);
         let mut chain = Chain { is_trimmed, ..Chain::default() };
         let mut handle = |segment, item: Option<(u64, Record<'_>)>| match item {
             Some((offset, record)) => {
@@ -90,7 +91,7 @@ impl Log {
             }
             None => chain.is_damaged = true,
         };
-        for segment in snapshot.segments {
+        for segment in snapshot.segments.into_iter().skip_while(|segment| segment.bytes == 0) {
             match File::open(self.config.segment_path(segment.number)) {
                 Ok(file) => {
                     let input = BufReader::with_capacity(READ_BUFFER_BYTES, file.take(segment.bytes));

@@ -88,15 +88,46 @@ impl Segments {
             }
             bytes -= oldest.bytes;
             self.list.pop_front();
+            if oldest.expires_at > now {
+                self.mark_loss();
+            }
         }
         Ok(())
+    }
+
+    /// Gives a log that has lost all of its records an empty segment, which tells later runs of the loss and needs no space.
+    fn mark_loss(&mut self) {
+        if !self.list.is_empty() || self.config.bytes_max == 0 {
+            return;
+        }
+        let (number, expires_at) = (self.next_number, Instant::now() + self.config.retention);
+        if fs::create_dir_all(&self.config.dir)
+            .and_then(|()| File::create(self.config.segment_path(number)))
+            .is_ok()
+        {
+            tracing::warn!(
+                log = self.config.name,
+                "the history has lost all of its records for lack of space"
+            );
+            self.next_number = number.saturating_add(1);
+            self.list.push_back(Segment {
+                number,
+                bytes: 0,
+                newest_us: 0,
+                expires_at,
+                is_from_earlier_run: false,
+            });
+        }
     }
 
     /// Durably appends frames, after making room for them.
     pub fn append(&mut self, frames: &[u8], newest_us: u64, bytes_max: u64) -> io::Result<()> {
         let other_bytes_max = bytes_max.checked_sub((frames.len() + MAGIC.len()) as u64);
         self.trim(other_bytes_max.unwrap_or(bytes_max))?;
-        other_bytes_max.ok_or_else(|| io::Error::other("the disk or the size limit leaves no room"))?;
+        if other_bytes_max.is_none() {
+            self.mark_loss();
+            return Err(io::Error::other("the disk or the size limit leaves no room"));
+        }
         let (now, retention) = (Instant::now(), self.config.retention);
         // Somebody may have removed or truncated the open file.
         let has_room = self.list.back().is_some_and(|segment| {
@@ -141,7 +172,7 @@ impl Segments {
     /// such keys, so they are replaced by an empty frame, which still reads as damage.
     pub fn purge(&mut self, number: u64, prefix: &[u8]) -> io::Result<u64> {
         let (path, new_path) = (self.config.segment_path(number), self.config.dir.join(REWRITE_FILE));
-        let segment = self.list.iter_mut().find(|segment| segment.number == number);
+        let segment = self.list.iter_mut().find(|segment| segment.number == number && segment.bytes > 0);
         let Some((segment, file)) = segment.zip(if_found(File::open(&path))?) else { return Ok(0) };
         let (mut contents, mut count, mut is_damaged) = (MAGIC.to_vec(), 0, false);
         read_segment(BufReader::new(&file), |item| match item {

@@ -181,6 +181,15 @@ fn records_go_to_a_new_file_if_the_open_one_is_removed_or_truncated() {
 }
 
 #[test]
+fn log_that_a_full_disk_has_emptied_has_a_gap_after_a_restart() {
+    let dir = tempdir().unwrap();
+    let log = start(config(dir.path()));
+    assert!(log.append_durably(&write(10, "a/key", b"value")) && log.limit_to(0));
+    log.close();
+    assert_eq!(list(&start(config(dir.path()))), (vec![], vec![GapCause::NotRetained]));
+}
+
+#[test]
 fn idle_log_creates_nothing_and_removes_expired_files() {
     let dir = tempdir().unwrap();
     let log = start(LogConfig { retention: Duration::from_millis(100), ..config(dir.path()) });
