@@ -258,6 +258,19 @@ fn either_of_two_concurrent_range_deletes_can_be_undone() {
 }
 
 #[test]
+fn text_shows_a_late_difference_and_that_an_undo_deletes() {
+    let cluster = Cluster::start(1, RECORD);
+    let api = cluster.api(0);
+    api.put("flags/a", "€".repeat(200) + "off");
+    let preview =
+        run_cli(api, &["undo", &newest_id(api, "key=flags/a"), "--dry-run"]).expect_code(0).stdout_text();
+    assert!(preview.starts_with("delete   flags/a\n"), "{preview}");
+    api.put("flags/a", "€".repeat(200) + "on");
+    let text = run_cli(api, &["history", "flags/a"]).expect_code(0).stdout_text();
+    assert!(text.contains("€off\n  + ...€") && text.contains("€on\n") && !text.contains("\\x"), "{text}");
+}
+
+#[test]
 fn requests_of_one_range_delete_share_an_id_across_members() {
     let mut cluster = Cluster::start(2, FAST_REPAIR);
     fill(cluster.api(0), "app/", 5);

@@ -158,16 +158,40 @@ fn format_change(change: &RecordedChange) -> String {
             pluralize(change.keys, "key", "keys")
         );
     }
-    let old = change.old.iter().map(|value| format_value('-', value));
-    let values: String = old.chain(change.new.iter().map(|value| format_value('+', value))).collect();
-    format!("{}\n{values}", heading(key.clone()))
+    let start = change
+        .old
+        .first()
+        .zip(change.new.first())
+        .map_or(0, |(old, new)| excerpt_start(old.bytes(), new.bytes()));
+    let format_side = |sign, values: &[RecordedValue]| -> String {
+        values
+            .iter()
+            .map(|value| format_value(sign, value, if values.len() == 1 { start } else { 0 }))
+            .collect()
+    };
+    format!("{}\n{}{}", heading(key.clone()), format_side('-', &change.old), format_side('+', &change.new))
 }
 
-fn format_value(sign: char, value: &RecordedValue) -> String {
-    let shown = value.bytes().get(..SHOWN_BYTES_MAX).unwrap_or(value.bytes());
-    let rest = ((shown.len() as u64) < value.size).then(|| format!("... ({})", format_bytes(value.size)));
+/// Returns the offset from which two values are shown, so that their first difference is visible.
+fn excerpt_start(old: &[u8], new: &[u8]) -> usize {
+    let common = old.iter().zip(new).take_while(|(old, new)| old == new).count();
+    if old == new || old.len().max(new.len()) <= SHOWN_BYTES_MAX {
+        0
+    } else {
+        common.saturating_sub(SHOWN_BYTES_MAX / 2)
+    }
+}
+
+fn format_value(sign: char, value: &RecordedValue, start: usize) -> String {
+    let is_boundary =
+        |offset: &usize| value.content.text.as_ref().is_none_or(|text| text.is_char_boundary(*offset));
+    let [start, end] = [start, start + SHOWN_BYTES_MAX]
+        .map(|offset| (0..=offset.min(value.bytes().len())).rfind(is_boundary).unwrap_or(0));
+    let (lead, shown) =
+        (if start > 0 { "..." } else { "" }, value.bytes().get(start..end).unwrap_or_default());
+    let rest = ((end as u64) < value.size).then(|| format!("... ({})", format_bytes(value.size)));
     let expiry = value.expires.as_ref().map(|time| format!(" (expires {})", sanitize(time)));
-    format!("  {sign} {}{}{}\n", escape(shown), rest.unwrap_or_default(), expiry.unwrap_or_default())
+    format!("  {sign} {lead}{}{}{}\n", escape(shown), rest.unwrap_or_default(), expiry.unwrap_or_default())
 }
 
 async fn purge(arguments: PurgeArgs) -> Result<(), CliError> {

@@ -1,13 +1,15 @@
 //! `mangrove undo`: returns the keys of a recorded change to their earlier state.
 
 use clap::Args;
-use client::{UndoRequest, Undone};
+use client::{Client, HistoryQuery, RecordedChange, UndoRequest, Undone};
 use command::explain::{explain_read_error, explain_write_error};
 
 use super::endpoint::EndpointArgs;
 use super::error::CliError;
 use super::history::explain_with;
 use super::output::{self, pluralize, sanitize};
+
+const LOOKUP_PAGES_MAX: usize = 3;
 
 /// Undo a range delete or a recorded write
 ///
@@ -46,20 +48,51 @@ pub(crate) async fn run(arguments: UndoArgs) -> Result<(), CliError> {
     if arguments.dry_run || !arguments.yes {
         let preview = client.undo(&request(true)).await.map_err(explain_with(explain_read_error))?;
         if arguments.dry_run || preview.restored == 0 {
-            return report(&preview, &arguments);
+            return report(&client, &preview, &arguments).await;
         }
-        output::print_stderr((list_keys(&preview) + &sanitize(&preview.problems.join(" "))).trim_end());
+        output::print_stderr(
+            (list_keys(&client, &preview, &arguments.id).await + &sanitize(&preview.problems.join(" ")))
+                .trim_end(),
+        );
         let prompt =
             format!("This restores the earlier state of {}", pluralize(preview.restored, "key", "keys"));
         output::confirm(false, /* require_yes_without_terminal */ true, &prompt)?;
     }
-    report(&client.undo(&request(false)).await.map_err(explain_with(explain_write_error))?, &arguments)
+    report(
+        &client,
+        &client.undo(&request(false)).await.map_err(explain_with(explain_write_error))?,
+        &arguments,
+    )
+    .await
 }
 
-fn list_keys(undone: &Undone) -> String {
+/// Returns whether the undo of a single write leaves its key without a value, or `None` for any other undo.
+async fn deletes_key(client: &Client, undone: &Undone, id: &str) -> Option<bool> {
+    let [key] = &undone.restored_keys[..] else { return None };
+    // A change that can be undone is among the newest of its key.
+    let mut query = HistoryQuery {
+        prefix: model::prefix_from_percent(key).ok()?,
+        is_key: true,
+        ..HistoryQuery::default()
+    };
+    for _ in 0..LOOKUP_PAGES_MAX {
+        let page = client.history(&query).await.ok()?;
+        if let Some(change) = page.changes.iter().find(|change| change.id == id) {
+            let is_past =
+                |time: &str| humantime::parse_rfc3339(time).is_ok_and(|time| time.elapsed().is_ok());
+            let has_no_value = change.old.iter().all(|value| value.expires.as_deref().is_some_and(is_past));
+            return (change.action != RecordedChange::RANGE_DELETE).then_some(has_no_value);
+        }
+        query.start = Some(page.next?);
+    }
+    None
+}
+
+async fn list_keys(client: &Client, undone: &Undone, id: &str) -> String {
+    let verb = if deletes_key(client, undone, id).await == Some(true) { "delete " } else { "restore" };
     let mut text = String::new();
     for (label, keys, count) in
-        [("restore", &undone.restored_keys, undone.restored), ("skip   ", &undone.newer_keys, undone.newer)]
+        [(verb, &undone.restored_keys, undone.restored), ("skip   ", &undone.newer_keys, undone.newer)]
     {
         text.extend(keys.iter().map(|key| format!("{label}  {}\n", sanitize(key))));
         if let more @ 1.. = count.saturating_sub(keys.len() as u64) {
@@ -69,14 +102,15 @@ fn list_keys(undone: &Undone) -> String {
     text
 }
 
-fn report(undone: &Undone, arguments: &UndoArgs) -> Result<(), CliError> {
+async fn report(client: &Client, undone: &Undone, arguments: &UndoArgs) -> Result<(), CliError> {
     if arguments.json {
         output::print_json(undone)?;
     } else {
         let verb = if arguments.dry_run { "would be restored" } else { "restored" };
         let unchanged = (undone.unchanged > 0).then(|| format!("; {} needed no change", undone.unchanged));
         let keys = pluralize(undone.restored, "key", "keys");
-        output::print(format!("{}{keys} {verb}{}\n", list_keys(undone), unchanged.unwrap_or_default()))?;
+        let list = list_keys(client, undone, &arguments.id).await;
+        output::print(format!("{list}{keys} {verb}{}\n", unchanged.unwrap_or_default()))?;
     }
     let newer = (undone.newer > 0).then(|| {
         format!("the undo skips {} changed later.", pluralize(undone.newer, "key that was", "keys that were"))
