@@ -236,7 +236,7 @@ fn explain_interruption(
         may_be_saved.then(|| "; to undo it, find its ID with: mangrove history --range-deletes".to_owned());
     match explain_write_error(error) {
         CliError::Failed(reason) => CliError::Failed(format!(
-            "{} of {total} keys were deleted before an error: {}. Run the command again to continue{}",
+            "at least {} of {total} keys were deleted before an error: {}. Run the command again to continue{}",
             report.keys,
             reason.trim_end_matches('.'),
             report.undo_hint().or(general_hint).unwrap_or_default()

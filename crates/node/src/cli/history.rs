@@ -20,8 +20,8 @@ const SHOWN_BYTES_MAX: usize = 200;
 
 /// Show who changed a key, when, and its old and new values
 ///
-/// The members record the keys that their --history-prefix selects, and all range deletes. This needs an admin token.
-/// The exit code is 3 if changes may be missing from the list.
+/// The members record the keys that their --history-prefix selects, and all range deletes. If the cluster requires
+/// tokens, this needs an admin token. The exit code is 3 if changes may be missing from the list.
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -125,6 +125,9 @@ pub(crate) async fn run(arguments: HistoryArgs) -> Result<(), CliError> {
     }
     match arguments.json {
         true => output::print_json(&view)?,
+        false if view.changes.is_empty() && view.complete && query.is_key => output::print_stderr(
+            "no changes of this key are recorded; for the keys that start with it, use --prefix",
+        ),
         false if view.changes.is_empty() && view.complete => output::print_stderr("no changes are recorded"),
         false => output::print(view.changes.iter().map(format_change).collect::<String>())?,
     }
@@ -132,7 +135,9 @@ pub(crate) async fn run(arguments: HistoryArgs) -> Result<(), CliError> {
 }
 
 fn check_complete(mut view: HistoryView) -> Result<(), CliError> {
-    view.problems.extend(view.next.map(|_| "There are older changes; raise --limit to see them.".to_owned()));
+    view.problems.extend(view.next.map(|_| {
+        "There are older changes; raise --limit to see them, or select --range-deletes.".to_owned()
+    }));
     let problems = sanitize(&view.problems.join(" "));
     if view.complete {
         Ok(())
@@ -147,13 +152,13 @@ fn check_complete(mut view: HistoryView) -> Result<(), CliError> {
 
 fn format_change(change: &RecordedChange) -> String {
     let RecordedChange { id, time, action, key, .. } = change;
-    let (by, from) =
-        (change.by.as_deref().unwrap_or("anybody"), change.from.as_deref().unwrap_or("an unknown address"));
-    let heading = |subject| sanitize(&format!("{time}  {id}  {action} {subject}  by {by} from {from}"));
+    let by = change.by.as_ref().map(|name| format!("by {name} ")).unwrap_or_default();
+    let from = change.from.as_deref().unwrap_or("an unknown address");
+    let heading = |subject| sanitize(&format!("{time}  {id}  {action} {subject}  {by}from {from}"));
     if action == RecordedChange::RANGE_DELETE {
         let saved = change.keys.saturating_sub(change.unsaved);
         return format!(
-            "{}\n  {}, {saved} saved\n",
+            "{}\n  {} in the whole range, {saved} saved\n",
             heading(format!("{key}*")),
             pluralize(change.keys, "key", "keys")
         );

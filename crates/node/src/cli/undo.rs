@@ -13,8 +13,9 @@ const LOOKUP_PAGES_MAX: usize = 3;
 
 /// Undo a range delete or a recorded write
 ///
-/// A key that was written or deleted later stays as it is, and repeating an undo changes nothing. This needs an admin
-/// token. The exit code is 3 if some keys were not restored.
+/// A key that was written later stays as it is, and repeating an undo changes nothing. A later delete is noticed only
+/// while its tombstone exists, for about ten minutes. If the cluster requires tokens, this needs an admin token. The exit
+/// code is 3 if some keys were skipped, or may be missing.
 #[derive(Debug, Args)]
 pub(crate) struct UndoArgs {
     /// The ID that mangrove delete or mangrove history has printed
@@ -29,7 +30,8 @@ pub(crate) struct UndoArgs {
     #[arg(long)]
     yes: bool,
 
-    /// Proceed although members are down. A later write that only they have becomes an older sibling
+    /// Proceed although members are down. A later write that only they have becomes an older sibling, or is lost if it
+    /// has changed a restored field of a hash or a counter
     #[arg(long)]
     force: bool,
 

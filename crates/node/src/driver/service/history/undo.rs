@@ -98,6 +98,13 @@ pub(super) async fn undo(
     let cursor =
         request.start.as_deref().map(|text| parse_cursor(text).ok_or_else(bad_cursor)).transpose()?;
     let down = down_members(&member).join(", ");
+    if !request.force && down_members(&member).contains(&id.member) {
+        let detail = format!(
+            "{} has the records of this change, and is down. Start it, and repeat the undo.",
+            id.member
+        );
+        return Err(failure(HistoryFailure::MemberUnavailable, detail));
+    }
     if !down.is_empty() && !request.force {
         let detail = format!(
             "These members are down, and may have later writes or a part of the change: {down}. Start them, or force the undo (--force)."
@@ -140,7 +147,8 @@ pub(super) async fn undo(
     if !is_found {
         let detail = format!(
             "The change {} has expired: no member has its values. They are kept for --undo-retention after a range delete and for \
-             --history-retention after a write, unless they are purged, lost or displaced. Import an export instead.",
+             --history-retention after a write, unless they are purged, damaged, lost or displaced, as `mangrove history` shows. \
+             Import an export instead.",
             request.id
         );
         return Err(failure(HistoryFailure::ExpiredId, detail));
