@@ -157,7 +157,7 @@ fn follower_responds_and_reports_a_hung_read() {
 }
 
 /// Makes the other members reach a node through a TCP proxy. The proxy does not forward datagrams.
-pub fn put_behind_proxy(cluster: &mut Cluster, node: usize) -> Arc<LinkLimits> {
+fn put_behind_proxy(cluster: &mut Cluster, node: usize) -> Arc<LinkLimits> {
     let address = cluster.ports.next_address();
     cluster.nodes[node].flags.extend(["--advertise".to_owned(), address.to_string()]);
     start_proxy(address, cluster.nodes[node].gossip, /* limits_responses */ false)
