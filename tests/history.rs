@@ -99,7 +99,7 @@ fn range_delete_is_undone_at_another_member_and_later_changes_stay() {
     let [first, second, third] = [0, 1, 2].map(|index| cluster.api(index));
     fill(first, "app/", 1_100);
     cluster.wait_equal_roots();
-    assert!(!cluster.nodes[0].data_dir.join("history").exists());
+    assert_eq!(fs::read_dir(cluster.nodes[0].data_dir.join("history/deletes")).unwrap().count(), 0);
     let text = run_cli(first, &["delete", "--prefix", "app/", "--yes"]).expect_code(0).stdout_text();
     let id = text.strip_prefix("1100 keys deleted; to undo within 24h: mangrove undo ").unwrap().trim();
     wait_audit(&cluster.nodes[0], &["a range delete ended", "app/", "1100", "127.0.0.1:", id]);
@@ -460,6 +460,27 @@ fn restored_data_directory_has_a_gap() {
         let page = api.fetch("/v1/history?range_deletes=true")?.json();
         (page["members"][0]["gaps"][0]["cause"] == "interrupted").then_some(()).ok_or(page.to_string())
     });
+}
+
+#[test]
+fn removed_history_leaves_a_gap_among_the_range_deletes() {
+    let mut cluster = Cluster::start(1, &[]);
+    let api = cluster.api(0);
+    cluster.nodes[0].stop();
+    cluster.start_all();
+    fill(api, "app/", 1);
+    delete(api, "app/");
+    cli(api, "history --range-deletes", 0);
+    cluster.nodes[0].stop();
+    fs::remove_dir_all(cluster.nodes[0].data_dir.join("history")).unwrap();
+    for _ in 0..2 {
+        cluster.start_all();
+        let listing = cli(api, "history --range-deletes", 3);
+        assert_eq!(column(&listing["members"], "/gaps/0/cause"), ["not-retained"]);
+        fill(api, "app/", 1);
+        delete(api, "app/");
+        cluster.nodes[0].stop();
+    }
 }
 
 #[test]

@@ -44,7 +44,8 @@ fn check(case @ (fault, moment): (Fault, Moment), shim: &Path) {
     };
     let node = &mut cluster.nodes[0];
     start(node);
-    fs::create_dir(&dir)
+    fs::create_dir_all(dir.join("deletes"))
+        .and_then(|()| fs::remove_dir_all(node.data_dir.join("history")))
         .and_then(|()| std::os::unix::fs::symlink(&dir, node.data_dir.join("history")))
         .unwrap();
     api.put("old/1", value(0));

@@ -74,6 +74,12 @@ impl ChangeHistory {
             if settings.history_bytes_max > 0 { settings.history_prefix.clone() } else { Vec::new() };
         let encoded = prefixes.iter().map(|prefix| prefix_to_percent(prefix) + ",").collect();
         let link = if is_new_member { Link::Anything } else { Link::Seal(read_seal(files)) };
+        // A new member marks its log of deletes as complete by creating the directory. If that is missing later, it was
+        // removed, or the member has run a version without history.
+        let deletes_dir = files.dir().file_path("history").join("deletes");
+        if is_new_member {
+            let _ = std::fs::create_dir_all(&deletes_dir);
+        }
         Ok(Arc::new(Self {
             writes: start("writes", settings.history_bytes_max, settings.history_retention, encoded, link)?,
             // Saved keys are durable before they are deleted, so a crash leaves no gap in this log.
@@ -82,7 +88,7 @@ impl ChangeHistory {
                 settings.undo_bytes_max,
                 settings.undo_retention,
                 String::new(),
-                Link::Anything,
+                if deletes_dir.is_dir() { Link::Anything } else { link },
             )?,
             prefixes,
             exchange: Exchange::default(),
