@@ -147,7 +147,7 @@ pub struct UndoRequest {
     pub id: String,
     /// Whether to report the outcome without storing anything.
     pub dry_run: bool,
-    /// Whether to proceed although members are down. A later write that only they have becomes an older sibling.
+    /// Whether to proceed although members are down. A later write that only they have is concurrent with the undo.
     pub force: bool,
     /// The `next` of the previous response.
     #[serde(skip_serializing_if = "Option::is_none")]
