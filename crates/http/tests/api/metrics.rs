@@ -167,8 +167,10 @@ async fn counts_requests_by_call_and_status() {
 async fn counts_requests_abandoned_by_client() {
     let api = TestApi::new();
     api.fake.inject_failure(InjectedFailure::Hang);
-    let result = tokio::time::timeout(Duration::from_millis(20), api.get("/v1/kv/a")).await;
-    assert!(result.is_err());
+    // The wait begins after the request has started, however long that takes.
+    let mut request = Box::pin(api.get("/v1/kv/a"));
+    assert!(tokio::time::timeout(Duration::ZERO, &mut request).await.is_err());
+    assert!(tokio::time::timeout(Duration::from_millis(20), request).await.is_err());
     assert_has_series(
         &scrape(&api).await,
         &[
