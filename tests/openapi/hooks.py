@@ -30,6 +30,12 @@ def is_valid(case):
 
 
 @schemathesis.hook
+def filter_case(ctx, case):
+    # Schemathesis cannot validate a custom format, and takes the valid empty prefix for a violation of it.
+    return is_valid(case) or case.path != "/v1/history/purge" or case.body != {"prefix": ""}
+
+
+@schemathesis.hook
 def before_call(ctx, case, kwargs):
     if not is_valid(case):
         return
