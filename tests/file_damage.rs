@@ -19,7 +19,7 @@ const FLAGS: &[&str] = &["--anti-entropy", "off", "--repair-interval", "100ms", 
 const VICTIM: usize = 2;
 const BLOCK_BYTES: usize = 4096;
 /// The number of cases for each engine in an ordinary test run.
-const QUICK_CASES: usize = 10;
+const QUICK_CASES: usize = 16;
 
 /// The acknowledged state of every key. `None` means that the key was deleted.
 type ExpectedState = BTreeMap<String, Option<Vec<u8>>>;
@@ -158,8 +158,10 @@ fn run_campaign(engine: &str, seed: u64, rounds: Option<usize>) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut cases: Vec<_> = files.iter().flat_map(|file| Damage::ALL.map(|damage| (file, damage))).collect();
     cases.shuffle(&mut rng);
-    // The engine's log comes first, so that a quick run always includes it.
-    cases.sort_by_key(|(file, _)| !file.ends_with("db") && !file.ends_with("0.jnl"));
+    // The logs come first, so that a quick run always includes them.
+    cases.sort_by_key(|(file, _)| {
+        !["db", "0.jnl", "commit-log/0", "commit-log/1"].iter().any(|log| file.ends_with(log))
+    });
     cases = rounds.map_or_else(|| cases[..QUICK_CASES].to_vec(), |rounds| cases.repeat(rounds));
     let mut outcomes: BTreeMap<&str, u32> = BTreeMap::new();
     for (file, damage) in cases {

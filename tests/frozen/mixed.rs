@@ -394,3 +394,16 @@ fn history_names_an_earlier_member_and_survives_going_back() {
     }
     assert_eq!(undo(new, &id, 0), [1, 0, 0]);
 }
+
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn earlier_version_never_ignores_the_commit_log_of_a_killed_node() {
+    let mut cluster = Cluster::start(1, &[]);
+    let (old_binary, node) = (old_binary(), &mut cluster.nodes[0]);
+    ["first", "logged"].into_iter().for_each(|value| _ = node.api().put("key", value));
+    node.kill9();
+    let output = run(&mut command_with_binary(&old_binary, node), WAIT_TIMEOUT).expect_code(2);
+    assert!(output.stderr.contains("has version 10"), "{}", output.stderr);
+    node.start_and_wait();
+    assert_eq!(node.api().get_text("key").as_deref(), Some("logged"));
+}

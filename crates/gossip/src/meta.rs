@@ -17,7 +17,7 @@ use crate::rules::{Rule, Rules};
 use crate::stability::{BehindReason, StabilityState};
 
 /// The format version. It also stands for the format of the store, because it is the only version that older
-/// binaries check before they open the store.
+/// binaries check before they open the store. The number 10 is taken: it marks a store that is open.
 const VERSION: u8 = 9;
 /// The version of a node without [`Meta::has_current_expiry_rules`], which can still go back to an older binary. It has
 /// the same fields.

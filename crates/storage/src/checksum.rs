@@ -7,8 +7,7 @@
 //! A crash may truncate a batch after any write. Each batch therefore starts with a *checkpoint* that lists
 //! every sum that a crash could leave: the sum before the batch, and the sum after each of its records. The
 //! next open adds up the digests. If the total is not in the checkpoint, the engine has lost writes in a way
-//! that a crash cannot explain. Batches that are written together share one checkpoint (see
-//! [`join_batches`]).
+//! that a crash cannot explain. This row is unrelated to the checkpoints of the commit log.
 //!
 //! A clean stop (an orderly shutdown) deletes the checkpoint, because the clean stop marker then describes
 //! the records.
@@ -55,41 +54,6 @@ impl Checksum {
     }
 }
 
-/// Concatenates batches and merges their checkpoints, because a checkpoint costs as much to write as a
-/// record.
-pub(crate) fn join_batches(batches: impl ExactSizeIterator<Item = Batch>) -> Batch {
-    let mut writes = Vec::with_capacity(2 * batches.len());
-    // Consecutive checkpoints form a group, and are merged into the group's first checkpoint. A clean stop
-    // deletes the checkpoint key, which ends the group. For each group, `checkpoints` holds the first
-    // checkpoint's index in `writes`, and the merged contents.
-    let (mut checkpoints, mut can_merge): (Vec<(usize, Vec<u8>)>, _) = (Vec::new(), false);
-    for write in batches.flat_map(Batch::into_writes) {
-        if let (Space::Metadata, CHECKSUM_KEY, checkpoint) = write.as_parts() {
-            if let (Some(next_checkpoint), true, Some((_, merged_checkpoint))) =
-                (checkpoint, can_merge, checkpoints.last_mut())
-            {
-                // Skip the batch counter. Also skip the first sum if it repeats the last sum of the previous
-                // checkpoint.
-                let sums = next_checkpoint.get(COUNTER_BYTES..).unwrap_or_default();
-                let last_sum =
-                    merged_checkpoint.last_chunk::<SUM_BYTES>().map_or(&[][..], |last_sum| last_sum);
-                let sums = sums.strip_prefix(last_sum).unwrap_or(sums);
-                merged_checkpoint.extend_from_slice(sums);
-                continue;
-            }
-            can_merge = checkpoint.is_some();
-            checkpoints.extend(checkpoint.map(|checkpoint| (writes.len(), checkpoint.to_vec())));
-        }
-        writes.push(write);
-    }
-    for (index, merged_checkpoint) in checkpoints {
-        if let Some(WriteOp::Put { value, .. }) = writes.get_mut(index) {
-            *value = merged_checkpoint.into();
-        }
-    }
-    writes.into()
-}
-
 /// Returns whether `write` stores a checkpoint.
 pub(crate) fn is_checkpoint(write: &WriteOp) -> bool {
     matches!(write.as_parts(), (Space::Metadata, CHECKSUM_KEY, Some(_)))
@@ -117,44 +81,4 @@ pub(crate) fn remove_checkpoint(engine: &dyn Engine, batch: &mut Batch) -> Resul
         batch.remove(Space::Metadata, CHECKSUM_KEY);
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-    use crate::MemoryEngine;
-
-    proptest! {
-        /// Each record's value is its checksum term. A `None` batch represents a clean stop.
-        #[test]
-        fn joined_batch_can_be_truncated_anywhere(
-            batches in prop::collection::vec(prop::option::weighted(0.8, prop::collection::vec(1..=u64::MAX, 0..4)), 1..8),
-        ) {
-            let (mut checksum, mut keys) = (Checksum { sum: 0, batch_count: 0 }, 0_u32..);
-            let checkpointed_batches = batches.iter().map(|terms| {
-                let mut batch = Batch::new();
-                let Some(terms) = terms else { return batch.remove(Space::Metadata, CHECKSUM_KEY).clone() };
-                checksum.write_checkpoint(&mut batch, terms.iter().copied());
-                for (term, key) in terms.iter().zip(&mut keys) {
-                    batch.put(Space::Entries, key.to_be_bytes(), term.to_be_bytes().to_vec());
-                }
-                batch
-            });
-            let joined = join_batches(checkpointed_batches);
-            let (engine, mut sum, mut checkpoint_count) = (MemoryEngine::new(), 0_u64, 0);
-            for write in joined.writes() {
-                engine.apply(&vec![write.clone()].into()).unwrap();
-                match write.as_parts() {
-                    (Space::Entries, _, Some(term)) => sum = sum.wrapping_add(u64::from_be_bytes(term[..].try_into().unwrap())),
-                    (_, _, checkpoint) => checkpoint_count += usize::from(checkpoint.is_some()),
-                }
-                prop_assert!(matches_checkpoint(&engine, sum).unwrap());
-            }
-            prop_assert_eq!(sum, checksum.sum);
-            prop_assert_eq!(checkpoint_count, batches.split(Option::is_none).filter(|group| !group.is_empty()).count());
-            prop_assert_eq!(matches_checkpoint(&engine, sum ^ 1).unwrap(), batches.last() == Some(&None));
-        }
-    }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::buffer::WriteBuffer;
+use crate::commit_log::replay::{self, RecoveredLog};
 use crate::engine::{Engine, EngineError};
 use crate::fjall::FjallEngine;
 use crate::recovery::{
@@ -14,6 +15,7 @@ use crate::recovery::{
 };
 use crate::sled::SledEngine;
 use crate::small_file::SmallFileError;
+use crate::store::DamagedRecord;
 
 /// The number of retries if the directory is locked. Together they take about two seconds.
 const LOCK_RETRIES_MAX: u32 = 40;
@@ -34,7 +36,7 @@ pub struct EngineOptions {
 /// The kind of node for which an engine is configured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EngineProfile {
-    /// A damaged directory is recovered. fjall's merges run in parallel, and writes are buffered until the next flush.
+    /// A damaged directory is recovered. fjall's merges run in parallel, and writes go through a commit log.
     Member,
     /// A damaged directory is an error.
     ///
@@ -103,6 +105,18 @@ pub struct OpenedEngine<E> {
     /// Whether the directory had to be created. If the node has run before, a new directory means that the
     /// node has lost all of its records.
     pub created: bool,
+    /// The damaged pages that were cleared so that the commit log could be replayed. Their loss is already recorded.
+    pub cleared_pages: Vec<DamagedRecord>,
+}
+
+impl<E> OpenedEngine<E> {
+    fn buffered<B: Engine + 'static>(
+        self,
+        add_buffer: impl FnOnce(E) -> Result<B, EngineError>,
+    ) -> Result<OpenedEngine<Arc<dyn Engine>>, EngineError> {
+        let OpenedEngine { engine, loss_description, created, cleared_pages } = self;
+        Ok(OpenedEngine { engine: Arc::new(add_buffer(engine)?), loss_description, created, cleared_pages })
+    }
 }
 
 /// An engine that stores its data in a directory.
@@ -136,30 +150,66 @@ pub(crate) fn open<E: DiskEngine>(
     dir: &Path,
     options: &EngineOptions,
 ) -> Result<OpenedEngine<E>, EngineError> {
+    let may_resume_log = false;
+    open_with_log(dir, options, may_resume_log).map(|(opened, _)| opened)
+}
+
+/// Like [`open`], but may return the commit log for the caller to resume, instead of draining it.
+fn open_with_log<E: DiskEngine>(
+    dir: &Path,
+    options: &EngineOptions,
+    may_resume_log: bool,
+) -> Result<(OpenedEngine<E>, Option<RecoveredLog>), EngineError> {
     const OPERATION: &str = "open the engine";
     finish_replacement(dir).map_err(|error| EngineError::io(OPERATION, &error))?;
     if let Some(created_by) = EngineKind::detect(dir).filter(|created_by| *created_by != E::KIND) {
         return Err(EngineError::WrongEngine { created_by: created_by.name(), requested: E::KIND.name() });
     }
     let created = !dir.exists();
-    let opened = match open_retrying_while_locked::<E>(dir, options) {
+    let mut cleared_pages = Vec::new();
+    let mut try_open = || {
+        let (engine, loss) = open_retrying_while_locked::<E>(dir, options)?;
+        let log = recover_log(&engine, dir, loss, may_resume_log, &mut cleared_pages);
+        Ok((engine, log.map_err(OpenError::from_engine_error)?))
+    };
+    let opened = match try_open() {
         // A follower discards a damaged store, so a recovered copy would only take space.
         Err(OpenError::Damaged(reason)) if options.profile == EngineProfile::Member => {
             let try_recover = true;
             replace_engine_dir::<E>(dir, options, &reason, try_recover)?;
-            open_retrying_while_locked(dir, options)
+            try_open()
         }
         opened => opened,
     };
-    let (engine, new_loss) = opened.map_err(|error| error.into_error(OPERATION))?;
-    if let Some(description) = new_loss {
-        record_loss(dir, &description).map_err(|e| loss_marker_error(&e))?;
+    let (engine, log) = opened.map_err(|error| error.into_error(OPERATION))?;
+    let loss_description = read_losses(dir).map_err(|e| loss_marker_error(&e))?;
+    Ok((OpenedEngine { engine, loss_description, created, cleared_pages }, log))
+}
+
+/// Records the losses of a newly opened engine and of its commit log. Returns the log, unless it has drained it.
+fn recover_log(
+    engine: &dyn Engine,
+    dir: &Path,
+    engine_loss: Option<String>,
+    may_resume: bool,
+    cleared_pages: &mut Vec<DamagedRecord>,
+) -> Result<Option<RecoveredLog>, EngineError> {
+    let record = |description: &String| record_loss(dir, description).map_err(|e| loss_marker_error(&e));
+    engine_loss.iter().try_for_each(record)?;
+    let Some(log) = replay::recover(engine, dir)? else {
+        return crate::commit_log::remove(dir)
+            .map(|()| None)
+            .map_err(|e| EngineError::io("remove the commit log", &e));
+    };
+    log.loss.iter().try_for_each(record)?;
+    if may_resume && !log.needs_draining && engine_loss.is_none() {
+        return Ok(Some(log));
     }
-    Ok(OpenedEngine {
-        engine,
-        loss_description: read_losses(dir).map_err(|e| loss_marker_error(&e))?,
-        created,
-    })
+    log.drain(engine, dir, |pages| {
+        cleared_pages.extend(pages.iter().map(DamagedRecord::from));
+        record(&EngineError::DamagedPage.to_string())
+    })?;
+    Ok(None)
 }
 
 pub(crate) fn open_retrying_while_locked<E: DiskEngine>(
@@ -235,7 +285,7 @@ impl EngineKind {
     }
 
     /// Opens an engine directory like [`SledEngine::open`] or [`FjallEngine::open`], and puts a write buffer
-    /// in front of the engine. Writes stay in memory until a flush or the buffer's thread applies them.
+    /// in front of the engine. Writes exist only in memory until a flush, or until the buffer's thread applies them.
     /// With [`EngineProfile::Follower`], fjall's buffer holds only the batches of a bulk load.
     ///
     /// # Errors
@@ -246,25 +296,23 @@ impl EngineKind {
         dir: &Path,
         options: &EngineOptions,
     ) -> Result<OpenedEngine<Arc<dyn Engine>>, EngineError> {
-        fn open_buffered<E: DiskEngine>(
+        fn open_member<E: DiskEngine>(
             dir: &Path,
             options: &EngineOptions,
         ) -> Result<OpenedEngine<Arc<dyn Engine>>, EngineError> {
-            let OpenedEngine { engine, loss_description, created } = open::<E>(dir, options)?;
-            let buffer = WriteBuffer::start(engine, options.record_cache_bytes())?;
-            Ok(OpenedEngine { engine: Arc::new(buffer), loss_description, created })
+            let may_resume_log = true;
+            let (opened, log) = open_with_log::<E>(dir, options, may_resume_log)?;
+            opened.buffered(|engine| WriteBuffer::with_log(engine, dir, options, log)?.start())
         }
-        match self {
-            EngineKind::Sled => open_buffered::<SledEngine>(dir, options),
-            EngineKind::Fjall if options.profile == EngineProfile::Follower => {
-                let OpenedEngine { engine, loss_description, created } = open::<FjallEngine>(dir, options)?;
-                Ok(OpenedEngine {
-                    engine: Arc::new(WriteBuffer::write_through(engine)),
-                    loss_description,
-                    created,
-                })
+        match (self, options.profile) {
+            (EngineKind::Sled, EngineProfile::Member) => open_member::<SledEngine>(dir, options),
+            (EngineKind::Fjall, EngineProfile::Member) => open_member::<FjallEngine>(dir, options),
+            (EngineKind::Sled, EngineProfile::Follower) => {
+                open::<SledEngine>(dir, options)?.buffered(|engine| WriteBuffer::without_log(engine).start())
             }
-            EngineKind::Fjall => open_buffered::<FjallEngine>(dir, options),
+            (EngineKind::Fjall, EngineProfile::Follower) => {
+                open::<FjallEngine>(dir, options)?.buffered(|engine| Ok(WriteBuffer::write_through(engine)))
+            }
         }
     }
 

@@ -152,11 +152,6 @@ impl Batch {
         &self.writes
     }
 
-    /// Consumes the batch and returns its writes. They are copied only if a clone of the batch exists.
-    pub(crate) fn into_writes(self) -> Vec<WriteOp> {
-        Arc::unwrap_or_clone(self.writes)
-    }
-
     /// Returns whether the batch contains no writes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -298,6 +293,15 @@ pub trait Engine: Send + Sync {
     /// # Errors
     /// Returns an error if durability cannot be confirmed. The caller must not write to this engine again.
     fn flush(&self) -> Result<(), EngineError>;
+
+    /// Durably moves the writes of the commit log, if there is one, to the engine's own files, and removes the log.
+    /// Later writes bypass it.
+    ///
+    /// # Errors
+    /// See [`Engine::flush`].
+    fn close_log(&self) -> Result<(), EngineError> {
+        Ok(())
+    }
 
     /// Returns the engine's interface for bulk loads, if it has a faster one than [`Engine::apply`].
     fn as_ingest(&self) -> Option<&dyn Ingest> {

@@ -499,12 +499,15 @@ impl Engine for OpenDatabase {
             .run(OPERATION, || self.commit_batch(batch).map_err(|e| self.record_failure(OPERATION, e)))
     }
 
+    /// On a member, only the write buffer's thread waits for the pacer.
     fn has_write_capacity(&self) -> bool {
-        self.pacer.has_write_capacity()
+        self.profile == EngineProfile::Member || self.pacer.has_write_capacity()
     }
 
     fn wait_for_write_capacity(&self) {
-        self.pacer.wait_for_write_capacity();
+        if !self.has_write_capacity() {
+            self.pacer.wait_for_write_capacity();
+        }
     }
 
     fn disk_usage(&self) -> DiskUsage {

@@ -66,6 +66,15 @@ fn small_file_formats_are_stable() {
         FlushMarker::open(&path).map(|(_, flush_count)| flush_count)
     });
 
+    let (mut batch, mut frame) = (Batch::new(), crate::commit_log::frame::FrameBuilder::default());
+    batch.put(Space::Entries, *b"key", "value").remove(Space::KeyIndex, *b"old");
+    frame.add(&batch);
+    frame.ends_segment = true;
+    golden.check_round_trip("commit log frame", &(vec![batch], true), &frame.finish(1 << 62), |bytes| {
+        let contents = crate::read_segment(bytes, 1 << 62);
+        contents.damaged_at.map_or(Ok((contents.frames, contents.is_finished)), Err)
+    });
+
     recovery::record_loss(&temp_dir.path().join("engine"), "a reason").unwrap();
     golden.check_encoding("loss marker", &read("engine.lost"));
 

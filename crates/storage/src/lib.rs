@@ -14,7 +14,7 @@
 //! * [`save_damaged_records`] saves the bytes of damaged records for operators to inspect.
 //! * [`small_file`] and [`DataDir`] manage the node's other files.
 //!
-//! This crate reads no clock, uses no randomness and spawns no async tasks. Its only threads are the flusher,
+//! This crate reads no clock, uses randomness only to number the commit log, and spawns no async tasks. Its only threads are the flusher,
 //! the write buffer's thread, the thread that syncs the engine's log, and the threads that scan a store while
 //! it opens.
 //!
@@ -23,6 +23,7 @@
 //! | `engine` | the interface between the store and an engine |
 //! | `sled`, `fjall` | the disk engines |
 //! | `buffer` | the write buffer and the record cache in front of a disk engine |
+//! | `commit_log` | the log that makes a member's buffered writes durable |
 //! | `chunks` | the splitting of large values into chunks |
 //! | `flusher`, `sync_thread` | group commit, and background syncs of the engine's log |
 //! | `marker` | a persisted count of flushes, which reveals lost writes |
@@ -43,6 +44,7 @@ mod buffer;
 mod change_log;
 mod checksum;
 mod chunks;
+mod commit_log;
 mod convert;
 mod crash_cleanup;
 mod damaged_file;
@@ -65,6 +67,7 @@ mod store;
 mod sync_thread;
 
 pub use change_log::ChangedKeys;
+pub use commit_log::frame::{SegmentContents, read_segment};
 pub use convert::{ConversionProgress, convert};
 pub use data_dir::{DataDir, DataDirError, REPLICAS_DIR};
 pub use data_dir::{find_missing_data_marker, write_location_markers};

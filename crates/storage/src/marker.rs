@@ -41,6 +41,12 @@ impl FlushMarker {
     pub(crate) fn set(&mut self, flush_count: u64) -> io::Result<()> {
         self.file.write_all_at(&encode(flush_count), 0)
     }
+
+    /// Durably resets the count to 0.
+    pub(crate) fn clear(&mut self) -> io::Result<()> {
+        self.set(0)?;
+        self.file.sync_data()
+    }
 }
 
 /// A flag in the marker file. It is set if a write or a sync of the engine's log has failed.

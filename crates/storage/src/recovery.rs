@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 pub(crate) use self::attributes::{copy_attributes, find_link_or_mount};
+use crate::commit_log::{self, replay};
 use crate::data_dir::display_path;
 use crate::disk_engine::{DiskEngine, EngineOptions, OpenError};
 use crate::engine::{Engine, EngineError, Space, ValuePart};
@@ -140,7 +141,12 @@ fn recover_into<E: DiskEngine>(
     tracing::warn!(why = reason, bytes, "the engine's folder is damaged: mending a copy of it");
     create_dir_durably(staging).map_err(to_error)?;
     E::copy_for_recovery(dir, staging).map_err(to_error)?;
+    commit_log::copy(dir, staging).map_err(to_error)?;
     let engine = open_and_flush::<E>(staging, options)?;
+    // The caller records a loss in any case, and the original directory keeps any damaged pages.
+    if let Some(log) = replay::recover(&engine, staging).map_err(OpenError::from_engine_error)? {
+        log.drain(&engine, staging, |_| Ok(())).map_err(OpenError::from_engine_error)?;
+    }
     // If the copy has no rows at all, nothing was recovered.
     if verify_and_count_rows(&engine).map_err(OpenError::from_engine_error)? > 0 {
         Ok(())

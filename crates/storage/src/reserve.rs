@@ -29,6 +29,11 @@ pub(crate) fn free_bytes(path: &Path) -> u64 {
     statvfs(path).map_or(u64::MAX, |stats| stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
+/// Returns whether the disk that contains `path` has so little free space that the node keeps a reserve on it.
+pub(crate) fn is_needed_on(path: &Path) -> bool {
+    free_bytes(path) < CREATE_THRESHOLD_BYTES
+}
+
 /// A preallocated file that contains no data. It is safe to delete at any time.
 #[derive(Debug)]
 pub struct Reserve {
@@ -57,9 +62,8 @@ impl Reserve {
         reserve
     }
 
-    /// Returns whether the disk has so little free space that the node keeps a reserve on it.
     pub(crate) fn is_needed(&self) -> bool {
-        free_bytes(&self.dir) < CREATE_THRESHOLD_BYTES
+        is_needed_on(&self.dir)
     }
 
     /// Releases half of the reserve if the disk is full, or refills the reserve once there is enough free

@@ -473,14 +473,6 @@ impl Engine for SledEngine {
         self.panic_guard.run("clear a page", || self.table(page.space).clear_page(page, &self.log))
     }
 
-    fn has_write_capacity(&self) -> bool {
-        self.log.has_write_capacity()
-    }
-
-    fn wait_for_write_capacity(&self) {
-        self.log.wait_for_write_capacity();
-    }
-
     fn may_lose_writes_out_of_order(&self) -> bool {
         true
     }

@@ -4,6 +4,7 @@
 mod bulk_reads;
 mod change_log;
 mod clean_stop;
+mod commit_log;
 mod common;
 mod concurrent_writers;
 mod conflicts;

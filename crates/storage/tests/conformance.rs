@@ -179,8 +179,8 @@ fn value_can_grow_and_shrink(engine: &dyn Engine) {
 fn prefix_read_returns_at_least_requested_bytes(engine: &dyn Engine) {
     for size in [0, 10, 16 << 10, 40_000] {
         put(engine, Space::Entries, b"k", &test_value(size, 1));
-        // Flush first, because a value that is still in the write buffer is returned in full.
-        engine.flush().unwrap();
+        // Empty the write buffer first, because a value that is still in it is returned in full.
+        engine.close_log().unwrap();
         let mut small = Vec::new();
         let mut visit = |_: &[u8], value: &[u8]| {
             small = value.to_vec();

@@ -110,7 +110,7 @@ fn write_is_synced_before_acknowledgement(kind: EngineKind) {
         EngineKind::Fjall => ("0.jnl", "engine.making", "version"),
     };
     let (created_dir, created_log) = (dir.join(created_name), dir.join(created_name).join(log));
-    let log = dir.join("engine").join(log);
+    let logs = [log, "commit-log/0", "commit-log/1"].map(|name| dir.join("engine").join(name));
     let is_sync_of = |line: &str, call: &str, path: &Path| {
         line.contains(&format!("{call}(")) && line.contains(&format!("<{}>)", path.display()))
     };
@@ -119,7 +119,8 @@ fn write_is_synced_before_acknowledgement(kind: EngineKind) {
     for line in syscalls.lines() {
         // Only completed calls count. If another thread's call intervenes, strace splits a call into an
         // "unfinished" line and a "resumed" line.
-        synced_since_last_ack |= is_sync_of(line, "fdatasync", &log) && !line.contains("unfinished");
+        synced_since_last_ack |=
+            logs.iter().any(|log| is_sync_of(line, "fdatasync", log)) && !line.contains("unfinished");
         synced_since_last_ack |= line.contains("fdatasync resumed");
         if line.contains("write(1") && line.contains("durable ") {
             assert!(synced_since_last_ack, "acknowledged without a sync: {line}\n{syscalls}");

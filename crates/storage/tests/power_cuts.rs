@@ -66,7 +66,7 @@ pub fn cut_power(
 
 /// Creates a temporary directory in memory if possible. These tests need no real disk, and its syncs would
 /// dominate their run time.
-fn temp_dir_in_memory() -> tempfile::TempDir {
+pub fn temp_dir_in_memory() -> tempfile::TempDir {
     let shm = Path::new("/dev/shm");
     if shm.is_dir() { tempfile::tempdir_in(shm).unwrap() } else { tempfile::tempdir().unwrap() }
 }

@@ -13,7 +13,7 @@ use storage::{ConversionProgress, DataDir, DataDirError, EngineError, EngineKind
 
 use super::error::CliError;
 use super::output::{self, Colour, Screen};
-use crate::driver::{is_follower_directory, upgrade_member_file};
+use crate::driver::{StoreUse, is_follower_directory, update_member_file};
 use crate::settings::Settings;
 
 const NO_SPACE_MESSAGE: &str = "No space left on device";
@@ -87,7 +87,7 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
             target_engine.name()
         ));
     }
-    upgrade_member_file(&dir).map_err(CliError::Failed)?;
+    update_member_file(&dir, StoreUse::Unchanged).map_err(CliError::Failed)?;
     let options = EngineOptions { cache_bytes: Settings::default().cache_memory, ..EngineOptions::default() };
     // `copied_fraction` is a fixed-point fraction that runs from 0 to 2^32.
     let (progress_total, is_quiet) = (1 << 32, false);
@@ -116,6 +116,7 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
             CliError::Failed(format!("{display_path} is intact and uses {current_engine}: {reason}"))
         }
     })?;
+    update_member_file(&dir, StoreUse::Closed).map_err(CliError::Failed)?;
     let outcome = match target_engine.name() {
         name if source_engine == target_engine => format!("was compacted and still uses {name}"),
         name => format!("now uses {name}"),

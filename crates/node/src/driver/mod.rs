@@ -39,7 +39,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use disk::files::NodeFiles;
-pub(crate) use disk::files::upgrade_member_file;
+pub(crate) use disk::files::{StoreUse, update_member_file};
 use disk::watchdog::DiskOperation;
 pub(crate) use follower::is_follower_directory;
 use gossip::bootstrap::{JoinRequest, WireVersions};
@@ -255,7 +255,13 @@ async fn close_store(
     result: Result<NodeExit, FatalError>,
 ) -> Result<NodeExit, FatalError> {
     let Some(member) = node_state.member() else { return result };
-    let flushed = tokio::task::spawn_blocking(move || member.replica.store.record_clean_stop()).await;
+    let flushed = tokio::task::spawn_blocking(move || {
+        member.replica.store.record_clean_stop().inspect(|()| {
+            if let Err(error) = member.files.set_store_use(StoreUse::Closed) {
+                tracing::warn!(%error, "the clean stop cannot be recorded, so older versions will refuse the data directory");
+            }
+        })
+    }).await;
     let exit = result?;
     match flushed {
         Ok(Ok(())) => Ok(exit),

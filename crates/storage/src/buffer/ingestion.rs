@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use super::queue::Layer;
 use super::sealed::SealedBatch;
 use crate::checksum;
 use crate::chunks::INLINE_BYTES_MAX;
@@ -60,20 +61,20 @@ impl IngestionPolicy {
         batch.writes().iter().map(memory_bytes).sum()
     }
 
-    /// Returns whether the background thread should apply the sealed batches now.
-    pub fn is_due(&self, sealed: &VecDeque<Arc<SealedBatch>>) -> bool {
-        sealed.iter().any(|batch| batch.ingestion_bytes.is_none())
-            || self.run_bytes.is_some_and(|run_bytes| waiting_bytes(sealed) >= run_bytes)
+    /// Returns whether the background thread should apply the layers now.
+    pub fn is_due(&self, layers: &VecDeque<Layer>) -> bool {
+        layers.iter().any(|layer| layer.ingestion_bytes().is_none())
+            || self.run_bytes.is_some_and(|run_bytes| waiting_bytes(layers) >= run_bytes)
     }
 
     /// Returns whether writers must wait. The next run may fill while the previous one is written.
-    pub fn is_full(&self, sealed: &VecDeque<Arc<SealedBatch>>) -> bool {
-        self.run_bytes.is_some_and(|run_bytes| waiting_bytes(sealed) >= 2 * run_bytes)
+    pub fn is_full(&self, layers: &VecDeque<Layer>) -> bool {
+        self.run_bytes.is_some_and(|run_bytes| waiting_bytes(layers) >= 2 * run_bytes)
     }
 }
 
-pub(super) fn waiting_bytes<'a>(batches: impl IntoIterator<Item = &'a Arc<SealedBatch>>) -> usize {
-    batches.into_iter().filter_map(|batch| batch.ingestion_bytes).sum()
+pub(super) fn waiting_bytes(layers: &VecDeque<Layer>) -> usize {
+    layers.iter().filter_map(Layer::ingestion_bytes).sum()
 }
 
 fn is_record(write: &WriteOp) -> bool {
@@ -83,7 +84,8 @@ fn is_record(write: &WriteOp) -> bool {
 /// Applies consecutive batches. If they are ingested, their index rows and their checkpoint are written first, so
 /// a crash can leave only stale index rows, which are harmless.
 pub(super) fn apply_run(engine: &impl Engine, run: &[Arc<SealedBatch>]) -> Result<(), EngineError> {
-    let Some(ingest) = engine.as_ingest().filter(|_| waiting_bytes(run) >= RUN_BYTES_MIN) else {
+    let run_bytes: usize = run.iter().filter_map(|batch| batch.ingestion_bytes).sum();
+    let Some(ingest) = engine.as_ingest().filter(|_| run_bytes >= RUN_BYTES_MIN) else {
         return run.iter().try_for_each(|sealed_batch| engine.apply(&sealed_batch.batch));
     };
     let (mut records, mut checkpoints) = (Vec::new(), Vec::new());

@@ -1,12 +1,12 @@
 //! Looks up and scans the writes of the batches that wait in the write buffer.
 
-use std::ops::{Bound, ControlFlow};
-use std::sync::Arc;
+use std::ops::Bound;
 
 use bytes::Bytes;
 
+use super::overlay::{BufferedKey, BufferedWrite};
 use super::value_bytes;
-use crate::engine::{Batch, KeyRange, Space, Visitor, WriteOp};
+use crate::engine::{Batch, KeyRange, Space, WriteOp};
 
 /// An immutable batch that supports lookups and range reads by key.
 pub(super) struct SealedBatch {
@@ -32,7 +32,7 @@ fn sort_prefix(key: &[u8]) -> u64 {
 pub(super) type BufferedValue<'a> = Option<&'a Bytes>;
 
 impl SealedBatch {
-    pub fn new(batch: Batch) -> SealedBatch {
+    pub fn new(batch: Batch, ingestion_bytes: Option<usize>) -> SealedBatch {
         let writes = batch.writes();
         let write = |position: &u32| writes.get(*position as usize).map(WriteOp::as_parts);
         let sorted_positions = Space::ALL.map(|space| {
@@ -51,7 +51,7 @@ impl SealedBatch {
             .each_ref()
             .map(|positions| prefix(positions.first()).zip(prefix(positions.last())));
         let bytes = value_bytes(&batch);
-        SealedBatch { batch, sorted_positions, prefix_bounds, bytes, ingestion_bytes: None }
+        SealedBatch { batch, sorted_positions, prefix_bounds, bytes, ingestion_bytes }
     }
 
     /// Returns false if the batch certainly has no write between the bounds.
@@ -83,6 +83,14 @@ impl SealedBatch {
         self.get_write(*positions.get(search_result.ok()?)?).map(|(_, value)| value)
     }
 
+    /// Returns the first `limit` writes in a range, or the last ones if `reverse` is set.
+    pub fn read(&self, space: Space, range: KeyRange<'_>, reverse: bool, limit: usize) -> Vec<BufferedWrite> {
+        let writes =
+            self.positions_in_range(space, range).iter().filter_map(|position| self.get_write(*position));
+        let writes = writes.map(|(key, value)| (BufferedKey::from_slice(key), value.cloned()));
+        if reverse { writes.rev().take(limit).collect() } else { writes.take(limit).collect() }
+    }
+
     /// Returns the positions of the writes to keys between the bounds, sorted by key.
     fn positions_in_range(&self, space: Space, range: KeyRange<'_>) -> &[u32] {
         let (from, to) = range;
@@ -108,82 +116,5 @@ impl SealedBatch {
             Bound::Excluded(key) => lower_bound(key),
         };
         positions.get(start..end).unwrap_or_default()
-    }
-}
-
-/// A merging cursor over sealed batches, which yields the newest write to each key in ascending or descending
-/// key order.
-pub(super) struct OverlayCursor<'a> {
-    /// Each batch and the positions of its remaining writes, newest batch first.
-    batches: Vec<(&'a SealedBatch, &'a [u32])>,
-    reverse: bool,
-}
-
-impl<'a> OverlayCursor<'a> {
-    pub fn new(
-        sealed: &'a [Arc<SealedBatch>],
-        space: Space,
-        range: KeyRange<'_>,
-        reverse: bool,
-    ) -> OverlayCursor<'a> {
-        let batches = sealed
-            .iter()
-            .map(|sealed_batch| (&**sealed_batch, sealed_batch.positions_in_range(space, range)));
-        OverlayCursor { batches: batches.filter(|(_, positions)| !positions.is_empty()).collect(), reverse }
-    }
-
-    fn peek_batch(
-        &self,
-        sealed_batch: &'a SealedBatch,
-        positions: &[u32],
-    ) -> Option<(&'a [u8], BufferedValue<'a>)> {
-        let position = if self.reverse { positions.last() } else { positions.first() };
-        sealed_batch.get_write(*position?)
-    }
-
-    /// Returns the next key and its newest write.
-    fn peek(&self) -> Option<(&'a [u8], BufferedValue<'a>)> {
-        let candidates = self
-            .batches
-            .iter()
-            .filter_map(|(sealed_batch, positions)| self.peek_batch(sealed_batch, positions));
-        candidates
-            .reduce(|earliest, other| if self.is_before(other.0, earliest.0) { other } else { earliest })
-    }
-
-    fn is_before(&self, key: &[u8], other: &[u8]) -> bool {
-        if self.reverse { key > other } else { key < other }
-    }
-
-    /// Consumes and returns the newest write to `key`, if there is one. All earlier keys must already have
-    /// been consumed.
-    pub fn take_if_next(&mut self, key: &[u8]) -> Option<BufferedValue<'a>> {
-        let (next_key, value) = self.peek()?;
-        (next_key == key).then(|| {
-            self.skip(key);
-            value
-        })
-    }
-
-    fn skip(&mut self, key: &[u8]) {
-        let mut batches = std::mem::take(&mut self.batches);
-        for (sealed_batch, positions) in &mut batches {
-            if self.peek_batch(sealed_batch, positions).is_some_and(|(next_key, _)| next_key == key) {
-                let rest = if self.reverse { positions.split_last() } else { positions.split_first() };
-                *positions = rest.map_or(&[], |(_, rest)| rest);
-            }
-        }
-        self.batches = batches;
-    }
-
-    /// Visits the buffered values that precede `key`, or all remaining values if `key` is `None`.
-    pub fn visit_before(&mut self, key: Option<&[u8]>, visit: Visitor<'_>) -> ControlFlow<()> {
-        while let Some((next_key, value)) = self.peek()
-            && key.is_none_or(|key| self.is_before(next_key, key))
-        {
-            self.skip(next_key);
-            value.map_or(ControlFlow::Continue(()), |value| visit(next_key, value))?;
-        }
-        ControlFlow::Continue(())
     }
 }

@@ -5,7 +5,7 @@
 //! By default, fjall rotates a memtable as soon as it is full, and blocks all writes while it syncs the
 //! journal for the rotation. Here, a background thread first syncs the journal without blocking writers. The
 //! thread then waits until the backlog of earlier memtables is small enough, and rotates any full memtable.
-//! If writes outpace the disk, client writes wait before they take the store's lock.
+//! If writes outpace the disk, a follower's writes wait before they take the store's lock.
 
 use std::fs::{self, File};
 use std::io;

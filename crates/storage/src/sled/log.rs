@@ -32,9 +32,8 @@ const WRITES_PER_SYNC_CHECK: u64 = 4;
 /// To prevent that, segment N is written only after all segments up to N - 2 are synced. As soon as segment N
 /// starts, segment N - 1 is synced while writes continue.
 ///
-/// If writes outpace the disk, client writes start to wait when the current segment is half full. They wait
-/// before taking the store's lock ([`crate::Engine::wait_for_write_capacity`]), so reads can continue.
-/// Background writes and flushes may also wait for a sync, but never while they hold the store's lock.
+/// If writes outpace the disk, they wait for a sync. The write buffer applies them, so they never do that while they
+/// hold the store's lock.
 #[derive(Debug)]
 pub(crate) struct SledLog {
     sync_thread: SyncThread,
@@ -89,15 +88,6 @@ impl SledLog {
             self.sync_thread.wait_until_synced(self.sync_thread.window_start(end))?;
         }
         Ok(())
-    }
-
-    /// Returns whether the background sync is keeping up with writes.
-    pub(super) fn has_write_capacity(&self) -> bool {
-        self.sync_thread.has_write_capacity(self.end_offset.load(Ordering::Relaxed))
-    }
-
-    pub(super) fn wait_for_write_capacity(&self) {
-        self.sync_thread.wait_for_write_capacity(self.end_offset.load(Ordering::Relaxed));
     }
 
     /// Writes and syncs the log up to its current end. The call does not wait for concurrent writes beyond

@@ -123,6 +123,10 @@ impl Store {
     /// next start verifies every record.
     pub fn record_clean_stop(&self) -> Result<(), StoreError> {
         let _flush_lock = self.flush_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        self.ensure_not_stopped()?;
+        self.engine
+            .close_log()
+            .map_err(|error| self.stop_for_failure(&format!("a flush failed: {error}")))?;
         let mut state = self.lock_for_write()?;
         state.closed = true;
         // The key index is written lazily. Complete it before saving the marker.

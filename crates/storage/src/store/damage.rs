@@ -42,6 +42,13 @@ pub struct DamagedRecord {
     pub bytes: Bytes,
 }
 
+impl From<&DamagedPage> for DamagedRecord {
+    fn from(page: &DamagedPage) -> Self {
+        let reason = EngineError::DamagedPage.to_string();
+        DamagedRecord { engine_key: page.id.clone(), key: None, reason, bytes: page.bytes.clone() }
+    }
+}
+
 /// Data loss that was detected while opening a store.
 #[derive(Debug, Clone, Copy)]
 pub enum DataLoss<'a> {
@@ -209,13 +216,7 @@ pub(super) fn clear_damaged_pages(engine: &dyn Engine, on_loss: LossHandler<'_>)
         return Ok(false);
     };
     for batch in pages.chunks(RECORDS_PER_CALLBACK) {
-        let as_record = |page: &DamagedPage| DamagedRecord {
-            engine_key: page.id.clone(),
-            key: None,
-            reason: EngineError::DamagedPage.to_string(),
-            bytes: page.bytes.clone(),
-        };
-        on_loss(DataLoss::Damaged(&batch.iter().map(as_record).collect::<Vec<_>>()))
+        on_loss(DataLoss::Damaged(&batch.iter().map(DamagedRecord::from).collect::<Vec<_>>()))
             .map_err(StoreError::LossHandlerFailed)?;
         // Without the marker, the next scan verifies the indexes, to which a cleared page may belong.
         engine.apply(Batch::new().remove(Space::Metadata, CLEAN_STOP_KEY))?;

@@ -6,6 +6,8 @@
 
 #[cfg(feature = "bundle")]
 pub mod bundle;
+#[cfg(feature = "commit-log")]
+pub mod commit_log;
 #[cfg(feature = "gossip")]
 pub mod decoders;
 #[cfg(feature = "merkle")]

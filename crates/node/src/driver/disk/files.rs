@@ -18,6 +18,9 @@ const FILE_VERSION: u32 = 1;
 /// The file that holds the node ID. It exists in every data directory that has been used.
 pub(crate) const NODE_FILE: &str = "node";
 const MEMBER_FILE: &str = "member";
+/// This byte precedes the metadata in the `member` file from a start until a clean stop. A binary that would ignore the
+/// commit log takes it for an unknown format version, and refuses the directory.
+const OPEN_STORE_PREFIX: &[u8] = &[10];
 const RETIRED_MEMBER_FILE: &str = "member.retired";
 const DAMAGED_FILE: &str = "damaged";
 
@@ -29,19 +32,37 @@ pub struct DamagedFileError {
     error: std::io::Error,
 }
 
-/// Rewrites the `member` file if it has an older format version. Call this before writing to the store. An older
-/// binary then refuses the directory, instead of treating the new records as damaged.
+/// Whether a store may have writes that are only in its commit log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StoreUse {
+    Open,
+    Closed,
+    /// Whatever the `member` file already states.
+    Unchanged,
+}
+
+/// Rewrites the `member` file if it has an older format version or states another use. Call this before writing to the
+/// store, and after closing it. An older binary then refuses a directory that it would misread.
 ///
 /// # Errors
 /// Returns an error if the file cannot be read or written, or has a newer format.
-pub(crate) fn upgrade_member_file(dir: &DataDir) -> Result<(), String> {
+pub(crate) fn update_member_file(dir: &DataDir, store_use: StoreUse) -> Result<(), String> {
     let path = dir.file_path(MEMBER_FILE);
-    let saved = small_file::load(&path).map_err(|error| error.to_string())?;
-    let Some(saved) = saved.filter(|saved| !Meta::has_current_version(&saved.bytes)) else { return Ok(()) };
-    let bytes = decode_meta(dir, &saved.bytes).map_err(|error| error.to_string())?.encode();
-    small_file::save(&path, FILE_VERSION, &bytes).map_err(|error| error.to_string())?;
-    log_format_change(saved.bytes.first().copied(), bytes.first().copied());
+    let Some(saved) = small_file::load(&path).map_err(|error| error.to_string())? else { return Ok(()) };
+    let (saved_meta, was_open) = (encoded_meta(&saved.bytes), saved.bytes.starts_with(OPEN_STORE_PREFIX));
+    let is_open = store_use == StoreUse::Open || (store_use == StoreUse::Unchanged && was_open);
+    if is_open == was_open && Meta::has_current_version(saved_meta) {
+        return Ok(());
+    }
+    let meta = decode_meta(dir, &saved.bytes).map_err(|error| error.to_string())?.encode();
+    let bytes = [if is_open { OPEN_STORE_PREFIX } else { &[] }, &meta].concat();
+    small_file::save_with_spare(&path, FILE_VERSION, &bytes).map_err(|error| error.to_string())?;
+    log_format_change(saved_meta.first().copied(), meta.first().copied());
     Ok(())
+}
+
+fn encoded_meta(member_file: &[u8]) -> &[u8] {
+    member_file.strip_prefix(OPEN_STORE_PREFIX).unwrap_or(member_file)
 }
 
 /// Logs that the format version, which is the first byte of the encoded metadata, has risen.
@@ -57,7 +78,7 @@ fn log_format_change(from: Option<u8>, to: Option<u8>) {
 
 fn decode_meta(dir: &DataDir, bytes: &[u8]) -> Result<Meta, FatalError> {
     let path = dir.path().to_owned();
-    Meta::decode(bytes).map_err(|error| match error {
+    Meta::decode(encoded_meta(bytes)).map_err(|error| match error {
         // The file's checksum is valid, and this binary reads the formats of all earlier releases.
         MetaError::UnsupportedVersion(_) => FatalError::NewerFormat { path, reason: error.to_string() },
         MetaError::Corrupt(_) => {
@@ -264,15 +285,21 @@ impl NodeFiles {
         let mut saved_version = self.save_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let (path, bytes) = (self.dir.file_path(MEMBER_FILE), meta.encode());
         let previous_version =
-            saved_version.or_else(|| small_file::load(&path).ok()??.bytes.first().copied());
+            saved_version.or_else(|| encoded_meta(&small_file::load(&path).ok()??.bytes).first().copied());
         // A failed save halts the protocol, and the disk may have filled up since the disk monitor last measured it.
         if let Some(reserve) = self.reserve.get() {
             reserve.make_space_for(bytes.len() as u64);
         }
-        small_file::save_with_spare(&path, FILE_VERSION, &bytes)?;
+        small_file::save_with_spare(&path, FILE_VERSION, &[OPEN_STORE_PREFIX, &bytes].concat())?;
         *saved_version = bytes.first().copied();
         log_format_change(previous_version, *saved_version);
         Ok(())
+    }
+
+    /// Calls [`update_member_file`] between any saves of the metadata.
+    pub(crate) fn set_store_use(&self, store_use: StoreUse) -> Result<(), String> {
+        let _save_lock = self.save_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        update_member_file(&self.dir, store_use)
     }
 
     /// Durably appends unreplicated values to the quarantine file, where an operator can inspect them. `bounds`
@@ -424,7 +451,7 @@ mod tests {
             let meta = Meta { name: name.into(), ..sample_meta() };
             files.save_meta(&meta).unwrap();
             assert_eq!(
-                small_file::load(&files.path().join(MEMBER_FILE)).unwrap().unwrap().bytes,
+                encoded_meta(&small_file::load(&files.path().join(MEMBER_FILE)).unwrap().unwrap().bytes),
                 meta.encode()
             );
         }

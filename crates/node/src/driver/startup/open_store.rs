@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::retry::Retry;
 use super::systemd;
 use crate::driver::Node;
-use crate::driver::disk::files::{NODE_FILE, NodeFiles, upgrade_member_file};
+use crate::driver::disk::files::{NODE_FILE, NodeFiles, StoreUse};
 use crate::driver::state::NodeState;
 use crate::driver::wall_ms;
 use crate::exit::FatalError;
@@ -198,8 +198,12 @@ impl StoreOpener {
         // Test that the directory is writable. This runs after the engine has opened, because opening frees
         // the space left by an interrupted compaction.
         self.files.dir().check_writable().map_err(|error| self.transient_error(error))?;
-        upgrade_member_file(self.files.dir()).map_err(|error| self.transient_error(error))?;
-        let OpenedEngine { engine, loss_description, created } = opened;
+        self.files.set_store_use(StoreUse::Open).map_err(|error| self.transient_error(error))?;
+        let OpenedEngine { engine, loss_description, created, cleared_pages } = opened;
+        if !cleared_pages.is_empty() {
+            let saved = self.node_state.damage.save_and_report_records(&self.files, &cleared_pages);
+            saved.map_err(|error| self.transient_error(error))?;
+        }
         if let Some(loss_description) = &loss_description {
             self.node_state.damage.record_bulk_loss(loss_description);
         }

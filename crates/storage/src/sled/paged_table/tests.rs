@@ -277,3 +277,28 @@ fn damaged_page_is_reported_and_repaired_like_a_damaged_record() {
         assert_eq!(store.counts().keys, 0, "the expiry index is complete");
     }
 }
+
+#[test]
+fn damaged_page_does_not_block_the_replay_of_the_commit_log() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let engine = open(temp_dir.path());
+    engine.apply(Batch::new().put(Space::KeyIndex, *b"old", "")).unwrap();
+    let tree = engine.table(Space::KeyIndex).tree();
+    tree.insert(page_key(None), "not a page").unwrap();
+    engine.flush().unwrap();
+    drop(engine);
+    let reopen =
+        || crate::EngineKind::Sled.open(&temp_dir.path().join("engine"), &EngineOptions::default()).unwrap();
+    let engine = reopen().engine;
+    for space in [Space::Entries, Space::KeyIndex] {
+        engine.apply(Batch::new().put(space, *b"new", "")).unwrap();
+        engine.flush().unwrap();
+    }
+    assert!(matches!(engine.close_log(), Err(EngineError::DamagedPage)));
+    drop(engine);
+
+    let opened = reopen();
+    assert!(opened.loss_description.is_some());
+    assert_eq!(opened.cleared_pages[0].bytes, "not a page");
+    assert!(opened.engine.get(Space::KeyIndex, b"new").unwrap().is_some());
+}

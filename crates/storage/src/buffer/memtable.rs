@@ -1,0 +1,134 @@
+//! A *memtable* holds the last write to each key of one segment of the commit log, in key order.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+
+use super::overlay::{BufferedKey, BufferedWrite};
+use crate::commit_log::Segment;
+use crate::commit_log::frame::FrameBuilder;
+use crate::engine::{Batch, KeyRange, Space, WriteOp};
+
+/// The approximate memory that a write takes in addition to its key and value. It exceeds the write's overhead in the
+/// log, even in a frame of its own.
+const WRITE_OVERHEAD_BYTES: usize = 64;
+/// A checkpoint passes this many writes to the engine at a time.
+const CHECKPOINT_BATCH_WRITES: usize = 128;
+
+/// Returns a batch's *weight*, which approximates its memory and bounds its size in the log.
+pub(super) fn weight(batch: &Batch) -> usize {
+    let writes = batch.writes().iter().map(WriteOp::as_parts);
+    writes.map(|(_, key, value)| WRITE_OVERHEAD_BYTES + key.len() + value.map_or(0, Bytes::len)).sum()
+}
+
+pub(crate) struct Memtable {
+    pub segment: Segment,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    rows: [BTreeMap<BufferedKey, Option<Bytes>>; Space::ALL.len()],
+    /// The weight of all writes, including those that later ones have replaced.
+    weight: usize,
+    /// The writes that are not in the log yet.
+    next_frame: Option<FrameBuilder>,
+    has_frames: bool,
+}
+
+impl State {
+    fn insert(&mut self, batch: &Batch) {
+        self.weight += weight(batch);
+        for (space, key, value) in batch.writes().iter().map(WriteOp::as_parts) {
+            if let Some(rows) = self.rows.get_mut(space.index()) {
+                rows.insert(BufferedKey::from_slice(key), value.cloned());
+            }
+        }
+    }
+}
+
+impl Memtable {
+    pub(super) fn new(segment: Segment) -> Memtable {
+        Memtable::recovered(segment, &[])
+    }
+
+    /// Creates a memtable from writes that are already in the log.
+    pub fn recovered(segment: Segment, frames: &[Batch]) -> Memtable {
+        let mut state = State { has_frames: !frames.is_empty(), ..State::default() };
+        frames.iter().for_each(|batch| state.insert(batch));
+        Memtable { segment, state: Mutex::new(state) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        // Poisoning can be ignored, because no panic can leave the state inconsistent.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn insert(&self, batch: &Batch) {
+        let mut state = self.lock();
+        state.next_frame.get_or_insert_default().add(batch);
+        state.insert(batch);
+    }
+
+    /// Makes the next frame end the segment. No write may follow.
+    pub(super) fn finish(&self) {
+        self.lock().next_frame.get_or_insert_default().ends_segment = true;
+    }
+
+    /// Returns what the log still lacks of this memtable. The caller must append it.
+    pub(super) fn take_frame(&self) -> Option<FrameBuilder> {
+        let mut state = self.lock();
+        state.has_frames |= state.next_frame.is_some();
+        state.next_frame.take()
+    }
+
+    pub(super) fn has_frames(&self) -> bool {
+        self.lock().has_frames
+    }
+
+    pub(super) fn weight(&self) -> usize {
+        self.lock().weight
+    }
+
+    pub(super) fn row_count(&self, space: Space) -> usize {
+        self.lock().rows.get(space.index()).map_or(0, BTreeMap::len)
+    }
+
+    pub(super) fn get(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
+        self.lock().rows.get(space.index())?.get(key).cloned()
+    }
+
+    /// Returns the first `limit` writes in a range that is not empty, or the last ones if `reverse` is set.
+    pub(super) fn read(
+        &self,
+        space: Space,
+        range: KeyRange<'_>,
+        reverse: bool,
+        limit: usize,
+    ) -> Vec<BufferedWrite> {
+        let state = self.lock();
+        let Some(rows) = state.rows.get(space.index()) else { return Vec::new() };
+        let writes =
+            rows.range::<[u8], _>(range).map(|(key, value)| (BufferedKey::from_slice(key), value.clone()));
+        if reverse { writes.rev().take(limit).collect() } else { writes.take(limit).collect() }
+    }
+
+    /// Returns all writes as sorted batches for the engine.
+    pub fn batches(&self) -> impl Iterator<Item = Batch> {
+        Space::ALL.into_iter().flat_map(move |space| {
+            let mut last_key: Option<BufferedKey> = None;
+            std::iter::from_fn(move || {
+                let from = last_key.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+                let writes = self.read(space, (from, Bound::Unbounded), false, CHECKPOINT_BATCH_WRITES);
+                last_key = Some(writes.last()?.0.clone());
+                let to_write = |(key, value): BufferedWrite| match value {
+                    Some(value) => WriteOp::Put { space, key: key.as_slice().into(), value },
+                    None => WriteOp::Remove { space, key: key.as_slice().into() },
+                };
+                Some(writes.into_iter().map(to_write).collect::<Vec<_>>().into())
+            })
+        })
+    }
+}

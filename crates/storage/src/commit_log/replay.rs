@@ -1,0 +1,165 @@
+//! Reads the commit log after a crash, and detects whether it has lost any frames.
+//!
+//! An intact log is normally *resumed*: its writes return to memory, so the start does not wait for a checkpoint. After
+//! any damage or failure, it is instead *drained*: its writes go to the engine at once, and its files are removed. A
+//! checkpoint that cannot succeed then fails the opening of the engine, where damage is handled.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use super::frame::{SegmentContents, read_segment};
+use super::{
+    DIR_NAME, GROWTH_BYTES, LOG_ROW_KEY, LogWriter, SEGMENT_BYTES_MAX, SEGMENT_FILES, Segment, log_row,
+    marker_path,
+};
+use crate::buffer::memtable::Memtable;
+use crate::crash_cleanup::sync_log_after_crash;
+use crate::engine::{DamagedPage, Engine, EngineError, Space};
+use crate::marker::{FlushMarker, WriteFailureFlag};
+use crate::store::DAMAGED_RECORDS_MAX;
+
+/// After a power cut, the marker is at most this far behind the log.
+const MARKER_LAG_MAX: u64 = 1 << 44;
+
+/// The writes of a log that have no checkpoint yet.
+pub(crate) struct RecoveredLog {
+    /// One or two memtables, oldest first.
+    pub memtables: Vec<Memtable>,
+    /// The position after the last intact frame.
+    end: u64,
+    /// A description of the damage, if durable writes may be missing.
+    pub loss: Option<String>,
+    /// Whether the log must not be resumed.
+    pub needs_draining: bool,
+}
+
+fn to_error(error: io::Error) -> EngineError {
+    EngineError::io("replay the commit log", &error)
+}
+
+/// Reads the log of a newly opened engine. Returns `None` if the log is not in use.
+pub(crate) fn recover(engine: &dyn Engine, engine_dir: &Path) -> Result<Option<RecoveredLog>, EngineError> {
+    let row = match engine.get(Space::Metadata, LOG_ROW_KEY) {
+        // There is nothing to replay, and the store reports its unreadable metadata itself.
+        Err(error) if error.is_damage() && !engine_dir.join(DIR_NAME).exists() => None,
+        row => row?,
+    };
+    // No frame matches a malformed row, so the marker then reveals the loss.
+    let first = row.map(|row| Segment::containing(row.as_ref().try_into().map_or(0, u64::from_be_bytes)));
+    read_log(engine_dir, first).map_err(to_error)
+}
+
+fn read_log(engine_dir: &Path, first: Option<Segment>) -> io::Result<Option<RecoveredLog>> {
+    let marker_path = marker_path(engine_dir);
+    let (last_synced, flag) = match marker_path.is_file() {
+        true => (FlushMarker::open(&marker_path)?.1, Some(WriteFailureFlag::open(&marker_path)?)),
+        false => (0, None),
+    };
+    let has_failed = flag.as_ref().map_or(Ok(true), WriteFailureFlag::is_set)?;
+    let marker_matches = |first: Segment| {
+        last_synced == 0
+            || (first.0.saturating_sub(MARKER_LAG_MAX)..first.next().next().0).contains(&last_synced)
+    };
+    let (first, mut loss) = match first {
+        None if last_synced == 0 => return Ok(None),
+        Some(first) if marker_matches(first) => (first, None),
+        // The engine has lost writes. The newest segments are still worth replaying.
+        _ => (Segment::containing(last_synced).previous(), Some("does not match the engine".to_owned())),
+    };
+    let mut read = |segment: Segment| -> io::Result<SegmentContents> {
+        let name = segment.select(SEGMENT_FILES);
+        let file = read_file(&engine_dir.join(DIR_NAME).join(name), flag.as_ref())?;
+        if (file.len() as u64) < GROWTH_BYTES {
+            loss.get_or_insert(format!("lacks its file {name}, or most of it"));
+        }
+        Ok(read_segment(&file, segment.0))
+    };
+    let (mut older, newer) = (read(first)?, read(first.next())?);
+    if newer.is_started && !older.is_finished {
+        older.damaged_at.get_or_insert(older.end);
+    }
+    let segment_count = if older.is_finished || newer.is_started { 2 } else { 1 };
+    let (mut memtables, mut end) = (Vec::new(), first.0);
+    // Only a log that was about to stop finishes a segment before the previous one has its checkpoint.
+    let was_stopping = newer.is_finished;
+    for (segment, contents) in [(first, older), (first.next(), newer)].into_iter().take(segment_count) {
+        end = segment.0 + contents.end as u64;
+        let ends_early = !contents.is_finished && last_synced >= end;
+        if let Some(offset) = contents.damaged_at.or(ends_early.then_some(contents.end)) {
+            loss.get_or_insert(format!(
+                "is damaged at byte {offset} of its file {}",
+                segment.select(SEGMENT_FILES)
+            ));
+        }
+        memtables.push(Memtable::recovered(segment, &contents.frames));
+    }
+    let needs_draining = has_failed || was_stopping || loss.is_some();
+    Ok(Some(RecoveredLog {
+        memtables,
+        end,
+        loss: loss.map(|loss| format!("the commit log {loss}")),
+        needs_draining,
+    }))
+}
+
+/// Returns what the disk has of a segment's file, which is nothing if the file is missing.
+fn read_file(path: &Path, failure_flag: Option<&WriteFailureFlag>) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if !path.is_file() {
+        return match path.metadata() {
+            Err(error) if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+                Err(error)
+            }
+            _ => Ok(bytes),
+        };
+    }
+    let file = File::open(path)?;
+    match failure_flag {
+        // The sync clears the flag, which must stay set until the log is drained.
+        Some(flag) if flag.is_set()? => sync_log_after_crash(&file, flag).and(flag.set())?,
+        Some(flag) => sync_log_after_crash(&file, flag)?,
+        None => file.sync_data()?,
+    }
+    file.take(SEGMENT_BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+impl RecoveredLog {
+    /// Opens the log for further frames. The first one overwrites any torn frame.
+    pub fn resume(&self, engine_dir: &Path) -> Result<LogWriter, EngineError> {
+        LogWriter::open(engine_dir, self.end).map_err(to_error)
+    }
+
+    /// Drains the log. The caller must have recorded its `loss`. If damaged pages are in the way, they are cleared after
+    /// `on_damaged_pages` has recorded their loss.
+    pub fn drain(
+        self,
+        engine: &dyn Engine,
+        engine_dir: &Path,
+        on_damaged_pages: impl FnOnce(&[DamagedPage]) -> Result<(), EngineError>,
+    ) -> Result<(), EngineError> {
+        let write_all =
+            || self.memtables.iter().flat_map(Memtable::batches).try_for_each(|batch| engine.apply(&batch));
+        match write_all() {
+            Err(EngineError::DamagedPage) => {
+                let pages = engine.find_damaged_pages(DAMAGED_RECORDS_MAX + 1)?;
+                if pages.len() > DAMAGED_RECORDS_MAX {
+                    return Err(EngineError::DamagedPage);
+                }
+                on_damaged_pages(&pages)?;
+                pages.iter().try_for_each(|page| engine.clear_page(page))?;
+                write_all()?;
+            }
+            result => result?,
+        }
+        engine.flush()?;
+        let marker_path = marker_path(engine_dir);
+        if marker_path.is_file() {
+            FlushMarker::open(&marker_path).and_then(|(mut marker, _)| marker.clear()).map_err(to_error)?;
+        }
+        engine.apply(&log_row(None))?;
+        engine.flush()?;
+        super::remove(engine_dir).map_err(to_error)
+    }
+}

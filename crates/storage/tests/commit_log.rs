@@ -1,0 +1,233 @@
+//! Tests a member's commit log under kills, power cuts, damage and disk faults.
+
+use std::fs;
+use std::ops::RangeInclusive;
+use std::path::Path;
+
+use storage::{EngineKind, EngineOptions, EngineProfile, Store, read_all, remove_loss_marker};
+
+use crate::common::*;
+use crate::disk::{ChildProcess, child_config, parse_last_durable};
+use crate::power_cuts::{cut_power, temp_dir_in_memory};
+
+/// With this cache, about 20 of the writes below fill a memtable.
+const OPTIONS: EngineOptions =
+    EngineOptions { cache_bytes: 8 << 20, allow_empty_replacement: false, profile: EngineProfile::Member };
+const WRITES_PER_RUN: u64 = 80;
+
+on_each_engine! {
+    #[ignore = "large: .ci/run large runs it"]
+    kill_at_each_file_change_leaves_a_prefix,
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+    power_cut_leaves_a_prefix,
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+    full_disk_leaves_a_prefix,
+    damage_is_reported_once_and_other_frames_are_kept,
+    torn_end_is_overwritten,
+    conversion_and_recovery_include_the_log,
+}
+
+/// Returns the key and value of write number `n`. One write near the end of each run stops the log.
+fn nth_write(n: u64) -> (model::Key, Option<Vec<u8>>) {
+    let len = if n % WRITES_PER_RUN == 70 { 300_000 } else { [50, 9_000, 35_000][n as usize % 3] };
+    (key(format!("key {}", n * 7 % 13)), (!n.is_multiple_of(11)).then(|| random_bytes(len, n)))
+}
+
+fn write(store: &Store, numbers: RangeInclusive<u64>) {
+    for n in numbers {
+        match nth_write(n) {
+            (key, Some(value)) => put(store, &key, dot(n, 1), &value),
+            (key, None) => delete(store, &key, dot(n, 1)),
+        };
+        if n % 2 == 0 {
+            store.flush().unwrap();
+            println!("durable {n}");
+        }
+    }
+}
+
+/// Opens the store, and asserts that it has exactly the writes up to some number, which it also returns.
+fn open_prefix(kind: EngineKind, base_dir: &Path, last_durable: u64, context: &str) -> (Store, u64) {
+    let opened =
+        kind.open(&base_dir.join("engine"), &OPTIONS).unwrap_or_else(|error| panic!("{context}: {error}"));
+    assert_eq!(opened.loss_description, None, "{context}");
+    let stored: EntryMap = read_all(&*opened.engine, &DIGEST_KEY).unwrap().into_iter().collect();
+    let (mut expected, mut n) = (EntryMap::new(), 0);
+    while expected != stored {
+        n += 1;
+        assert!(n <= 3 * WRITES_PER_RUN, "{context}: the records are no prefix of the writes");
+        let (key, value) = nth_write(n);
+        let entry = with_write(expected.remove(&key).unwrap_or_default(), dot(n, 1), value.as_deref());
+        expected.insert(key, entry);
+    }
+    assert!(n >= last_durable, "{context}: {n} writes are left of {last_durable}");
+    let store = open_store(opened.engine);
+    assert_eq!(store.stop_reason(), None, "{context}");
+    assert_contents(&store, &expected);
+    (store, n)
+}
+
+/// The entry point of the child process, which does nothing in a normal test run. Its first run leaves the log in use.
+#[test]
+fn child() {
+    let Some((kind, base_dir)) = child_config() else { return };
+    let (store, last) = open_prefix(kind, &base_dir, 0, "the child");
+    write(&store, last + 1..=last + WRITES_PER_RUN);
+    assert!(base_dir.join("engine/commit-log").exists());
+    if last == 0 {
+        std::process::exit(0);
+    }
+    store.record_clean_stop().unwrap();
+    assert!(!base_dir.join("engine/commit-log").exists());
+}
+
+fn child_process(kind: EngineKind, base_dir: &Path) -> ChildProcess {
+    ChildProcess::for_test("commit_log::child", kind, base_dir)
+}
+
+/// Resumes a log in one child after another, each with the fault of its number, until a child finishes.
+fn fail_at_each_step(kind: EngineKind, add_fault: impl Fn(ChildProcess, &Path, u32) -> ChildProcess) -> u32 {
+    let template = temp_dir_in_memory();
+    assert!(child_process(kind, template.path()).into_command().output().unwrap().status.success());
+    trim_journal(&template.path().join("engine"));
+    let finishes = |step: &u32| {
+        let dir = temp_dir_in_memory();
+        copy_dir(template.path(), dir.path());
+        let output =
+            add_fault(child_process(kind, dir.path()), dir.path(), *step).into_command().output().unwrap();
+        let last_durable = parse_last_durable(&String::from_utf8_lossy(&output.stdout)).max(WRITES_PER_RUN);
+        open_prefix(kind, dir.path(), last_durable, &format!("step {step}"));
+        output.status.success()
+    };
+    (0..2_000).find(finishes).expect("no child has finished")
+}
+
+fn kill_at_each_file_change_leaves_a_prefix(kind: EngineKind) {
+    assert!(fail_at_each_step(kind, ChildProcess::killed_at) > 100);
+}
+
+fn full_disk_leaves_a_prefix(kind: EngineKind) {
+    assert!(
+        fail_at_each_step(kind, |child, dir, step| child.with_free_space(dir, u64::from(step * step) << 14))
+            > 3
+    );
+}
+
+fn power_cut_leaves_a_prefix(kind: EngineKind) {
+    let check = |dir: &Path, last_durable, context: &str| open_prefix(kind, dir, last_durable, context).1;
+    cut_power(&|dir| child_process(kind, dir), 2, 60, 1, &check);
+}
+
+/// Removes the preallocated part of fjall's journal, which takes long to copy.
+fn trim_journal(engine_dir: &Path) {
+    if let Ok(mut journal) = fs::read(engine_dir.join("0.jnl")) {
+        journal.truncate(4 << 20);
+        fs::write(
+            engine_dir.join("0.jnl"),
+            &journal[..=journal.iter().rposition(|byte| *byte != 0).unwrap()],
+        )
+        .unwrap();
+    }
+}
+
+/// Returns a copy of an open store, as a kill would leave it.
+fn copy_of(base_dir: &Path) -> tempfile::TempDir {
+    let copy = temp_dir_in_memory();
+    copy_dir(base_dir, copy.path());
+    trim_journal(&copy.path().join("engine"));
+    copy
+}
+
+/// Returns a killed store whose engine has writes 1 and 2, and whose log has three frames with two writes each.
+fn killed_store(kind: EngineKind) -> tempfile::TempDir {
+    let dir = temp_dir_in_memory();
+    let (store, _) = open_prefix(kind, dir.path(), 0, "");
+    write(&store, 1..=8);
+    copy_of(dir.path())
+}
+
+/// Calls `edit` with the contents of the file that has write `n`, and the offset of its value. `None` removes the file.
+fn edit_log(base_dir: &Path, n: u64, edit: impl Fn(Vec<u8>, usize) -> Option<Vec<u8>>) {
+    let value = nth_write(n).1.unwrap();
+    let find = |name: &str| {
+        let path = base_dir.join("engine/commit-log").join(name);
+        let bytes = fs::read(&path).unwrap();
+        Some((bytes.windows(value.len()).position(|window| window == value)?, bytes, path))
+    };
+    let (offset, bytes, path) = find("0").or_else(|| find("1")).expect("the write is not in the log");
+    edit(bytes, offset).map_or_else(|| fs::remove_file(&path), |bytes| fs::write(&path, bytes)).unwrap();
+}
+
+fn flip(mut bytes: Vec<u8>, offset: usize) -> Option<Vec<u8>> {
+    bytes[offset] ^= 1;
+    Some(bytes)
+}
+
+/// A power cut can undo all updates of the marker.
+fn reset_marker(base_dir: &Path) {
+    fs::write(base_dir.join("engine/commit-log/mark"), "").unwrap();
+}
+
+fn damage_is_reported_once_and_other_frames_are_kept(kind: EngineKind) {
+    type Damage = fn(&Path);
+    let template = killed_store(kind);
+    let cases: [(&str, Damage, bool, usize); 7] = [
+        ("a frame in the middle", |dir| edit_log(dir, 5, flip), true, 6),
+        ("the first position", |dir| edit_log(dir, 3, |bytes, _| flip(bytes, 0)), true, 6),
+        ("the last frame", |dir| edit_log(dir, 8, flip), false, 6),
+        ("a zeroed file", |dir| edit_log(dir, 3, |bytes, _| Some(vec![0; bytes.len()])), false, 2),
+        ("a truncated file", |dir| edit_log(dir, 5, |bytes, offset| Some(bytes[..offset].into())), true, 4),
+        ("a missing file", |dir| edit_log(dir, 3, |_, _| None), true, 2),
+        ("a missing log", |dir| fs::remove_dir_all(dir.join("engine/commit-log")).unwrap(), true, 2),
+    ];
+    for (case, damage, has_stale_marker, record_count) in cases {
+        let dir = copy_of(template.path());
+        if has_stale_marker {
+            reset_marker(dir.path());
+        }
+        damage(dir.path());
+        let engine_dir = dir.path().join("engine");
+        let opened = kind.open(&engine_dir, &OPTIONS).unwrap();
+        assert!(opened.loss_description.is_some_and(|loss| loss.contains("the commit log")), "{case}");
+        drop(opened.engine);
+        remove_loss_marker(&engine_dir).unwrap();
+        assert_eq!(
+            read_all(&*open_engine(kind, &engine_dir), &DIGEST_KEY).unwrap().len(),
+            record_count,
+            "{case}"
+        );
+    }
+}
+
+fn torn_end_is_overwritten(kind: EngineKind) {
+    let dir = killed_store(kind);
+    reset_marker(dir.path());
+    edit_log(dir.path(), 8, flip);
+    let (store, last) = open_prefix(kind, dir.path(), 6, "torn");
+    assert_eq!(last, 6);
+    open_prefix(kind, copy_of(dir.path()).path(), 6, "partly overwritten");
+    write(&store, 7..=10);
+    open_prefix(kind, copy_of(dir.path()).path(), 10, "overwritten");
+}
+
+fn conversion_and_recovery_include_the_log(kind: EngineKind) {
+    let template = killed_store(kind);
+    for target in EngineKind::ALL {
+        let dir = copy_of(template.path());
+        storage::convert(&dir.path().join("engine"), target, &OPTIONS, &mut |_| {}).unwrap();
+        open_prefix(target, dir.path(), 8, "converted");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    copy_dir(template.path(), dir.path());
+    kind.replace(&dir.path().join("engine"), &OPTIONS, "a test", true).unwrap();
+    remove_loss_marker(&dir.path().join("engine")).unwrap();
+    open_prefix(kind, dir.path(), 8, "recovered");
+}
+
+#[test]
+fn fuzz_seed_and_its_truncations_are_read_safely() {
+    let seed = include_bytes!("../../../fuzz/seeds/commit_log/writes");
+    let counts: Vec<_> =
+        (0..=seed.len()).map(|len| test_support::fuzz::commit_log::fuzz_segment(&seed[..len])).collect();
+    assert_eq!(counts.into_iter().filter(|count| *count > 0).collect::<Vec<_>>(), [1, 2]);
+}
