@@ -20,6 +20,7 @@
 //! | `sibling` | [`Sibling`] and its [`Kind`] |
 //! | `entry` | [`Entry`] and the merge |
 //! | `delta` | the summaries and deltas that replicas exchange |
+//! | `patch` | [`Patch`]: an entry without the siblings that its receiver is assumed to have |
 //! | `component`, `counter` | the parts of counters, hashes and sets, and the sum of a counter |
 //! | `ttl` | the effective expiry of siblings, and the removal of expired ones |
 //! | `value` | [`Value`]: what a client sees of an entry |
@@ -56,6 +57,7 @@ mod ids;
 mod key;
 mod operation;
 mod options;
+mod patch;
 mod sibling;
 pub mod stored;
 pub mod text;
@@ -79,6 +81,7 @@ pub use ids::{ClusterId, DigestKey, Hash, IdError, NodeId, WriterId};
 pub use key::{KEY_BYTES_MAX, Key, KeyError, RESERVED_PREFIX, Token, prefix_from_percent, prefix_to_percent};
 pub use operation::{Action, Condition, NewTtl, Operation, Outcome, Part};
 pub use options::{HowMany, HowManyError, Preconditions, SiblingSelection, Tags, TagsError};
+pub use patch::Patch;
 pub use sibling::{Extension, Kind, Sibling};
 pub use stored::EntryDecodeError;
 pub use time::{Dot, Expiry, Hlc};

@@ -89,8 +89,8 @@ pub use scrub::{SCRUB_INTERVAL, ScrubAction, ScrubCounts, ScrubProgress, ScrubSc
 pub use sled::SledEngine;
 pub use store::{
     BatchMergeOutcome, CompactionScheduler, DAMAGED_RECORDS_MAX, DEFERRED_INDEX_BYTES_MAX, DamagedRecord,
-    DamagedRecordInfo, DataLoss, DiskState, EntryCounts, FlushCallback, FlushEvent, GapStatus, GcBounds,
-    GcProgress, LIST_BYTES_MAX, LISTED_DAMAGED_RECORDS_MAX, ListingPage, ListingQuery, ListingRow,
+    DamagedRecordInfo, DataLoss, DiskState, EditedEntry, EntryCounts, FlushCallback, FlushEvent, GapStatus,
+    GcBounds, GcProgress, LIST_BYTES_MAX, LISTED_DAMAGED_RECORDS_MAX, ListingPage, ListingQuery, ListingRow,
     LossHandler, LossHandlerError, OpenReport, PurgeProgress, RangePage, ReadFailure, RecordBatch,
     RecordBatchBuilder, ReplicationLog, SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, ScrubBatch, Seq, SnapshotId,
     SnapshotPage, SnapshotRow, Store, StoreError, StoreSnapshot, StoredEntry, TombstoneStats,

@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use model::{Entry, ExpiryRules, Hlc, Key, MergeOutcome};
 
+use super::edit_log::BeforeEdit;
 use super::record;
 use crate::store::txn::{PreviousRecord, WriteTxn};
 use crate::store::{GcBounds, GcCursor, LoadedRecord, Seq, Store, StoreError, WriteCount};
@@ -151,6 +152,7 @@ impl Store {
         self.write_chunks::<A>(batch, |loaded, group, gc_cursor, txn| {
             let Some(last) = group.last() else { return };
             let previous = PreviousRecord::new(&loaded, &last.engine_key, gc_cursor);
+            let before_edit = BeforeEdit::of(&loaded);
             let entry = group
                 .iter()
                 .fold(loaded.entry, |stored, incoming| resolve(incoming.index, stored, incoming.entry));
@@ -162,6 +164,7 @@ impl Store {
                 digest.map(|digest| (digest, record::encode(&entry, digest).into()))
             };
             if encoded.as_ref().map(|(digest, _)| *digest) != previous.digest {
+                self.log_edit(last.key, before_edit, &entry, txn.write_count());
                 let new_record = encoded.map(|(digest, record)| (&entry, digest, record));
                 txn.replace(last.key, last.token, &last.engine_key, previous, new_record, gc_cursor);
             }
@@ -238,6 +241,7 @@ impl Store {
     ) -> usize {
         let Some(first) = group.first() else { return 0 };
         let previous = PreviousRecord::new(&loaded, &first.engine_key, gc_cursor);
+        let before_edit = BeforeEdit::of(&loaded);
         let (current, mut digest) = self.drop_expired(loaded, horizon, first.key);
         let mut current = Cow::<Entry>::Owned(current);
         // If the key has no entry, the incoming entry may be stored unchanged. `copied_from` then refers to
@@ -274,6 +278,7 @@ impl Store {
         if digest == previous.digest {
             return dot_collisions;
         }
+        self.log_edit(first.key, before_edit, &current, txn.write_count());
         let new_record = digest.map(|digest| {
             let record = match copied_from {
                 Some(source) if source.digest == Some(digest) => source.record.clone(),
@@ -298,6 +303,7 @@ impl Store {
     ) -> usize {
         let Some(first) = group.first() else { return 0 };
         let previous = PreviousRecord::new(&loaded, &first.engine_key, gc_cursor);
+        let before_edit = BeforeEdit::of(&loaded);
         let (mut entry, mut digest, mut dot_collisions) = (loaded.entry, loaded.digest, 0);
         for incoming in group {
             let outcome = entry.merge(incoming.entry);
@@ -311,6 +317,7 @@ impl Store {
             }
         }
         if digest != previous.digest {
+            self.log_edit(first.key, before_edit, &entry, txn.write_count());
             let new_record = digest.map(|digest| (&entry, digest, record::encode(&entry, digest).into()));
             txn.replace(first.key, first.token, &first.engine_key, previous, new_record, gc_cursor);
         }

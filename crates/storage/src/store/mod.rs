@@ -27,6 +27,7 @@
 //! | `flush` | flushing, and waking the flusher |
 //! | `changes` | access to the change log |
 //! | `replication_log` | the log of changed entries, which feeds followers |
+//! | `edit_log` | the log of changes within large entries, from which patches are made |
 //! | `maintenance` | background work, such as resizing the tree |
 //! | `error` | the error types |
 //! | `snapshot`, `snapshot_page` | point-in-time snapshots, and reading all of their entries |
@@ -42,6 +43,7 @@ mod changes;
 mod clean_stop;
 mod conflicts;
 mod damage;
+mod edit_log;
 mod error;
 mod expiry_log;
 mod flush;
@@ -67,11 +69,13 @@ mod write_counters;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 pub use bulk::{RangePage, StoredEntry};
 use bytes::Bytes;
 pub use damage::ScrubBatch;
+use edit_log::BeforeEdit;
+pub use edit_log::EditedEntry;
 pub use error::{LossHandlerError, StoreError, UpdateError};
 pub use flush::{FlushCallback, FlushEvent};
 use flush::{FlushObserver, IdleSignal};
@@ -188,8 +192,7 @@ pub struct Store {
     stop_state: StopState,
     gc_bounds: AtomicGcBounds,
     change_log: SharedChangeLog,
-    /// Unset until a follower connects.
-    replication_log: OnceLock<SharedChangeLog>,
+    replication_log: replication_log::RecentWrites,
     /// Counts the bytes written and replaced, for the scheduling of compactions.
     churn: ChurnCounters,
     peer_data_budget: budget::PeerBudget,
@@ -284,10 +287,12 @@ impl Store {
         let mut state = self.lock_for_write()?;
         let loaded = self.reload_if_stale(key, token, &engine_key, write_count_at_prefetch, prefetched)?;
         let previous = PreviousRecord::new(&loaded, &engine_key, &state.gc_cursor);
+        let before_edit = BeforeEdit::of(&loaded);
         let unchanged = |entry| UpdateOutcome { entry, seq: self.last_assigned_seq(), changed: false };
         let Some(new_entry) = compute_new_entry(loaded.entry).map_err(UpdateError::Rejected)? else {
             return Ok(unchanged(self.read_record(key, &engine_key)?.entry));
         };
+        self.log_edit(key, before_edit, &new_entry, 0);
         match self.replace_record(&mut state, key, token, &engine_key, previous, &new_entry)? {
             Some(seq) => Ok(UpdateOutcome { entry: new_entry, seq, changed: true }),
             None => Ok(unchanged(new_entry)),
