@@ -1,18 +1,19 @@
 //! Encodes frames for a byte stream, and splits a byte stream into frames.
 //!
 //! ```text
-//! frame       length of the rest (4), then a message, entries, compressed entries or a fragment
+//! frame       length of the rest (4), then a message, entries, compressed entries, a fragment or a patch
 //! message     0, then the bincode encoding of a ChildFrame or a Control
 //! entries     1, watermark (8), horizon (8), then a data frame of gossip::session::packed with explicit keys
 //! compressed  2, then the body of an entries frame without its tag, compressed by gossip::compression
 //! fragment    3, then the next bytes of a frame of entries; other frames may come between its fragments
+//! patch       4, watermark (8), horizon (8), key length (2), key, then a model::Patch
 //! ```
 //! Numbers in parentheses are sizes in bytes. Integers are big-endian.
 
 use bytes::{Buf, Bytes, BytesMut};
 use gossip::compression::{DecompressError, FrameCompressor, decompress};
 use gossip::session::packed::{self, DataItem, KeyRef, UnpackError, ValueHashes};
-use model::{Entry, EntrySummary, Hlc, Key};
+use model::{Entry, EntrySummary, Hlc, Key, Patch};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
@@ -24,6 +25,7 @@ const MESSAGE_TAG: u8 = 0;
 const ENTRIES_TAG: u8 = 1;
 const COMPRESSED_TAG: u8 = 2;
 const FRAGMENT_TAG: u8 = 3;
+const PATCH_TAG: u8 = 4;
 pub(crate) const FRAGMENT_BYTES_MAX: usize = 256 << 10;
 /// The maximum length of a frame before the handshake has completed.
 pub const HANDSHAKE_BYTES_MAX: usize = 8 << 10;
@@ -31,6 +33,8 @@ pub const HANDSHAKE_BYTES_MAX: usize = 8 << 10;
 pub const MESSAGE_BYTES_MAX: usize = 320 << 10;
 /// The maximum length of a frame of entries. An entry is never split, so the largest entry must fit.
 pub const ENTRIES_BYTES_MAX: usize = model::stored::BYTES_MAX + (1 << 20);
+/// The maximum length of the frame of a patch.
+pub const PATCH_BYTES_MAX: usize = 4 << 20;
 /// The maximum length of compressed entries, before and after decompression.
 pub const COMPRESSED_BYTES_MAX: usize = 4 << 20;
 
@@ -87,6 +91,7 @@ impl FrameReader {
         };
         match body.split_first() {
             Some((&ENTRIES_TAG, _)) => decode_entries(body.slice(1..)).map(Some),
+            Some((&PATCH_TAG, _)) => decode_patch(body.slice(1..)).map(Some),
             Some((&COMPRESSED_TAG, compressed)) => {
                 let entries = decompress(compressed, bytes_max.min(COMPRESSED_BYTES_MAX))?;
                 self.saved_bytes += entries.len().saturating_sub(compressed.len()) as u64;
@@ -106,6 +111,7 @@ fn next_upstream_body(buffer: &mut BytesMut, bytes_max: usize) -> Result<Option<
     let bytes_max = match buffer.get(LENGTH_BYTES) {
         None | Some(&ENTRIES_TAG) => bytes_max,
         Some(&COMPRESSED_TAG) => bytes_max.min(COMPRESSED_BYTES_MAX),
+        Some(&PATCH_TAG) => bytes_max.min(PATCH_BYTES_MAX),
         Some(_) => bytes_max.min(MESSAGE_BYTES_MAX + 1),
     };
     next_body(buffer, bytes_max)
@@ -153,10 +159,17 @@ pub fn encode_entries(
         sibling_bytes: 0,
     };
     let (items, _) = packed::pack_data(&entries.into_iter().map(to_item).collect::<Vec<_>>(), hashes);
-    let mut frame = frame_header(ENTRIES_TAG);
-    frame.extend_from_slice(&bounds.watermark.as_u64().to_be_bytes());
-    frame.extend_from_slice(&bounds.horizon.as_u64().to_be_bytes());
+    let mut frame = header_with_bounds(ENTRIES_TAG, bounds);
     frame.extend_from_slice(&items);
+    with_length(frame)
+}
+
+/// Encodes an [`UpstreamFrame::Patch`].
+pub fn encode_patch(bounds: Bounds, key: &Key, patch: &Patch) -> Bytes {
+    let mut frame = header_with_bounds(PATCH_TAG, bounds);
+    frame.extend_from_slice(&(key.as_bytes().len() as u16).to_be_bytes());
+    frame.extend_from_slice(key.as_bytes());
+    frame.extend_from_slice(&patch.0);
     with_length(frame)
 }
 
@@ -169,14 +182,33 @@ pub fn compress_entries(frame: &[u8], compressor: &mut FrameCompressor) -> Optio
 }
 
 fn decode_entries(mut body: Bytes) -> Result<UpstreamFrame, FrameError> {
-    let mut read_time = || body.try_get_u64().map(Hlc::from_u64).map_err(|_| UnpackError::Truncated);
-    let bounds = Bounds { watermark: read_time()?, horizon: read_time()? };
+    let bounds = read_bounds(&mut body)?;
     let to_entry = |item: DataItem| match item.key_ref {
         KeyRef::Explicit(key) => Some((key, item.delta.resolve(&Entry::default()).ok()?)),
         KeyRef::Offered(_) | KeyRef::NextRequested => None,
     };
     let entries: Option<Vec<_>> = packed::unpack_data(body)?.into_iter().map(to_entry).collect();
     Ok(UpstreamFrame::Entries { bounds, entries: entries.ok_or(FrameError::InvalidField)? })
+}
+
+fn decode_patch(mut body: Bytes) -> Result<UpstreamFrame, FrameError> {
+    let bounds = read_bounds(&mut body)?;
+    let key_len = usize::from(body.try_get_u16().map_err(|_| UnpackError::Truncated)?);
+    let key =
+        body.get(..key_len).and_then(|key| Key::new(key.to_vec()).ok()).ok_or(FrameError::InvalidField)?;
+    Ok(UpstreamFrame::Patch { bounds, key, patch: Patch(body.slice(key_len..)) })
+}
+
+fn read_bounds(body: &mut Bytes) -> Result<Bounds, UnpackError> {
+    let mut read_time = || body.try_get_u64().map(Hlc::from_u64).map_err(|_| UnpackError::Truncated);
+    Ok(Bounds { watermark: read_time()?, horizon: read_time()? })
+}
+
+fn header_with_bounds(tag: u8, bounds: Bounds) -> Vec<u8> {
+    let mut frame = frame_header(tag);
+    frame.extend_from_slice(&bounds.watermark.as_u64().to_be_bytes());
+    frame.extend_from_slice(&bounds.horizon.as_u64().to_be_bytes());
+    frame
 }
 
 fn frame_header(tag: u8) -> Vec<u8> {

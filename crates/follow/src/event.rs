@@ -27,6 +27,8 @@ pub struct LinkFeatures {
     pub roster: bool,
     /// Whether the child accepts fragments, and early entries outside of rounds.
     pub interleaving: bool,
+    /// Whether the child accepts patches, and the entries that it asks for outside of rounds.
+    pub patches: bool,
 }
 
 impl LinkFeatures {
@@ -37,17 +39,19 @@ impl LinkFeatures {
         time: true,
         roster: true,
         interleaving: true,
+        patches: true,
     };
 
     /// Returns each feature with its name in a follower's request.
     fn by_name(&mut self) -> impl Iterator<Item = (&'static str, &mut bool)> {
-        let Self { compression, types, prompt_acks, time, roster, interleaving } = self;
+        let Self { compression, types, prompt_acks, time, roster, interleaving, patches } = self;
         [
             ("types", types),
             ("prompt-acks", prompt_acks),
             ("time", time),
             ("roster", roster),
             ("interleaving", interleaving),
+            ("patches", patches),
             ("compression", compression),
         ]
         .into_iter()

@@ -13,7 +13,9 @@
 //!                    <-       Entries, RequestDone
 //! SessionClose       ->
 //!                    <-       RoundEnd
-//!                    <-       RoundStart, Entries, RoundEnd (feed rounds, repeated)
+//!                    <-       RoundStart, Entries and Patch, RoundEnd (feed rounds, repeated)
+//! WantEntry          ->       (if a patch does not apply)
+//!                    <-       Entries
 //! Heartbeat, Ack     ->
 //!                    <-       Roster
 //! Reports            ->
@@ -28,7 +30,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use merkle::{DiffMessage, DigestWidth, RangeDigest, TreeSummary};
-use model::{DigestKey, Entry, Hlc, Key};
+use model::{DigestKey, Entry, Hlc, Key, Patch};
 use serde::{Deserialize, Serialize};
 use storage::GcBounds;
 
@@ -52,6 +54,8 @@ pub(crate) const RELAYS_PER_PATH_MAX: usize = 32;
 pub(crate) const KEYS_PER_REQUEST_MAX: usize = 256;
 /// The maximum number of unanswered `Request` frames.
 pub(crate) const OPEN_REQUESTS_MAX: usize = 8;
+/// The maximum number of unanswered `WantEntry` frames. A session delivers any further entries.
+pub(crate) const WANTED_ENTRIES_MAX: usize = 1_024;
 /// A follower looks for another upstream once its data is staler than this.
 pub const STALE_AFTER: Duration = Duration::from_secs(30);
 
@@ -128,6 +132,8 @@ pub enum ChildFrame {
     Reports(ReportBatch),
     /// A caller sends this instead of a `Hello`. The upstream responds, and closes the connection.
     DirectReport(Arc<Report>),
+    /// The follower could not apply a patch, and asks for the whole entry.
+    WantEntry(Key),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -200,6 +206,12 @@ pub enum UpstreamFrame {
     Entries {
         bounds: Bounds,
         entries: Vec<(Key, Entry)>,
+    },
+    /// Takes the place of `Entries` with one entry. Only a follower with the feature `patches` receives this.
+    Patch {
+        bounds: Bounds,
+        key: Key,
+        patch: Patch,
     },
 }
 
@@ -392,7 +404,7 @@ impl ChildFrame {
             }
             Self::Reports(batch) => batch.changed.iter().all(|report| report.is_valid()),
             Self::DirectReport(report) => report.is_direct && report.is_valid(),
-            Self::Ack { .. } | Self::WantSession | Self::Session { .. } => true,
+            Self::Ack { .. } | Self::WantSession | Self::WantEntry(_) | Self::Session { .. } => true,
         }
     }
 }

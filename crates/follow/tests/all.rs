@@ -4,6 +4,7 @@
 
 mod faulty_peers;
 mod frozen;
+mod patches;
 mod replication;
 mod roster;
 #[expect(clippy::disallowed_methods, reason = "these tests read and write the fuzz seeds")]

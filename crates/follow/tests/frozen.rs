@@ -128,6 +128,7 @@ fn child_frames() -> Vec<(&'static str, ChildFrame)> {
             changed: vec![report(1, Activity::Connected), report(2, Activity::Stopped)], gone: vec![RunId(u64::MAX)],
         }),
         DirectReport "ChildFrame::DirectReport" = ChildFrame::DirectReport(report(3, Activity::Disconnected)),
+        WantEntry "ChildFrame::WantEntry" = ChildFrame::WantEntry(key("a")),
         WantSession "ChildFrame::WantSession" = ChildFrame::WantSession,
         Session "ChildFrame::Session" =
             ChildFrame::Session { number: 1, frame: SessionFrame::Close { remainders_match: false } },
@@ -222,7 +223,10 @@ fn frame_encoding_is_stable() {
         });
     }
     let controls = controls().into_iter().map(|(name, control)| (name, UpstreamFrame::Control(control)));
-    for (name, frame) in controls.chain([("UpstreamFrame::Entries", entries_frame())]) {
+    let patch = UpstreamFrame::Patch { bounds: bounds(), key: key("a"), patch: model::Patch("patch".into()) };
+    for (name, frame) in
+        controls.chain([("UpstreamFrame::Entries", entries_frame()), ("UpstreamFrame::Patch", patch)])
+    {
         golden.check_round_trip(name, &frame, &encode_upstream_frame(&frame), |bytes| {
             read_upstream_frames(bytes).pop().ok_or("not a frame")
         });

@@ -30,6 +30,8 @@ impl Capabilities {
     pub const ROSTER: Self = Self(128);
     /// The node can decode [`crate::wire::Frame::History`].
     pub const HISTORY: Self = Self(256);
+    /// The node accepts a [`model::Patch`] in place of an entry, and sends the entry if its own patch does not apply.
+    pub const PATCHES: Self = Self(512);
     /// Every capability of this version.
     pub const ALL: Self = Self(
         Self::MEMBER_GC.0
@@ -40,7 +42,8 @@ impl Capabilities {
             | Self::TYPES.0
             | Self::EXPIRY_RULES.0
             | Self::ROSTER.0
-            | Self::HISTORY.0,
+            | Self::HISTORY.0
+            | Self::PATCHES.0,
     );
 
     /// Creates a set from its wire encoding, ignoring the bits that this version does not know.

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use merkle::{DiffEstimator, DiffMessage, RangeDigest, TokenPrefix, TreeSummary};
 use model::{
-    ClusterId, Context, Delta, DigestKey, Dot, Entry, EntrySummary, Expiry, Hlc, Key, NodeId, Sibling,
+    ClusterId, Context, Delta, DigestKey, Dot, Entry, EntrySummary, Expiry, Hlc, Key, NodeId, Patch, Sibling,
     SpanRef, WriterId,
 };
 use storage::{GcBounds, MemoryEngine, Store};
@@ -233,6 +233,8 @@ fn request_frames() -> Vec<(&'static str, Frame)> {
     };
     let requests = each!(KeyOp {
         Write "KeyOperation::Write" = KeyOp::Write { entry: entry(), informed_members: vec![NodeId(1)] },
+        Patch "KeyOperation::Patch" =
+            KeyOp::Patch { patch: Patch("patch".into()), informed_members: vec![NodeId(1)], attempt: 2 },
         Read "KeyOperation::Read" = KeyOp::Read { known_digest: u128::MAX },
     });
     let response_frame = |response| Frame::KeyResponse { request_id: 7, watermark: at(0), response };
@@ -240,6 +242,7 @@ fn request_frames() -> Vec<(&'static str, Frame)> {
         Unavailable "KeyResponse::Unavailable" = KeyResponse::Unavailable,
         Stored "KeyResponse::Stored" = KeyResponse::Stored,
         Value "KeyResponse::Value" = KeyResponse::Value { digest: 1, entry: Some(entry()) },
+        NeedsEntry "KeyResponse::NeedsEntry" = KeyResponse::NeedsEntry { key: key("a"), attempt: 2 },
         TooLarge "KeyResponse::TooLarge" =
             KeyResponse::TooLarge { digest: 2, context: entry().context().clone() },
     });
@@ -282,6 +285,16 @@ fn frame_encoding_is_stable() {
         Membership "Frame::Membership" = Frame::Membership(Box::new(membership())),
         Rumor "Frame::Rumor" = Frame::Rumor(Rumor {
             batch: 300, wants_response: true, already_sent_to: vec![NodeId(1), NodeId(u64::MAX)], items,
+        }),
+        PatchedRumor "Frame::PatchedRumor" = Frame::PatchedRumor {
+            rumor: Rumor {
+                batch: 300, wants_response: true, already_sent_to: vec![NodeId(1)],
+                items: vec![(key("a"), tombstone()), (key("b"), Entry::default())],
+            },
+            patches: vec![(1, Patch("patch".into()))],
+        },
+        EntryRequest "Frame::EntryRequest" = Frame::EntryRequest(wire::EntryRequest {
+            batch: 300, already_sent_to: vec![NodeId(1)], keys: vec![key("b")],
         }),
         RumorResponse "Frame::RumorResponse" =
             Frame::RumorResponse { batch: 300, duplicates: vec![0, 70_000] },

@@ -1,7 +1,7 @@
 //! The messages that a coordinator exchanges with other members for quorum reads and writes of a single key.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use model::{Context, DigestKey, Entry, Key, NodeId, SpanRef};
+use model::{Context, DigestKey, Entry, Key, NodeId, Patch, SpanRef};
 use serde::{Deserialize, Serialize};
 use storage::{Seq, Store, StoreError};
 use thiserror::Error;
@@ -113,6 +113,13 @@ pub enum KeyOperation {
         /// The digest of the coordinator's entry, or 0 if it has none.
         known_digest: u128,
     },
+    /// Rebuild an entry from the patch, and continue as for `Write`.
+    Patch {
+        patch: Patch,
+        informed_members: Vec<NodeId>,
+        /// The number of earlier attempts of this request.
+        attempt: u32,
+    },
 }
 
 /// The response to a `KeyRequest`. It reports only durable state.
@@ -133,6 +140,8 @@ pub enum KeyResponse {
     /// The entry is too large for a frame and must be fetched by an anti-entropy session. `context` is the
     /// entry's causal context, the set of writes that it has seen.
     TooLarge { digest: u128, context: Context },
+    /// The patch of this attempt did not apply. The response names the key, because the request may have ended.
+    NeedsEntry { key: Key, attempt: u32 },
 }
 
 /// The error returned when a quorum read or write fails.

@@ -108,6 +108,11 @@ impl RumorSpreader {
         self.next_round_at
     }
 
+    /// Returns the batch number of the last rumor.
+    pub fn last_batch_number(&self) -> u64 {
+        self.last_batch_number
+    }
+
     /// Returns the number of pending keys.
     pub fn pending_count(&self) -> usize {
         self.pending.len()

@@ -4,7 +4,7 @@
 //! crate handles length prefixes, handshakes and connections.
 
 use bytes::Bytes;
-use model::{Entry, Hlc, Key, NodeId};
+use model::{Entry, Hlc, Key, NodeId, Patch};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -88,6 +88,13 @@ pub enum Frame {
     Roster(Bytes),
     /// A question about the changes that the receiver has recorded, or its answer. The driver defines the encoding.
     History(Bytes),
+    /// A rumor in which some entries are blank, and must be rebuilt from patches.
+    PatchedRumor {
+        rumor: Rumor,
+        /// Each patch with the index of its item.
+        patches: Vec<(u32, Patch)>,
+    },
+    EntryRequest(EntryRequest),
 }
 
 impl Frame {
@@ -97,6 +104,13 @@ impl Frame {
     /// as a session, must check the peer's capabilities first.
     pub fn required_capabilities(&self) -> Capabilities {
         match self {
+            // Every peer with this capability also has `TYPES`.
+            Self::PatchedRumor { .. }
+            | Self::EntryRequest(_)
+            | Self::KeyResponse { response: KeyResponse::NeedsEntry { .. }, .. } => Capabilities::PATCHES,
+            Self::KeyRequest(request) if matches!(request.operation, KeyOperation::Patch { .. }) => {
+                Capabilities::PATCHES
+            }
             _ if self.has_extended_siblings() => Capabilities::TYPES,
             Self::TypeSupportRequest(_) | Self::TypeSupportResponse { .. } => Capabilities::TYPES,
             Self::Session { body: SessionFrame::ResumeLoad { .. }, .. } => Capabilities::BULK_LOAD,
@@ -142,6 +156,8 @@ impl Frame {
         matches!(
             self,
             Self::Rumor(_)
+                | Self::PatchedRumor { .. }
+                | Self::EntryRequest(_)
                 | Self::RumorResponse { .. }
                 | Self::KeyRequest(_)
                 | Self::KeyResponse { .. }
@@ -169,6 +185,16 @@ pub struct Rumor {
     /// it to them.
     pub already_sent_to: Vec<NodeId>,
     pub items: Vec<(Key, Entry)>,
+}
+
+/// Asks for a rumor with the whole entries of the keys whose patches did not apply.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntryRequest {
+    /// The `batch` of the rumor with the patches.
+    pub batch: u64,
+    /// The `already_sent_to` of that rumor.
+    pub already_sent_to: Vec<NodeId>,
+    pub keys: Vec<Key>,
 }
 
 /// The error returned when a frame cannot be encoded or decoded. The node closes the connection and keeps

@@ -13,6 +13,7 @@ mod freshness;
 mod joining;
 mod leaving;
 mod misbehaving_peer;
+mod patches;
 mod quorum;
 mod regressions;
 #[expect(clippy::disallowed_methods, reason = "these tests read and write the fuzz seeds")]

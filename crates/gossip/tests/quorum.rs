@@ -20,7 +20,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const SPAN: SpanRef = SpanRef { trace: NonZeroU128::MIN, span: NonZeroU64::MAX };
 
 /// Returns a configuration without rumors or periodic sessions, so that only quorum requests move data.
-fn no_replication() -> CoreConfig {
+pub fn no_replication() -> CoreConfig {
     let mut config = CoreConfig { fanout: 0, ..CoreConfig::default() };
     config.sessions.enabled = false;
     config
@@ -37,7 +37,7 @@ fn quorum_of(count: u16) -> HowMany {
 }
 
 /// Starts replicating the entry that `node` has already stored for `k`, with a quorum of `required` members.
-fn start_quorum_write(cluster: &mut TestCluster, node: NodeId, k: &Key, required: u16) {
+pub fn start_quorum_write(cluster: &mut TestCluster, node: NodeId, k: &Key, required: u16) {
     let entry = cluster.get(node, k).unwrap();
     let request = QuorumWrite {
         reply: ReplyId(7),
@@ -50,7 +50,7 @@ fn start_quorum_write(cluster: &mut TestCluster, node: NodeId, k: &Key, required
     cluster.handle_event(node, Event::QuorumWrite(Box::new(request)));
 }
 
-fn start_quorum_read(
+pub fn start_quorum_read(
     cluster: &mut TestCluster,
     node: NodeId,
     k: &Key,
@@ -69,7 +69,7 @@ fn start_quorum_read(
 }
 
 /// Removes and returns the node's latest response to a client, if any.
-fn take_response(cluster: &mut TestCluster, node: NodeId) -> Option<CoreResponse> {
+pub fn take_response(cluster: &mut TestCluster, node: NodeId) -> Option<CoreResponse> {
     cluster.nodes.get_mut(&node).unwrap().responses.pop()
 }
 

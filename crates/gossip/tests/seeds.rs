@@ -174,3 +174,10 @@ fn seeds_and_their_mutations_decode_or_fail_cleanly() {
         }
     }
 }
+
+#[test]
+fn seeds_of_the_patch_target_include_a_valid_patch() {
+    let seeds = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../fuzz/seeds/patch")).unwrap();
+    let seeds = seeds.map(|seed| std::fs::read(seed.unwrap().path()).unwrap());
+    assert!(seeds.filter_map(|seed| test_support::fuzz::patch::fuzz_patch(&seed)).count() > 0);
+}

@@ -10,6 +10,7 @@
 //! | `authority` | `authority` | a certificate authority for TLS tests |
 //! | `fake`, `router` | `http` | an in-memory service, and the HTTP router on top of it |
 //! | `followers` | `follow` | a member and a follower on in-memory stores |
+//! | `hashes` | `follow`, `gossip` | edits of a hash, for the tests of patches |
 //! | `small_disk` | `small-disk` | a small file system for tests that fill a disk |
 //! | `fuzz` | `bundle`, `follow`, `gossip`, `http`, `merkle` | the entry points of the fuzz targets |
 //!
@@ -33,6 +34,8 @@ pub mod followers;
 pub mod frozen_lines;
 pub mod fuzz;
 pub mod golden;
+#[cfg(any(feature = "follow", feature = "gossip"))]
+pub mod hashes;
 pub mod ports;
 #[cfg(feature = "http")]
 pub mod router;

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use merkle::RangeDigest;
-use model::{Entry, Hlc, Key};
+use model::{Entry, Hlc, Key, Patch};
 
 use super::failure::FailureKind;
+use super::missing::MissingEntries;
 use super::replica::{Disk, Replica};
 use super::session::SessionReceiver;
 use super::status::MemberClock;
@@ -102,6 +103,7 @@ pub(super) struct Link {
     rules: Rules,
     reader: FrameReader,
     round: Option<Round>,
+    missing: MissingEntries,
     /// The watermark of the latest round. Early entries belong to that round, even after its end.
     round_watermark: Hlc,
     verify_interval: Duration,
@@ -141,6 +143,7 @@ impl Link {
             rules,
             reader,
             round: None,
+            missing: MissingEntries::default(),
             round_watermark: Hlc::ZERO,
             verify_interval,
             verified_at: now,
@@ -170,6 +173,7 @@ impl Link {
             counted_savings = self.reader.saved_bytes();
             match frame {
                 UpstreamFrame::Entries { bounds, entries } => self.handle_entries(bounds, entries, cx)?,
+                UpstreamFrame::Patch { bounds, key, patch } => self.handle_patch(bounds, key, &patch, cx)?,
                 UpstreamFrame::Control(control) => self.handle_control(control, cx)?,
             }
         }
@@ -234,6 +238,25 @@ impl Link {
         Ok(())
     }
 
+    fn handle_patch(
+        &mut self,
+        bounds: Bounds,
+        key: Key,
+        patch: &Patch,
+        cx: &mut LinkContext<'_>,
+    ) -> Result<(), FailureKind> {
+        if !self.has_completed_round {
+            return Err(FailureKind::unexpected_frame());
+        }
+        if let Some(entry) = cx.replica.store.rebuild_entry(&key, patch)? {
+            return self.handle_entries(bounds, vec![(key, entry)], cx);
+        }
+        if self.missing.insert(&key) {
+            self.send(&ChildFrame::WantEntry(key));
+        }
+        Ok(())
+    }
+
     fn handle_entries(
         &mut self,
         bounds: Bounds,
@@ -244,6 +267,7 @@ impl Link {
             return Err(FailureKind::unexpected_frame());
         }
         cx.counters.entries_received += entries.len() as u64;
+        entries.iter().for_each(|(key, _)| self.missing.remove(key));
         cx.replica.raise_bounds(bounds);
         let applied = cx.replica.apply(entries, self.round_watermark, cx.disk)?;
         let has_omissions = applied.omitted_bytes > 0;
@@ -281,21 +305,21 @@ impl Link {
             cx.counters.sessions_completed += 1;
             cx.replica.store.set_expected_entries(0);
         }
-        if self.has_omissions {
+        let Some(start) = self.missing.end_round(round.start).filter(|_| !self.has_omissions) else {
             return Ok(());
-        }
+        };
         // The feed names only keys that changed upstream. A key in which the replica differs may not be among
         // them, although the new watermark shows that it was deleted.
         let is_complete = is_session
             || self.inexact_since.is_none()
             || !self.rules.is_enabled(Rule::FeedCompletesOnlyExactReplica);
         if is_complete {
-            cx.replica.complete_round(round.start.bounds, cx.disk)?;
+            cx.replica.complete_round(start.bounds, cx.disk)?;
         }
         // The frames of a long round may have raised the watermark. An exact replica has missed no delete even so.
         let has_all_deletes = !cx.replica.meta.is_behind() || self.inexact_since.is_none();
         if has_all_deletes || !self.rules.is_enabled(Rule::BehindFollowerStaysStale) {
-            let RoundStart { started_after_ms, staleness_ms, .. } = round.start;
+            let RoundStart { started_after_ms, staleness_ms, .. } = start;
             let as_of =
                 staleness_ms.and_then(|ms| i64::try_from(i128::from(started_after_ms) - i128::from(ms)).ok());
             cx.replica.fresh_as_of_ms = cx.replica.fresh_as_of_ms.max(as_of);
@@ -309,7 +333,9 @@ impl Link {
 
     /// Returns the time at which the follower asks for a session, unless it has already done so.
     fn session_due_at(&self, replica: &Replica) -> Option<Duration> {
-        let pause = match (self.has_omissions, self.inexact_since.is_some() && replica.meta.is_behind()) {
+        let is_urgent =
+            self.missing.needs_session || (self.inexact_since.is_some() && replica.meta.is_behind());
+        let pause = match (self.has_omissions, is_urgent) {
             (true, _) if self.has_room_for_omissions(replica) => ROOM_PAUSE,
             (true, _) => Duration::from_secs(self.omitted_bytes / DISK_FULL_BYTES_PER_SECOND)
                 .clamp(DISK_FULL_PAUSE_MIN, DISK_FULL_PAUSE_MAX),

@@ -5,6 +5,7 @@
 //! | `search` | finding an upstream |
 //! | `link` | the connection to the upstream, and its rounds |
 //! | `session` | the follower's side of a session |
+//! | `missing` | the keys whose patches did not apply |
 //! | `replica` | the store and its metadata |
 //! | `stores` | recovering from the faults of the disk |
 //! | `reconcile` | the rule for one key |
@@ -13,6 +14,7 @@
 
 mod failure;
 mod link;
+mod missing;
 mod reconcile;
 mod replica;
 mod reporter;

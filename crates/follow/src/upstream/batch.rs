@@ -1,12 +1,13 @@
 //! Reads entries from the store and encodes them as frames.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use gossip::compression::FrameCompressor;
 use gossip::session::packed::ValueHashes;
-use model::Key;
+use model::{Entry, Key, Patch};
 use storage::{Seq, StoreError};
 
 use super::Source;
@@ -25,13 +26,14 @@ const SLOW_FEED_CHANGES_MAX: usize = 16_384;
 /// The number of entries whose size one step checks, because that may read them.
 const SIZE_CHECKS_MAX: usize = 64;
 
-/// An encoded frame of entries.
+/// An encoded frame of entries, followed by the frames of any patches.
 #[derive(Clone)]
 pub(super) struct Batch {
     pub frame: Bytes,
     /// The bounds that the frame carries.
     pub bounds: Bounds,
     pub keys: Arc<[Key]>,
+    pub patch_count: usize,
     /// The number of bytes by which compression has shortened the frame.
     pub saved_bytes: usize,
     /// Whether an entry has extended siblings, which older followers cannot decode.
@@ -43,6 +45,7 @@ fn read_batch(
     source: &Source,
     keys: &mut VecDeque<Key>,
     hashes: ValueHashes,
+    make_patch: impl Fn(&Key, &Entry) -> Option<Patch>,
     is_slow: bool,
     rules: Rules,
 ) -> Result<Batch, StoreError> {
@@ -62,8 +65,23 @@ fn read_batch(
     let keys: Arc<[Key]> = keys.drain(..stored.len()).collect();
     let is_extended = stored.iter().flatten().any(|stored| stored.entry.has_extended_siblings());
     let entries = stored.into_iter().map(|stored| stored.map(|stored| stored.entry).unwrap_or_default());
-    let frame = codec::encode_entries(bounds, keys.iter().cloned().zip(entries), hashes);
-    Ok(Batch { frame, bounds, keys, saved_bytes: 0, is_extended })
+    let mut frames = Vec::new();
+    let whole_entries = keys.iter().cloned().zip(entries).filter(|(key, entry)| {
+        match make_patch(key, entry).map(|patch| codec::encode_patch(bounds, key, &patch)) {
+            Some(frame) if frame.len() <= codec::PATCH_BYTES_MAX => frames.push(frame),
+            _ => return true,
+        }
+        false
+    });
+    let mut frame = codec::encode_entries(bounds, whole_entries, hashes);
+    let patch_count = frames.len();
+    if patch_count > 0 {
+        if patch_count < keys.len() {
+            frames.insert(0, frame);
+        }
+        frame = frames.concat().into();
+    }
+    Ok(Batch { frame, bounds, keys, patch_count, saved_bytes: 0, is_extended })
 }
 
 /// Encodes the entries of the first keys, and removes those keys from the queue. `compressor` is `None` if the
@@ -76,7 +94,7 @@ pub(super) fn take_batch(
     rules: Rules,
 ) -> Result<Batch, StoreError> {
     let hashes = if compressor.is_some() { ValueHashes::PerFrame } else { ValueHashes::PerValue };
-    let mut batch = read_batch(source, keys, hashes, is_slow, rules)?;
+    let mut batch = read_batch(source, keys, hashes, |_, _| None, is_slow, rules)?;
     if let Some(frame) = compressor.and_then(|compressor| codec::compress_entries(&batch.frame, compressor)) {
         (batch.saved_bytes, batch.frame) = (batch.frame.len() - frame.len(), frame);
     }
@@ -101,6 +119,9 @@ pub(super) struct FeedRequest {
     /// The position at which the child's round ends.
     pub end: Seq,
     pub is_slow: bool,
+    /// The position from which patches start, or `None` if the child accepts none. Within a round, `position` can pass a
+    /// change whose key is sent later, so this is the position at the start of the round.
+    pub patch_base: Option<Seq>,
 }
 
 /// The part of the feed that follows a position in the log.
@@ -145,12 +166,16 @@ impl<'a> FeedReader<'a> {
         is_skipped: impl Fn(&Key) -> bool,
     ) -> Result<Option<FeedStep>, StoreError> {
         let is_wanted = |key: &Key| !is_skipped(key) && !is_larger_than(SLOW_FRAME_BYTES, self.source, key);
-        self.read_step(FeedRequest { position, end: self.end, is_slow: true }, SIZE_CHECKS_MAX, is_wanted)
+        self.read_step(
+            FeedRequest { position, end: self.end, is_slow: true, patch_base: None },
+            SIZE_CHECKS_MAX,
+            is_wanted,
+        )
     }
 
     fn read_step(
         &self,
-        FeedRequest { position, end, is_slow }: FeedRequest,
+        FeedRequest { position, end, is_slow, patch_base }: FeedRequest,
         keys_max: usize,
         is_wanted: impl Fn(&Key) -> bool,
     ) -> Result<Option<FeedStep>, StoreError> {
@@ -174,8 +199,19 @@ impl<'a> FeedReader<'a> {
         let (mut seqs, mut keys): (Vec<Seq>, VecDeque<Key>) =
             candidates.by_ref().take(keys_max).filter(|(_, key)| is_wanted(key)).unzip();
         seqs.extend(candidates.next().map(|(seq, _)| seq));
-        // Children of any version share this frame.
-        let batch = read_batch(self.source, &mut keys, ValueHashes::PerValue, is_slow, self.rules)?;
+        let writes_by_key = LazyCell::new(|| {
+            let mut writes = BTreeMap::<&[u8], Vec<Seq>>::new();
+            changes.iter().for_each(|(seq, key)| writes.entry(*key).or_default().push(*seq));
+            writes
+        });
+        let make_patch = |key: &Key, entry: &Entry| {
+            let (base, edited) = (patch_base?, store.find_edit(key, entry)?);
+            // The child lacks the value of any write that is not an edit.
+            edited.are_edits(writes_by_key.get(key.as_bytes())?).then(|| edited.patch_since(base))?
+        };
+        // Children with and without compression share this frame.
+        let batch =
+            read_batch(self.source, &mut keys, ValueHashes::PerValue, make_patch, is_slow, self.rules)?;
         let next = seqs.get(batch.keys.len()).map_or(*last_seq, |first_omitted| Seq(first_omitted.0 - 1));
         Ok(Some(FeedStep { batch: Some(batch).filter(|batch| !batch.keys.is_empty()), next }))
     }

@@ -1,11 +1,13 @@
 //! The upstream's state for one child: its link, its position in the feed and its current round.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use merkle::DigestWidth;
+use model::Key;
 use storage::Seq;
 
-use super::batch::{FeedReader, FeedRequest};
+use super::batch::{FeedReader, FeedRequest, take_batch};
 use super::early::EarlyFeed;
 use super::outbox::{Outbox, WINDOW_BYTES};
 use super::reachability::FailedReferrals;
@@ -16,7 +18,7 @@ use crate::diff::Snapshot;
 use crate::event::LinkFeatures;
 use crate::frames::{
     Address, Bounds, ChildFrame, Control, FollowerId, Heartbeat, Hello, Refusal, RoundStart,
-    SILENT_INTERVALS_MAX, SessionStart, to_millis,
+    SILENT_INTERVALS_MAX, SessionStart, WANTED_ENTRIES_MAX, to_millis,
 };
 use crate::roster::ReportBatch;
 use crate::rules::{Rule, Rules};
@@ -38,8 +40,9 @@ const TIME_INTERVAL: Duration = Duration::from_secs(30);
 
 enum Round {
     None,
-    /// A feed round that ends at this position of the log.
+    /// A feed round between these positions of the log.
     Feed {
+        start: Seq,
         end: Seq,
     },
     Session(Box<SessionSender>),
@@ -71,6 +74,8 @@ pub(super) struct Child {
     idle_frames: (Duration, u32),
     round: Round,
     early: EarlyFeed,
+    /// The keys whose patches the child could not apply.
+    wanted_keys: VecDeque<Key>,
     /// The position in the replication log up to which the child has all changes. It is `None` until a session
     /// completes, and again after the log has dropped that position.
     position: Option<Seq>,
@@ -123,6 +128,7 @@ impl Child {
             idle_frames: (now, 0),
             round: Round::None,
             early: EarlyFeed::default(),
+            wanted_keys: VecDeque::new(),
             position: None,
             session_due_at: Some(now),
             next_session_at: now,
@@ -185,6 +191,16 @@ impl Child {
                 self.session_due_at.get_or_insert(now.max(self.next_session_at));
             }
             ChildFrame::WantSession => {}
+            ChildFrame::WantEntry(key) => {
+                self.outbox.entry_request_credit =
+                    self.outbox.entry_request_credit.checked_sub(1).ok_or(Refusal::Protocol)?;
+                if self.wanted_keys.len() < WANTED_ENTRIES_MAX {
+                    self.wanted_keys.push_back(key);
+                } else {
+                    self.session_due_at.get_or_insert(now.max(self.next_session_at));
+                }
+                return Ok(true);
+            }
             ChildFrame::Session { number, frame } => {
                 if let Round::Session(session) = &mut self.round
                     && session.start.number == number
@@ -310,16 +326,17 @@ impl Child {
         {
             self.send_round_start(source, None, now);
             if position < log_end {
-                self.round = Round::Feed { end: log_end };
+                self.round = Round::Feed { start: position, end: log_end };
             } else {
                 self.outbox.send(&Control::RoundEnd { root: Some(source.store.root()) });
             }
         }
     }
 
-    /// Returns whether an open feed round can continue.
+    /// Returns whether an open feed round can continue, or requested entries can be sent.
     pub fn is_feed_runnable(&self) -> bool {
-        matches!(self.round, Round::Feed { .. }) && self.outbox.has_capacity()
+        (matches!(self.round, Round::Feed { .. }) || !self.wanted_keys.is_empty())
+            && self.outbox.has_capacity()
     }
 
     /// Returns whether a feed round with changes could start now.
@@ -327,14 +344,24 @@ impl Child {
         self.position.is_some_and(|position| position < log_end) && self.can_start_feed_round(source)
     }
 
+    /// Sends one frame of the entries that the child has asked for. Like early entries, they belong to its latest round.
+    pub fn send_wanted_entries(&mut self, source: &Source) -> Result<(), Refusal> {
+        if !self.wanted_keys.is_empty() && self.outbox.has_capacity() {
+            let batch = take_batch(source, &mut self.wanted_keys, None, self.outbox.is_slow(), self.rules);
+            self.outbox.send_batch(batch.map_err(|_| Refusal::NotReady)?);
+        }
+        Ok(())
+    }
+
     pub fn continue_feed_round(&mut self, feed: &mut FeedReader<'_>, now: Duration) -> Result<(), Refusal> {
         for _ in 0..FEED_FRAMES_PER_POLL {
-            let (Round::Feed { end }, Some(position), true) =
+            let (Round::Feed { start, end }, Some(position), true) =
                 (&self.round, self.position, self.outbox.has_capacity())
             else {
                 break;
             };
-            let request = FeedRequest { position, end: *end, is_slow: self.outbox.is_slow() };
+            let patch_base = self.outbox.accepts_patches.then_some(*start);
+            let request = FeedRequest { position, end: *end, is_slow: self.outbox.is_slow(), patch_base };
             let Some(step) = feed.step(request).map_err(|_| Refusal::NotReady)? else {
                 self.position = None;
                 self.abort_round(now);
@@ -364,7 +391,9 @@ impl Child {
             self.position.or(self.session().filter(|_| self.is_filled).map(|session| session.snapshot_seq));
         self.early.set_blocked(position.filter(|_| is_blocked && self.outbox.can_interleave), now);
         if self.outbox.is_window_open() {
-            self.early.send(feed, &mut self.outbox, now).map_err(|_| Refusal::NotReady)?;
+            // During a session, the child may lack any entry.
+            let may_patch = self.outbox.accepts_patches && self.position.is_some();
+            self.early.send(feed, &mut self.outbox, may_patch, now).map_err(|_| Refusal::NotReady)?;
             self.outbox.send_fragment();
         }
         while self.outbox.is_holding() && self.outbox.is_window_open() {

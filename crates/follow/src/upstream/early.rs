@@ -38,6 +38,7 @@ impl EarlyFeed {
         &mut self,
         feed: &mut FeedReader<'_>,
         outbox: &mut Outbox,
+        may_patch: bool,
         now: Duration,
     ) -> Result<(), StoreError> {
         if self.due_at(feed.end).is_none_or(|due_at| now < due_at) {
@@ -46,7 +47,9 @@ impl EarlyFeed {
         let step = match outbox.is_holding() {
             true => feed.step_of_small_entries(self.position, |key| outbox.holds_key(key))?,
             false => {
-                feed.step(FeedRequest { position: self.position, end: feed.end, is_slow: outbox.is_slow() })?
+                let (position, is_slow) = (self.position, outbox.is_slow());
+                let patch_base = may_patch.then_some(position);
+                feed.step(FeedRequest { position, end: feed.end, is_slow, patch_base })?
             }
         };
         self.position = step.as_ref().map_or(feed.end, |step| step.next);

@@ -491,6 +491,7 @@ impl Upstream {
     }
 
     fn run_feed(&mut self, source: &Source, now: Duration) {
+        self.for_each_child(|child| child.send_wanted_entries(source));
         let mut feed = FeedReader::new(source, self.rules);
         if now >= self.next_feed_at {
             self.children.values_mut().for_each(|child| child.start_feed_round(source, feed.end, now));

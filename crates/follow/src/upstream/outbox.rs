@@ -38,6 +38,9 @@ enum Held {
 pub(super) struct Outbox {
     held: VecDeque<Held>,
     pub can_interleave: bool,
+    pub accepts_patches: bool,
+    /// The number of entries that the child may ask for, which is one for each patch.
+    pub entry_request_credit: usize,
     pub is_in_initial_sync: bool,
     /// The size of all frames before compression, including the held ones.
     pub produced_bytes: u64,
@@ -72,6 +75,8 @@ impl Outbox {
         Self {
             held: VecDeque::new(),
             can_interleave: features.interleaving,
+            accepts_patches: features.patches,
+            entry_request_credit: 0,
             is_in_initial_sync: false,
             produced_bytes: 0,
             chunks: Vec::new(),
@@ -126,6 +131,7 @@ impl Outbox {
     fn record_batch(&mut self, batch: &Batch) {
         self.needs_upgrade |= batch.is_extended && !self.accepts_types;
         self.child_bounds = self.child_bounds.union(batch.bounds);
+        self.entry_request_credit += batch.patch_count;
         self.entry_count += batch.keys.len() as u64;
         self.produced_bytes += (batch.frame.len() + batch.saved_bytes) as u64;
     }

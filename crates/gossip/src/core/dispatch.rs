@@ -76,6 +76,12 @@ impl Core {
                 }
             }
             Frame::Rumor(rumor) => rumors::handle_rumor(from, rumor, &mut self.node, &mut self.peers, env),
+            Frame::PatchedRumor { rumor, patches } => {
+                rumors::handle_patched_rumor(from, rumor, patches, &mut self.node, &mut self.peers, env)
+            }
+            Frame::EntryRequest(request) => {
+                self.rumors.handle_entry_request(from, request, &mut self.node, &mut self.repair, env)
+            }
             Frame::RumorResponse { batch, duplicates } => self.rumors.handle_response(batch, &duplicates),
             // A *promise* is a vote for the eviction of a member.
             Frame::PromiseRequest(request) => {

@@ -31,6 +31,7 @@
 //! | `unreplicated` | `UnreplicatedScan` | after a removal, saving values that only this node may have |
 //! | `gc` | `GarbageCollector` | publishing, the GC bounds, purging tombstones, and detecting restores |
 //! | `rumors` | `Rumors` | sending and receiving rumors |
+//! | `patches` | `PatchSender` | choosing the changes that rumors and quorum writes send in place of entries |
 //! | `quorum` | `QuorumCoordinator`, `RangeRequests` | quorum reads and writes, and range queries |
 //!
 //! The other modules connect them:
@@ -59,6 +60,7 @@ mod joining;
 mod leaving;
 mod lifecycle;
 mod local;
+mod patches;
 mod peers;
 mod quorum;
 mod reconfiguration;
@@ -323,6 +325,7 @@ impl Core {
     /// Handles one event and returns the actions to execute, in order.
     pub fn handle(&mut self, event: Event, env: Env<'_>) -> Vec<Action> {
         let can_skip_poll = event.can_skip_poll();
+        self.rumors.patches.settle(env);
         match event {
             Event::Wake => {}
             Event::Heartbeat { bytes } => self.peers.handle_heartbeat(&bytes, env),

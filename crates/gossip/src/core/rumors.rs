@@ -6,16 +6,17 @@
 
 use std::time::Duration;
 
-use model::{Entry, Key, NodeId};
+use model::{Entry, Key, NodeId, Patch};
 use storage::Store;
 
 use super::local::LocalNode;
+use super::patches::PatchSender;
 use super::peers::Peers;
 use super::{Env, PendingOp, ingest};
 use crate::repair::RepairScheduler;
 use crate::rules::Rule;
-use crate::rumor::{RumorPush, RumorSpreader};
-use crate::wire::{Frame, Rumor};
+use crate::rumor::{KEYS_PER_RUMOR_MAX, RumorPush, RumorSpreader};
+use crate::wire::{EntryRequest, Frame, Rumor};
 
 /// The largest entry that is sent in a rumor. Larger entries are left to anti-entropy, which can send them in
 /// chunks.
@@ -26,7 +27,10 @@ const RUMOR_TARGET_BYTES: usize = 256 << 10;
 /// The result of reading a key for a rumor.
 enum RumorPayload {
     Entry(Entry),
-    TooLarge,
+    /// The entry is not held in memory. If it results from an edit, it is read again to make a patch.
+    TooLarge {
+        is_edited: bool,
+    },
     Missing,
 }
 
@@ -34,7 +38,7 @@ impl RumorPayload {
     fn read(key: &Key, store: &Store) -> RumorPayload {
         match store.get(key) {
             Ok(Some(entry)) if entry.estimated_size() + key.as_bytes().len() > ENTRY_BYTES_MAX => {
-                RumorPayload::TooLarge
+                RumorPayload::TooLarge { is_edited: store.find_edit(key, &entry).is_some() }
             }
             Ok(Some(entry)) => RumorPayload::Entry(entry),
             Ok(None) | Err(_) => RumorPayload::Missing,
@@ -55,11 +59,18 @@ pub(super) struct StoredRumor {
 #[derive(Debug)]
 pub(super) struct Rumors {
     spreader: RumorSpreader,
+    pub(super) patches: PatchSender,
+    /// Whether the node is about to stop, and could not answer a request for a whole entry.
+    is_last_round: bool,
 }
 
 impl Rumors {
     pub(super) fn new(local_id: NodeId, fanout: usize) -> Self {
-        Self { spreader: RumorSpreader::new(local_id, fanout) }
+        Self {
+            spreader: RumorSpreader::new(local_id, fanout),
+            patches: PatchSender::default(),
+            is_last_round: false,
+        }
     }
 
     /// Queues a key whose entry has changed. `informed_members` already have the new entry.
@@ -106,8 +117,47 @@ impl Rumors {
                 keys.clone_from(&push.keys);
                 payloads = keys.iter().map(|key| RumorPayload::read(key, env.store)).collect();
             }
-            send_rumor(push, &payloads, env.store, node, repair);
+            let to = push.to;
+            let make_patch = |key: &Key, entry: &Entry| {
+                self.patches.patch_for(to, key, entry, peers, env.store).filter(|_| !self.is_last_round)
+            };
+            send_rumor(push, &payloads, make_patch, env.store, node, repair);
         }
+    }
+
+    /// Sends the whole entries for the patches that a peer could not apply.
+    pub(super) fn handle_entry_request(
+        &mut self,
+        from: NodeId,
+        request: EntryRequest,
+        node: &mut LocalNode,
+        repair: &mut RepairScheduler,
+        env: Env<'_>,
+    ) {
+        if !can_exchange_rumors(node) {
+            return;
+        }
+        let EntryRequest { batch, already_sent_to: informed, mut keys } = request;
+        keys.truncate(KEYS_PER_RUMOR_MAX);
+        keys.retain(|key| {
+            self.patches.should_send_whole(from, key, batch, self.spreader.last_batch_number())
+        });
+        let mut bytes = 0;
+        let read = |key: &Key| {
+            if bytes > ENTRY_BYTES_MAX {
+                return RumorPayload::TooLarge { is_edited: false };
+            }
+            let payload = RumorPayload::read(key, env.store);
+            bytes += match &payload {
+                RumorPayload::Entry(entry) => entry.estimated_size(),
+                RumorPayload::TooLarge { .. } => ENTRY_BYTES_MAX,
+                RumorPayload::Missing => 0,
+            };
+            payload
+        };
+        let payloads: Vec<_> = keys.iter().map(read).collect();
+        let push = RumorPush { to: from, batch, wants_response: false, informed, keys };
+        send_rumor(push, &payloads, |_, _| None, env.store, node, repair);
     }
 
     /// Pushes the pending rumors before shutdown. The last writes would otherwise stay only on this disk
@@ -119,6 +169,7 @@ impl Rumors {
         repair: &mut RepairScheduler,
         env: Env<'_>,
     ) {
+        self.is_last_round = true;
         self.spreader.expedite(env.now.mono);
         self.poll(node, peers, repair, env);
     }
@@ -146,6 +197,40 @@ impl Rumors {
             node.send(from, Frame::RumorResponse { batch, duplicates });
         }
     }
+}
+
+/// Rebuilds the entries of a rumor's patches, and asks for those that it cannot rebuild.
+pub(super) fn handle_patched_rumor(
+    from: NodeId,
+    mut rumor: Rumor,
+    patches: Vec<(u32, Patch)>,
+    node: &mut LocalNode,
+    peers: &mut Peers,
+    env: Env<'_>,
+) {
+    if !can_exchange_rumors(node) {
+        return;
+    }
+    let (mut keys, mut rebuilt_bytes) = (Vec::new(), 0);
+    for (index, patch) in patches.into_iter().take(KEYS_PER_RUMOR_MAX) {
+        let Some((key, entry)) = rumor.items.get_mut(index as usize) else { continue };
+        // A sender splits rumors by the size of their whole entries, so only a faulty one reaches this limit.
+        match (rebuilt_bytes <= ENTRY_BYTES_MAX).then(|| env.store.rebuild_entry(key, &patch)) {
+            Some(Ok(Some(rebuilt))) => {
+                rebuilt_bytes += rebuilt.estimated_size();
+                *entry = rebuilt;
+            }
+            _ => keys.push(key.clone()),
+        }
+    }
+    if !keys.is_empty() {
+        // The response would report the blank entries as duplicates.
+        rumor.wants_response = false;
+        let request =
+            EntryRequest { batch: rumor.batch, already_sent_to: rumor.already_sent_to.clone(), keys };
+        node.send(from, Frame::EntryRequest(request));
+    }
+    handle_rumor(from, rumor, node, peers, env);
 }
 
 pub(super) fn handle_rumor(
@@ -193,24 +278,41 @@ fn can_exchange_rumors(node: &LocalNode) -> bool {
 fn send_rumor(
     push: RumorPush,
     payloads: &[RumorPayload],
+    mut make_patch: impl FnMut(&Key, &Entry) -> Option<Patch>,
     store: &Store,
     node: &mut LocalNode,
     repair: &mut RepairScheduler,
 ) {
     let mut items: Vec<(Key, Entry)> = Vec::new();
+    let mut patches = Vec::new();
+    let to_frame = |rumor, patches: Vec<(u32, Patch)>| match patches.is_empty() {
+        true => Frame::Rumor(rumor),
+        false => Frame::PatchedRumor { rumor, patches },
+    };
     // A response refers to entries by index, so it is requested only if one frame carries the whole
     // batch.
     let mut wants_response = push.wants_response;
     let mut bytes = 0;
     for (key, payload) in push.keys.into_iter().zip(payloads) {
-        let RumorPayload::Entry(entry) = payload else {
+        let mut patched =
+            |entry: &Entry| Some((entry.estimated_size(), Entry::default(), Some(make_patch(&key, entry)?)));
+        let item = match payload {
+            RumorPayload::Entry(entry) => {
+                patched(entry).or_else(|| Some((entry.estimated_size(), entry.clone(), None)))
+            }
+            RumorPayload::TooLarge { is_edited: true } => {
+                store.get(&key).ok().flatten().as_ref().and_then(patched)
+            }
+            RumorPayload::TooLarge { is_edited: false } | RumorPayload::Missing => None,
+        };
+        let Some((entry_bytes, entry, patch)) = item else {
             wants_response = false;
-            if matches!(payload, RumorPayload::TooLarge) {
+            if matches!(payload, RumorPayload::TooLarge { .. }) {
                 repair.schedule_session(push.to, Duration::ZERO);
             }
             continue;
         };
-        let size = entry.estimated_size() + key.as_bytes().len();
+        let size = entry_bytes + key.as_bytes().len();
         if bytes + size > RUMOR_TARGET_BYTES && !items.is_empty() {
             wants_response = false;
             let items = std::mem::take(&mut items);
@@ -222,16 +324,17 @@ fn send_rumor(
                 already_sent_to: push.informed.clone(),
                 items,
             };
-            node.send_when_durable(push.to, Frame::Rumor(rumor), store.last_seq());
+            node.send_when_durable(push.to, to_frame(rumor, std::mem::take(&mut patches)), store.last_seq());
             bytes = 0;
         }
         bytes += size;
-        items.push((key, entry.clone()));
+        patches.extend(patch.map(|patch| (items.len() as u32, patch)));
+        items.push((key, entry));
     }
     if !items.is_empty() {
         let rumor = Rumor { batch: push.batch, wants_response, already_sent_to: push.informed, items };
         // Get the store's sequence number after the reads. The frame waits until all writes up to that number
         // are durable, so the entries are durable before they are sent.
-        node.send_when_durable(push.to, Frame::Rumor(rumor), store.last_seq());
+        node.send_when_durable(push.to, to_frame(rumor, patches), store.last_seq());
     }
 }

@@ -468,7 +468,7 @@ impl TestCluster {
         self.nodes[&node_id].status.as_ref().unwrap().gc.watermark
     }
 
-    fn next_dot(&self, node_id: NodeId) -> Dot {
+    pub fn next_dot(&self, node_id: NodeId) -> Dot {
         let node = &self.nodes[&node_id];
         Dot { hlc: node.clock.tick(self.now(node_id).wall_ms).unwrap(), writer: node.incarnation }
     }

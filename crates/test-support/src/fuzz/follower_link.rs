@@ -162,6 +162,7 @@ pub fn read_upstream_frames(bytes: &[u8]) -> Vec<UpstreamFrame> {
 pub fn encode_upstream_frame(frame: &UpstreamFrame) -> Bytes {
     match frame {
         UpstreamFrame::Control(control) => codec::encode_control(control),
+        UpstreamFrame::Patch { bounds, key, patch } => codec::encode_patch(*bounds, key, patch),
         UpstreamFrame::Entries { bounds, entries } => {
             codec::encode_entries(*bounds, entries.iter().cloned(), ValueHashes::PerValue)
         }

@@ -18,5 +18,7 @@ pub mod follower_link;
 pub mod history;
 #[cfg(feature = "http")]
 pub mod http;
+#[cfg(feature = "gossip")]
+pub mod patch;
 #[cfg(feature = "redis")]
 pub mod redis;

@@ -15,7 +15,9 @@ use rand::seq::IndexedRandom;
 use storage::Store;
 
 use super::QuorumContext;
+use super::delivery::Deliveries;
 use crate::core::local::LocalNode;
+use crate::core::patches::{accepts_patches, fits_frame};
 use crate::core::rumors::ENTRY_BYTES_MAX;
 use crate::core::{Action, CoreResponse, PendingOp, QuorumRead, QuorumWrite, ReplyId, anti_entropy, ingest};
 use crate::quorum::{KeyOperation, KeyRequest, KeyResponse, QuorumError, entry_digest};
@@ -95,6 +97,7 @@ struct PendingRequest {
     unstored: Vec<Entry>,
     /// The largest number of members that any attempt was sent to.
     contacted_count: usize,
+    deliveries: Deliveries,
     poll_at: Duration,
     retry_at: Duration,
     retry_delay: Duration,
@@ -242,6 +245,7 @@ impl QuorumCoordinator {
             responses: BTreeMap::new(),
             unstored: Vec::new(),
             contacted_count: 0,
+            deliveries: Deliveries::default(),
             poll_at: now,
             retry_at: now,
             retry_delay,
@@ -270,32 +274,49 @@ impl QuorumCoordinator {
         request.contacted_count = request.contacted_count.max(targets.len());
         request.retry_at = cx.env.now.mono + request.retry_delay;
         request.retry_delay = (request.retry_delay * 2).min(RETRY_DELAY_MAX);
-        let (key, trace) = (request.key.clone(), request.trace);
-        let operation = match &request.kind {
-            RequestKind::Write(entry) if entry.estimated_size() <= ENTRY_BYTES_MAX => {
-                let informed = targets.iter().copied().chain([cx.node.meta.node]).collect();
-                Some(KeyOperation::Write { entry: entry.clone(), informed_members: informed })
-            }
-            // The entry is too large for a frame, so a session must transfer it. Ask the replica whether it
-            // has the entry yet.
-            RequestKind::Write(entry) => {
-                Some(KeyOperation::Read { known_digest: entry.digest(&key, &cx.node.meta.digest_key) })
-            }
-            RequestKind::Read(_) => stored_digest(&key, cx.env.store, cx.node)
-                .map(|known_digest| KeyOperation::Read { known_digest }),
-        };
         self.schedule(request_id, cx.env.now.mono);
-        // `operation` is `None` if the store has failed. The store reports that failure itself.
-        let Some(operation) = operation else { return Vec::new() };
+        let Some(PendingRequest { key, trace, kind, deliveries, .. }) = self.pending.get_mut(&request_id)
+        else {
+            return Vec::new();
+        };
+        let known_digest = match kind {
+            RequestKind::Write(_) => Some(NO_DIGEST),
+            RequestKind::Read(_) => stored_digest(key, cx.env.store, cx.node),
+        };
+        // The digest is `None` if the store has failed. The store reports that failure itself.
+        let Some(known_digest) = known_digest else { return Vec::new() };
         for peer in &targets {
             cx.peers.ensure_membership_sent(*peer, cx.node);
+            let operation = match kind {
+                RequestKind::Write(entry) => {
+                    let informed = targets.iter().copied().chain([cx.node.meta.node]).collect();
+                    deliveries.next_operation(*peer, key, entry, informed, cx)
+                }
+                RequestKind::Read(_) => KeyOperation::Read { known_digest },
+            };
             // The frame need not wait for a flush. A write is already durable, and a read request contains no
             // data.
-            let key_request =
-                KeyRequest { request_id, key: key.clone(), operation: operation.clone(), trace };
+            let key_request = KeyRequest { request_id, key: key.clone(), operation, trace: *trace };
             cx.node.send(*peer, Frame::KeyRequest(Box::new(key_request)));
         }
         targets
+    }
+
+    /// Sends the whole entry of a pending write to a replica that could not apply the patch of `attempt`.
+    fn send_whole_entry(&mut self, to: NodeId, request_id: u64, attempt: u32, cx: &mut QuorumContext<'_>) {
+        let request = self.pending.get_mut(&request_id).filter(|request| request.is_awaiting(to));
+        let Some(PendingRequest { key, trace, kind: RequestKind::Write(entry), deliveries, .. }) = request
+        else {
+            return;
+        };
+        if entry.estimated_size() > ENTRY_BYTES_MAX {
+            anti_entropy::request_repair(to, cx.node, cx.repair, cx.env);
+        } else if deliveries.should_send_whole(to, attempt) {
+            let operation =
+                KeyOperation::Write { entry: entry.clone(), informed_members: deliveries.recipients() };
+            let key_request = KeyRequest { request_id, key: key.clone(), operation, trace: *trace };
+            cx.node.send(to, Frame::KeyRequest(Box::new(key_request)));
+        }
     }
 
     pub(in crate::core) fn handle_response(
@@ -326,6 +347,9 @@ impl QuorumCoordinator {
         let key = request.key.clone();
         match (&request.kind, response) {
             (_, KeyResponse::Unavailable) | (RequestKind::Read(_), KeyResponse::Stored) => {}
+            (_, KeyResponse::NeedsEntry { attempt, .. }) => {
+                self.send_whole_entry(from, request_id, attempt, cx)
+            }
             (RequestKind::Write(_), KeyResponse::Stored) => {
                 self.record_response(from, request_id, NO_DIGEST, cx);
             }
@@ -373,8 +397,8 @@ impl QuorumCoordinator {
         }
     }
 
-    /// Handles a response to a read that has already completed. The response is still merged and can trigger
-    /// a read repair.
+    /// Handles a response to a request that has already completed. The response to a read is still merged and
+    /// can trigger a read repair.
     fn handle_late_response(
         &mut self,
         from: NodeId,
@@ -382,13 +406,20 @@ impl QuorumCoordinator {
         response: KeyResponse,
         cx: &mut QuorumContext<'_>,
     ) {
+        // The rumor of a write skips this replica. Only its first attempt is answered, so the entry is sent once.
+        if let KeyResponse::NeedsEntry { key, attempt: 0 } = &response {
+            return read_repair(from, key, NO_DIGEST, cx);
+        }
         let Some(key) = self.late_reads.get(&request_id).cloned() else { return };
         match response {
             KeyResponse::Value { digest, entry: Some(entry) } => {
                 self.merge_read_response(from, request_id, digest, key, entry, cx);
             }
             KeyResponse::Value { digest, entry: None } => read_repair(from, &key, digest, cx),
-            KeyResponse::Unavailable | KeyResponse::Stored | KeyResponse::TooLarge { .. } => {}
+            KeyResponse::Unavailable
+            | KeyResponse::Stored
+            | KeyResponse::TooLarge { .. }
+            | KeyResponse::NeedsEntry { .. } => {}
         }
     }
 
@@ -596,10 +627,13 @@ fn read_repair(to: NodeId, key: &Key, replica_digest: u128, cx: &mut QuorumConte
     if entry.digest(key, &cx.node.meta.digest_key) == replica_digest {
         return;
     }
-    if entry.estimated_size() > ENTRY_BYTES_MAX {
-        return anti_entropy::request_repair(to, cx.node, cx.repair, cx.env);
-    }
-    let operation = KeyOperation::Write { entry, informed_members: vec![cx.node.meta.node] };
+    let edited = cx.env.store.find_edit(key, &entry).filter(|_| accepts_patches(to, cx.peers));
+    let informed_members = vec![cx.node.meta.node];
+    let operation = match edited.and_then(|edited| edited.patch_from(replica_digest)).filter(fits_frame) {
+        Some(patch) => KeyOperation::Patch { patch, informed_members, attempt: 0 },
+        None if entry.estimated_size() <= ENTRY_BYTES_MAX => KeyOperation::Write { entry, informed_members },
+        None => return anti_entropy::request_repair(to, cx.node, cx.repair, cx.env),
+    };
     // A request ID of zero means that no response is wanted.
     let request = KeyRequest { request_id: 0, key: key.clone(), operation, trace: None };
     // Get the store's sequence number after the read. The frame waits until all writes up to that number are

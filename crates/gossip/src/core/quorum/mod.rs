@@ -12,6 +12,7 @@
 //! (*rumors*). It then responds to the client, and sends a read repair to the replicas with older data.
 
 pub(super) mod coordinator;
+mod delivery;
 pub(super) mod ranges;
 pub(super) mod replica;
 

@@ -36,10 +36,22 @@ pub(in crate::core) fn handle_key_request(from: NodeId, request: KeyRequest, cx:
         }
         // A leaving node rejects writes. It hands its data to another member in one anti-entropy session.
         // That session may already have started, and would then miss the new write.
-        KeyOperation::Write { .. } if cx.node.is_leaving() => {
+        KeyOperation::Write { .. } | KeyOperation::Patch { .. } if cx.node.is_leaving() => {
             return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
         }
         KeyOperation::Write { entry, informed_members } => (entry, informed_members),
+        KeyOperation::Patch { patch, informed_members, attempt } => {
+            match cx.env.store.rebuild_entry(&key, &patch) {
+                Ok(Some(entry)) => (entry, informed_members),
+                // Even a read repair, which wants no other response, gets this one.
+                Ok(None) => {
+                    let (watermark, response) =
+                        (cx.node.meta.stability.watermark, KeyResponse::NeedsEntry { key, attempt });
+                    return cx.node.send(from, Frame::KeyResponse { request_id, watermark, response });
+                }
+                Err(_) => return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node),
+            }
+        }
     };
     // Reject the write if it exceeds the store's disk budget for data from peers.
     if !cx.env.store.admit_from_peer(&key, &entry) {

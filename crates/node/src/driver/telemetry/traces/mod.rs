@@ -177,7 +177,7 @@ impl ReplicaSpans {
             return;
         };
         let name = match operation {
-            KeyOperation::Write { .. } => "replica write",
+            KeyOperation::Write { .. } | KeyOperation::Patch { .. } => "replica write",
             KeyOperation::Read { .. } => "replica read",
         };
         if self.0.len() == PENDING_SPANS_MAX {
