@@ -107,6 +107,7 @@ impl Plan {
             limits,
             retain_context_tokens_from_writes,
             disable_digest_reads: false,
+            pads_values: false,
             fleet: FleetConfig::default(),
         };
         let hosts = random_hosts(host_count, &mut rng);

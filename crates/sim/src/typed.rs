@@ -10,7 +10,7 @@ use bytes::Bytes;
 use gossip::requests::import::{ImportOptions, import_entry};
 use gossip::requests::operations::OperationError;
 use gossip::requests::{WriteCoordinator, WriteOp, WriteRejection};
-use model::{Action, ClusterId, Contents, Dot, Entry, Hlc, Key, NewTtl, Preconditions, Sibling};
+use model::{Action, ClusterId, Contents, Dot, Entry, Hlc, Key, NewTtl, Patch, Preconditions, Sibling};
 use storage::{UpdateError, UpdateOutcome};
 
 use crate::client::{OpRequest, OpResult, no_member_running};
@@ -51,6 +51,7 @@ impl World {
         let Some(cluster) = self.cluster_of(request.host) else { return no_member_running() };
         let history = self.ledger.typed_histories.entry((cluster, key.clone())).or_default();
         let name = |letter: char| Bytes::from(letter.to_string());
+        let padding = self.pads_values.then(|| "x".repeat(Patch::ENTRY_BYTES_MIN));
         let action = match op {
             TypedOp::Increment(initial_ttl) => match history.next_increment() {
                 Some(by) => Action::Increment { by, initial_ttl },
@@ -58,13 +59,15 @@ impl World {
             },
             TypedOp::UpdateTtl(ttl) => Action::UpdateTtl(ttl),
             TypedOp::SetField(letter) => {
-                Action::SetFields(vec![(name(letter), self.last_write_id.to_string().into())])
+                let value = self.last_write_id.to_string() + &padding.unwrap_or_default();
+                Action::SetFields(vec![(name(letter), value.into())])
             }
             TypedOp::RemoveField(letter) => Action::RemoveFields(vec![name(letter)]),
             TypedOp::AddElement(letter) => Action::AddElements(vec![name(letter)]),
             TypedOp::RemoveElement(letter) => Action::RemoveElements(vec![name(letter)]),
             TypedOp::Set(ttl) => Action::Replace {
-                contents: Contents::plain("0"),
+                // The value must remain a number.
+                contents: Contents::Plain { bytes: "0".into(), content_type: padding },
                 ttl: ttl.map_or(NewTtl::None, NewTtl::After),
             },
             TypedOp::Delete => Action::Delete,

@@ -52,6 +52,8 @@ pub struct SimConfig {
     /// Whether quorum reads skip the comparison of digests and always merge the members' entries. A real node
     /// skips the comparison while it has no RPC connection to a peer.
     pub disable_digest_reads: bool,
+    /// Whether typed writes pad their values, so that later changes are sent as patches.
+    pub pads_values: bool,
     /// The followers, if there are any.
     pub fleet: FleetConfig,
 }
@@ -157,6 +159,7 @@ pub struct World {
     pub(crate) rng_source: RngSource,
     pub(crate) core_config: CoreConfig,
     pub(crate) limits: WriteLimits,
+    pub(crate) pads_values: bool,
     pub(crate) trace: Trace,
     pub(crate) stats: RunStats,
     pub(crate) violation: Option<Violation>,
@@ -203,6 +206,7 @@ impl World {
             context_tokens: Vec::new(),
             retain_context_tokens_from_writes: config.retain_context_tokens_from_writes,
             disable_digest_reads: config.disable_digest_reads,
+            pads_values: config.pads_values,
             pending_write_tokens: BTreeMap::new(),
             last_write_id: 0,
             pending_ops: BTreeMap::new(),

@@ -33,6 +33,33 @@ fn typed_operations_cause_no_violations() {
     }
 }
 
+/// Every fourth seed has values that are large enough for patches. The requests for a key come in pairs, so that
+/// patches race with each other and with the creation of their key.
+fn plan_with_patches(index: u64) -> Plan {
+    let mut plan =
+        Plan::random(4 * index + 3, PlanOptions { use_types: true, followers: 3, ..PlanOptions::default() });
+    let mut times = std::collections::BTreeMap::new();
+    for (at, op) in &mut plan.ops {
+        match times.remove(&op.key_number) {
+            Some(previous) => *at = previous + Duration::from_micros(200),
+            None => _ = times.insert(op.key_number, *at),
+        }
+    }
+    plan.ops.sort_by_key(|(at, _)| *at);
+    plan
+}
+
+#[test]
+fn patches_and_their_fallbacks_cause_no_violations() {
+    let mut unseen = vec!["PatchedRumor", "EntryRequest", "operation: Patch", "NeedsEntry"];
+    for plan in (0..30).map(plan_with_patches) {
+        let outcome = run(&plan, !unseen.is_empty());
+        assert_eq!(outcome.violation, None, "seed {}", plan.config.seed);
+        unseen.retain(|frame| !outcome.log.iter().any(|line| line.contains(frame)));
+    }
+    assert!(unseen.is_empty(), "no run had {unseen:?}");
+}
+
 /// The delay is so short that many of the simulated crashes and partitions end in an eviction.
 #[test]
 #[ignore = "large: .ci/run large runs it"]

@@ -304,6 +304,7 @@ impl World {
                 let features = follow::LinkFeatures {
                     compression: number.is_multiple_of(2),
                     prompt_acks: !number.is_multiple_of(3),
+                    patches: !number.is_multiple_of(5),
                     ..follow::LinkFeatures::ALL
                 };
                 Event::Accepted { id: number, access_token: Some(follower.0.to_string()), features }

@@ -41,6 +41,7 @@ pub(super) fn use_typed_workload(plan: &mut Plan, rng: &mut StdRng) {
     // Days are short, so that counters are compacted and reset markers expire.
     plan.config.limits.counter_day = Duration::from_secs(*[2, 7, 30].choose(rng).unwrap_or(&7));
     plan.config.limits.compaction_threshold = rng.random_range(1..=4);
+    plan.config.pads_values = plan.config.seed % 4 == 3;
     plan.ops.retain(|(_, op)| op.key_number < TYPED_KEYS_START && rng.random_ratio(1, 8));
     let hosts: Vec<HostId> = plan.hosts.iter().map(|(id, ..)| *id).collect();
     let random_host = |rng: &mut StdRng| *hosts.choose(rng).unwrap_or(&HostId(1));
