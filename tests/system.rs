@@ -58,6 +58,7 @@ mod metrics;
 mod openapi;
 mod operations;
 mod outdated_joiner;
+mod patches;
 mod quorum;
 mod record_recovery;
 mod recovery_table;

@@ -5,6 +5,7 @@ use std::process::Command;
 use jiff::Timestamp;
 
 use crate::followers::roster::wait_roster;
+use crate::patches;
 use crate::support::{Api, Cluster, FAST_REPAIR, Node, RedisClient, WAIT_TIMEOUT, run, run_cli, wait_until};
 
 /// The environment variable that holds the path of the earlier binary.
@@ -406,4 +407,24 @@ fn earlier_version_never_ignores_the_commit_log_of_a_killed_node() {
     assert!(output.stderr.contains("has version 10"), "{}", output.stderr);
     node.start_and_wait();
     assert_eq!(node.api().get_text("key").as_deref(), Some("logged"));
+}
+
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn edits_reach_members_and_followers_of_an_earlier_version() {
+    let old_binary = old_binary();
+    if !supports_types(&old_binary) {
+        return;
+    }
+    let cluster = patches::start(|node| match node.name.as_str() {
+        "n3" | "leaf" => command_with_binary(&old_binary, node),
+        _ => node.command(),
+    });
+    for (member, w) in [(0, "1"), (0, "all"), (2, "1"), (2, "all")] {
+        let bytes = patches::received_bytes(&cluster, || {
+            patches::change(cluster.api(member), &hyper::Method::PUT, &format!("hash?field=f1&w={w}"))
+        });
+        assert!(bytes[patches::RELAY] < 10_000, "{bytes:?}");
+    }
+    assert_eq!(cluster.api(4).metric("mangrove_upstream_connections_total"), 1.0);
 }
