@@ -55,7 +55,7 @@ const MEMTABLE_CACHE_DIVISOR: u64 = 32;
 const MEMTABLE_WEIGHT_MAX: usize = 8 << 20;
 const _: () = assert!(((MEMTABLE_WEIGHT_MAX + LOGGED_BATCH_WEIGHT_MAX) as u64) < SEGMENT_BYTES_MAX);
 /// The limit on a disk with little free space. If another process fills that, the checkpoints must fit in the reserve.
-const SMALL_DISK_MEMTABLE_WEIGHT: usize = 256 << 10;
+const SMALL_DISK_MEMTABLE_WEIGHT: usize = 128 << 10;
 /// A memtable gets its checkpoint after this many maintenance steps without a write, which take about two seconds.
 const IDLE_STEPS: u32 = 8;
 /// A scan that passes this many buffered removals starts a checkpoint. The time indexes are consumed from the front, so

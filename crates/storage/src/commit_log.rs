@@ -24,6 +24,8 @@ use crate::small_file::{create_dir_durably, ignore_not_found, sync_files_in};
 
 /// The log's directory within that of the engine.
 const DIR_NAME: &str = "commit-log";
+/// The last damaged log is kept under this name, for operators to inspect.
+const DAMAGED_DIR_NAME: &str = "commit-log.damaged";
 const SEGMENT_FILES: [&str; 2] = ["0", "1"];
 /// This file holds the position of the last synced frame, or zero while the log is not in use.
 const MARKER_FILE: &str = "mark";
@@ -31,6 +33,8 @@ pub(crate) const LOG_ROW_KEY: &[u8] = b"commit log";
 pub(crate) const SEGMENT_BYTES_MAX: u64 = 16 << 20;
 /// A file has at least this size, and grows by multiples of it.
 const GROWTH_BYTES: u64 = 128 << 10;
+/// A replay may write this many times the size of the log, because sled rewrites a page for each small row.
+const REPLAY_AMPLIFICATION: u64 = 16;
 /// Zeros are written page by page. After a larger write, Linux may cache the file in larger units, and would then
 /// write a whole unit for each frame.
 static ZERO_PAGE: [u8; 4096] = [0; 4096];
@@ -76,8 +80,27 @@ pub(crate) fn log_row(first_segment: Option<Segment>) -> Batch {
 
 /// Removes the files of a log that is not in use.
 pub(crate) fn remove(engine_dir: &Path) -> io::Result<()> {
-    let dir = engine_dir.join(DIR_NAME);
-    ignore_not_found(if dir.is_dir() { fs::remove_dir_all(dir) } else { fs::remove_file(dir) })
+    remove_path(&engine_dir.join(DIR_NAME))
+}
+
+fn remove_path(path: &Path) -> io::Result<()> {
+    ignore_not_found(if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) })
+}
+
+fn move_aside(engine_dir: &Path) -> io::Result<()> {
+    let aside = engine_dir.join(DAMAGED_DIR_NAME);
+    remove_path(&aside)?;
+    ignore_not_found(fs::rename(engine_dir.join(DIR_NAME), aside))
+}
+
+/// Estimates the free space that the engine in a directory needs for the writes of a log that has outgrown its initial size.
+#[must_use]
+pub fn replay_space_bytes(engine_dir: &Path) -> u64 {
+    let files =
+        SEGMENT_FILES.into_iter().filter_map(|name| engine_dir.join(DIR_NAME).join(name).metadata().ok());
+    files
+        .map(|file| file.len().min(SEGMENT_BYTES_MAX).saturating_sub(GROWTH_BYTES) * REPLAY_AMPLIFICATION)
+        .sum()
 }
 
 /// Copies the log's files, as far as they exist, to another engine directory.
@@ -103,6 +126,8 @@ fn marker_path(engine_dir: &Path) -> PathBuf {
 pub(crate) struct LogWriter {
     files: [SegmentFile; 2],
     marker: FlushMarker,
+    /// This is open in advance, because the process may have no file descriptor left when a sync fails.
+    failure_flag: WriteFailureFlag,
     /// The position after the last frame.
     end: u64,
     /// The operating system reports a failed sync only once, so all later calls return this error.
@@ -146,10 +171,11 @@ impl LogWriter {
     fn open(engine_dir: &Path, end: u64) -> io::Result<LogWriter> {
         let [even, odd] = SEGMENT_FILES.map(|name| SegmentFile::open(&engine_dir.join(DIR_NAME).join(name)));
         let (marker, _) = FlushMarker::open(&marker_path(engine_dir))?;
-        Ok(LogWriter { files: [even?, odd?], marker, end, failure: None })
+        let failure_flag = WriteFailureFlag::open(&marker_path(engine_dir))?;
+        Ok(LogWriter { files: [even?, odd?], marker, failure_flag, end, failure: None })
     }
 
-    /// Returns whether all earlier frames are durable.
+    /// Returns an error unless all earlier frames are durable.
     pub fn ensure_not_failed(&self) -> Result<(), EngineError> {
         self.failure.clone().map_or(Ok(()), Err)
     }
@@ -158,7 +184,7 @@ impl LogWriter {
     /// have a checkpoint.
     pub fn append(&mut self, segment: Segment, frame: frame::FrameBuilder) -> Result<(), EngineError> {
         self.ensure_not_failed()?;
-        let result = self.try_append(segment, frame);
+        let result = self.try_append(segment, frame).inspect_err(|_| drop(self.failure_flag.set()));
         self.failure = result.err().map(|error| EngineError::io("write the commit log", &error));
         self.ensure_not_failed()
     }

@@ -68,6 +68,7 @@ mod sync_thread;
 
 pub use change_log::ChangedKeys;
 pub use commit_log::frame::{SegmentContents, read_segment};
+pub use commit_log::replay_space_bytes;
 pub use convert::{ConversionProgress, convert};
 pub use data_dir::{DataDir, DataDirError, REPLICAS_DIR};
 pub use data_dir::{find_missing_data_marker, write_location_markers};

@@ -24,6 +24,7 @@ on_each_engine! {
     full_disk_leaves_a_prefix,
     damage_is_reported_once_and_other_frames_are_kept,
     torn_end_is_overwritten,
+    stale_log_is_not_replayed_over_a_stopped_store,
     conversion_and_recovery_include_the_log,
 }
 
@@ -208,6 +209,20 @@ fn torn_end_is_overwritten(kind: EngineKind) {
     open_prefix(kind, copy_of(dir.path()).path(), 6, "partly overwritten");
     write(&store, 7..=10);
     open_prefix(kind, copy_of(dir.path()).path(), 10, "overwritten");
+}
+
+fn stale_log_is_not_replayed_over_a_stopped_store(kind: EngineKind) {
+    let killed = killed_store(kind);
+    let dir = copy_of(killed.path());
+    let (engine_dir, (store, _)) = (dir.path().join("engine"), open_prefix(kind, dir.path(), 8, ""));
+    write(&store, 9..=30);
+    store.record_clean_stop().unwrap();
+    drop(store);
+    copy_dir(&killed.path().join("engine/commit-log"), &engine_dir.join("commit-log"));
+    assert!(kind.open(&engine_dir, &OPTIONS).unwrap().loss_description.is_some());
+    assert!(engine_dir.join("commit-log.damaged/0").exists());
+    remove_loss_marker(&engine_dir).unwrap();
+    open_prefix(kind, dir.path(), 30, "");
 }
 
 fn conversion_and_recovery_include_the_log(kind: EngineKind) {

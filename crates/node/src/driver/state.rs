@@ -128,8 +128,10 @@ impl ActiveMember {
         let _guard = self.write_gate.disk_wait_lock.lock().await;
         if !self.replica.store.has_write_capacity() {
             let store = Arc::clone(&self.replica.store);
+            let operations = Arc::clone(&self.replica.supervisor.watchdog.client_operations);
             // A panic can be ignored here, because the write that follows reports the failure.
-            let _ = tokio::task::spawn_blocking(move || store.wait_for_write_capacity()).await;
+            let _ = tokio::task::spawn_blocking(move || operations.track(|| store.wait_for_write_capacity()))
+                .await;
         }
     }
 }

@@ -5,7 +5,8 @@
 //! checkpoint that cannot succeed then fails the opening of the engine, where damage is handled.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use super::frame::{SegmentContents, read_segment};
@@ -17,10 +18,11 @@ use crate::buffer::memtable::Memtable;
 use crate::crash_cleanup::sync_log_after_crash;
 use crate::engine::{DamagedPage, Engine, EngineError, Space};
 use crate::marker::{FlushMarker, WriteFailureFlag};
-use crate::store::DAMAGED_RECORDS_MAX;
+use crate::store::{CLEAN_STOP_KEY, DAMAGED_RECORDS_MAX};
 
 /// After a power cut, the marker is at most this far behind the log.
 const MARKER_LAG_MAX: u64 = 1 << 44;
+const BLOCK_BYTES: usize = 4096;
 
 /// The writes of a log that have no checkpoint yet.
 pub(crate) struct RecoveredLog {
@@ -47,7 +49,12 @@ pub(crate) fn recover(engine: &dyn Engine, engine_dir: &Path) -> Result<Option<R
     };
     // No frame matches a malformed row, so the marker then reveals the loss.
     let first = row.map(|row| Segment::containing(row.as_ref().try_into().map_or(0, u64::from_be_bytes)));
-    read_log(engine_dir, first).map_err(to_error)
+    let Some(mut log) = read_log(engine_dir, first).map_err(to_error)? else { return Ok(None) };
+    // The engine may have been copied over the directory of a killed node, whose log would undo newer writes.
+    if first.is_none() && engine.get(Space::Metadata, CLEAN_STOP_KEY)?.is_some() {
+        log.memtables.clear();
+    }
+    Ok(Some(log))
 }
 
 fn read_log(engine_dir: &Path, first: Option<Segment>) -> io::Result<Option<RecoveredLog>> {
@@ -69,9 +76,9 @@ fn read_log(engine_dir: &Path, first: Option<Segment>) -> io::Result<Option<Reco
     };
     let mut read = |segment: Segment| -> io::Result<SegmentContents> {
         let name = segment.select(SEGMENT_FILES);
-        let file = read_file(&engine_dir.join(DIR_NAME).join(name), flag.as_ref())?;
-        if (file.len() as u64) < GROWTH_BYTES {
-            loss.get_or_insert(format!("lacks its file {name}, or most of it"));
+        let (file, is_whole) = read_file(&engine_dir.join(DIR_NAME).join(name), flag.as_ref())?;
+        if !is_whole || (file.len() as u64) < GROWTH_BYTES {
+            loss.get_or_insert(format!("lacks its file {name}, or a part of it"));
         }
         Ok(read_segment(&file, segment.0))
     };
@@ -103,15 +110,14 @@ fn read_log(engine_dir: &Path, first: Option<Segment>) -> io::Result<Option<Reco
     }))
 }
 
-/// Returns what the disk has of a segment's file, which is nothing if the file is missing.
-fn read_file(path: &Path, failure_flag: Option<&WriteFailureFlag>) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
+/// Returns what the disk has of a segment's file, and whether all of it could be read.
+fn read_file(path: &Path, failure_flag: Option<&WriteFailureFlag>) -> io::Result<(Vec<u8>, bool)> {
     if !path.is_file() {
         return match path.metadata() {
             Err(error) if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
                 Err(error)
             }
-            _ => Ok(bytes),
+            _ => Ok((Vec::new(), false)),
         };
     }
     let file = File::open(path)?;
@@ -121,8 +127,27 @@ fn read_file(path: &Path, failure_flag: Option<&WriteFailureFlag>) -> io::Result
         Some(flag) => sync_log_after_crash(&file, flag)?,
         None => file.sync_data()?,
     }
-    file.take(SEGMENT_BYTES_MAX).read_to_end(&mut bytes)?;
-    Ok(bytes)
+    read_blocks(file.metadata()?.len().min(SEGMENT_BYTES_MAX) as usize, |block, offset| {
+        file.read_exact_at(block, offset)
+    })
+}
+
+/// Reads a file in which single blocks may be unreadable, and returns whether none was. If most are, the fault is in the
+/// device and may pass, so the log is not given up.
+fn read_blocks(
+    len: usize,
+    read_at: impl Fn(&mut [u8], u64) -> io::Result<()>,
+) -> io::Result<(Vec<u8>, bool)> {
+    let (mut bytes, mut unreadable_bytes) = (vec![0; len], 0);
+    for (block, offset) in bytes.chunks_mut(BLOCK_BYTES).zip((0..).step_by(BLOCK_BYTES)) {
+        if let Err(error) = read_at(block, offset) {
+            unreadable_bytes += block.len();
+            if unreadable_bytes > len / 2 {
+                return Err(error);
+            }
+        }
+    }
+    Ok((bytes, unreadable_bytes == 0))
 }
 
 impl RecoveredLog {
@@ -160,6 +185,45 @@ impl RecoveredLog {
         }
         engine.apply(&log_row(None))?;
         engine.flush()?;
-        super::remove(engine_dir).map_err(to_error)
+        let result =
+            if self.loss.is_some() { super::move_aside(engine_dir) } else { super::remove(engine_dir) };
+        result.map_err(to_error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commit_log::frame::FrameBuilder;
+    use crate::commit_log::record_failure;
+
+    #[test]
+    fn unreadable_block_is_damage_but_unreadable_file_is_an_error() {
+        let read_with_bad_blocks = |count: u64| {
+            read_blocks(4 * BLOCK_BYTES, |block, offset| {
+                (offset >= count * BLOCK_BYTES as u64)
+                    .then(|| block.fill(1))
+                    .ok_or(io::ErrorKind::Other.into())
+            })
+        };
+        let (bytes, is_whole) = read_with_bad_blocks(1).unwrap();
+        assert_eq!((bytes[0], bytes[BLOCK_BYTES], is_whole), (0, 1, false));
+        assert!(read_with_bad_blocks(0).unwrap().1 && read_with_bad_blocks(4).is_err());
+    }
+
+    #[test]
+    fn second_segment_proves_that_the_first_was_finished() {
+        for is_finished in [true, false] {
+            let (dir, first) = (tempfile::tempdir().unwrap(), Segment::containing(1 << 62));
+            let (mut writer, mut frame) = (LogWriter::create(dir.path()).unwrap(), FrameBuilder::default());
+            frame.ends_segment = is_finished;
+            writer.append(first, frame).unwrap();
+            writer.append(first.next(), FrameBuilder::default()).unwrap();
+            writer.clear_marker().unwrap();
+            let read = || read_log(dir.path(), Some(first)).unwrap().unwrap();
+            assert_eq!((read().loss.is_none(), read().needs_draining), (is_finished, !is_finished));
+            record_failure(dir.path());
+            assert!(read().needs_draining && read().needs_draining);
+        }
     }
 }

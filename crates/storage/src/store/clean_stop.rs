@@ -16,7 +16,7 @@ use crate::checksum;
 use crate::engine::{Batch, Engine, Space};
 
 /// The metadata key of the clean stop marker.
-pub(super) const CLEAN_STOP_KEY: &[u8] = b"clean stop";
+pub(crate) const CLEAN_STOP_KEY: &[u8] = b"clean stop";
 const CLEAN_STOP_MAGIC: &[u8; 8] = b"MGVSTOP2";
 /// The maximum length of an engine key, which is a key prefixed with its 8-byte token (hash position).
 const ENGINE_KEY_BYTES_MAX: usize = 8 + KEY_BYTES_MAX;
@@ -124,9 +124,11 @@ impl Store {
     pub fn record_clean_stop(&self) -> Result<(), StoreError> {
         let _flush_lock = self.flush_lock.lock().unwrap_or_else(PoisonError::into_inner);
         self.ensure_not_stopped()?;
+        let flush_guard = self.flush_observer.start_flush();
         self.engine
             .close_log()
             .map_err(|error| self.stop_for_failure(&format!("a flush failed: {error}")))?;
+        drop(flush_guard);
         let mut state = self.lock_for_write()?;
         state.closed = true;
         // The key index is written lazily. Complete it before saving the marker.

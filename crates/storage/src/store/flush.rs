@@ -85,7 +85,7 @@ pub(crate) struct FlushObserver(OnceLock<FlushCallback>);
 
 impl FlushObserver {
     /// Reports the start of a flush, and returns a guard that reports its end when dropped.
-    fn start_flush(&self) -> impl Drop + use<'_> {
+    pub(super) fn start_flush(&self) -> impl Drop + use<'_> {
         self.notify(FlushEvent::Started);
         FlushGuard(self)
     }

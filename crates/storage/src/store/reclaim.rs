@@ -118,7 +118,7 @@ impl CompactionScheduler {
         if !may_rewrite_data || !self.is_compaction_due(store.disk_usage().stored, disk) {
             return Ok(false);
         }
-        // Buffered deletes must reach the engine before it can drop the deleted values.
+        // Deletes must be durable before the engine drops the deleted values.
         store.flush()?;
         let compacted = store.engine.compact(&maintenance).map_err(stop_store)?;
         (self.replaced_bytes, self.steps_since_attempt) = (0, 0);

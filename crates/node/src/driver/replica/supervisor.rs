@@ -165,8 +165,9 @@ impl Supervisor {
     pub fn can_reopen(&self, dir: &Path) -> bool {
         // An export keeps the engine open until it notices that the store has stopped.
         self.export_permits.available_permits() == CONCURRENT_EXPORTS_MAX
-            && DiskMeasurement::measure(dir, None)
-                .is_none_or(|measured| measured.peer_budget(None) >= ROOM_BYTES_MIN)
+            && DiskMeasurement::measure(dir, None).is_none_or(|measured| {
+                measured.peer_budget(None) >= ROOM_BYTES_MIN + storage::replay_space_bytes(dir)
+            })
             && self.check_writable().is_ok()
             && are_files_writable(dir)
     }

@@ -166,6 +166,8 @@ impl StoreOpener {
                 .map_err(|error| self.engine_error(error))?;
             store = self.open_directory(kind)?;
         }
+        // The first flush bypasses the commit log, so a start that fails before this point leaves the way back open.
+        self.files.set_store_use(StoreUse::Open).map_err(|error| self.transient_error(error))?;
         self.files.dir().watch_engine_dir().map_err(|error| self.transient_error(error))?;
         Ok(store)
     }
@@ -198,7 +200,7 @@ impl StoreOpener {
         // Test that the directory is writable. This runs after the engine has opened, because opening frees
         // the space left by an interrupted compaction.
         self.files.dir().check_writable().map_err(|error| self.transient_error(error))?;
-        self.files.set_store_use(StoreUse::Open).map_err(|error| self.transient_error(error))?;
+        self.files.set_store_use(StoreUse::Unchanged).map_err(|error| self.transient_error(error))?;
         let OpenedEngine { engine, loss_description, created, cleared_pages } = opened;
         if !cleared_pages.is_empty() {
             let saved = self.node_state.damage.save_and_report_records(&self.files, &cleared_pages);
