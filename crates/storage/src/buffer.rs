@@ -36,7 +36,7 @@ use self::record_cache::RecordCache;
 use self::sealed::SealedBatch;
 use self::writer::Shared;
 use crate::commit_log::replay::RecoveredLog;
-use crate::commit_log::{LOG_ROW_KEY, SEGMENT_BYTES_MAX};
+use crate::commit_log::{self, LOG_ROW_KEY, SEGMENT_BYTES_MAX};
 use crate::disk_engine::EngineOptions;
 use crate::engine::{
     Batch, DamagedPage, DiskUsage, Engine, EngineError, KeyVisitor, MaintenanceContext, Space, ValuePart,
@@ -344,7 +344,12 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         {
             self.shared.request_checkpoint(&mut state, 1);
         }
+        let is_logging = state.queue.active.is_some();
         drop(state);
+        if is_logging && self.shared.log_dir.as_deref().is_some_and(commit_log::lacks_a_file) {
+            tracing::warn!("the commit log was removed; writes bypass it until the next start");
+            self.shared.close_log()?;
+        }
         self.shared.fail_on_error(self.shared.engine.run_maintenance(maintenance))
     }
 

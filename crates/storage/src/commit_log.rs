@@ -93,6 +93,10 @@ fn move_aside(engine_dir: &Path) -> io::Result<()> {
     ignore_not_found(fs::rename(engine_dir.join(DIR_NAME), aside))
 }
 
+pub(crate) fn lacks_a_file(engine_dir: &Path) -> bool {
+    SEGMENT_FILES.iter().any(|name| matches!(engine_dir.join(DIR_NAME).join(name).try_exists(), Ok(false)))
+}
+
 /// Estimates the free space that the engine in a directory needs for the writes of a log that has outgrown its initial size.
 #[must_use]
 pub fn replay_space_bytes(engine_dir: &Path) -> u64 {

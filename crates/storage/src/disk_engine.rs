@@ -196,7 +196,7 @@ fn recover_log(
 ) -> Result<Option<RecoveredLog>, EngineError> {
     let record = |description: &String| record_loss(dir, description).map_err(|e| loss_marker_error(&e));
     engine_loss.iter().try_for_each(record)?;
-    let Some(log) = replay::recover(engine, dir)? else {
+    let Some(log) = replay::recover(engine, dir, engine_loss.is_some())? else {
         return crate::commit_log::remove(dir)
             .map(|()| None)
             .map_err(|e| EngineError::io("remove the commit log", &e));

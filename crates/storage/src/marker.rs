@@ -37,6 +37,12 @@ impl FlushMarker {
         Ok((FlushMarker { file }, decode(&bytes).unwrap_or(0)))
     }
 
+    /// Returns whether the file exists and starts like a marker.
+    pub(crate) fn is_present(path: &Path) -> bool {
+        let mut magic = [0; MAGIC.len()];
+        File::open(path).and_then(|mut file| file.read_exact(&mut magic)).is_ok() && magic == *MAGIC
+    }
+
     /// Writes the count without syncing the file.
     pub(crate) fn set(&mut self, flush_count: u64) -> io::Result<()> {
         self.file.write_all_at(&encode(flush_count), 0)

@@ -144,7 +144,10 @@ fn recover_into<E: DiskEngine>(
     commit_log::copy(dir, staging).map_err(to_error)?;
     let engine = open_and_flush::<E>(staging, options)?;
     // The caller records a loss in any case, and the original directory keeps any damaged pages.
-    if let Some(log) = replay::recover(&engine, staging).map_err(OpenError::from_engine_error)? {
+    let has_lost_writes = true;
+    if let Some(log) =
+        replay::recover(&engine, staging, has_lost_writes).map_err(OpenError::from_engine_error)?
+    {
         log.drain(&engine, staging, |_| Ok(())).map_err(OpenError::from_engine_error)?;
     }
     // If the copy has no rows at all, nothing was recovered.

@@ -172,7 +172,8 @@ fn reset_marker(base_dir: &Path) {
 fn damage_is_reported_once_and_other_frames_are_kept(kind: EngineKind) {
     type Damage = fn(&Path);
     let template = killed_store(kind);
-    let cases: [(&str, Damage, bool, usize); 7] = [
+    let cases: [(&str, Damage, bool, usize); 8] = [
+        ("a zeroed log", |dir| edit_log(dir, 3, |bytes, _| Some(vec![0; bytes.len()])), true, 2),
         ("a frame in the middle", |dir| edit_log(dir, 5, flip), true, 6),
         ("the first position", |dir| edit_log(dir, 3, |bytes, _| flip(bytes, 0)), true, 6),
         ("the last frame", |dir| edit_log(dir, 8, flip), false, 6),

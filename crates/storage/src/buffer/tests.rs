@@ -265,3 +265,16 @@ fn hung_checkpoint_blocks_writers_and_flushes() {
     });
     assert!(buffer.has_write_capacity());
 }
+
+#[test]
+fn writes_of_a_removed_log_are_saved() {
+    let (dir, buffer) = logged_buffer();
+    buffer.apply(&batch_of_puts(0..1)).unwrap();
+    buffer.flush().unwrap();
+    commit_log::remove(dir.path()).unwrap();
+    let maintenance =
+        MaintenanceContext { disk_is_low: false, may_rewrite_data: true, should_continue: &|| true };
+    buffer.run_maintenance(&maintenance).unwrap();
+    assert!(buffer.shared.engine.durable_value(Space::Entries, &0_usize.to_be_bytes()).is_some());
+    assert_eq!(buffer.shared.engine.durable_value(Space::Metadata, LOG_ROW_KEY), None);
+}

@@ -18,7 +18,7 @@ use crate::buffer::memtable::Memtable;
 use crate::crash_cleanup::sync_log_after_crash;
 use crate::engine::{DamagedPage, Engine, EngineError, Space};
 use crate::marker::{FlushMarker, WriteFailureFlag};
-use crate::store::{CLEAN_STOP_KEY, DAMAGED_RECORDS_MAX};
+use crate::store::DAMAGED_RECORDS_MAX;
 
 /// After a power cut, the marker is at most this far behind the log.
 const MARKER_LAG_MAX: u64 = 1 << 44;
@@ -41,7 +41,11 @@ fn to_error(error: io::Error) -> EngineError {
 }
 
 /// Reads the log of a newly opened engine. Returns `None` if the log is not in use.
-pub(crate) fn recover(engine: &dyn Engine, engine_dir: &Path) -> Result<Option<RecoveredLog>, EngineError> {
+pub(crate) fn recover(
+    engine: &dyn Engine,
+    engine_dir: &Path,
+    engine_has_lost_writes: bool,
+) -> Result<Option<RecoveredLog>, EngineError> {
     let row = match engine.get(Space::Metadata, LOG_ROW_KEY) {
         // There is nothing to replay, and the store reports its unreadable metadata itself.
         Err(error) if error.is_damage() && !engine_dir.join(DIR_NAME).exists() => None,
@@ -50,8 +54,8 @@ pub(crate) fn recover(engine: &dyn Engine, engine_dir: &Path) -> Result<Option<R
     // No frame matches a malformed row, so the marker then reveals the loss.
     let first = row.map(|row| Segment::containing(row.as_ref().try_into().map_or(0, u64::from_be_bytes)));
     let Some(mut log) = read_log(engine_dir, first).map_err(to_error)? else { return Ok(None) };
-    // The engine may have been copied over the directory of a killed node, whose log would undo newer writes.
-    if first.is_none() && engine.get(Space::Metadata, CLEAN_STOP_KEY)?.is_some() {
+    // If the engine is intact, a log that it does not name is a stray copy, which would undo newer writes.
+    if !engine_has_lost_writes && log.memtables.first().map(|memtable| memtable.segment) != first {
         log.memtables.clear();
     }
     Ok(Some(log))
@@ -71,7 +75,7 @@ fn read_log(engine_dir: &Path, first: Option<Segment>) -> io::Result<Option<Reco
     let (first, mut loss) = match first {
         None if last_synced == 0 => return Ok(None),
         Some(first) if marker_matches(first) => (first, None),
-        // The engine has lost writes. The newest segments are still worth replaying.
+        // If the engine has lost writes, the newest segments are still worth replaying.
         _ => (Segment::containing(last_synced).previous(), Some("does not match the engine".to_owned())),
     };
     let mut read = |segment: Segment| -> io::Result<SegmentContents> {
@@ -85,6 +89,9 @@ fn read_log(engine_dir: &Path, first: Option<Segment>) -> io::Result<Option<Reco
     let (mut older, newer) = (read(first)?, read(first.next())?);
     if newer.is_started && !older.is_finished {
         older.damaged_at.get_or_insert(older.end);
+    }
+    if !older.is_started && !FlushMarker::is_present(&marker_path) {
+        loss.get_or_insert("is damaged: it has neither a marker nor a frame".to_owned());
     }
     let segment_count = if older.is_finished || newer.is_started { 2 } else { 1 };
     let (mut memtables, mut end) = (Vec::new(), first.0);

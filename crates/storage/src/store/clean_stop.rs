@@ -16,7 +16,7 @@ use crate::checksum;
 use crate::engine::{Batch, Engine, Space};
 
 /// The metadata key of the clean stop marker.
-pub(crate) const CLEAN_STOP_KEY: &[u8] = b"clean stop";
+pub(super) const CLEAN_STOP_KEY: &[u8] = b"clean stop";
 const CLEAN_STOP_MAGIC: &[u8; 8] = b"MGVSTOP2";
 /// The maximum length of an engine key, which is a key prefixed with its 8-byte token (hash position).
 const ENGINE_KEY_BYTES_MAX: usize = 8 + KEY_BYTES_MAX;

@@ -71,7 +71,6 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-pub(crate) use self::clean_stop::CLEAN_STOP_KEY;
 pub use bulk::{RangePage, StoredEntry};
 use bytes::Bytes;
 pub use damage::ScrubBatch;
