@@ -92,13 +92,19 @@ impl RumorSpreader {
         Self { duplicates_max, ..self }
     }
 
-    /// Queues a key whose entry has changed. The members in `informed` already have the new entry.
+    /// Queues a key whose entry has changed. The members in `informed` already have that change.
     pub fn enqueue(&mut self, now: Duration, key: Key, informed: impl IntoIterator<Item = NodeId>) {
         if self.fanout == 0 || (self.pending.len() >= PENDING_KEYS_MAX && !self.pending.contains_key(&key)) {
             return;
         }
-        // If the key is already pending, start over: the recipients of its old entry lack the new one.
-        self.pending.insert(key, PendingKey { informed: informed.into_iter().collect(), duplicate_count: 0 });
+        let mut informed: BTreeSet<NodeId> = informed.into_iter().collect();
+        // A pending change may be concurrent with this one, so a member is informed only if it has both.
+        if !informed.is_empty()
+            && let Some(pending) = self.pending.get(&key)
+        {
+            informed.retain(|member| pending.informed.contains(member));
+        }
+        self.pending.insert(key, PendingKey { informed, duplicate_count: 0 });
         let earliest = self.last_round_at.map_or(now, |last| now.max(last + ROUND_INTERVAL_MIN));
         self.next_round_at = Some(self.next_round_at.map_or(earliest, |deadline| deadline.min(earliest)));
     }

@@ -100,6 +100,25 @@ fn concurrent_edits_never_need_the_whole_entry() {
 }
 
 #[test]
+fn incoming_rumor_does_not_cancel_the_push_of_a_local_write() {
+    let mut cluster = start(2, rumors_only());
+    cost(&mut cluster, |cluster| {
+        delay_frames(cluster, |cluster| {
+            set(cluster, 1, 0);
+            push(cluster, 1);
+            cluster.run_for(5 * MS);
+            cluster.impersonated = None;
+            // The second write is waiting for the next round when the rumor of member 1 arrives.
+            for field in 1..=2 {
+                set(cluster, 2, field);
+                push(cluster, 2);
+                cluster.run_for(MS / 10);
+            }
+        });
+    });
+}
+
+#[test]
 fn entry_that_exceeds_a_frame_is_patched() {
     let mut cluster = start(2, rumors_only());
     cluster.put_without_rumor(id(1), &key("h"), &"v".repeat(3 << 20), None);

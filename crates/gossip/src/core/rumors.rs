@@ -73,7 +73,7 @@ impl Rumors {
         }
     }
 
-    /// Queues a key whose entry has changed. `informed_members` already have the new entry.
+    /// Queues a key whose entry has changed. `informed_members` already have that change.
     pub(super) fn enqueue(
         &mut self,
         now: Duration,
