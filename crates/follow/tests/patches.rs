@@ -45,7 +45,7 @@ fn only_children_with_the_feature_receive_patches() {
     let old = fleet.start_leaf();
     fleet.run_for(secs(1));
     let before = [1, 2].map(|link| fleet.transcripts[&link].bytes);
-    // The changes of the keys alternate, and the round takes one frame for each key.
+    // The changes of the keys alternate.
     (0..4).for_each(|field| set(&fleet, field, 300 + field));
     fill(fleet.store(MEMBER), [key("small")], 400, "v");
     fleet.run_for(secs(1));
@@ -65,6 +65,15 @@ fn round_is_not_complete_until_the_missing_entry_arrives() {
     }
     fleet.assert_replicated(leaf);
     assert_eq!(fleet.transcripts[&1].sessions().len(), 1);
+}
+
+#[test]
+fn follower_completes_a_round_as_soon_as_the_missing_entry_arrives() {
+    let (mut fleet, leaf) = start_with_values(1, 1_000);
+    extend_lost_value(&fleet, leaf, &key("k0"), 10);
+    fleet.advance_watermark(10);
+    fleet.run_for(secs(1) / 10);
+    assert_eq!(watermark(&fleet, leaf), at(10));
 }
 
 #[test]

@@ -76,6 +76,8 @@ pub(super) struct Child {
     early: EarlyFeed,
     /// The keys whose patches the child could not apply.
     wanted_keys: VecDeque<Key>,
+    /// Whether such entries were sent since the last round started. The child updates its claims only when a round ends.
+    needs_round: bool,
     /// The position in the replication log up to which the child has all changes. It is `None` until a session
     /// completes, and again after the log has dropped that position.
     position: Option<Seq>,
@@ -129,6 +131,7 @@ impl Child {
             round: Round::None,
             early: EarlyFeed::default(),
             wanted_keys: VecDeque::new(),
+            needs_round: false,
             position: None,
             session_due_at: Some(now),
             next_session_at: now,
@@ -294,6 +297,7 @@ impl Child {
             session,
         }));
         self.outbox.child_bounds = self.outbox.child_bounds.union(bounds);
+        self.needs_round = false;
         self.last_round = (bounds, fresh_as_of(source, now));
         self.last_sent_at = now;
     }
@@ -322,6 +326,7 @@ impl Child {
         if position < log_end
             || source.bounds != last_bounds
             || is_fresher
+            || self.needs_round
             || now >= self.keepalive_at(source)
         {
             self.send_round_start(source, None, now);
@@ -339,9 +344,10 @@ impl Child {
             && self.outbox.has_capacity()
     }
 
-    /// Returns whether a feed round with changes could start now.
+    /// Returns whether a feed round with changes, or one that follows requested entries, could start now.
     pub fn has_unsent_changes(&self, source: &Source, log_end: Seq) -> bool {
-        self.position.is_some_and(|position| position < log_end) && self.can_start_feed_round(source)
+        self.position.is_some_and(|position| position < log_end || self.needs_round)
+            && self.can_start_feed_round(source)
     }
 
     /// Sends one frame of the entries that the child has asked for. Like early entries, they belong to its latest round.
@@ -349,6 +355,7 @@ impl Child {
         if !self.wanted_keys.is_empty() && self.outbox.has_capacity() {
             let batch = take_batch(source, &mut self.wanted_keys, None, self.outbox.is_slow(), self.rules);
             self.outbox.send_batch(batch.map_err(|_| Refusal::NotReady)?);
+            self.needs_round = true;
         }
         Ok(())
     }
