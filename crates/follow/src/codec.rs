@@ -5,7 +5,7 @@
 //! message     0, then the bincode encoding of a ChildFrame or a Control
 //! entries     1, watermark (8), horizon (8), then a data frame of gossip::session::packed with explicit keys
 //! compressed  2, then the body of an entries frame without its tag, compressed by gossip::compression
-//! fragment    3, then the next bytes of a frame of entries; other frames may come between its fragments
+//! fragment    3, then the next bytes of frames of entries or patches; other frames may come between fragments
 //! patch       4, watermark (8), horizon (8), key length (2), key, then a model::Patch
 //! ```
 //! Numbers in parentheses are sizes in bytes. Integers are big-endian.

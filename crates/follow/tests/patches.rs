@@ -101,6 +101,16 @@ fn follower_recovers_from_more_misses_than_it_tracks() {
 }
 
 #[test]
+fn patches_of_large_entries_share_a_step_of_the_feed() {
+    let (mut fleet, leaf) = start_with_values(100, 50_000);
+    let before = fleet.transcripts[&1].batch_count;
+    keys(0..100).for_each(|key| edit(fleet.store(MEMBER), &key, 10, extend_ttl));
+    fleet.run_for(secs(3));
+    fleet.assert_replicated(leaf);
+    assert_eq!(fleet.transcripts[&1].batch_count - before, 5);
+}
+
+#[test]
 fn child_that_received_no_patch_may_not_ask_for_entries() {
     let mut fleet = Fleet::new(4);
     let child = fleet.connect(None, hello());

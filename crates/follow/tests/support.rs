@@ -64,6 +64,8 @@ pub fn hello() -> Hello {
 pub struct Transcript {
     pub controls: Vec<Control>,
     pub bytes: u64,
+    /// The number of chunks with entries or patches.
+    pub batch_count: usize,
     pub is_closed: bool,
 }
 
@@ -357,5 +359,7 @@ fn record_frame(transcript: &mut Transcript, frame: &[u8]) {
             panic!("{frame:?}")
         };
         transcript.controls.push(control);
+    } else {
+        transcript.batch_count += 1;
     }
 }

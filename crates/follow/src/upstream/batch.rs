@@ -25,8 +25,10 @@ const SLOW_FRAME_KEYS_MAX: usize = 128;
 const SLOW_FEED_CHANGES_MAX: usize = 16_384;
 /// The number of entries whose size one step checks, because that may read them.
 const SIZE_CHECKS_MAX: usize = 64;
+/// A step ends once its patches describe entries of this total size.
+const PATCHED_BYTES_MAX: usize = 1 << 20;
 
-/// An encoded frame of entries, followed by the frames of any patches.
+/// An encoded frame of entries. In the feed, it can also be several frames of entries and patches.
 #[derive(Clone)]
 pub(super) struct Batch {
     pub frame: Bytes,
@@ -34,10 +36,26 @@ pub(super) struct Batch {
     pub bounds: Bounds,
     pub keys: Arc<[Key]>,
     pub patch_count: usize,
+    /// The total size of the entries that the patches describe.
+    patched_bytes: usize,
     /// The number of bytes by which compression has shortened the frame.
     pub saved_bytes: usize,
     /// Whether an entry has extended siblings, which older followers cannot decode.
     pub is_extended: bool,
+}
+
+impl Batch {
+    fn followed_by(self, next: &Self) -> Self {
+        Self {
+            frame: [&*self.frame, &*next.frame].concat().into(),
+            bounds: self.bounds.union(next.bounds),
+            keys: self.keys.iter().chain(next.keys.iter()).cloned().collect(),
+            patch_count: self.patch_count + next.patch_count,
+            patched_bytes: self.patched_bytes + next.patched_bytes,
+            saved_bytes: self.saved_bytes + next.saved_bytes,
+            is_extended: self.is_extended || next.is_extended,
+        }
+    }
 }
 
 /// Encodes the current entries of the first keys, as many as fit in one frame, and removes those keys.
@@ -65,12 +83,13 @@ fn read_batch(
     let keys: Arc<[Key]> = keys.drain(..stored.len()).collect();
     let is_extended = stored.iter().flatten().any(|stored| stored.entry.has_extended_siblings());
     let entries = stored.into_iter().map(|stored| stored.map(|stored| stored.entry).unwrap_or_default());
-    let mut frames = Vec::new();
+    let (mut frames, mut patched_bytes) = (Vec::new(), 0);
     let whole_entries = keys.iter().cloned().zip(entries).filter(|(key, entry)| {
         match make_patch(key, entry).map(|patch| codec::encode_patch(bounds, key, &patch)) {
             Some(frame) if frame.len() <= codec::PATCH_BYTES_MAX => frames.push(frame),
             _ => return true,
         }
+        patched_bytes += entry.estimated_size();
         false
     });
     let mut frame = codec::encode_entries(bounds, whole_entries, hashes);
@@ -81,7 +100,7 @@ fn read_batch(
         }
         frame = frames.concat().into();
     }
-    Ok(Batch { frame, bounds, keys, patch_count, saved_bytes: 0, is_extended })
+    Ok(Batch { frame, bounds, keys, patch_count, patched_bytes, saved_bytes: 0, is_extended })
 }
 
 /// Encodes the entries of the first keys, and removes those keys from the queue. `compressor` is `None` if the
@@ -210,8 +229,17 @@ impl<'a> FeedReader<'a> {
             edited.are_edits(writes_by_key.get(key.as_bytes())?).then(|| edited.patch_since(base))?
         };
         // Children with and without compression share this frame.
-        let batch =
-            read_batch(self.source, &mut keys, ValueHashes::PerValue, make_patch, is_slow, self.rules)?;
+        let read = |keys: &mut VecDeque<Key>| {
+            read_batch(self.source, keys, ValueHashes::PerValue, make_patch, is_slow, self.rules)
+        };
+        let mut batch = read(&mut keys)?;
+        // A read is limited by the size of whole entries. Without further reads, each patch would cost a scan of the log.
+        while (1..PATCHED_BYTES_MAX).contains(&batch.patched_bytes)
+            && batch.frame.len() < SLOW_FRAME_BYTES
+            && !keys.is_empty()
+        {
+            batch = batch.followed_by(&read(&mut keys)?);
+        }
         let next = seqs.get(batch.keys.len()).map_or(*last_seq, |first_omitted| Seq(first_omitted.0 - 1));
         Ok(Some(FeedStep { batch: Some(batch).filter(|batch| !batch.keys.is_empty()), next }))
     }
