@@ -324,3 +324,52 @@ fn accepts_only_valid_certificates_from_configured_ca() {
     cluster.api(1).put("k", "w");
     cluster.wait_everywhere("k", Some("w"));
 }
+
+#[test]
+fn https_uses_p384_only_for_clients_without_x25519() {
+    use std::io::{Read, Write};
+    use tokio_rustls::rustls::HandshakeKind::{Full, FullWithHelloRetryRequest};
+    use tokio_rustls::rustls::NamedGroup::{X25519, secp256r1, secp384r1};
+    use tokio_rustls::rustls::{ClientConnection, StreamOwned, version::TLS12};
+
+    let (authority, mut cluster) = (TestAuthority::new(), Cluster::new(1, &[]));
+    let certificate = authority.issue("127.0.0.1", 4096);
+    for (flag, pem) in [("http-cert", &certificate.cert), ("http-key", &certificate.key)] {
+        let file = cluster.temp_dir().join(flag);
+        fs::write(&file, pem).unwrap();
+        cluster.nodes[0].flags.extend([format!("--{flag}"), file.display().to_string()]);
+    }
+    cluster.nodes[0].start();
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(&authority.ca_pem()).unwrap()).unwrap();
+    for (version, offered, group, kind) in [
+        (&TLS13, &[X25519, secp256r1, secp384r1][..], X25519, Full),
+        (&TLS13, &[secp384r1, X25519], X25519, FullWithHelloRetryRequest),
+        (&TLS13, &[secp384r1], secp384r1, Full),
+        (&TLS13, &[secp256r1], secp256r1, Full),
+        (&TLS12, &[secp384r1, X25519, secp256r1], X25519, Full),
+        (&TLS12, &[secp384r1], secp384r1, Full),
+    ] {
+        let mut provider = crypto_provider();
+        provider.kx_groups.retain(|group| offered.contains(&group.name()));
+        provider.kx_groups.sort_by_key(|group| offered.iter().position(|name| *name == group.name()));
+        let builder =
+            ClientConfig::builder_with_provider(Arc::new(provider)).with_protocol_versions(&[version]);
+        let config = builder.unwrap().with_root_certificates(roots.clone()).with_no_client_auth();
+        let tcp = wait_until("the node listens", WAIT_TIMEOUT, || {
+            std::net::TcpStream::connect(cluster.nodes[0].http).map_err(|error| error.to_string())
+        });
+        tcp.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        let tls = ClientConnection::new(Arc::new(config), ServerName::try_from("127.0.0.1").unwrap());
+        let (mut stream, mut status) = (StreamOwned::new(tls.unwrap(), tcp), [0; 12]);
+        stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+        stream.read_exact(&mut status).unwrap();
+        assert_eq!(&status, b"HTTP/1.1 200");
+        let negotiated = stream.conn.negotiated_key_exchange_group().unwrap().name();
+        assert_eq!(
+            (negotiated, stream.conn.handshake_kind()),
+            (group, Some(kind)),
+            "{version:?} {offered:?}"
+        );
+    }
+}

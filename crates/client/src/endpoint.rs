@@ -247,12 +247,26 @@ fn load_root_certificates(pem: &[u8], requires_certificate: bool) -> Result<Root
 /// Returns the `ring` provider. The alternative, aws-lc, needs CMake to build.
 #[expect(deprecated, reason = "ring is deprecated because it has no post-quantum key exchange")]
 fn crypto_provider() -> CryptoProvider {
-    ring::default_provider()
+    let mut provider = ring::default_provider();
+    // The default order starts with P-384, which costs the node milliseconds for each connection.
+    provider.kx_groups.sort_by_key(|group| group.name() != rustls::NamedGroup::X25519);
+    provider
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn prefers_x25519_and_still_offers_the_nist_curves() {
+        use rustls::NamedGroup::{X25519, secp256r1, secp384r1};
+        let config = tls_config(None, false).unwrap();
+        let groups: Vec<_> = config.crypto_provider().kx_groups.iter().map(|group| group.name()).collect();
+        assert!(
+            groups[0] == X25519 && groups.contains(&secp256r1) && groups.contains(&secp384r1),
+            "{groups:?}"
+        );
+    }
 
     #[test]
     fn parses_valid_endpoints_and_rejects_invalid_ones() {

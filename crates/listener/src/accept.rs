@@ -12,12 +12,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::server::TlsStream;
 
 use crate::connections::{ConnectionActivity, Connections};
-use crate::{ClientDrain, ClientSocket, LogThrottle};
+use crate::{ClientDrain, ClientSocket, LogThrottle, TlsConfig};
 
 /// The delay after an accept error that is not specific to one connection, such as running out of file
 /// descriptors.
@@ -66,7 +64,7 @@ pub struct ServeOptions {
     /// Makes the server close connections during a drain, which precedes the shutdown.
     pub client_drain: ClientDrain,
     /// The TLS configuration. If it is set, the server accepts only TLS.
-    pub tls: Option<Arc<ServerConfig>>,
+    pub tls: Option<Arc<TlsConfig>>,
 }
 
 impl Default for ServeOptions {
@@ -131,7 +129,7 @@ impl ClientSocket {
     /// speak TLS. Such a client receives `refusal`.
     pub async fn accept_tls(
         mut self,
-        tls: Arc<ServerConfig>,
+        tls: Arc<TlsConfig>,
         refusal: &[u8],
         close_signal: &mut CloseSignal,
     ) -> io::Result<Option<TlsStream<Self>>> {
@@ -139,7 +137,8 @@ impl ClientSocket {
             let mut first_byte = [0];
             self.tcp().peek(&mut first_byte).await?;
             if first_byte == [TLS_FIRST_BYTE] {
-                return TlsAcceptor::from(tls).accept(self).await.map(Some);
+                // The box keeps the state of the handshake out of each connection's task.
+                return Box::pin(tls.accept(self)).await.map(Some);
             }
             self.refuse(refusal).await.map(|()| None)
         };

@@ -9,6 +9,7 @@ mod connections;
 mod drain;
 mod log_throttle;
 mod socket;
+mod tls;
 
 pub use accept::{CloseSignal, Connection, Port, ServeOptions, TLS_FIRST_BYTE, serve};
 pub use budget::{BudgetExhausted, BudgetReservation, MemoryBudget, RequestLimits};
@@ -16,3 +17,4 @@ pub use connections::{ActiveRequest, ConnectionActivity};
 pub use drain::{ClientDrain, DrainGuard};
 pub use log_throttle::LogThrottle;
 pub use socket::ClientSocket;
+pub use tls::TlsConfig;

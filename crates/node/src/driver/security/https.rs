@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use tokio_rustls::rustls::ServerConfig;
+use listener::TlsConfig;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert};
@@ -84,7 +84,7 @@ impl CertificateResolver {
 
 /// The TLS configuration of the HTTPS server, and its certificate resolver.
 pub struct HttpsConfig {
-    pub config: Arc<ServerConfig>,
+    pub config: Arc<TlsConfig>,
     pub resolver: Arc<CertificateResolver>,
 }
 
@@ -110,11 +110,8 @@ pub async fn start(settings: &Settings, stop: &CancellationToken) -> Result<Opti
         .then(|| certificate::host_from_address(address).unwrap_or(address).to_owned());
     let resolver = Arc::new(CertificateResolver { current: RwLock::new(Arc::clone(&certified_key)), host });
     resolver.warn_on_host_mismatch(&certified_key);
-    let config = ServerConfig::builder_with_provider(Arc::new(crypto_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| FatalError::InvalidSettings(format!("TLS cannot be used: {error}")))?
-        .with_no_client_auth()
-        .with_cert_resolver(Arc::clone(&resolver) as Arc<dyn ResolvesServerCert>);
+    let config = TlsConfig::new(crypto_provider(), &resolver)
+        .map_err(|error| FatalError::InvalidSettings(format!("TLS cannot be used: {error}")))?;
     let reloading_resolver = Arc::clone(&resolver);
     tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
         let error_suffix = "the node keeps serving the previous certificate";

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use http_api::{ClientDrain, RequestLimits, RouterOptions, ServeOptions};
+use listener::TlsConfig;
 use service::{AccessPolicy, Service, ServiceHandle};
 use tokio::task::JoinHandle;
-use tokio_rustls::rustls::ServerConfig;
 use tokio_util::sync::CancellationToken;
 
 use crate::driver::Node;
@@ -28,7 +28,7 @@ impl Node {
     pub(crate) fn spawn_client_server(
         &self,
         listeners: ClientListeners,
-        tls: Option<Arc<ServerConfig>>,
+        tls: Option<Arc<TlsConfig>>,
         draining: &CancellationToken,
     ) -> JoinHandle<()> {
         let settings = &self.settings;
@@ -64,7 +64,7 @@ pub(crate) fn spawn_server<S: Service>(
     settings: &Settings,
     ClientListeners { http, redis }: ClientListeners,
     redis_metrics: &Arc<redis_api::Metrics>,
-    tls: Option<Arc<ServerConfig>>,
+    tls: Option<Arc<TlsConfig>>,
     client_drain: &ClientDrain,
     draining: &CancellationToken,
 ) -> JoinHandle<()> {
