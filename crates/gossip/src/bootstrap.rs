@@ -29,6 +29,7 @@
 //! join requests with `NotReady`. The requester takes any rejection as a sign that a cluster exists, so it
 //! does not found a second one.
 
+mod address;
 mod admission;
 mod messages;
 mod outdated;

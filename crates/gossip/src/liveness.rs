@@ -248,6 +248,12 @@ impl Liveness {
         }
     }
 
+    /// Sends the recent updates to a few members without waiting for the next gossip round.
+    pub fn gossip_now(&mut self, now: Now) {
+        let result = self.foca.gossip(&mut self.runtime);
+        self.process_foca_output(now, result);
+    }
+
     /// Handles a received datagram.
     ///
     /// # Errors

@@ -110,7 +110,11 @@ fn one_member_with_the_setting_is_enough() {
 /// Admits a node through member `seed_node`, and starts it on that member's side of any partition.
 fn join(cluster: &mut TestCluster, seed_node: u64, node: u64) {
     let request = cluster.join_request(node);
-    let event = Event::JoinRequest { reply: ReplyId(node), request: request.encode().into() };
+    let event = Event::JoinRequest {
+        reply: ReplyId(node),
+        request: request.encode().into(),
+        is_address_verified: false,
+    };
     cluster.handle_event(id(seed_node), event);
     let meta = Meta {
         node: id(node),

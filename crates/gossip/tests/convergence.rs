@@ -322,7 +322,10 @@ fn partitioned_member_learns_of_its_removal() {
     };
     for _ in 0..2 {
         let request = replacement.encode().into();
-        cluster.handle_event(id(1), Event::JoinRequest { reply: ReplyId(1), request });
+        cluster.handle_event(
+            id(1),
+            Event::JoinRequest { reply: ReplyId(1), request, is_address_verified: false },
+        );
         cluster.run_for(secs(1));
     }
     let member_ids = |cluster: &TestCluster, n| -> Vec<_> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::bootstrap::{JoinRejection, JoinRequest, JoinResponse};
+use gossip::bootstrap::{JoinRejection, JoinRequest, JoinResponse, RELEASE_PROBE, SeedResult};
 use gossip::core::{Action, CoreConfig, Env, Event, ReplyId};
 use gossip::meta::Meta;
 use storage::MemoryEngine;
@@ -32,7 +32,11 @@ fn request_join_as(cluster: &mut TestCluster, seed_node: u64, node: u64, name: u
     };
     cluster.handle_event(
         id(seed_node),
-        Event::JoinRequest { reply: ReplyId(seed_node), request: request.encode().into() },
+        Event::JoinRequest {
+            reply: ReplyId(seed_node),
+            request: request.encode().into(),
+            is_address_verified: false,
+        },
     );
 }
 
@@ -61,6 +65,65 @@ fn wiped_node_with_same_name_and_address_is_admitted_immediately() {
             matches!(join_responses(&cluster, seed_node), [JoinResponse::Joined { membership, .. }] if membership.len() == 3)
         );
     }
+}
+
+/// Requests the name of member 3 from member 1, and returns whether the node is admitted before a probe can fail.
+fn is_admitted_without_probe(cluster: &mut TestCluster, address: &str, is_address_verified: bool) -> bool {
+    let request = JoinRequest { name: "n3".into(), gossip: address.into(), ..cluster.join_request(99) };
+    let request = request.encode().into();
+    cluster.handle_event(id(1), Event::JoinRequest { reply: ReplyId(1), request, is_address_verified });
+    cluster.run_for(SECOND / 10);
+    matches!(join_responses(cluster, 1), [JoinResponse::Joined { .. }])
+}
+
+#[test]
+fn only_a_node_that_is_verified_at_the_old_address_skips_the_probe() {
+    for (address, is_verified, expected) in
+        [("n3:7711", true, true), ("n3:7711", false, false), ("elsewhere:7711", true, false)]
+    {
+        for seed in 0..8 {
+            let mut cluster = started_cluster(3, seed);
+            cluster.run_for(seed as u32 * SECOND);
+            kill_and_disconnect(&mut cluster, 3);
+            assert_eq!(
+                is_admitted_without_probe(&mut cluster, address, is_verified),
+                expected,
+                "{address}, seed {seed}"
+            );
+        }
+    }
+}
+
+#[test]
+fn verified_address_does_not_replace_a_member_with_a_connection_or_heartbeats() {
+    for (closed_directions, delay) in [(&[false][..], Duration::ZERO), (&[true, false], SECOND)] {
+        let mut cluster = started_cluster(3, 1);
+        cluster.connect(id(1), id(3));
+        for &is_outbound in closed_directions {
+            cluster.handle_event(id(1), Event::Disconnected { peer: id(3), is_outbound });
+        }
+        cluster.run_for(delay);
+        assert!(!is_admitted_without_probe(&mut cluster, "n3:7711", true));
+        cluster.run_for(3 * SECOND);
+        assert_eq!(
+            join_responses(&cluster, 1),
+            [JoinResponse::Rejected(JoinRejection::NameInUse { owner: id(3) })]
+        );
+    }
+}
+
+#[test]
+fn only_the_requester_itself_verifies_an_ip_address() {
+    let cluster = started_cluster(1, 1);
+    let request = |node, address: &str| JoinRequest { gossip: address.into(), ..cluster.join_request(node) };
+    let requester = request(99, "127.0.0.1:7711");
+    let own_response = SeedResult::Response(requester.respond_to_probe(RELEASE_PROBE).unwrap());
+    assert!(requester.is_address_verified_by(&own_response));
+    assert!(!request(98, "127.0.0.1:7711").is_address_verified_by(&own_response));
+    assert!(!request(99, "n3:7711").is_address_verified_by(&own_response));
+    let member_response =
+        JoinResponse::for_request(RELEASE_PROBE, |_| unreachable!("the probe is malformed"));
+    assert!(!requester.is_address_verified_by(&SeedResult::Response(member_response)));
 }
 
 #[test]
@@ -177,7 +240,14 @@ fn join_is_rejected_immediately_without_eviction_majority() {
 /// record other than that of its admission.
 fn join_renews_contact_record(cluster: &mut TestCluster) -> bool {
     let request = cluster.join_request(99);
-    cluster.handle_event(id(1), Event::JoinRequest { reply: ReplyId(1), request: request.encode().into() });
+    cluster.handle_event(
+        id(1),
+        Event::JoinRequest {
+            reply: ReplyId(1),
+            request: request.encode().into(),
+            is_address_verified: false,
+        },
+    );
     let admitter = cluster.nodes[&id(1)].meta.clone();
     let meta = Meta::joined(&request, admitter.cluster, admitter.digest_key, admitter.membership.clone());
     // The test clock of the new member is then later than its admission.
@@ -202,7 +272,10 @@ fn burst_of_joins_is_persisted_in_one_write_before_the_responses() {
     let mut cluster = started_cluster(18, 1);
     for node in 90..95 {
         let request = cluster.join_request(node).encode().into();
-        cluster.handle_event(id(1), Event::JoinRequest { reply: ReplyId(node), request });
+        cluster.handle_event(
+            id(1),
+            Event::JoinRequest { reply: ReplyId(node), request, is_address_verified: false },
+        );
     }
     assert_eq!(join_responses(&cluster, 1).len(), 1, "only the first request is not deferred");
     cluster.now += Duration::from_millis(20);

@@ -546,7 +546,10 @@ fn alternate_address_attempts_are_bounded() {
             cluster: Some(cluster_id),
         };
         let request = request.encode().into();
-        cluster.handle_event(id(1), Event::JoinRequest { reply: ReplyId(n), request });
+        cluster.handle_event(
+            id(1),
+            Event::JoinRequest { reply: ReplyId(n), request, is_address_verified: false },
+        );
     }
     let usage = cluster.nodes[&id(1)].core.resource_usage();
     let attempts = usage.iter().find(|resource| resource.name == "alternate address attempts").unwrap();

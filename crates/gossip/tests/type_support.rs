@@ -64,7 +64,8 @@ fn an_old_node_that_connects_before_it_is_a_member_disables_types() {
     let connected = Event::Connected { peer: id(3), incarnation: WriterId(3), address: None, capabilities };
     cluster.handle_event(id(1), connected);
     let request = cluster.join_request(3).encode().into();
-    cluster.handle_event(id(1), Event::JoinRequest { reply: ReplyId(1), request });
+    cluster
+        .handle_event(id(1), Event::JoinRequest { reply: ReplyId(1), request, is_address_verified: false });
     assert_eq!(members_without_types(&mut cluster, 1), ["n3"]);
     assert!(!cluster.nodes[&id(1)].meta.are_types_enabled, "a restart must not allow typed writes again");
 }

@@ -178,7 +178,17 @@ impl World {
 
     /// Delivers a request to the seed `to`.
     pub(crate) fn handle_seed_request(&mut self, request_id: u64, to: HostId) {
-        let Some(SeedRequest { request, .. }) = self.seed_requests.get(&request_id) else { return };
+        let Some(SeedRequest { request, host: requester, epoch, .. }) = self.seed_requests.get(&request_id)
+        else {
+            return;
+        };
+        // This stands for the seed's probe of the requester's address.
+        let is_address_verified = *epoch == self.epoch_of(*requester)
+            && !self.net.is_partitioned(to, *requester)
+            && self.hosts.get(requester).is_some_and(|host| {
+                matches!(host.state, HostState::Bootstrap(_))
+                    && self.net.resolve(&host.address) == Some(*requester)
+            });
         let request = request.clone();
         let now = self.now;
         // The label "ask" marks a seed request in the hash of the run's events.
@@ -200,7 +210,7 @@ impl World {
                 member.last_reply_id += 1;
                 let reply = ReplyId(member.last_reply_id);
                 member.pending_join_requests.insert(reply, request_id);
-                self.handle_core_event(to, Event::JoinRequest { reply, request });
+                self.handle_core_event(to, Event::JoinRequest { reply, request, is_address_verified });
             }
         }
     }

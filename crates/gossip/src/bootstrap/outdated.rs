@@ -2,7 +2,7 @@
 //!
 //! A join request lists no capabilities, and the handshake that does so comes only after the admission. A member
 //! therefore sends the joining node a request that no release can decode. The releases without
-//! [`crate::capabilities::Capabilities::TYPES`] word their rejection differently from all later ones.
+//! [`crate::capabilities::Capabilities::TYPES`] reject it with a text that no later one uses.
 
 use super::{JoinRejection, JoinResponse, SeedResult};
 

@@ -118,6 +118,8 @@ pub enum Event {
         reply: ReplyId,
         /// The encoded request.
         request: Bytes,
+        /// See [`crate::bootstrap::JoinRequest::is_address_verified_by`].
+        is_address_verified: bool,
     },
     /// A seed in the same cluster has responded with its membership.
     SeedMembership {

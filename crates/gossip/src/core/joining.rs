@@ -59,6 +59,7 @@ struct NameConflict {
 pub(super) struct PendingJoin {
     reply: ReplyId,
     pub(super) request: JoinRequest,
+    is_address_verified: bool,
     deadline: Duration,
 }
 
@@ -220,10 +221,10 @@ impl Joins {
     }
 
     /// Returns the owner of the requested name if its process appears to have exited. This requires that the
-    /// failure detector suspects the owner, and that the requester now has the owner's address.
+    /// requester now has the owner's address, and that a probe of the owner has failed or is certain to fail.
     pub(super) fn exited_member_with_same_name(
         &self,
-        request: &JoinRequest,
+        PendingJoin { request, is_address_verified, .. }: &PendingJoin,
         node: &LocalNode,
         peers: &Peers,
         env: Env<'_>,
@@ -234,7 +235,10 @@ impl Joins {
             return None;
         };
         let is_suspected = peers.liveness().state(owner) == LivenessState::Suspect;
-        (is_suspected && self.has_taken_over_address(request, owner, node, peers, env)).then_some(owner)
+        // Direct and indirect probes all go to the address at which the requester has just responded.
+        let is_unreachable = *is_address_verified && peers.liveness().is_silent_since_disconnect(owner);
+        ((is_suspected || is_unreachable) && self.has_taken_over_address(request, owner, node, peers, env))
+            .then_some(owner)
     }
 
     /// Decides whether to admit the requester. If the owner of the requested name is down, starts to evict
@@ -304,11 +308,17 @@ impl Joins {
 pub(super) fn decode_request(
     reply: ReplyId,
     request: &Bytes,
+    is_address_verified: bool,
     node: &mut LocalNode,
     env: Env<'_>,
 ) -> Option<PendingJoin> {
     match JoinRequest::decode(request) {
-        Ok(request) => Some(PendingJoin { reply, request, deadline: env.now.mono + DEFERRAL_TIMEOUT }),
+        Ok(request) => Some(PendingJoin {
+            reply,
+            request,
+            is_address_verified,
+            deadline: env.now.mono + DEFERRAL_TIMEOUT,
+        }),
         Err(error) => {
             respond_to_join(reply, &JoinResponse::Rejected(error.into()), node);
             None

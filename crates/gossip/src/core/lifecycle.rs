@@ -7,11 +7,18 @@ use super::eviction::{EvictError, EvictionResult};
 use super::joining::{Admission, PENDING_JOINS_MAX, PendingJoin};
 use super::leaving::{LeaveError, LeavingStatus};
 use super::{Action, Core, CoreResponse, Env, ReplyId, eviction, joining};
-use crate::bootstrap::{JoinRequest, JoinResponse};
+use crate::bootstrap::JoinResponse;
 
 impl Core {
-    pub(super) fn handle_join_request(&mut self, reply: ReplyId, request: &Bytes, env: Env<'_>) {
-        if let Some(join) = joining::decode_request(reply, request, &mut self.node, env) {
+    pub(super) fn handle_join_request(
+        &mut self,
+        reply: ReplyId,
+        request: &Bytes,
+        is_address_verified: bool,
+        env: Env<'_>,
+    ) {
+        if let Some(join) = joining::decode_request(reply, request, is_address_verified, &mut self.node, env)
+        {
             match self.peers.is_in_join_burst(&self.node, env)
                 && self.joins.pending_count() < PENDING_JOINS_MAX
             {
@@ -33,17 +40,18 @@ impl Core {
     fn process_join(&mut self, join: PendingJoin, env: Env<'_>) {
         // Some requests need no admission decision, such as those from another cluster.
         let response = joining::early_response(&join.request, &mut self.node, &mut self.peers, env)
-            .unwrap_or_else(|| self.admit_or_reject(&join.request, env));
+            .unwrap_or_else(|| self.admit_or_reject(&join, env));
         self.joins.respond_or_defer(join, &response, &mut self.node, &self.peers, &self.evictions, env);
     }
 
-    fn admit_or_reject(&mut self, request: &JoinRequest, env: Env<'_>) -> JoinResponse {
+    fn admit_or_reject(&mut self, join: &PendingJoin, env: Env<'_>) -> JoinResponse {
+        let request = &join.request;
         if let Some(exited_member) =
-            self.joins.exited_member_with_same_name(request, &self.node, &self.peers, env)
+            self.joins.exited_member_with_same_name(join, &self.node, &self.peers, env)
         {
             // The requested name belongs to a member whose process has exited, so declare that member down
             // immediately. The suspicion timeout exists only to give a paused process time to resume.
-            self.peers.declare_down(exited_member, env);
+            self.peers.declare_exited(exited_member, env);
             self.dispatch_liveness_changes(env);
         }
         let member_to_replace = match self.joins.handle_admission_request(

@@ -348,7 +348,9 @@ impl Core {
                 self.gc.handle_gc_advanced(op, done, &mut self.node, &self.peers, &mut self.repair, env)
             }
             Event::Purged { op, done } => self.gc.handle_purged(op, done, &mut self.node),
-            Event::JoinRequest { reply, request } => self.handle_join_request(reply, &request, env),
+            Event::JoinRequest { reply, request, is_address_verified } => {
+                self.handle_join_request(reply, &request, is_address_verified, env)
+            }
             Event::StoreStopped { reason } => self.handle_store_stopped(reason, env),
             Event::ForegroundLoad(load) => {
                 let limit =

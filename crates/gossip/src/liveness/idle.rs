@@ -84,6 +84,11 @@ impl Liveness {
         self.resume_timers(now);
     }
 
+    /// Returns whether no packet from `node` has arrived since a connection with it last closed.
+    pub fn is_silent_since_disconnect(&self, node: NodeId) -> bool {
+        !self.idle.last_seen.contains_key(&node)
+    }
+
     /// Records an accepted SWIM packet.
     pub(super) fn record_packet(&mut self, now: Now, header: &Header<Identity>) {
         self.idle.record_received(header);

@@ -157,6 +157,15 @@ impl Peers {
         self.liveness.declare_down(env.now, peer);
     }
 
+    /// Declares a member down that is about to be evicted. The update must reach the voters before the request for
+    /// their promises, which they would otherwise reject.
+    pub(in crate::core) fn declare_exited(&mut self, peer: NodeId, env: Env<'_>) {
+        if self.liveness.state(peer) != LivenessState::Down {
+            self.liveness.declare_down(env.now, peer);
+            self.liveness.gossip_now(env.now);
+        }
+    }
+
     /// Treats session data from `peer` as proof that it is alive, until [`Self::finish_transfer`].
     pub(in crate::core) fn record_transfer(&mut self, peer: NodeId, env: Env<'_>) {
         self.liveness.record_transfer(env.now, peer);

@@ -1,7 +1,8 @@
 //! Refuses a node that cannot store the cluster's typed values, before the protocol sees its join request.
 //!
 //! Such a node could never catch up, and its membership would stop all typed writes. Only its request causes a scan
-//! of the store, so the write path need not track whether typed values exist.
+//! of the store, so the write path need not track whether typed values exist. The probe that reveals the
+//! release also verifies the node's address.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -27,12 +28,19 @@ const SCAN_LIFETIME: Duration = Duration::from_secs(30);
 const SCAN_PAGE_BYTES: usize = 1 << 20;
 const SCAN_PAGE_ROWS: usize = 1_024;
 
+/// A join request that has passed the checks.
+pub(super) struct ScreenedJoin {
+    pub request: Bytes,
+    pub reply: JoinReply,
+    pub is_address_verified: bool,
+}
+
 /// The join requests that are being checked. The transport's limit on connections bounds their number.
 pub(super) struct JoinScreen {
     runtime: Handle,
     transport: Transport,
     scan: Arc<TypedValueScan>,
-    checks: JoinSet<Option<(Bytes, JoinReply)>>,
+    checks: JoinSet<Option<ScreenedJoin>>,
 }
 
 impl JoinScreen {
@@ -45,19 +53,23 @@ impl JoinScreen {
     pub fn push(&mut self, bytes: Bytes, reply: JoinReply) {
         let (transport, scan) = (self.transport.clone(), Arc::clone(&self.scan));
         let task = async move {
-            if let Ok(request @ JoinRequest { cluster: None, .. }) = JoinRequest::decode(&bytes)
-                && let Some(rejection) = check(&request, &transport, &scan).await
-            {
-                reply.send(JoinResponse::Rejected(rejection).encode().into());
-                return None;
+            let result = match JoinRequest::decode(&bytes) {
+                Ok(request @ JoinRequest { cluster: None, .. }) => check(&request, &transport, &scan).await,
+                _ => Ok(false),
+            };
+            match result {
+                Ok(is_address_verified) => Some(ScreenedJoin { request: bytes, reply, is_address_verified }),
+                Err(rejection) => {
+                    reply.send(JoinResponse::Rejected(rejection).encode().into());
+                    None
+                }
             }
-            Some((bytes, reply))
         };
         self.checks.spawn_on(task, &self.runtime);
     }
 
     /// Returns the next request that has passed, or `None` if no request is being checked.
-    pub async fn next(&mut self) -> Option<(Bytes, JoinReply)> {
+    pub async fn next(&mut self) -> Option<ScreenedJoin> {
         loop {
             if let Ok(Some(passed)) = self.checks.join_next().await? {
                 return Some(passed);
@@ -66,12 +78,21 @@ impl JoinScreen {
     }
 }
 
-async fn check(request: &JoinRequest, transport: &Transport, scan: &TypedValueScan) -> Option<JoinRejection> {
+/// Returns whether the address of a node that passes is verified.
+async fn check(
+    request: &JoinRequest,
+    transport: &Transport,
+    scan: &TypedValueScan,
+) -> Result<bool, JoinRejection> {
     let probe = query_seed(transport, &request.gossip, Bytes::from_static(RELEASE_PROBE));
-    timeout(PROBE_TIMEOUT, probe).await.ok().filter(is_outdated_release)?;
+    let Ok(result) = timeout(PROBE_TIMEOUT, probe).await else { return Ok(false) };
+    if !is_outdated_release(&result) {
+        return Ok(request.is_address_verified_by(&result));
+    }
     match timeout(SCAN_WAIT_MAX, scan.has_typed_values(&request.name)).await {
-        Ok(Some(has_typed_values)) => has_typed_values.then(outdated_release_rejection),
-        Ok(None) | Err(_) => Some(JoinRejection::NotReady),
+        Ok(Some(true)) => Err(outdated_release_rejection()),
+        Ok(Some(false)) => Ok(false),
+        Ok(None) | Err(_) => Err(JoinRejection::NotReady),
     }
 }
 

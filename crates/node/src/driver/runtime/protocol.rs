@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use transport::{Direction, Inbox, JoinReply, OutFrame, RefusalCode, SendError, Transport, TransportEvent};
 
-use super::join_screen::JoinScreen;
+use super::join_screen::{JoinScreen, ScreenedJoin};
 use super::repair_pool::{RepairPool, log_dot_collisions};
 use crate::driver::disk::files::NodeFiles;
 use crate::driver::disk::watchdog::{DiskOperation, OperationTracker};
@@ -138,13 +138,13 @@ impl ProtocolDriver {
                     latency_window_end = Instant::now() + window_count * LATENCY_WINDOW;
                     Event::ForegroundLoad(window)
                 }
-                Some((request, reply)) = join_screen.next() => {
+                Some(ScreenedJoin { request, reply, is_address_verified }) = join_screen.next() => {
                     if reply.is_abandoned() {
                         continue;
                     }
                     let reply_id = member.pending_requests.next_id();
                     self.join_replies.insert(reply_id, reply);
-                    Event::JoinRequest { reply: reply_id, request }
+                    Event::JoinRequest { reply: reply_id, request, is_address_verified }
                 }
                 message = inbox.recv() => match self.handle_transport_event(message.ok_or("the transport stopped")?, &mut join_screen) {
                     Some(event) => event,

@@ -136,8 +136,10 @@ fn handle_join_request(
     monotonic_clock: &MonotonicClock,
 ) {
     let Some(TransportEvent::JoinRequest { request, reply, .. }) = incoming else { return };
-    let response = JoinResponse::for_request(&request, |request| {
-        bootstrap.handle_join_request(monotonic_clock.now(), request)
+    let response = bootstrap.request().respond_to_probe(&request).unwrap_or_else(|| {
+        JoinResponse::for_request(&request, |request| {
+            bootstrap.handle_join_request(monotonic_clock.now(), request)
+        })
     });
     reply.send(response.encode().into());
 }
