@@ -190,6 +190,16 @@ fn many_scenario_measures_listings_and_batches() {
     assert_dir_empty(temp_dir.path());
 }
 
+#[test]
+#[cfg(target_os = "linux")]
+fn ranges_scenario_compares_two_sizes() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let arguments = ["load", "--scenario", "ranges", "--engine", "fjall", "--keys", "3000", "--json"];
+    let rows = parse_json_lines(&run_bench(temp_dir.path(), &arguments).expect_code(0));
+    assert!(rows.len() == 2 && rows.iter().all(|row| row["value"].as_f64().unwrap() > 0.0), "{rows:?}");
+    assert_dir_empty(temp_dir.path());
+}
+
 /// Waits for the grace period before tombstones are purged, which takes more than six minutes.
 #[test]
 #[ignore = "takes seven minutes: cargo test -p mangrove --test system bench:: -- --ignored"]

@@ -33,7 +33,7 @@ pub(crate) async fn run(arguments: LoadArgs, stop_signal: impl Future<Output = (
     let node_count = match arguments.scenario {
         Scenario::Requests if arguments.with_repair => WITH_REPAIR_NODE_COUNT,
         Scenario::Requests => usize::from(arguments.nodes),
-        Scenario::Watch | Scenario::Bulk => 1,
+        Scenario::Watch | Scenario::Bulk | Scenario::Ranges => 1,
         _ => scenario::NODE_COUNT,
     };
     let disk_bytes = work_dir::estimate_disk_bytes(
@@ -46,6 +46,9 @@ pub(crate) async fn run(arguments: LoadArgs, stop_signal: impl Future<Output = (
         output::print_stderr(&warning);
     }
     let mut nodes = BenchCluster::new(node_count, arguments.dir.as_deref())?;
+    if let Some(engine) = &arguments.engine {
+        nodes.add_common_flag("--engine", engine);
+    }
     let result = run_until_interrupted(stop_signal, run_scenario(&mut nodes, &arguments)).await;
     nodes.kill_all().await;
     result
@@ -58,6 +61,7 @@ async fn run_scenario(nodes: &mut BenchCluster, arguments: &LoadArgs) -> Result<
         Scenario::Deletes => scenario::run_deletes(nodes, &config).await,
         Scenario::Ttl => scenario::run_expiry(nodes, &config).await,
         Scenario::Watch => scenario::run_watches(nodes, &config).await,
+        Scenario::Ranges => scenario::run_ranges(nodes, &config).await,
         Scenario::Bulk => scenario::run_bulk(nodes, &config).await,
         Scenario::Requests if arguments.with_repair => run_with_repair(nodes, arguments).await,
         Scenario::Requests => run_on_local_cluster(nodes, arguments).await,

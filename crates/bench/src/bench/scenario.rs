@@ -7,6 +7,7 @@
 mod bulk;
 mod cluster;
 mod gc;
+mod ranges;
 pub(super) mod report;
 mod watch;
 mod watcher_pool;
@@ -14,6 +15,7 @@ mod watcher_pool;
 use self::bulk::measure_bulk;
 use self::cluster::measure_cluster;
 use self::gc::{measure_deletes, measure_expiry};
+use self::ranges::measure_ranges;
 use self::report::Reporter;
 use self::watch::measure_watches;
 use super::dataset::Dataset;
@@ -71,5 +73,12 @@ pub(crate) async fn run_watches(nodes: &mut BenchCluster, config: &ScenarioConfi
 pub(crate) async fn run_bulk(nodes: &mut BenchCluster, config: &ScenarioConfig) -> Result<(), CliError> {
     let mut reporter = Reporter::new("one node", config.json);
     measure_bulk(nodes, config, &mut |row| reporter.add(row)).await?;
+    reporter.finish()
+}
+
+/// Compares the CPU time of range operations on all keys with that on a node with a tenth of them.
+pub(crate) async fn run_ranges(nodes: &mut BenchCluster, config: &ScenarioConfig) -> Result<(), CliError> {
+    let mut reporter = Reporter::new("one node", config.json);
+    measure_ranges(nodes, config, &mut |row| reporter.add(row)).await?;
     reporter.finish()
 }

@@ -90,6 +90,10 @@ pub(crate) struct LoadArgs {
     #[arg(long, value_name = "fsync|interval", value_enum, default_value_t = Durability::Fsync)]
     pub(super) durability: Durability,
 
+    /// Storage engine of local nodes [default: that of `mangrove serve`]
+    #[arg(long, value_name = "sled|fjall", value_parser = ["sled", "fjall"])]
+    pub(super) engine: Option<String>,
+
     /// Directory for the data of local nodes [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     pub(super) dir: Option<PathBuf>,
@@ -114,6 +118,8 @@ pub(super) enum Scenario {
     /// Listings of all keys, and batched versus single PUTs, on one node
     #[value(name = "many")]
     Bulk,
+    /// CPU time of a listing with values and of a prefix delete, relative to a node with a tenth of the keys
+    Ranges,
 }
 
 /// The values of a node's `--durability` setting.
@@ -179,7 +185,11 @@ pub(super) fn value_bytes(arguments: &LoadArgs) -> usize {
 impl LoadArgs {
     pub(super) fn dataset(&self) -> Dataset {
         Dataset {
-            prefix: if self.endpoints.is_empty() { "" } else { dataset::KEY_PREFIX },
+            prefix: if self.endpoints.is_empty() && self.scenario != Scenario::Ranges {
+                ""
+            } else {
+                dataset::KEY_PREFIX
+            },
             key_bytes: self.key_size,
             value_bytes: value_bytes(self),
             seed: self.seed,

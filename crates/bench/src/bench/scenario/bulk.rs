@@ -142,7 +142,7 @@ fn batch_body(
     body + "]}"
 }
 
-fn request_failed_error(error: RequestError) -> CliError {
+pub(super) fn request_failed_error(error: RequestError) -> CliError {
     CliError::Failed(format!("no valid response from the node: {}", error.as_str()))
 }
 
