@@ -2,7 +2,6 @@
 //! both sides of a diff search. All fixtures are deterministic.
 #![allow(clippy::unwrap_used, reason = "a benchmark should panic if its setup fails")]
 
-mod connection;
 mod engines;
 mod lazy;
 mod pair;
@@ -13,7 +12,6 @@ mod store_pair;
 use bytes::Bytes;
 use model::{Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId};
 
-pub use connection::Connection;
 pub use engines::{EngineUnderTest, TempEngine};
 pub use lazy::LazyPair;
 pub use pair::{KeyDifference, ReplicaPair};

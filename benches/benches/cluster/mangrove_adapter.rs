@@ -3,8 +3,8 @@
 use std::io;
 use std::process::Command;
 
+use bench::bench::connection::Connection;
 use command::cluster::NodeSlot;
-use mangrove_benches::Connection;
 use serde_json::Value;
 
 use crate::system::{Acks, Client, Durability, System, request_json};
@@ -81,35 +81,26 @@ impl System for Mangrove {
     }
 
     async fn connect(&self, slot: &NodeSlot, acks: Acks) -> io::Result<HttpClient> {
-        let connection = Connection::connect(slot.client_address).await?;
+        let connection = Connection::to_address(slot.client_address);
         let query = if acks == Acks::Majority { "?w=quorum" } else { "" };
-        Ok(HttpClient { connection, host: slot.client_address.to_string(), query, request: Vec::new() })
+        Ok(HttpClient { connection, query })
     }
 }
 
 pub struct HttpClient {
     connection: Connection,
-    host: String,
     query: &'static str,
-    request: Vec<u8>,
 }
 
 impl Client for HttpClient {
     async fn put(&mut self, key: &str, value: &[u8]) -> io::Result<u64> {
-        let (HttpClient { host, query, .. }, length) = (&*self, value.len());
-        let head =
-            format!("PUT /v1/kv/{key}{query} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {length}\r\n\r\n");
-        self.request.clear();
-        self.request.extend_from_slice(head.as_bytes());
-        self.request.extend_from_slice(value);
-        match self.connection.request(&self.request).await? {
+        match self.connection.request("PUT", &format!("/v1/kv/{key}{}", self.query), value).await?.status {
             201 | 204 => Ok(0),
             status => Err(io::Error::other(format!("PUT returned status {status}"))),
         }
     }
 
     async fn has_row(&mut self, key: &str, _: u64) -> io::Result<bool> {
-        let request = format!("GET /v1/kv/{key} HTTP/1.1\r\nHost: {}\r\n\r\n", self.host);
-        Ok(self.connection.request(request.as_bytes()).await? == 200)
+        Ok(self.connection.request("GET", &format!("/v1/kv/{key}"), b"").await?.status == 200)
     }
 }

@@ -51,7 +51,7 @@ fn main() -> ExitCode {
         ["plain", address, dir] => baseline::serve_plain(address.parse().unwrap(), dir.as_ref()),
         ["bare", address, bytes] => baseline::serve_bare(address.parse().unwrap(), bytes.parse().unwrap()),
         ["load", spec_json] => {
-            let result = load::run(serde_json::from_str(spec_json).unwrap());
+            let result = load::run(serde_json::from_str(spec_json).unwrap()).unwrap();
             println!("{}", serde_json::to_string(&result).unwrap());
         }
         ["--help" | "-h"] => println!("{HELP}"),

@@ -6,11 +6,11 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use command::usage::CpuSample;
+
 use crate::load::{LoadResult, LoadSpec, RequestKind};
 
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The clock tick rate of the CPU times in `/proc`.
-const TICKS_PER_SECOND: f64 = 100.0;
 
 /// A server process, which is killed on drop.
 pub struct Target {
@@ -113,17 +113,12 @@ impl Target {
             String::from_utf8_lossy(&output.stderr)
         );
         let result: LoadResult = serde_json::from_slice(&output.stdout).unwrap();
-        assert_eq!(result.rejected, 0, "{} refused requests", self.name);
         (result, cpu_used)
     }
 
     /// Returns the total user and system CPU time of the server process.
     fn cpu_seconds(&self) -> f64 {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id())).unwrap_or_default();
-        let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
-        let ticks =
-            |index: usize| after_name.split_whitespace().nth(index).and_then(|text| text.parse::<f64>().ok());
-        (ticks(11).unwrap_or(0.0) + ticks(12).unwrap_or(0.0)) / TICKS_PER_SECOND
+        CpuSample::read(self.child.id()).unwrap_or_default().total().as_secs_f64()
     }
 }
 

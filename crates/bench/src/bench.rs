@@ -1,6 +1,7 @@
 //! `mangrove bench`: load, repair and fleet benchmarks, run against real node processes over HTTP.
 
-mod connection;
+pub mod clients;
+pub mod connection;
 mod dataset;
 mod fill;
 mod fleet;

@@ -93,10 +93,12 @@ fn split_url(url: &str) -> Option<(String, String)> {
 
 /// The reason why a request got no valid response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum RequestError {
+pub enum RequestError {
+    /// The connection could not be opened.
     ConnectFailed,
     /// The connection closed before the response was complete.
     Closed,
+    /// The response did not arrive in time.
     Timeout,
     /// The response is malformed, too large or unsupported by this client.
     InvalidResponse,
@@ -115,16 +117,23 @@ impl RequestError {
     }
 }
 
+impl From<RequestError> for std::io::Error {
+    fn from(error: RequestError) -> Self {
+        Self::other(format!("no valid response: {}", error.as_str()))
+    }
+}
+
 /// A response whose body borrows the connection's read buffer.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Response<'a> {
-    pub(crate) status: u16,
+pub struct Response<'a> {
+    /// The HTTP status code.
+    pub status: u16,
     pub(crate) body: &'a [u8],
 }
 
 /// A connection to one node. It connects lazily and is reused across requests.
 #[derive(Debug)]
-pub(crate) struct Connection {
+pub struct Connection {
     host: Arc<Host>,
     stream: Option<TcpStream>,
     write_buffer: Vec<u8>,
@@ -145,8 +154,13 @@ impl Connection {
         Self { host, stream: None, write_buffer: Vec::new(), read_buffer: Vec::new() }
     }
 
+    /// Creates a connection to the server at `address`.
+    pub fn to_address(address: SocketAddr) -> Self {
+        Self::new(Arc::new(Host::from_address(address)))
+    }
+
     /// Sends a request and returns the response. `target` is the percent-encoded path and query.
-    pub(crate) async fn request(
+    pub async fn request(
         &mut self,
         method: &str,
         target: &str,

@@ -1,17 +1,16 @@
 //! Writes or deletes a sequence of keys with concurrent clients, as fast as the nodes accept them.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use client::{Client, Operation, PutOptions};
 use command::progress::Progress;
-use futures_util::future::try_join_all;
 use model::Key;
 use tokio::time::sleep;
 
 use super::super::error::CliError;
 use super::super::output::sanitize;
+use super::clients::run_clients;
 use super::connection::{Connection, Host, RequestError};
 use super::dataset::Dataset;
 
@@ -72,23 +71,18 @@ pub(crate) async fn put_keys_in_batches(
         return put_keys(hosts, dataset, write_count, nth_write, clients, progress).await;
     }
     let host_clients = hosts.iter().map(|host| host.control_client()).collect::<Result<Vec<_>, _>>()?;
-    let next_write_number = AtomicU64::new(0);
-    let run_client = |_| async {
-        loop {
-            let first = next_write_number.fetch_add(batch_len, Ordering::Relaxed);
-            let writes: Vec<WriteSpec> = (first..write_count.min(first + batch_len)).map(nth_write).collect();
-            if writes.is_empty() {
-                return Ok::<_, CliError>(());
-            }
-            for (node_index, client) in host_clients.iter().enumerate() {
-                let node_writes = writes.iter().filter(|spec| spec.node_index == node_index);
-                send_batch_with_retry(client, dataset, node_writes).await?;
-            }
-            progress.add(writes.len() as u64);
+    let send = async |_: &mut usize, batch_number: u64| {
+        let first = batch_number * batch_len;
+        let writes: Vec<WriteSpec> = (first..write_count.min(first + batch_len)).map(nth_write).collect();
+        for (node_index, client) in host_clients.iter().enumerate() {
+            let node_writes = writes.iter().filter(|spec| spec.node_index == node_index);
+            send_batch_with_retry(client, dataset, node_writes).await?;
         }
+        progress.add(writes.len() as u64);
+        Ok(())
     };
-    try_join_all((0..clients.clamp(1, CONCURRENT_BATCHES_MAX)).map(run_client)).await?;
-    Ok(())
+    let clients = 0..clients.clamp(1, CONCURRENT_BATCHES_MAX);
+    run_clients(clients, |batch_number| batch_number * batch_len < write_count, send).await.map(drop)
 }
 
 async fn send_batch_with_retry(
@@ -129,26 +123,18 @@ pub(crate) async fn apply_to_keys(
     clients: usize,
     progress: &Progress,
 ) -> Result<(), CliError> {
-    let next_write_number = AtomicU64::new(0);
-    let run_client = |_| async {
-        let mut connections: Vec<Connection> = hosts.iter().cloned().map(Connection::new).collect();
-        let mut value = Vec::new();
-        loop {
-            let write_number = next_write_number.fetch_add(1, Ordering::Relaxed);
-            if write_number >= write_count {
-                return Ok(());
-            }
-            let spec = nth_write(write_number);
-            dataset.generate_value(spec.key_number, spec.value_version, &mut value);
-            let Some(connection) = connections.get_mut(spec.node_index) else {
-                return Err(CliError::Failed(format!("there is no node number {}", spec.node_index)));
-            };
-            send_with_retry(connection, action, &dataset.key(spec.key_number), &value).await?;
-            progress.add(1);
-        }
+    let send = async |(connections, value): &mut (Vec<Connection>, Vec<u8>), write_number| {
+        let spec = nth_write(write_number);
+        dataset.generate_value(spec.key_number, spec.value_version, value);
+        let Some(connection) = connections.get_mut(spec.node_index) else {
+            return Err(CliError::Failed(format!("there is no node number {}", spec.node_index)));
+        };
+        send_with_retry(connection, action, &dataset.key(spec.key_number), value).await?;
+        progress.add(1);
+        Ok(())
     };
-    try_join_all((0..clients.max(1)).map(run_client)).await?;
-    Ok(())
+    let new_client = |_| (hosts.iter().cloned().map(Connection::new).collect(), Vec::new());
+    run_clients((0..clients.max(1)).map(new_client), |number| number < write_count, send).await.map(drop)
 }
 
 /// Writes or deletes one key, retrying after connection errors, timeouts and 503 responses.
