@@ -4,6 +4,7 @@
 
 mod engines;
 mod lazy;
+mod options;
 mod pair;
 mod search;
 mod sorted_pair;
@@ -14,6 +15,7 @@ use model::{Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId}
 
 pub use engines::{EngineUnderTest, TempEngine};
 pub use lazy::LazyPair;
+pub use options::{NameFilter, number_in};
 pub use pair::{KeyDifference, ReplicaPair};
 pub use search::{SearchCost, search};
 pub use sorted_pair::{SortedPair, SortedReplica};

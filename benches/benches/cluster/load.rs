@@ -30,7 +30,7 @@ pub async fn write_rows<S: System>(
     }
     let started_at = Instant::now();
     let send = async |client: &mut S::Client, number| {
-        let (key, value) = options.row_source.get(first + number);
+        let (key, value) = options.row_source().get(first + number);
         timeout(STALL_TIMEOUT, client.put(&key, &value)).await?.map(drop)
     };
     let rows =

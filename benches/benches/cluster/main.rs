@@ -19,38 +19,28 @@ mod table;
 
 use std::process::ExitCode;
 
+use clap::Parser;
 use etcd_adapter::Etcd;
 use mangrove_adapter::Mangrove;
 use nats_adapter::Nats;
-// Linking this crate installs the same global allocator as the `mangrove` binary.
-use mangrove_benches as _;
 use options::Options;
 use system::System;
 use table::Table;
 
 fn main() -> ExitCode {
-    let arguments: Vec<String> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
-    let args: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    match args[..] {
-        // The benchmark starts Mangrove nodes by running its own executable with `serve`.
-        ["serve", ..] => return node::cli::run(),
-        ["--help" | "-h"] => println!("{}", options::HELP),
-        _ => match Options::parse(&args).and_then(prepare_network) {
-            Ok(options) => print!("{}", compare(&options).to_text(&options)),
-            Err(error) => {
-                eprintln!("cluster: {error}");
-                return ExitCode::from(2);
-            }
-        },
+    // The benchmark starts Mangrove nodes by running its own executable with `serve`.
+    if std::env::args_os().nth(1).is_some_and(|argument| argument == "serve") {
+        return node::cli::run();
     }
+    let options = Options::parse();
+    if options.link_megabits.is_some()
+        && let Err(error) = link::enter_namespace()
+    {
+        eprintln!("cluster: --mbit needs a network namespace: {error}");
+        return ExitCode::from(2);
+    }
+    print!("{}", compare(&options).to_text(&options));
     ExitCode::SUCCESS
-}
-
-fn prepare_network(options: Options) -> Result<Options, String> {
-    if options.link_megabits.is_some() {
-        link::enter_namespace().map_err(|error| format!("--mbit needs a network namespace: {error}"))?;
-    }
-    Ok(options)
 }
 
 fn compare(options: &Options) -> Table {

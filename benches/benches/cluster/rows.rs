@@ -1,7 +1,5 @@
 //! Generates the rows that the benchmark writes.
 
-use std::rc::Rc;
-
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
@@ -14,7 +12,7 @@ pub enum Rows {
     /// Incompressible values.
     Random,
     /// JSON documents, which are repeated as often as necessary.
-    Json(Rc<[String]>),
+    Json(Vec<String>),
 }
 
 impl Rows {

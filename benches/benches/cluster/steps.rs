@@ -219,8 +219,8 @@ impl<S: System> Cluster<'_, S> {
             system.connect(&slots[(self.leader + 2) % NODES], acks).await?,
         ];
         let mut latencies = Vec::new();
-        for number in options.rows..options.rows + options.visibility_samples {
-            let ((key, value), started_at) = (options.row_source.get(number), Instant::now());
+        for number in options.rows..options.rows + options.visibility_samples() {
+            let ((key, value), started_at) = (options.row_source().get(number), Instant::now());
             let seq = writer.put(&key, &value).await?;
             wait_until_visible(&mut readers, &key, seq).await?;
             latencies.push(started_at.elapsed().as_secs_f64() * 1_000.0);
@@ -233,7 +233,7 @@ impl<S: System> Cluster<'_, S> {
     }
 
     async fn measure_idle(&self, options: &Options, column: &mut Column) {
-        sleep(options.settle_delay).await;
+        sleep(options.settle_delay()).await;
         let (cpu_before, bytes_before, started_at) =
             (cpu_time(&self.nodes), loopback_bytes().unwrap_or(0), Instant::now());
         sleep(options.idle_duration).await;

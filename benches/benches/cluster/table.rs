@@ -86,7 +86,7 @@ impl Table {
              In brackets: performance relative to the best non-Mangrove system (higher is better).\n\n{:44}",
             options.clients,
             options.rows,
-            options.row_source.describe(),
+            options.row_source().describe(),
             ""
         );
         self.columns.iter().for_each(|column| _ = write!(text, "{:>20}", column.name));

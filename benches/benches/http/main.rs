@@ -12,38 +12,39 @@ mod target;
 
 use std::process::ExitCode;
 
+use clap::Parser;
 use load::RequestKind;
-// Linking this crate installs the same allocator as in the `mangrove` binary.
-use mangrove_benches as _;
+use mangrove_benches::{NameFilter, number_in};
 use table::Table;
 use target::Target;
 
-const HELP: &str = "Compares the HTTP performance of one node with other servers.
-
-  cargo bench -p mangrove-benches --bench http -- [OPTIONS]
-
-  --seconds N      duration of each measurement       [3]
-  --rounds N       measurements per server            [5]
-  --clients N      number of connections              [64]
-  --keys N         number of keys written in advance  [20000]
-  --value-size N   size of a value in bytes           [128]
-  --only TEXT      run only the sections whose name contains TEXT: GET, PUT interval, PUT fsync;
-                   a positional TEXT or http/TEXT is equivalent
-  --json           print one JSON object per row instead of a table";
-
-/// The command-line options.
+/// Compares the HTTP performance of one node with other servers. The parts are GET, PUT interval and PUT fsync
+#[derive(Clone, Parser)]
 pub struct Options {
-    clients: u64,
-    keys: u64,
-    value_bytes: usize,
-    duration_ms: u64,
+    /// Duration of each measurement
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = number_in::<u64>(1..=600))]
+    seconds: u64,
+    /// Measurements per server
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = number_in::<usize>(1..=100))]
     rounds: usize,
-    filter: Option<String>,
+    /// Number of connections
+    #[arg(long, value_name = "N", default_value_t = 64, value_parser = number_in::<u64>(1..=512))]
+    clients: u64,
+    /// Number of keys written in advance
+    #[arg(long, value_name = "N", default_value_t = 20_000, value_parser = number_in::<u64>(1..=10_000_000))]
+    keys: u64,
+    /// Size of a value in bytes
+    #[arg(long = "value-size", value_name = "N", default_value_t = 128, value_parser = number_in::<usize>(0..=1 << 20))]
+    value_bytes: usize,
+    /// Print one JSON object per row instead of a table
+    #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    filter: NameFilter,
 }
 
 fn main() -> ExitCode {
-    let arguments: Vec<String> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match args[..] {
         // This binary doubles as the node, by passing its arguments to the node's CLI.
@@ -54,57 +55,14 @@ fn main() -> ExitCode {
             let result = load::run(serde_json::from_str(spec_json).unwrap()).unwrap();
             println!("{}", serde_json::to_string(&result).unwrap());
         }
-        ["--help" | "-h"] => println!("{HELP}"),
-        _ => match Options::parse(&args) {
-            Ok(options) => print!("{}", compare(&options)),
-            Err(error) => {
-                eprintln!("http: {error}");
-                return ExitCode::from(2);
-            }
-        },
+        _ => print!("{}", compare(&Options::parse())),
     }
     ExitCode::SUCCESS
 }
 
 impl Options {
-    fn parse(args: &[&str]) -> Result<Options, String> {
-        let mut options = Options {
-            clients: 64,
-            keys: 20_000,
-            value_bytes: 128,
-            duration_ms: 3_000,
-            rounds: 5,
-            filter: None,
-            json: false,
-        };
-        let mut args = args.iter();
-        while let Some(flag) = args.next() {
-            let mut next_value =
-                || args.next().copied().ok_or_else(|| format!("{flag} needs a value; see --help"));
-            let parse_number = |text: &str, min: u64, max: u64| {
-                let number = text.parse().ok().filter(|number| (min..=max).contains(number));
-                number.ok_or_else(|| format!("{flag} takes {min} to {max}, not \"{text}\""))
-            };
-            match *flag {
-                "--seconds" => options.duration_ms = parse_number(next_value()?, 1, 600)? * 1_000,
-                "--rounds" => options.rounds = parse_number(next_value()?, 1, 100)? as usize,
-                "--clients" => options.clients = parse_number(next_value()?, 1, 512)?,
-                "--keys" => options.keys = parse_number(next_value()?, 1, 10_000_000)?,
-                "--value-size" => options.value_bytes = parse_number(next_value()?, 0, 1 << 20)? as usize,
-                "--only" => options.filter = Some(next_value()?.to_owned()),
-                "--json" => options.json = true,
-                // Accept a positional filter, as Criterion does.
-                name if !name.starts_with('-') => {
-                    options.filter = Some(name.strip_prefix("http/").unwrap_or(name).to_owned());
-                }
-                other => return Err(format!("unknown option {other}; see --help")),
-            }
-        }
-        Ok(options)
-    }
-
     fn is_selected(&self, section: &str) -> bool {
-        self.filter.as_ref().is_none_or(|filter| section.to_lowercase().contains(&filter.to_lowercase()))
+        self.filter.matches("http", section)
     }
 }
 
@@ -162,10 +120,7 @@ fn run_rounds(
 ) {
     // Warm up caches and sockets with one unmeasured run per target.
     for (target, kind) in targets {
-        target.run_load(
-            *kind,
-            &Options { duration_ms: options.duration_ms.min(1_000), filter: None, ..*options },
-        );
+        target.run_load(*kind, &Options { seconds: 1, ..options.clone() });
     }
     let mut runs = vec![Vec::new(); targets.len()];
     for round in 0..options.rounds {

@@ -91,14 +91,13 @@ impl Table {
 
     pub fn to_text(&self, options: &Options) -> String {
         let mut text = String::new();
-        let Options { clients, keys, value_bytes, rounds, duration_ms, .. } = options;
+        let Options { clients, keys, value_bytes, rounds, seconds, .. } = options;
         let _ = writeln!(
             text,
             "{clients} clients in a separate single-threaded process, {keys} keys, values of {value_bytes} bytes, \
-             {rounds} rounds of {} s.\nFigures are medians, with the minimum and maximum in parentheses. Ratios are \
+             {rounds} rounds of {seconds} s.\nFigures are medians, with the minimum and maximum in parentheses. Ratios are \
              relative to the section's first server\nin the same round. The CPU ratio is inverted, so higher is \
-             better for both ratios.\n",
-            duration_ms / 1_000
+             better for both ratios.\n"
         );
         let _ = writeln!(
             text,

@@ -101,7 +101,7 @@ impl Target {
             clients: options.clients,
             keys: options.keys,
             value_bytes: options.value_bytes,
-            duration_ms: options.duration_ms,
+            duration_ms: options.seconds * 1_000,
         };
         let before = self.cpu_seconds();
         let output = self_command().arg("load").arg(serde_json::to_string(&spec).unwrap()).output().unwrap();

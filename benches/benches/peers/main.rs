@@ -37,14 +37,7 @@ use workload::{Item, Workload};
 const WRITES_PER_ROUND: usize = 1_000;
 
 fn main() {
-    let options = match Options::parse() {
-        Ok(Some(options)) => options,
-        Ok(None) => return println!("{}", options::HELP),
-        Err(reason) => {
-            eprintln!("peers: {reason}");
-            std::process::exit(2);
-        }
-    };
+    let options = Options::from_command_line();
     if let Some(name) = &options.memory_probe_method {
         return print_memory_usage(name, options.keys);
     }
