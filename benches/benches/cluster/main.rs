@@ -39,14 +39,23 @@ fn main() -> ExitCode {
         eprintln!("cluster: --mbit needs a network namespace: {error}");
         return ExitCode::from(2);
     }
-    print!("{}", compare(&options).to_text(&options));
+    let binary = options.binary.clone().unwrap_or_else(|| std::env::current_exe().unwrap());
+    let engines = match Mangrove::for_each_engine(&binary) {
+        Ok(engines) => engines,
+        Err(error) => {
+            eprintln!("cluster: cannot run {}: {error}", binary.display());
+            return ExitCode::from(2);
+        }
+    };
+    print!("{}", compare(engines, &options).to_text(&options));
     ExitCode::SUCCESS
 }
 
-fn compare(options: &Options) -> Table {
+fn compare(engines: Vec<Mangrove>, options: &Options) -> Table {
     let mut table = Table::default();
-    for mangrove in Mangrove::for_each_engine() {
-        run(Some(mangrove), "Mangrove", options, &mut table);
+    for mangrove in engines {
+        let name = mangrove.name();
+        run(Some(mangrove), &name, options, &mut table);
     }
     run(Etcd::installed(), "etcd", options, &mut table);
     run(Nats::installed(), "NATS", options, &mut table);

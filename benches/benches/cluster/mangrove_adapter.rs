@@ -1,6 +1,7 @@
 //! The adapter for Mangrove, which uses the HTTP API. Each storage engine is benchmarked separately.
 
 use std::io;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use bench::bench::connection::Connection;
@@ -10,23 +11,18 @@ use serde_json::Value;
 use crate::system::{Acks, Client, Durability, System, request_json};
 
 pub struct Mangrove {
+    binary: PathBuf,
     /// The storage engine, or `None` if the binary offers no choice.
     engine: Option<String>,
 }
 
-fn self_command() -> Command {
-    Command::new(std::env::current_exe().unwrap())
-}
-
 impl Mangrove {
     /// Returns one adapter for each engine listed in `mangrove serve --help`.
-    pub fn for_each_engine() -> Vec<Mangrove> {
-        let help = self_command().args(["serve", "--help"]).output().unwrap();
+    pub fn for_each_engine(binary: &Path) -> io::Result<Vec<Mangrove>> {
+        let help = Command::new(binary).args(["serve", "--help"]).output()?;
         let engines = parse_engines(&String::from_utf8_lossy(&help.stdout));
-        if engines.is_empty() {
-            return vec![Mangrove { engine: None }];
-        }
-        engines.into_iter().map(|engine| Mangrove { engine: Some(engine) }).collect()
+        let engines = if engines.is_empty() { vec![None] } else { engines.into_iter().map(Some).collect() };
+        Ok(engines.into_iter().map(|engine| Mangrove { binary: binary.to_owned(), engine }).collect())
     }
 }
 
@@ -54,7 +50,7 @@ impl System for Mangrove {
 
     fn node_command(&self, slots: &[NodeSlot], node: usize, durability: Durability) -> io::Result<Command> {
         let durability = if durability == Durability::Fsync { "fsync" } else { "interval" };
-        let mut command = self_command();
+        let mut command = Command::new(&self.binary);
         command.args(slots[node].serve_arguments(slots));
         command.args(["--log-level", "warn", "--durability", durability]);
         if let Some(engine) = &self.engine {

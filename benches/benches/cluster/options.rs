@@ -1,5 +1,6 @@
 //! Parses the benchmark's command line.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
@@ -34,6 +35,9 @@ pub struct Options {
     /// Measure only the catch-up, the disk usage and the refill
     #[arg(long = "recovery")]
     pub recovery_only: bool,
+    /// Measure this `mangrove` executable instead of the code that the benchmark was built with
+    #[arg(long, value_name = "FILE")]
+    pub binary: Option<PathBuf>,
     /// Run a smoke test of a few seconds; its results are not meaningful
     #[arg(long)]
     quick: bool,
