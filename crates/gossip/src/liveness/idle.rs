@@ -11,7 +11,7 @@
 //! `foca` is the SWIM library. A member's *epoch* is the version of its SWIM identity; a higher epoch
 //! replaces a lower one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use model::NodeId;
@@ -25,6 +25,8 @@ use crate::liveness;
 pub(super) struct IdleState {
     /// The time at which the last packet from each member arrived.
     last_seen: BTreeMap<NodeId, Duration>,
+    /// The members that have sent no packet since a connection with them closed.
+    disconnected: BTreeSet<NodeId>,
     /// The target and number of the last probe, until it is acknowledged.
     pending_probe: Option<(NodeId, u8)>,
     suspended_timers: Vec<LivenessTimer>,
@@ -33,6 +35,7 @@ pub(super) struct IdleState {
 impl IdleState {
     pub(super) fn remove_member(&mut self, node: NodeId) {
         self.last_seen.remove(&node);
+        self.disconnected.remove(&node);
         if self.pending_probe.is_some_and(|(probed, _)| probed == node) {
             self.pending_probe = None;
         }
@@ -81,12 +84,13 @@ impl Liveness {
     /// packet from `node` arrives.
     pub fn probe_soon(&mut self, now: Now, node: NodeId) {
         self.idle.last_seen.remove(&node);
+        self.idle.disconnected.extend(self.members.contains_key(&node).then_some(node));
         self.resume_timers(now);
     }
 
     /// Returns whether no packet from `node` has arrived since a connection with it last closed.
     pub fn is_silent_since_disconnect(&self, node: NodeId) -> bool {
-        !self.idle.last_seen.contains_key(&node)
+        self.idle.disconnected.contains(&node)
     }
 
     /// Records an accepted SWIM packet.
@@ -112,6 +116,7 @@ impl Liveness {
     fn record_seen(&mut self, now: Now, node: NodeId, epoch: u64) {
         if self.members.get(&node).is_some_and(|liveness| liveness.epoch == epoch) {
             self.idle.last_seen.insert(node, now.mono);
+            self.idle.disconnected.remove(&node);
         }
     }
 

@@ -157,8 +157,8 @@ impl Peers {
         self.liveness.declare_down(env.now, peer);
     }
 
-    /// Declares a member down that is about to be evicted. The update must reach the voters before the request for
-    /// their promises, which they would otherwise reject.
+    /// Declares a member down that is about to be evicted. The update is sent at once, because a voter that lacks
+    /// it rejects the request for its promise until that is repeated.
     pub(in crate::core) fn declare_exited(&mut self, peer: NodeId, env: Env<'_>) {
         if self.liveness.state(peer) != LivenessState::Down {
             self.liveness.declare_down(env.now, peer);
