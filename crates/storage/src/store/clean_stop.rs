@@ -124,11 +124,7 @@ impl Store {
     pub fn record_clean_stop(&self) -> Result<(), StoreError> {
         let _flush_lock = self.flush_lock.lock().unwrap_or_else(PoisonError::into_inner);
         self.ensure_not_stopped()?;
-        let flush_guard = self.flush_observer.start_flush();
-        self.engine
-            .close_log()
-            .map_err(|error| self.stop_for_failure(&format!("a flush failed: {error}")))?;
-        drop(flush_guard);
+        self.run_flush(|| self.engine.close_log())?;
         let mut state = self.lock_for_write()?;
         state.closed = true;
         // The key index is written lazily. Complete it before saving the marker.

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use super::{Seq, Store, StoreError};
+use crate::engine::EngineError;
 
 impl Store {
     /// Returns the sequence number up to which all writes are on stable storage.
@@ -31,12 +32,20 @@ impl Store {
     /// Flushes the engine and marks all writes up to `last_seq` as durable. Calls must not overlap, and
     /// `last_seq` must have been read before the call.
     pub(super) fn flush_engine(&self, last_seq: Seq) -> Result<(), StoreError> {
-        let flush_guard = self.flush_observer.start_flush();
-        let result = self.engine.flush();
-        drop(flush_guard);
-        result.map_err(|error| self.stop_for_failure(&format!("a flush failed: {error}")))?;
+        self.run_flush(|| self.engine.flush())?;
         self.durable_seq.store(last_seq.0, Ordering::Release);
         Ok(())
+    }
+
+    /// Runs an engine call that makes writes durable, and reports it to the flush callback. A failure stops the store.
+    pub(super) fn run_flush(
+        &self,
+        flush: impl FnOnce() -> Result<(), EngineError>,
+    ) -> Result<(), StoreError> {
+        let flush_guard = self.flush_observer.start_flush();
+        let result = flush();
+        drop(flush_guard);
+        result.map_err(|error| self.stop_for_failure(&format!("a flush failed: {error}")))
     }
 
     /// Registers a callback for all future flushes. Flushes never overlap. Only the first registration has an
@@ -85,7 +94,7 @@ pub(crate) struct FlushObserver(OnceLock<FlushCallback>);
 
 impl FlushObserver {
     /// Reports the start of a flush, and returns a guard that reports its end when dropped.
-    pub(super) fn start_flush(&self) -> impl Drop + use<'_> {
+    fn start_flush(&self) -> impl Drop + use<'_> {
         self.notify(FlushEvent::Started);
         FlushGuard(self)
     }
