@@ -177,7 +177,7 @@ impl Store {
     }
 
     /// Logs a write if it is an edit. `offset` is the write's position in its transaction. The caller must hold the write
-    /// lock and commit afterwards, so that whoever reads the new entry finds its edit.
+    /// lock, and must commit the transaction after this call. The edit is then in the log before a reader can see the new entry.
     pub(super) fn log_edit(&self, key: &Key, before: Option<BeforeEdit>, entry: &Entry, offset: u64) {
         let Some(BeforeEdit { digest: old_digest, siblings: mut kept }) = before else { return };
         if kept.iter().all(|sibling| entry.sibling(sibling.dot()).is_none()) {
@@ -201,7 +201,7 @@ impl Store {
     }
 
     fn lock_edit_log(&self) -> MutexGuard<'_, EditLog> {
-        self.replication_log.edits.lock().unwrap_or_else(PoisonError::into_inner)
+        self.edit_log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -69,13 +69,13 @@ mod write_counters;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 pub use bulk::{RangePage, StoredEntry};
 use bytes::Bytes;
 pub use damage::ScrubBatch;
-use edit_log::BeforeEdit;
 pub use edit_log::EditedEntry;
+use edit_log::{BeforeEdit, EditLog};
 pub use error::{LossHandlerError, StoreError, UpdateError};
 pub use flush::{FlushCallback, FlushEvent};
 use flush::{FlushObserver, IdleSignal};
@@ -192,7 +192,9 @@ pub struct Store {
     stop_state: StopState,
     gc_bounds: AtomicGcBounds,
     change_log: SharedChangeLog,
-    replication_log: replication_log::RecentWrites,
+    /// Unset until a follower connects.
+    replication_log: OnceLock<SharedChangeLog>,
+    edit_log: Mutex<EditLog>,
     /// Counts the bytes written and replaced, for the scheduling of compactions.
     churn: ChurnCounters,
     peer_data_budget: budget::PeerBudget,

@@ -149,6 +149,7 @@ impl Store {
             expiry_notifier: Default::default(),
             change_log: Default::default(),
             replication_log: Default::default(),
+            edit_log: Default::default(),
             churn: Default::default(),
             peer_data_budget: Default::default(),
             conflicts: Mutex::new(conflicts),

@@ -4,20 +4,9 @@
 //! needs those too: a delete that arrives before its value changes nothing else. The replication log is
 //! separate so that a node without followers does not pay for it.
 
-use std::sync::{Mutex, OnceLock};
-
-use super::edit_log::EditLog;
 use super::txn::WriteTxn;
 use super::{Seq, Store};
 use crate::change_log::{ChangedKeys, SharedChangeLog};
-
-/// What a store remembers about its recent writes in order to send them to other nodes.
-#[derive(Default)]
-pub(super) struct RecentWrites {
-    /// The replication log. It is unset until a follower connects.
-    keys: OnceLock<SharedChangeLog>,
-    pub(super) edits: Mutex<EditLog>,
-}
 
 /// A handle for reading a store's replication log.
 #[derive(Clone, Copy, Debug)]
@@ -27,12 +16,12 @@ impl Store {
     /// Returns the replication log. The first call starts the log, so a reader must call this before it takes
     /// the snapshot from which it continues.
     pub fn replication_log(&self) -> ReplicationLog<'_> {
-        ReplicationLog(self.replication_log.keys.get_or_init(SharedChangeLog::default))
+        ReplicationLog(self.replication_log.get_or_init(SharedChangeLog::default))
     }
 
     /// Appends the keys of a transaction. `last_seq` is the sequence number of its last write.
     pub(super) fn append_to_replication_log(&self, txn: &WriteTxn<'_>, write_count: u64, last_seq: Seq) {
-        let Some(log) = self.replication_log.keys.get().filter(|_| !txn.is_gc) else { return };
+        let Some(log) = self.replication_log.get().filter(|_| !txn.is_gc) else { return };
         let seqs = (last_seq.0.saturating_sub(write_count) + 1..).map(Seq);
         log.append(seqs.zip(txn.changes.iter().map(|change| change.key)));
     }
