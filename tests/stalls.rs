@@ -103,6 +103,8 @@ fn assert_hung_read_leaves_node_responsive(mut cluster: Cluster) {
     let node = cluster.nodes.last_mut().unwrap();
     node.stop();
     let mut command = node.command();
+    // Otherwise the read that hangs could be one of the scrub.
+    command.args(["--scrub-bytes-per-second", "0"]);
     command.env("LD_PRELOAD", shim).env("HANG_READ", &hang_file).env("HELD_READ", &held_file);
     node.start_with(command);
     node.wait_ready();
@@ -143,7 +145,7 @@ fn assert_hung_read_leaves_node_responsive(mut cluster: Cluster) {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 fn member_responds_and_reports_a_hung_read() {
-    let flags = ["--engine", "fjall", "--cache-memory", "8MiB", "--scrub-bytes-per-second", "0"];
+    let flags = ["--engine", "fjall", "--cache-memory", "8MiB"];
     assert_hung_read_leaves_node_responsive(Cluster::start(1, &flags));
 }
 
