@@ -52,7 +52,10 @@ impl Store {
     /// its tree in advance. Otherwise the tree would grow several times, and read all entries each time. Pass
     /// 0 when the transfer is over.
     pub fn set_expected_entries(&self, entry_count: u64) {
-        self.lock().tree.set_expected_keys(entry_count);
+        let mut state = self.lock();
+        state.tree.set_expected_keys(entry_count);
+        // A failure stops the store, which the next write reports.
+        let _ = self.grow_filter_for(&mut state, entry_count);
     }
 
     /// Starts or continues a resize after a transaction that changed `change_count` keys.

@@ -18,6 +18,7 @@
 //! | `merge` | merging batches of entries from other nodes |
 //! | `load`, `record_batch` | bulk loads, and their encoded input |
 //! | `write_counters` | detecting whether a record has changed since a writer read it outside the lock |
+//! | `token_filter` | ruling out absent keys without a read of the engine |
 //! | `record` | the encoding of entries in the engine |
 //! | `damage` | stopping the store, removing damaged records, and scrubbing |
 //! | `open`, `open_report` | opening a store, and the report of what was found |
@@ -64,6 +65,7 @@ mod replication_log;
 mod scan;
 mod snapshot;
 mod snapshot_page;
+mod token_filter;
 mod txn;
 mod write_counters;
 
@@ -182,6 +184,7 @@ pub struct Store {
     digest_key: DigestKey,
     state: Mutex<StoreState>,
     write_counters: StripedWriteCounters,
+    token_filter: token_filter::TokenFilter,
     last_seq: AtomicU64,
     durable_seq: AtomicU64,
     /// Wakes the flusher on the first write after an idle period.
@@ -255,6 +258,9 @@ impl Store {
             refused_bytes.is_none()
         };
         let engine_key = record::engine_key(key.token().0, key.as_bytes());
+        if self.is_known_absent(&engine_key) {
+            return Ok(None);
+        }
         let record = self.engine.get_if(Space::Entries, &engine_key, &mut should_read);
         // Decoding copies the record, even if the engine had it in memory.
         if let Ok(Some(record)) = &record {
@@ -398,6 +404,9 @@ impl Store {
 
     /// Reads and verifies a record. An unreadable or damaged record stops the store.
     fn read_record(&self, key: &Key, engine_key: &[u8]) -> Result<LoadedRecord, StoreError> {
+        if self.is_known_absent(engine_key) {
+            return Ok(LoadedRecord::absent());
+        }
         self.verify_record(key, self.engine.get(Space::Entries, engine_key))
     }
 
@@ -405,9 +414,17 @@ impl Store {
     /// lock. If this method returned large records, each writer would hold one in memory while it waits for
     /// the lock.
     fn read_small_record(&self, key: &Key, engine_key: &[u8]) -> Result<Option<LoadedRecord>, StoreError> {
-        match self.engine.get_value_head(Space::Entries, engine_key) {
+        match self.read_record_head(engine_key) {
             Ok(Some(head)) if may_be_large(&head) => Ok(None),
             record => self.verify_record(key, record).map(Some),
+        }
+    }
+
+    fn read_record_head(&self, engine_key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        if self.is_known_absent(engine_key) {
+            Ok(None)
+        } else {
+            self.engine.get_value_head(Space::Entries, engine_key)
         }
     }
 

@@ -5,7 +5,6 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use merkle::Tree;
 use model::DigestKey;
 
 use super::clean_stop::{CLEAN_STOP_KEY, CleanStopMarker};
@@ -14,6 +13,7 @@ use super::damage::{
     DAMAGED_RECORDS_MAX, DataLoss, LossHandler, clear_damaged_pages, remove_damaged_records,
 };
 use super::scan::{ScanMode, StartupScanResult, scan_all};
+use super::token_filter::TokenFilter;
 use super::{
     AtomicGcBounds, GapStatus, GcBounds, GcCursor, Seq, Store, StoreError, StoreState, StripedWriteCounters,
     key_index, record, txn,
@@ -117,7 +117,7 @@ impl Store {
             }
             reset_metadata(&*engine, &digest_key, checksum.as_mut())?;
         }
-        let StartupScanResult { tree, stats, conflicts, report, .. } = scan_result;
+        let StartupScanResult { tree, tokens, stats, conflicts, report, .. } = scan_result;
         tracing::info!(
             entries = report.intact_record_count,
             verified = report.fully_verified,
@@ -127,6 +127,7 @@ impl Store {
             engine,
             digest_key,
             write_counters: StripedWriteCounters::new(),
+            token_filter: TokenFilter::new(tokens),
             state: Mutex::new(StoreState {
                 resize_entries_due: 0,
                 tree,
@@ -213,10 +214,10 @@ fn scan_records(
     // This stays true if there is no clean stop marker to compare with.
     let mut matches_clean_stop = true;
     if let Some(clean_stop) = CleanStopMarker::read(engine, digest_key) {
-        let tree = Tree::with_capacity(clean_stop.root.count);
         let saved_conflicts = ConflictCounts::read(engine, clean_stop.root, digest_key);
         let mode = if saved_conflicts.is_some() { ScanMode::DigestsOnly } else { ScanMode::CountConflicts };
-        let scan_result = scan_all(engine, digest_key, mode, tree, &clean_stop.gc_cursor, progress);
+        let scan_result =
+            scan_all(engine, digest_key, mode, clean_stop.root.count, &clean_stop.gc_cursor, progress);
         matches_clean_stop =
             scan_result.tree.root() == clean_stop.root && scan_result.report.damaged_count == 0;
         let key_index_intact = !engine.may_lose_writes_out_of_order()
@@ -230,9 +231,8 @@ fn scan_records(
         }
         tracing::warn!("the store does not match its clean stop marker; verifying every record");
     }
-    let (tree, gc_cursor) =
-        (Tree::with_capacity(estimate_entries(engine)), GcCursor::up_to(gc_bounds.watermark));
-    let mut scan_result = scan_all(engine, digest_key, ScanMode::Verify, tree, &gc_cursor, progress);
+    let (estimate, gc_cursor) = (estimate_entries(engine), GcCursor::up_to(gc_bounds.watermark));
+    let mut scan_result = scan_all(engine, digest_key, ScanMode::Verify, estimate, &gc_cursor, progress);
     // Damaged records already count as data loss, and would explain any checksum mismatch.
     if scan_result.report.damaged_count == 0 {
         match checksum::matches_checkpoint(engine, scan_result.checksum) {

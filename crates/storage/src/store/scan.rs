@@ -15,6 +15,7 @@ use merkle::Tree;
 use model::{DigestKey, Entry, Key};
 
 use super::conflicts::{ConflictCounts, has_conflict};
+use super::token_filter::BloomFilter;
 use super::txn::{EntryState, IndexTimes};
 use super::{EntryStats, GcCursor, OpenReport, StoreError, record, txn};
 use crate::checksum;
@@ -45,6 +46,8 @@ pub(super) enum ScanMode {
 /// The result of scanning all entries.
 pub(super) struct StartupScanResult {
     pub(super) tree: Tree,
+    /// The tokens of all intact records.
+    pub(super) tokens: BloomFilter,
     /// A checksum over the digests of all intact records. The store uses it to detect silently lost writes.
     pub(super) checksum: u64,
     /// The entry counters. A [`ScanMode::DigestsOnly`] scan leaves them at zero.
@@ -72,8 +75,8 @@ pub(crate) struct IndexFingerprints {
 /// A partial result that a reader thread sends for part of a slice.
 #[derive(Default)]
 struct ScanChunk {
-    /// The number of intact records.
-    intact_record_count: u64,
+    /// The tokens of the intact records.
+    tokens: Vec<u64>,
     checksum: u64,
     /// The `(token, digest)` pairs of the records that belong in the tree.
     digests: Vec<(u64, u128)>,
@@ -103,14 +106,14 @@ struct Scanner<'a> {
     read_failed: AtomicBool,
 }
 
-/// Scans all entries into the empty Merkle `tree`. `gc_cursor` marks how far garbage collection has
+/// Scans all entries into a Merkle tree for `expected_count` of them. `gc_cursor` marks how far garbage collection has
 /// progressed. Tombstones that the cursor has passed are left out of the tree. Calls `progress` periodically
 /// with the number of entries read so far.
 pub(super) fn scan_all(
     engine: &dyn Engine,
     digest_key: &DigestKey,
     mode: ScanMode,
-    tree: Tree,
+    expected_count: u64,
     gc_cursor: &GcCursor,
     progress: &mut dyn FnMut(u64),
 ) -> StartupScanResult {
@@ -118,7 +121,8 @@ pub(super) fn scan_all(
     let (expected_fingerprints, stored_fingerprints) =
         (IndexFingerprints::default(), IndexFingerprints::default());
     let mut scan_result = StartupScanResult {
-        tree,
+        tree: Tree::with_capacity(expected_count),
+        tokens: BloomFilter::for_records(expected_count),
         checksum: 0,
         stats: EntryStats::default(),
         conflicts: ConflictCounts::default(),
@@ -180,7 +184,8 @@ impl StartupScanResult {
     fn merge_chunk(&mut self, chunk: &ScanChunk) {
         self.tree.update_many(chunk.digests.iter().map(|(token, digest)| (*token, None, Some(*digest))));
         self.checksum = self.checksum.wrapping_add(chunk.checksum);
-        self.report.intact_record_count += chunk.intact_record_count;
+        self.report.intact_record_count += chunk.tokens.len() as u64;
+        chunk.tokens.iter().for_each(|token| self.tokens.add(*token));
         self.stats.merge(&chunk.stats);
         chunk.conflict_tokens.iter().for_each(|token| self.conflicts.add(*token));
         self.expected_fingerprints.key_index.merge(&chunk.expected_fingerprints.key_index);
@@ -223,7 +228,7 @@ impl Scanner<'_> {
             self.scan_record(engine_key, value, &mut chunk);
             last_key.clear();
             last_key.extend_from_slice(engine_key);
-            if chunk.intact_record_count as usize + chunk.damaged_records.len() >= ENTRIES_PER_CHUNK {
+            if chunk.tokens.len() + chunk.damaged_records.len() >= ENTRIES_PER_CHUNK {
                 disconnected = send(ScanMessage::Entries(std::mem::take(&mut chunk))).is_err();
             }
             if disconnected { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -270,7 +275,7 @@ impl Scanner<'_> {
         match decoded {
             Ok((token, digest, entry_state)) => {
                 chunk.checksum = chunk.checksum.wrapping_add(checksum::checksum_term(Some(digest)));
-                chunk.intact_record_count += 1;
+                chunk.tokens.push(token);
                 if entry_state.is_live() {
                     chunk.expected_fingerprints.key_index.add(token);
                 }

@@ -334,11 +334,8 @@ impl SnapshotReader for StoreSnapshot<'_> {
         self.with_lock(|state, snapshot| {
             let engine_key = record::engine_key(token, key);
             // Most requested keys do not exist, and a point lookup is the fastest way to find that out.
-            let record = self
-                .store
-                .engine
-                .get_value_head(Space::Entries, &engine_key)
-                .map_err(|error| self.stop_on_read_error(&error))?;
+            let record =
+                self.store.read_record_head(&engine_key).map_err(|error| self.stop_on_read_error(&error))?;
             let header = record
                 .map(|record| record::decode_header(&record).ok_or_else(|| self.stop_on_truncated_record()))
                 .transpose()?;

@@ -328,6 +328,8 @@ impl Store {
         if txn.is_load {
             self.deferred_index_keys.add(txn.keys_whose_live_state_becomes(true));
         }
+        let inserts = txn.changes.iter().filter(|change| change.old_state == EntryState::Absent);
+        self.token_filter.add(inserts.map(|change| change.token));
         if !batch.is_empty() {
             self.apply(&batch)?;
         }
@@ -372,6 +374,10 @@ impl Store {
         // the write has already been applied. Callers that wait for the write to become durable receive the
         // error from the flush.
         let _ = self.resize_tree_after_txn(state, txn.changes.len());
+        // A load finds most records with range scans, so a rebuild would only slow it down.
+        if !txn.is_load {
+            let _ = self.rebuild_filter_after_txn(state);
+        }
         Ok(seq)
     }
 }
