@@ -31,7 +31,7 @@ use std::thread::JoinHandle;
 use bytes::Bytes;
 
 use self::overlay::{Overlay, Scan};
-use self::queue::{BatchProfile, LOGGED_BATCH_WEIGHT_MAX, Layer};
+use self::queue::{BULK_WEIGHT_MIN, BatchProfile, LOGGED_BATCH_WEIGHT_MAX, Layer};
 use self::record_cache::RecordCache;
 use self::sealed::SealedBatch;
 use self::writer::Shared;
@@ -58,6 +58,8 @@ const _: () = assert!(((MEMTABLE_WEIGHT_MAX + LOGGED_BATCH_WEIGHT_MAX) as u64) <
 const SMALL_DISK_MEMTABLE_WEIGHT: usize = 128 << 10;
 /// A memtable gets its checkpoint after this many maintenance steps without a write, which take about two seconds.
 const IDLE_STEPS: u32 = 8;
+/// A heavy memtable gets it in the first pause, because later writes or a repair would otherwise compete with it.
+const PAUSE_STEPS: u32 = 2;
 /// A scan that passes this many buffered removals starts a checkpoint. The time indexes are consumed from the front, so
 /// each later scan would pass them again.
 const SCANNED_REMOVALS_MAX: usize = 1024;
@@ -338,14 +340,18 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         let mut state = self.shared.lock();
         state.ensure_not_failed()?;
         state.idle_steps = state.idle_steps.saturating_add(1);
+        let is_idle = state.idle_steps >= IDLE_STEPS;
         // Writes that nobody has flushed, such as the progress of a scrub, are no reason to touch the disk.
-        if state.idle_steps >= IDLE_STEPS
+        if state.idle_steps >= PAUSE_STEPS
             && state.queue.active.as_ref().is_some_and(|active| active.has_frames())
         {
-            self.shared.request_checkpoint(&mut state, 1);
+            self.shared.request_checkpoint(&mut state, if is_idle { 1 } else { BULK_WEIGHT_MIN });
         }
         let is_logging = state.queue.active.is_some();
         drop(state);
+        if is_idle {
+            self.shared.shrink_log();
+        }
         if is_logging && self.shared.log_dir.as_deref().is_some_and(commit_log::lacks_a_file) {
             tracing::warn!("the commit log was removed; writes bypass it until the next start");
             self.shared.close_log()?;

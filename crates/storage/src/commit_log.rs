@@ -208,6 +208,15 @@ impl LogWriter {
         self.marker.set(position)
     }
 
+    /// Cuts the files back to their initial size. All frames must have their checkpoints.
+    pub fn shrink(&mut self) {
+        for SegmentFile { file, len } in self.files.iter_mut().filter(|file| file.len > GROWTH_BYTES) {
+            // After a failure, the file merely keeps its space.
+            let _ = file.set_len(GROWTH_BYTES);
+            *len = GROWTH_BYTES;
+        }
+    }
+
     /// Durably resets the marker. This must precede the removal of the log row, which would otherwise look like a loss.
     pub fn clear_marker(&mut self) -> Result<(), EngineError> {
         self.marker.clear().map_err(|error| EngineError::io("write the commit log", &error))

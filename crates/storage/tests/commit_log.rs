@@ -3,8 +3,11 @@
 use std::fs;
 use std::ops::RangeInclusive;
 use std::path::Path;
+use std::sync::Arc;
 
-use storage::{EngineKind, EngineOptions, EngineProfile, Store, read_all, remove_loss_marker};
+use storage::{
+    Engine, EngineKind, EngineOptions, EngineProfile, MaintenanceContext, Store, read_all, remove_loss_marker,
+};
 
 use crate::common::*;
 use crate::disk::{ChildProcess, child_config, parse_last_durable};
@@ -52,7 +55,11 @@ fn open_prefix(kind: EngineKind, base_dir: &Path, last_durable: u64, context: &s
     let opened =
         kind.open(&base_dir.join("engine"), &OPTIONS).unwrap_or_else(|error| panic!("{context}: {error}"));
     assert_eq!(opened.loss_description, None, "{context}");
-    let stored: EntryMap = read_all(&*opened.engine, &DIGEST_KEY).unwrap().into_iter().collect();
+    open_prefix_in(opened.engine, last_durable, context)
+}
+
+fn open_prefix_in(engine: Arc<dyn Engine>, last_durable: u64, context: &str) -> (Store, u64) {
+    let stored: EntryMap = read_all(&*engine, &DIGEST_KEY).unwrap().into_iter().collect();
     let (mut expected, mut n) = (EntryMap::new(), 0);
     while expected != stored {
         n += 1;
@@ -62,18 +69,33 @@ fn open_prefix(kind: EngineKind, base_dir: &Path, last_durable: u64, context: &s
         expected.insert(key, entry);
     }
     assert!(n >= last_durable, "{context}: {n} writes are left of {last_durable}");
-    let store = open_store(opened.engine);
+    let store = open_store(engine);
     assert_eq!(store.stop_reason(), None, "{context}");
     assert_contents(&store, &expected);
     (store, n)
+}
+
+fn idle_until_the_log_shrinks(engine: &dyn Engine, base_dir: &Path) {
+    let is_small = || largest_file(&base_dir.join("engine/commit-log")).1 == 128 << 10;
+    let maintenance =
+        MaintenanceContext { disk_is_low: false, may_rewrite_data: false, should_continue: &|| true };
+    assert!((0..30_000).any(|_| {
+        engine.run_maintenance(&maintenance).unwrap();
+        std::thread::sleep(std::time::Duration::from_millis(2));
+        is_small()
+    }));
 }
 
 /// The entry point of the child process, which does nothing in a normal test run. Its first run leaves the log in use.
 #[test]
 fn child() {
     let Some((kind, base_dir)) = child_config() else { return };
-    let (store, last) = open_prefix(kind, &base_dir, 0, "the child");
-    write(&store, last + 1..=last + WRITES_PER_RUN);
+    let opened = kind.open(&base_dir.join("engine"), &OPTIONS).unwrap();
+    assert_eq!(opened.loss_description, None);
+    let (store, last) = open_prefix_in(Arc::clone(&opened.engine), 0, "the child");
+    write(&store, last + 1..=last + WRITES_PER_RUN / 2);
+    idle_until_the_log_shrinks(&*opened.engine, &base_dir);
+    write(&store, last + WRITES_PER_RUN / 2 + 1..=last + WRITES_PER_RUN);
     assert!(base_dir.join("engine/commit-log").exists());
     if last == 0 {
         std::process::exit(0);

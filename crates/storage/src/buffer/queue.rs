@@ -21,7 +21,7 @@ const SEALED_BATCHES_MAX: usize = 64;
 pub(super) const SEALED_WRITES_MAX: usize = 1024;
 const SEALED_BYTES_MAX: usize = 4 << 20;
 /// Less bulk data than this between two flushes is not worth the syncs of stopping and starting the log.
-const BULK_WEIGHT_MIN: usize = 512 << 10;
+pub(super) const BULK_WEIGHT_MIN: usize = 512 << 10;
 /// A heavier batch always bypasses the log.
 pub(super) const LOGGED_BATCH_WEIGHT_MAX: usize = 4 << 20;
 
@@ -153,6 +153,11 @@ impl Queue {
         self.active = Some(Arc::new(Memtable::new(memtable.segment.next())));
         self.layers.push_back(Layer::Memtable(memtable));
         true
+    }
+
+    /// Returns whether every frame of the log has its checkpoint.
+    pub fn is_log_obsolete(&self) -> bool {
+        self.layers.is_empty() && self.active.as_ref().is_none_or(|active| !active.has_frames())
     }
 
     /// Returns what makes all writes durable: the number of layers that must have been applied, and the later

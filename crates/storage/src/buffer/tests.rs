@@ -239,6 +239,25 @@ fn flushes_leave_the_engine_alone_until_the_buffer_is_idle() {
 }
 
 #[test]
+fn heavy_memtable_gets_an_early_checkpoint_and_keeps_its_log_until_then() {
+    let (dir, buffer) = logged_buffer();
+    buffer.shared.lock().queue.memtable_weight_max = 8 << 20;
+    let maintenance =
+        MaintenanceContext { disk_is_low: false, may_rewrite_data: true, should_continue: &|| true };
+    let has_grown_after = |steps| {
+        (0..steps).for_each(|_| buffer.run_maintenance(&maintenance).unwrap());
+        commit_log::replay_space_bytes(dir.path()) > 0
+    };
+    buffer.apply(&batch_of_puts(0..10_000)).unwrap();
+    buffer.flush().unwrap();
+    assert!(has_grown_after(PAUSE_STEPS));
+    assert_eq!(buffer.shared.lock().queue.layers.len(), 1);
+    assert!(has_grown_after(IDLE_STEPS));
+    buffer.shared.apply_up_to(u64::MAX).unwrap();
+    assert!(!has_grown_after(1));
+}
+
+#[test]
 fn load_stops_the_log_until_an_ordinary_write_is_flushed() {
     let (_dir, buffer) = logged_buffer();
     let (buffer, mut load) = (buffer.start().unwrap(), batch_of_puts(0..256));

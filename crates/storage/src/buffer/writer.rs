@@ -202,6 +202,16 @@ impl<E: Engine> Shared<E> {
         Ok(())
     }
 
+    /// Returns the disk space of the log, unless a replay would need any of its frames.
+    pub fn shrink_log(&self) {
+        // No frame is appended while this lock is held.
+        let Some(log) = &mut *self.lock_log() else { return };
+        let is_obsolete = self.lock().queue.is_log_obsolete();
+        if is_obsolete {
+            log.shrink();
+        }
+    }
+
     fn append_to_log(&self, memtable: &Memtable) -> Result<(), EngineError> {
         // The log is closed only after all memtables have their checkpoints.
         let Some(log) = &mut *self.lock_log() else { return Ok(()) };
