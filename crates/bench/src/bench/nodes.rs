@@ -20,6 +20,10 @@ use crate::error::CliError;
 const READY_TIMEOUT: Duration = Duration::from_secs(900);
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// A node is *quiet* if it uses at most `QUIET_CPU_MAX` in this period. The limit leaves room for a scrub.
+const QUIET_PERIOD: Duration = Duration::from_millis(750);
+const QUIET_CPU_MAX: Duration = Duration::from_millis(100);
+const QUIET_TIMEOUT: Duration = Duration::from_secs(15);
 
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -174,6 +178,18 @@ impl BenchCluster {
     /// Samples are paired by position, so the same nodes must be running.
     pub(crate) fn cpu_time_since(&self, earlier: &[CpuSample]) -> Duration {
         self.sample_cpu().iter().zip(earlier).map(|(now, before)| now.since(before)).sum()
+    }
+
+    /// Waits until the nodes have finished the background work of earlier writes, such as checkpoints, or until
+    /// `QUIET_TIMEOUT` has passed.
+    pub(crate) async fn wait_until_quiet(&self) {
+        for _ in 0..QUIET_TIMEOUT.div_duration_f64(QUIET_PERIOD) as u32 {
+            let before = self.sample_cpu();
+            tokio::time::sleep(QUIET_PERIOD).await;
+            if self.cpu_time_since(&before) <= QUIET_CPU_MAX * before.len() as u32 {
+                return;
+            }
+        }
     }
 
     /// Returns the total resident memory of the running nodes, if the operating system reports it.

@@ -225,7 +225,11 @@ async fn measure_case(
         )
         .await?;
         drop(progress);
-        sleep(if writes.len() <= FEW_WRITES { SHORT_SETTLE_DELAY } else { SETTLE_DELAY }).await;
+        if writes.len() <= FEW_WRITES {
+            sleep(SHORT_SETTLE_DELAY).await;
+        } else {
+            tokio::join!(sleep(SETTLE_DELAY), nodes.wait_until_quiet());
+        }
         let cpu_before = nodes.sample_cpu();
         let totals = repair_until_converged(nodes, plan, control_clients).await?;
         let cpu_time = nodes.cpu_time_since(&cpu_before);

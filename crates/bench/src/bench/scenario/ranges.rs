@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use command::progress::Progress;
-use tokio::time::sleep;
 
 use super::ScenarioConfig;
 use super::bulk::request_failed_error;
@@ -13,8 +12,6 @@ use crate::bench::nodes::BenchCluster;
 use crate::error::CliError;
 
 const OPERATIONS: [&str; 2] = ["listing with values", "prefix delete"];
-/// The pause that keeps the background work of the writes out of the measurement.
-const SETTLE_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) async fn measure_ranges(
     nodes: &mut BenchCluster,
@@ -53,12 +50,14 @@ async fn measure_cpu(
     )
     .await?;
     drop(progress);
-    sleep(SETTLE_DELAY).await;
+    nodes.wait_until_quiet().await;
 
     let before = nodes.sample_cpu();
     let listed = host.read_listing("/v1/kv?values=true").await.map_err(request_failed_error)?.key_count;
     let (listing_time, before) = (nodes.cpu_time_since(&before), nodes.sample_cpu());
     let deleted = host.control_client()?.delete_prefix(config.dataset.prefix.as_bytes()).await?;
+    // A small delete fits in the write buffer, and would otherwise leave out the work of the engine.
+    nodes.wait_until_quiet().await;
     let delete_time = nodes.cpu_time_since(&before);
     if [listed, deleted] != [key_count; 2] {
         return Err(CliError::Failed(format!(
