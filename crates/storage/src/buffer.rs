@@ -16,6 +16,7 @@
 
 mod ingestion;
 pub(crate) mod memtable;
+mod memtable_limit;
 mod overlay;
 mod queue;
 mod record_cache;
@@ -31,12 +32,12 @@ use std::thread::JoinHandle;
 use bytes::Bytes;
 
 use self::overlay::{Overlay, Scan};
-use self::queue::{BULK_WEIGHT_MIN, BatchProfile, LOGGED_BATCH_WEIGHT_MAX, Layer};
+use self::queue::{BULK_WEIGHT_MIN, BatchProfile, Layer};
 use self::record_cache::RecordCache;
 use self::sealed::SealedBatch;
 use self::writer::Shared;
 use crate::commit_log::replay::RecoveredLog;
-use crate::commit_log::{self, LOG_ROW_KEY, SEGMENT_BYTES_MAX};
+use crate::commit_log::{self, LOG_ROW_KEY};
 use crate::disk_engine::EngineOptions;
 use crate::engine::{
     Batch, DamagedPage, DiskUsage, Engine, EngineError, KeyVisitor, MaintenanceContext, Space, ValuePart,
@@ -50,12 +51,6 @@ const UNCACHED_WRITES_MIN: usize = 64;
 const UNCACHED_BYTES_MIN: usize = 64 << 10;
 /// A batch with a value of this size is bulk data.
 const BULK_VALUE_BYTES_MIN: usize = 256 << 10;
-/// The limit on a memtable's weight is the size of the cache divided by this number, up to `MEMTABLE_WEIGHT_MAX`.
-const MEMTABLE_CACHE_DIVISOR: u64 = 32;
-const MEMTABLE_WEIGHT_MAX: usize = 8 << 20;
-const _: () = assert!(((MEMTABLE_WEIGHT_MAX + LOGGED_BATCH_WEIGHT_MAX) as u64) < SEGMENT_BYTES_MAX);
-/// The limit on a disk with little free space. If another process fills that, the checkpoints must fit in the reserve.
-const SMALL_DISK_MEMTABLE_WEIGHT: usize = 128 << 10;
 /// A memtable gets its checkpoint after this many maintenance steps without a write, which take about two seconds.
 const IDLE_STEPS: u32 = 8;
 /// A heavy memtable gets it in the first pause, because later writes or a repair would otherwise compete with it.
@@ -69,8 +64,8 @@ const SCANNED_REMOVALS_MAX: usize = 1024;
 pub(crate) struct WriteBuffer<E: Engine + 'static> {
     shared: Arc<Shared<E>>,
     record_cache: Option<RecordCache>,
-    /// The limit on a memtable's weight, if the disk has enough free space.
-    memtable_weight_max: usize,
+    /// The size of all caches, on which that of a memtable depends.
+    cache_bytes: u64,
     thread: Option<JoinHandle<()>>,
     is_write_through: bool,
 }
@@ -84,8 +79,7 @@ impl<E: Engine + 'static> WriteBuffer<E> {
         recovered: Option<RecoveredLog>,
     ) -> Result<WriteBuffer<E>, EngineError> {
         let mut buffer = WriteBuffer::new(engine, options.record_cache_bytes(), Some(dir.into()));
-        buffer.memtable_weight_max =
-            (options.total_cache_bytes() / MEMTABLE_CACHE_DIVISOR).min(MEMTABLE_WEIGHT_MAX as u64) as usize;
+        buffer.cache_bytes = options.total_cache_bytes();
         buffer.update_memtable_limit();
         if let Some(recovered) = recovered {
             buffer.shared.resume_log(recovered.resume(dir)?, recovered.memtables);
@@ -106,7 +100,7 @@ impl<E: Engine + 'static> WriteBuffer<E> {
     fn new(engine: E, record_cache_bytes: u64, log_dir: Option<PathBuf>) -> WriteBuffer<E> {
         let (shared, record_cache) =
             (Arc::new(Shared::new(engine, log_dir)), RecordCache::new(record_cache_bytes));
-        WriteBuffer { shared, record_cache, memtable_weight_max: 0, thread: None, is_write_through: false }
+        WriteBuffer { shared, record_cache, cache_bytes: 0, thread: None, is_write_through: false }
     }
 
     /// Starts the background thread, which every buffer needs unless it is write-through.
@@ -119,9 +113,9 @@ impl<E: Engine + 'static> WriteBuffer<E> {
 
     fn update_memtable_limit(&self) {
         let is_small_disk = self.shared.log_dir.as_deref().is_some_and(reserve::is_needed_on);
-        let mut state = self.shared.lock();
-        state.queue.memtable_weight_max =
-            if is_small_disk { SMALL_DISK_MEMTABLE_WEIGHT } else { self.memtable_weight_max };
+        let limit =
+            memtable_limit::weight_max(self.cache_bytes, self.shared.engine.paged_bytes(), is_small_disk);
+        self.shared.lock().queue.memtable_weight_max = limit;
     }
 
     fn cache_for(&self, space: Space) -> Option<&RecordCache> {

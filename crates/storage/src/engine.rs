@@ -349,6 +349,11 @@ pub trait Engine: Send + Sync {
         8
     }
 
+    /// Returns the size of the pages on disk, if the engine must read a page to change a row in it. Otherwise returns 0.
+    fn paged_bytes(&self) -> u64 {
+        0
+    }
+
     /// Returns how many threads a full scan can usefully run on.
     fn max_reader_threads(&self) -> usize {
         usize::MAX

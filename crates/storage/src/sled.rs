@@ -477,6 +477,10 @@ impl Engine for SledEngine {
         true
     }
 
+    fn paged_bytes(&self) -> u64 {
+        self.file_bytes()
+    }
+
     fn disk_usage(&self) -> DiskUsage {
         self.measure_disk_usage()
     }

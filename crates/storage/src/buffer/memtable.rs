@@ -7,13 +7,17 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 
 use super::overlay::{BufferedKey, BufferedWrite};
-use crate::commit_log::Segment;
-use crate::commit_log::frame::FrameBuilder;
+use crate::commit_log::frame::{self, FrameBuilder};
+use crate::commit_log::{SEGMENT_BYTES_MAX, Segment};
 use crate::engine::{Batch, KeyRange, Space, WriteOp};
 
 /// The approximate memory that a write takes in addition to its key and value. It exceeds the write's overhead in the
 /// log, even in a frame of its own.
 const WRITE_OVERHEAD_BYTES: usize = 64;
+/// A heavier batch always bypasses the log.
+pub(super) const LOGGED_BATCH_WEIGHT_MAX: usize = 4 << 20;
+/// A memtable is full when its segment has room only for one more batch and the frame that ends it.
+const LOG_BYTES_MAX: usize = SEGMENT_BYTES_MAX as usize - LOGGED_BATCH_WEIGHT_MAX - frame::HEADER_BYTES;
 /// A checkpoint passes this many writes to the engine at a time.
 const CHECKPOINT_BATCH_WRITES: usize = 128;
 
@@ -33,6 +37,8 @@ struct State {
     rows: [BTreeMap<BufferedKey, Option<Bytes>>; Space::ALL.len()],
     /// The weight of all writes, including those that later ones have replaced.
     weight: usize,
+    /// An upper bound on the size of the segment, without the frame that ends it.
+    log_bytes: usize,
     /// The writes that are not in the log yet.
     next_frame: Option<FrameBuilder>,
     has_frames: bool,
@@ -41,6 +47,7 @@ struct State {
 impl State {
     fn insert(&mut self, batch: &Batch) {
         self.weight += weight(batch);
+        self.log_bytes += frame::bytes_max(batch);
         for (space, key, value) in batch.writes().iter().map(WriteOp::as_parts) {
             if let Some(rows) = self.rows.get_mut(space.index()) {
                 rows.insert(BufferedKey::from_slice(key), value.cloned());
@@ -90,6 +97,12 @@ impl Memtable {
 
     pub(super) fn weight(&self) -> usize {
         self.lock().weight
+    }
+
+    /// Returns the used share of `weight_max` or of the segment, whichever is greater. It can exceed 1 by one batch.
+    pub(super) fn fullness(&self, weight_max: usize) -> f64 {
+        let state = self.lock();
+        (state.weight as f64 / weight_max as f64).max(state.log_bytes as f64 / LOG_BYTES_MAX as f64)
     }
 
     pub(super) fn row_count(&self, space: Space) -> usize {

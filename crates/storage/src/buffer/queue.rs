@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::memtable::Memtable;
+use super::memtable::{LOGGED_BATCH_WEIGHT_MAX, Memtable};
 use super::overlay::{BufferedWrite, Scan};
 use super::sealed::SealedBatch;
 use crate::commit_log::Segment;
@@ -22,8 +22,6 @@ pub(super) const SEALED_WRITES_MAX: usize = 1024;
 const SEALED_BYTES_MAX: usize = 4 << 20;
 /// Less bulk data than this between two flushes is not worth the syncs of stopping and starting the log.
 pub(super) const BULK_WEIGHT_MIN: usize = 512 << 10;
-/// A heavier batch always bypasses the log.
-pub(super) const LOGGED_BATCH_WEIGHT_MAX: usize = 4 << 20;
 
 /// One step of the work that the engine has yet to receive.
 #[derive(Clone)]
@@ -144,10 +142,11 @@ impl Queue {
         self.layers.push_back(Layer::StopLog);
     }
 
-    /// Queues the checkpoint of the active memtable if it has reached `weight_min`, and if a file is free for the next
-    /// segment. Returns whether it did.
+    /// Queues the checkpoint of the active memtable if it has reached `weight_min` or filled its segment, and if a file is
+    /// free for the next segment. Returns whether it did.
     pub fn rotate(&mut self, weight_min: usize) -> bool {
-        let is_due = |memtable: &mut Arc<Memtable>| self.layers.is_empty() && memtable.weight() >= weight_min;
+        let is_due =
+            |memtable: &mut Arc<Memtable>| self.layers.is_empty() && memtable.fullness(weight_min) >= 1.0;
         let Some(memtable) = self.active.take_if(is_due) else { return false };
         memtable.finish();
         self.active = Some(Arc::new(Memtable::new(memtable.segment.next())));
@@ -183,9 +182,9 @@ impl Queue {
     /// Returns whether writers have outrun the checkpoint. The second half of the active memtable is granted as the
     /// checkpoint proceeds, so that they wait often and briefly instead of once for all of it.
     pub fn is_memtable_full(&self) -> bool {
-        let granted = self.memtable_weight_max as f64 * (1.0 + self.checkpoint_progress) / 2.0;
+        let granted = (1.0 + self.checkpoint_progress) / 2.0;
         !self.layers.is_empty()
-            && self.active.as_ref().is_some_and(|active| active.weight() as f64 >= granted)
+            && self.active.as_ref().is_some_and(|active| active.fullness(self.memtable_weight_max) >= granted)
     }
 
     /// Returns the oldest layers that can be applied together: either a single one, or up to `limit` batches that wait

@@ -258,6 +258,21 @@ fn heavy_memtable_gets_an_early_checkpoint_and_keeps_its_log_until_then() {
 }
 
 #[test]
+fn memtable_with_a_high_limit_does_not_overflow_its_segment() {
+    let dir = tempfile::tempdir().unwrap();
+    let buffer =
+        WriteBuffer::with_log(MemoryEngine::new(), dir.path(), &EngineOptions::default(), None).unwrap();
+    let (buffer, mut batch) = (buffer.start().unwrap(), Batch::new());
+    buffer.shared.lock().queue.memtable_weight_max = 20 << 20;
+    (0..31).for_each(|key| _ = batch.put(Space::Entries, [key], vec![0; 128 << 10]));
+    for _ in 0..10 {
+        buffer.apply(&batch).unwrap();
+        buffer.flush().unwrap();
+    }
+    assert!(buffer.shared.lock().queue.active.is_some());
+}
+
+#[test]
 fn load_stops_the_log_until_an_ordinary_write_is_flushed() {
     let (_dir, buffer) = logged_buffer();
     let (buffer, mut load) = (buffer.start().unwrap(), batch_of_puts(0..256));

@@ -219,7 +219,7 @@ impl SledEngine {
     }
 
     /// Returns the length of the file, rounded up to whole segments.
-    fn file_bytes(&self) -> u64 {
+    pub(super) fn file_bytes(&self) -> u64 {
         self.dir.join("db").metadata().map_or(0, |metadata| metadata.len().next_multiple_of(SEGMENT_LEN))
     }
 }
