@@ -19,7 +19,7 @@ pub(super) const WEIGHT_MAX: usize = 1 << 10;
 /// The maximum weight of a page that a bulk load writes. The next ordinary write splits such a page.
 pub(super) const LOAD_WEIGHT_MAX: usize = 2 * WEIGHT_MAX;
 /// The maximum number of rows in a page of `WEIGHT_MAX`. It bounds the linear search within a page of index rows.
-const ROWS_MAX: usize = 24;
+const ROWS_MAX: usize = 48;
 const CHECKSUM_BYTES: usize = 4;
 
 /// A key that usually needs no allocation.
