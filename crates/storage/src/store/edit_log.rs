@@ -176,15 +176,21 @@ impl Store {
         Ok(Some(entry))
     }
 
-    /// Logs a write if it is an edit. `offset` is the write's position in its transaction. The caller must hold the write
+    /// Logs a change if it is an edit. `offset` is the write's position in its transaction. The caller must hold the write
     /// lock, and must commit the transaction after this call. The edit is then in the log before a reader can see the new entry.
-    pub(super) fn log_edit(&self, key: &Key, before: Option<BeforeEdit>, entry: &Entry, offset: u64) {
-        let Some(BeforeEdit { digest: old_digest, siblings: mut kept }) = before else { return };
-        if kept.iter().all(|sibling| entry.sibling(sibling.dot()).is_none()) {
+    pub(super) fn log_edit(
+        &self,
+        key: &Key,
+        before: Option<BeforeEdit>,
+        entry: &Entry,
+        digest: Option<u128>,
+        offset: u64,
+    ) {
+        let Some((BeforeEdit { digest: old_digest, siblings: mut kept }, new_digest)) = before.zip(digest)
+        else {
             return;
-        }
-        let new_digest = entry.digest(key, &self.digest_key);
-        if new_digest == old_digest {
+        };
+        if kept.iter().all(|sibling| entry.sibling(sibling.dot()).is_none()) {
             return;
         }
         let mut replaced: Vec<Sibling> =

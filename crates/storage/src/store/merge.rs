@@ -163,8 +163,9 @@ impl Store {
                 let digest = (!entry.is_blank()).then(|| entry.digest(last.key, &self.digest_key));
                 digest.map(|digest| (digest, record::encode(&entry, digest).into()))
             };
-            if encoded.as_ref().map(|(digest, _)| *digest) != previous.digest {
-                self.log_edit(last.key, before_edit, &entry, txn.write_count());
+            let digest = encoded.as_ref().map(|(digest, _)| *digest);
+            if digest != previous.digest {
+                self.log_edit(last.key, before_edit, &entry, digest, txn.write_count());
                 let new_record = encoded.map(|(digest, record)| (&entry, digest, record));
                 txn.replace(last.key, last.token, &last.engine_key, previous, new_record, gc_cursor);
             }
@@ -278,7 +279,7 @@ impl Store {
         if digest == previous.digest {
             return dot_collisions;
         }
-        self.log_edit(first.key, before_edit, &current, txn.write_count());
+        self.log_edit(first.key, before_edit, &current, digest, txn.write_count());
         let new_record = digest.map(|digest| {
             let record = match copied_from {
                 Some(source) if source.digest == Some(digest) => source.record.clone(),
@@ -317,7 +318,7 @@ impl Store {
             }
         }
         if digest != previous.digest {
-            self.log_edit(first.key, before_edit, &entry, txn.write_count());
+            self.log_edit(first.key, before_edit, &entry, digest, txn.write_count());
             let new_record = digest.map(|digest| (&entry, digest, record::encode(&entry, digest).into()));
             txn.replace(first.key, first.token, &first.engine_key, previous, new_record, gc_cursor);
         }

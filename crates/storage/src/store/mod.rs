@@ -300,11 +300,16 @@ impl Store {
         let Some(new_entry) = compute_new_entry(loaded.entry).map_err(UpdateError::Rejected)? else {
             return Ok(unchanged(self.read_record(key, &engine_key)?.entry));
         };
-        self.log_edit(key, before_edit, &new_entry, 0);
-        match self.replace_record(&mut state, key, token, &engine_key, previous, &new_entry)? {
-            Some(seq) => Ok(UpdateOutcome { entry: new_entry, seq, changed: true }),
-            None => Ok(unchanged(new_entry)),
+        let digest = (!new_entry.is_blank()).then(|| new_entry.digest(key, &self.digest_key));
+        if digest == previous.digest {
+            return Ok(unchanged(new_entry));
         }
+        self.log_edit(key, before_edit, &new_entry, digest, 0);
+        let new_record = digest.map(|digest| (&new_entry, digest, record::encode(&new_entry, digest).into()));
+        let mut txn = WriteTxn::with_capacity(1);
+        txn.replace(key, token, &engine_key, previous, new_record, &state.gc_cursor);
+        let seq = self.commit(&mut state, txn)?;
+        Ok(UpdateOutcome { entry: new_entry, seq, changed: true })
     }
 
     /// Returns the numbers of live keys and tombstones in the tree.
@@ -457,26 +462,6 @@ impl Store {
             Some(loaded) if write_count_at_prefetch == self.write_counters.get(token) => Ok(loaded),
             _ => self.read_record(key, engine_key),
         }
-    }
-
-    /// Replaces `previous` with `new_entry` and commits the change. Returns `None` if the two are equal.
-    fn replace_record(
-        &self,
-        state: &mut StoreState,
-        key: &Key,
-        token: u64,
-        engine_key: &[u8],
-        previous: PreviousRecord,
-        new_entry: &Entry,
-    ) -> Result<Option<Seq>, StoreError> {
-        let digest = (!new_entry.is_blank()).then(|| new_entry.digest(key, &self.digest_key));
-        if digest == previous.digest {
-            return Ok(None);
-        }
-        let new_record = digest.map(|digest| (new_entry, digest, record::encode(new_entry, digest).into()));
-        let mut txn = WriteTxn::with_capacity(1);
-        txn.replace(key, token, engine_key, previous, new_record, &state.gc_cursor);
-        self.commit(state, txn).map(Some)
     }
 }
 
