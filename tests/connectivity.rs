@@ -111,9 +111,9 @@ fn blocked_log_pipe_does_not_stall_node_and_drops_are_reported() {
         200 => Ok(()),
         status => Err(status.to_string()),
     });
-    // These requests log about twice as much as the pipe and the node's log queue can buffer.
+    // These requests reach the engine, which logs more for them than the pipe and the node's log queue can buffer.
     for _ in 0..1_200 {
-        assert_eq!(node.api().fetch("/v1/kv/k").unwrap().status, 404);
+        assert_eq!(node.api().fetch("/v1/kv").unwrap().status, 200);
     }
     node.api().put("k", "v");
     assert_eq!(node.api().get_text("k").as_deref(), Some("v"));

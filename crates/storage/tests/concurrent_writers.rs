@@ -31,18 +31,19 @@ fn update_sees_write_made_during_its_read() {
     assert_contents(&store, &EntryMap::from([(key, entry)]));
 }
 
-/// In an empty store, a merge makes two reads: a lookup of the first key, and a scan that shows that all
-/// other keys are absent. The concurrent write happens during each of them in turn.
+/// The merge reads only the key that has a record, and the token filter rules out the others. The concurrent write happens
+/// during that read, which is at each position in turn.
 #[test]
 fn merge_keeps_writes_made_during_its_read() {
     let (local, remote) = (single_value(dot(1, 1), b"ours"), single_value(dot(1, 2), b"theirs"));
     let batch_of = |entry: &Entry| -> Vec<(Key, Entry)> {
         (0..20).map(|n| (key(format!("k{n}")), entry.clone())).collect()
     };
-    for reads_to_skip in 0..2 {
+    for stored in batch_of(&remote) {
         let (engine, store) = slow_store(Duration::ZERO);
+        store.merge(&[stored]).unwrap();
         let (other_store, concurrent_batch) = (Arc::clone(&store), batch_of(&local));
-        engine.set_read_hook(reads_to_skip, move || drop(other_store.merge(&concurrent_batch).unwrap()));
+        engine.set_read_hook(0, move || drop(other_store.merge(&concurrent_batch).unwrap()));
         store.merge(&batch_of(&remote)).unwrap();
         assert_contents(&store, &batch_of(&merge_entries(&local, &remote)).into_iter().collect());
     }
