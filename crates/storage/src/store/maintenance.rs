@@ -55,7 +55,7 @@ impl Store {
         let mut state = self.lock();
         state.tree.set_expected_keys(entry_count);
         // A failure stops the store, which the next write reports.
-        let _ = self.grow_filter_for(&mut state, entry_count);
+        let _ = self.ensure_not_stopped().and_then(|()| self.grow_filter_for(&mut state, entry_count));
     }
 
     /// Starts or continues a resize after a transaction that changed `change_count` keys.

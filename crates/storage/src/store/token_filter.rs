@@ -15,7 +15,9 @@ const TOKENS_PER_WORD: u64 = 8;
 const WORDS_MIN: u64 = 8;
 /// A rebuild advances once per this many new records, because a range read is expensive to start.
 const INSERTS_PER_STEP: usize = 32;
-const RECORDS_PER_STEP: usize = 256;
+/// A step reads this many records for each new one, so that it overtakes a load.
+const RECORDS_PER_INSERT: usize = 8;
+const RECORDS_PER_STEP_MAX: usize = 1_024;
 /// The limit on an announced number of records, which comes from another node.
 const EXPECTED_RECORDS_MAX: u64 = 1 << 24;
 
@@ -55,7 +57,7 @@ impl BloomFilter {
     }
 }
 
-/// It changes only under the store's write lock, and has its own lock so that readers do not wait for the disk.
+/// The filter changes only under the store's write lock, and has its own lock so that readers do not wait for the disk.
 pub(super) struct TokenFilter(RwLock<FilterState>);
 
 struct FilterState {
@@ -147,13 +149,14 @@ impl Store {
             .rebuild
             .take()
             .filter(|rebuild| rebuild.filter.capacity() > record_count);
-        let Rebuild { mut filter, cursor, .. } =
+        let Rebuild { mut filter, cursor, inserts_since_step } =
             rebuild.unwrap_or_else(|| Rebuild::for_records(record_count));
+        let limit = (inserts_since_step.max(INSERTS_PER_STEP) * RECORDS_PER_INSERT).min(RECORDS_PER_STEP_MAX);
         let (from, mut scanned_count, mut next_cursor) = (record::token_lower_bound(cursor), 0, None);
         let mut visit = |engine_key: &[u8], _: &[u8]| {
             let token = record::split_engine_key(engine_key).map_or(cursor, |(token, _)| token);
             scanned_count += 1;
-            if scanned_count > RECORDS_PER_STEP && token > cursor {
+            if scanned_count > limit && token > cursor {
                 next_cursor = Some(token);
                 return ControlFlow::Break(());
             }
@@ -255,13 +258,15 @@ mod tests {
     }
 
     #[test]
-    fn is_effective_after_a_refill_and_after_a_restart() {
-        let engine = Arc::new(MemoryEngine::new());
-        let store = open(&engine);
-        store.set_expected_entries(5_000);
-        store.load(&rows(0..5_000)).unwrap();
-        assert_rules_out_most_absent_keys(&store);
-        assert_rules_out_most_absent_keys(&open(&engine));
+    fn is_effective_after_a_load_and_after_a_restart() {
+        for expected_count in [0, 5_000] {
+            let engine = Arc::new(MemoryEngine::new());
+            let store = open(&engine);
+            store.set_expected_entries(expected_count);
+            store.load(&rows(0..5_000)).unwrap();
+            assert_rules_out_most_absent_keys(&store);
+            assert_rules_out_most_absent_keys(&open(&engine));
+        }
     }
 
     #[test]

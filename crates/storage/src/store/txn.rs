@@ -374,10 +374,7 @@ impl Store {
         // the write has already been applied. Callers that wait for the write to become durable receive the
         // error from the flush.
         let _ = self.resize_tree_after_txn(state, txn.changes.len());
-        // A load finds most records with range scans, so a rebuild would only slow it down.
-        if !txn.is_load {
-            let _ = self.rebuild_filter_after_txn(state);
-        }
+        let _ = self.rebuild_filter_after_txn(state);
         Ok(seq)
     }
 }
