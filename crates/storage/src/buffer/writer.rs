@@ -202,7 +202,7 @@ impl<E: Engine> Shared<E> {
         Ok(())
     }
 
-    /// Returns the disk space of the log, unless a replay would need any of its frames.
+    /// Frees the disk space of the log, unless a replay would need any of its frames.
     pub fn shrink_log(&self) {
         // No frame is appended while this lock is held.
         let Some(log) = &mut *self.lock_log() else { return };
