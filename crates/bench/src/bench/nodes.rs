@@ -186,7 +186,7 @@ impl BenchCluster {
         for _ in 0..QUIET_TIMEOUT.div_duration_f64(QUIET_PERIOD) as u32 {
             let before = self.sample_cpu();
             tokio::time::sleep(QUIET_PERIOD).await;
-            if self.cpu_time_since(&before) <= QUIET_CPU_MAX * before.len() as u32 {
+            if self.sample_cpu().iter().zip(&before).all(|(now, before)| now.since(before) <= QUIET_CPU_MAX) {
                 return;
             }
         }
