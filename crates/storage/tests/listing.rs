@@ -124,10 +124,9 @@ proptest! {
 }
 
 /// Adds indexed keys with damaged records, so that a listing fails if it reads any of those records.
-fn add_corrupt_records(store: &Store, engine: &MemoryEngine, prefix: &str, count: u64) {
+fn add_corrupt_records(store: &Store, engine: &MemoryEngine, prefixes: &[&str], count: u64) {
     let mut batch = Batch::new();
-    for i in 0..count {
-        let key = key(format!("{prefix}{i:06}"));
+    for key in prefixes.iter().flat_map(|prefix| (0..count).map(move |i| key(format!("{prefix}{i:06}")))) {
         let engine_key = [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat();
         put(store, &key, dot(1, 1), b"");
         batch.put(Space::Entries, engine_key, &b"x"[..]);
@@ -142,8 +141,7 @@ fn common_prefix_reads_only_one_key() {
     for (key_text, time) in ["a/0", "b/0", "c", "d/0"].into_iter().zip(1..) {
         put(&store, &key(key_text), dot(time, 1), key_text.as_bytes());
     }
-    add_corrupt_records(&store, &engine, "a/1", 20_000);
-    add_corrupt_records(&store, &engine, "b/1", 20_000);
+    add_corrupt_records(&store, &engine, &["a/1", "b/1"], 20_000);
     let query = ListingQuery { delimiter: b"/".to_vec(), include_entries: true, ..ListingQuery::default() };
     let rows = list_paged(&store, &query, 2);
     let to_row = |key_text: &str| (key_text.as_bytes().to_vec(), key_text.ends_with('/'));
@@ -177,7 +175,7 @@ fn keys_only_listing_reads_no_records_until_a_value_expires() {
     let engine = Arc::new(MemoryEngine::new());
     let store = open_store(engine.clone());
     put_with_expiry(&store, b"until", Some(50), 1);
-    add_corrupt_records(&store, &engine, "k", 5_000);
+    add_corrupt_records(&store, &engine, &["k"], 5_000);
     let mut query = ListingQuery { now: Hlc::new(49, 0), ..ListingQuery::default() };
     assert_eq!(list_paged(&store, &query, 700).len(), 5_001);
     assert_eq!(store.stop_reason(), None);
