@@ -61,8 +61,7 @@ pub(crate) fn replace_engine_dir<E: DiskEngine>(
     let replacement_description = match recovery_result {
         Ok(()) => "what can be read of it",
         Err(OpenError::Damaged(_)) if options.allow_empty_replacement => {
-            ignore_not_found(fs::remove_dir_all(&staging)).map_err(to_error)?;
-            open_and_flush::<E>(&staging, options).map_err(|error| error.into_error(OPERATION))?;
+            create_from_log::<E>(dir, options)?;
             "an empty one"
         }
         Err(error) => {
@@ -141,21 +140,43 @@ fn recover_into<E: DiskEngine>(
     tracing::warn!(why = reason, bytes, "the engine's folder is damaged: mending a copy of it");
     create_dir_durably(staging).map_err(to_error)?;
     E::copy_for_recovery(dir, staging).map_err(to_error)?;
-    commit_log::copy(dir, staging).map_err(to_error)?;
     let engine = open_and_flush::<E>(staging, options)?;
-    // The caller records a loss in any case, and the original directory keeps any damaged pages.
-    let has_lost_writes = true;
-    if let Some(log) =
-        replay::recover(&engine, staging, has_lost_writes).map_err(OpenError::from_engine_error)?
-    {
-        log.drain(&engine, staging, |_| Ok(())).map_err(OpenError::from_engine_error)?;
-    }
+    replay_log_into(&engine, dir, staging).map_err(OpenError::from_engine_error)?;
     // If the copy has no rows at all, nothing was recovered.
     if verify_and_count_rows(&engine).map_err(OpenError::from_engine_error)? > 0 {
         Ok(())
     } else {
         Err(OpenError::Damaged(reason.into()))
     }
+}
+
+/// Creates a new engine in the staging directory of `dir`. It gets only the writes in the commit log, which are the newest
+/// and may be on no other member.
+fn create_from_log<E: DiskEngine>(dir: &Path, options: &EngineOptions) -> Result<(), EngineError> {
+    let create = || -> Result<(E, PathBuf), EngineError> {
+        let staging = prepare_staging_dir(dir).map_err(|error| EngineError::io(OPERATION, &error))?;
+        Ok((open_and_flush::<E>(&staging, options).map_err(|error| error.into_error(OPERATION))?, staging))
+    };
+    let (engine, staging) = create()?;
+    match replay_log_into(&engine, dir, &staging) {
+        result @ (Ok(()) | Err(EngineError::Io { kind: io::ErrorKind::StorageFull, .. })) => result,
+        // The fault that has damaged the engine may affect the log too, and must not keep the node from its refill.
+        Err(error) => {
+            tracing::error!(%error, "the commit log of the damaged engine cannot be replayed");
+            drop(engine);
+            create().map(drop)
+        }
+    }
+}
+
+/// Applies the commit log of `dir` to the engine in `staging`.
+fn replay_log_into(engine: &dyn Engine, dir: &Path, staging: &Path) -> Result<(), EngineError> {
+    commit_log::copy(dir, staging).map_err(|error| EngineError::io(OPERATION, &error))?;
+    let has_lost_writes = true;
+    let Some(mut log) = replay::recover(engine, staging, has_lost_writes)? else { return Ok(()) };
+    // The caller records a loss in any case, and the original directory keeps a damaged log and any damaged pages.
+    log.loss = None;
+    log.drain(engine, staging, |_| Ok(()))
 }
 
 fn open_and_flush<E: DiskEngine>(dir: &Path, options: &EngineOptions) -> Result<E, OpenError> {

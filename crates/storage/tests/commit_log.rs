@@ -29,6 +29,7 @@ on_each_engine! {
     torn_end_is_overwritten,
     stale_log_is_not_replayed_over_a_stopped_store,
     conversion_and_recovery_include_the_log,
+    replacement_of_an_unreadable_engine_keeps_the_logged_writes,
 }
 
 /// Returns the key and value of write number `n`. One write near the end of each run stops the log.
@@ -260,6 +261,17 @@ fn conversion_and_recovery_include_the_log(kind: EngineKind) {
     kind.replace(&dir.path().join("engine"), &OPTIONS, "a test", true).unwrap();
     remove_loss_marker(&dir.path().join("engine")).unwrap();
     open_prefix(kind, dir.path(), 8, "recovered");
+}
+
+fn replacement_of_an_unreadable_engine_keeps_the_logged_writes(kind: EngineKind) {
+    let dir = killed_store(kind);
+    let (engine_dir, options) =
+        (dir.path().join("engine"), EngineOptions { allow_empty_replacement: true, ..OPTIONS });
+    kind.replace(&engine_dir, &options, "a test", false).unwrap();
+    let opened = kind.open(&engine_dir, &options).unwrap();
+    assert!(opened.loss_description.is_some());
+    let to_entry = |n| (nth_write(n).0, with_write(Default::default(), dot(n, 1), nth_write(n).1.as_deref()));
+    assert_contents(&open_store_with_recovery(opened.engine), &(3..=8).map(to_entry).collect());
 }
 
 #[test]
