@@ -251,7 +251,9 @@ fn import_stops_at_damaged_entry_and_can_resume() {
     {
         fs::write(&file, bytes).unwrap();
         let output = run_cli(api, &["import", path]).expect_code(1);
-        assert!(output.stderr.lines().count() == 1 && output.stderr.contains(expected), "{}", output.stderr);
+        // A slow import prints its progress first.
+        let errors = output.stderr.lines().skip_while(|line| line.starts_with(|c: char| c.is_ascii_digit()));
+        assert!(errors.count() == 1 && output.stderr.contains(expected), "{}", output.stderr);
     }
     assert_fails(run_cli(api, &["import", "/nowhere"]), 2, "/nowhere");
     assert_fails(run_cli(api, &["import", cluster.temp_dir().to_str().unwrap()]), 2, "--dir");
