@@ -152,6 +152,12 @@ impl Batch {
         &self.writes
     }
 
+    /// Returns the size of all keys and values, plus `overhead_bytes` for each write.
+    pub(crate) fn bytes_with_overhead(&self, overhead_bytes: usize) -> usize {
+        let writes = self.writes.iter().map(WriteOp::as_parts);
+        writes.map(|(_, key, value)| overhead_bytes + key.len() + value.map_or(0, Bytes::len)).sum()
+    }
+
     /// Returns whether the batch contains no writes.
     #[must_use]
     pub fn is_empty(&self) -> bool {

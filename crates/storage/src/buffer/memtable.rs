@@ -23,8 +23,7 @@ const CHECKPOINT_BATCH_WRITES: usize = 128;
 
 /// Returns a batch's *weight*, which approximates its memory and bounds its size in the log.
 pub(super) fn weight(batch: &Batch) -> usize {
-    let writes = batch.writes().iter().map(WriteOp::as_parts);
-    writes.map(|(_, key, value)| WRITE_OVERHEAD_BYTES + key.len() + value.map_or(0, Bytes::len)).sum()
+    batch.bytes_with_overhead(WRITE_OVERHEAD_BYTES)
 }
 
 pub(crate) struct Memtable {

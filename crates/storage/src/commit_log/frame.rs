@@ -14,7 +14,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Segment;
-use crate::engine::{Batch, Space, WriteOp};
+use crate::engine::{Batch, Space};
 
 pub(crate) const HEADER_BYTES: usize = 21;
 const WRITE_HEADER_BYTES: usize = 9;
@@ -22,9 +22,7 @@ const REMOVAL: u8 = 128;
 
 /// Returns an upper bound on the size of a frame that has only this batch.
 pub(crate) fn bytes_max(batch: &Batch) -> usize {
-    let writes = batch.writes().iter().map(WriteOp::as_parts);
-    let sizes = writes.map(|(_, key, value)| WRITE_HEADER_BYTES + key.len() + value.map_or(0, Bytes::len));
-    HEADER_BYTES + sizes.sum::<usize>()
+    HEADER_BYTES + batch.bytes_with_overhead(WRITE_HEADER_BYTES)
 }
 
 /// Collects the writes of a frame.
