@@ -112,7 +112,8 @@ impl<E: Engine + 'static> WriteBuffer<E> {
     }
 
     fn update_memtable_limit(&self) {
-        let is_small_disk = self.shared.log_dir.as_deref().is_some_and(reserve::is_needed_on);
+        let Some(log_dir) = &self.shared.log_dir else { return };
+        let is_small_disk = reserve::is_needed_on(log_dir);
         let limit =
             memtable_limit::weight_max(self.cache_bytes, self.shared.engine.paged_bytes(), is_small_disk);
         self.shared.lock().queue.memtable_weight_max = limit;
