@@ -241,13 +241,17 @@ fn flushes_leave_the_engine_alone_until_the_buffer_is_idle() {
 #[test]
 fn heavy_memtable_gets_an_early_checkpoint_and_keeps_its_log_until_then() {
     let (dir, buffer) = logged_buffer();
-    buffer.shared.lock().queue.memtable_weight_max = 8 << 20;
     let maintenance =
         MaintenanceContext { disk_is_low: false, may_rewrite_data: true, should_continue: &|| true };
     let has_grown_after = |steps| {
         (0..steps).for_each(|_| buffer.run_maintenance(&maintenance).unwrap());
         commit_log::replay_space_bytes(dir.path()) > 0
     };
+    buffer.apply(&batch_of_puts(0..10)).unwrap();
+    buffer.flush().unwrap();
+    assert!(!has_grown_after(PAUSE_STEPS));
+    assert!(buffer.shared.lock().queue.layers.is_empty(), "a light memtable waits");
+    buffer.shared.lock().queue.memtable_weight_max = 8 << 20;
     buffer.apply(&batch_of_puts(0..10_000)).unwrap();
     buffer.flush().unwrap();
     assert!(has_grown_after(PAUSE_STEPS));
