@@ -11,6 +11,7 @@
 
 pub(crate) mod frame;
 pub(crate) mod replay;
+pub(crate) mod salvage;
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
@@ -105,16 +106,6 @@ pub fn replay_space_bytes(engine_dir: &Path) -> u64 {
     files
         .map(|file| file.len().min(SEGMENT_BYTES_MAX).saturating_sub(GROWTH_BYTES) * REPLAY_AMPLIFICATION)
         .sum()
-}
-
-/// Copies the log's files, as far as they exist, to another engine directory.
-pub(crate) fn copy(engine_dir: &Path, to: &Path) -> io::Result<()> {
-    let (from, to) = (engine_dir.join(DIR_NAME), to.join(DIR_NAME));
-    for name in SEGMENT_FILES.into_iter().chain([MARKER_FILE]).filter(|name| from.join(name).is_file()) {
-        create_dir_durably(&to)?;
-        io::copy(&mut File::open(from.join(name))?, &mut File::create(to.join(name))?)?;
-    }
-    Ok(())
 }
 
 /// Records that a write to the log or to the engine has failed, so that the next start replays the log with more care.

@@ -96,7 +96,7 @@ impl OpenError {
 /// The result of opening an engine directory.
 #[derive(Debug)]
 pub struct OpenedEngine<E> {
-    /// The engine. It is empty if the previous contents were unreadable.
+    /// The engine. If the previous contents were unreadable, it has only the writes of the commit log.
     pub engine: E,
     /// A description of any data loss that was detected now or on an earlier open. Every open reports the
     /// loss until [`crate::remove_loss_marker`] is called. A node with such a loss must reject clients until
@@ -320,8 +320,8 @@ impl EngineKind {
     /// replacement. The engine must not be open.
     ///
     /// If `try_recover` is set and any data can be recovered, the replacement contains that data. It may lack
-    /// recent records or contain outdated ones. Otherwise the replacement is empty, which requires
-    /// `options.allow_empty_replacement`.
+    /// recent records or contain outdated ones. Otherwise the replacement starts empty, which requires
+    /// `options.allow_empty_replacement`. Either replacement receives the commit log, if one remains.
     ///
     /// # Errors
     /// Returns an error, and leaves the directory unchanged, if no replacement could be built.

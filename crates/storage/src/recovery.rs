@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 pub(crate) use self::attributes::{copy_attributes, find_link_or_mount};
-use crate::commit_log::{self, replay};
+use crate::commit_log::{replay, salvage};
 use crate::data_dir::display_path;
 use crate::disk_engine::{DiskEngine, EngineOptions, OpenError};
 use crate::engine::{Engine, EngineError, Space, ValuePart};
@@ -153,25 +153,14 @@ fn recover_into<E: DiskEngine>(
 /// Creates a new engine in the staging directory of `dir`. It gets only the writes in the commit log, which are the newest
 /// and may be on no other member.
 fn create_from_log<E: DiskEngine>(dir: &Path, options: &EngineOptions) -> Result<(), EngineError> {
-    let create = || -> Result<(E, PathBuf), EngineError> {
-        let staging = prepare_staging_dir(dir).map_err(|error| EngineError::io(OPERATION, &error))?;
-        Ok((open_and_flush::<E>(&staging, options).map_err(|error| error.into_error(OPERATION))?, staging))
-    };
-    let (engine, staging) = create()?;
-    match replay_log_into(&engine, dir, &staging) {
-        result @ (Ok(()) | Err(EngineError::Io { kind: io::ErrorKind::StorageFull, .. })) => result,
-        // The fault that has damaged the engine may affect the log too, and must not keep the node from its refill.
-        Err(error) => {
-            tracing::error!(%error, "the commit log of the damaged engine cannot be replayed");
-            drop(engine);
-            create().map(drop)
-        }
-    }
+    let staging = prepare_staging_dir(dir).map_err(|error| EngineError::io(OPERATION, &error))?;
+    let engine = open_and_flush::<E>(&staging, options).map_err(|error| error.into_error(OPERATION))?;
+    replay_log_into(&engine, dir, &staging)
 }
 
 /// Applies the commit log of `dir` to the engine in `staging`.
 fn replay_log_into(engine: &dyn Engine, dir: &Path, staging: &Path) -> Result<(), EngineError> {
-    commit_log::copy(dir, staging).map_err(|error| EngineError::io(OPERATION, &error))?;
+    salvage::copy(dir, staging).map_err(|error| EngineError::io(OPERATION, &error))?;
     let has_lost_writes = true;
     let Some(mut log) = replay::recover(engine, staging, has_lost_writes)? else { return Ok(()) };
     // The caller records a loss in any case, and the original directory keeps a damaged log and any damaged pages.

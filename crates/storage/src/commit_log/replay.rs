@@ -76,7 +76,10 @@ fn read_log(engine_dir: &Path, first: Option<Segment>) -> io::Result<Option<Reco
         None if last_synced == 0 => return Ok(None),
         Some(first) if marker_matches(first) => (first, None),
         // If the engine has lost writes, the newest segments are still worth replaying.
-        _ => (Segment::containing(last_synced).previous(), Some("does not match the engine".to_owned())),
+        _ => {
+            let newest = newest_segment(engine_dir, last_synced, flag.as_ref())?;
+            (newest.previous(), Some("does not match the engine".to_owned()))
+        }
     };
     let mut read = |segment: Segment| -> io::Result<SegmentContents> {
         let name = segment.select(SEGMENT_FILES);
@@ -117,6 +120,25 @@ fn read_log(engine_dir: &Path, first: Option<Segment>) -> io::Result<Option<Reco
     }))
 }
 
+/// Finds the newest segment without the log row. After a power cut, the marker may still name an earlier one.
+fn newest_segment(
+    engine_dir: &Path,
+    last_synced: u64,
+    failure_flag: Option<&WriteFailureFlag>,
+) -> io::Result<Segment> {
+    let mut newest = Segment::containing(last_synced);
+    for name in SEGMENT_FILES {
+        let (file, _) = read_file(&engine_dir.join(DIR_NAME).join(name), failure_flag)?;
+        let position = file.first_chunk().copied().map_or(0, u64::from_be_bytes);
+        // The remains of an earlier log are far from the marker.
+        if position.abs_diff(last_synced) < MARKER_LAG_MAX && !read_segment(&file, position).frames.is_empty()
+        {
+            newest = newest.max(Segment::containing(position));
+        }
+    }
+    Ok(newest)
+}
+
 /// Returns what the disk has of a segment's file, and whether all of it could be read.
 fn read_file(path: &Path, failure_flag: Option<&WriteFailureFlag>) -> io::Result<(Vec<u8>, bool)> {
     if !path.is_file() {
@@ -134,6 +156,11 @@ fn read_file(path: &Path, failure_flag: Option<&WriteFailureFlag>) -> io::Result
         Some(flag) => sync_log_after_crash(&file, flag)?,
         None => file.sync_data()?,
     }
+    read_readable_blocks(&file)
+}
+
+/// Applies [`read_blocks`] to one of the log's files.
+pub(super) fn read_readable_blocks(file: &File) -> io::Result<(Vec<u8>, bool)> {
     read_blocks(file.metadata()?.len().min(SEGMENT_BYTES_MAX) as usize, |block, offset| {
         file.read_exact_at(block, offset)
     })
@@ -216,6 +243,23 @@ mod tests {
         let (bytes, is_whole) = read_with_bad_blocks(1).unwrap();
         assert_eq!((bytes[0], bytes[BLOCK_BYTES], is_whole), (0, 1, false));
         assert!(read_with_bad_blocks(0).unwrap().1 && read_with_bad_blocks(4).is_err());
+    }
+
+    #[test]
+    fn newest_segments_are_found_with_a_stale_marker_and_no_log_row() {
+        let (dir, first) = (tempfile::tempdir().unwrap(), Segment::containing(1 << 62));
+        let (second, third, unrelated) = (first.next(), first.next().next(), Segment::containing(3 << 61));
+        for (written, expected) in [
+            ([first, second], [first, second]),
+            ([second, third], [second, third]),
+            ([unrelated, second], [first, second]),
+        ] {
+            let mut writer = LogWriter::create(dir.path()).unwrap();
+            written.into_iter().for_each(|segment| writer.append(segment, FrameBuilder::default()).unwrap());
+            writer.marker.set(first.0).unwrap();
+            let log = read_log(dir.path(), None).unwrap().unwrap();
+            assert_eq!(log.memtables.iter().map(|memtable| memtable.segment).collect::<Vec<_>>(), expected);
+        }
     }
 
     #[test]
