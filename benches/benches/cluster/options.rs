@@ -38,7 +38,7 @@ pub struct Options {
     /// Measure this `mangrove` executable instead of the code that the benchmark was built with
     #[arg(long, value_name = "FILE")]
     pub binary: Option<PathBuf>,
-    /// Run a smoke test of a few seconds; its results are not meaningful
+    /// Shorten all defaults for a smoke test. The latency and the idle cost are then not meaningful
     #[arg(long)]
     quick: bool,
     #[command(flatten)]
