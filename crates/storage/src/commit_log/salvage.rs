@@ -17,8 +17,8 @@ const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) fn copy(engine_dir: &Path, to: &Path) -> io::Result<()> {
     let (from, to) = (engine_dir.join(DIR_NAME), to.join(DIR_NAME));
     for name in SEGMENT_FILES.into_iter().chain([MARKER_FILE]).filter(|name| from.join(name).is_file()) {
-        let file = File::open(from.join(name))?;
-        let (bytes, is_whole) = read_with_retries(|| read_readable_blocks(&file), READ_RETRY_DELAY);
+        let read = || read_readable_blocks(&File::open(from.join(name))?);
+        let (bytes, is_whole) = read_with_retries(read, READ_RETRY_DELAY);
         if !is_whole {
             tracing::error!(file = name, "a part of the damaged engine's commit log is unreadable");
         }
