@@ -1,15 +1,18 @@
 //! Group commit: a single thread flushes the store, and each flush serves all waiting writers.
 
+mod spacing;
+
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
+use self::spacing::{FULL_GROUP, FlushSpacing};
 use crate::store::{Seq, Store, StoreError};
 
 /// Roughly how long a write may stay unflushed if no caller waits for it. A bulk load defers the updates of the
@@ -31,7 +34,8 @@ pub struct Flusher {
 struct Shared {
     store: Arc<Store>,
     state: Mutex<State>,
-    /// Notified when the first waiter arrives, on the first write after an idle period, and on shutdown.
+    /// Notified when the first waiter arrives, when a group is full, on the first write after an idle period, and on
+    /// shutdown.
     condvar: Condvar,
 }
 
@@ -56,6 +60,11 @@ impl<T> DurabilityWaiters<T> {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Returns the number of writes that have waiters.
+    fn write_count(&self) -> usize {
+        self.0.len()
     }
 
     /// Adds a waiter for the write with sequence number `seq`.
@@ -110,12 +119,12 @@ impl Flusher {
             drop(state);
             return callback(Err(StoreError::FlusherStopped));
         }
-        // Only the first waiter wakes the thread, which saves system calls. The thread never sleeps while
-        // there are waiters.
+        // Only the first waiter and the one that fills a group wake the thread, which saves system calls.
         let is_first = state.waiters.is_empty();
         state.waiters.push(seq, callback);
+        let should_wake = is_first || state.waiters.write_count() == FULL_GROUP;
         drop(state);
-        if is_first {
+        if should_wake {
             self.shared.condvar.notify_one();
         }
     }
@@ -153,15 +162,26 @@ impl Shared {
     }
 
     fn run(&self) {
+        let mut spacing = FlushSpacing::default();
         loop {
+            if let Some(delay) = spacing.delay(Instant::now()) {
+                self.wait_for_full_group(delay);
+            }
             let shutdown = self.wait_for_work();
+            let started_at = Instant::now();
             // A failed flush stops the store, so later flushes return the same error.
             let flush_result = self.store.flush();
+            spacing.record_flush(started_at, self.lock().waiters.write_count());
             self.notify_waiters(flush_result);
             if shutdown {
                 return self.notify_waiters(Err(StoreError::FlusherStopped));
             }
         }
+    }
+
+    fn wait_for_full_group(&self, timeout: Duration) {
+        let is_partial = |state: &mut State| state.waiters.write_count() < FULL_GROUP;
+        drop(self.condvar.wait_timeout_while(self.lock(), timeout, is_partial));
     }
 
     /// Blocks until a waiter arrives, an unflushed write has waited for `FLUSH_DELAY_MAX`, or shutdown is
