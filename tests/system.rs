@@ -19,6 +19,7 @@ mod cli_tools;
 mod clocks;
 mod combined_writes;
 mod command_line;
+mod commit_log;
 mod conflicts;
 mod connection_errors;
 mod connectivity;

@@ -13,6 +13,7 @@ use std::process::Command;
 /// has remounted a faulty disk; `mount` cannot do that while files are open for writing.
 /// `$HANG_HISTORY` and `$FAIL_HISTORY` affect only the syncs of the history files.
 /// While that named by `$CLOCK_AHEAD` does, the clock is two hours ahead.
+/// The first `$BAD_READS` reads at the start of a file whose path contains `$BAD_FILE` fail.
 ///
 /// The store of a bundle's agent is its unpacked files. With `$KILL_AT=N`, Mangrove is killed before its Nth change of a file.
 const SHIM_SOURCE: &str = r#"
@@ -70,11 +71,18 @@ int clock_gettime(clockid_t id, struct timespec *time) {
     if (id == CLOCK_REALTIME && is_on("CLOCK_AHEAD")) time->tv_sec += 7200;
     return result;
 }
+static int is_bad_read(int fd) {
+    static int count;
+    const char *name = getenv("BAD_FILE");
+    return name && is_in(fd, name, name) && count++ < atoi(getenv("BAD_READS"));
+}
 ssize_t read(int fd, void *buffer, size_t count) {
+    if (is_bad_read(fd)) return errno = EIO, -1;
     return is_on("FAIL_READ") && is_in_bundle(fd) ? (errno = EIO, -1) : syscall(SYS_read, fd, buffer, count);
 }
 ssize_t pread64(int fd, void *buffer, size_t count, off64_t offset) {
     if (count > 10000 && getenv("HANG_READ") && rename(getenv("HANG_READ"), getenv("HELD_READ")) == 0) hold("HELD_READ");
+    if (offset == 0 && is_bad_read(fd)) return errno = EIO, -1;
     if (count > 10000 && is_on("FAIL_READ")) return errno = EIO, -1;
     return syscall(SYS_pread64, fd, buffer, count, offset);
 }

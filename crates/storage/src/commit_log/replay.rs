@@ -4,25 +4,24 @@
 //! any damage or failure, it is instead *drained*: its writes go to the engine at once, and its files are removed. A
 //! checkpoint that cannot succeed then fails the opening of the engine, where damage is handled.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use rustix::io::Errno;
+
+use super::blocks::{ReadableBlocks, with_retries};
 use super::frame::{SegmentContents, read_segment};
-use super::{
-    DIR_NAME, GROWTH_BYTES, LOG_ROW_KEY, LogWriter, SEGMENT_BYTES_MAX, SEGMENT_FILES, Segment, log_row,
-    marker_path,
-};
+use super::{DIR_NAME, GROWTH_BYTES, LOG_ROW_KEY, LogWriter, SEGMENT_FILES, Segment, log_row, marker_path};
 use crate::buffer::memtable::Memtable;
 use crate::crash_cleanup::sync_log_after_crash;
 use crate::engine::{DamagedPage, Engine, EngineError, Space};
 use crate::marker::{FlushMarker, WriteFailureFlag};
+use crate::small_file::sync_parent;
 use crate::store::DAMAGED_RECORDS_MAX;
 
 /// After a power cut, the marker is at most this far behind the log.
 const MARKER_LAG_MAX: u64 = 1 << 44;
-const BLOCK_BYTES: usize = 4096;
 
 /// The writes of a log that have no checkpoint yet.
 pub(crate) struct RecoveredLog {
@@ -61,11 +60,39 @@ pub(crate) fn recover(
     Ok(Some(log))
 }
 
+enum Marker {
+    /// The marker, and the position of the last synced frame.
+    Readable(FlushMarker, u64),
+    Missing,
+    /// The disk keeps failing to read it, as with a bad sector.
+    Unreadable,
+}
+
+fn open_marker(path: &Path) -> io::Result<Marker> {
+    if !path.is_file() {
+        return Ok(Marker::Missing);
+    }
+    let result = with_retries(|| match FlushMarker::open(path) {
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => Err(error),
+        result => Ok(result.map(|(marker, last_synced)| Marker::Readable(marker, last_synced))),
+    });
+    result.unwrap_or(Ok(Marker::Unreadable))
+}
+
+fn clear_marker(path: &Path) -> io::Result<()> {
+    match open_marker(path)? {
+        Marker::Readable(mut marker, _) => marker.clear(),
+        Marker::Missing => Ok(()),
+        Marker::Unreadable => fs::remove_file(path).and_then(|()| sync_parent(path)),
+    }
+}
+
 fn read_log(engine_dir: &Path, first: Option<Segment>) -> io::Result<Option<RecoveredLog>> {
     let marker_path = marker_path(engine_dir);
-    let (last_synced, flag) = match marker_path.is_file() {
-        true => (FlushMarker::open(&marker_path)?.1, Some(WriteFailureFlag::open(&marker_path)?)),
-        false => (0, None),
+    let marker = open_marker(&marker_path)?;
+    let (last_synced, flag) = match marker {
+        Marker::Readable(_, last_synced) => (last_synced, Some(WriteFailureFlag::open(&marker_path)?)),
+        Marker::Missing | Marker::Unreadable => (0, None),
     };
     let has_failed = flag.as_ref().map_or(Ok(true), WriteFailureFlag::is_set)?;
     let marker_matches = |first: Segment| {
@@ -81,6 +108,9 @@ fn read_log(engine_dir: &Path, first: Option<Segment>) -> io::Result<Option<Reco
             (newest.previous(), Some("does not match the engine".to_owned()))
         }
     };
+    if matches!(marker, Marker::Unreadable) {
+        loss.get_or_insert("is damaged: its marker is unreadable".to_owned());
+    }
     let mut read = |segment: Segment| -> io::Result<SegmentContents> {
         let name = segment.select(SEGMENT_FILES);
         let (file, is_whole) = read_file(&engine_dir.join(DIR_NAME).join(name), flag.as_ref())?;
@@ -156,32 +186,7 @@ fn read_file(path: &Path, failure_flag: Option<&WriteFailureFlag>) -> io::Result
         Some(flag) => sync_log_after_crash(&file, flag)?,
         None => file.sync_data()?,
     }
-    read_readable_blocks(&file)
-}
-
-/// Applies [`read_blocks`] to one of the log's files.
-pub(super) fn read_readable_blocks(file: &File) -> io::Result<(Vec<u8>, bool)> {
-    read_blocks(file.metadata()?.len().min(SEGMENT_BYTES_MAX) as usize, |block, offset| {
-        file.read_exact_at(block, offset)
-    })
-}
-
-/// Reads a file in which single blocks may be unreadable, and returns whether none was. If most are, the fault is in the
-/// device and may pass, so the log is not given up.
-fn read_blocks(
-    len: usize,
-    read_at: impl Fn(&mut [u8], u64) -> io::Result<()>,
-) -> io::Result<(Vec<u8>, bool)> {
-    let (mut bytes, mut unreadable_bytes) = (vec![0; len], 0);
-    for (block, offset) in bytes.chunks_mut(BLOCK_BYTES).zip((0..).step_by(BLOCK_BYTES)) {
-        if let Err(error) = read_at(block, offset) {
-            unreadable_bytes += block.len();
-            if unreadable_bytes > len / 2 {
-                return Err(error);
-            }
-        }
-    }
-    Ok((bytes, unreadable_bytes == 0))
+    ReadableBlocks::read(&file)?.unless_mostly_unreadable()
 }
 
 impl RecoveredLog {
@@ -213,10 +218,7 @@ impl RecoveredLog {
             result => result?,
         }
         engine.flush()?;
-        let marker_path = marker_path(engine_dir);
-        if marker_path.is_file() {
-            FlushMarker::open(&marker_path).and_then(|(mut marker, _)| marker.clear()).map_err(to_error)?;
-        }
+        clear_marker(&marker_path(engine_dir)).map_err(to_error)?;
         engine.apply(&log_row(None))?;
         engine.flush()?;
         let result =
@@ -230,20 +232,6 @@ mod tests {
     use super::*;
     use crate::commit_log::frame::FrameBuilder;
     use crate::commit_log::record_failure;
-
-    #[test]
-    fn unreadable_block_is_damage_but_unreadable_file_is_an_error() {
-        let read_with_bad_blocks = |count: u64| {
-            read_blocks(4 * BLOCK_BYTES, |block, offset| {
-                (offset >= count * BLOCK_BYTES as u64)
-                    .then(|| block.fill(1))
-                    .ok_or(io::ErrorKind::Other.into())
-            })
-        };
-        let (bytes, is_whole) = read_with_bad_blocks(1).unwrap();
-        assert_eq!((bytes[0], bytes[BLOCK_BYTES], is_whole), (0, 1, false));
-        assert!(read_with_bad_blocks(0).unwrap().1 && read_with_bad_blocks(4).is_err());
-    }
 
     #[test]
     fn newest_segments_are_found_with_a_stale_marker_and_no_log_row() {
