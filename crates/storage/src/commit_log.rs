@@ -150,6 +150,15 @@ impl SegmentFile {
         }
         Ok(())
     }
+
+    /// Leaves only zeros, and the initial size.
+    fn erase(&self) -> io::Result<()> {
+        for offset in (0..GROWTH_BYTES).step_by(ZERO_PAGE.len()) {
+            self.file.write_all_at(&ZERO_PAGE, offset)?;
+        }
+        self.file.set_len(GROWTH_BYTES)?;
+        self.file.sync_data()
+    }
 }
 
 impl LogWriter {
@@ -202,11 +211,16 @@ impl LogWriter {
 
     /// Cuts the files back to their initial size. All frames must have their checkpoints.
     pub fn shrink(&mut self) {
-        for SegmentFile { file, len } in self.files.iter_mut().filter(|file| file.len > GROWTH_BYTES) {
-            // After a failure, the file merely keeps its space.
-            let _ = file.set_len(GROWTH_BYTES);
-            *len = GROWTH_BYTES;
+        if self.files.iter().all(|file| file.len <= GROWTH_BYTES) {
+            return;
         }
+        // The replacement of a damaged engine replays even obsolete frames. They are erased oldest first, so that no
+        // write outlasts its later delete. After a failure, the files merely keep their space.
+        let newest = Segment::containing(self.end.saturating_sub(1));
+        let _ = [newest.previous(), newest]
+            .iter()
+            .try_for_each(|segment| segment.select(self.files.each_ref()).erase());
+        self.files.iter_mut().for_each(|file| file.len = GROWTH_BYTES);
     }
 
     /// Durably resets the marker. This must precede the removal of the log row, which would otherwise look like a loss.

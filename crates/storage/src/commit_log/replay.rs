@@ -232,6 +232,7 @@ mod tests {
     use super::*;
     use crate::commit_log::frame::FrameBuilder;
     use crate::commit_log::record_failure;
+    use crate::engine::Batch;
 
     #[test]
     fn newest_segments_are_found_with_a_stale_marker_and_no_log_row() {
@@ -247,6 +248,29 @@ mod tests {
             writer.marker.set(first.0).unwrap();
             let log = read_log(dir.path(), None).unwrap().unwrap();
             assert_eq!(log.memtables.iter().map(|memtable| memtable.segment).collect::<Vec<_>>(), expected);
+        }
+    }
+
+    #[test]
+    fn shrunk_log_has_no_write_whose_delete_was_cut_off() {
+        let first = Segment::containing(1 << 62);
+        for delete_segment in [first, first.next()] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut writer = LogWriter::create(dir.path()).unwrap();
+            let mut append = |segment, batch: &Batch| {
+                let mut frame = FrameBuilder::default();
+                frame.add(batch);
+                writer.append(segment, frame).unwrap();
+            };
+            append(first, Batch::new().put(Space::Entries, *b"key", "value"));
+            append(
+                delete_segment,
+                Batch::new().put(Space::Entries, *b"filler", vec![1; GROWTH_BYTES as usize]),
+            );
+            append(delete_segment, Batch::new().remove(Space::Entries, *b"key"));
+            writer.shrink();
+            let log = read_log(dir.path(), None).unwrap().unwrap();
+            assert_eq!(log.memtables.iter().flat_map(Memtable::batches).count(), 0);
         }
     }
 
