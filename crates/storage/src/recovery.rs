@@ -141,13 +141,13 @@ fn recover_into<E: DiskEngine>(
     create_dir_durably(staging).map_err(to_error)?;
     E::copy_for_recovery(dir, staging).map_err(to_error)?;
     let engine = open_and_flush::<E>(staging, options)?;
-    replay_log_into(&engine, dir, staging).map_err(OpenError::from_engine_error)?;
-    // If the copy has no rows at all, nothing was recovered.
-    if verify_and_count_rows(&engine).map_err(OpenError::from_engine_error)? > 0 {
-        Ok(())
-    } else {
-        Err(OpenError::Damaged(reason.into()))
+    // If the copy has no rows at all, nothing was recovered. The few writes of the log must not hide that.
+    if is_empty(&engine) {
+        return Err(OpenError::Damaged(reason.into()));
     }
+    replay_log_into(&engine, dir, staging)
+        .and_then(|()| verify_rows(&engine))
+        .map_err(OpenError::from_engine_error)
 }
 
 /// Creates a new engine in the staging directory of `dir`. It gets only the writes in the commit log, which are the newest
@@ -174,21 +174,32 @@ fn open_and_flush<E: DiskEngine>(dir: &Path, options: &EngineOptions) -> Result<
     Ok(engine)
 }
 
-/// Checks that every row is readable, and returns the number of rows.
-fn verify_and_count_rows(engine: &dyn Engine) -> Result<u64, EngineError> {
-    let mut rows = 0_u64;
+/// Returns whether the engine has no rows, not even unreadable ones.
+fn is_empty(engine: &dyn Engine) -> bool {
+    Space::ALL.into_iter().all(|space| {
+        let mut has_row = false;
+        let result =
+            engine.range(space, Bound::Unbounded, Bound::Unbounded, ValuePart::Prefix(0), &mut |_, _| {
+                has_row = true;
+                ControlFlow::Break(())
+            });
+        result.is_ok() && !has_row
+    })
+}
+
+/// Checks that every row is readable.
+fn verify_rows(engine: &dyn Engine) -> Result<(), EngineError> {
     for space in Space::ALL {
         let result = engine.range(space, Bound::Unbounded, Bound::Unbounded, ValuePart::Full, &mut |_, _| {
-            rows += 1;
             ControlFlow::Continue(())
         });
         match result {
             // The store clears such a page when it opens, and keeps the other rows.
-            Err(EngineError::DamagedPage) => rows += 1,
+            Err(EngineError::DamagedPage) => {}
             result => result?,
         }
     }
-    Ok(rows)
+    Ok(())
 }
 
 /// Fails unless the disk has space to recover a copy of `bytes` bytes. `reason` describes the damage.

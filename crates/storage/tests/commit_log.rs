@@ -275,6 +275,16 @@ fn replacement_of_an_unreadable_engine_keeps_the_logged_writes(kind: EngineKind)
 }
 
 #[test]
+fn log_alone_does_not_count_as_a_recovered_engine() {
+    let dir = tempfile::tempdir().unwrap();
+    copy_dir(killed_store(EngineKind::Sled).path(), dir.path());
+    let engine_dir = dir.path().join("engine");
+    fs::write(engine_dir.join("db"), "").unwrap();
+    assert!(EngineKind::Sled.replace(&engine_dir, &OPTIONS, "a test", true).is_err());
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+}
+
+#[test]
 fn fuzz_seed_and_its_truncations_are_read_safely() {
     let seed = include_bytes!("../../../fuzz/seeds/commit_log/writes");
     let counts: Vec<_> =
