@@ -27,6 +27,7 @@ use self::setup::Setup;
 use crate::support::{Api, WAIT_TIMEOUT, build_fault_shim, random_bytes, wait_until};
 
 const KEY_COUNT: u64 = 40;
+const LOGGED_KEY_COUNT: u64 = 5;
 const VALUE_BYTES: usize = 20_000;
 const CONCURRENT_CASES: usize = 10;
 /// Each poll reads all keys, so faster polling would starve the nodes.
@@ -114,6 +115,8 @@ enum Role {
 enum Moment {
     WhileRunning,
     AtStart,
+    /// Like `AtStart`, but the member was killed with writes in its commit log.
+    AfterKill,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -244,12 +247,18 @@ fn check(case @ Case(.., moment): Case, shim: &Path) {
     setup.cluster.wait_equal_roots();
     // The restart puts all data on the disk, and takes it out of the caches.
     setup.cluster.nodes[1].stop();
-    if moment == Moment::WhileRunning {
+    if moment != Moment::AtStart {
         setup.start_subject();
         setup.cluster.nodes[1].wait_ready();
     }
+    let logged_count = if moment == Moment::AfterKill { LOGGED_KEY_COUNT } else { 0 };
+    let logged_keys: Vec<_> = (0..logged_count).map(|number| format!("logged/{number}")).collect();
+    logged_keys.iter().for_each(|key| drop(setup.cluster.api(1).put(key, "v")));
+    if moment == Moment::AfterKill {
+        setup.cluster.nodes[1].kill9();
+    }
     setup.set_fault(true);
-    if moment == Moment::AtStart {
+    if moment != Moment::WhileRunning {
         setup.start_subject();
     }
     check_during_fault(&setup, case);
@@ -263,6 +272,7 @@ fn check(case @ Case(.., moment): Case, shim: &Path) {
         setup.cluster.apis_except(0).into_iter().try_for_each(|api| check_recovered(api, member))
     });
     println!("{case:?}: identical {:.1} s after the end of the fault", ended_at.elapsed().as_secs_f64());
+    logged_keys.iter().for_each(|key| setup.cluster.assert_everywhere(key, Some("v")));
     setup.check_memory();
     wait_until(format!("{case:?}: the roster reports no problem"), WAIT_TIMEOUT, || {
         let roster = member.fetch("/v1/followers/roster")?.json();
@@ -298,6 +308,7 @@ fn nodes_recover_from_a_sample_of_the_faults() {
     use {Fault::*, Moment::*, Role::*};
     let cases = vec![
         Case(StoreFailing, Member, "sled", WhileRunning),
+        Case(DiskUnreadable, Member, "sled", AfterKill),
         Case(DiskNearlyFull, Member, "fjall", WhileRunning),
         Case(DiskHung, Member, "fjall", WhileRunning),
         Case(DiskHung, Leaf, "sled", WhileRunning),
@@ -316,7 +327,8 @@ fn nodes_recover_from_every_fault() {
     let mut cases = Vec::new();
     for role in [Role::Leaf, Role::Relay, Role::Member] {
         for engine in ["sled", "fjall"] {
-            for moment in [Moment::WhileRunning, Moment::AtStart] {
+            let after_kill = (role == Role::Member).then_some(Moment::AfterKill);
+            for moment in [Moment::WhileRunning, Moment::AtStart].into_iter().chain(after_kill) {
                 cases.extend(ALL_FAULTS.map(|fault| Case(fault, role, engine, moment)));
             }
         }

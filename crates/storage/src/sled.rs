@@ -29,6 +29,7 @@ mod compaction;
 mod log;
 mod page;
 mod paged_table;
+mod probe;
 mod table;
 
 use std::fs::{File, Metadata};
@@ -334,6 +335,7 @@ impl DiskEngine for SledEngine {
         const OPERATION: &str = "open the engine";
         let to_error = |e: io::Error| OpenError::External(EngineError::io(OPERATION, &e));
         create_dir_durably(dir).and_then(|()| crash_cleanup::clean_sled_dir(dir)).map_err(to_error)?;
+        probe::ensure_mostly_readable(&dir.join("db")).map_err(to_error)?;
         let cache_bytes = options.total_cache_bytes() - options.record_cache_bytes();
         let cache_accounting = CacheAccounting::for_cache(cache_bytes);
         let config = ::sled::Config::new()
