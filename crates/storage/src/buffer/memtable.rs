@@ -144,3 +144,23 @@ impl Memtable {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checkpoint_has_the_last_write_to_each_key_in_key_order() {
+        let (memtable, mut expected) = (Memtable::new(Segment::containing(0)), BTreeMap::new());
+        for n in 0..1_000_u32 {
+            let (mut batch, key) = (Batch::new(), (n * 7 % 300).to_be_bytes());
+            match n % 11 {
+                0 => batch.remove(Space::Entries, key),
+                _ => batch.put(Space::Entries, key, n.to_string()),
+            };
+            memtable.insert(&batch);
+            expected.insert(key, batch.writes()[0].clone());
+        }
+        assert!(memtable.batches().flat_map(|batch| batch.writes().to_vec()).eq(expected.into_values()));
+    }
+}
