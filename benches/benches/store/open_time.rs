@@ -23,7 +23,7 @@ pub fn run() {
     // Copying the files while the engine is open simulates a kill.
     copy_files(&clean_dir, &killed_dir);
     stop_cleanly(store);
-    println!("opening: {keys} keys, {} MB on disk", dir_size(&clean_dir) >> 20);
+    println!("opening: {keys} keys, {} MiB on disk", dir_size(&clean_dir) >> 20);
     for (label, dir) in [
         ("after a clean stop, replaying the engine's whole log", &clean_dir),
         ("after a clean stop", &clean_dir),
