@@ -189,7 +189,8 @@ impl Store {
         now: Hlc,
         reserve: &mut dyn FnMut(usize) -> bool,
     ) -> Result<Option<Entry>, StoreError> {
-        let Some(entry) = self.get_reserving(key, reserve)?.filter(Entry::is_live) else {
+        let engine_key = record::engine_key(key.token().0, key.as_bytes());
+        let Some(entry) = self.get_unfiltered(key, &engine_key, reserve)?.filter(Entry::is_live) else {
             self.remove_stale_index_key(key);
             return Ok(None);
         };

@@ -252,16 +252,27 @@ impl Store {
         key: &Key,
         reserve: &mut dyn FnMut(usize) -> bool,
     ) -> Result<Option<Entry>, StoreError> {
+        let engine_key = record::engine_key(key.token().0, key.as_bytes());
+        if self.is_known_absent(&engine_key) {
+            Ok(None)
+        } else {
+            self.get_unfiltered(key, &engine_key, reserve)
+        }
+    }
+
+    /// Like [`Store::get_reserving`], for a key that is expected to exist. It avoids the lock of the token filter.
+    fn get_unfiltered(
+        &self,
+        key: &Key,
+        engine_key: &[u8],
+        reserve: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<Option<Entry>, StoreError> {
         let mut refused_bytes = None;
         let mut should_read = |bytes| {
             refused_bytes = (!reserve(bytes)).then_some(bytes);
             refused_bytes.is_none()
         };
-        let engine_key = record::engine_key(key.token().0, key.as_bytes());
-        if self.is_known_absent(&engine_key) {
-            return Ok(None);
-        }
-        let record = self.engine.get_if(Space::Entries, &engine_key, &mut should_read);
+        let record = self.engine.get_if(Space::Entries, engine_key, &mut should_read);
         // Decoding copies the record, even if the engine had it in memory.
         if let Ok(Some(record)) = &record {
             should_read(record.len());
