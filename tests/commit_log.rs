@@ -10,7 +10,7 @@ use crate::support::{
     Cluster, FAST_REPAIR, WAIT_TIMEOUT, build_fault_shim, copy_dir, random_bytes, wait_until,
 };
 
-const DAMAGE_MESSAGE: &str = "the commit log";
+const DAMAGE_MESSAGE: &str = "records were lost";
 
 /// Returns a cluster whose first member was killed directly after some writes.
 fn killed_after_writes(member_count: usize) -> Cluster {
@@ -30,12 +30,12 @@ fn assert_has_the_writes(cluster: &mut Cluster) {
     }
 }
 
-/// Checks a start during which `count` reads of the log's file `name` fail. Returns whether damage was reported.
+/// Checks a start during which `count` reads of the engine's file `name` fail. Returns whether damage was reported.
 fn reports_bad_reads(member_count: usize, name: &str, count: u32) -> bool {
     let mut cluster = killed_after_writes(member_count);
     let mut command = cluster.nodes[0].command();
     command.env("LD_PRELOAD", build_fault_shim(cluster.temp_dir()));
-    command.env("BAD_FILE", format!("commit-log/{name}")).env("BAD_READS", count.to_string());
+    command.env("BAD_FILE", format!("engine/{name}")).env("BAD_READS", count.to_string());
     cluster.nodes[0].start_with(command);
     assert_has_the_writes(&mut cluster);
     cluster.nodes[0].log().contains(DAMAGE_MESSAGE)
@@ -43,17 +43,18 @@ fn reports_bad_reads(member_count: usize, name: &str, count: u32) -> bool {
 
 #[test]
 fn short_read_fault_is_no_damage() {
-    assert!(!reports_bad_reads(1, "0", 1));
+    assert!(!reports_bad_reads(1, "commit-log/0", 1));
+    assert!(!reports_bad_reads(1, "db", 2));
 }
 
 #[test]
 fn bad_sector_in_a_segment_is_repaired_from_a_peer() {
-    assert!(reports_bad_reads(2, "0", 1_000));
+    assert!(reports_bad_reads(2, "commit-log/0", 1_000));
 }
 
 #[test]
 fn bad_sector_in_the_marker_does_not_prevent_a_start() {
-    assert!(reports_bad_reads(2, "mark", 1_000));
+    assert!(reports_bad_reads(2, "commit-log/mark", 1_000));
 }
 
 #[test]

@@ -9,7 +9,6 @@
 //! not in use. The engine keeps that row in order with all other writes, so a segment is never replayed over later
 //! writes that bypassed the log.
 
-mod blocks;
 pub(crate) mod frame;
 pub(crate) mod replay;
 pub(crate) mod salvage;

@@ -14,7 +14,7 @@
 //! * [`save_damaged_records`] saves the bytes of damaged records for operators to inspect.
 //! * [`small_file`] and [`DataDir`] manage the node's other files.
 //!
-//! This crate reads no clock, uses randomness only to number the commit log, and spawns no async tasks. Its only threads are the flusher,
+//! This crate reads no wall clock, uses randomness only to number the commit log, and spawns no async tasks. Its only threads are the flusher,
 //! the write buffer's thread, the thread that syncs the engine's log, and the threads that scan a store while
 //! it opens.
 //!
@@ -28,6 +28,7 @@
 //! | `flusher`, `sync_thread` | group commit, and background syncs of the engine's log |
 //! | `marker` | a persisted count of flushes, which reveals lost writes |
 //! | `disk_engine`, `crash_cleanup` | opening an engine directory, and cleaning it up after a crash |
+//! | `read_retry` | retries of failed reads during recovery |
 //! | `recovery` | replacing a damaged engine directory |
 //! | `convert` | conversion from one engine to another |
 //! | `memory` | the in-memory engine for tests |
@@ -57,6 +58,7 @@ mod flusher;
 mod marker;
 mod memory;
 mod quarantine;
+mod read_retry;
 mod recovery;
 mod reserve;
 mod scrub;

@@ -29,7 +29,7 @@ mod compaction;
 mod log;
 mod page;
 mod paged_table;
-mod probe;
+mod preload;
 mod table;
 
 use std::fs::{File, Metadata};
@@ -335,7 +335,10 @@ impl DiskEngine for SledEngine {
         const OPERATION: &str = "open the engine";
         let to_error = |e: io::Error| OpenError::External(EngineError::io(OPERATION, &e));
         create_dir_durably(dir).and_then(|()| crash_cleanup::clean_sled_dir(dir)).map_err(to_error)?;
-        probe::ensure_mostly_readable(&dir.join("db")).map_err(to_error)?;
+        // A follower has no writes of its own, and replaces a store that it cannot read.
+        if options.profile == EngineProfile::Member {
+            preload::preload(&dir.join("db")).map_err(to_error)?;
+        }
         let cache_bytes = options.total_cache_bytes() - options.record_cache_bytes();
         let cache_accounting = CacheAccounting::for_cache(cache_bytes);
         let config = ::sled::Config::new()

@@ -6,22 +6,27 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use rustix::io::Errno;
 
-use super::blocks::{ReadableBlocks, with_retries};
 use super::frame::{SegmentContents, read_segment};
-use super::{DIR_NAME, GROWTH_BYTES, LOG_ROW_KEY, LogWriter, SEGMENT_FILES, Segment, log_row, marker_path};
+use super::{
+    DIR_NAME, GROWTH_BYTES, LOG_ROW_KEY, LogWriter, SEGMENT_BYTES_MAX, SEGMENT_FILES, Segment, log_row,
+    marker_path,
+};
 use crate::buffer::memtable::Memtable;
 use crate::crash_cleanup::sync_log_after_crash;
 use crate::engine::{DamagedPage, Engine, EngineError, Space};
 use crate::marker::{FlushMarker, WriteFailureFlag};
+use crate::read_retry::{ReadOutcome, read_blocks, with_retries};
 use crate::small_file::sync_parent;
 use crate::store::DAMAGED_RECORDS_MAX;
 
 /// After a power cut, the marker is at most this far behind the log.
 const MARKER_LAG_MAX: u64 = 1 << 44;
+const BLOCK_BYTES: usize = 4096;
 
 /// The writes of a log that have no checkpoint yet.
 pub(crate) struct RecoveredLog {
@@ -186,7 +191,18 @@ fn read_file(path: &Path, failure_flag: Option<&WriteFailureFlag>) -> io::Result
         Some(flag) => sync_log_after_crash(&file, flag)?,
         None => file.sync_data()?,
     }
-    ReadableBlocks::read(&file)?.unless_mostly_unreadable()
+    let (bytes, outcome) = read_readable_blocks(&file)?;
+    Ok((bytes, outcome.ensure_mostly_readable()?))
+}
+
+/// Reads one of the log's files. Unreadable bytes are returned as zeros.
+pub(super) fn read_readable_blocks(file: &File) -> io::Result<(Vec<u8>, ReadOutcome)> {
+    let mut bytes = vec![0; file.metadata()?.len().min(SEGMENT_BYTES_MAX) as usize];
+    let outcome = read_blocks(bytes.len() as u64, BLOCK_BYTES, |offset, len| {
+        let block = bytes.get_mut(offset as usize..offset as usize + len).unwrap_or_default();
+        file.read_exact_at(block, offset)
+    });
+    Ok((bytes, outcome))
 }
 
 impl RecoveredLog {
