@@ -22,6 +22,8 @@ pub(super) const SEALED_WRITES_MAX: usize = 1024;
 const SEALED_BYTES_MAX: usize = 4 << 20;
 /// Less bulk data than this between two flushes is not worth the syncs of stopping and starting the log.
 pub(super) const BULK_WEIGHT_MIN: usize = 512 << 10;
+/// A checkpoint has time to spare if it is on course to finish before the next memtable is this full.
+const SPARE_TIME_FULLNESS: f64 = 0.75;
 
 /// One step of the work that the engine has yet to receive.
 #[derive(Clone)]
@@ -185,6 +187,16 @@ impl Queue {
         let granted = (1.0 + self.checkpoint_progress) / 2.0;
         !self.layers.is_empty()
             && self.active.as_ref().is_some_and(|active| active.fullness(self.memtable_weight_max) >= granted)
+    }
+
+    /// Returns whether nothing waits for the current checkpoint, and it will finish well before the next one is due.
+    pub fn checkpoint_has_spare_time(&self) -> bool {
+        let fullness_max = self.checkpoint_progress * SPARE_TIME_FULLNESS;
+        self.layers.len() == 1
+            && self
+                .active
+                .as_ref()
+                .is_some_and(|active| active.fullness(self.memtable_weight_max) < fullness_max)
     }
 
     /// Returns the oldest layers that can be applied together: either a single one, or up to `limit` batches that wait

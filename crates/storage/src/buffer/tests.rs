@@ -239,6 +239,25 @@ fn flushes_leave_the_engine_alone_until_the_buffer_is_idle() {
 }
 
 #[test]
+fn checkpoint_has_spare_time_only_while_it_leads_the_writers_and_nothing_waits_for_it() {
+    let (_dir, buffer) = logged_buffer();
+    buffer.apply(&batch_of_puts(0..10)).unwrap();
+    assert!(buffer.shared.lock().queue.rotate(1));
+    let batch = batch_of_puts(0..10);
+    buffer.apply(&batch).unwrap();
+    let queue = &mut buffer.shared.lock().queue;
+    queue.memtable_weight_max = 4 * memtable::weight(&batch);
+    for (progress, expected) in [(0.0, false), (0.3, false), (0.4, true)] {
+        queue.checkpoint_progress = progress;
+        assert_eq!(queue.checkpoint_has_spare_time(), expected, "{progress}");
+    }
+    queue.stop_log();
+    assert!(!queue.checkpoint_has_spare_time());
+    queue.start_log(commit_log::Segment::random());
+    assert!(!queue.checkpoint_has_spare_time(), "a flush waits for the start of the log");
+}
+
+#[test]
 fn heavy_memtable_gets_an_early_checkpoint_and_keeps_its_log_until_then() {
     let (dir, buffer) = logged_buffer();
     let maintenance =

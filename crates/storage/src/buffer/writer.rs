@@ -3,18 +3,21 @@
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
 
 use super::ingestion::{self, IngestionPolicy};
 use super::memtable::{self, Memtable};
 use super::queue::{Layer, Queue};
-use super::space_bit;
+use super::{PAUSE_STEPS, space_bit};
 use crate::commit_log::{self, LogWriter, Segment, log_row};
 use crate::engine::{Engine, EngineError, Space, catch_panic};
 use crate::reserve::Reserve;
 
-/// A checkpoint flushes the engine whenever the buffer has been flushed this often. A sync of the log would otherwise
-/// queue behind megabytes of the checkpoint's writes.
+/// A checkpoint flushes the engine whenever the buffer has been flushed this often during its writes. A sync of the log
+/// would otherwise queue behind megabytes of them.
 const FLUSHES_PER_ENGINE_FLUSH: u64 = 2;
+/// A checkpoint that has time to spare pauses this long between batches, so that requests do not wait for its core.
+const CHECKPOINT_PAUSE: Duration = Duration::from_millis(1);
 
 /// The part of a write buffer that its thread shares.
 pub(super) struct Shared<E> {
@@ -285,17 +288,23 @@ impl<E: Engine> Shared<E> {
         // The engine receives the writes out of order, so a replay must be able to complete them.
         self.append_to_log(memtable)?;
         let row_count: usize = Space::ALL.into_iter().map(|space| memtable.row_count(space)).sum();
-        let mut flushed_at = self.lock().flush_count;
+        let (mut concurrent_flushes, mut should_pause) = (0, false);
         for batch in memtable.batches() {
+            if should_pause {
+                std::thread::sleep(CHECKPOINT_PAUSE);
+            }
+            let earlier_flushes = self.lock().flush_count;
             self.release_reserve_if_needed(memtable::weight(&batch));
             self.engine.apply(&batch)?;
             let mut state = self.lock();
             state.queue.checkpoint_progress += batch.writes().len() as f64 / row_count as f64;
             self.update_backpressure(&mut state);
-            if state.flush_count >= flushed_at + FLUSHES_PER_ENGINE_FLUSH {
-                drop(state);
+            concurrent_flushes += state.flush_count - earlier_flushes;
+            should_pause = state.idle_steps < PAUSE_STEPS && state.queue.checkpoint_has_spare_time();
+            drop(state);
+            if concurrent_flushes >= FLUSHES_PER_ENGINE_FLUSH {
                 self.engine.flush()?;
-                flushed_at = self.lock().flush_count;
+                concurrent_flushes = 0;
             }
         }
         self.set_first_segment(memtable.segment.next())
