@@ -216,9 +216,12 @@ impl LogWriter {
         // The replacement of a damaged engine replays even obsolete frames. They are erased oldest first, so that no
         // write outlasts its later delete. After a failure, the files merely keep their space.
         let newest = Segment::containing(self.end.saturating_sub(1));
-        let _ = [newest.previous(), newest]
+        let result = [newest.previous(), newest]
             .iter()
             .try_for_each(|segment| segment.select(self.files.each_ref()).erase());
+        if let Err(error) = result {
+            tracing::warn!(%error, "the commit log cannot be shrunk; the node tries again after its next burst of writes");
+        }
         self.files.iter_mut().for_each(|file| file.len = GROWTH_BYTES);
     }
 
