@@ -7,10 +7,11 @@ use sim::plan::{Plan, PlanOptions};
 use sim::run::{run, run_untraced, shrink};
 use sim::{Rule, Rules};
 
+/// In seed 68,000,180, a client replaces a value with a token from a removed member.
 #[test]
 fn seed_range_has_no_violations() {
     let mut acknowledged = 0;
-    for seed in 0..60 {
+    for seed in (0..60).chain([68_000_180]) {
         let outcome = run(&Plan::random(seed, PlanOptions::default()), false);
         assert_eq!(outcome.violation, None, "seed {seed}");
         acknowledged += outcome.stats.acknowledged_writes;

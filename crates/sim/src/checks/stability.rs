@@ -256,7 +256,15 @@ impl World {
                 let is_unknown_writer = meta.membership.addition(write.node).is_none();
                 // A sole member keeps serving after it has lost data, because it has no peer to catch up with.
                 let is_sole_member = write.lost_a_copy && meta.membership.len() == 1;
+                // A client can replace a removed member's value on another member, with a token from the removed one.
+                // The dot then arrives only with that later write, and it is right to cover it.
+                let is_replaced_elsewhere = write.value_hash.is_some()
+                    && meta.membership.removals().any(|(id, _)| id == write.node)
+                    && self.ledger.successors(write).any(|(dot, successor)| {
+                        dot.hlc > to && successor.acknowledged && meta.membership.contains(successor.node)
+                    });
                 self.loss_exemption(&meta.membership, *dot)
+                    .or(is_replaced_elsewhere.then_some(Exemption::OnlyOnRemovedMember))
                     .or(is_unknown_writer.then_some(Exemption::UnknownMember))
                     .or_else(|| self.damage_exemption(host, key))
                     .or(is_sole_member.then_some(Exemption::SoleMember))
