@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use mangrove_benches::{EngineUnderTest, TempEngine, key, value};
+use mangrove_benches::{EngineUnderTest, TempEngine, engine_key, key, value};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use storage::{Batch, Engine, Space, ValuePart};
@@ -22,8 +22,7 @@ const CALLS_PER_ITERATION: u64 = 256;
 const DIGEST_BYTES: usize = 16;
 
 fn storage_key(number: u64) -> Box<[u8]> {
-    let key = key(number);
-    [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat().into()
+    engine_key(&key(number)).into()
 }
 
 fn put_batch(number: u64, value: &Bytes) -> Batch {

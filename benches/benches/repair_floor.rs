@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Parser;
-use mangrove_benches::{NameFilter, key};
+use mangrove_benches::{NameFilter, engine_key, key};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use storage::{Batch, Engine, EngineKind, EngineOptions, FjallEngine, SledEngine, Space, ValuePart, WriteOp};
@@ -42,8 +42,7 @@ fn open(kind: EngineKind, dir: &Path) -> Box<dyn Engine> {
 
 /// Returns the batches that write these keys in token order.
 fn sorted_batches(numbers: impl Iterator<Item = u64>, rng: &mut StdRng) -> Vec<Batch> {
-    let mut keys: Vec<Vec<u8>> =
-        numbers.map(key).map(|key| [&key.token().0.to_be_bytes(), key.as_bytes()].concat()).collect();
+    let mut keys: Vec<Vec<u8>> = numbers.map(|number| engine_key(&key(number))).collect();
     keys.sort_unstable();
     keys.dedup();
     let to_batch = |keys: &[Vec<u8>]| {

@@ -33,6 +33,11 @@ pub fn key(number: u64) -> Key {
     Key::new([number.to_be_bytes(), (!number).to_be_bytes()].concat()).unwrap()
 }
 
+/// Returns the key under which an engine stores a record: the token, followed by the key.
+pub fn engine_key(key: &Key) -> Vec<u8> {
+    [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat()
+}
+
 /// Returns a value of the given length.
 pub fn value(bytes: usize) -> Bytes {
     (0..bytes).map(|index| (index % 251) as u8).collect()

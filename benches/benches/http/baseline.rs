@@ -63,7 +63,7 @@ fn serve(address: SocketAddr, router: Router) {
 /// Returns the key and its engine key, which starts with the key's token as in a node's store.
 fn parse_key(key: &str) -> (Key, Box<[u8]>) {
     let key = Key::new(key.as_bytes().to_vec()).unwrap();
-    let storage_key = [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat();
+    let storage_key = mangrove_benches::engine_key(&key);
     (key, storage_key.into())
 }
 

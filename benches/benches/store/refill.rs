@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mangrove_benches::{
-    DIGEST_KEY, EngineUnderTest, TempEngine, apply_overwrite, dot, entry, open_store, value,
+    DIGEST_KEY, EngineUnderTest, TempEngine, apply_overwrite, dot, engine_key, entry, open_store, value,
 };
 use model::{Entry, Key, compact};
 use storage::{Batch, Flusher, Space, Store};
@@ -73,7 +73,7 @@ fn engine_batch(rows: &[(Key, Entry)]) -> Batch {
         batch.put(Space::KeyIndex, index_key, Bytes::new());
     }
     for (key, entry) in rows {
-        let storage_key = [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat();
+        let storage_key = engine_key(key);
         let mut record = entry.digest(key, &DIGEST_KEY).to_be_bytes().to_vec();
         compact::encode_into(entry, &mut record);
         batch.put(Space::Entries, storage_key, record);
