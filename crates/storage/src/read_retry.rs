@@ -91,6 +91,15 @@ mod tests {
     }
 
     #[test]
+    fn blocks_after_a_bad_one_are_read_once() {
+        let mut offsets = Vec::new();
+        read_blocks(40, 10, |offset, _| {
+            (offset > 0).then(|| offsets.push(offset)).ok_or(io::ErrorKind::Other.into())
+        });
+        assert_eq!(offsets, [10, 20, 30]);
+    }
+
+    #[test]
     fn unreadable_block_is_damage_but_unreadable_file_is_an_error() {
         assert!(!is_whole(&[0, 1, 1, 1]).unwrap() && !is_whole(&[0]).unwrap());
         assert!(is_whole(&[2, 0, 0, 0]).is_err());
