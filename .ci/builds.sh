@@ -5,10 +5,35 @@ source .ci/tools.sh
 # Usage: workspace_property NAME. Prints a property of all crates, such as `version`.
 workspace_property() { sed -n "s/^$1 = \"\(.*\)\"$/\1/p" Cargo.toml; }
 
-# Provides $scratch/mangrove. The profile `release` builds much faster than `dist`, which only a real release needs.
-build_optimized_binary() {
-    cargo build --release --locked --bin mangrove
-    cp "$(cargo metadata --format-version 1 --no-deps | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')/release/mangrove" "$scratch/"
+target_directory() { cargo metadata --format-version 1 --no-deps | sed 's/.*"target_directory":"\([^"]*\)".*/\1/'; }
+
+# In CI, the build is kept in the cache, so that the next checkout reuses the compiled dependencies.
+choose_target_directory() {
+    if [ "${CI:-}" != true ] || [ -n "${CARGO_TARGET_DIR:-}" ]; then return; fi
+    export CARGO_TARGET_DIR=$cache/target
+    local stamp=$cache/last-checkout changed=(-type f)
+    mkdir -p "$cache"
+    # Cargo compares modification times, which an unpacked or copied checkout may have from before the last build.
+    if grep -qsxF "$PWD" "$stamp"; then changed+=(-cnewer "$stamp"); fi
+    find . \( -name .git -o -name target \) -prune -o "${changed[@]}" -exec touch {} +
+    echo "$PWD" >"$stamp"
+}
+
+# Calls Cargo only once in a run of the gate, because a lint in the background may hold the build lock later.
+build_tests() {
+    if [ -e "$scratch/built" ]; then return; fi
+    if [ -e "$scratch/unbuildable" ] || ! cargo test --workspace --locked --no-run; then
+        echo 'the tests do not compile' | tee "$scratch/unbuildable" >&2
+        return 1
+    fi
+    touch "$scratch/built"
+}
+
+# Usage: build_program debug|release. Sets `program` to the path of the tests' binary, or of an optimized one.
+# The profile `release` builds much faster than `dist`, which only a real release needs.
+build_program() {
+    if [ "$1" = debug ]; then build_tests; else cargo build --release --locked --bin mangrove; fi
+    program=$(target_directory)/$1/mangrove
 }
 
 # Usage: build_image_from_source DIRECTORY TAG. Builds the image in the same way as users do.
@@ -22,7 +47,7 @@ build_image_from_source() {
 build_image_from_binary() {
     require_base_images debian:bookworm-slim
     mkdir -p "$scratch/image/out/data"
-    cp "$1" "$scratch/image/out/mangrove"
+    install -s "$1" "$scratch/image/out/mangrove"
     sed -n '/^# --- 3\./,$ { s/ --from=build//; p; }' deploy/Dockerfile >"$scratch/image/Dockerfile"
     quietly docker build --tag "$2" "$scratch/image"
 }
@@ -30,11 +55,11 @@ build_image_from_binary() {
 # A binary that is built on a newer system may need a newer C library than the image has.
 image_runs() { docker run --rm "$1" --version; }
 
-# Builds mangrove:local in the quickest way that works here.
+# Usage: build_image debug|release. Builds mangrove:local in the quickest way that works here.
 build_image() {
     require_docker
-    build_optimized_binary
-    build_image_from_binary "$scratch/mangrove" mangrove:local
+    build_program "$1"
+    build_image_from_binary "$program" mangrove:local
     image_runs mangrove:local || build_image_from_source . mangrove:local
 }
 

@@ -1,19 +1,45 @@
 # Defines the gate's steps, which CONTRIBUTING.md describes. Each step installs and builds what it needs, so it can run alone.
+# The runner calls `tools_NAME` if it exists, and then `step_NAME`. For a step `NAME:PART`, the argument is the part.
 
-source .ci/builds.sh
+source .ci/tests.sh
 
 # Each tier also includes the steps of the tiers above it.
-quick_steps=(fmt scripts clippy test)
-default_steps=(large api redis migration nginx metrics chart browser doc deny advisories fuzz package containers simulate)
-release_steps=(upgrade chaos recovery fjall msrv kubernetes source)
-# This step needs only CPU time. It starts first, at the lowest priority, and runs whenever the other steps wait.
-background_step=simulate
+quick_steps=(fmt scripts build tiers test clippy)
+default_steps=(deny advisories package large api redis migration nginx metrics chart browser containers simulate doc)
+release_steps=(heavy seeds fuzz optimized)
+# Each released commit has an archive of its data.
+for archive in tests/frozen/*.tar.gz; do release_steps+=("upgrade:$(basename "$archive" .tar.gz)"); done
+if [ -n "${MANGROVE_OLD_PROGRAM:-}" ]; then release_steps=("${release_steps[@]/#upgrade:*/upgrade}"); fi
+release_steps+=(chaos recovery fjall long:{sim,month,storage,power,system} memory:{sled,fjall} msrv kubernetes source:{compose,release})
+other_steps=(image search)
+# These steps need only CPU time, so they run at the lowest priority while tests wait. `simulate` comes first, so that
+# `cargo test` gets the build lock before Clippy does.
+background_steps=(simulate clippy doc)
 
 export CARGO_TERM_COLOR="${CARGO_TERM_COLOR:-never}" INSTA_UPDATE=no
-# These settings shorten a clean build. They apply only in CI, so that the gate reuses a developer's own build.
-if [ "${CI:-}" = true ]; then export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1 CARGO_PROFILE_DEV_DEBUG=false; fi
-# The simulator includes the commit in its failure reports.
-if MANGROVE_COMMIT=$(git rev-parse --short=12 HEAD 2>/dev/null); then export MANGROVE_COMMIT; fi
+
+# Usage: test_patterns STEP. Prints regular expressions for the ignored tests of a step.
+test_patterns() {
+    case $1 in
+    large | heavy) marked "$1" ;;
+    search) marked large && marked heavy ;;
+    api) system openapi:: ;;
+    redis) system redis::{programs,tools,differential}:: ;;
+    migration) system docs::migration:: ;;
+    nginx) system bundles::nginx:: ;;
+    metrics | chart | chaos | kubernetes) system "$1::" ;;
+    browser) system dashboard:: ;;
+    containers) system 'containers::[^:]+$' ;;
+    memory:*) system "containers::memory::${1#*:}_" ;;
+    upgrade*) system frozen::mixed:: ;;
+    recovery) system recovery_table:: ;;
+    long:sim) printf '%s\n' ::default_id_limit_ ::collects_tombstones_with_more_ _no_violations_in_many_seeds ;;
+    long:month) echo ::month_long_outage_ ;;
+    long:storage) printf '%s\n' ::survives_300_kills_ ::open_survives_every_amount_ ;;
+    long:power) echo ::power_cuts_over_busy_hour_ ;;
+    long:system) system bench::deletes_scenario_ file_damage:: restored::restored_keys_ ;;
+    esac
+}
 
 # Usage: run_tests [--OPTION...] [FILTER...]. Runs `cargo test`, and also fails if a filter selects no test.
 run_tests() {
@@ -25,85 +51,67 @@ run_tests() {
     done
 }
 
-run_ignored_system_tests() { run_tests --test=system -- --ignored "$@"; }
-
 step_fmt() { cargo fmt --all --check; }
 
 step_scripts() {
     require shellcheck
-    shellcheck --external-sources --check-sourced .ci/run .ci/release .ci/check-release deploy/debian/build deploy/bundles/run-nginx
+    shellcheck --external-sources --check-sourced .ci/{run,measure-test,release,check-release} deploy/debian/build deploy/bundles/run-nginx
     require actionlint
     actionlint
 }
 
-step_clippy() { cargo clippy --workspace --all-targets --locked -- -D warnings; }
+step_build() { build_tests; }
 
-step_test() {
-    require_fault_injection
-    run_tests
-}
+step_clippy() { cargo clippy --workspace --all-targets --locked --keep-going -- -D warnings; }
 
-# Each large test has `#[ignore = "large: ..."]` on the line above its name.
-step_large() {
-    local marked names
+tools_test() { require_fault_injection; }
+# Without this variable, one test would call Cargo, and wait for the build lock of the lints.
+step_test() { EXAMPLES_ARE_BUILT=yes cargo test --workspace --locked --no-fail-fast; }
+
+tools_large() {
     [ "$(uname)" = Linux ] || unavailable "several large tests need Linux"
     require_fault_injection
-    marked=$(grep -rhA1 --include='*.rs' '#\[ignore = "large:' crates/*/tests crates/*/src tests)
-    read -ra names <<<"$(sed -En 's/^ *(async )?(fn )?([a-z0-9_]+)[(,].*/\3/p' <<<"$marked" | tr '\n' ' ')"
-    if [ "${#names[@]}" != "$(grep -c 'large:' <<<"$marked")" ]; then
-        echo "not every large test has its name below its attribute: $marked" >&2
-        return 1
-    fi
-    run_tests --tests -- --ignored "${names[@]}"
 }
+step_large() { add_to_pool; }
 
-step_api() {
-    require_python_packages schemathesis schemathesis==4.32.5
-    SCHEMATHESIS=$(command -v schemathesis) run_ignored_system_tests --nocapture openapi::
-}
+tools_heavy() { tools_large; }
+step_heavy() { run_own_tests; }
 
-step_redis() {
+tools_api() { require_python_packages schemathesis schemathesis==4.32.5; }
+step_api() { add_to_pool "SCHEMATHESIS=$(command -v schemathesis)"; }
+
+tools_redis() {
     require redis-cli valkey-server valkey-cli haproxy prometheus-redis-exporter
     require_php_with_redis
     require_python_packages redis -r tests/redis/programs/requirements.txt
-    run_ignored_system_tests redis::programs redis::tools redis::differential
 }
+step_redis() { add_to_pool "PATH=$PATH"; }
 
-step_migration() {
-    require consul etcd etcdctl redis-cli redis-server pzstd
-    run_ignored_system_tests docs::migration
-}
+tools_migration() { require consul etcd etcdctl redis-cli redis-server pzstd; }
+step_migration() { add_to_pool; }
 
-step_nginx() {
-    require curl nginx
-    run_ignored_system_tests bundles::nginx
-}
+tools_nginx() { require curl nginx; }
+step_nginx() { add_to_pool; }
 
-step_metrics() {
-    require promtool
-    run_ignored_system_tests metrics::
-}
+tools_metrics() { require promtool; }
+step_metrics() { add_to_pool; }
 
+tools_chart() { require helm; }
 step_chart() {
-    require helm
     helm lint --strict deploy/helm/mangrove
-    run_ignored_system_tests chart::
+    add_to_pool
 }
 
-step_browser() {
-    require chromedriver
-    run_ignored_system_tests --test-threads=2 dashboard::
-}
+tools_browser() { require chromedriver; }
+step_browser() { add_to_pool; }
 
-step_doc() { RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items --locked; }
+step_doc() { RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items --locked --keep-going; }
 
-step_deny() {
-    require cargo-deny
-    cargo deny --locked check bans licenses sources
-}
+tools_deny() { require cargo-deny; }
+step_deny() { cargo deny --locked check bans licenses sources; }
 
+tools_advisories() { require cargo-deny timeout; }
 step_advisories() {
-    require cargo-deny timeout
     if timeout 60 cargo deny fetch db >/dev/null 2>&1; then
         cargo deny --locked check advisories
         return
@@ -127,11 +135,24 @@ step_advisories() {
         GIT_CONFIG_VALUE_0=https://github.com/RustSec/advisory-db cargo deny --locked --config "$scratch/deny.toml" check advisories
 }
 
-step_image() { build_image; }
+step_image() { build_image release; }
 
-step_package() {
-    require dpkg-deb cargo-deb helm
-    build_image
+tools_package() {
+    require helm objdump
+    require_base_images debian:bookworm-slim
+}
+# cargo-deb would have to be compiled, so the Debian package is left to `optimized`.
+step_package() { WITHOUT_DEB=yes try_release debug; }
+
+tools_optimized() {
+    tools_package
+    require dpkg-deb cargo-deb
+}
+step_optimized() { try_release release; }
+
+# Usage: try_release debug|release
+try_release() {
+    build_image "$1"
     PREBUILT_IMAGE=mangrove:local .ci/release
     # This image must not be mistaken for that of a real release.
     quietly docker rmi "mangrove:$(workspace_property version)"
@@ -139,34 +160,54 @@ step_package() {
 
 step_source() {
     require_base_images debian:bookworm-slim rust:1-slim-bookworm
-    require dpkg-deb cargo-deb helm
-    require_compose
-    quietly "${compose[@]}" -f deploy/compose.yaml build n1
-    .ci/release
+    if [ "$1" = compose ]; then
+        require_compose
+        quietly "${compose[@]}" -f deploy/compose.yaml build n1
+    else
+        tools_optimized
+        .ci/release
+    fi
 }
+
+# The simulator includes the commit in its failure reports. Cargo must not see that variable, because it would rebuild.
+simulate() { MANGROVE_COMMIT=$(git rev-parse --short=12 HEAD 2>/dev/null || true) "$program" simulate "$@"; }
+
+# Each row has three seeds and the simulator's flags. `simulate` runs from the first seed to the second, and `seeds` to the third.
+fixed_seeds='0 260 2000
+2000 2130 3000 --plain-clients
+3000 3130 4000 --keep-deletes
+0 260 2000 --types
+0 45 300 --types --followers 5
+0 130 1000 --followers 5
+1000 1045 1300 --followers 5 --keep-deletes'
 
 step_simulate() {
-    local program=$scratch/mangrove
-    build_optimized_binary
-    "$program" simulate --scenario all >"$scratch/scenarios.log" || { cat "$scratch/scenarios.log"; return 1; }
+    local row
+    build_program debug
+    simulate --scenario all >"$scratch/scenarios.log" || { cat "$scratch/scenarios.log"; return 1; }
     echo "scenarios: $(grep -c '^[HFT][0-9]' "$scratch/scenarios.log"), no violation"
-    "$program" simulate --seeds 0..2000
-    "$program" simulate --seeds 2000..3000 --plain-clients
-    "$program" simulate --seeds 3000..4000 --keep-deletes
-    "$program" simulate --seeds 0..2000 --types
-    "$program" simulate --seeds 0..300 --types --followers 5
-    "$program" simulate --seeds 0..1000 --followers 5
-    "$program" simulate --seeds 1000..1300 --followers 5 --keep-deletes
+    while read -ra row; do simulate --seeds "${row[0]}..${row[1]}" "${row[@]:3}"; done <<<"$fixed_seeds"
 }
 
-step_containers() { test_containers containers:: --skip=containers::memory; }
+step_seeds() {
+    local row
+    build_program release
+    while read -ra row; do simulate --seeds "${row[1]}..${row[2]}" "${row[@]:3}"; done <<<"$fixed_seeds"
+}
 
-step_memory() { test_containers containers::memory; }
-
-test_containers() {
-    build_image
+tools_containers() {
+    require_base_images debian:bookworm-slim
     require_compose
-    IMAGE_IS_BUILT=yes run_ignored_system_tests --test-threads=1 --nocapture "$@"
+}
+step_containers() {
+    build_image debug
+    add_to_pool IMAGE_IS_BUILT=yes
+}
+
+tools_memory() { tools_containers; }
+step_memory() {
+    build_image release
+    IMAGE_IS_BUILT=yes run_own_tests --no-capture
 }
 
 # The stored inputs take less time to run than any optimization would take to compile.
@@ -195,19 +236,12 @@ fuzz_target() {
     echo "$4: $(tail -n 1 "$log")"
 }
 
-# Each released commit has an archive of its data in tests/frozen.
 step_upgrade() {
-    local archive commit
-    if [ -n "${MANGROVE_OLD_PROGRAM:-}" ]; then
-        run_ignored_system_tests frozen::mixed
-        return
+    if [ -z "${MANGROVE_OLD_PROGRAM:-}" ]; then
+        build_old_release "$1"
+        export MANGROVE_OLD_PROGRAM=$cache/releases/$1/mangrove
     fi
-    for archive in tests/frozen/*.tar.gz; do
-        commit=$(basename "$archive" .tar.gz)
-        build_old_release "$commit"
-        echo "upgrading from $commit:"
-        MANGROVE_OLD_PROGRAM=$cache/releases/$commit/mangrove run_ignored_system_tests frozen::mixed
-    done
+    run_own_tests
 }
 
 step_fjall() {
@@ -215,16 +249,14 @@ step_fjall() {
         faults::{hundred_kills,interval_durability,rolling_restart,rotating_partitions}
 }
 
-step_chaos() { run_ignored_system_tests chaos::; }
+step_chaos() { run_own_tests; }
 
-step_recovery() {
-    require_fault_injection
-    run_ignored_system_tests recovery_table::
-}
+tools_recovery() { require_fault_injection; }
+step_recovery() { run_own_tests; }
 
 step_msrv() {
     require_rust "$(workspace_property rust-version)"
-    cargo check --workspace --all-targets --locked --target-dir target/msrv
+    cargo check --workspace --all-targets --locked --target-dir "$(target_directory)/msrv"
 }
 
 # KUBECONFIG may select a cluster that is not meant for tests, so it applies only if the command line names this step.
@@ -247,7 +279,7 @@ step_kubernetes() {
 }
 
 build_test_images() {
-    build_image
+    build_image release
     build_old_image 2b7d561
     quietly docker build --tag mangrove-nginx:local deploy/bundles
     export TEST_IMAGE=mangrove:local TEST_OLD_IMAGE=mangrove:2b7d561 TEST_NGINX_IMAGE=mangrove-nginx:local
@@ -268,21 +300,18 @@ load_test_images_into_kind() {
 step_search() {
     local mode seed=${SEARCH_SEED:-$(($(date +%s) * 1000000))}
     echo "SEARCH_SEED=$seed"
-    build_optimized_binary
+    build_program release
     for mode in "" --plain-clients --keep-deletes --followers=5 --types; do
         echo "starting at seed $seed${mode:+, with $mode}:"
-        "$scratch/mangrove" simulate --seeds "$seed..$((seed + 1000000))" --for "$((${SIMULATE_SECONDS:-120} / 5))s" ${mode:+"$mode"}
+        simulate --seeds "$seed..$((seed + 1000000))" --for "$((${SIMULATE_SECONDS:-120} / 5))s" ${mode:+"$mode"}
     done
     export PROPTEST_RNG_SEED=$seed TEST_SEED=$seed
+    tools_large
     step_test
-    step_large
+    (run_own_tests)
     # A release build is worth its compile time only for a long fuzzing run.
     local profile=${FUZZ_SECONDS:+--release}
     fuzz "${profile:---dev}" fuzz/corpus "-max_total_time=${FUZZ_SECONDS:-30}"
 }
 
-step_long() {
-    export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(getconf _NPROCESSORS_ONLN)}
-    run_tests --lib --test=all -- --ignored
-    run_ignored_system_tests bench:: chaos:: file_damage:: restored::
-}
+step_long() { run_own_tests --test-threads num-cpus; }

@@ -1,7 +1,7 @@
 # Installs the tools that the gate and a release need. Debian packages go into the system, and all others into the cache.
 
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/mangrove
-PATH=$PATH:$cache/bin
+PATH=$cache/bin:$PATH
 # Machines without internet access can keep base images, an advisory database and a test cluster in this directory.
 shared=../shared
 scratch=$(mktemp -d)
@@ -12,18 +12,31 @@ has() { command -v "$1" >/dev/null; }
 # Ends the current step, because this machine lacks something. The runner decides whether that is a failure.
 unavailable() {
     echo "cannot run: $*" >&2
-    touch "$scratch/unavailable"
+    touch "$scratch/${step:-}.unavailable"
     exit 1
 }
 
 # Runs a command, and prints its output only if it fails.
-quietly() { "$@" >"$scratch/output.log" 2>&1 || { tail -n 60 "$scratch/output.log" >&2; return 1; }; }
+quietly() {
+    local log
+    log=$(mktemp "$scratch/output.XXXXXX")
+    "$@" >"$log" 2>&1 || { tail -n 60 "$log" >&2; return 1; }
+}
+
+# The results of some tools depend on their version, so CI installs the pinned one even if the machine has another.
+is_installed() {
+    case ${CI:-}:$1 in
+    true:actionlint | true:helm | true:shellcheck) [ -x "$cache/bin/$1" ] || { ! has micromamba && has "$1"; } ;;
+    true:cargo-deb) [ -x "$cache/bin/$1" ] ;;
+    *) has "$1" ;;
+    esac
+}
 
 # Usage: require COMMAND... Installs the missing commands, or ends the step.
 require() {
     local tool
     for tool; do
-        has "$tool" || { mkdir -p "$cache/bin" && install_tool "$tool" && has "$tool"; } ||
+        is_installed "$tool" || { mkdir -p "$cache/bin" && install_tool "$tool" && has "$tool"; } ||
             unavailable "$tool is missing, and could not be installed; see the tools in CONTRIBUTING.md"
     done
 }
@@ -32,17 +45,18 @@ install_tool() {
     case $1 in
     actionlint) install_from_conda "$1" actionlint=1.7 ;;
     c++) install_from_debian g++ ;;
-    # This tool runs only for seconds, so an optimized build is not worth its time.
-    cargo-deb) cargo install --locked --quiet --debug --no-default-features --root "$cache" cargo-deb ;;
+    cargo-deb) install_from_source --no-default-features cargo-deb@3.8.0 ;;
     cargo-deny) install_cargo_tool "$1" 0.20.2 ;;
     cargo-fuzz) install_cargo_tool "$1" 0.13.2 ;;
+    cargo-nextest) install_cargo_tool "$1" 0.9.148 ;;
     chromedriver) install_from_debian chromium-driver ;;
     consul) install_from_conda "$1" consul=1.7 ;;
     debootstrap | docker-compose | strace) install_from_debian "$1" ;;
     etcd | etcdctl) install_from_conda "$1" etcd=3.4 ;;
     haproxy) install_haproxy ;;
-    helm) install_from_conda "$1" kubernetes-helm ;;
+    helm) install_from_conda "$1" kubernetes-helm=4.2 ;;
     nginx) update_debian_index && extract_from_debian nginx usr/sbin/nginx ;;
+    objdump) install_from_debian binutils ;;
     prometheus-redis-exporter) update_debian_index && extract_from_debian "$1" "usr/bin/$1" ;;
     promtool) install_promtool ;;
     pzstd) install_from_debian zstd ;;
@@ -55,7 +69,9 @@ install_tool() {
     esac
 }
 
-update_debian_index() { [ "$(id -u)" = 0 ] && has apt-get && quietly apt-get update; }
+update_debian_index() {
+    [ -e "$scratch/apt-updated" ] || { [ "$(id -u)" = 0 ] && has apt-get && quietly apt-get update && touch "$scratch/apt-updated"; }
+}
 
 install_from_debian() { update_debian_index && DEBIAN_FRONTEND=noninteractive quietly apt-get install -y --no-install-recommends "$@"; }
 
@@ -72,9 +88,13 @@ create_python_environment() {
 
 # Usage: require_python_packages NAME PIP_ARGUMENT... Puts their environment first on the PATH.
 require_python_packages() {
-    create_python_environment "$@" || unavailable "Python could not install ${*:2}"
+    [ -e "$scratch/python-$1" ] || create_python_environment "$@" || unavailable "Python could not install ${*:2}"
+    touch "$scratch/python-$1"
     PATH=$cache/python/$1/bin:$PATH
 }
+
+# These tools do little work, so an optimized build is not worth its time.
+install_from_source() { cargo install --locked --quiet --debug --root "$cache" --target-dir "$scratch/tools-target" "$@"; }
 
 # Usage: install_cargo_tool COMMAND VERSION. Prefers the binary that Astral publishes on PyPI
 # (github.com/astral-sh/astral-dev-toolchain) to a build.
@@ -82,7 +102,7 @@ install_cargo_tool() {
     if create_python_environment "$1" "astral-dev-toolchain-$1==$2"; then
         ln -sf "$cache/python/$1/bin/$1" "$cache/bin/"
     else
-        cargo install --locked --quiet --debug --root "$cache" "$1@$2"
+        install_from_source "$1@$2"
     fi
 }
 

@@ -220,7 +220,7 @@ fn deletes_scenario_reclaims_disk_space() {
 }
 
 #[test]
-#[ignore = "large: .ci/run large runs it"]
+#[ignore = "heavy: .ci/run heavy runs it"]
 fn watch_scenario_measures_watch_overhead() {
     let temp_dir = tempfile::tempdir().unwrap();
     let arguments =

@@ -111,7 +111,7 @@ fn load_compares_put_rates_or_says_why_it_cannot() {
 
 /// Waits for the watermark, which takes about half a minute.
 #[test]
-#[ignore = "large: .ci/run large runs it"]
+#[ignore = "heavy: .ci/run heavy runs it"]
 fn catch_up_compares_a_follower_with_a_restored_member() {
     let results = Results::of("--part catch-up --keys 100 --missed-keys 1200");
     assert_eq!(

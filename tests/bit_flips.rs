@@ -59,7 +59,7 @@ fn wait_all_readable(api: Api, case: &str) -> bool {
 }
 
 #[test]
-#[ignore = "large: .ci/run large runs it"]
+#[ignore = "heavy: .ci/run heavy runs it"]
 fn node_recovers_from_bit_flips_anywhere_in_store() {
     let mut cluster = Cluster::start(3, FLAGS);
     for number in 0..KEYS {

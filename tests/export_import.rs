@@ -331,7 +331,7 @@ fn peak_kib(api: Api, arguments: &[&str]) -> u64 {
 }
 
 #[test]
-#[ignore = "large: .ci/run large runs it"]
+#[ignore = "heavy: .ci/run heavy runs it"]
 fn export_and_import_use_bounded_memory() {
     let cluster = Cluster::start(1, FAST_REPAIR);
     let (api, file, copy) =

@@ -425,7 +425,7 @@ fn rolling_restart_under_load_keeps_data_and_availability() {
 /// The partitions are isolation drills, in which a node exchanges nothing with its peers but keeps serving
 /// clients.
 #[test]
-#[ignore = "large: .ci/run large runs it"]
+#[ignore = "heavy: .ci/run heavy runs it"]
 fn rotating_partitions_lose_no_acknowledged_writes() {
     let mut cluster = Cluster::start(3, &["--repair-interval", "200ms", "--allow-drills"]);
     let apis = cluster.apis();

@@ -28,7 +28,8 @@ const VALUE_BYTES: usize = 1_000_000;
 const VALUE_COUNT: usize = 12;
 const NDJSON: &str = "application/x-ndjson";
 
-/// Lets one test run at a time, because a flood keeps all cores busy.
+/// Lets one test run at a time, because a flood keeps all cores busy. nextest gives each test its own process,
+/// so `.config/nextest.toml` repeats this rule.
 fn take_turn() -> MutexGuard<'static, ()> {
     static TURN: Mutex<()> = Mutex::new(());
     TURN.lock().unwrap_or_else(PoisonError::into_inner)
@@ -205,7 +206,7 @@ fn member_survives_imports_and_reads_of_a_value_that_it_lacks() {
 }
 
 #[test]
-#[ignore = "large: .ci/run large runs it"]
+#[ignore = "heavy: .ci/run heavy runs it"]
 fn follower_survives_large_http_requests() {
     let _turn = take_turn();
     let mut cluster = Cluster::start(1, MEMBER_FLAGS);
@@ -221,7 +222,7 @@ fn follower_survives_large_http_requests() {
 }
 
 #[test]
-#[ignore = "large: .ci/run large runs it"]
+#[ignore = "heavy: .ci/run heavy runs it"]
 fn member_survives_large_redis_commands() {
     let _turn = take_turn();
     let mut cluster = Cluster::new(1, MEMBER_FLAGS);
@@ -233,7 +234,7 @@ fn member_survives_large_redis_commands() {
 }
 
 #[test]
-#[ignore = "large: .ci/run large runs it"]
+#[ignore = "heavy: .ci/run heavy runs it"]
 fn follower_survives_large_redis_commands() {
     let _turn = take_turn();
     let mut cluster = Cluster::start(1, MEMBER_FLAGS);
@@ -305,13 +306,13 @@ fn check_burst_of_overwrites(engine: &str, limit_mib: u64) {
 }
 
 #[test]
-#[ignore = "large: .ci/run large runs it"]
+#[ignore = "heavy: .ci/run heavy runs it"]
 fn fjall_followers_bound_their_memory_in_a_burst() {
     check_burst_of_overwrites("fjall", 72);
 }
 
 #[test]
-#[ignore = "large: .ci/run large runs it"]
+#[ignore = "heavy: .ci/run heavy runs it"]
 fn sled_followers_bound_their_memory_in_a_burst() {
     check_burst_of_overwrites("sled", 88);
 }

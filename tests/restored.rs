@@ -124,7 +124,7 @@ fn restored_old_backup_is_detected_and_repaired() {
 /// Once the tombstones are purged from every disk, only the watermark shows that the restored keys were
 /// deleted. The test has to wait for the six-minute grace period.
 #[test]
-#[ignore = "takes seven minutes"]
+#[ignore = "takes seven minutes: .ci/run long runs it"]
 fn restored_keys_with_purged_tombstones_are_quarantined() {
     let mut flags = FLAGS.to_vec();
     flags.extend(["--forget-grace", "6m"]);

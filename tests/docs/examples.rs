@@ -11,6 +11,10 @@ use crate::support::{ChildGuard, Cluster, FAST_REPAIR, WAIT_TIMEOUT, mangrove, r
 
 /// Builds the examples, unless `cargo test --workspace` has already built them.
 fn build_examples() {
+    // The gate sets this variable, because its lints hold Cargo's build lock while the tests run.
+    if std::env::var_os("EXAMPLES_ARE_BUILT").is_some() {
+        return;
+    }
     let mut cargo = Command::new(env!("CARGO"));
     cargo
         .args(["build", "--quiet", "--locked", "--offline", "--workspace", "--examples"])

@@ -119,7 +119,7 @@ fn child_count(node: &Node) -> u64 {
 }
 
 #[test]
-#[ignore = "large: .ci/run large runs it"]
+#[ignore = "heavy: .ci/run heavy runs it"]
 fn fifty_followers_end_identical_and_never_read_backwards() {
     let mut cluster = Cluster::start(MEMBERS, &["--repair-interval", "200ms", "--followers-max", "2"]);
     for number in 0..20 {

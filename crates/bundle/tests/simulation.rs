@@ -151,7 +151,7 @@ fn rollouts_survive_faults() {
 }
 
 #[test]
-#[ignore = "large: .ci/run large runs it"]
+#[ignore = "heavy: .ci/run heavy runs it"]
 fn rollouts_survive_faults_with_many_seeds() {
     check_seeds(1_000);
 }

@@ -242,7 +242,7 @@ fn abort_frames(cluster: &TestCluster) -> Vec<&String> {
 
 /// The offers exceed the flow-control windows while the peer is busy with data.
 #[test]
-#[ignore = "large: .ci/run large runs it"]
+#[ignore = "heavy: .ci/run heavy runs it"]
 fn one_session_repairs_many_overwritten_keys() {
     let mut cluster = TestCluster::new(2, 6, sessions_only());
     cluster.run_for(secs(3));
@@ -259,7 +259,7 @@ fn one_session_repairs_many_overwritten_keys() {
 
 /// A bulk fill needs no diff and no offers, so the limit on offers does not apply.
 #[test]
-#[ignore = "large: .ci/run large runs it"]
+#[ignore = "heavy: .ci/run heavy runs it"]
 fn one_session_fills_empty_member_of_any_size() {
     let mut cluster = TestCluster::new(2, 8, sessions_only());
     cluster.run_for(secs(3));

@@ -207,7 +207,7 @@ fn bulk_fill_costs_under_150_bytes_per_row() {
 
 /// The receiving side stores more entries than its snapshot can track as changes.
 #[test]
-#[ignore = "large: .ci/run large runs it"]
+#[ignore = "heavy: .ci/run heavy runs it"]
 fn bulk_fill_beyond_snapshot_change_limit_takes_one_session() {
     let entries = sample_entries(storage::SNAPSHOT_CHANGES_MAX + 1_000, "v");
     let mut cluster = two_member_cluster(&entries, 100);

@@ -86,7 +86,7 @@ fn every_member_knows_last_sync_time_of_each_pair() {
 
 /// Above 50 members, the table of pairs would be too large, so each member reports only its own completeness.
 #[test]
-#[ignore = "large: .ci/run large runs it"]
+#[ignore = "heavy: .ci/run heavy runs it"]
 fn large_cluster_reports_completeness_per_member() {
     let mut cluster = TestCluster::new(52, 3, CoreConfig::default());
     cluster.run_for(Duration::from_secs(240));

@@ -12,7 +12,7 @@ use crate::common::*;
 
 on_each_engine! {
     undamaged_dir_opens_intact,
-    #[ignore = "large: .ci/run large runs it"]
+    #[ignore = "heavy: .ci/run heavy runs it"]
     corrupted_bytes_are_detected_or_harmless,
     truncated_or_extended_files_are_detected_or_harmless,
     unreadable_dir_is_untouched_unless_empty_replacement_is_allowed,

@@ -140,7 +140,7 @@ on_each_engine! {
     open_survives_kill_at_any_file_change,
     #[ignore = "takes minutes: cargo test -p mangrove-storage kills_while -- --ignored --nocapture"]
     survives_300_kills_while_opening,
-    #[ignore = "large: .ci/run large runs it"]
+    #[ignore = "heavy: .ci/run heavy runs it"]
     full_disk_during_open_loses_nothing,
     #[ignore = "takes minutes: cargo test -p mangrove-storage every_amount -- --ignored --nocapture"]
     open_survives_every_amount_of_free_space_up_to_8_mib,

@@ -351,7 +351,7 @@ fn every_history_of_two_requests_is_explained() {
 }
 
 #[test]
-#[ignore = "large: .ci/run large runs it"]
+#[ignore = "heavy: .ci/run heavy runs it"]
 fn every_history_of_three_requests_is_explained() {
     assert_all_explained(3);
 }
