@@ -10,33 +10,20 @@ permissions:
   contents: read
 
 jobs:
-  list:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 5
-    outputs:
-      steps: ${{ steps.list.outputs.steps }}
-    steps:
-      - uses: actions/checkout@v5
-      - id: list
-        run: .ci/run --list default | jq -Rnr '"steps=\([inputs])"' >>"$GITHUB_OUTPUT"
-        shell: bash
-
   step:
     name: ${{ matrix.step }}
-    needs: list
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
-        step: ${{ fromJSON(needs.list.outputs.steps) }}
-        include:
-          - step: msrv
+        # The steps of `default` share one build, so they share a job.
+        step: [default, msrv]
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/run
         with:
-          command: .ci/run ${{ matrix.step }}
+          command: .ci/run --keep-going ${{ matrix.step }}
 
   macos:
     name: macOS (untested)
@@ -44,7 +31,10 @@ jobs:
     timeout-minutes: 60
     # Releases are for Linux, so this job does not hold one up.
     if: github.ref_type != 'tag'
+    # The tests are not known to pass on macOS.
+    continue-on-error: true
     steps:
       - uses: actions/checkout@v5
+      - uses: ./.github/actions/rust
       - run: cargo check --workspace --all-targets --locked
       - run: ulimit -n 4096 && .ci/run test

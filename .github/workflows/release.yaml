@@ -11,9 +11,29 @@ jobs:
   gate:
     uses: ./.github/workflows/gate.yaml
 
-  clusters:
+  list:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      steps: ${{ steps.list.outputs.steps }}
+    steps:
+      - uses: actions/checkout@v5
+      # The job `gate` runs `default` and `msrv`, `build` builds from source, and the runner has no Kubernetes cluster.
+      - id: list
+        run: |
+          .ci/run --list all | grep -vxF "$(.ci/run --list default)" | grep -vE '^(msrv|source|kubernetes)' |
+            jq -Rnr '"steps=\([inputs])"' >>"$GITHUB_OUTPUT"
+        shell: bash
+
+  step:
+    name: ${{ matrix.step }}
+    needs: list
     runs-on: ubuntu-24.04
     timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        step: ${{ fromJSON(needs.list.outputs.steps) }}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -21,7 +41,7 @@ jobs:
           fetch-depth: 0
       - uses: ./.github/actions/run
         with:
-          command: .ci/run upgrade chaos recovery fjall
+          command: .ci/run ${{ matrix.step }}
 
   build:
     strategy:
@@ -41,7 +61,7 @@ jobs:
           if-no-files-found: error
 
   draft:
-    needs: [gate, clusters, build]
+    needs: [gate, step, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:

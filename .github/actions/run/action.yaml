@@ -7,10 +7,14 @@ inputs:
 runs:
   using: composite
   steps:
-    # A fixed compiler keeps the lints of a new Rust release from failing an unrelated change.
-    - run: rustup toolchain install 1.95 --profile default --no-self-update && rustup default 1.95
+    - uses: ./.github/actions/rust
+    - uses: mamba-org/setup-micromamba@v3
+    # This plugin takes precedence over the runner's. .ci/tools.sh pins the other tools.
+    - run: |
+        curl -fsSL --create-dirs -o ~/.docker/cli-plugins/docker-compose \
+          "https://github.com/docker/compose/releases/download/v2.38.2/docker-compose-linux-$(uname -m)"
+        chmod +x ~/.docker/cli-plugins/docker-compose
       shell: bash
-    - uses: mamba-org/setup-micromamba@v2
     - uses: Swatinem/rust-cache@v2
       with:
         key: ${{ inputs.command }}
