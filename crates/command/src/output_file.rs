@@ -3,13 +3,13 @@
 //! Symlinks are followed. Regular files are replaced atomically, whereas devices and pipes are written in
 //! place.
 
-use std::fs::{File, Metadata, OpenOptions, Permissions};
+use std::fs::{File, Metadata, OpenOptions};
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 
-use tempfile::NamedTempFile;
+use files::Replacement;
 use thiserror::Error;
 
 use crate::output::{print_stderr, sanitize};
@@ -42,8 +42,8 @@ pub enum OutputFile {
     Stdout,
     /// A device, a pipe or an unlinked file, which is written directly.
     InPlace(File),
-    /// A temporary file and its destination. [`Self::commit`] syncs the file and renames it.
-    Atomic(NamedTempFile, PathBuf),
+    /// A temporary file and its destination. [`Self::commit`] renames the file durably.
+    Atomic(Replacement),
 }
 
 impl OutputFile {
@@ -70,17 +70,7 @@ impl OutputFile {
                 open_in_place().map_err(write_error)
             }
             Err(error) if error.kind() != ErrorKind::NotFound => Err(write_error(error)),
-            _ => {
-                let directory = target.parent().filter(|directory| !directory.as_os_str().is_empty());
-                let temp_file = tempfile::Builder::new()
-                    .permissions(Permissions::from_mode(mode))
-                    .tempfile_in(directory.unwrap_or(Path::new(".")))
-                    .map_err(write_error)?;
-                if let Ok(metadata) = target.metadata() {
-                    copy_owner_and_mode(temp_file.as_file(), &target, &metadata).map_err(write_error)?;
-                }
-                Ok(Self::Atomic(temp_file, target))
-            }
+            _ => start_replacement(&target, mode).map(Self::Atomic).map_err(write_error),
         }
     }
 
@@ -92,18 +82,26 @@ impl OutputFile {
                 stdout.write_all(bytes).and_then(|()| stdout.flush())
             }
             Self::InPlace(file) => file.write_all(bytes),
-            Self::Atomic(file, _) => file.write_all(bytes),
+            Self::Atomic(file) => file.write_all(bytes),
         }
     }
 
     /// Finishes the output. If the destination is an existing regular file and `overwrite` is false, this
     /// leaves the file unchanged and returns an error.
     pub fn commit(self, overwrite: bool) -> io::Result<()> {
-        let Self::Atomic(file, path) = self else { return Ok(()) };
-        file.as_file().sync_all()?;
-        let result = if overwrite { file.persist(path) } else { file.persist_noclobber(path) };
-        result.map(drop).map_err(|error| error.error)
+        let Self::Atomic(file) = self else { return Ok(()) };
+        file.commit(overwrite)
     }
+}
+
+/// Starts to replace `path`, which must not be a symlink. An existing file keeps its owner and permissions, and a new
+/// one gets `mode`.
+pub fn start_replacement(path: &Path, mode: u32) -> io::Result<Replacement> {
+    let replacement = Replacement::new(path, mode)?;
+    if let Ok(metadata) = path.symlink_metadata() {
+        copy_owner_and_mode(replacement.as_file(), path, &metadata)?;
+    }
+    Ok(replacement)
 }
 
 /// Gives `file` the owner, group and mode of the file at `path`, which it will replace. Only root may give a file
@@ -179,8 +177,8 @@ fn is_same_file(a: &Metadata, b: &Metadata) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-    use std::os::unix::fs::symlink;
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::{PermissionsExt, symlink};
 
     use super::*;
 

@@ -161,7 +161,7 @@ impl Segments {
         // The first segment may also have created two directories.
         let mut dirs = self.config.dir.ancestors().take(if is_first { 3 } else { 1 });
         file.write_all(&MAGIC)
-            .and_then(|()| dirs.try_for_each(|dir| File::open(dir)?.sync_all()))
+            .and_then(|()| dirs.try_for_each(files::sync))
             .inspect_err(|_| drop(fs::remove_file(&path)))?;
         let (bytes, expires_at) = (MAGIC.len() as u64, Instant::now() + self.config.retention);
         self.list.push_back(Segment { number, bytes, newest_us: 0, expires_at, is_from_earlier_run: false });
@@ -186,14 +186,13 @@ impl Segments {
             return Ok(0);
         }
         self.open = None;
-        let replace = |mut new_file: File| {
+        let write = |new_file: &mut File| {
             new_file.write_all(&contents)?;
-            new_file.set_modified(file.metadata()?.modified()?)?;
-            new_file.sync_all()?;
-            fs::rename(&new_path, &path)
+            new_file.set_modified(file.metadata()?.modified()?)
         };
-        File::create(&new_path).and_then(replace).inspect_err(|_| drop(fs::remove_file(&new_path)))?;
+        let name = files::replace(&path, &new_path, 0o666, write)
+            .inspect_err(|_| drop(fs::remove_file(&new_path)))?;
         segment.bytes = contents.len() as u64;
-        File::open(&self.config.dir)?.sync_all().map(|()| count)
+        name.sync().map(|()| count)
     }
 }

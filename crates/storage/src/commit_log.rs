@@ -19,9 +19,10 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use files::{create_dir_durably, ignore_not_found, sync_files_in};
+
 use crate::engine::{Batch, EngineError, Space};
 use crate::marker::{FlushMarker, WriteFailureFlag};
-use crate::small_file::{create_dir_durably, ignore_not_found, sync_files_in};
 
 /// The log's directory within that of the engine.
 const DIR_NAME: &str = "commit-log";

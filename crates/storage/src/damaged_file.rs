@@ -9,7 +9,8 @@ use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::path::Path;
 
-use crate::small_file::sync_parent;
+use files::sync_parent;
+
 use crate::store::DamagedRecord;
 
 /// The size limit of the file. Once it is reached, only the header lines of further records are saved, up to

@@ -9,11 +9,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use files::{create_dir_durably, ignore_not_found};
 use thiserror::Error;
 
 pub(crate) use self::pinned::{PinnedDir, display_path};
 use crate::disk_engine::EngineKind;
-use crate::small_file::{create_dir_durably, explain_inode_exhaustion, ignore_not_found, sync_dir};
+use crate::small_file::explain_inode_exhaustion;
 
 const ENGINE_DIR: &str = "engine";
 /// The directory with the stores of a follower.
@@ -256,7 +257,7 @@ fn check_writable(dir: &Path) -> io::Result<()> {
     let result = file.write_all(&[0; 4096]).and_then(|()| file.sync_all());
     drop(file);
     result.and(fs::remove_file(&path))?;
-    sync_dir(dir)
+    files::sync(dir)
 }
 
 // A data directory can be empty because it is new, or because its volume is not mounted. Location markers are

@@ -27,11 +27,11 @@ use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
+use files::sync_parent;
 use model::{ClusterId, Entry, Hlc, Key, stored};
 use thiserror::Error;
 
 use crate::data_dir::display_path;
-use crate::small_file::sync_parent;
 
 const MAGIC: &[u8; 8] = b"MGVQUAR2";
 const CLUSTER_BYTES: usize = 16;

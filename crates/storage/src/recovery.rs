@@ -14,12 +14,14 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 pub(crate) use self::attributes::{copy_attributes, find_link_or_mount};
+use files::{create_dir_durably, ignore_not_found, sync_parent};
+
 use crate::commit_log::{replay, salvage};
 use crate::data_dir::display_path;
 use crate::disk_engine::{DiskEngine, EngineOptions, OpenError};
 use crate::engine::{Engine, EngineError, Space, ValuePart};
 use crate::reserve;
-use crate::small_file::{self, SmallFileError, create_dir_durably, ignore_not_found, sync_parent};
+use crate::small_file::{self, SmallFileError};
 
 /// The suffix of a replacement directory that is still being built.
 const STAGING_SUFFIX: &str = ".mending";

@@ -41,6 +41,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use files::{create_dir_durably, ignore_not_found};
 use sled::{Db, Tree};
 
 use self::cache::CacheAccounting;
@@ -62,7 +63,6 @@ use crate::engine::{
     ValuePart, Visitor, WriteOp, catch_panic, damaged_error, is_empty_range, panic_message,
 };
 use crate::marker::WriteFailureFlag;
-use crate::small_file::{create_dir_durably, ignore_not_found};
 
 /// The size of a segment of sled's log. Pages of up to a quarter of this size are stored in the log.
 const SEGMENT_BYTES: usize = 2 << 20;

@@ -4,10 +4,12 @@
 //! bytes), the contents, and a BLAKE3 hash of all preceding bytes (32 bytes). Integers are big endian.
 
 use std::ffi::OsString;
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
+use files::sync_parent;
+pub use files::{create_dir_durably, ignore_not_found, sync as sync_dir};
 use rustix::fs::{CWD, Mode, OFlags, RenameFlags, renameat_with};
 use thiserror::Error;
 
@@ -150,26 +152,9 @@ fn decode(bytes: &[u8]) -> Result<Contents, &'static str> {
 fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut name = OsString::from(path.file_name().ok_or(io::ErrorKind::InvalidInput)?);
     name.push(".new");
-    let temp_path = path.with_file_name(name);
-    // A crash may have left a temporary file, whose contents were never committed.
-    ignore_not_found(fs::remove_file(&temp_path))?;
-    let mut file = owner_only_file(OpenOptions::new().write(true).create_new(true)).open(&temp_path)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    drop(file);
-    fs::rename(&temp_path, path)?;
-    sync_parent(path)
+    // Only the owner gets access, because small files may contain secret keys.
+    files::replace(path, &path.with_file_name(name), 0o600, |file| file.write_all(bytes))?.sync()
 }
-
-/// Restricts a new file to its owner, because small files may contain secret keys.
-fn owner_only_file(options: &mut OpenOptions) -> &mut OpenOptions {
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(options, 0o600);
-    options
-}
-
-// File system helpers. To survive a power failure, both a file's contents and its directory entry must be
-// synced.
 
 /// Adds an explanation to a "disk full" error if the file system has run out of inodes. The OS reports a lack
 /// of inodes as "disk full", which is confusing because `df` still shows free space.
@@ -186,66 +171,6 @@ pub(crate) fn explain_inode_exhaustion(path: &Path, error: io::Error) -> io::Err
 fn is_out_of_inodes(path: &Path) -> bool {
     let stats = path.ancestors().find_map(|ancestor| rustix::fs::statvfs(ancestor).ok());
     stats.is_some_and(|stats| stats.f_files > 0 && stats.f_favail == 0)
-}
-
-/// Treats the removal of a nonexistent file as a success.
-pub fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
-}
-
-/// Syncs the entries of a directory. Does nothing on platforms where directories cannot be opened.
-pub fn sync_dir(dir: &Path) -> io::Result<()> {
-    if cfg!(unix) { File::open(dir)?.sync_all() } else { Ok(()) }
-}
-
-/// Syncs the parent directory, which makes the directory entry of `path` durable.
-pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
-    match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => sync_dir(parent),
-        _ => sync_dir(Path::new(".")),
-    }
-}
-
-/// Syncs every regular file directly in `dir`, and then `dir` itself.
-pub(crate) fn sync_files_in(dir: &Path) -> io::Result<()> {
-    for file in fs::read_dir(dir)? {
-        let file = file?;
-        if file.file_type()?.is_file() {
-            File::open(file.path())?.sync_all()?;
-        }
-    }
-    sync_dir(dir)
-}
-
-/// Creates a directory and any missing ancestors, and syncs their directory entries.
-pub fn create_dir_durably(dir: &Path) -> io::Result<()> {
-    if dir.is_dir() {
-        return Ok(());
-    }
-    if let Some(parent) = dir.parent()
-        && !parent.as_os_str().is_empty()
-    {
-        create_dir_durably(parent)?;
-    }
-    // Only the owner gets access, because values are stored unencrypted.
-    match owner_only_dir(&mut DirBuilder::new()).create(dir) {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => Ok(()),
-        Err(error) => Err(error),
-        Ok(()) => sync_parent(dir),
-    }
-}
-
-#[cfg(unix)]
-fn owner_only_dir(builder: &mut DirBuilder) -> &mut DirBuilder {
-    std::os::unix::fs::DirBuilderExt::mode(builder, 0o700)
-}
-
-#[cfg(not(unix))]
-fn owner_only_dir(builder: &mut DirBuilder) -> &mut DirBuilder {
-    builder
 }
 
 #[cfg(test)]

@@ -16,10 +16,11 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use files::sync;
 use serde::{Deserialize, Serialize};
 use walkdir::WalkDir;
 
@@ -137,15 +138,13 @@ impl Directory {
         let _guard = self.handle.lock().unwrap_or_else(PoisonError::into_inner);
         let json =
             serde_json::to_string(&StateFile { format: STATE_FORMAT, bundle: self.bundle.clone(), state })?;
-        let temporary = self.root.join("state.new");
+        let (path, temporary) = (self.root.join("state"), self.root.join("state.new"));
         remove(&temporary)?;
-        let mut file = create_file(&temporary, false)?;
-        file.write_all(format!("{}\n{json}", blake3::hash(json.as_bytes())).as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&temporary, self.root.join("state"))?;
+        let contents = format!("{}\n{json}", blake3::hash(json.as_bytes()));
+        let name = files::replace(&path, &temporary, 0o644, |file| file.write_all(contents.as_bytes()))?;
         // This reserves room for the next state, so that a revert works on a disk that has filled up since.
         let _ = fs::write(temporary, [b' '; STATE_BYTES_RESERVED]);
-        sync(&self.root)
+        name.sync()
     }
 
     /// Returns an intact version with this content, if that needs no download.
@@ -314,7 +313,7 @@ fn create_directory(path: &Path) -> io::Result<()> {
 }
 
 fn create_file(path: &Path, is_executable: bool) -> io::Result<File> {
-    File::options().write(true).create_new(true).mode(if is_executable { 0o755 } else { 0o644 }).open(path)
+    files::create_new(path, if is_executable { 0o755 } else { 0o644 })
 }
 
 fn remove(path: &Path) -> io::Result<()> {
@@ -323,8 +322,4 @@ fn remove(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         _ => fs::remove_file(path),
     }
-}
-
-fn sync(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
 }

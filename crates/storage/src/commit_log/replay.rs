@@ -9,6 +9,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use files::sync_parent;
 use rustix::io::Errno;
 
 use super::frame::{SegmentContents, read_segment};
@@ -21,7 +22,6 @@ use crate::crash_cleanup::sync_log_after_crash;
 use crate::engine::{DamagedPage, Engine, EngineError, Space};
 use crate::marker::{FlushMarker, WriteFailureFlag};
 use crate::read_retry::{ReadOutcome, read_blocks, with_retries};
-use crate::small_file::sync_parent;
 use crate::store::DAMAGED_RECORDS_MAX;
 
 /// After a power cut, the marker is at most this far behind the log.

@@ -4,10 +4,11 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
+use files::create_dir_durably;
+
 use super::replay::read_readable_blocks;
 use super::{DIR_NAME, MARKER_FILE, SEGMENT_FILES};
 use crate::read_retry::{ReadOutcome, with_retries};
-use crate::small_file::create_dir_durably;
 
 /// Copies the log's files to another engine directory. Parts that stay unreadable are left out, because they must not
 /// keep the node from its refill. The caller must record a loss.

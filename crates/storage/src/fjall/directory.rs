@@ -9,6 +9,7 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read};
 use std::path::Path;
 
+use files::{create_dir_durably, ignore_not_found, sync_files_in, sync_parent};
 use fjall::config::{CompressionPolicy, PartitioningPolicy};
 use fjall::{CompressionType, Database, DatabaseBuilder, KeyspaceCreateOptions};
 
@@ -21,7 +22,7 @@ use crate::disk_engine::{EngineOptions, EngineProfile};
 use crate::engine::catch_panic;
 use crate::marker::{FlushMarker, WriteFailureFlag};
 use crate::recovery::path_with_suffix;
-use crate::small_file::{self, create_dir_durably, ignore_not_found, sync_files_in, sync_parent};
+use crate::small_file;
 
 /// The names of the trees on disk. The tree `rows` holds the indexes, and `large` holds the large values.
 const TREE_NAMES: [&str; 3] = ["entries", "rows", "large"];

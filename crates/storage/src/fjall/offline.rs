@@ -20,7 +20,6 @@ use super::{OpenDatabase, to_engine_error};
 use crate::disk_engine::{EngineOptions, OpenError};
 use crate::engine::{EngineError, catch_panic};
 use crate::reserve::free_bytes;
-use crate::small_file::sync_dir;
 
 const OPERATION: &str = "compact the closed store";
 /// With this much free space, every automatic merge fits on the disk.
@@ -135,10 +134,10 @@ fn replace_journals(dir: &Path) -> io::Result<()> {
     let numbers = journal_numbers(dir)?;
     File::create(journal_path(dir, numbers.last().map_or(0, |last| last + 1)))?.sync_all()?;
     for number in numbers {
-        sync_dir(dir)?;
+        files::sync(dir)?;
         fs::remove_file(journal_path(dir, number))?;
     }
-    sync_dir(dir)
+    files::sync(dir)
 }
 
 fn has_large_journals(dir: &Path) -> bool {

@@ -11,13 +11,13 @@ use std::io;
 use std::ops::{Bound, ControlFlow};
 use std::path::Path;
 
+use files::ignore_not_found;
 use fjall::AbstractTree;
 
 use super::directory::WorkerThreads;
 use super::{OpenDatabase, Trees, to_engine_error};
 use crate::disk_engine::{EngineOptions, OpenError};
 use crate::engine::{Batch, Engine, EngineError, Space, ValuePart, catch_panic};
-use crate::small_file::ignore_not_found;
 
 const VERIFY_MARKER_FILE: &str = "verify-tables";
 const OPERATION: &str = "verify the tables";

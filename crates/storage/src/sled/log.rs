@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::{fs, io};
 
+use files::{sync_files_in, sync_parent};
 use sled::{Db, LogKind};
 
 use super::SEGMENT_BYTES;
 use crate::marker::FlushMarker;
-use crate::small_file::{sync_dir, sync_files_in, sync_parent};
 use crate::sync_thread::SyncThread;
 
 /// The size of a log segment, as an `i64` like sled's log offsets. The sync thread calls a segment a
@@ -171,7 +171,7 @@ impl FlushState {
             let blob = blob?;
             if !self.synced_blobs.contains(&blob.file_name()) {
                 tracing::warn!(blob = %blob.path().display(), "sled stored an oversized page in a blob file");
-                match File::open(blob.path()).and_then(|file| file.sync_all()) {
+                match files::sync(&blob.path()) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                     _ => {}
                 }
@@ -179,7 +179,7 @@ impl FlushState {
             current_blobs.insert(blob.file_name());
         }
         if !current_blobs.is_subset(&self.synced_blobs) {
-            sync_dir(&self.blobs_dir)?;
+            files::sync(&self.blobs_dir)?;
         }
         self.synced_blobs = current_blobs;
         Ok(())
