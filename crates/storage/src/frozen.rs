@@ -8,14 +8,16 @@ use std::sync::Arc;
 use model::{ClusterId, Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId};
 use test_support::golden::GoldenFile;
 
-use crate::chunks::{self, LargeValueId};
-use crate::marker::FlushMarker;
-use crate::scrub::ScrubProgress;
-use crate::small_file::{self, Contents};
-use crate::{
-    Batch, DamagedRecord, Engine, GcBounds, MemoryEngine, QuarantineReader, QuarantineWriter,
-    QuarantinedEntry, Space, Store, ValuePart, read_all, recovery, save_damaged_records,
-};
+use crate::directory::damaged_file::save_damaged_records;
+use crate::directory::quarantine::{QuarantineReader, QuarantineWriter, QuarantinedEntry};
+use crate::directory::recovery;
+use crate::engine::chunks::{self, LargeValueId};
+use crate::engine::marker::FlushMarker;
+use crate::engine::memory::MemoryEngine;
+use crate::engine::small_file::{self, Contents};
+use crate::engine::{Batch, Engine, Space, ValuePart};
+use crate::store::scrub::ScrubProgress;
+use crate::store::{DamagedRecord, GcBounds, Store, read_all};
 
 const DIGEST_KEY: DigestKey = DigestKey([9; 32]);
 const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -66,12 +68,12 @@ fn small_file_formats_are_stable() {
         FlushMarker::open(&path).map(|(_, flush_count)| flush_count)
     });
 
-    let (mut batch, mut frame) = (Batch::new(), crate::commit_log::frame::FrameBuilder::default());
+    let (mut batch, mut frame) = (Batch::new(), crate::buffer::commit_log::frame::FrameBuilder::default());
     batch.put(Space::Entries, *b"key", "value").remove(Space::KeyIndex, *b"old");
     frame.add(&batch);
     frame.ends_segment = true;
     golden.check_round_trip("commit log frame", &(vec![batch], true), &frame.finish(1 << 62), |bytes| {
-        let contents = crate::read_segment(bytes, 1 << 62);
+        let contents = crate::buffer::commit_log::frame::read_segment(bytes, 1 << 62);
         contents.damaged_at.map_or(Ok((contents.frames, contents.is_finished)), Err)
     });
 
@@ -90,7 +92,10 @@ fn small_file_formats_are_stable() {
         QuarantineReader::open(&path)?.collect::<Result<Vec<_>, _>>()
     });
 
-    let bounds = crate::QuarantineBounds { saved_after: Hlc::new(3, 0), replicated_until: Hlc::new(5, 0) };
+    let bounds = crate::directory::quarantine::QuarantineBounds {
+        saved_after: Hlc::new(3, 0),
+        replicated_until: Hlc::new(5, 0),
+    };
     let (key_of_tombstone, tombstone) =
         entries().into_iter().find(|(_, entry)| entry.is_tombstone()).unwrap();
     let mut writer = QuarantineWriter::open(&temp_dir.path().join("whole"), CLUSTER).unwrap();

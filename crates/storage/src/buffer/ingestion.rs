@@ -1,4 +1,4 @@
-//! Collects the batches of a bulk load for an engine that can ingest sorted records (see [`crate::Ingest`]).
+//! Collects the batches of a bulk load for an engine that can ingest sorted records (see [`crate::engine::Ingest`]).
 //!
 //! An ingestion creates a file and takes several syncs, so it pays off only for megabytes of records. A later write
 //! is not durable until those records are. Batches are therefore collected only while nothing else writes records.
@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use super::queue::Layer;
 use super::sealed::SealedBatch;
-use crate::checksum;
-use crate::chunks::INLINE_BYTES_MAX;
+use crate::engine::checksum;
+use crate::engine::chunks::INLINE_BYTES_MAX;
+use crate::engine::reserve::Reserve;
 use crate::engine::{Batch, Engine, EngineError, Space, WriteOp};
-use crate::reserve::Reserve;
 
 /// Batches are collected once no ordinary batch has written a record for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(10);

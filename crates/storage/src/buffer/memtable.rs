@@ -7,8 +7,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 
 use super::overlay::{BufferedKey, BufferedWrite};
-use crate::commit_log::frame::{self, FrameBuilder};
-use crate::commit_log::{SEGMENT_BYTES_MAX, Segment};
+use crate::buffer::commit_log::frame::{self, FrameBuilder};
+use crate::buffer::commit_log::{SEGMENT_BYTES_MAX, Segment};
 use crate::engine::{Batch, KeyRange, Space, WriteOp};
 
 /// The approximate memory that a write takes in addition to its key and value. It exceeds the write's overhead in the

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::memtable::{LOGGED_BATCH_WEIGHT_MAX, Memtable};
 use super::overlay::{BufferedWrite, Scan};
 use super::sealed::SealedBatch;
-use crate::commit_log::Segment;
+use crate::buffer::commit_log::Segment;
 use crate::engine::Space;
 
 /// The backpressure limits on the backlog of sealed batches: the number of batches, of writes and of value

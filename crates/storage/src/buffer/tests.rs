@@ -1,16 +1,15 @@
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use model::{DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId};
 use proptest::prelude::*;
 
 use super::queue::SEALED_WRITES_MAX;
 use super::*;
 use crate::engine::KeyRange;
-use crate::{GcBounds, MemoryEngine, Store};
+use crate::engine::memory::MemoryEngine;
 
 const CACHE_BYTES: u64 = 1 << 20;
 
-fn unlogged_buffer() -> WriteBuffer<MemoryEngine> {
+pub(crate) fn unlogged_buffer() -> WriteBuffer<MemoryEngine> {
     WriteBuffer::new(MemoryEngine::new(), CACHE_BYTES, None)
 }
 
@@ -78,24 +77,10 @@ fn cached_reads_never_return_a_record_older_than_the_last_write() {
     });
 }
 
-#[test]
-fn a_store_that_reuses_the_buffer_reads_only_what_the_engine_has() {
-    let buffer = Arc::new(unlogged_buffer());
-    let open = || Store::open(buffer.clone(), DigestKey([7; 32]), GcBounds::default(), &mut |_| {}).unwrap();
-    let (store, key) = (open(), Key::new("lost").unwrap());
-    let dot = Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) };
-    let write = |mut entry: Entry| {
-        entry.insert(Sibling::new(dot, "v".into(), None, Expiry::NEVER));
-        Ok::<_, ()>(Some(entry))
-    };
-    store.update(&key, write).unwrap();
-    store.flush().unwrap();
-    let engine_key = [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat();
-    buffer.shared.engine.apply(Batch::new().remove(Space::Entries, engine_key)).unwrap();
-    assert!(store.get(&key).unwrap().is_some(), "the record is cached");
-
-    let store = open();
-    assert_eq!((store.counts().keys, store.get(&key).unwrap()), (0, None));
+impl<E: Engine> WriteBuffer<E> {
+    pub(crate) fn engine(&self) -> &E {
+        &self.shared.engine
+    }
 }
 
 fn key() -> impl Strategy<Value = Vec<u8>> {
@@ -121,7 +106,7 @@ proptest! {
         for (writes, step) in batches.iter().zip(steps) {
             match step {
                 0 => buffer.shared.lock().queue.stop_log(),
-                1 => buffer.shared.lock().queue.start_log(crate::commit_log::Segment::random()),
+                1 => buffer.shared.lock().queue.start_log(crate::buffer::commit_log::Segment::random()),
                 2 => buffer.shared.request_checkpoint(&mut buffer.shared.lock(), 1),
                 _ => buffer.flush().unwrap(),
             }

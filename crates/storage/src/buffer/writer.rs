@@ -9,9 +9,9 @@ use super::ingestion::{self, IngestionPolicy};
 use super::memtable::{self, Memtable};
 use super::queue::{Layer, Queue};
 use super::{PAUSE_STEPS, space_bit};
-use crate::commit_log::{self, LogWriter, Segment, log_row};
+use crate::buffer::commit_log::{self, LogWriter, Segment, log_row};
+use crate::engine::reserve::Reserve;
 use crate::engine::{Engine, EngineError, Space, catch_panic};
-use crate::reserve::Reserve;
 
 /// A checkpoint flushes the engine whenever the buffer has been flushed this often during its writes. A sync of the log
 /// would otherwise queue behind megabytes of them.

@@ -3,7 +3,7 @@
 
 use super::txn::WriteTxn;
 use super::{Seq, Store};
-use crate::change_log::ChangedKeys;
+use crate::store::change_log::ChangedKeys;
 
 impl Store {
     /// Returns up to `limit` keys whose values changed after the write with the sequence number `seq`, oldest

@@ -12,7 +12,7 @@ use model::{DigestKey, Hlc, KEY_BYTES_MAX};
 
 use super::conflicts::CONFLICTS_KEY;
 use super::{EntryStats, GcCursor, Store, StoreError, TombstoneStats};
-use crate::checksum;
+use crate::engine::checksum;
 use crate::engine::{Batch, Engine, Space};
 
 /// The metadata key of the clean stop marker.

@@ -17,12 +17,9 @@ use model::Key;
 
 use super::clean_stop::CLEAN_STOP_KEY;
 use super::{LossHandlerError, Store, StoreError, record};
-use crate::engine::{Batch, DamagedPage, Engine, EngineError, Space, ValuePart};
-use crate::scrub::ScrubProgress;
+use crate::engine::{Batch, DAMAGED_RECORDS_MAX, DamagedPage, Engine, EngineError, Space, ValuePart};
+use crate::store::scrub::ScrubProgress;
 
-/// The maximum number of damaged records that recovery removes. If more records are damaged, the whole engine
-/// is considered damaged.
-pub const DAMAGED_RECORDS_MAX: usize = 10_000;
 /// Damaged records are passed to the [`LossHandler`] in batches of at most this many records, or about
 /// `BYTES_PER_CALLBACK` bytes.
 const RECORDS_PER_CALLBACK: usize = 64;

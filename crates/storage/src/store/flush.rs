@@ -159,7 +159,8 @@ mod tests {
     use model::{DigestKey, Entry, Hlc, Key};
 
     use super::*;
-    use crate::{GcBounds, MemoryEngine};
+    use crate::engine::memory::MemoryEngine;
+    use crate::store::GcBounds;
 
     #[test]
     fn load_schedules_no_flush_until_its_index_updates_are_written() {

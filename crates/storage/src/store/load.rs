@@ -5,7 +5,7 @@
 //!
 //! - One range scan finds the stored records of a whole chunk.
 //! - The key index is written later, in key order (see `key_index`).
-//! - The engine may write the records without logging them (see [`crate::Ingest`]).
+//! - The engine may write the records without logging them (see [`crate::engine::Ingest`]).
 //!
 //! A load keeps no state of its own. Each chunk is an ordinary transaction, so reads and writes continue during a
 //! load, and an interrupted load leaves a valid store that lacks only the remaining entries.

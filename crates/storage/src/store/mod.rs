@@ -25,8 +25,9 @@
 //! | `scan` | full scans of an engine, including the parallel scan at startup |
 //! | `clean_stop` | the shutdown marker that lets the next start skip verification |
 //! | `conflicts` | counting and locating the keys that have more than one value |
-//! | `flush` | flushing, and waking the flusher |
-//! | `changes` | access to the change log |
+//! | `flush`, `flusher` | flushing, and group commit |
+//! | `change_log`, `changes` | the log of changed keys, and access to it |
+//! | `scrub` | the scheduling of background verification |
 //! | `replication_log` | the log of changed entries, which feeds followers |
 //! | `edit_log` | the log of changes within large entries, from which patches are made |
 //! | `maintenance` | background work, such as resizing the tree |
@@ -40,6 +41,7 @@
 
 mod budget;
 mod bulk;
+pub(crate) mod change_log;
 mod changes;
 mod clean_stop;
 mod conflicts;
@@ -48,6 +50,7 @@ mod edit_log;
 mod error;
 mod expiry_log;
 mod flush;
+pub(crate) mod flusher;
 mod gc;
 mod gc_bounds;
 mod key_buffer;
@@ -63,6 +66,7 @@ mod record;
 mod record_batch;
 mod replication_log;
 mod scan;
+pub(crate) mod scrub;
 mod snapshot;
 mod snapshot_page;
 mod token_filter;
@@ -102,12 +106,12 @@ pub use snapshot_page::{SnapshotPage, SnapshotRow, UnverifiedRecord};
 use txn::{EntryStats, PreviousRecord, WriteTxn};
 use write_counters::{StripedWriteCounters, WriteCount};
 
-use crate::change_log::SharedChangeLog;
-use crate::checksum::Checksum;
-use crate::chunks::INLINE_BYTES_MAX;
+use crate::engine::checksum::Checksum;
+use crate::engine::chunks::INLINE_BYTES_MAX;
 use crate::engine::{Engine, EngineError, INLINE_PREFIX_BYTES, Space};
+use crate::store::change_log::SharedChangeLog;
 use crate::store::damage::StopState;
-pub use crate::store::damage::{DAMAGED_RECORDS_MAX, DamagedRecord, DataLoss, LossHandler};
+pub use crate::store::damage::{DamagedRecord, DataLoss, LossHandler};
 use crate::store::expiry_log::ExpiryNotifier;
 
 /// The sequence number of a write, which is unique within a store. Writes are numbered from 1, and 0

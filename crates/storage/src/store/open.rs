@@ -9,18 +9,16 @@ use model::DigestKey;
 
 use super::clean_stop::{CLEAN_STOP_KEY, CleanStopMarker};
 use super::conflicts::ConflictCounts;
-use super::damage::{
-    DAMAGED_RECORDS_MAX, DataLoss, LossHandler, clear_damaged_pages, remove_damaged_records,
-};
+use super::damage::{DataLoss, LossHandler, clear_damaged_pages, remove_damaged_records};
 use super::scan::{ScanMode, StartupScanResult, scan_all};
 use super::token_filter::TokenFilter;
 use super::{
     AtomicGcBounds, GapStatus, GcBounds, GcCursor, Seq, Store, StoreError, StoreState, StripedWriteCounters,
     key_index, record, txn,
 };
-use crate::checksum;
-use crate::checksum::Checksum;
-use crate::engine::{Batch, Engine, EngineError, Space, ValuePart};
+use crate::engine::checksum;
+use crate::engine::checksum::Checksum;
+use crate::engine::{Batch, DAMAGED_RECORDS_MAX, Engine, EngineError, Space, ValuePart};
 
 /// The number of entries is estimated from the keys whose token (hash position) is at most this value. The
 /// sample covers 1/`SAMPLE_DIVISOR` of the token space.

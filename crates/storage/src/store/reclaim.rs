@@ -6,8 +6,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{Store, StoreError};
+use crate::engine::reserve::Reserve;
 use crate::engine::{DiskUsage, EngineError, MaintenanceContext};
-use crate::reserve::Reserve;
 
 /// Compaction runs only after enough data has been deleted or replaced: `1 / REPLACED_FRACTION_DIVISOR` of
 /// the stored bytes, and at least `REPLACED_BYTES_MIN` bytes.

@@ -6,7 +6,7 @@
 
 use super::txn::WriteTxn;
 use super::{Seq, Store};
-use crate::change_log::{ChangedKeys, SharedChangeLog};
+use crate::store::change_log::{ChangedKeys, SharedChangeLog};
 
 /// A handle for reading a store's replication log.
 #[derive(Clone, Copy, Debug)]

@@ -18,7 +18,7 @@ use super::conflicts::{ConflictCounts, has_conflict};
 use super::token_filter::BloomFilter;
 use super::txn::{EntryState, IndexTimes};
 use super::{EntryStats, GcCursor, OpenReport, StoreError, record, txn};
-use crate::checksum;
+use crate::engine::checksum;
 use crate::engine::{Engine, EngineError, Space, ValuePart};
 
 /// The number of slices into which the token space is divided. Each reader thread takes the next unread

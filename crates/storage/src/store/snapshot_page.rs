@@ -12,7 +12,7 @@ use model::compact::{EntryFields, SiblingFields};
 
 use super::snapshot::{CurrentRow, ReadLimits};
 use super::{Store, StoreError, StoreSnapshot, StoredEntry, record};
-use crate::chunks::INLINE_BYTES_MAX;
+use crate::engine::chunks::INLINE_BYTES_MAX;
 use crate::engine::{INLINE_PREFIX_BYTES, ValuePart};
 
 /// The maximum number of records in a page, and of changed keys. A page is copied in one critical section.

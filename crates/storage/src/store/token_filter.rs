@@ -191,7 +191,8 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     use super::*;
-    use crate::{GcBounds, MemoryEngine};
+    use crate::engine::memory::MemoryEngine;
+    use crate::store::GcBounds;
 
     fn open(engine: &Arc<MemoryEngine>) -> Store {
         let gc_bounds = GcBounds { watermark: Hlc::new(2, 0), ..GcBounds::default() };

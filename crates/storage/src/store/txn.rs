@@ -13,7 +13,7 @@ use model::{DigestKey, Entry, Hlc, Key, RESERVED_PREFIX};
 use super::GcCursor;
 use super::conflicts::has_conflict;
 use super::record::{RecordHeader, decode, decode_engine_key, split_engine_key, tombstone_gc_time};
-use crate::checksum::{self, Checksum};
+use crate::engine::checksum::{self, Checksum};
 use crate::engine::{Batch, Engine, EngineError, Space, ValuePart};
 use crate::store::scan::{Fingerprint, for_each_key};
 use crate::store::{EntryCounts, LoadedRecord, Seq, Store, StoreError, StoreState, TombstoneStats};

@@ -1,0 +1,204 @@
+//! Defines `FjallEngine`, a wrapper that can close and reopen its database. The `offline` module can compact
+//! the database only while it is closed.
+
+use std::ops::Bound;
+use std::path::{Path, PathBuf};
+use std::sync::{PoisonError, RwLock, RwLockWriteGuard};
+use std::time::Duration;
+use std::{fmt, io, thread};
+
+use bytes::Bytes;
+
+use super::directory::{self, WorkerThreads};
+use super::{OpenDatabase, check, offline, pacer, salvage, to_engine_error};
+use crate::engine::disk::{self, DiskEngine, EngineKind, EngineOptions, OpenError};
+use crate::engine::{
+    Batch, DiskUsage, Engine, EngineError, Ingest, KeyVisitor, MaintenanceContext, Space, ValuePart, Visitor,
+    catch_panic, damaged_error,
+};
+
+const REOPEN_OPERATION: &str = "reopen the engine";
+/// How many times a reopen tries to take the write lock. The lock is free only when no other call is in
+/// progress.
+const LOCK_ATTEMPTS_MAX: u32 = 5_000;
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(1);
+/// The size of one ingestion. A flush waits for at most two of them.
+const INGESTION_BYTES_MAX: u64 = 16 << 20;
+
+/// A disk engine that is backed by a fjall database.
+pub struct FjallEngine {
+    /// The open database, or the error of a failed reopen.
+    database: RwLock<Result<OpenDatabase, EngineError>>,
+    dir: PathBuf,
+    options: EngineOptions,
+}
+
+impl fmt::Debug for FjallEngine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FjallEngine").finish_non_exhaustive()
+    }
+}
+
+impl FjallEngine {
+    fn with_database<T>(
+        &self,
+        call: impl FnOnce(&OpenDatabase) -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
+        call(self.database.read().unwrap_or_else(PoisonError::into_inner).as_ref().map_err(Clone::clone)?)
+    }
+
+    /// Closes and reopens the database. Opening it runs the offline compaction. All other calls block in the
+    /// meantime. Returns false if other calls kept the database locked for too long.
+    fn reopen(&self) -> Result<bool, EngineError> {
+        let Some(mut database) = self.lock_exclusively() else { return Ok(false) };
+        database.as_ref().map_err(Clone::clone)?.flush()?;
+        // The database must be closed before the directory is opened again. Overwriting it with a placeholder
+        // error closes it.
+        *database = Err(EngineError::io(REOPEN_OPERATION, &io::ErrorKind::Interrupted.into()));
+        *database = match disk::open_retrying_while_locked::<FjallEngine>(&self.dir, &self.options) {
+            Ok((reopened, None)) => reopened.database.into_inner().unwrap_or_else(PoisonError::into_inner),
+            Ok((_, Some(data_loss))) => Err(damaged_error(REOPEN_OPERATION, &data_loss)),
+            Err(error) => Err(error.into_error(REOPEN_OPERATION)),
+        };
+        database.as_ref().map(|_| true).map_err(Clone::clone)
+    }
+
+    /// Polls for the write lock. A blocking attempt would make new readers queue behind it. That could
+    /// deadlock, because a reader that holds the lock may be waiting for a queued reader.
+    fn lock_exclusively(&self) -> Option<RwLockWriteGuard<'_, Result<OpenDatabase, EngineError>>> {
+        (0..LOCK_ATTEMPTS_MAX)
+            .find_map(|_| self.database.try_write().map_err(|_| thread::sleep(LOCK_RETRY_DELAY)).ok())
+    }
+}
+
+impl DiskEngine for FjallEngine {
+    const KIND: EngineKind = EngineKind::Fjall;
+
+    /// Damage to a journal (write-ahead log) is recoverable. Damage to an SSTable is recoverable only if no
+    /// live row is affected.
+    fn recoverable_bytes(dir: &Path) -> Option<u64> {
+        check::verify_trees(dir).is_ok_and(|result| result.is_ok()).then(|| directory::total_bytes(dir))
+    }
+
+    fn copy_for_recovery(dir: &Path, to: &Path) -> io::Result<()> {
+        if salvage::copy_live_rows(dir, to)? { Ok(()) } else { directory::copy_readable(dir, to) }
+    }
+
+    fn try_open(dir: &Path, options: &EngineOptions) -> Result<(FjallEngine, Option<String>), OpenError> {
+        offline::compact_if_needed(dir, options)?;
+        let (database, data_loss) = OpenDatabase::open(dir, options, WorkerThreads::Enabled)?;
+        salvage::verify_if_requested(&database).map_err(OpenError::from_engine_error)?;
+        Ok((
+            FjallEngine { database: RwLock::new(Ok(database)), dir: dir.into(), options: options.clone() },
+            data_loss,
+        ))
+    }
+}
+
+impl Ingest for FjallEngine {
+    /// The records take the place of a memtable.
+    fn batch_bytes(&self) -> usize {
+        pacer::memtable_size_limit(self.options.cache_bytes).min(INGESTION_BYTES_MAX) as usize
+    }
+
+    fn ingest(&self, records: &[(&[u8], &Bytes)]) -> Result<(), EngineError> {
+        self.with_database(|database| database.ingest(records))
+    }
+}
+
+impl Engine for FjallEngine {
+    fn as_ingest(&self) -> Option<&dyn Ingest> {
+        Some(self)
+    }
+
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.with_database(|database| database.get(space, key))
+    }
+
+    fn get_if(
+        &self,
+        space: Space,
+        key: &[u8],
+        should_read: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<Option<Bytes>, EngineError> {
+        self.with_database(|database| database.get_if(space, key, should_read))
+    }
+
+    fn get_value_head(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.with_database(|database| database.get_value_head(space, key))
+    }
+
+    fn range(
+        &self,
+        space: Space,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        part: ValuePart,
+        visit: Visitor<'_>,
+    ) -> Result<(), EngineError> {
+        self.with_database(|database| database.range(space, from, to, part, visit))
+    }
+
+    fn range_keys_rev(
+        &self,
+        space: Space,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        visit: KeyVisitor<'_>,
+    ) -> Result<(), EngineError> {
+        self.with_database(|database| database.range_keys_rev(space, from, to, visit))
+    }
+
+    fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
+        self.with_database(|database| database.apply(batch))
+    }
+
+    fn flush(&self) -> Result<(), EngineError> {
+        self.with_database(Engine::flush)
+    }
+
+    /// Returns false during a reopen instead of waiting for the lock, because this method must not block.
+    fn has_write_capacity(&self) -> bool {
+        self.database
+            .try_read()
+            .is_ok_and(|database| database.as_ref().map_or(true, Engine::has_write_capacity))
+    }
+
+    fn wait_for_write_capacity(&self) {
+        if let Ok(database) = &*self.database.read().unwrap_or_else(PoisonError::into_inner) {
+            database.wait_for_write_capacity();
+        }
+    }
+
+    /// fjall can silently lose a write while it retains later ones: its recovery does not notice a missing
+    /// journal, and no checksum covers the sequence number of a batch.
+    fn may_lose_writes_out_of_order(&self) -> bool {
+        true
+    }
+
+    /// Starting a range read requires a seek in every SSTable, which costs about as much as reading this many
+    /// rows.
+    fn seek_cost_in_rows(&self) -> u64 {
+        32
+    }
+
+    fn disk_usage(&self) -> DiskUsage {
+        self.with_database(|database| Ok(database.disk_usage())).unwrap_or_default()
+    }
+
+    fn run_maintenance(&self, maintenance: &MaintenanceContext<'_>) -> Result<(), EngineError> {
+        self.with_database(|database| database.run_maintenance(maintenance))
+    }
+
+    fn compact(&self, maintenance: &MaintenanceContext<'_>) -> Result<bool, EngineError> {
+        let needs_reopen = |database: &OpenDatabase| {
+            catch_panic(REOPEN_OPERATION, || {
+                database.needs_offline_compaction().map_err(|error| to_engine_error(REOPEN_OPERATION, error))
+            })
+        };
+        if maintenance.disk_is_low && self.with_database(needs_reopen)? && self.reopen()? {
+            return Ok(true);
+        }
+        self.with_database(|database| database.compact(maintenance))
+    }
+}
