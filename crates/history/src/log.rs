@@ -2,8 +2,10 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
 
 use crate::record::{Body, Link, RECORD_BYTES_MAX, Record};
 use crate::segments::{Segment, Segments};
@@ -84,10 +86,6 @@ pub struct Log {
     segments: Mutex<Option<Segments>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Log {
     /// Starts the log's thread, without waiting for the disk. `link` says what precedes this run.
     pub fn start(config: LogConfig, now_us: u64, link: Link) -> io::Result<Arc<Self>> {
@@ -122,7 +120,7 @@ impl Log {
 
     /// Queues a record, or drops it if the queue is full.
     pub fn append(&self, record: &Record<'_>) {
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         let (start, (time_us, link)) = (state.queue.len(), state.tail);
         if start < QUEUE_BYTES_MAX {
             if state.needs_checkpoint {
@@ -147,7 +145,7 @@ impl Log {
 
     /// Leaves a gap in place of a record that is too large to encode.
     pub fn skip(&self, time_us: u64) {
-        lock(&self.state).skip(time_us);
+        self.state.lock().skip(time_us);
     }
 
     fn schedule(&self, state: &mut State, delay: Duration) {
@@ -158,19 +156,18 @@ impl Log {
 
     /// Blocks until the queued records are durable or lost. Returns false after at most [`STALL_TIMEOUT`] otherwise.
     pub fn flush(&self) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         self.schedule(&mut state, Duration::ZERO);
         let (started, timeout) =
             (state.flushes_started, if state.is_stalled() { Duration::ZERO } else { STALL_TIMEOUT });
-        let result =
-            self.changed.wait_timeout_while(state, timeout, |state| state.flushes_finished <= started);
-        result.is_ok_and(|(_, wait)| !wait.timed_out())
+        self.changed.wait_while_for(&mut state, |state| state.flushes_finished <= started, timeout);
+        state.flushes_finished > started
     }
 
     /// Appends a record, flushes, and returns whether the record is known to be durable.
     pub fn append_durably(&self, record: &Record<'_>) -> bool {
         let lost = self.stats().lost;
-        if lock(&self.state).is_stalled() {
+        if self.state.lock().is_stalled() {
             self.skip(record.time_us);
             return false;
         }
@@ -181,26 +178,26 @@ impl Log {
     /// Flushes, and ends the log's thread.
     pub fn close(&self) {
         self.flush();
-        lock(&self.state).is_closed = true;
+        self.state.lock().is_closed = true;
         self.changed.notify_all();
     }
 
     pub fn stats(&self) -> LogStats {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         LogStats { is_failing: state.stats.is_failing || state.is_stalled(), ..state.stats }
     }
 
     /// Limits the log to the space that the disk can spare. If files must go, this waits as [`Log::flush`] does, and
     /// returns true.
     pub fn limit_to(&self, bytes: u64) -> bool {
-        lock(&self.state).bytes_max = bytes.min(self.config.bytes_max);
+        self.state.lock().bytes_max = bytes.min(self.config.bytes_max);
         self.stats().bytes > bytes && self.flush()
     }
 
     /// Returns how much can be appended without displacing a record from `time_us` or later. An eighth of the log stays
     /// free for the small records that follow.
     pub fn room_since(&self, time_us: u64) -> u64 {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let segments = state.snapshot.iter().flat_map(|snapshot| &snapshot.segments);
         let used: u64 = segments
             .rev()
@@ -214,14 +211,16 @@ impl Log {
         if !self.flush() {
             return Err(io::Error::other("the disk does not respond"));
         }
-        lock(&self.state).snapshot.clone().map_err(io::Error::other)
+        self.state.lock().snapshot.clone().map_err(io::Error::other)
     }
 
     /// Durably removes the keys that start with `prefix` from all records, and returns their number. This moves the
     /// other records, so it must not run during a scan.
     pub fn purge(&self, prefix: &[u8]) -> io::Result<u64> {
         let purge = |segment: &Segment| {
-            let count = lock(&self.segments)
+            let count = self
+                .segments
+                .lock()
                 .as_mut()
                 .map_or(Ok(0), |segments| segments.purge(segment.number, prefix));
             // The lock is not fair, so the log's thread needs an explicit turn.
@@ -233,7 +232,7 @@ impl Log {
 
     /// Returns false once the log is closed.
     fn wait_until_due(&self) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         while !state.is_closed {
             let delay = state
                 .flush_at
@@ -241,27 +240,27 @@ impl Log {
             if delay.is_zero() {
                 return true;
             }
-            state = self.changed.wait_timeout(state, delay).unwrap_or_else(PoisonError::into_inner).0;
+            self.changed.wait_for(&mut state, delay);
         }
         false
     }
 
     fn write_queue(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let (frames, records) = (std::mem::take(&mut state.queue), std::mem::take(&mut state.queued_records));
         let (tail, bytes_max) = (state.tail, state.bytes_max);
         (state.flush_at, state.busy_since, state.needs_checkpoint) = (None, Some(Instant::now()), true);
         state.flushes_started += 1;
         drop(state);
 
-        let mut segments = lock(&self.segments);
+        let mut segments = self.segments.lock();
         let result = segments.take().map_or_else(|| Segments::load(&self.config), Ok).and_then(|loaded| {
             let loaded = segments.insert(loaded);
             if frames.is_empty() { loaded.trim(bytes_max) } else { loaded.append(&frames, tail.0, bytes_max) }
         });
         let list: Vec<Segment> = segments.iter().flat_map(|loaded| &loaded.list).copied().collect();
 
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         if let Some(oldest) = list.first() {
             self.schedule(
                 state,

@@ -4,8 +4,10 @@
 //! is not durable until those records are. Batches are therefore collected only while nothing else writes records.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::queue::Layer;
 use super::sealed::SealedBatch;
@@ -37,7 +39,7 @@ impl IngestionPolicy {
     /// Returns the memory that `batch` occupies if it should wait to be ingested. Must be called for every batch.
     pub fn admit(&self, batch: &Batch, reserve: Option<&Reserve>) -> Option<usize> {
         self.run_bytes?;
-        let mut last_ordinary_write = self.last_ordinary_write.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_ordinary_write = self.last_ordinary_write.lock();
         if !batch.is_load() {
             if batch.writes().iter().any(is_record) {
                 *last_ordinary_write = Some(Instant::now());

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::overlay::{BufferedKey, BufferedWrite};
 use crate::buffer::commit_log::frame::{self, FrameBuilder};
@@ -67,49 +67,44 @@ impl Memtable {
         Memtable { segment, state: Mutex::new(state) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Poisoning can be ignored, because no panic can leave the state inconsistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn insert(&self, batch: &Batch) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.next_frame.get_or_insert_default().add(batch);
         state.insert(batch);
     }
 
     /// Makes the next frame end the segment. No write may follow.
     pub(super) fn finish(&self) {
-        self.lock().next_frame.get_or_insert_default().ends_segment = true;
+        self.state.lock().next_frame.get_or_insert_default().ends_segment = true;
     }
 
     /// Returns what the log still lacks of this memtable. The caller must append it.
     pub(super) fn take_frame(&self) -> Option<FrameBuilder> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.has_frames |= state.next_frame.is_some();
         state.next_frame.take()
     }
 
     pub(super) fn has_frames(&self) -> bool {
-        self.lock().has_frames
+        self.state.lock().has_frames
     }
 
     pub(super) fn weight(&self) -> usize {
-        self.lock().weight
+        self.state.lock().weight
     }
 
     /// Returns the used share of `weight_max` or of the segment, whichever is greater. It can exceed 1 by one batch.
     pub(super) fn fullness(&self, weight_max: usize) -> f64 {
-        let state = self.lock();
+        let state = self.state.lock();
         (state.weight as f64 / weight_max as f64).max(state.log_bytes as f64 / LOG_BYTES_MAX as f64)
     }
 
     pub(super) fn row_count(&self, space: Space) -> usize {
-        self.lock().rows.get(space.index()).map_or(0, BTreeMap::len)
+        self.state.lock().rows.get(space.index()).map_or(0, BTreeMap::len)
     }
 
     pub(super) fn get(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
-        self.lock().rows.get(space.index())?.get(key).cloned()
+        self.state.lock().rows.get(space.index())?.get(key).cloned()
     }
 
     /// Returns the first `limit` writes in a range that is not empty, or the last ones if `reverse` is set.
@@ -120,7 +115,7 @@ impl Memtable {
         reverse: bool,
         limit: usize,
     ) -> Vec<BufferedWrite> {
-        let state = self.lock();
+        let state = self.state.lock();
         let Some(rows) = state.rows.get(space.index()) else { return Vec::new() };
         let writes =
             rows.range::<[u8], _>(range).map(|(key, value)| (BufferedKey::from_slice(key), value.clone()));

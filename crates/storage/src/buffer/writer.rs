@@ -2,8 +2,10 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::ingestion::{self, IngestionPolicy};
 use super::memtable::{self, Memtable};
@@ -83,7 +85,7 @@ impl<E: Engine> Shared<E> {
 
     /// Continues a log after a crash. The last of its memtables becomes the active one.
     pub fn resume_log(&self, writer: LogWriter, mut memtables: Vec<Memtable>) {
-        *self.lock_log() = Some(writer);
+        *self.log.lock() = Some(writer);
         let mut state = self.lock();
         state.queue.active = memtables.pop().map(Arc::new);
         state.queue.layers.extend(memtables.into_iter().map(Arc::new).map(Layer::Memtable));
@@ -92,16 +94,13 @@ impl<E: Engine> Shared<E> {
     }
 
     pub fn lock(&self) -> MutexGuard<'_, BufferState> {
-        // Poisoning can be ignored, because no panic can leave the state inconsistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock_log(&self) -> MutexGuard<'_, Option<LogWriter>> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn lock_after(&self, must_wait: impl FnMut(&mut BufferState) -> bool) -> MutexGuard<'_, BufferState> {
-        self.progress.wait_while(self.lock(), must_wait).unwrap_or_else(PoisonError::into_inner)
+        let mut state = self.lock();
+        self.progress.wait_while(&mut state, must_wait);
+        state
     }
 
     /// Blocks until the buffer has capacity, and returns the lock.
@@ -141,8 +140,8 @@ impl<E: Engine> Shared<E> {
             let is_idle = |state: &mut BufferState| {
                 !self.ingestion_policy.is_due(&state.queue.layers) && !state.shutdown
             };
-            let state =
-                self.work_available.wait_while(self.lock(), is_idle).unwrap_or_else(PoisonError::into_inner);
+            let mut state = self.lock();
+            self.work_available.wait_while(&mut state, is_idle);
             let (up_to, shutdown) = (state.queue.queued_count(), state.shutdown);
             drop(state);
             if shutdown || self.apply_up_to(up_to).is_err() {
@@ -176,7 +175,7 @@ impl<E: Engine> Shared<E> {
 
     fn start_log(&self) {
         let Some(dir) = &self.log_dir else { return };
-        let mut log = self.lock_log();
+        let mut log = self.log.lock();
         if log.is_none() && !self.lock().is_log_closed {
             // Writes are just as durable without the log, and the next flush tries again.
             let created = LogWriter::create(dir).inspect_err(|error| {
@@ -196,7 +195,7 @@ impl<E: Engine> Shared<E> {
     pub fn close_log(&self) -> Result<(), EngineError> {
         self.lock().is_log_closed = true;
         self.apply_all()?;
-        let mut log = self.lock_log();
+        let mut log = self.log.lock();
         if let (Some(dir), Some(_)) = (&self.log_dir, log.take()) {
             self.fail_on_error(self.engine.flush())?;
             // Files that remain are ignored.
@@ -208,7 +207,7 @@ impl<E: Engine> Shared<E> {
     /// Frees the disk space of the log, unless a replay would need any of its frames.
     pub fn shrink_log(&self) {
         // No frame is appended while this lock is held.
-        let Some(log) = &mut *self.lock_log() else { return };
+        let Some(log) = &mut *self.log.lock() else { return };
         let is_obsolete = self.lock().queue.is_log_obsolete();
         if is_obsolete {
             log.shrink();
@@ -217,7 +216,7 @@ impl<E: Engine> Shared<E> {
 
     fn append_to_log(&self, memtable: &Memtable) -> Result<(), EngineError> {
         // The log is closed only after all memtables have their checkpoints.
-        let Some(log) = &mut *self.lock_log() else { return Ok(()) };
+        let Some(log) = &mut *self.log.lock() else { return Ok(()) };
         match memtable.take_frame() {
             Some(frame) => log.append(memtable.segment, frame),
             None => log.ensure_not_failed(),
@@ -277,7 +276,7 @@ impl<E: Engine> Shared<E> {
             [Layer::Memtable(memtable)] => self.write_checkpoint(memtable),
             [Layer::StartLog(segment)] => self.set_first_segment(*segment),
             [Layer::StopLog] => {
-                self.lock_log().as_mut().map_or(Ok(()), LogWriter::clear_marker)?;
+                self.log.lock().as_mut().map_or(Ok(()), LogWriter::clear_marker)?;
                 self.engine.apply(&log_row(None))
             }
             _ => ingestion::apply_run(&self.engine, &batches),

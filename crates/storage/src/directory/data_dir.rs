@@ -7,9 +7,9 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use files::{create_dir_durably, ignore_not_found};
+use parking_lot::Mutex;
 use thiserror::Error;
 
 use self::pinned::PinnedDir;
@@ -180,13 +180,13 @@ impl DataDir {
     /// point.
     pub fn watch_engine_dir(&self) -> io::Result<()> {
         let engine = PinnedDir::open(&self.engine_path())?;
-        *self.watched_engine_dir() = Some(engine);
+        *self.watched_engine_dir.lock() = Some(engine);
         Ok(())
     }
 
     /// Stops checking the engine directory. Call this before that directory is replaced or removed.
     pub fn unwatch_engine_dir(&self) {
-        *self.watched_engine_dir() = None;
+        *self.watched_engine_dir.lock() = None;
     }
 
     /// Returns an explanation if the configured path no longer resolves to the files that this process is
@@ -196,12 +196,8 @@ impl DataDir {
         if let Some(reason) = self.pinned.path_change_reason() {
             return Some(format!("the path of the data directory, {}, {reason}", self.path.display()));
         }
-        let reason = self.watched_engine_dir().as_ref()?.path_change_reason()?;
+        let reason = self.watched_engine_dir.lock().as_ref()?.path_change_reason()?;
         Some(format!("the path of the engine directory, {}, {reason}", self.path.join(ENGINE_DIR).display()))
-    }
-
-    fn watched_engine_dir(&self) -> MutexGuard<'_, Option<PinnedDir>> {
-        self.watched_engine_dir.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -43,10 +43,10 @@ use std::io;
 use std::ops::{Bound, ControlFlow};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use fjall::{Database, Keyspace, OwnedWriteBatch, PersistMode, Readable, UserValue};
+use parking_lot::Mutex;
 
 use self::directory::WorkerThreads;
 use self::gate::{FREE_BYTES_TO_RESUME_MERGE, MergeGate};
@@ -138,7 +138,7 @@ impl OpenDatabase {
         }
         // The large value does not match its header, so it was either replaced concurrently or is damaged.
         // Reading again while writes are blocked distinguishes the two cases.
-        let _apply_lock = self.apply_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _apply_lock = self.apply_lock.lock();
         let Some(encoded) = tree.get(key).map_err(|e| to_engine_error(OPERATION, e))? else {
             return Ok(None);
         };
@@ -265,7 +265,7 @@ impl OpenDatabase {
         for write in last_write_per_key(batch.writes()) {
             bytes += self.add_to_batch(&mut db_batch, write)?;
         }
-        let apply_lock = self.apply_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let apply_lock = self.apply_lock.lock();
         // A follower passes each batch to the OS before it is visible, so a restart never undoes a read.
         let durability = (self.profile == EngineProfile::Follower).then_some(PersistMode::Buffer);
         db_batch.durability(durability).commit()?;
@@ -301,7 +301,7 @@ impl Drop for OpenDatabase {
         }
         self.merge_gate.disable();
         // The merge keeps the directory locked. If it fails, the tables stay as they were.
-        if let Some(merge) = self.full_merge.get_mut().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(merge) = self.full_merge.get_mut().take() {
             let is_damage = |error| to_engine_error("merge", error).is_damage();
             if merge.join().map_or(true, |result| result.is_err_and(is_damage)) {
                 salvage::request_verification(&self.dir);
@@ -533,7 +533,7 @@ impl Engine for OpenDatabase {
 
     fn flush(&self) -> Result<(), EngineError> {
         const OPERATION: &str = "flush";
-        let mut flush_state = self.flush_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut flush_state = self.flush_state.lock();
         let flush_count = flush_state.flush_count + 1;
         self.panic_guard.run(OPERATION, || {
             let result =

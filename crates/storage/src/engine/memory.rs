@@ -4,9 +4,9 @@ use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::engine::chunks::INLINE_BYTES_MAX;
 use crate::engine::{
@@ -68,7 +68,7 @@ impl MemoryEngine {
     /// individual writes, so part of a batch can survive. If the number exceeds
     /// [`MemoryEngine::unflushed_count`], all writes survive.
     pub fn crash_keeping(&self, surviving_writes: usize) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         while state.undo_log.len() > surviving_writes {
             let Some(UndoRecord { space, key, previous }) = state.undo_log.pop() else { break };
             let table = state.table(space);
@@ -88,7 +88,7 @@ impl MemoryEngine {
     /// write if the call returns true. This simulates a disk that reorders writes. It deliberately violates
     /// the engine contract, which says that a prefix of the writes survives.
     pub fn crash_torn(&self, survives: &mut dyn FnMut() -> bool) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let mut writes = Vec::with_capacity(state.undo_log.len());
         while let Some(UndoRecord { space, key, previous }) = state.undo_log.pop() {
             let table = state.table(space);
@@ -114,7 +114,7 @@ impl MemoryEngine {
     /// Makes the first `count` unflushed writes durable. This simulates a flush that started after those
     /// writes and ran concurrently with later ones.
     pub fn flush_oldest_writes(&self, count: usize) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.flush_count += 1;
         let count = count.min(state.undo_log.len());
         state.undo_log.drain(..count);
@@ -123,7 +123,7 @@ impl MemoryEngine {
     /// Returns a new engine that contains only the data that would survive a crash now.
     #[must_use]
     pub fn durable_copy(&self) -> MemoryEngine {
-        let state = self.lock();
+        let state = self.state.lock();
         let mut copy = MemoryState { tables: state.tables.clone(), ..MemoryState::default() };
         for UndoRecord { space, key, previous } in state.undo_log.iter().rev() {
             let table = copy.table(*space);
@@ -141,7 +141,7 @@ impl MemoryEngine {
     /// Returns the value that a key would have in [`MemoryEngine::durable_copy`].
     #[must_use]
     pub fn durable_value(&self, space: Space, key: &[u8]) -> Option<Bytes> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         match state.undo_log.iter().find(|undo| undo.space == space && *undo.key == *key) {
             Some(first) => first.previous.clone(),
             None => state.table(space).get(key).cloned(),
@@ -151,55 +151,50 @@ impl MemoryEngine {
     /// Returns the number of individual writes since the last flush.
     #[must_use]
     pub fn unflushed_count(&self) -> usize {
-        self.lock().undo_log.len()
+        self.state.lock().undo_log.len()
     }
 
     /// Makes the next `apply` fail after it has applied the first `applied_writes` writes of its batch.
     pub fn fail_next_apply(&self, applied_writes: usize) {
-        self.lock().fail_apply_after = Some(applied_writes);
+        self.state.lock().fail_apply_after = Some(applied_writes);
     }
 
     /// Cancels [`MemoryEngine::fail_next_apply`].
     pub fn clear_apply_fault(&self) {
-        self.lock().fail_apply_after = None;
+        self.state.lock().fail_apply_after = None;
     }
 
     /// Makes the next flush fail without making anything durable.
     pub fn fail_next_flush(&self) {
-        self.lock().fail_flush = true;
+        self.state.lock().fail_flush = true;
     }
 
     /// Makes every read fail until the next crash.
     pub fn fail_reads(&self) {
-        self.lock().fail_reads = true;
+        self.state.lock().fail_reads = true;
     }
 
     /// Returns the total numbers of `apply` calls and flushes.
     #[must_use]
     pub fn call_counts(&self) -> (u64, u64) {
-        let state = self.lock();
+        let state = self.state.lock();
         (state.apply_count, state.flush_count)
     }
 
     /// Returns the total number of forward range reads.
     #[must_use]
     pub fn range_read_count(&self) -> u64 {
-        self.lock().range_read_count
+        self.state.lock().range_read_count
     }
 
     /// Sets or removes a value directly, bypassing the undo log, to simulate corruption on disk.
     pub fn corrupt(&self, space: Space, key: &[u8], value: Option<Bytes>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let table = state.table(space);
         match value {
             Some(value) => table.insert(key, value),
             None => table.remove(key),
         };
-    }
-
-    fn lock(&self) -> MutexGuard<'_, MemoryState> {
-        // Poisoning can be ignored, because each change under this lock is a single map operation.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -232,7 +227,7 @@ impl MemoryState {
 
 impl Engine for MemoryEngine {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.check_readable()?;
         Ok(state.table(space).get(key).cloned())
     }
@@ -245,7 +240,7 @@ impl Engine for MemoryEngine {
         part: ValuePart,
         visit: Visitor<'_>,
     ) -> Result<(), EngineError> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.check_readable()?;
         if is_empty_range(from, to) {
             return Ok(());
@@ -262,7 +257,7 @@ impl Engine for MemoryEngine {
         to: Bound<&[u8]>,
         visit: KeyVisitor<'_>,
     ) -> Result<(), EngineError> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.check_readable()?;
         if !is_empty_range(from, to) {
             state.table(space).visit_keys_rev(from, to, visit);
@@ -275,7 +270,7 @@ impl Engine for MemoryEngine {
     }
 
     fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.apply_count += 1;
         let fail_after = state.fail_apply_after.take();
         for write in batch.writes().iter().take(fail_after.unwrap_or(usize::MAX)) {
@@ -288,7 +283,7 @@ impl Engine for MemoryEngine {
     }
 
     fn flush(&self) -> Result<(), EngineError> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.flush_count += 1;
         if std::mem::take(&mut state.fail_flush) {
             return Err(EngineError::Injected("flush"));

@@ -38,10 +38,10 @@ use std::ops::{Bound, ControlFlow};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use files::{create_dir_durably, ignore_not_found};
+use parking_lot::Mutex;
 use sled::{Db, Tree};
 
 use self::cache::CacheAccounting;
@@ -493,7 +493,7 @@ impl Engine for SledEngine {
 
     fn flush(&self) -> Result<(), EngineError> {
         const OPERATION: &str = "flush";
-        let mut flush_state = self.flush_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut flush_state = self.flush_state.lock();
         let flush_count = flush_state.flush_count() + 1;
         self.panic_guard.run(OPERATION, || {
             let inserted = self.meta.insert(FLUSH_COUNT_KEY, &flush_count.to_be_bytes());

@@ -4,8 +4,10 @@
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// Syncs a log up to monotonically increasing offsets. Dropping this handle waits for any sync in progress.
 ///
@@ -89,7 +91,7 @@ impl SyncThread {
 
     /// Requests a sync up to `offset` without waiting for it.
     pub(crate) fn request_sync(&self, offset: i64) {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         if offset > state.requested_offset {
             state.requested_offset = offset;
             self.shared.condvar.notify_all();
@@ -109,7 +111,7 @@ impl SyncThread {
 
     /// Returns whether [`SyncThread::wait_until_synced`] would return immediately.
     pub(crate) fn is_sync_finished(&self, offset: i64) -> bool {
-        let state = self.shared.lock();
+        let state = self.shared.state.lock();
         state.synced_offset >= offset || state.failure.is_some()
     }
 
@@ -121,24 +123,21 @@ impl SyncThread {
 
 impl Drop for SyncThread {
     fn drop(&mut self) {
-        self.shared.lock().shutdown = true;
+        self.shared.state.lock().shutdown = true;
         self.shared.condvar.notify_all();
         let _result = self.thread.take().map(JoinHandle::join);
     }
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Poisoning can be ignored, because no code under this lock can leave the state partially updated.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn wait_while(&self, is_pending: impl FnMut(&mut State) -> bool) -> MutexGuard<'_, State> {
-        self.condvar.wait_while(self.lock(), is_pending).unwrap_or_else(PoisonError::into_inner)
+        let mut state = self.state.lock();
+        self.condvar.wait_while(&mut state, is_pending);
+        state
     }
 
     fn advance_synced(&self, offset: i64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if offset > state.synced_offset {
             state.synced_offset = offset;
             drop(state);
@@ -159,8 +158,9 @@ impl Shared {
             match catch_unwind(AssertUnwindSafe(|| sync(offset))).unwrap_or_else(panic_to_error) {
                 Ok(()) => self.advance_synced(offset),
                 Err(error) => {
-                    self.lock().failure = Some((error.kind(), error.to_string()));
-                    return self.condvar.notify_all();
+                    self.state.lock().failure = Some((error.kind(), error.to_string()));
+                    self.condvar.notify_all();
+                    return;
                 }
             }
         }

@@ -3,7 +3,8 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::store::Seq;
 
@@ -146,7 +147,7 @@ impl SharedChangeLog {
         // The lock is taken only if there is at least one change.
         let mut state = None;
         for (seq, key) in changes {
-            state.get_or_insert_with(|| self.lock()).log.push(seq, key);
+            state.get_or_insert_with(|| self.0.lock()).log.push(seq, key);
         }
         let Some(mut state) = state else { return };
         if std::mem::take(&mut state.notify_on_next_change)
@@ -158,13 +159,13 @@ impl SharedChangeLog {
 
     /// Sets the change callback, replacing any previous callback.
     pub(crate) fn set_change_callback(&self, callback: ChangeCallback) {
-        self.lock().callback = Some(callback);
+        self.0.lock().callback = Some(callback);
     }
 
     /// Returns up to `limit` changes after `seq`, or `None` if some changes after `seq` have been dropped. If
     /// `notify_if_empty` is set and the result is empty, the next change invokes the callback.
     pub(crate) fn changes_after(&self, seq: Seq, limit: usize, notify_if_empty: bool) -> Option<ChangedKeys> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let result = state.log.changes_after(seq, limit)?;
         if notify_if_empty && result.is_empty() {
             state.notify_on_next_change = true;
@@ -173,17 +174,12 @@ impl SharedChangeLog {
     }
 
     pub(crate) fn last_seq(&self) -> Seq {
-        self.lock().log.last_seq
+        self.0.lock().log.last_seq
     }
 
     /// Empties the log. The store calls this when it resets its sequence numbers.
     pub(crate) fn clear(&self) {
-        self.lock().log = ChangeLog::default();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, ChangeLogState> {
-        // Poisoning can be ignored, because no panic can leave the log inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().log = ChangeLog::default();
     }
 }
 

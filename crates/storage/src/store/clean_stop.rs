@@ -5,8 +5,6 @@
 //! trusted only if those digests add up to the root that the marker contains. This check detects lost, added
 //! and replaced records. The marker is durably removed before the reopened store accepts a write.
 
-use std::sync::PoisonError;
-
 use merkle::RangeDigest;
 use model::{DigestKey, Hlc, KEY_BYTES_MAX};
 
@@ -122,7 +120,7 @@ impl Store {
     /// Returns an error if the store has failed, is already closed or cannot write. Without a marker, the
     /// next start verifies every record.
     pub fn record_clean_stop(&self) -> Result<(), StoreError> {
-        let _flush_lock = self.flush_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _flush_lock = self.flush_lock.lock();
         self.ensure_not_stopped()?;
         self.run_flush(|| self.engine.close_log())?;
         let mut state = self.lock_for_write()?;
@@ -140,7 +138,7 @@ impl Store {
         batch.put(
             Space::Metadata,
             CONFLICTS_KEY,
-            self.lock_conflicts().encode(marker.root, &self.digest_key),
+            self.conflicts.lock().encode(marker.root, &self.digest_key),
         );
         batch.put(Space::Metadata, CLEAN_STOP_KEY, marker.encode(&self.digest_key));
         // The marker replaces the checksum checkpoint, which detects lost writes after a crash.

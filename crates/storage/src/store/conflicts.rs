@@ -11,7 +11,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::sync::{MutexGuard, PoisonError};
 
 use merkle::RangeDigest;
 use model::{DigestKey, Entry, Kind, Sibling};
@@ -91,18 +90,14 @@ impl Store {
     /// Returns the number of keys that have more than one value. This never waits for the disk.
     #[must_use]
     pub fn conflict_count(&self) -> u64 {
-        self.lock_conflicts().total
+        self.conflicts.lock().total
     }
 
     /// Returns the first range of tokens, from `first_token` on, in which a key may have more than one value.
     #[must_use]
     pub fn next_conflict_range(&self, first_token: u64) -> Option<RangeInclusive<u64>> {
-        let bucket = *self.lock_conflicts().buckets.range(bucket_of(first_token)..).next()?.0;
+        let bucket = *self.conflicts.lock().buckets.range(bucket_of(first_token)..).next()?.0;
         let start = u64::from(bucket) << BUCKET_SHIFT;
         Some(start.max(first_token)..=start | (u64::MAX >> u16::BITS))
-    }
-
-    pub(super) fn lock_conflicts(&self) -> MutexGuard<'_, ConflictCounts> {
-        self.conflicts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

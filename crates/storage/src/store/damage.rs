@@ -10,10 +10,11 @@
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use model::Key;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::clean_stop::CLEAN_STOP_KEY;
 use super::{LossHandlerError, Store, StoreError, record};
@@ -115,7 +116,7 @@ impl Store {
     #[must_use]
     pub fn engine_for_recovery(&self) -> Option<Arc<dyn Engine>> {
         self.stop_state.reason.get()?;
-        let _flush_lock = self.flush_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _flush_lock = self.flush_lock.lock();
         let _write_lock = self.lock();
         (!self.stop_state.engine_failed.load(Ordering::SeqCst)).then(|| Arc::clone(&self.engine))
     }
@@ -167,8 +168,8 @@ impl Store {
 }
 
 impl StopState {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<StopCallback>> {
-        self.callbacks.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Vec<StopCallback>> {
+        self.callbacks.lock()
     }
 
     fn run_callbacks(&self) {

@@ -5,7 +5,6 @@
 //! keys by their tokens, and omits garbage collection.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{MutexGuard, PoisonError};
 
 use model::{Dot, Entry, Key, Patch, Sibling};
 
@@ -112,7 +111,7 @@ impl EditedEntry<'_> {
     /// Returns a patch for a receiver that has the key's changes up to at least `since`, unless it would save nothing.
     #[must_use]
     pub fn patch_since(&self, since: Seq) -> Option<Patch> {
-        let log = self.store.lock_edit_log();
+        let log = self.store.edit_log.lock();
         let edits = log.up_to(self.token, self.seq).take_while(|(seq, _)| *seq > since);
         let changed: BTreeSet<Dot> = edits.flat_map(|(_, edit)| edit.changed.iter().copied()).collect();
         drop(log);
@@ -123,14 +122,14 @@ impl EditedEntry<'_> {
     #[must_use]
     pub fn patch_from(&self, digest: u128) -> Option<Patch> {
         let first =
-            self.store.lock_edit_log().latest(self.token).find(|(_, edit)| edit.old_digest == digest)?.0;
+            self.store.edit_log.lock().latest(self.token).find(|(_, edit)| edit.old_digest == digest)?.0;
         self.patch_since(Seq(first.0 - 1))
     }
 
     /// Returns whether all of these writes to the key are logged edits.
     #[must_use]
     pub fn are_edits(&self, writes: &[Seq]) -> bool {
-        let log = self.store.lock_edit_log();
+        let log = self.store.edit_log.lock();
         writes.iter().all(|seq| log.edits.contains_key(&(self.token, *seq)))
     }
 }
@@ -144,9 +143,9 @@ impl Store {
         }
         let token = key.token().0;
         // Most keys have no edits, and need no digest.
-        self.lock_edit_log().latest(token).next()?;
+        self.edit_log.lock().latest(token).next()?;
         let digest = entry.digest(key, &self.digest_key);
-        let seq = self.lock_edit_log().latest(token).find(|(_, edit)| edit.new_digest == digest)?.0;
+        let seq = self.edit_log.lock().latest(token).find(|(_, edit)| edit.new_digest == digest)?.0;
         Some(EditedEntry { store: self, entry, token, digest, seq })
     }
 
@@ -157,7 +156,7 @@ impl Store {
     pub fn rebuild_entry(&self, key: &Key, patch: &Patch) -> Result<Option<Entry>, StoreError> {
         let stored = self.get(key)?.unwrap_or_default();
         // The log is read second, so it has the siblings that a concurrent write has taken from `stored`.
-        let log = self.lock_edit_log();
+        let log = self.edit_log.lock();
         let replaced = log.latest(key.token().0).flat_map(|(_, edit)| edit.replaced.iter());
         let replaced: Vec<Sibling> = replaced.take(Patch::REPLACED_SIBLINGS_MAX).cloned().collect();
         drop(log);
@@ -171,7 +170,7 @@ impl Store {
         };
         let late: Vec<Sibling> = entry.siblings().iter().filter(is_late).cloned().collect();
         if !late.is_empty() {
-            self.lock_edit_log().add_replaced(key.token().0, &late);
+            self.edit_log.lock().add_replaced(key.token().0, &late);
         }
         Ok(Some(entry))
     }
@@ -203,11 +202,7 @@ impl Store {
             replaced.clear();
         }
         let edit = Edit { old_digest, new_digest, changed, replaced: replaced.into() };
-        self.lock_edit_log().push(key.token().0, Seq(self.last_assigned_seq().0 + offset + 1), edit);
-    }
-
-    fn lock_edit_log(&self) -> MutexGuard<'_, EditLog> {
-        self.edit_log.lock().unwrap_or_else(PoisonError::into_inner)
+        self.edit_log.lock().push(key.token().0, Seq(self.last_assigned_seq().0 + offset + 1), edit);
     }
 }
 

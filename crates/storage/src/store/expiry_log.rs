@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use model::{Entry, Hlc, Key, Kind};
+use parking_lot::Mutex;
 
 use super::{Seq, record};
 use crate::engine::Space;
@@ -106,18 +106,14 @@ impl ExpiryNotifier {
         if expiry.as_u64() <= self.scanned_up_to.load(Ordering::SeqCst)
             && let Ok(key) = Key::new(key.to_vec())
         {
-            self.revisits().schedule(key, expiry);
+            self.revisits.lock().schedule(key, expiry);
         }
         if expiry.as_u64() < self.next_known_expiry.load(Ordering::SeqCst)
             && self.next_known_expiry.swap(0, Ordering::SeqCst) > 0
-            && let Some(callback) = &*self.callback.lock().unwrap_or_else(PoisonError::into_inner)
+            && let Some(callback) = &*self.callback.lock()
         {
             callback();
         }
-    }
-
-    fn revisits(&self) -> MutexGuard<'_, Revisits> {
-        self.revisits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -126,7 +122,7 @@ impl Store {
     /// known expiry is the last result of [`Store::log_expired_keys`]. The callback replaces any previous
     /// one, and must not call the store.
     pub fn on_earlier_expiry(&self, callback: Box<dyn Fn() + Send + Sync>) {
-        *self.expiry_notifier.callback.lock().unwrap_or_else(PoisonError::into_inner) = Some(callback);
+        *self.expiry_notifier.callback.lock() = Some(callback);
     }
 
     /// Appends to the change log the keys whose values have expired between the previous call and `now`.
@@ -143,7 +139,7 @@ impl Store {
         // If the clock was set back, restart from `now`. Values then expire a second time, and are logged
         // again.
         let logged_up_to = Hlc::from_u64(notifier.logged_up_to.load(Ordering::SeqCst)).min(now);
-        let due_keys = notifier.revisits().take_due(now);
+        let due_keys = notifier.revisits.lock().take_due(now);
         for keys in due_keys.chunks(EXPIRED_KEYS_PER_LOCK) {
             // Garbage collection may have given a key a new row, which the scan below finds.
             let has_no_due_row = |entry: &Entry| {
@@ -151,7 +147,7 @@ impl Store {
             };
             self.append_expired_keys(keys, logged_up_to, now, has_no_due_row)?;
         }
-        let needs_rescan = notifier.revisits().rescan_at.take_if(|time| *time <= now).is_some();
+        let needs_rescan = notifier.revisits.lock().rescan_at.take_if(|time| *time <= now).is_some();
         let start = if needs_rescan { Some(Hlc::ZERO) } else { logged_up_to.next() };
         let mut from = start.map(|start| Bound::Included(encode_index_row(start, &[])));
         while let Some(start) = from.take() {
@@ -175,7 +171,7 @@ impl Store {
             1,
         )?;
         let next_row = rows.first().and_then(|row| decode_index_row(row)).map(|(time, _)| time);
-        let next_expiry = next_row.into_iter().chain(notifier.revisits().next_time()).min();
+        let next_expiry = next_row.into_iter().chain(notifier.revisits.lock().next_time()).min();
         notifier.next_known_expiry.fetch_min(next_expiry.map_or(u64::MAX, Hlc::as_u64), Ordering::SeqCst);
         Ok(next_expiry)
     }
@@ -201,7 +197,7 @@ impl Store {
                 expired.push(key);
             }
             if let Some(time) = future.into_iter().min() {
-                self.expiry_notifier.revisits().schedule(key.clone(), time);
+                self.expiry_notifier.revisits.lock().schedule(key.clone(), time);
             }
         }
         if expired.is_empty() {

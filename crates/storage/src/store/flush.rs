@@ -1,8 +1,10 @@
 //! Flushing, and the callbacks that measure flushes and wake the flusher (the background flush thread).
 
 use std::fmt;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::{Seq, Store, StoreError};
 use crate::engine::EngineError;
@@ -20,7 +22,7 @@ impl Store {
     /// # Errors
     /// Returns an error if durability cannot be confirmed. The store then rejects all further writes.
     pub fn flush(&self) -> Result<Seq, StoreError> {
-        let _flush_lock = self.flush_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _flush_lock = self.flush_lock.lock();
         self.ensure_not_stopped()?;
         let last_seq = self.last_seq();
         if self.durable_seq() < last_seq {
@@ -57,7 +59,7 @@ impl Store {
     /// Sets the callback that wakes the flusher, replacing any previous one. The first write after
     /// [`Store::try_enter_idle`] invokes it. The callback must not call the store.
     pub(crate) fn on_write_after_idle(&self, callback: WriteCallback) {
-        *self.idle_signal.callback.lock().unwrap_or_else(PoisonError::into_inner) = Some(callback);
+        *self.idle_signal.callback.lock() = Some(callback);
     }
 
     /// Returns true if there is nothing to flush, so that the flusher may sleep. The next write then invokes
@@ -144,7 +146,7 @@ impl IdleSignal {
         self.flush_due_seq.store(seq.0, Ordering::SeqCst);
         if self.is_flusher_idle.load(Ordering::SeqCst)
             && self.is_flusher_idle.swap(false, Ordering::SeqCst)
-            && let Some(callback) = &*self.callback.lock().unwrap_or_else(PoisonError::into_inner)
+            && let Some(callback) = &*self.callback.lock()
         {
             callback();
         }

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
 use self::spacing::{FULL_GROUP, FlushSpacing};
@@ -93,7 +94,7 @@ impl Flusher {
             if let Some(shared) = weak_shared.upgrade() {
                 // Taking the lock ensures that the notification cannot arrive between the thread's idle check
                 // and its wait.
-                drop(shared.lock());
+                drop(shared.state.lock());
                 shared.condvar.notify_one();
             }
         }));
@@ -114,7 +115,7 @@ impl Flusher {
         if seq > store.last_assigned_seq() {
             return callback(Err(StoreError::UnknownSeq(seq)));
         }
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         if state.shutdown {
             drop(state);
             return callback(Err(StoreError::FlusherStopped));
@@ -144,7 +145,7 @@ impl Flusher {
 
 impl Drop for Flusher {
     fn drop(&mut self) {
-        self.shared.lock().shutdown = true;
+        self.shared.state.lock().shutdown = true;
         self.shared.condvar.notify_one();
         let is_current_thread = |thread: &JoinHandle<()>| thread.thread().id() == std::thread::current().id();
         // A callback may drop the `Flusher` while it runs on the flusher thread. That thread cannot join
@@ -156,11 +157,6 @@ impl Drop for Flusher {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Poisoning can be ignored, because no panic can leave the state inconsistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn run(&self) {
         let mut spacing = FlushSpacing::default();
         loop {
@@ -171,7 +167,7 @@ impl Shared {
             let started_at = Instant::now();
             // A failed flush stops the store, so later flushes return the same error.
             let flush_result = self.store.flush();
-            spacing.record_flush(started_at, self.lock().waiters.write_count());
+            spacing.record_flush(started_at, self.state.lock().waiters.write_count());
             self.notify_waiters(flush_result);
             if shutdown {
                 return self.notify_waiters(Err(StoreError::FlusherStopped));
@@ -181,27 +177,27 @@ impl Shared {
 
     fn wait_for_full_group(&self, timeout: Duration) {
         let is_partial = |state: &mut State| state.waiters.write_count() < FULL_GROUP;
-        drop(self.condvar.wait_timeout_while(self.lock(), timeout, is_partial));
+        self.condvar.wait_while_for(&mut self.state.lock(), is_partial, timeout);
     }
 
     /// Blocks until a waiter arrives, an unflushed write has waited for `FLUSH_DELAY_MAX`, or shutdown is
     /// requested. Returns true on shutdown.
     fn wait_for_work(&self) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         // `try_enter_idle` returns true if there is nothing to flush. The next write then notifies `condvar`.
         while state.waiters.is_empty() && !state.shutdown && self.store.try_enter_idle() {
-            state = self.condvar.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.condvar.wait(&mut state);
         }
         // Give further writes time to accumulate. A waiter or shutdown ends this delay early, but another
         // write does not.
         let should_keep_waiting = |state: &mut State| state.waiters.is_empty() && !state.shutdown;
-        let wait_result = self.condvar.wait_timeout_while(state, FLUSH_DELAY_MAX, should_keep_waiting);
-        wait_result.unwrap_or_else(PoisonError::into_inner).0.shutdown
+        self.condvar.wait_while_for(&mut state, should_keep_waiting, FLUSH_DELAY_MAX);
+        state.shutdown
     }
 
     /// Runs the callbacks of the waiters whose writes are durable, or of all waiters if the flush failed.
     fn notify_waiters(&self, flush_result: Result<Seq, StoreError>) {
-        let released = self.lock().waiters.release(flush_result.as_ref().ok().copied());
+        let released = self.state.lock().waiters.release(flush_result.as_ref().ok().copied());
         let result = flush_result.map(|_| ());
         for callback in released {
             let result = result.clone();

@@ -9,10 +9,10 @@
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use model::{DigestKey, Key};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::key_buffer::KeyBuffer;
 use super::scan::for_each_key;
@@ -37,8 +37,7 @@ pub(super) struct DeferredIndexKeys {
 
 impl DeferredIndexKeys {
     fn lock(&self) -> MutexGuard<'_, KeyBuffer> {
-        // Poisoning can be ignored here, because a panic under the store's write lock stops the store.
-        self.set.lock().unwrap_or_else(PoisonError::into_inner)
+        self.set.lock()
     }
 
     fn memory_bytes(&self) -> usize {

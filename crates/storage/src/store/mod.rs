@@ -75,7 +75,7 @@ mod write_counters;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, MutexGuard, OnceLock};
 
 pub use bulk::{RangePage, StoredEntry};
 use bytes::Bytes;
@@ -96,6 +96,7 @@ pub use merge::BatchMergeOutcome;
 use merkle::{RangeDigest, Tree, TreeSnapshot};
 use model::{DigestKey, Entry, Key};
 pub use open_report::{DamagedRecordInfo, GapStatus, LISTED_DAMAGED_RECORDS_MAX, OpenReport, ReadFailure};
+use parking_lot::Mutex;
 use reclaim::ChurnCounters;
 pub use reclaim::{CompactionScheduler, DiskState};
 pub use record_batch::{RecordBatch, RecordBatchBuilder};
@@ -186,7 +187,7 @@ pub struct UpdateOutcome {
 pub struct Store {
     engine: Arc<dyn Engine>,
     digest_key: DigestKey,
-    state: Mutex<StoreState>,
+    state: std::sync::Mutex<StoreState>,
     write_counters: StripedWriteCounters,
     token_filter: token_filter::TokenFilter,
     last_seq: AtomicU64,

@@ -2,10 +2,11 @@
 //! (a *clean stop*), the scan also verifies every record and repairs the indexes.
 
 use std::ops::{Bound, ControlFlow};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use model::DigestKey;
+use parking_lot::Mutex;
 
 use super::clean_stop::{CLEAN_STOP_KEY, CleanStopMarker};
 use super::conflicts::ConflictCounts;
@@ -126,7 +127,7 @@ impl Store {
             digest_key,
             write_counters: StripedWriteCounters::new(),
             token_filter: TokenFilter::new(tokens),
-            state: Mutex::new(StoreState {
+            state: std::sync::Mutex::new(StoreState {
                 resize_entries_due: 0,
                 tree,
                 stats,

@@ -5,7 +5,8 @@
 //! engine, a few records at a time. A full filter is still correct, but rules out fewer keys.
 
 use std::ops::{Bound, ControlFlow};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use parking_lot::RwLock;
 
 use super::{Store, StoreError, StoreState, record};
 use crate::engine::{Space, ValuePart};
@@ -83,21 +84,12 @@ impl TokenFilter {
         Self(RwLock::new(FilterState { current, rebuild: None }))
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, FilterState> {
-        // Poisoning can be ignored, because a panic under the store's write lock stops the store.
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, FilterState> {
-        self.0.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn add(&self, tokens: impl Iterator<Item = u64>) {
         let mut tokens = tokens.peekable();
         if tokens.peek().is_none() {
             return;
         }
-        let FilterState { current, rebuild } = &mut *self.write();
+        let FilterState { current, rebuild } = &mut *self.0.write();
         for token in tokens {
             current.add(token);
             let Some(rebuild) = rebuild else { continue };
@@ -112,14 +104,14 @@ impl TokenFilter {
 impl Store {
     /// Returns true only if the engine has no record under this key.
     pub(super) fn is_known_absent(&self, engine_key: &[u8]) -> bool {
-        record::split_engine_key(engine_key).is_some_and(|(token, _)| !self.token_filter.read().current.may_contain(token))
+        record::split_engine_key(engine_key).is_some_and(|(token, _)| !self.token_filter.0.read().current.may_contain(token))
             // A store that has stopped while it opened may have records that its scan could not read.
             && self.ensure_not_stopped().is_ok()
     }
 
     /// Starts or continues a rebuild, if one is due.
     pub(super) fn rebuild_filter_after_txn(&self, state: &mut StoreState) -> Result<(), StoreError> {
-        let filter = self.token_filter.read();
+        let filter = self.token_filter.0.read();
         let is_due = match &filter.rebuild {
             Some(rebuild) => rebuild.inserts_since_step >= INSERTS_PER_STEP,
             None => filter.current.token_count > filter.current.capacity(),
@@ -135,7 +127,7 @@ impl Store {
         record_count: u64,
     ) -> Result<(), StoreError> {
         let record_count = record_count.min(EXPECTED_RECORDS_MAX);
-        let is_too_small = self.token_filter.read().current.capacity() < record_count;
+        let is_too_small = self.token_filter.0.read().current.capacity() < record_count;
         if is_too_small { self.rebuild_filter_step(state, record_count) } else { Ok(()) }
     }
 
@@ -145,6 +137,7 @@ impl Store {
         // A load may have outgrown the next filter, too.
         let rebuild = self
             .token_filter
+            .0
             .write()
             .rebuild
             .take()
@@ -173,9 +166,9 @@ impl Store {
         result.map_err(|error| self.stop_for_read_error("entries cannot be read", &error))?;
         match next_cursor {
             Some(cursor) => {
-                self.token_filter.write().rebuild = Some(Rebuild { filter, cursor, inserts_since_step: 0 })
+                self.token_filter.0.write().rebuild = Some(Rebuild { filter, cursor, inserts_since_step: 0 })
             }
-            None => self.token_filter.write().current = filter,
+            None => self.token_filter.0.write().current = filter,
         }
         Ok(())
     }
@@ -255,7 +248,7 @@ mod tests {
             store.update_many(&rows(first - 1_000..first - 990), |_, _| Entry::default()).unwrap();
         }
         assert_rules_out_most_absent_keys(&store);
-        assert!(store.token_filter.read().current.capacity() < 2_100);
+        assert!(store.token_filter.0.read().current.capacity() < 2_100);
     }
 
     #[test]

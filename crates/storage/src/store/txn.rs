@@ -352,8 +352,8 @@ impl Store {
         }
         for &(token, has_conflict) in &txn.conflict_changes {
             match has_conflict {
-                true => self.lock_conflicts().add(token),
-                false => self.lock_conflicts().remove(token),
+                true => self.conflicts.lock().add(token),
+                false => self.conflicts.lock().remove(token),
             }
         }
         let seq = match write_count {

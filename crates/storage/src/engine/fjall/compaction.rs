@@ -8,7 +8,6 @@
 //! can be requested is a full merge (major compaction) of a tree, which needs free space for all of the
 //! tree's live data.
 
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fs, thread};
@@ -66,7 +65,7 @@ impl OpenDatabase {
         // This call returns an error if a background thread has failed. An idle node would not otherwise
         // notice that failure.
         self.db.persist(PersistMode::Buffer)?;
-        join_if_finished(&mut self.full_merge.lock().unwrap_or_else(PoisonError::into_inner))?;
+        join_if_finished(&mut self.full_merge.lock())?;
         self.release_old_versions_if_any()?;
         if !maintenance.may_rewrite_data {
             return Ok(());
@@ -133,7 +132,7 @@ impl OpenDatabase {
 
     /// Fully merges a tree on a helper thread. Returns false if a paused merge keeps it from finishing.
     fn merge_tree(&self, tree: &Keyspace) -> fjall::Result<bool> {
-        let mut full_merge = self.full_merge.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut full_merge = self.full_merge.lock();
         if !self.wait_for_merge(&mut full_merge)? {
             return Ok(false);
         }
@@ -308,7 +307,7 @@ mod tests {
             assert_eq!(engine.removed_index_keys.load(Ordering::Relaxed), 1, "the index is not merged yet");
             if does_space_return {
                 engine.merge_gate.simulate_full_disk(false);
-                while engine.full_merge.lock().unwrap().is_some() {
+                while engine.full_merge.lock().is_some() {
                     engine.run_maintenance(&MAINTENANCE).unwrap();
                     thread::sleep(POLL_INTERVAL);
                 }

@@ -10,11 +10,12 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use fjall::{AbstractTree, Database, Keyspace, PersistMode};
+use parking_lot::Mutex;
 
 use super::Trees;
 use super::gate::{FREE_BYTES_MIN, MergeGate};
@@ -117,7 +118,7 @@ impl WritePacer {
         trees: &Trees,
     ) -> io::Result<()> {
         let bytes_written = self.bytes_written.load(Ordering::Relaxed);
-        let mut idle_checks = self.idle_checks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle_checks = self.idle_checks.lock();
         let count = if idle_checks.0 == bytes_written { idle_checks.1.saturating_add(1) } else { 0 };
         *idle_checks = (bytes_written, count);
         let is_large = |tree: &Keyspace| tree.tree.active_memtable().size() >= IDLE_MEMTABLE_BYTES_MAX;
@@ -242,7 +243,7 @@ impl Journal {
 
     /// Blocks until all earlier writes are on stable storage. After one failed sync, all later calls fail.
     pub(super) fn sync(&self) -> fjall::Result<()> {
-        let mut sync_state = self.sync_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sync_state = self.sync_state.lock();
         if let Some((kind, reason)) = &sync_state.failure {
             return Err(io::Error::new(*kind, reason.clone()).into());
         }

@@ -3,11 +3,11 @@
 
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
-use std::sync::{PoisonError, RwLock, RwLockWriteGuard};
 use std::time::Duration;
 use std::{fmt, io, thread};
 
 use bytes::Bytes;
+use parking_lot::{RwLock, RwLockWriteGuard};
 
 use super::directory::{self, WorkerThreads};
 use super::{OpenDatabase, check, offline, pacer, salvage, to_engine_error};
@@ -44,7 +44,7 @@ impl FjallEngine {
         &self,
         call: impl FnOnce(&OpenDatabase) -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
-        call(self.database.read().unwrap_or_else(PoisonError::into_inner).as_ref().map_err(Clone::clone)?)
+        call(self.database.read().as_ref().map_err(Clone::clone)?)
     }
 
     /// Closes and reopens the database. Opening it runs the offline compaction. All other calls block in the
@@ -56,7 +56,7 @@ impl FjallEngine {
         // error closes it.
         *database = Err(EngineError::io(REOPEN_OPERATION, &io::ErrorKind::Interrupted.into()));
         *database = match disk::open_retrying_while_locked::<FjallEngine>(&self.dir, &self.options) {
-            Ok((reopened, None)) => reopened.database.into_inner().unwrap_or_else(PoisonError::into_inner),
+            Ok((reopened, None)) => reopened.database.into_inner(),
             Ok((_, Some(data_loss))) => Err(damaged_error(REOPEN_OPERATION, &data_loss)),
             Err(error) => Err(error.into_error(REOPEN_OPERATION)),
         };
@@ -67,7 +67,7 @@ impl FjallEngine {
     /// deadlock, because a reader that holds the lock may be waiting for a queued reader.
     fn lock_exclusively(&self) -> Option<RwLockWriteGuard<'_, Result<OpenDatabase, EngineError>>> {
         (0..LOCK_ATTEMPTS_MAX)
-            .find_map(|_| self.database.try_write().map_err(|_| thread::sleep(LOCK_RETRY_DELAY)).ok())
+            .find_map(|_| self.database.try_write().ok_or_else(|| thread::sleep(LOCK_RETRY_DELAY)).ok())
     }
 }
 
@@ -161,11 +161,11 @@ impl Engine for FjallEngine {
     fn has_write_capacity(&self) -> bool {
         self.database
             .try_read()
-            .is_ok_and(|database| database.as_ref().map_or(true, Engine::has_write_capacity))
+            .is_some_and(|database| database.as_ref().map_or(true, Engine::has_write_capacity))
     }
 
     fn wait_for_write_capacity(&self) {
-        if let Ok(database) = &*self.database.read().unwrap_or_else(PoisonError::into_inner) {
+        if let Ok(database) = &*self.database.read() {
             database.wait_for_write_capacity();
         }
     }

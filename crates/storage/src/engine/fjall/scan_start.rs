@@ -3,7 +3,7 @@
 //! The expiry and tombstone indexes are consumed from the front like queues. Their deleted rows stay in the
 //! LSM tree until compaction. Without the bound, every scan from the start would iterate over all of them.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::Mutex;
 
 /// A lower bound on the keys of one keyspace.
 #[derive(Debug, Default)]
@@ -19,14 +19,9 @@ struct ScanStartState {
 }
 
 impl ScanStart {
-    fn lock(&self) -> MutexGuard<'_, ScanStartState> {
-        // Poisoning can be ignored, because no code under this lock can leave the state partially updated.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a write of `key`. Must be called after the row has become visible to reads.
     pub(super) fn record_write(&self, key: &[u8]) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if key < &*state.lower_bound {
             state.lower_bound = key.to_vec();
         }
@@ -38,7 +33,7 @@ impl ScanStart {
     /// Registers a scan from the start of the keyspace, and returns the scan's start key and ID. Must be
     /// called before the scan reads any row.
     pub(super) fn start_scan(&self) -> (Vec<u8>, u64) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.latest_scan_id += 1;
         state.smallest_written_key = None;
         (state.lower_bound.clone(), state.latest_scan_id)
@@ -47,7 +42,7 @@ impl ScanStart {
     /// Records that the scan found no row before `key`. The bound advances only for the latest scan, and not
     /// past any key that was written during that scan.
     pub(super) fn record_first_key(&self, scan_id: u64, key: &[u8]) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if state.latest_scan_id == scan_id {
             let smallest_written_key = state.smallest_written_key.take();
             state.lower_bound =

@@ -17,7 +17,6 @@
 //! written, and never reaches the pages at the end of the file. The file then keeps its size, and the engine
 //! reports the free segments as reusable space.
 
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use sled::Tree;
@@ -104,7 +103,7 @@ pub(super) fn live_bytes(key: &[u8], encoded: &[u8]) -> i64 {
 impl SledEngine {
     pub(super) fn measure_disk_usage(&self) -> DiskUsage {
         let file_bytes = self.file_bytes();
-        let mut estimate = self.live_data_estimate.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut estimate = self.live_data_estimate.lock();
         estimate.take_if(|estimate| file_bytes > estimate.file_bytes);
         // Ignore a net decrease of the live data. That space counts as reusable only after another compaction
         // pass.
@@ -259,8 +258,7 @@ impl Compaction<'_> {
             let live_bytes = self.rewrite_pages(pass)?;
             let drain_result = self.drain_segments();
             let file_bytes = self.engine.file_bytes();
-            *self.engine.live_data_estimate.lock().unwrap_or_else(PoisonError::into_inner) =
-                Some(LiveDataEstimate { live_bytes, file_bytes });
+            *self.engine.live_data_estimate.lock() = Some(LiveDataEstimate { live_bytes, file_bytes });
             drain_result?;
             if file_bytes <= compacted_bytes_max(live_bytes) {
                 break;

@@ -16,9 +16,9 @@
 //! records its lower bound, so the reader notices this, and then repeats the lookup under the writers' lock.
 
 use std::ops::{Bound, ControlFlow};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use sled::{IVec, Iter, Tree};
 
 use super::cache::CacheAccounting;
@@ -109,8 +109,7 @@ impl PagedTable {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<u8>> {
-        // The engine rejects all writes after a panic, so poisoning can be ignored.
-        self.write_lock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.write_lock.lock()
     }
 
     /// Iterates over the pages, starting with the one that owns `key`.
