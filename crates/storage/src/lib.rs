@@ -50,8 +50,8 @@ pub use engine::reserve::Reserve;
 pub use engine::sled::SledEngine;
 pub use engine::small_file;
 pub use engine::{
-    Batch, DAMAGED_RECORDS_MAX, DamagedPage, DiskUsage, Engine, EngineError, INLINE_PREFIX_BYTES, Ingest,
-    KeyVisitor, MaintenanceContext, Space, ValuePart, Visitor, WriteOp,
+    Batch, BufferControl, DAMAGED_RECORDS_MAX, DamagedPage, DiskUsage, Engine, EngineError, EngineProperties,
+    INLINE_PREFIX_BYTES, Ingest, KeyVisitor, MaintenanceContext, Space, ValuePart, Visitor, WriteOp,
 };
 pub use store::change_log::ChangedKeys;
 pub use store::flusher::{DurabilityCallback, DurabilityWaiters, FLUSH_DELAY_MAX, Flusher};

@@ -180,7 +180,9 @@ fn prefix_read_returns_at_least_requested_bytes(engine: &dyn Engine) {
     for size in [0, 10, 16 << 10, 40_000] {
         put(engine, Space::Entries, b"k", &test_value(size, 1));
         // Empty the write buffer first, because a value that is still in it is returned in full.
-        engine.close_log().unwrap();
+        if let Some(buffer) = engine.as_buffer() {
+            buffer.close_log().unwrap();
+        }
         let mut small = Vec::new();
         let mut visit = |_: &[u8], value: &[u8]| {
             small = value.to_vec();

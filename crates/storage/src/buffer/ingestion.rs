@@ -14,7 +14,7 @@ use super::sealed::SealedBatch;
 use crate::engine::checksum;
 use crate::engine::chunks::INLINE_BYTES_MAX;
 use crate::engine::reserve::Reserve;
-use crate::engine::{Batch, Engine, EngineError, Space, WriteOp};
+use crate::engine::{BaseEngine, Batch, EngineError, Space, WriteOp};
 
 /// Batches are collected once no ordinary batch has written a record for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(10);
@@ -31,7 +31,7 @@ pub(super) struct IngestionPolicy {
 }
 
 impl IngestionPolicy {
-    pub fn new(engine: &impl Engine) -> Self {
+    pub fn new(engine: &impl BaseEngine) -> Self {
         let run_bytes = engine.as_ingest().map(|ingest| ingest.batch_bytes());
         Self { run_bytes, last_ordinary_write: Mutex::default() }
     }
@@ -85,7 +85,7 @@ fn is_record(write: &WriteOp) -> bool {
 
 /// Applies consecutive batches. If they are ingested, their index rows and their checkpoint are written first, so
 /// a crash can leave only stale index rows, which are harmless.
-pub(super) fn apply_run(engine: &impl Engine, run: &[Arc<SealedBatch>]) -> Result<(), EngineError> {
+pub(super) fn apply_run(engine: &impl BaseEngine, run: &[Arc<SealedBatch>]) -> Result<(), EngineError> {
     let run_bytes: usize = run.iter().filter_map(|batch| batch.ingestion_bytes).sum();
     let Some(ingest) = engine.as_ingest().filter(|_| run_bytes >= RUN_BYTES_MIN) else {
         return run.iter().try_for_each(|sealed_batch| engine.apply(&sealed_batch.batch));

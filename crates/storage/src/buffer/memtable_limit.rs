@@ -12,7 +12,7 @@ const SMALL_DISK_WEIGHT: u64 = 128 << 10;
 /// read, so a larger checkpoint would only delay a stop.
 const RAISED_FOR_MULTIPLES: RangeInclusive<u64> = 16..=128;
 
-/// `paged_bytes` is the result of [`crate::engine::Engine::paged_bytes`].
+/// `paged_bytes` is the result of [`crate::engine::BaseEngine::paged_bytes`].
 pub(super) fn weight_max(cache_bytes: u64, paged_bytes: u64, is_small_disk: bool) -> usize {
     let usual = (cache_bytes / CACHE_DIVISOR).clamp(SMALL_DISK_WEIGHT, USUAL_WEIGHT_MAX);
     let limit = match is_small_disk {

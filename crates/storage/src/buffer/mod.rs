@@ -42,8 +42,8 @@ use self::writer::Shared;
 use crate::engine::disk::EngineOptions;
 use crate::engine::reserve::{self, Reserve};
 use crate::engine::{
-    Batch, DamagedPage, DiskUsage, Engine, EngineError, KeyVisitor, MaintenanceContext, Space, ValuePart,
-    Visitor, WriteOp,
+    BaseEngine, Batch, BufferControl, DamagedPage, DiskUsage, Engine, EngineError, EngineProperties,
+    KeyVisitor, MaintenanceContext, Space, ValuePart, Visitor, WriteOp,
 };
 
 /// A batch with this many writes or bytes of values is not cached. Such batches come from repairs and loads, whose
@@ -62,7 +62,7 @@ const SCANNED_REMOVALS_MAX: usize = 1024;
 
 /// An engine together with its buffered writes. Reads see both. Dropping the buffer applies the remaining
 /// writes and closes the log, unless the engine has failed.
-pub(crate) struct WriteBuffer<E: Engine + 'static> {
+pub(crate) struct WriteBuffer<E: BaseEngine + 'static> {
     shared: Arc<Shared<E>>,
     record_cache: Option<RecordCache>,
     /// The size of all caches, on which that of a memtable depends.
@@ -71,7 +71,7 @@ pub(crate) struct WriteBuffer<E: Engine + 'static> {
     is_write_through: bool,
 }
 
-impl<E: Engine + 'static> WriteBuffer<E> {
+impl<E: BaseEngine + 'static> WriteBuffer<E> {
     /// Creates a buffer that keeps a commit log in the engine's directory, and that resumes `recovered`.
     pub(crate) fn with_log(
         engine: E,
@@ -163,7 +163,7 @@ impl<E: Engine + 'static> WriteBuffer<E> {
     }
 }
 
-impl<E: Engine + 'static> Drop for WriteBuffer<E> {
+impl<E: BaseEngine + 'static> Drop for WriteBuffer<E> {
     /// Waits for the background thread to exit, so that the engine is closed and its directory can be
     /// reopened once this returns.
     fn drop(&mut self) {
@@ -174,11 +174,7 @@ impl<E: Engine + 'static> Drop for WriteBuffer<E> {
     }
 }
 
-impl<E: Engine + 'static> Engine for WriteBuffer<E> {
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.get_if(space, key, &mut |_| true)
-    }
-
+impl<E: BaseEngine + 'static> Engine for WriteBuffer<E> {
     fn get_if(
         &self,
         space: Space,
@@ -278,10 +274,6 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         self.shared.flush()
     }
 
-    fn close_log(&self) -> Result<(), EngineError> {
-        self.shared.close_log()
-    }
-
     fn find_damaged_pages(&self, limit: usize) -> Result<Vec<DamagedPage>, EngineError> {
         self.shared.engine.find_damaged_pages(limit)
     }
@@ -294,10 +286,6 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         result
     }
 
-    fn clear_record_cache(&self) {
-        self.record_cache.iter().for_each(RecordCache::clear);
-    }
-
     fn has_write_capacity(&self) -> bool {
         !self.shared.full.load(Ordering::Relaxed) && self.shared.engine.has_write_capacity()
     }
@@ -307,18 +295,6 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
             drop(self.shared.lock_when_not_full());
         }
         self.shared.engine.wait_for_write_capacity();
-    }
-
-    fn may_lose_writes_out_of_order(&self) -> bool {
-        self.shared.engine.may_lose_writes_out_of_order()
-    }
-
-    fn seek_cost_in_rows(&self) -> u64 {
-        self.shared.engine.seek_cost_in_rows()
-    }
-
-    fn max_reader_threads(&self) -> usize {
-        self.shared.engine.max_reader_threads()
     }
 
     fn disk_usage(&self) -> DiskUsage {
@@ -358,6 +334,24 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
     fn compact(&self, maintenance: &MaintenanceContext<'_>) -> Result<bool, EngineError> {
         self.shared.apply_all()?;
         self.shared.fail_on_error(self.shared.engine.compact(maintenance))
+    }
+
+    fn properties(&self) -> EngineProperties {
+        self.shared.engine.properties()
+    }
+
+    fn as_buffer(&self) -> Option<&dyn BufferControl> {
+        Some(self)
+    }
+}
+
+impl<E: BaseEngine + 'static> BufferControl for WriteBuffer<E> {
+    fn close_log(&self) -> Result<(), EngineError> {
+        self.shared.close_log()
+    }
+
+    fn clear_record_cache(&self) {
+        self.record_cache.iter().for_each(RecordCache::clear);
     }
 
     fn set_reserve(&self, reserve: Arc<Reserve>) {

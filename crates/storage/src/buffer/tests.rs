@@ -4,13 +4,23 @@ use proptest::prelude::*;
 
 use super::queue::SEALED_WRITES_MAX;
 use super::*;
-use crate::engine::KeyRange;
 use crate::engine::memory::MemoryEngine;
+use crate::engine::{Ingest, KeyRange};
 
 const CACHE_BYTES: u64 = 1 << 20;
 
 pub(crate) fn unlogged_buffer() -> WriteBuffer<MemoryEngine> {
     WriteBuffer::new(MemoryEngine::new(), CACHE_BYTES, None)
+}
+
+impl BaseEngine for MemoryEngine {
+    fn as_ingest(&self) -> Option<&dyn Ingest> {
+        None
+    }
+
+    fn paged_bytes(&self) -> u64 {
+        0
+    }
 }
 
 /// Returns a buffer without a thread, whose log is in use.
@@ -77,7 +87,7 @@ fn cached_reads_never_return_a_record_older_than_the_last_write() {
     });
 }
 
-impl<E: Engine> WriteBuffer<E> {
+impl<E: BaseEngine> WriteBuffer<E> {
     pub(crate) fn engine(&self) -> &E {
         &self.shared.engine
     }

@@ -13,7 +13,7 @@ use super::queue::{Layer, Queue};
 use super::{PAUSE_STEPS, space_bit};
 use crate::buffer::commit_log::{self, LogWriter, Segment, log_row};
 use crate::engine::reserve::Reserve;
-use crate::engine::{Engine, EngineError, Space, catch_panic};
+use crate::engine::{BaseEngine, EngineError, Space, catch_panic};
 
 /// A checkpoint flushes the engine whenever the buffer has been flushed this often during its writes. A sync of the log
 /// would otherwise queue behind megabytes of them.
@@ -67,7 +67,7 @@ impl BufferState {
     }
 }
 
-impl<E: Engine> Shared<E> {
+impl<E: BaseEngine> Shared<E> {
     pub fn new(engine: E, log_dir: Option<PathBuf>) -> Self {
         Shared {
             ingestion_policy: IngestionPolicy::new(&engine),
@@ -191,7 +191,7 @@ impl<E: Engine> Shared<E> {
         }
     }
 
-    /// Implements [`Engine::close_log`].
+    /// Implements [`crate::engine::BufferControl::close_log`].
     pub fn close_log(&self) -> Result<(), EngineError> {
         self.lock().is_log_closed = true;
         self.apply_all()?;

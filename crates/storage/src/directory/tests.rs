@@ -107,7 +107,7 @@ fn damaged_page_does_not_block_the_replay_of_the_commit_log() {
         engine.apply(Batch::new().put(space, *b"new", "")).unwrap();
         engine.flush().unwrap();
     }
-    assert!(matches!(engine.close_log(), Err(EngineError::DamagedPage)));
+    assert!(matches!(engine.as_buffer().unwrap().close_log(), Err(EngineError::DamagedPage)));
     drop(engine);
 
     let opened = reopen();

@@ -1,5 +1,5 @@
 //! A checksum over the digests (hashes) of all records, for engines that can silently lose writes
-//! ([`Engine::may_lose_writes_out_of_order`]).
+//! ([`super::EngineProperties::may_lose_writes_out_of_order`]).
 //!
 //! A record's digest verifies that record, but cannot reveal that a record is missing or has reverted to an
 //! earlier value. The sum of all digests reveals both.
@@ -36,7 +36,7 @@ pub(crate) struct Checksum {
 impl Checksum {
     /// Creates a checksum that starts at `sum`, or returns `None` if the engine does not need one.
     pub(crate) fn for_engine(engine: &dyn Engine, sum: u64) -> Option<Checksum> {
-        engine.may_lose_writes_out_of_order().then_some(Checksum { sum, batch_count: 0 })
+        engine.properties().may_lose_writes_out_of_order.then_some(Checksum { sum, batch_count: 0 })
     }
 
     /// Appends a checkpoint to `batch`. Call this before adding the batch's records. `deltas` lists how each

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::engine::{Engine, EngineError};
+use crate::engine::{BaseEngine, EngineError};
 
 /// The number of retries if the directory is locked. Together they take about two seconds.
 const LOCK_RETRIES_MAX: u32 = 40;
@@ -83,7 +83,7 @@ impl OpenError {
 }
 
 /// An engine that stores its data in a directory.
-pub(crate) trait DiskEngine: Engine + Sized + 'static {
+pub(crate) trait DiskEngine: BaseEngine + Sized + 'static {
     const KIND: EngineKind;
 
     /// Returns the approximate size of the files that are needed to rebuild the engine in `dir`, or `None` if

@@ -61,8 +61,9 @@ use crate::engine::disk::{EngineOptions, EngineProfile, OpenError, describe_roll
 use crate::engine::marker::{FlushMarker, WriteFailureFlag};
 use crate::engine::reserve::free_bytes;
 use crate::engine::{
-    Batch, DiskUsage, Engine, EngineError, KeyVisitor, MaintenanceContext, PanicGuard, Space, ValuePart,
-    Visitor, WriteOp, catch_panic, damaged_error, is_empty_range,
+    Batch, BufferControl, DamagedPage, DiskUsage, Engine, EngineError, EngineProperties, KeyVisitor,
+    MaintenanceContext, PanicGuard, Space, ValuePart, Visitor, WriteOp, catch_panic, damaged_error,
+    is_empty_range,
 };
 
 /// The key under which each tree stores the flush count. It cannot collide with other keys, whose first byte
@@ -388,107 +389,7 @@ fn read_recovered_state(trees: &Trees) -> fjall::Result<(u64, bool)> {
     Ok((min_flush_count, large_value_rows.next().is_some()))
 }
 
-impl Engine for OpenDatabase {
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.get_if(space, key, &mut |_| true)
-    }
-
-    fn get_if(
-        &self,
-        space: Space,
-        key: &[u8],
-        should_read: &mut dyn FnMut(usize) -> bool,
-    ) -> Result<Option<Bytes>, EngineError> {
-        const OPERATION: &str = "read a value";
-        let (tree, key) = (self.trees.for_space(space), self::prefixed_key(space, key));
-        catch_panic(OPERATION, || match tree.get(&key).map_err(|e| to_engine_error(OPERATION, e))? {
-            None => Ok(None),
-            Some(encoded) if is_declined(&encoded, should_read) => Ok(None),
-            Some(encoded) => self.read_full_value(tree, &key, encoded),
-        })
-    }
-
-    fn get_value_head(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        const OPERATION: &str = "read a value";
-        catch_panic(OPERATION, || {
-            let encoded = self
-                .trees
-                .for_space(space)
-                .get(self::prefixed_key(space, key))
-                .map_err(|e| to_engine_error(OPERATION, e))?;
-            encoded.map(|encoded| decode_inline_or_prefix(&encoded.into())).transpose()
-        })
-    }
-
-    fn range(
-        &self,
-        space: Space,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
-        part: ValuePart,
-        visit: Visitor<'_>,
-    ) -> Result<(), EngineError> {
-        const OPERATION: &str = "read a range";
-        if is_empty_range(from, to) {
-            return Ok(());
-        }
-        catch_panic(OPERATION, || {
-            let (mut start, end) = prefixed_bounds(space, from, to);
-            // An unbounded scan of the expiry or tombstone index skips the deleted rows at the front. The
-            // scan records the first key that it finds, so that the next scan can start there.
-            let mut tracked_scan =
-                self.scan_start(space).filter(|_| from == Bound::Unbounded).map(|scan_start| {
-                    let (lower_bound, scan_id) = scan_start.start_scan();
-                    if !lower_bound.is_empty() {
-                        start = Bound::Included(lower_bound);
-                    }
-                    (scan_start, scan_id)
-                });
-            if is_empty_range(start.as_ref().map(Vec::as_slice), end.as_ref().map(Vec::as_slice)) {
-                return Ok(());
-            }
-            let (snapshot, tree) = (self.db.snapshot(), self.trees.for_space(space));
-            for row in snapshot.range(tree, (start, end.clone())) {
-                let (key, encoded) = row.into_inner().map_err(|e| to_engine_error(OPERATION, e))?;
-                if let Some((scan_start, scan_id)) = tracked_scan.take() {
-                    scan_start.record_first_key(scan_id, &key);
-                }
-                if self.visit_encoded(tree, &key, encoded, part, visit)?.is_break() {
-                    break;
-                }
-            }
-            // If the scan found no row at all, the next scan can start at the end of this range.
-            if let (Some((scan_start, scan_id)), Bound::Included(end) | Bound::Excluded(end)) =
-                (tracked_scan, end)
-            {
-                scan_start.record_first_key(scan_id, &end);
-            }
-            Ok(())
-        })
-    }
-
-    fn range_keys_rev(
-        &self,
-        space: Space,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
-        visit: KeyVisitor<'_>,
-    ) -> Result<(), EngineError> {
-        const OPERATION: &str = "read a range backwards";
-        if is_empty_range(from, to) {
-            return Ok(());
-        }
-        catch_panic(OPERATION, || {
-            for row in self.trees.for_space(space).range(prefixed_bounds(space, from, to)).rev() {
-                let key = row.key().map_err(|e| to_engine_error(OPERATION, e))?;
-                if visit(key.get(1..).unwrap_or_default()).is_break() {
-                    break;
-                }
-            }
-            Ok(())
-        })
-    }
-
+impl OpenDatabase {
     fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
         const OPERATION: &str = "write";
         let is_too_large = |write: &WriteOp| matches!(write, WriteOp::Put { value, .. } if value.len() as u64 >= VALUE_BYTES_MAX);
@@ -502,16 +403,6 @@ impl Engine for OpenDatabase {
     /// On a member, only the write buffer's thread waits for the pacer.
     fn has_write_capacity(&self) -> bool {
         self.profile == EngineProfile::Member || self.pacer.has_write_capacity()
-    }
-
-    fn wait_for_write_capacity(&self) {
-        if !self.has_write_capacity() {
-            self.pacer.wait_for_write_capacity();
-        }
-    }
-
-    fn disk_usage(&self) -> DiskUsage {
-        catch_panic("measure", || Ok(self.measure_disk_usage())).unwrap_or_default()
     }
 
     fn run_maintenance(&self, maintenance: &MaintenanceContext<'_>) -> Result<(), EngineError> {
@@ -542,6 +433,168 @@ impl Engine for OpenDatabase {
         })?;
         flush_state.flush_count = flush_count;
         flush_state.marker.set(flush_count).map_err(|e| EngineError::io(OPERATION, &e))
+    }
+}
+
+impl Engine for FjallEngine {
+    fn get_if(
+        &self,
+        space: Space,
+        key: &[u8],
+        should_read: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<Option<Bytes>, EngineError> {
+        const OPERATION: &str = "read a value";
+        let database = self.database()?;
+        let (tree, key) = (database.trees.for_space(space), self::prefixed_key(space, key));
+        catch_panic(OPERATION, || match tree.get(&key).map_err(|e| to_engine_error(OPERATION, e))? {
+            None => Ok(None),
+            Some(encoded) if is_declined(&encoded, should_read) => Ok(None),
+            Some(encoded) => database.read_full_value(tree, &key, encoded),
+        })
+    }
+
+    fn get_value_head(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        const OPERATION: &str = "read a value";
+        let database = self.database()?;
+        catch_panic(OPERATION, || {
+            let encoded = database
+                .trees
+                .for_space(space)
+                .get(self::prefixed_key(space, key))
+                .map_err(|e| to_engine_error(OPERATION, e))?;
+            encoded.map(|encoded| decode_inline_or_prefix(&encoded.into())).transpose()
+        })
+    }
+
+    fn range(
+        &self,
+        space: Space,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        part: ValuePart,
+        visit: Visitor<'_>,
+    ) -> Result<(), EngineError> {
+        const OPERATION: &str = "read a range";
+        let database = self.database()?;
+        if is_empty_range(from, to) {
+            return Ok(());
+        }
+        catch_panic(OPERATION, || {
+            let (mut start, end) = prefixed_bounds(space, from, to);
+            // An unbounded scan of the expiry or tombstone index skips the deleted rows at the front. The
+            // scan records the first key that it finds, so that the next scan can start there.
+            let mut tracked_scan =
+                database.scan_start(space).filter(|_| from == Bound::Unbounded).map(|scan_start| {
+                    let (lower_bound, scan_id) = scan_start.start_scan();
+                    if !lower_bound.is_empty() {
+                        start = Bound::Included(lower_bound);
+                    }
+                    (scan_start, scan_id)
+                });
+            if is_empty_range(start.as_ref().map(Vec::as_slice), end.as_ref().map(Vec::as_slice)) {
+                return Ok(());
+            }
+            let (snapshot, tree) = (database.db.snapshot(), database.trees.for_space(space));
+            for row in snapshot.range(tree, (start, end.clone())) {
+                let (key, encoded) = row.into_inner().map_err(|e| to_engine_error(OPERATION, e))?;
+                if let Some((scan_start, scan_id)) = tracked_scan.take() {
+                    scan_start.record_first_key(scan_id, &key);
+                }
+                if database.visit_encoded(tree, &key, encoded, part, visit)?.is_break() {
+                    break;
+                }
+            }
+            // If the scan found no row at all, the next scan can start at the end of this range.
+            if let (Some((scan_start, scan_id)), Bound::Included(end) | Bound::Excluded(end)) =
+                (tracked_scan, end)
+            {
+                scan_start.record_first_key(scan_id, &end);
+            }
+            Ok(())
+        })
+    }
+
+    fn range_keys_rev(
+        &self,
+        space: Space,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        visit: KeyVisitor<'_>,
+    ) -> Result<(), EngineError> {
+        const OPERATION: &str = "read a range backwards";
+        let database = self.database()?;
+        if is_empty_range(from, to) {
+            return Ok(());
+        }
+        catch_panic(OPERATION, || {
+            for row in database.trees.for_space(space).range(prefixed_bounds(space, from, to)).rev() {
+                let key = row.key().map_err(|e| to_engine_error(OPERATION, e))?;
+                if visit(key.get(1..).unwrap_or_default()).is_break() {
+                    break;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
+        self.database()?.apply(batch)
+    }
+
+    fn flush(&self) -> Result<(), EngineError> {
+        self.database()?.flush()
+    }
+
+    /// Returns false during a reopen instead of waiting for the lock, because this method must not block.
+    fn has_write_capacity(&self) -> bool {
+        self.database
+            .try_read()
+            .is_some_and(|database| database.as_ref().map_or(true, OpenDatabase::has_write_capacity))
+    }
+
+    fn wait_for_write_capacity(&self) {
+        if let Ok(database) = self.database()
+            && !database.has_write_capacity()
+        {
+            database.pacer.wait_for_write_capacity();
+        }
+    }
+
+    fn disk_usage(&self) -> DiskUsage {
+        catch_panic("measure", || Ok(self.database()?.measure_disk_usage())).unwrap_or_default()
+    }
+
+    fn run_maintenance(&self, maintenance: &MaintenanceContext<'_>) -> Result<(), EngineError> {
+        self.database()?.run_maintenance(maintenance)
+    }
+
+    fn compact(&self, maintenance: &MaintenanceContext<'_>) -> Result<bool, EngineError> {
+        if maintenance.disk_is_low && self.needs_reopen()? && self.reopen()? {
+            return Ok(true);
+        }
+        self.database()?.compact(maintenance)
+    }
+
+    fn find_damaged_pages(&self, _limit: usize) -> Result<Vec<DamagedPage>, EngineError> {
+        Ok(Vec::new())
+    }
+
+    fn clear_page(&self, _page: &DamagedPage) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    fn properties(&self) -> EngineProperties {
+        EngineProperties {
+            // fjall's recovery does not notice a missing journal, and no checksum covers the sequence number of a batch.
+            may_lose_writes_out_of_order: true,
+            // Starting a range read requires a seek in every SSTable.
+            seek_cost_in_rows: 32,
+            max_reader_threads: usize::MAX,
+        }
+    }
+
+    fn as_buffer(&self) -> Option<&dyn BufferControl> {
+        None
     }
 }
 

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 
 use crate::engine::chunks::INLINE_BYTES_MAX;
 use crate::engine::{
-    Batch, Engine, EngineError, INLINE_PREFIX_BYTES, KeyVisitor, Space, ValuePart, Visitor, WriteOp,
-    is_empty_range,
+    Batch, BufferControl, DamagedPage, DiskUsage, Engine, EngineError, EngineProperties, INLINE_PREFIX_BYTES,
+    KeyVisitor, MaintenanceContext, Space, ValuePart, Visitor, WriteOp, is_empty_range,
 };
 
 /// An in-memory engine. Reads see all applied writes, and [`MemoryEngine::crash`] reverts to the durable
@@ -51,7 +51,7 @@ impl MemoryEngine {
         MemoryEngine::default()
     }
 
-    /// Creates an empty engine for which [`Engine::may_lose_writes_out_of_order`] returns true. Use
+    /// Creates an empty engine for which [`EngineProperties::may_lose_writes_out_of_order`] is true. Use
     /// [`MemoryEngine::crash_torn`] to simulate the loss of a write while later writes survive.
     #[must_use]
     pub fn with_out_of_order_write_loss() -> MemoryEngine {
@@ -226,7 +226,12 @@ impl MemoryState {
 }
 
 impl Engine for MemoryEngine {
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    fn get_if(
+        &self,
+        space: Space,
+        key: &[u8],
+        _should_read: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<Option<Bytes>, EngineError> {
         let mut state = self.state.lock();
         state.check_readable()?;
         Ok(state.table(space).get(key).cloned())
@@ -265,10 +270,6 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
-    fn may_lose_writes_out_of_order(&self) -> bool {
-        self.may_lose_writes_out_of_order
-    }
-
     fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
         let mut state = self.state.lock();
         state.apply_count += 1;
@@ -292,9 +293,47 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
-    /// Additional threads would only contend for the engine's single lock.
-    fn max_reader_threads(&self) -> usize {
-        1
+    fn get_value_head(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.get(space, key)
+    }
+
+    fn find_damaged_pages(&self, _limit: usize) -> Result<Vec<DamagedPage>, EngineError> {
+        Ok(Vec::new())
+    }
+
+    fn clear_page(&self, _page: &DamagedPage) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    fn has_write_capacity(&self) -> bool {
+        true
+    }
+
+    fn wait_for_write_capacity(&self) {}
+
+    fn disk_usage(&self) -> DiskUsage {
+        DiskUsage::default()
+    }
+
+    fn run_maintenance(&self, _maintenance: &MaintenanceContext<'_>) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    fn compact(&self, _maintenance: &MaintenanceContext<'_>) -> Result<bool, EngineError> {
+        Ok(true)
+    }
+
+    fn properties(&self) -> EngineProperties {
+        // Additional threads would only contend for the engine's single lock.
+        EngineProperties {
+            may_lose_writes_out_of_order: self.may_lose_writes_out_of_order,
+            seek_cost_in_rows: 8,
+            max_reader_threads: 1,
+        }
+    }
+
+    fn as_buffer(&self) -> Option<&dyn BufferControl> {
+        None
     }
 }
 

@@ -263,12 +263,16 @@ pub trait Ingest {
 ///
 /// Reads see every applied write, whether or not it is durable. All methods may be called from multiple
 /// threads. If concurrent batches write the same key, their order is unspecified.
+///
+/// Only `get`, which is a shorthand, has a default, so a wrapper that forgets to forward a method does not compile.
 pub trait Engine: Send + Sync {
     /// Returns the value of a key, without copying it if the engine allows that.
     ///
     /// # Errors
     /// Returns an error if the read fails or the data is damaged. The engine's state does not change.
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.get_if(space, key, &mut |_| true)
+    }
 
     /// Like `get`, but first passes the length of a large value to `should_read`, and returns `None` if that
     /// returns false. An engine need not ask about a value that it already has in memory.
@@ -279,19 +283,15 @@ pub trait Engine: Send + Sync {
         &self,
         space: Space,
         key: &[u8],
-        _should_read: &mut dyn FnMut(usize) -> bool,
-    ) -> Result<Option<Bytes>, EngineError> {
-        self.get(space, key)
-    }
+        should_read: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<Option<Bytes>, EngineError>;
 
     /// Like `get`, but for a large value returns only the prefix that is cheap to read (see
     /// [`ValuePart::InlineOrPrefix`]).
     ///
     /// # Errors
     /// See [`Engine::get`].
-    fn get_value_head(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.get(space, key)
-    }
+    fn get_value_head(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
     /// Calls `visit` for each key between the bounds in ascending order, until `visit` breaks. An empty or
     /// inverted range visits nothing. Concurrent writes may or may not be visible.
@@ -332,84 +332,35 @@ pub trait Engine: Send + Sync {
     /// Returns an error if durability cannot be confirmed. The caller must not write to this engine again.
     fn flush(&self) -> Result<(), EngineError>;
 
-    /// Durably moves the writes of the commit log, if there is one, to the engine's own files, and removes the log.
-    /// Later writes bypass it.
-    ///
-    /// # Errors
-    /// See [`Engine::flush`].
-    fn close_log(&self) -> Result<(), EngineError> {
-        Ok(())
-    }
-
-    /// Returns the engine's interface for bulk loads, if it has a faster one than [`Engine::apply`].
-    fn as_ingest(&self) -> Option<&dyn Ingest> {
-        None
-    }
-
     /// Reads all data, and returns up to `limit` of the pages that cause [`EngineError::DamagedPage`].
     ///
     /// # Errors
     /// See [`Engine::get`].
-    fn find_damaged_pages(&self, _limit: usize) -> Result<Vec<DamagedPage>, EngineError> {
-        Ok(Vec::new())
-    }
+    fn find_damaged_pages(&self, limit: usize) -> Result<Vec<DamagedPage>, EngineError>;
 
     /// Discards the rows of a damaged page, so that its keys can be read and written again. The change is
     /// durable after the next flush.
     ///
     /// # Errors
     /// See [`Engine::apply`].
-    fn clear_page(&self, _page: &DamagedPage) -> Result<(), EngineError> {
-        Ok(())
-    }
-
-    /// Forgets any copies of records that only gets use, so that gets and scans agree again after damage.
-    fn clear_record_cache(&self) {}
+    fn clear_page(&self, page: &DamagedPage) -> Result<(), EngineError>;
 
     /// Returns whether the disk is keeping up with writes. If it is not, the next write may block.
-    fn has_write_capacity(&self) -> bool {
-        true
-    }
+    fn has_write_capacity(&self) -> bool;
 
     /// Blocks until the disk has caught up with writes. Call this before taking any lock that is held while
     /// writing, so that the wait does not block other threads.
-    fn wait_for_write_capacity(&self) {}
-
-    /// Returns whether damaged files can make the engine silently lose some writes while it retains later
-    /// ones. With such an engine, the store maintains its own checksum to detect such losses.
-    fn may_lose_writes_out_of_order(&self) -> bool {
-        false
-    }
-
-    /// Returns the approximate cost of starting a range read, as the number of rows that a scan reads in the
-    /// same time.
-    fn seek_cost_in_rows(&self) -> u64 {
-        8
-    }
-
-    /// Returns the size of the pages on disk, if the engine must read a page to change a row in it. Otherwise returns 0.
-    fn paged_bytes(&self) -> u64 {
-        0
-    }
-
-    /// Returns how many threads a full scan can usefully run on.
-    fn max_reader_threads(&self) -> usize {
-        usize::MAX
-    }
+    fn wait_for_write_capacity(&self);
 
     /// Returns the engine's current disk usage.
-    fn disk_usage(&self) -> DiskUsage {
-        DiskUsage::default()
-    }
+    fn disk_usage(&self) -> DiskUsage;
 
     /// Runs any routine background work that is due. Most calls find nothing to do. Reads and writes continue
     /// in the meantime.
     ///
     /// # Errors
     /// Returns an error if the engine failed. The caller must not write to this engine again.
-    fn run_maintenance(&self, _maintenance: &MaintenanceContext<'_>) -> Result<(), EngineError> {
-        Ok(())
-    }
+    fn run_maintenance(&self, maintenance: &MaintenanceContext<'_>) -> Result<(), EngineError>;
 
     /// Rewrites the live data, so that the disk space of removed values returns to the file system or becomes
     /// reusable. Reads and writes continue in the meantime. Returns false if the engine gave up, either
@@ -417,13 +368,51 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// See [`Engine::run_maintenance`].
-    fn compact(&self, _maintenance: &MaintenanceContext<'_>) -> Result<bool, EngineError> {
-        Ok(true)
-    }
+    fn compact(&self, maintenance: &MaintenanceContext<'_>) -> Result<bool, EngineError>;
+
+    /// Returns the engine's constants.
+    fn properties(&self) -> EngineProperties;
+
+    /// Returns the write buffer, if this engine has one.
+    fn as_buffer(&self) -> Option<&dyn BufferControl>;
+}
+
+/// The operations that exist only below the write buffer.
+pub(crate) trait BaseEngine: Engine {
+    /// Returns the engine's interface for bulk loads, if it has a faster one than [`Engine::apply`].
+    fn as_ingest(&self) -> Option<&dyn Ingest>;
+
+    /// Returns the size of the pages on disk, if the engine must read a page to change a row in it. Otherwise returns 0.
+    fn paged_bytes(&self) -> u64;
+}
+
+/// The operations that only the write buffer has.
+pub trait BufferControl {
+    /// Durably moves the writes of the commit log, if there is one, to the engine's own files, and removes the log.
+    /// Later writes bypass it.
+    ///
+    /// # Errors
+    /// See [`Engine::flush`].
+    fn close_log(&self) -> Result<(), EngineError>;
+
+    /// Forgets any copies of records that only gets use, so that gets and scans agree again after damage.
+    fn clear_record_cache(&self);
 
     /// Sets the reserve: a preallocated file whose space the engine may release when the disk is full. Only
     /// the first call has an effect.
-    fn set_reserve(&self, _reserve: Arc<Reserve>) {}
+    fn set_reserve(&self, reserve: Arc<Reserve>);
+}
+
+/// The constants to which the store adapts its use of an engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EngineProperties {
+    /// Whether damaged files can make the engine silently lose some writes while it retains later ones. With such an
+    /// engine, the store maintains its own checksum to detect such losses.
+    pub may_lose_writes_out_of_order: bool,
+    /// The approximate cost of starting a range read, as the number of rows that a scan reads in the same time.
+    pub seek_cost_in_rows: u64,
+    /// The number of threads on which a full scan can usefully run.
+    pub max_reader_threads: usize,
 }
 
 /// An error from a storage engine.

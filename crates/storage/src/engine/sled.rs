@@ -20,7 +20,7 @@
 //!   do, so no transaction is needed to keep writes in order.
 //! - If an older segment is corrupt, sled skips the rest of that segment and continues with the next.
 //!   Corruption can therefore lose old writes but keep newer ones (see
-//!   [`Engine::may_lose_writes_out_of_order`]).
+//!   [`EngineProperties::may_lose_writes_out_of_order`]).
 //! - sled returns space to the file system only as a side effect of writes (see `compaction`).
 //! - sled panics on some corrupt data, so every call catches panics.
 
@@ -60,8 +60,9 @@ use crate::engine::disk::{
 };
 use crate::engine::marker::WriteFailureFlag;
 use crate::engine::{
-    Batch, DamagedPage, DiskUsage, Engine, EngineError, KeyVisitor, MaintenanceContext, PanicGuard, Space,
-    ValuePart, Visitor, WriteOp, catch_panic, damaged_error, is_empty_range, panic_message,
+    BaseEngine, Batch, BufferControl, DamagedPage, DiskUsage, Engine, EngineError, EngineProperties, Ingest,
+    KeyVisitor, MaintenanceContext, PanicGuard, Space, ValuePart, Visitor, WriteOp, catch_panic,
+    damaged_error, is_empty_range, panic_message,
 };
 
 /// The size of a segment of sled's log. Pages of up to a quarter of this size are stored in the log.
@@ -378,10 +379,6 @@ impl DiskEngine for SledEngine {
 }
 
 impl Engine for SledEngine {
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.get_if(space, key, &mut |_| true)
-    }
-
     fn get_if(
         &self,
         space: Space,
@@ -464,14 +461,6 @@ impl Engine for SledEngine {
         self.panic_guard.run("clear a page", || self.table(page.space).clear_page(page, &self.log))
     }
 
-    fn may_lose_writes_out_of_order(&self) -> bool {
-        true
-    }
-
-    fn paged_bytes(&self) -> u64 {
-        self.file_bytes()
-    }
-
     fn disk_usage(&self) -> DiskUsage {
         self.measure_disk_usage()
     }
@@ -502,6 +491,34 @@ impl Engine for SledEngine {
                 .map_err(|e| self.flag_write_failure(OPERATION, e))
         })?;
         flush_state.record_flush(flush_count).map_err(|e| EngineError::io(OPERATION, &e))
+    }
+
+    fn has_write_capacity(&self) -> bool {
+        true
+    }
+
+    fn wait_for_write_capacity(&self) {}
+
+    fn properties(&self) -> EngineProperties {
+        EngineProperties {
+            may_lose_writes_out_of_order: true,
+            seek_cost_in_rows: 8,
+            max_reader_threads: usize::MAX,
+        }
+    }
+
+    fn as_buffer(&self) -> Option<&dyn BufferControl> {
+        None
+    }
+}
+
+impl BaseEngine for SledEngine {
+    fn as_ingest(&self) -> Option<&dyn Ingest> {
+        None
+    }
+
+    fn paged_bytes(&self) -> u64 {
+        self.file_bytes()
     }
 }
 

@@ -122,7 +122,7 @@ impl Store {
     pub fn record_clean_stop(&self) -> Result<(), StoreError> {
         let _flush_lock = self.flush_lock.lock();
         self.ensure_not_stopped()?;
-        self.run_flush(|| self.engine.close_log())?;
+        self.run_flush(|| self.engine.as_buffer().map_or(Ok(()), |buffer| buffer.close_log()))?;
         let mut state = self.lock_for_write()?;
         state.closed = true;
         // The key index is written lazily. Complete it before saving the marker.

@@ -94,7 +94,9 @@ impl Store {
         mut on_loss: Option<LossHandler<'_>>,
     ) -> Result<Store, StoreError> {
         // A recovery reuses the engine, and the tree is built from a scan, which does not see cached records.
-        engine.clear_record_cache();
+        if let Some(buffer) = engine.as_buffer() {
+            buffer.clear_record_cache();
+        }
         let (mut scan_result, mut gc_cursor) = scan_records(&*engine, &digest_key, gc_bounds, progress);
         if scan_result.report.read_failure.as_ref().is_some_and(|failure| failure.is_damage)
             && let Some(on_loss) = &mut on_loss
@@ -219,7 +221,7 @@ fn scan_records(
             scan_all(engine, digest_key, mode, clean_stop.root.count, &clean_stop.gc_cursor, progress);
         matches_clean_stop =
             scan_result.tree.root() == clean_stop.root && scan_result.report.damaged_count == 0;
-        let key_index_intact = !engine.may_lose_writes_out_of_order()
+        let key_index_intact = !engine.properties().may_lose_writes_out_of_order
             || scan_result.stored_fingerprints.key_index == scan_result.expected_fingerprints.key_index;
         if matches_clean_stop && key_index_intact && clean_stop.gc_cursor.time <= gc_bounds.watermark {
             let conflicts = saved_conflicts.unwrap_or(scan_result.conflicts);

@@ -170,6 +170,8 @@ impl Store {
 
     /// Lets writes release space from this reserve (a preallocated file) when the disk is full.
     pub fn set_reserve(&self, reserve: std::sync::Arc<Reserve>) {
-        self.engine.set_reserve(reserve);
+        if let Some(buffer) = self.engine.as_buffer() {
+            buffer.set_reserve(reserve);
+        }
     }
 }

@@ -149,7 +149,7 @@ pub(super) fn scan_all(
         }
     };
     let cpu_count = || thread::available_parallelism().map_or(1, usize::from);
-    let max_threads = engine.max_reader_threads().min(THREADS_MAX);
+    let max_threads = engine.properties().max_reader_threads.min(THREADS_MAX);
     let thread_count = if max_threads > 1 { max_threads.min(cpu_count()) } else { 1 };
     match thread_count {
         // The only reader also fingerprints the indexes.
@@ -291,7 +291,7 @@ impl Scanner<'_> {
                 key_index: self.key_index_fingerprint()?,
                 time_indexes: txn::time_index_fingerprint(self.engine)?,
             },
-            _ if self.engine.may_lose_writes_out_of_order() => {
+            _ if self.engine.properties().may_lose_writes_out_of_order => {
                 IndexFingerprints { key_index: self.key_index_fingerprint()?, ..IndexFingerprints::default() }
             }
             ScanMode::DigestsOnly | ScanMode::CountConflicts => IndexFingerprints::default(),

@@ -171,7 +171,7 @@ impl StoreSnapshot<'_> {
     /// Returns the longest gap between two token ranges that is cheaper to read through than to skip with a seek.
     pub(super) fn token_gap_max(&self, state: &StoreState) -> u64 {
         let tokens_per_row = u64::MAX / state.tree.root().count.max(1);
-        tokens_per_row.saturating_mul(self.store.engine.seek_cost_in_rows())
+        tokens_per_row.saturating_mul(self.store.engine.properties().seek_cost_in_rows)
     }
 
     /// Returns whether the snapshot is more than halfway to overflowing.

@@ -6,7 +6,10 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
-use storage::{Batch, Engine, EngineError, KeyVisitor, MemoryEngine, Space, Store, ValuePart, Visitor};
+use storage::{
+    Batch, BufferControl, DamagedPage, DiskUsage, Engine, EngineError, EngineProperties, KeyVisitor,
+    MaintenanceContext, MemoryEngine, Space, Store, ValuePart, Visitor,
+};
 
 use super::open_store;
 
@@ -48,8 +51,13 @@ impl SlowEngine {
 }
 
 impl Engine for SlowEngine {
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.run_read_hook(self.inner.get(space, key))
+    fn get_if(
+        &self,
+        space: Space,
+        key: &[u8],
+        should_read: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<Option<Bytes>, EngineError> {
+        self.run_read_hook(self.inner.get_if(space, key, should_read))
     }
     fn range(
         &self,
@@ -82,6 +90,31 @@ impl Engine for SlowEngine {
     }
     fn wait_for_write_capacity(&self) {
         assert!(self.has_write_capacity(), "unexpected wait for write capacity");
+    }
+
+    fn get_value_head(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.run_read_hook(self.inner.get_value_head(space, key))
+    }
+    fn find_damaged_pages(&self, limit: usize) -> Result<Vec<DamagedPage>, EngineError> {
+        self.inner.find_damaged_pages(limit)
+    }
+    fn clear_page(&self, page: &DamagedPage) -> Result<(), EngineError> {
+        self.inner.clear_page(page)
+    }
+    fn disk_usage(&self) -> DiskUsage {
+        self.inner.disk_usage()
+    }
+    fn run_maintenance(&self, maintenance: &MaintenanceContext<'_>) -> Result<(), EngineError> {
+        self.inner.run_maintenance(maintenance)
+    }
+    fn compact(&self, maintenance: &MaintenanceContext<'_>) -> Result<bool, EngineError> {
+        self.inner.compact(maintenance)
+    }
+    fn properties(&self) -> EngineProperties {
+        self.inner.properties()
+    }
+    fn as_buffer(&self) -> Option<&dyn BufferControl> {
+        self.inner.as_buffer()
     }
 }
 

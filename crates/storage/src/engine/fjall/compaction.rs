@@ -249,6 +249,7 @@ mod tests {
 
     use super::*;
     use crate::engine::disk::EngineOptions;
+    use crate::engine::fjall::FjallEngine;
     use crate::engine::fjall::directory::WorkerThreads;
     use crate::engine::{Batch, Engine, Space};
 
@@ -314,7 +315,8 @@ mod tests {
                 assert!(!engine.merge_gate.has_paused_merge() && engine.compact(&MAINTENANCE).unwrap());
             }
             drop(engine);
-            assert_eq!(open_in(temp_dir.path()).get(Space::Entries, b"k").unwrap().unwrap().len(), 500_000);
+            let reopened = FjallEngine::new(open_in(temp_dir.path()), &EngineOptions::default());
+            assert_eq!(reopened.get(Space::Entries, b"k").unwrap().unwrap().len(), 500_000);
         }
     }
 

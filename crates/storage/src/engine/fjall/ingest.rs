@@ -9,7 +9,7 @@ use super::gate::FREE_BYTES_TO_RESUME_MERGE;
 use super::{OpenDatabase, prefixed_bounds, prefixed_key};
 use crate::engine::chunks::encode_inline;
 use crate::engine::reserve::free_bytes;
-use crate::engine::{Batch, Engine, EngineError, Space};
+use crate::engine::{Batch, EngineError, Space};
 
 const OPERATION: &str = "ingest records";
 /// Fewer bytes than this go through the journal, because they are not worth a file.

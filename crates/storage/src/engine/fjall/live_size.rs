@@ -82,7 +82,7 @@ mod tests {
     use super::*;
     use crate::engine::disk::EngineOptions;
     use crate::engine::fjall::directory::WorkerThreads;
-    use crate::engine::{Batch, Engine, MaintenanceContext, Space};
+    use crate::engine::{Batch, MaintenanceContext, Space};
 
     #[test]
     fn estimate_is_close_to_the_size_after_a_full_merge() {

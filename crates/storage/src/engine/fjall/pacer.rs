@@ -292,9 +292,9 @@ pub(super) fn journal_numbers(dir: &Path) -> io::Result<Vec<u64>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::fjall::OpenDatabase;
     use crate::engine::fjall::directory::WorkerThreads;
-    use crate::engine::{Batch, Engine, MaintenanceContext, Space};
+    use crate::engine::fjall::{OpenDatabase, prefixed_key};
+    use crate::engine::{Batch, MaintenanceContext, Space};
 
     #[test]
     fn journal_is_newest_until_it_has_a_successor_or_is_deleted() {
@@ -343,7 +343,14 @@ mod tests {
             };
             assert!((0..idle_checks).all(|_| !is_empty_after_maintenance()));
             assert!(is_empty_after_maintenance());
-            assert!(database.get(Space::Entries, &7_u64.to_be_bytes()).unwrap().is_some());
+            assert!(
+                database
+                    .trees
+                    .entries
+                    .get(prefixed_key(Space::Entries, &7_u64.to_be_bytes()))
+                    .unwrap()
+                    .is_some()
+            );
         }
     }
 }

@@ -1,21 +1,17 @@
 //! Defines `FjallEngine`, a wrapper that can close and reopen its database. The `offline` module can compact
 //! the database only while it is closed.
 
-use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fmt, io, thread};
 
 use bytes::Bytes;
-use parking_lot::{RwLock, RwLockWriteGuard};
+use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::directory::{self, WorkerThreads};
 use super::{OpenDatabase, check, offline, pacer, salvage, to_engine_error};
 use crate::engine::disk::{self, DiskEngine, EngineKind, EngineOptions, OpenError};
-use crate::engine::{
-    Batch, DiskUsage, Engine, EngineError, Ingest, KeyVisitor, MaintenanceContext, Space, ValuePart, Visitor,
-    catch_panic, damaged_error,
-};
+use crate::engine::{BaseEngine, EngineError, Ingest, catch_panic, damaged_error};
 
 const REOPEN_OPERATION: &str = "reopen the engine";
 /// How many times a reopen tries to take the write lock. The lock is free only when no other call is in
@@ -28,7 +24,7 @@ const INGESTION_BYTES_MAX: u64 = 16 << 20;
 /// A disk engine that is backed by a fjall database.
 pub struct FjallEngine {
     /// The open database, or the error of a failed reopen.
-    database: RwLock<Result<OpenDatabase, EngineError>>,
+    pub(super) database: RwLock<Result<OpenDatabase, EngineError>>,
     dir: PathBuf,
     options: EngineOptions,
 }
@@ -40,16 +36,33 @@ impl fmt::Debug for FjallEngine {
 }
 
 impl FjallEngine {
-    fn with_database<T>(
-        &self,
-        call: impl FnOnce(&OpenDatabase) -> Result<T, EngineError>,
-    ) -> Result<T, EngineError> {
-        call(self.database.read().as_ref().map_err(Clone::clone)?)
+    pub(super) fn new(database: OpenDatabase, options: &EngineOptions) -> FjallEngine {
+        FjallEngine {
+            dir: database.dir.clone(),
+            database: RwLock::new(Ok(database)),
+            options: options.clone(),
+        }
+    }
+
+    /// Returns the database, which stays open until the guard is dropped.
+    pub(super) fn database(&self) -> Result<MappedRwLockReadGuard<'_, OpenDatabase>, EngineError> {
+        RwLockReadGuard::try_map_or_err(self.database.read(), |database| {
+            database.as_ref().map_err(Clone::clone)
+        })
+        .map_err(|(_, error)| error)
+    }
+
+    pub(super) fn needs_reopen(&self) -> Result<bool, EngineError> {
+        catch_panic(REOPEN_OPERATION, || {
+            self.database()?
+                .needs_offline_compaction()
+                .map_err(|error| to_engine_error(REOPEN_OPERATION, error))
+        })
     }
 
     /// Closes and reopens the database. Opening it runs the offline compaction. All other calls block in the
     /// meantime. Returns false if other calls kept the database locked for too long.
-    fn reopen(&self) -> Result<bool, EngineError> {
+    pub(super) fn reopen(&self) -> Result<bool, EngineError> {
         let Some(mut database) = self.lock_exclusively() else { return Ok(false) };
         database.as_ref().map_err(Clone::clone)?.flush()?;
         // The database must be closed before the directory is opened again. Overwriting it with a placeholder
@@ -87,11 +100,9 @@ impl DiskEngine for FjallEngine {
     fn try_open(dir: &Path, options: &EngineOptions) -> Result<(FjallEngine, Option<String>), OpenError> {
         offline::compact_if_needed(dir, options)?;
         let (database, data_loss) = OpenDatabase::open(dir, options, WorkerThreads::Enabled)?;
-        salvage::verify_if_requested(&database).map_err(OpenError::from_engine_error)?;
-        Ok((
-            FjallEngine { database: RwLock::new(Ok(database)), dir: dir.into(), options: options.clone() },
-            data_loss,
-        ))
+        let engine = FjallEngine::new(database, options);
+        salvage::verify_if_requested(&engine, dir).map_err(OpenError::from_engine_error)?;
+        Ok((engine, data_loss))
     }
 }
 
@@ -102,103 +113,16 @@ impl Ingest for FjallEngine {
     }
 
     fn ingest(&self, records: &[(&[u8], &Bytes)]) -> Result<(), EngineError> {
-        self.with_database(|database| database.ingest(records))
+        self.database()?.ingest(records)
     }
 }
 
-impl Engine for FjallEngine {
+impl BaseEngine for FjallEngine {
     fn as_ingest(&self) -> Option<&dyn Ingest> {
         Some(self)
     }
 
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.with_database(|database| database.get(space, key))
-    }
-
-    fn get_if(
-        &self,
-        space: Space,
-        key: &[u8],
-        should_read: &mut dyn FnMut(usize) -> bool,
-    ) -> Result<Option<Bytes>, EngineError> {
-        self.with_database(|database| database.get_if(space, key, should_read))
-    }
-
-    fn get_value_head(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.with_database(|database| database.get_value_head(space, key))
-    }
-
-    fn range(
-        &self,
-        space: Space,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
-        part: ValuePart,
-        visit: Visitor<'_>,
-    ) -> Result<(), EngineError> {
-        self.with_database(|database| database.range(space, from, to, part, visit))
-    }
-
-    fn range_keys_rev(
-        &self,
-        space: Space,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
-        visit: KeyVisitor<'_>,
-    ) -> Result<(), EngineError> {
-        self.with_database(|database| database.range_keys_rev(space, from, to, visit))
-    }
-
-    fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
-        self.with_database(|database| database.apply(batch))
-    }
-
-    fn flush(&self) -> Result<(), EngineError> {
-        self.with_database(Engine::flush)
-    }
-
-    /// Returns false during a reopen instead of waiting for the lock, because this method must not block.
-    fn has_write_capacity(&self) -> bool {
-        self.database
-            .try_read()
-            .is_some_and(|database| database.as_ref().map_or(true, Engine::has_write_capacity))
-    }
-
-    fn wait_for_write_capacity(&self) {
-        if let Ok(database) = &*self.database.read() {
-            database.wait_for_write_capacity();
-        }
-    }
-
-    /// fjall can silently lose a write while it retains later ones: its recovery does not notice a missing
-    /// journal, and no checksum covers the sequence number of a batch.
-    fn may_lose_writes_out_of_order(&self) -> bool {
-        true
-    }
-
-    /// Starting a range read requires a seek in every SSTable, which costs about as much as reading this many
-    /// rows.
-    fn seek_cost_in_rows(&self) -> u64 {
-        32
-    }
-
-    fn disk_usage(&self) -> DiskUsage {
-        self.with_database(|database| Ok(database.disk_usage())).unwrap_or_default()
-    }
-
-    fn run_maintenance(&self, maintenance: &MaintenanceContext<'_>) -> Result<(), EngineError> {
-        self.with_database(|database| database.run_maintenance(maintenance))
-    }
-
-    fn compact(&self, maintenance: &MaintenanceContext<'_>) -> Result<bool, EngineError> {
-        let needs_reopen = |database: &OpenDatabase| {
-            catch_panic(REOPEN_OPERATION, || {
-                database.needs_offline_compaction().map_err(|error| to_engine_error(REOPEN_OPERATION, error))
-            })
-        };
-        if maintenance.disk_is_low && self.with_database(needs_reopen)? && self.reopen()? {
-            return Ok(true);
-        }
-        self.with_database(|database| database.compact(maintenance))
+    fn paged_bytes(&self) -> u64 {
+        0
     }
 }

@@ -15,7 +15,7 @@ use files::ignore_not_found;
 use fjall::AbstractTree;
 
 use super::directory::WorkerThreads;
-use super::{OpenDatabase, Trees, to_engine_error};
+use super::{FjallEngine, OpenDatabase, Trees, to_engine_error};
 use crate::engine::disk::{EngineOptions, OpenError};
 use crate::engine::{Batch, Engine, EngineError, Space, ValuePart, catch_panic};
 
@@ -40,19 +40,19 @@ pub(super) fn request_verification(dir: &Path) {
 /// If a table is damaged but all live rows are readable, returns an error, so that the caller salvages the
 /// rows. If live rows are damaged too, returns `Ok`: the store detects that damage itself and can still serve
 /// the intact keys.
-pub(super) fn verify_if_requested(database: &OpenDatabase) -> Result<(), EngineError> {
-    let marker = database.dir.join(VERIFY_MARKER_FILE);
+pub(super) fn verify_if_requested(engine: &FjallEngine, dir: &Path) -> Result<(), EngineError> {
+    let marker = dir.join(VERIFY_MARKER_FILE);
     if !marker.exists() {
         return Ok(());
     }
     tracing::info!("the engine failed in its last run: verifying all of its tables");
     let can_read_live_rows = |space| {
         let unbounded = Bound::Unbounded;
-        database
+        engine
             .range(space, unbounded, unbounded, ValuePart::Full, &mut |_, _| ControlFlow::Continue(()))
             .is_ok()
     };
-    match catch_panic(OPERATION, || scan_tables(&database.trees)) {
+    match catch_panic(OPERATION, || scan_tables(&engine.database()?.trees)) {
         Ok(()) => {
             ignore_not_found(fs::remove_file(marker)).map_err(|error| EngineError::io(OPERATION, &error))
         }
@@ -81,6 +81,7 @@ pub(super) fn copy_live_rows(dir: &Path, target_dir: &Path) -> io::Result<bool> 
     let options = EngineOptions { cache_bytes: 64 << 20, ..EngineOptions::default() };
     let result = OpenDatabase::open(dir, &options, WorkerThreads::Disabled).and_then(|(source, _)| {
         let (target, _) = OpenDatabase::open(target_dir, &options, WorkerThreads::Enabled)?;
+        let (source, target) = (FjallEngine::new(source, &options), FjallEngine::new(target, &options));
         Space::ALL
             .into_iter()
             .try_for_each(|space| copy_space(&source, &target, space))
@@ -98,7 +99,7 @@ pub(super) fn copy_live_rows(dir: &Path, target_dir: &Path) -> io::Result<bool> 
 }
 
 /// Copies all rows of one space (a keyspace of the store, such as the entries or the key index).
-fn copy_space(source: &OpenDatabase, target: &OpenDatabase, space: Space) -> Result<(), EngineError> {
+fn copy_space(source: &FjallEngine, target: &FjallEngine, space: Space) -> Result<(), EngineError> {
     let (mut batch, mut bytes, mut write_result) = (Batch::new(), 0, Ok(()));
     source.range(space, Bound::Unbounded, Bound::Unbounded, ValuePart::Full, &mut |key, value| {
         batch.put(space, key, value.to_vec());

@@ -24,7 +24,7 @@ mod tests {
     use crate::engine::disk::{EngineOptions, EngineProfile};
     use crate::engine::fjall::OpenDatabase;
     use crate::engine::fjall::directory::WorkerThreads;
-    use crate::engine::{Batch, Engine, Space};
+    use crate::engine::{Batch, Space};
 
     #[test]
     fn spacers_detach_keys_from_their_blocks_and_leave_with_their_values() {
