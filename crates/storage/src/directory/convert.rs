@@ -2,25 +2,17 @@
 //! the staging directory then replaces the original.
 
 use std::io;
-use std::ops::{Bound, ControlFlow};
 use std::path::Path;
 use std::sync::Arc;
-
-use bytes::Bytes;
 
 use crate::directory::recovery::{
     copy_attributes, find_link_or_mount, finish_replacement, install_staging_dir, prepare_staging_dir,
 };
+use crate::engine::copy::{copy_space, read_rows};
 use crate::engine::disk::{EngineKind, EngineOptions};
-use crate::engine::{Batch, Engine, EngineError, Space, ValuePart};
+use crate::engine::{Engine, EngineError, Space};
 
 const OPERATION: &str = "convert the engine directory";
-/// A batch of rows is written once it reaches this size or `BATCH_ROWS` rows.
-const BATCH_BYTES: usize = 1 << 20;
-const BATCH_ROWS: usize = 4_096;
-
-/// A key and its value.
-type Row = (Box<[u8]>, Bytes);
 
 /// The progress of a conversion.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -83,44 +75,15 @@ fn copy_rows(
     // copied last. Its rows are sorted by token (the hash of the key). Tokens are uniformly distributed, so
     // the top 32 bits of the last copied token measure the progress.
     for space in Space::ALL.into_iter().rev() {
-        let mut after: Option<Box<[u8]>> = None;
-        loop {
-            let rows = read_rows(source, space, after.as_deref())?;
-            let Some((last_key, _)) = rows.last() else { break };
+        copy_space(source, target, space, &mut |last_key, row_count| {
             if let (Space::Entries, Some((top_bits, _))) = (space, last_key.split_first_chunk::<4>()) {
                 totals.copied_fraction = u64::from(u32::from_be_bytes(*top_bits));
             }
-            after = Some(last_key.clone());
-            totals.rows += rows.len() as u64;
-            let mut batch = Batch::with_capacity(rows.len());
-            for (key, value) in rows {
-                batch.put(space, key, value);
-            }
-            if space == Space::Entries {
-                batch.mark_as_load();
-            }
-            target.wait_for_write_capacity();
-            target.apply(&batch)?;
+            totals.rows += row_count as u64;
             progress(totals);
-        }
+        })?;
     }
     Ok(totals)
-}
-
-/// Reads the next batch of rows, starting after the key `after`.
-fn read_rows(engine: &dyn Engine, space: Space, after: Option<&[u8]>) -> Result<Vec<Row>, EngineError> {
-    let (mut rows, mut bytes) = (Vec::new(), 0);
-    let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-    engine.range(space, from, Bound::Unbounded, ValuePart::Full, &mut |key, value| {
-        bytes += key.len() + value.len();
-        rows.push((key.into(), Bytes::copy_from_slice(value)));
-        if bytes < BATCH_BYTES && rows.len() < BATCH_ROWS {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
-    })?;
-    Ok(rows)
 }
 
 /// Reads both engines and returns an error if their contents differ.

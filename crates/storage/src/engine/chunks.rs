@@ -8,10 +8,11 @@
 //! uses the same header, but stores a large value in one piece.
 
 use std::num::NonZeroU64;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::engine::{EngineError, INLINE_PREFIX_BYTES, Space, damaged_error};
+use crate::engine::{EngineError, INLINE_PREFIX_BYTES, Space, ValuePart, Visitor, damaged_error};
 
 /// The largest value that is stored inline.
 pub(crate) const INLINE_BYTES_MAX: usize = 16 << 10;
@@ -93,11 +94,32 @@ pub(crate) fn is_declined(encoded: &[u8], should_read: &mut dyn FnMut(usize) -> 
         if !should_read(usize::try_from(header.len).unwrap_or(usize::MAX)))
 }
 
-/// Returns a small value in full, or the prefix of a large value (see [`crate::engine::ValuePart::InlineOrPrefix`]).
+/// Returns a small value in full, or the prefix of a large value (see [`ValuePart::InlineOrPrefix`]).
 pub(crate) fn decode_inline_or_prefix(encoded: &Bytes) -> Result<Bytes, EngineError> {
     let (EncodedValue::Inline(bytes) | EncodedValue::Large(LargeValueHeader { prefix: bytes, .. })) =
         decode_value(encoded).ok_or_else(|| damaged_error("read a value", "invalid value encoding"))?;
     Ok(encoded.slice_ref(bytes))
+}
+
+/// Passes the requested `part` of a row to `visit`. If the row has too little of a large value, `read_full_value`
+/// supplies it, or returns `None` if the key has been removed in the meantime.
+#[inline]
+pub(crate) fn visit_encoded(
+    key: &[u8],
+    encoded: &[u8],
+    part: ValuePart,
+    visit: Visitor<'_>,
+    read_full_value: impl FnOnce() -> Result<Option<Bytes>, EngineError>,
+) -> Result<ControlFlow<()>, EngineError> {
+    match (decode_value(encoded), part) {
+        (None, _) => Err(damaged_error("read a range", "invalid value encoding")),
+        (Some(EncodedValue::Inline(value)), _) => Ok(visit(key, value)),
+        (
+            Some(EncodedValue::Large(header)),
+            ValuePart::InlineOrPrefix | ValuePart::Prefix(..=INLINE_PREFIX_BYTES),
+        ) => Ok(visit(key, header.prefix)),
+        _ => Ok(read_full_value()?.map_or(ControlFlow::Continue(()), |value| visit(key, &value))),
+    }
 }
 
 /// Returns the key of a chunk. The data chunks are numbered from 1. Chunk 0 stores the value's *owner*: the

@@ -40,7 +40,7 @@ mod spacer;
 
 use std::collections::HashSet;
 use std::io;
-use std::ops::{Bound, ControlFlow};
+use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -55,7 +55,7 @@ pub use self::reopen::FjallEngine;
 use self::scan_start::ScanStart;
 use crate::engine::chunks::{
     EncodedValue, INLINE_BYTES_MAX, INLINE_TAG_BYTES, LargeValueId, VALUE_BYTES_MAX, decode_inline_or_prefix,
-    decode_value, encode_header, encode_inline, is_declined,
+    decode_value, encode_header, encode_inline, is_declined, visit_encoded,
 };
 use crate::engine::disk::{EngineOptions, EngineProfile, OpenError, describe_rollback};
 use crate::engine::marker::{FlushMarker, WriteFailureFlag};
@@ -161,31 +161,6 @@ impl OpenDatabase {
                     |value: &UserValue| value.len() as u64 == header.len && value.starts_with(header.prefix);
                 Ok(value.filter(matches_header).map(Bytes::from))
             }
-        }
-    }
-
-    /// Decodes the requested `part` of a row and passes it to `visit`, without the key's space prefix.
-    fn visit_encoded(
-        &self,
-        tree: &Keyspace,
-        key: &[u8],
-        encoded: UserValue,
-        part: ValuePart,
-        visit: Visitor<'_>,
-    ) -> Result<ControlFlow<()>, EngineError> {
-        let user_key = key.get(1..).unwrap_or_default();
-        match (decode_value(&encoded), part) {
-            (None, _) => Err(damaged_error("read a range", "invalid value encoding")),
-            (Some(EncodedValue::Inline(value)), _) => Ok(visit(user_key, value)),
-            (Some(EncodedValue::Large(header)), ValuePart::InlineOrPrefix) => {
-                Ok(visit(user_key, header.prefix))
-            }
-            (Some(EncodedValue::Large(header)), ValuePart::Prefix(bytes)) if bytes <= header.prefix.len() => {
-                Ok(visit(user_key, header.prefix))
-            }
-            (Some(EncodedValue::Large(_)), _) => Ok(self
-                .read_full_value(tree, key, encoded)?
-                .map_or(ControlFlow::Continue(()), |value| visit(user_key, &value))),
         }
     }
 
@@ -500,7 +475,8 @@ impl Engine for FjallEngine {
                 if let Some((scan_start, scan_id)) = tracked_scan.take() {
                     scan_start.record_first_key(scan_id, &key);
                 }
-                if database.visit_encoded(tree, &key, encoded, part, visit)?.is_break() {
+                let read = || database.read_full_value(tree, &key, encoded.clone());
+                if visit_encoded(key.get(1..).unwrap_or_default(), &encoded, part, visit, read)?.is_break() {
                     break;
                 }
             }

@@ -6,6 +6,7 @@
 //! | `sled`, `fjall`, `disk` | the disk engines, and their common options and interface |
 //! | `memory` | the in-memory engine for tests |
 //! | `chunks` | the splitting of large values into chunks |
+//! | `copy` | copies of all rows, for conversion and salvage |
 //! | `checksum` | detection of silently lost records |
 //! | `marker` | a persisted count of flushes, which reveals lost writes |
 //! | `sync_thread` | background syncs of the engine's log |
@@ -15,6 +16,7 @@
 
 pub(crate) mod checksum;
 pub(crate) mod chunks;
+pub(crate) mod copy;
 pub(crate) mod crash_cleanup;
 pub(crate) mod disk;
 #[expect(clippy::disallowed_types, reason = "this module wraps fjall")]

@@ -34,7 +34,7 @@ mod table;
 
 use std::fs::{File, Metadata};
 use std::io;
-use std::ops::{Bound, ControlFlow};
+use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -52,7 +52,7 @@ use self::table::{PlainTable, RowWrite, Table};
 use crate::engine::chunks::{
     CHUNK_BYTES, EncodedValue, FOLLOWER_CHUNK_BYTES, INLINE_BYTES_MAX, INLINE_TAG_BYTES, LargeValueHeader,
     LargeValueId, VALUE_BYTES_MAX, chunk_key, decode_chunk_key, decode_inline_or_prefix, decode_owner,
-    decode_value, encode_header, encode_inline, encode_owner, is_declined,
+    decode_value, encode_header, encode_inline, encode_owner, is_declined, visit_encoded,
 };
 use crate::engine::crash_cleanup;
 use crate::engine::disk::{
@@ -273,30 +273,6 @@ impl SledEngine {
         let complete = value.len() == len && value.starts_with(header.prefix);
         Ok(complete.then(|| value.into()))
     }
-
-    fn visit_encoded(
-        &self,
-        space: Space,
-        key: &[u8],
-        encoded: &[u8],
-        part: ValuePart,
-        visit: Visitor<'_>,
-    ) -> Result<ControlFlow<()>, EngineError> {
-        match (decode_value(encoded), part) {
-            (None, _) => Err(damaged_error("read a range", "invalid value encoding")),
-            (Some(EncodedValue::Inline(value)), _) => Ok(visit(key, value)),
-            (Some(EncodedValue::Large(header)), ValuePart::InlineOrPrefix) => Ok(visit(key, header.prefix)),
-            (Some(EncodedValue::Large(header)), ValuePart::Prefix(bytes)) if bytes <= header.prefix.len() => {
-                Ok(visit(key, header.prefix))
-            }
-            (Some(EncodedValue::Large(_)), _) => {
-                Ok(match self.read_full_value(space, key, Bytes::copy_from_slice(encoded))? {
-                    Some(value) => visit(key, &value),
-                    None => ControlFlow::Continue(()),
-                })
-            }
-        }
-    }
 }
 
 impl DiskEngine for SledEngine {
@@ -408,8 +384,10 @@ impl Engine for SledEngine {
             return Ok(());
         }
         catch_panic(OPERATION, || {
-            self.table(space)
-                .scan((from, to), &mut |key, encoded| self.visit_encoded(space, key, encoded, part, visit))
+            self.table(space).scan((from, to), &mut |key, encoded| {
+                let read = || self.read_full_value(space, key, Bytes::copy_from_slice(encoded));
+                visit_encoded(key, encoded, part, visit, read)
+            })
         })
     }
 

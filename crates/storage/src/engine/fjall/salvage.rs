@@ -16,13 +16,12 @@ use fjall::AbstractTree;
 
 use super::directory::WorkerThreads;
 use super::{FjallEngine, OpenDatabase, Trees, to_engine_error};
+use crate::engine::copy::copy_space;
 use crate::engine::disk::{EngineOptions, OpenError};
-use crate::engine::{Batch, Engine, EngineError, Space, ValuePart, catch_panic};
+use crate::engine::{Engine, EngineError, Space, ValuePart, catch_panic};
 
 const VERIFY_MARKER_FILE: &str = "verify-tables";
 const OPERATION: &str = "verify the tables";
-/// The copy is written in batches of about this many bytes.
-const BATCH_BYTES: usize = 1 << 20;
 
 /// Makes the next open verify the tables. The marker need not be durable: if it is lost, the same failure
 /// happens again and recreates it.
@@ -84,7 +83,7 @@ pub(super) fn copy_live_rows(dir: &Path, target_dir: &Path) -> io::Result<bool> 
         let (source, target) = (FjallEngine::new(source, &options), FjallEngine::new(target, &options));
         Space::ALL
             .into_iter()
-            .try_for_each(|space| copy_space(&source, &target, space))
+            .try_for_each(|space| copy_space(&source, &target, space, &mut |_, _| {}))
             .map_err(OpenError::from_engine_error)?;
         target.flush().map_err(OpenError::from_engine_error)
     });
@@ -96,20 +95,4 @@ pub(super) fn copy_live_rows(dir: &Path, target_dir: &Path) -> io::Result<bool> 
             fs::create_dir(target_dir).map(|()| false)
         }
     }
-}
-
-/// Copies all rows of one space (a keyspace of the store, such as the entries or the key index).
-fn copy_space(source: &FjallEngine, target: &FjallEngine, space: Space) -> Result<(), EngineError> {
-    let (mut batch, mut bytes, mut write_result) = (Batch::new(), 0, Ok(()));
-    source.range(space, Bound::Unbounded, Bound::Unbounded, ValuePart::Full, &mut |key, value| {
-        batch.put(space, key, value.to_vec());
-        bytes += key.len() + value.len();
-        if bytes >= BATCH_BYTES {
-            bytes = 0;
-            write_result = target.apply(&std::mem::take(&mut batch));
-        }
-        if write_result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-    })?;
-    write_result?;
-    target.apply(&batch)
 }
