@@ -1,13 +1,16 @@
 //! A model-based test of garbage collection, which compares the store with a plain map.
 //!
 //! After any sequence of writes, GC steps, crashes and restarts, the Merkle tree, sketch, counts, indexes and
-//! snapshots must match the map's entries under the current GC bounds (the watermark and the expiry horizon).
+//! snapshots must match the map's entries under the current GC bounds (the watermark, the expiry horizons
+//! and the expiry rules).
 
 mod check;
+mod expiry;
 mod world;
 
 use std::sync::Arc;
 
+use model::ExpiryRules::{self, Current, Legacy};
 use proptest::prelude::*;
 use storage::MemoryEngine;
 use world::{Backend, World, nth_key};
@@ -23,6 +26,7 @@ enum Step {
     /// the row limit.
     RaiseBounds(u64, u64, usize),
     FinishGc,
+    SwitchRules,
     /// Purges tombstones. The fields are their minimum age in milliseconds and the maximum number to purge.
     Purge(u64, usize),
     Flush,
@@ -38,7 +42,7 @@ enum Step {
 
 fn any_steps() -> impl Strategy<Value = Vec<Step>> {
     let key = 0..12_u8;
-    let remote_spec = (key.clone(), 0..60_u64, prop::option::of(-40..60_i64), 0..4_u8);
+    let remote_spec = (key.clone(), 0..60_u64, prop::option::of(-40..60_i64), 0..5_u8);
     let any_step = prop_oneof![
         6 => (key.clone(), prop::option::of(1..60_u64)).prop_map(|(key, ttl)| Step::Put(key, ttl)),
         4 => key.prop_map(Step::Delete),
@@ -46,6 +50,7 @@ fn any_steps() -> impl Strategy<Value = Vec<Step>> {
         3 => (0..60_u64, 0..60_u64, 1..6_usize).prop_map(|(watermark, horizon, rows_max)| Step::RaiseBounds(watermark, horizon, rows_max)),
         3 => Just(Step::FinishGc),
         2 => (0..40_u64, 1..8_usize).prop_map(|(age_ms, limit)| Step::Purge(age_ms, limit)),
+        1 => Just(Step::SwitchRules),
         2 => Just(Step::Flush),
         1 => any::<bool>().prop_map(|clean_stop| Step::Reopen { clean_stop }),
         2 => (0.0..1.0_f64).prop_map(Step::Crash),
@@ -67,6 +72,7 @@ impl World {
             }
             Step::FinishGc => self.finish_gc(),
             Step::Purge(age_ms, limit) => self.purge(age_ms, limit),
+            Step::SwitchRules => self.switch_rules(),
             Step::Flush => self.flush(),
             Step::Reopen { clean_stop } => self.reopen(clean_stop),
             Step::Crash(surviving_fraction) => self.crash(surviving_fraction),
@@ -84,14 +90,21 @@ impl World {
     }
 }
 
-fn run(backend: Backend, steps: Vec<Step>) {
-    let mut world = World::new(backend);
+/// Returns the number of values that the first key has at the end.
+fn run(backend: Backend, rules: ExpiryRules, steps: Vec<Step>) -> usize {
+    let mut world = World::new(backend, rules);
     for step in steps {
         world.apply(step);
     }
     world.finish_gc();
     world.reopen(false);
     world.reopen(true);
+    world.store().get(&nth_key(0)).unwrap().map_or(0, |entry| entry.siblings().len())
+}
+
+fn run_under_both_rules(steps: &[Step]) -> [(ExpiryRules, usize); 2] {
+    [Current, Legacy]
+        .map(|rules| (rules, run(Backend::Memory(Arc::new(MemoryEngine::new())), rules, steps.to_vec())))
 }
 
 proptest! {
@@ -99,7 +112,7 @@ proptest! {
 
     #[test]
     fn gc_matches_model_in_memory(steps in any_steps()) {
-        run(Backend::Memory(Arc::new(MemoryEngine::new())), steps);
+        run_under_both_rules(&steps);
     }
 }
 
@@ -110,8 +123,9 @@ proptest! {
     fn gc_matches_model_on_disk(
         steps in any_steps(),
         kind in prop::sample::select(&storage::EngineKind::ALL[..]),
+        rules in prop::sample::select(&[Current, Legacy][..]),
     ) {
-        run(Backend::OnDisk(kind, tempfile::tempdir().unwrap()), steps);
+        run(Backend::OnDisk(kind, tempfile::tempdir().unwrap()), rules, steps);
     }
 }
 
@@ -145,5 +159,22 @@ fn entry_may_be_expired_by_earlier_horizon() {
         RaiseBounds(0, 0, 1),
         Delete(11),
     ];
-    run(Backend::Memory(Arc::new(MemoryEngine::new())), steps);
+    run_under_both_rules(&steps);
+}
+
+#[test]
+fn only_current_rules_keep_an_expired_sibling_until_the_watermark_passes_it() {
+    let mut steps =
+        vec![Step::Put(0, None), Step::Merge(vec![(0, 10, Some(-5), 2)]), Step::RaiseBounds(50, 0, 5)];
+    assert_eq!(run_under_both_rules(&steps), [(Current, 2), (Legacy, 1)]);
+    steps.push(Step::RaiseBounds(0, 0, 5));
+    assert_eq!(run_under_both_rules(&steps), [(Current, 1), (Legacy, 1)]);
+}
+
+#[test]
+fn only_current_rules_expire_an_older_value_with_an_updated_newer_one() {
+    let (older_value, ttl_update) =
+        (Step::Merge(vec![(0, 10, None, 2)]), Step::Merge(vec![(0, 0, Some(0), 4)]));
+    let steps = [Step::Put(0, None), older_value, ttl_update, Step::RaiseBounds(0, 0, 5)];
+    assert_eq!(run_under_both_rules(&steps), [(Current, 0), (Legacy, 1)]);
 }

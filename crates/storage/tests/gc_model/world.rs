@@ -1,16 +1,17 @@
 //! The state of the model-based test: a store, its expected contents, and the operations that update both.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use model::{Context, Entry, Expiry, Hlc, Key, Sibling};
+use model::{Context, Entry, Expiry, ExpiryRules, Hlc, Key, Sibling, Ttl};
 use storage::{Engine, EngineKind, GcBounds, MemoryEngine, SnapshotId, Store};
 
+use super::expiry::{awaits_ttl_updates, collect, remove_expired};
 use crate::common::*;
 
 /// Describes an entry from another replica: its key number, its age, its expiry relative to now (both in
-/// milliseconds), and its kind. Kind 0 is a tombstone, kind 1 replaces the local value, and any other kind is
-/// a concurrent value.
+/// milliseconds), and its kind. Kind 0 is a tombstone, kind 1 replaces the local value, kind 4 updates the TTL of
+/// the newest local value if there is one, and anything else is a concurrent value.
 pub type RemoteEntrySpec = (u8, u64, Option<i64>, u8);
 
 pub fn nth_key(i: u8) -> Key {
@@ -23,15 +24,6 @@ pub fn hlc(millis: u64) -> Hlc {
 
 pub fn engine_key(key: &Key) -> Vec<u8> {
     [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat()
-}
-
-/// Removes the siblings that have expired at `horizon`. Returns `None` if the whole entry has expired.
-pub fn apply_horizon(mut entry: Entry, horizon: Hlc) -> Option<Entry> {
-    if entry.is_fully_expired_at(horizon) {
-        return None;
-    }
-    entry.remove_expired(horizon, model::ExpiryRules::Legacy);
-    Some(entry)
 }
 
 pub fn is_in_tree(entry: &Entry, watermark: Hlc) -> bool {
@@ -62,9 +54,9 @@ pub struct World {
     pub gc_bounds: GcBounds,
     /// Whether garbage collection has caught up with `gc_bounds`.
     pub is_gc_done: bool,
-    /// The horizons that were set since garbage collection last caught up. Each entry may reflect any of
+    /// The bounds that were set since garbage collection last caught up. Each entry may reflect any of
     /// them, or none.
-    pub pending_horizons: Vec<Hlc>,
+    pub pending_bounds: Vec<GcBounds>,
     pub snapshot: Option<(SnapshotId, EntryMap)>,
     pub time: u64,
 }
@@ -77,10 +69,9 @@ pub fn open_checked(engine: &Arc<dyn Engine>, gc_bounds: GcBounds) -> Store {
 }
 
 impl World {
-    pub fn new(backend: Backend) -> World {
+    pub fn new(backend: Backend, expiry_rules: ExpiryRules) -> World {
         let engine = backend.open();
-        // Under these rules, plain values depend on the horizon alone.
-        let gc_bounds = GcBounds { expiry_rules: model::ExpiryRules::Legacy, ..GcBounds::default() };
+        let gc_bounds = GcBounds { expiry_rules, ..GcBounds::default() };
         let store = Some(open_checked(&engine, gc_bounds));
         World {
             backend,
@@ -90,7 +81,7 @@ impl World {
             states_since_flush: BTreeMap::new(),
             gc_bounds,
             is_gc_done: true,
-            pending_horizons: Vec::new(),
+            pending_bounds: Vec::new(),
             snapshot: None,
             time: 100,
         }
@@ -115,17 +106,16 @@ impl World {
     }
 
     /// Reads a key from the store and checks it against the model. While garbage collection is in progress,
-    /// the entry may already have one of the pending horizons applied.
+    /// the entry may already have one of the pending bounds applied.
     pub fn get_checked(&self, key: &Key) -> Option<Entry> {
         let actual = self.store().get(key).unwrap();
         let written_entry = self.expected.get(key).cloned();
         if actual != written_entry {
             assert!(!self.is_gc_done, "{key}");
-            let matches_at = |horizon: &Hlc| {
-                written_entry.clone().and_then(|entry| apply_horizon(entry, *horizon)) == actual
-            };
+            let matches_at =
+                |bounds: &GcBounds| written_entry.clone().and_then(|entry| collect(entry, *bounds)) == actual;
             assert!(
-                self.pending_horizons.iter().any(matches_at),
+                self.pending_bounds.iter().any(matches_at),
                 "{key}: read {actual:?}, but {written_entry:?} was written"
             );
         }
@@ -163,31 +153,54 @@ impl World {
                 });
                 let sibling =
                     (kind != 0).then(|| Sibling::new(dot, time.to_be_bytes().to_vec().into(), None, expiry));
-                let local = self.expected.get(&nth_key(i)).cloned().unwrap_or_default();
+                let mut local = self.expected.get(&nth_key(i)).cloned().unwrap_or_default();
+                let mut ttls: Vec<Ttl> = local.siblings().iter().map(Sibling::ttl).collect();
+                if let (4, Some(newest)) = (kind, ttls.last_mut()) {
+                    *newest = Ttl { updated: Hlc::new(self.time, 1), expiry };
+                    local.set_ttls(&ttls);
+                    return (nth_key(i), local);
+                }
                 let mut entry = if kind == 1 { local } else { Entry::default() };
                 let context = if kind < 2 { entry.context().clone() } else { Context::default() };
                 entry.write(&context, dot, sibling);
                 (nth_key(i), entry)
             })
             .collect();
+        let (bounds, rules) = (self.gc_bounds, self.gc_bounds.expiry_rules);
+        // These keys lose their expired data after the merge, and the others before it.
+        let mut awaiting_keys = BTreeSet::new();
+        for (key, remote) in &batch {
+            let stored = self.get_checked(key);
+            if stored.iter().chain([remote]).any(|entry| awaits_ttl_updates(entry, rules)) {
+                awaiting_keys.insert(key.clone());
+            }
+            self.set_expected(key.clone(), stored);
+        }
         let outcome = self.store().merge(&batch).unwrap();
         assert_eq!(outcome.dot_collisions, 0);
-        let horizon = self.gc_bounds.horizon;
-        let mut in_order: Vec<_> = batch.into_iter().zip(outcome.changed).collect();
-        in_order.sort_by_key(|((key, _), _)| engine_key(key));
-        for ((key, mut remote), changed) in in_order {
-            let before = self.expected.get(&key).cloned().and_then(|entry| apply_horizon(entry, horizon));
-            remote.remove_expired(horizon, model::ExpiryRules::Legacy);
-            let after = match before.clone() {
-                Some(mut entry) => {
-                    entry.merge(&remote);
-                    Some(entry)
-                }
-                None => Some(remote).filter(|entry| !entry.is_fully_expired_at(horizon)),
-            };
-            assert_eq!(changed, before != after, "{key}");
+        for ((key, mut remote), changed) in batch.into_iter().zip(outcome.changed) {
+            let mut before = self.expected.get(&key).cloned();
+            if !awaiting_keys.contains(&key) {
+                before = before.and_then(|entry| collect(entry, bounds));
+                remove_expired(&mut remote, bounds.horizon, rules);
+            }
+            let mut merged = before.clone().unwrap_or_default();
+            let has_news = merged.merge(&remote).changed;
+            let after = collect(merged, bounds);
+            assert_eq!(changed, has_news && before != after, "{key}");
             self.set_expected(key, after);
         }
+    }
+
+    /// Changes to the other expiry rules, as a cluster does when its last old member leaves or one joins.
+    pub fn switch_rules(&mut self) {
+        self.finish_gc();
+        self.flush();
+        self.gc_bounds.expiry_rules = match self.gc_bounds.expiry_rules {
+            ExpiryRules::Current => ExpiryRules::Legacy,
+            ExpiryRules::Legacy => ExpiryRules::Current,
+        };
+        self.finish_gc();
     }
 
     pub fn raise_bounds(&mut self, watermark_lag_ms: u64, horizon_lag_ms: u64, rows_max: usize) {
@@ -195,11 +208,12 @@ impl World {
             self.gc_bounds.watermark.max(hlc(self.time.saturating_sub(watermark_lag_ms)));
         self.gc_bounds.horizon =
             self.gc_bounds.horizon.max(hlc((self.time + 20).saturating_sub(horizon_lag_ms)));
+        self.gc_bounds.extended_horizon = self.gc_bounds.watermark.min(self.gc_bounds.horizon);
         let progress = self.store().advance_gc(self.gc_bounds, rows_max).unwrap();
         let processed = progress.expired + progress.trimmed + progress.collected;
         assert!(processed <= rows_max as u64);
         self.is_gc_done = false;
-        self.pending_horizons.push(self.gc_bounds.horizon);
+        self.pending_bounds.push(self.gc_bounds);
         if progress.done {
             self.handle_gc_done();
         }
@@ -219,10 +233,9 @@ impl World {
 
     pub fn handle_gc_done(&mut self) {
         self.is_gc_done = true;
-        self.pending_horizons.clear();
-        let horizon = self.gc_bounds.horizon;
+        self.pending_bounds.clear();
         for (key, entry) in self.expected.clone() {
-            let current = apply_horizon(entry.clone(), horizon);
+            let current = collect(entry.clone(), self.gc_bounds);
             if current.as_ref() != Some(&entry) {
                 self.set_expected(key, current);
             }
@@ -286,8 +299,7 @@ impl World {
             let key = nth_key(i);
             let mut possible_states = self.states_since_flush.remove(&key).unwrap_or_default();
             possible_states.push(self.expected.get(&key).cloned());
-            let expire =
-                |entry: Option<Entry>| entry.and_then(|entry| apply_horizon(entry, self.gc_bounds.horizon));
+            let expire = |entry: Option<Entry>| entry.and_then(|entry| collect(entry, self.gc_bounds));
             let actual = recovered.get(&key).cloned();
             assert!(
                 possible_states.into_iter().any(|entry| expire(entry) == actual),
@@ -295,7 +307,7 @@ impl World {
             );
         }
         (self.expected, self.is_gc_done) = (recovered, true);
-        self.pending_horizons.clear();
+        self.pending_bounds.clear();
         self.states_since_flush.clear();
         self.check();
     }
