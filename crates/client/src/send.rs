@@ -6,8 +6,8 @@
 use std::ffi::OsString;
 use std::fmt;
 use std::future::{Future, ready};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use api::{Ready, WarningType};
@@ -17,6 +17,7 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, RETRY_AFTER};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::client::legacy::connect::capture_connection;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::endpoint::{self, Endpoint};
@@ -606,7 +607,7 @@ pub(crate) async fn next_chunk(
 impl Client {
     /// Returns the endpoints with their indexes, starting with the preferred endpoint.
     fn endpoints_by_preference(&self) -> impl Iterator<Item = (usize, &Endpoint)> {
-        self.endpoints.iter().enumerate().cycle().skip(self.lock_preferred().index).take(self.endpoints.len())
+        self.endpoints.iter().enumerate().cycle().skip(self.preferred.lock().index).take(self.endpoints.len())
     }
 
     /// Moves on to the next endpoint if the node in use warns that it is cut off or stale. Such a node still answers, so a
@@ -621,7 +622,7 @@ impl Client {
         let is_stale = |ready: Ready| ready.warnings.iter().any(|warning| kinds.contains(&&*warning.kind));
         let response = self.send_without_retry(&PreparedRequest::new(Method::GET, "/readyz")).await;
         if response.and_then(|response| response.json()).is_ok_and(is_stale) {
-            let mut preferred = self.lock_preferred();
+            let mut preferred = self.preferred.lock();
             *preferred = PreferredEndpoint {
                 index: (preferred.index + 1) % self.endpoints.len(),
                 last_response_at: None,
@@ -631,11 +632,7 @@ impl Client {
 
     /// Records that the endpoint at `index` has just responded.
     fn set_preferred(&self, index: usize) {
-        *self.lock_preferred() = PreferredEndpoint { index, last_response_at: Some(Instant::now()) };
-    }
-
-    fn lock_preferred(&self) -> MutexGuard<'_, PreferredEndpoint> {
-        self.preferred.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.preferred.lock() = PreferredEndpoint { index, last_response_at: Some(Instant::now()) };
     }
 
     /// Sends a hedged read, and returns the first successful result.
@@ -706,7 +703,7 @@ impl Client {
     /// A write that is sent to a hung node cannot fail over, because the node may still apply it when it
     /// resumes, and the write would then be stored twice.
     async fn probe_for_responsive_endpoint(&self) {
-        let last_response_at = self.lock_preferred().last_response_at;
+        let last_response_at = self.preferred.lock().last_response_at;
         if self.endpoints.len() < 2
             || last_response_at.is_some_and(|responded_at| responded_at.elapsed() < self.hedge_delay)
         {

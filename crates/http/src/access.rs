@@ -6,11 +6,12 @@
 //! determines which kind of access token a request needs ([`AuthRequirement`]).
 
 use std::mem;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use parking_lot::Mutex;
 use service::{Access, AccessError, REDACTED_DETAIL};
 use tokio::runtime::Handle;
 
@@ -227,7 +228,7 @@ impl AuditLog {
         if event.path != IMPORT_PATH && !event.is_import_write {
             return event.log(None);
         }
-        let mut coalesced = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut coalesced = self.0.lock();
         if let Some(coalesced) = coalesced.as_mut().filter(|coalesced| coalesced.event == event) {
             coalesced.repeats += 1;
             return;
@@ -242,7 +243,7 @@ impl AuditLog {
             runtime.spawn(async move {
                 tokio::time::sleep(COALESCE_INTERVAL).await;
                 if let Some(coalesced) = coalesced.upgrade() {
-                    coalesced.lock().unwrap_or_else(PoisonError::into_inner).take();
+                    coalesced.lock().take();
                 }
             });
         }

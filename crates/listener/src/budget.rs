@@ -6,8 +6,9 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The limits on requests. Clones share them.
@@ -138,10 +139,6 @@ impl AddressLimits {
         AddressLimits { usage_by_address: Arc::default(), per_address_max }
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
-        self.usage_by_address.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Acquires one unit, or returns `None` if the address has reached its limit.
     pub fn try_acquire(&self, address: IpAddr) -> Option<AddressPermit> {
         let mut permit = self.empty_permit(address);
@@ -159,7 +156,7 @@ impl AddressPermit {
     /// exception, a permit may exceed the limit if no other permit of its address holds any units. This lets
     /// a single large request succeed.
     pub fn try_grow(&mut self, additional_units: usize) -> bool {
-        let mut usage_by_address = self.limits.lock();
+        let mut usage_by_address = self.limits.usage_by_address.lock();
         let address_total = usage_by_address.entry(self.address).or_default();
         let has_other_permits = *address_total > self.amount;
         if has_other_permits && *address_total + additional_units > self.limits.per_address_max {
@@ -173,7 +170,7 @@ impl AddressPermit {
 
 impl Drop for AddressPermit {
     fn drop(&mut self) {
-        let mut usage_by_address = self.limits.lock();
+        let mut usage_by_address = self.limits.usage_by_address.lock();
         if let Some(address_total) = usage_by_address.get_mut(&self.address) {
             *address_total -= self.amount;
             if *address_total == 0 {
@@ -229,7 +226,7 @@ mod tests {
             "a sole permit may exceed the limit"
         );
         drop((large_permit, limits.empty_permit(second)));
-        assert!(limits.lock().is_empty(), "dropped permits leave no entries");
+        assert!(limits.usage_by_address.lock().is_empty(), "dropped permits leave no entries");
         let [first, same_network, other_network, ipv4_mapped] =
             ["2001:db8::1", "2001:db8::ffff:1", "2001:db8:0:1::1", "::ffff:10.0.0.1"]
                 .map(|text| client_network(text.parse().unwrap()));

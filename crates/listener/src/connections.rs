@@ -3,9 +3,10 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 
 use crate::budget::{AddressLimits, AddressPermit, client_network};
@@ -15,7 +16,9 @@ const IDLE_SCAN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tracks whether a connection is in use. The connection's task updates it, and the table reads it.
 #[derive(Debug)]
-pub struct ConnectionActivity(Mutex<ActivityState>);
+pub struct ConnectionActivity {
+    state: Mutex<ActivityState>,
+}
 
 #[derive(Debug)]
 struct ActivityState {
@@ -38,18 +41,19 @@ impl ConnectionActivity {
     /// have arrived.
     pub(crate) fn new() -> Arc<Self> {
         let idle_since = Some(Instant::now());
-        Arc::new(Self(Mutex::new(ActivityState {
+        let state = Mutex::new(ActivityState {
             requests_in_flight: 0,
             idle_since,
             evicted: false,
             tolerates_slow_reader: false,
-        })))
+        });
+        Arc::new(Self { state })
     }
 
     /// Marks the start of a request. Returns `None` if the connection was evicted, in which case the request
     /// must not run because its response would be lost.
     pub fn start_request(self: &Arc<Self>) -> Option<ActiveRequest> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.evicted {
             return None;
         }
@@ -61,39 +65,35 @@ impl ConnectionActivity {
 
     /// Records that all buffered output has been written to the socket.
     pub fn record_flush(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.requests_in_flight == 0 {
             state.idle_since.get_or_insert_with(Instant::now);
         }
     }
 
     pub fn tolerates_slow_reader(&self) -> bool {
-        self.lock().tolerates_slow_reader
+        self.state.lock().tolerates_slow_reader
     }
 
     /// Marks the connection as evicted if it has stayed idle since `idle_since`. Returns whether the
     /// connection was evicted.
     fn try_evict(&self, idle_since: Instant) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.evicted = state.idle_since == Some(idle_since);
         state.evicted
-    }
-
-    fn lock(&self) -> MutexGuard<'_, ActivityState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl ActiveRequest {
     /// Lets the client pause for a long time while it reads the response.
     pub fn tolerate_slow_reader(&self) {
-        self.0.lock().tolerates_slow_reader = true;
+        self.0.state.lock().tolerates_slow_reader = true;
     }
 }
 
 impl Drop for ActiveRequest {
     fn drop(&mut self) {
-        self.0.lock().requests_in_flight -= 1;
+        self.0.state.lock().requests_in_flight -= 1;
     }
 }
 
@@ -206,7 +206,7 @@ impl Connections {
             .admitted
             .values()
             .filter(|entry| only_network.is_none_or(|only_network| only_network == entry.network));
-        let idle = candidates.filter_map(|entry| Some((entry.activity.lock().idle_since?, entry)));
+        let idle = candidates.filter_map(|entry| Some((entry.activity.state.lock().idle_since?, entry)));
         let Some((since, entry)) = idle.min_by_key(|(since, _)| *since) else { return false };
         if since.elapsed() < self.min_idle_before_eviction || !entry.activity.try_evict(since) {
             return false;
@@ -228,7 +228,7 @@ mod tests {
     #[test]
     fn request_and_eviction_are_mutually_exclusive() {
         let activity = ConnectionActivity::new();
-        let idle_since = || activity.lock().idle_since;
+        let idle_since = || activity.state.lock().idle_since;
         let accepted_at = idle_since().unwrap();
         let request = activity.start_request().unwrap();
         activity.record_flush();

@@ -1,7 +1,8 @@
 //! Limits the rate of a log line that clients can trigger.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Allows one log line per interval.
 #[derive(Debug)]
@@ -17,7 +18,7 @@ impl LogThrottle {
 
     /// Returns whether the caller may log now. If so, the next interval starts.
     pub fn allows(&self) -> bool {
-        let mut logged_at = self.logged_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged_at = self.logged_at.lock();
         let is_due = logged_at.is_none_or(|logged_at| logged_at.elapsed() >= self.interval);
         if is_due {
             *logged_at = Some(Instant::now());

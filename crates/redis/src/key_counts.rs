@@ -4,10 +4,11 @@
 //! clients send it on every connection. One task at a time therefore counts, and a result is reused for a time that
 //! grows with the work that it took.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::{KeyRange, Show};
+use parking_lot::Mutex;
 use service::{Access, ListRequest, ListRow, Permission, Service, ServiceError, ServiceHandle};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -73,7 +74,7 @@ impl KeyCounts {
             let _ = timeout(COUNT_TIMEOUT, task).await;
         }
         let lines = self.readable(access, selected).into_iter().filter_map(|(database, counts)| {
-            let counts = *lock(counts);
+            let counts = *counts.lock();
             let (keys, with_ttl) = (counts.keys?.value, counts.keys_with_ttl?.value);
             (keys > 0).then(|| format!("db{}:keys={keys},expires={}", database.number(), with_ttl.min(keys)))
         });
@@ -94,25 +95,21 @@ impl KeyCounts {
         selected: &Database,
     ) -> Result<(), ServiceError> {
         for (database, counts) in self.readable(access, selected) {
-            let previous = *lock(counts);
+            let previous = *counts.lock();
             if previous.keys.is_none_or(Count::is_outdated) {
                 let mut keys = 0;
                 for range in own_ranges(&database) {
                     keys += service.count(access, range).await?;
                 }
-                lock(counts).keys = Some(Count::new(keys, keys * MICROS_PER_KEY));
+                counts.lock().keys = Some(Count::new(keys, keys * MICROS_PER_KEY));
             }
             if previous.keys_with_ttl.is_none_or(Count::is_outdated) {
                 let count = count_keys_with_ttl(service, access, &database).await?;
-                lock(counts).keys_with_ttl = Some(count);
+                counts.lock().keys_with_ttl = Some(count);
             }
         }
         Ok(())
     }
-}
-
-fn lock(counts: &Mutex<DatabaseCounts>) -> MutexGuard<'_, DatabaseCounts> {
-    counts.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 async fn count_keys_with_ttl<S: Service>(

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::cipher::{MAGIC, OpenedPacket};
 use super::counters::{BadInputKind, increment};
 use super::dial::resolve;
-use super::shared::{Shared, lock};
+use super::shared::Shared;
 use crate::delay::DelayLine;
 
 /// An outgoing payload and the ID of its recipient.
@@ -62,7 +62,7 @@ pub(super) async fn receive(sockets: Arc<UdpSockets>, shared: Arc<Shared>) {
         match buffer.get(..length) {
             Some(bytes) if length > 0 && length <= bytes_max => {
                 let Some(bytes) = extract_payload(&sockets, &shared, bytes, from).await else { continue };
-                lock(&shared.dns_cache).record_source(from);
+                shared.dns_cache.lock().record_source(from);
                 let delivered = tokio::select! {
                     delivered = shared.event_sender.send_datagram(bytes, from) => delivered,
                     () = shared.force_stop.cancelled() => return,
@@ -98,7 +98,7 @@ async fn extract_payload(
         }
         return Some(Bytes::copy_from_slice(bytes));
     };
-    let opened = lock(cipher).open(bytes, from, std::time::Instant::now());
+    let opened = cipher.lock().open(bytes, from, std::time::Instant::now());
     match opened {
         Ok(OpenedPacket { payload, replies, stale }) => {
             // A stale packet is too old, was addressed to another node, or was addressed to this node before
@@ -174,7 +174,7 @@ struct DatagramSender {
 impl DatagramSender {
     /// Sends the datagram to the cached addresses of `host_port`, and starts a DNS lookup if one is due.
     async fn dispatch(&self, host_port: String, datagram: Datagram) {
-        let plan = lock(&self.shared.dns_cache).plan_send(&host_port, &datagram, Instant::now());
+        let plan = self.shared.dns_cache.lock().plan_send(&host_port, &datagram, Instant::now());
         if plan.dropped {
             increment(&self.shared.counters.datagrams_dropped);
         }
@@ -199,7 +199,7 @@ impl DatagramSender {
     /// Caches the result of a DNS lookup, and sends the datagrams that were waiting for it.
     async fn handle_resolved(&self, host_port: &str, addresses: &[SocketAddr]) {
         let (targets, pending) =
-            lock(&self.shared.dns_cache).handle_resolved(host_port, addresses, Instant::now());
+            self.shared.dns_cache.lock().handle_resolved(host_port, addresses, Instant::now());
         for datagram in pending {
             if targets.is_empty() {
                 increment(&self.shared.counters.datagrams_dropped);
@@ -218,7 +218,7 @@ impl DatagramSender {
         Datagram { to, bytes }: &Datagram,
     ) {
         let packets = match &self.shared.cipher {
-            Some(cipher) => lock(cipher).seal(*to, targets, bytes, std::time::Instant::now()),
+            Some(cipher) => cipher.lock().seal(*to, targets, bytes, std::time::Instant::now()),
             None => targets.iter().map(|target| (*target, bytes.to_vec())).collect(),
         };
         let mut any_send_succeeded = false;
@@ -235,7 +235,7 @@ impl DatagramSender {
         }
         if !any_send_succeeded {
             increment(&self.shared.counters.datagrams_dropped);
-            lock(&self.shared.dns_cache).invalidate(host_port);
+            self.shared.dns_cache.lock().invalidate(host_port);
         }
     }
 }

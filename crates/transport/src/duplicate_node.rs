@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::dial::{DialError, dial};
 use super::handshake::{ConnectionPurpose, Hello};
-use super::shared::{Shared, lock};
+use super::shared::Shared;
 use super::{Refusal, Transport};
 use crate::identity::Identity;
 use crate::refusal::RefusalCode;
@@ -95,7 +95,7 @@ impl Transport {
     /// member with the lowest node ID breaks ties, so the refusal can be ignored if a member with a lower ID
     /// has accepted this process.
     pub fn should_yield_to_duplicate(&self, refused_by: NodeId) -> bool {
-        let peers = lock(&self.shared.peers);
+        let peers = self.shared.peers.lock();
         !peers.range(..refused_by).any(|(_, peer)| peer.is_connected())
     }
 
@@ -107,7 +107,7 @@ impl Transport {
     /// Otherwise, ends the isolation and returns `None`.
     pub async fn isolate_and_recheck_duplicate(&self, refused_by: NodeId) -> Option<Refusal> {
         let local = self.shared.local_incarnation()?;
-        let address = lock(&self.shared.peer(refused_by)?.state).address.clone();
+        let address = self.shared.peer(refused_by)?.state.lock().address.clone();
         self.isolate(Some(ISOLATION_DURING_RECHECK));
         let refusal = self.check_for_duplicate(&local.identity, &[(refused_by, address)]).await;
         // Passing `None` ends the isolation.

@@ -89,7 +89,7 @@ use model::NodeId;
 use peer::Peer;
 pub use peer::SendError;
 pub use rpc::RpcReply;
-use shared::{LocalIncarnation, Shared, lock};
+use shared::{LocalIncarnation, Shared};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -170,7 +170,7 @@ impl Transport {
         if let Some(previous_incarnation) = previous
             && !same_incarnation
         {
-            for peer in lock(&self.shared.peers).values() {
+            for peer in self.shared.peers.lock().values() {
                 peer.close(&self.shared, DisconnectReason::LocalIncarnationChanged);
             }
             previous_incarnation.cancellation.cancel();
@@ -200,7 +200,7 @@ impl Transport {
         if self.shared.shutdown_started.is_cancelled() {
             return;
         }
-        let mut peers = lock(&self.shared.peers);
+        let mut peers = self.shared.peers.lock();
         if let Some(existing) = peers.get(&peer) {
             existing.set_address(address.to_owned());
             return;
@@ -286,7 +286,7 @@ impl Transport {
     /// Like `close`, but also removes the peer's address, so that the peer is no longer dialed.
     pub fn remove_peer(&self, peer: NodeId) {
         self.shared.inbound_links.close(peer, DisconnectReason::ClosedLocally);
-        let removed_peer = lock(&self.shared.peers).remove(&peer);
+        let removed_peer = self.shared.peers.lock().remove(&peer);
         if let Some(removed_peer) = removed_peer {
             removed_peer.remove(&self.shared);
         }
@@ -317,7 +317,7 @@ impl Transport {
             return;
         }
         self.shared.inbound_links.close_all(DisconnectReason::Isolated);
-        for peer in lock(&self.shared.peers).values() {
+        for peer in self.shared.peers.lock().values() {
             peer.close(&self.shared, DisconnectReason::Isolated);
         }
     }
@@ -364,7 +364,7 @@ impl Transport {
     pub async fn shutdown(&self, flush_timeout: Duration) {
         self.shared.shutdown_started.cancel();
         let flushed = async {
-            let peers: Vec<_> = lock(&self.shared.peers).values().cloned().collect();
+            let peers: Vec<_> = self.shared.peers.lock().values().cloned().collect();
             for peer in peers {
                 peer.wait_for_task_exit().await;
             }

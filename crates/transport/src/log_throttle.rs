@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 const ADDRESSES_MAX: usize = 1_024;
@@ -18,7 +19,7 @@ pub(super) struct LogThrottle {
 impl LogThrottle {
     /// Returns whether a message about `address` may be logged now, and records the time if so.
     pub(super) fn should_log(&self, address: IpAddr, now: Instant) -> bool {
-        let mut last_logged = self.last_logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_logged = self.last_logged.lock();
         let is_recent = |logged_at: &Instant| now.saturating_duration_since(*logged_at) < LOG_INTERVAL;
         if last_logged.get(&address).is_some_and(is_recent) {
             return false;

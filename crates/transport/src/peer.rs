@@ -1,13 +1,14 @@
 //! The outbound state for one peer: its address, its queue of frames (protocol messages), and the task that
 //! dials and redials it.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use gossip::policy::connections::Connection;
 use gossip::policy::outgoing::{Backoff, OutFrame, QueueFull, SendQueue};
 use model::{NodeId, WriterId};
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -18,7 +19,7 @@ use super::dial::{DialError, OutboundConnection, dial};
 use super::events::{Direction, DisconnectReason, InboxClosed, TransportEvent};
 use super::handshake::ConnectionPurpose;
 use super::rpc::RpcClient;
-use super::shared::{LocalIncarnation, Shared, lock};
+use super::shared::{LocalIncarnation, Shared};
 use super::writer;
 use crate::closer::Closer;
 use crate::refusal::RefusalCode;
@@ -97,7 +98,7 @@ impl Peer {
 
     /// Sets the address for future dials. An established connection is kept.
     pub(super) fn set_address(&self, address: String) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.address != address {
             (state.address, state.skip_backoff) = (address, true);
             self.wake.notify_one();
@@ -107,7 +108,7 @@ impl Peer {
     /// Skips the dial backoff, because an inbound connection shows that the peer is up. `address` is the
     /// address that the peer advertised.
     pub(super) fn handle_inbound_connection(&self, address: &str) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         // If the peer advertises a new address, dialing the old one is pointless. The driver (the code that
         // runs the protocol) will soon set the new address, and `set_address` also skips the backoff.
         if state.address == address {
@@ -118,12 +119,12 @@ impl Peer {
 
     #[cfg(test)]
     pub(super) fn set_keep_connected(&self, keep_connected: bool) {
-        lock(&self.state).keep_connected = keep_connected;
+        self.state.lock().keep_connected = keep_connected;
         self.wake.notify_one();
     }
 
     pub(super) fn last_dial_error(&self) -> Option<String> {
-        lock(&self.state).last_dial_error.clone()
+        self.state.lock().last_dial_error.clone()
     }
 
     pub(super) fn push(&self, frame: OutFrame, shared: &Shared) -> Result<(), SendError> {
@@ -131,7 +132,7 @@ impl Peer {
         if frame.bytes.is_empty() || frame.bytes.len() > limits.frame_bytes_max {
             return Err(SendError::InvalidLength);
         }
-        lock(&self.state).queue.push(
+        self.state.lock().queue.push(
             frame,
             Instant::now(),
             limits.queue_frames_max,
@@ -144,7 +145,7 @@ impl Peer {
     /// Closes both outbound connections (for frames and for RPCs) and drops the queued frames. Frames queued
     /// later use the next connection.
     pub(super) fn close(&self, shared: &Shared, reason: DisconnectReason) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         // Discarding the frames increments the queue's *generation* number. A connection takes frames only
         // from the generation in which it was opened, so the old connection cannot take frames that are
         // queued later.
@@ -197,21 +198,21 @@ impl Peer {
 
     /// Returns the peer's incarnation and address if the outbound connection is established.
     pub(super) fn incarnation_and_address(&self) -> Option<(WriterId, String)> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.connection.as_ref().map(|(_, incarnation)| (*incarnation, state.address.clone()))
     }
 
     pub(super) fn is_connected(&self) -> bool {
-        lock(&self.state).connection.is_some()
+        self.state.lock().connection.is_some()
     }
 
     fn needs_connection(&self) -> bool {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.keep_connected || !state.queue.is_empty()
     }
 
     fn has_queued_frames(&self) -> bool {
-        !lock(&self.state).queue.is_empty()
+        !self.state.lock().queue.is_empty()
     }
 }
 
@@ -231,7 +232,7 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
         peer.removed.run_until_cancelled(wait_until_connection_needed(peer, shared)).await
     {
         let address = {
-            let mut state = lock(&peer.state);
+            let mut state = peer.state.lock();
             state.skip_backoff = false;
             state.address.clone()
         };
@@ -247,7 +248,7 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
                 let connected_at = Instant::now();
                 send_until_closed(peer, shared, &local_incarnation, connection).await?;
                 retry.backoff.reset_if_long_lived(connected_at.elapsed());
-                let mut state = lock(&peer.state);
+                let mut state = peer.state.lock();
                 // Wait for the backoff unless the address has changed. Without the wait, two nodes that keep
                 // closing each other's connections would redial in a tight loop.
                 state.skip_backoff = state.address != address;
@@ -263,7 +264,7 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
         // Only an address change resets the backoff to its minimum. An inbound connection merely skips one
         // wait. If an inbound connection also reset the backoff, two members that keep closing each other's
         // connections would barely back off.
-        if lock(&peer.state).address != address {
+        if peer.state.lock().address != address {
             retry.backoff.reset();
         }
     }
@@ -293,7 +294,7 @@ async fn wait_until_connection_needed(peer: &Peer, shared: &Shared) -> Option<Ar
 
 /// Waits until `skip_backoff` is set.
 async fn wait_for_skip_backoff(peer: &Peer) {
-    while !lock(&peer.state).skip_backoff {
+    while !peer.state.lock().skip_backoff {
         peer.wake.notified().await;
     }
 }
@@ -319,13 +320,13 @@ async fn handle_dial_error(
     } else {
         tracing::debug!(peer = %peer.id, address, "cannot connect to a peer: {error}");
     }
-    lock(&peer.state).last_dial_error = Some(error.to_string());
+    peer.state.lock().last_dial_error = Some(error.to_string());
     if let DialError::Refused { refusal, .. } = error {
         retry.backoff.set_to_max();
         shared.send_event(TransportEvent::Refused { peer: peer.id, refusal }).await?;
     }
     let dropped = {
-        let mut state = lock(&peer.state);
+        let mut state = peer.state.lock();
         let oldest_queued_at = state.queue.oldest_queued_at();
         let has_timed_out =
             oldest_queued_at.is_some_and(|since| since.elapsed() >= shared.limits.queue_timeout);
@@ -353,7 +354,7 @@ async fn send_until_closed(
     let incarnation = connection.welcome.incarnation;
     let closer = Arc::new(Closer::new(&local_incarnation.cancellation));
     let queue_generation = {
-        let mut state = lock(&peer.state);
+        let mut state = peer.state.lock();
         (state.connection, state.last_dial_error) = (Some((Arc::clone(&closer), incarnation)), None);
         if peer.removed.is_cancelled() {
             closer.close(DisconnectReason::ClosedLocally);
@@ -363,7 +364,7 @@ async fn send_until_closed(
     shared.inbound_links.close_if_superseded(peer.id, Connection { is_outbound: true, incarnation });
     let reason = writer::serve(peer, shared, connection, &closer, queue_generation).await;
     let dropped = {
-        let mut state = lock(&peer.state);
+        let mut state = peer.state.lock();
         state.connection = None;
         state.queue.discard_generation(queue_generation)
     };

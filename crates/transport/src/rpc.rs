@@ -31,7 +31,7 @@ use super::dial::{FrameReader, OutboundConnection, dial};
 use super::events::DisconnectReason;
 use super::handshake::ConnectionPurpose;
 use super::peer::Peer;
-use super::shared::{Shared, lock};
+use super::shared::Shared;
 use super::stream::{classify_read_error, write_frames};
 use crate::counters::BadInputKind;
 use crate::stream::{ReadTimeout, codec};
@@ -99,7 +99,7 @@ pub(super) fn send(
     shared: &Arc<Shared>,
     bytes: Bytes,
 ) -> Option<oneshot::Receiver<RpcReply>> {
-    let mut state = lock(&peer.state);
+    let mut state = peer.state.lock();
     let client = &mut state.rpc_client;
     if let Some(sender) = client.sender.as_ref().filter(|sender| !sender.is_closed()) {
         let permit = Arc::clone(&client.permits).try_acquire_owned().ok()?;
@@ -119,13 +119,13 @@ pub(super) fn send(
 /// their reply channels are dropped.
 async fn dial_and_run_client(peer: Arc<Peer>, shared: Arc<Shared>) {
     let Some(local) = shared.local_incarnation() else { return };
-    let address = lock(&peer.state).address.clone();
+    let address = peer.state.lock().address.clone();
     let connection = async {
         match dial(&shared, &local.identity, peer.id, &address, ConnectionPurpose::Rpc).await {
             Ok(OutboundConnection { reader, writer, auth, .. }) => {
                 increment(&shared.counters.dialed);
                 let (sender, requests) = mpsc::channel(IN_FLIGHT_MAX);
-                lock(&peer.state).rpc_client = RpcClient { sender: Some(sender), ..RpcClient::default() };
+                peer.state.lock().rpc_client = RpcClient { sender: Some(sender), ..RpcClient::default() };
                 tokio::select! {
                     reason = run_client(&shared, reader, writer, requests) => reason,
                     reason = shared.wait_until_certificate_rejected(&auth) => reason,
@@ -134,7 +134,7 @@ async fn dial_and_run_client(peer: Arc<Peer>, shared: Arc<Shared>) {
             Err(error) => {
                 increment(&shared.counters.dial_failures);
                 tracing::debug!(peer = %peer.id, %error, "cannot open an RPC connection");
-                lock(&peer.state).rpc_client.next_dial_at = Some(Instant::now() + shared.limits.backoff_max);
+                peer.state.lock().rpc_client.next_dial_at = Some(Instant::now() + shared.limits.backoff_max);
                 DisconnectReason::Unreachable
             }
         }

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::future::Future;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use model::NodeId;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -113,7 +114,7 @@ impl Shared {
 
     /// Like `spawn`, but uses the given runtime.
     pub(super) fn spawn_on(&self, runtime: &Handle, task: impl Future<Output = ()> + Send + 'static) {
-        let Some(task_guard) = lock(&self.task_guard).clone() else { return };
+        let Some(task_guard) = self.task_guard.lock().clone() else { return };
         runtime.spawn(async move {
             task.await;
             drop(task_guard);
@@ -122,7 +123,7 @@ impl Shared {
 
     /// Turns all later calls to `spawn` and `spawn_on` into no-ops.
     pub(super) fn stop_spawning(&self) {
-        lock(&self.task_guard).take();
+        self.task_guard.lock().take();
     }
 
     /// Sends an event to the driver (the code that runs the protocol), waiting for inbox capacity. During
@@ -147,7 +148,7 @@ impl Shared {
     /// Replaces the cluster keys. An open connection closes if the new keys reject its peer's certificate.
     pub(super) fn set_keys(&self, keys: ClusterKeys) {
         let Some(cipher) = &self.cipher else { return };
-        lock(cipher).set_keys(keys.heartbeat_keys.clone());
+        cipher.lock().set_keys(keys.heartbeat_keys.clone());
         self.keys.send_replace(Some(Arc::new(keys)));
     }
 
@@ -181,7 +182,7 @@ impl Shared {
     }
 
     pub(super) fn peer(&self, id: NodeId) -> Option<Arc<Peer>> {
-        lock(&self.peers).get(&id).cloned()
+        self.peers.lock().get(&id).cloned()
     }
 
     /// Counts bad input and logs it, at most once a minute per IP address.
@@ -191,10 +192,4 @@ impl Shared {
             tracing::warn!(%remote, reason = ?kind, "bad input on the gossip port: {detail}");
         }
     }
-}
-
-/// Locks a mutex, ignoring poisoning. This is safe because every statement in this crate leaves the guarded
-/// value consistent, so a panic cannot leave it half updated.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -24,7 +24,7 @@ use super::counters::increment_by;
 use super::dial::{FrameReader, OutboundConnection};
 use super::events::{DisconnectReason, InboxClosed, TransportEvent};
 use super::peer::Peer;
-use super::shared::{Shared, lock};
+use super::shared::Shared;
 use super::stream::{classify_read_error, write_frames, write_keepalive};
 use crate::closer::Closer;
 use crate::tls::Writer;
@@ -196,12 +196,12 @@ impl BatchSource<'_> {
     /// Waits for the next batch that can be sent. Cancel-safe: frames stay queued until they are returned.
     async fn next(&mut self) -> SendStep {
         loop {
-            let first_required_seq = lock(&self.peer.state).queue.first_required_seq(self.queue_generation);
+            let first_required_seq = self.peer.state.lock().queue.first_required_seq(self.queue_generation);
             match first_required_seq {
                 Some(required_seq) => match self.wait_durable(required_seq).await {
                     Ok(durable_seq) => {
                         let durable_seq = self.advance_durable_seq_without_waiting(durable_seq);
-                        let queue = &mut lock(&self.peer.state).queue;
+                        let queue = &mut self.peer.state.lock().queue;
                         let batch = queue.take_batch(
                             self.queue_generation,
                             durable_seq,
@@ -246,7 +246,7 @@ impl BatchSource<'_> {
     /// `durable_seq` to cover them, so that small frames that waited for the same disk flush are sent
     /// together. Returns the resulting `durable_seq`.
     fn advance_durable_seq_without_waiting(&mut self, durable_seq: Seq) -> Seq {
-        let batch_required_seq = lock(&self.peer.state).queue.batch_required_seq(self.queue_generation);
+        let batch_required_seq = self.peer.state.lock().queue.batch_required_seq(self.queue_generation);
         match batch_required_seq {
             Some(required_seq) if required_seq > durable_seq => {
                 match self.shared.durability_gate.wait_durable(required_seq).now_or_never() {
@@ -299,7 +299,7 @@ impl FrameSink<'_> {
         let frames = compressed.as_deref().unwrap_or(&batch.frames);
         let write_timeout = self.shared.limits.write_timeout;
         write_frames(&mut self.writer, frames, &mut self.buffer, write_timeout).await?;
-        lock(&self.peer.state).queue.mark_written(self.queue_generation, batch);
+        self.peer.state.lock().queue.mark_written(self.queue_generation, batch);
         increment_by(&self.shared.counters.frames_out, frames.len());
         increment_by(&self.shared.counters.bytes_out, frames.iter().map(Bytes::len).sum());
         Ok(())

@@ -2,10 +2,10 @@
 
 use std::io::IsTerminal;
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use parking_lot::Mutex;
 use sim::RunStats;
 use sim::plan::{Plan, PlanOptions};
 use sim::run;
@@ -43,15 +43,14 @@ pub(super) fn search(
 ) -> SearchResult {
     let started_at = Instant::now();
     let bar = std::io::stderr().is_terminal().then(|| new_progress_bar(seeds.end - seeds.start));
-    let state = Mutex::new(SearchState {
+    let shared_state = Mutex::new(SearchState {
         next_seed: seeds.start,
         result: SearchResult::default(),
         last_printed_at: started_at,
     });
-    let lock = || state.lock().unwrap_or_else(PoisonError::into_inner);
     let worker = || {
         loop {
-            let mut state = lock();
+            let mut state = shared_state.lock();
             if state.next_seed >= seeds.end
                 || state.result.failed_seed.is_some()
                 || started_at.elapsed() >= time_limit
@@ -62,7 +61,7 @@ pub(super) fn search(
             state.next_seed += 1;
             drop(state);
             let (violation, stats) = run::run_untraced(&Plan::random(seed, options));
-            let mut state = lock();
+            let mut state = shared_state.lock();
             state.result.record(seed, stats, violation.is_some());
             show_progress(bar.as_ref(), &mut state, seeds.end - seeds.start);
         }
@@ -75,7 +74,7 @@ pub(super) fn search(
     if let Some(bar) = bar {
         bar.finish_and_clear();
     }
-    let result = lock().result;
+    let result = shared_state.lock().result;
     SearchResult { elapsed: started_at.elapsed(), ..result }
 }
 

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::shared::{Shared, lock};
+use crate::shared::Shared;
 
 /// Limits the total number of inbound connections, and the number of unfinished handshakes per IP address.
 #[derive(Debug)]
@@ -42,7 +43,7 @@ impl ConnectionLimiter {
     /// Returns a permit for a connection from `address`, or `None` if either limit has been reached.
     pub(super) fn try_acquire(&self, address: IpAddr) -> Option<ConnectionPermit> {
         let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
-        let mut counts = lock(&self.handshake_counts);
+        let mut counts = self.handshake_counts.lock();
         let count = counts.entry(address).or_insert(0);
         if *count >= self.handshakes_per_address_max {
             return None;
@@ -62,7 +63,7 @@ impl ConnectionPermit {
 
 impl Drop for HandshakeSlot {
     fn drop(&mut self) {
-        let mut counts = lock(&self.handshake_counts);
+        let mut counts = self.handshake_counts.lock();
         if let Some(count) = counts.get_mut(&self.address) {
             *count = count.saturating_sub(1);
             if *count == 0 {

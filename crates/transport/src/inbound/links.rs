@@ -3,16 +3,16 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use gossip::policy::connections::Connection;
 use model::{NodeId, WriterId};
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::closer::Closer;
 use crate::events::DisconnectReason;
 use crate::handshake::Hello;
-use crate::shared::lock;
 
 /// The current inbound frame connection of each peer.
 #[derive(Debug, Default)]
@@ -56,7 +56,7 @@ impl InboundLinks {
             closer,
             finished: CancellationToken::new(),
         });
-        let previous = lock(&self.by_peer).insert(peer, Arc::clone(&link));
+        let previous = self.by_peer.lock().insert(peer, Arc::clone(&link));
         if let Some(previous) = &previous {
             previous.close_if_superseded(link.connection());
         }
@@ -70,28 +70,28 @@ impl InboundLinks {
 
     /// Returns the source address of the peer's link.
     pub(crate) fn remote_address(&self, peer: NodeId) -> Option<SocketAddr> {
-        lock(&self.by_peer).get(&peer).map(|link| link.remote_address)
+        self.by_peer.lock().get(&peer).map(|link| link.remote_address)
     }
 
     /// Returns the incarnation and advertised address of the peer's link.
     pub(crate) fn incarnation_and_address(&self, peer: NodeId) -> Option<(WriterId, String)> {
-        lock(&self.by_peer).get(&peer).map(|link| (link.incarnation, link.advertised_address.clone()))
+        self.by_peer.lock().get(&peer).map(|link| (link.incarnation, link.advertised_address.clone()))
     }
 
     pub(crate) fn close(&self, peer: NodeId, reason: DisconnectReason) {
-        if let Some(link) = lock(&self.by_peer).get(&peer) {
+        if let Some(link) = self.by_peer.lock().get(&peer) {
             link.closer.close(reason);
         }
     }
 
     pub(crate) fn close_all(&self, reason: DisconnectReason) {
-        lock(&self.by_peer).values().for_each(|link| link.closer.close(reason));
+        self.by_peer.lock().values().for_each(|link| link.closer.close(reason));
     }
 
     /// Closes the peer's link if the connection `newer` supersedes it, for example because the peer has
     /// restarted.
     pub(crate) fn close_if_superseded(&self, peer: NodeId, newer: Connection) {
-        if let Some(link) = lock(&self.by_peer).get(&peer) {
+        if let Some(link) = self.by_peer.lock().get(&peer) {
             link.close_if_superseded(newer);
         }
     }
@@ -106,7 +106,7 @@ pub(super) struct LinkGuard<'a> {
 
 impl Drop for LinkGuard<'_> {
     fn drop(&mut self) {
-        let mut links = lock(&self.links.by_peer);
+        let mut links = self.links.by_peer.lock();
         if links.get(&self.link.peer).is_some_and(|current| Arc::ptr_eq(current, self.link)) {
             links.remove(&self.link.peer);
         }
