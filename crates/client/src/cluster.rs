@@ -8,7 +8,7 @@ use hyper::Method;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::send::PreparedRequest;
+use crate::send::{BufferedResponse, PreparedRequest};
 use crate::{Client, Error};
 
 // These aliases use RFC 3339 strings for the `Time` type parameter of the `api` types, so that struct
@@ -50,7 +50,7 @@ pub struct Readiness {
 impl Client {
     /// Returns the state of the cluster, as seen by the responding node.
     pub async fn cluster(&self) -> Result<ClusterView, Error> {
-        self.send(PreparedRequest::new(Method::GET, "/v1/cluster")).await?.json()
+        decode_cluster_view(&self.send(PreparedRequest::new(Method::GET, "/v1/cluster")).await?)
     }
 
     /// Returns the time at which each pair of members was last verified to be in sync, as far as the
@@ -83,6 +83,12 @@ impl Client {
             self.send_without_retry(&PreparedRequest::new(Method::GET, "/healthz")).await?.json()?;
         Ok(healthy)
     }
+}
+
+/// This decoder is large and several crates need it, so it is compiled only here.
+#[inline(never)]
+fn decode_cluster_view(response: &BufferedResponse) -> Result<ClusterView, Error> {
+    response.json()
 }
 
 // Membership changes.

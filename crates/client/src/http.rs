@@ -17,7 +17,7 @@ use hyper::http::uri::InvalidUri;
 use hyper::{HeaderMap, Request, StatusCode, Uri};
 use hyper_rustls::HttpsConnectorBuilder;
 use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::client::legacy::{self, Client};
+use hyper_util::client::legacy::{self, Client, ResponseFuture};
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::ClientConfig;
@@ -156,10 +156,7 @@ impl Http {
         request_timeout: Duration,
     ) -> Result<Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<>, Response>, HttpError> {
         let deadline = Instant::now() + request_timeout.min(TIMEOUT_MAX);
-        // A socket belongs to the runtime that opened it, so this one neither comes from the pool nor ends up there.
-        let client =
-            Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(self.connector.clone());
-        let response = timeout_at(deadline, client.request(request.map(Full::new)));
+        let response = timeout_at(deadline, self.start_unpooled(request));
         let response = response.await.map_err(|_| HttpError::Late)??;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(Ok(TokioIo::new(hyper::upgrade::on(response).await?)));
@@ -230,13 +227,27 @@ impl Http {
             .await
     }
 
+    /// Starts a request. Inlining would compile hyper's client again in each crate that sends requests.
+    #[inline(never)]
+    fn start(&self, request: Request<Bytes>) -> ResponseFuture {
+        self.pool.request(request.map(Full::new))
+    }
+
+    #[inline(never)]
+    fn start_unpooled(&self, request: Request<Bytes>) -> ResponseFuture {
+        // A socket belongs to the runtime that opened it, so this one neither comes from the pool nor ends up there.
+        let client =
+            Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(self.connector.clone());
+        client.request(request.map(Full::new))
+    }
+
     async fn execute(
         &self,
         request: Request<Bytes>,
         response_timeout: Duration,
         body_timeout: BodyTimeout,
     ) -> Result<Response, HttpError> {
-        let response = timeout(response_timeout, self.pool.request(request.map(Full::new)));
+        let response = timeout(response_timeout, self.start(request));
         // `Late` is the public name of the timeout error.
         let (head, body) = response.await.map_err(|_| HttpError::Late)??.into_parts();
         Ok(Response { status: head.status, headers: head.headers, body, body_timeout })

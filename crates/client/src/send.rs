@@ -6,6 +6,7 @@
 use std::ffi::OsString;
 use std::fmt;
 use std::future::{Future, ready};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -35,6 +36,10 @@ const ERROR_BODY_BYTES_MAX: usize = 64 * 1024;
 /// backoff, so that clients do not all retry at the same time.
 const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(50);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+/// A request in progress. An `async fn` is compiled again in every crate that awaits it, but a future that a
+/// non-inlined function has boxed is compiled only here.
+type PendingRequest<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + Sync + 'a>>;
 
 /// The timeouts, limits and credentials of a client.
 #[derive(Clone)]
@@ -259,11 +264,16 @@ impl Client {
 
     /// Sends a request, and fails over to the other endpoints if that is safe. If a read fails on all
     /// endpoints with a transient error, it is retried with backoff.
-    pub(crate) async fn send(&self, request: PreparedRequest) -> Result<BufferedResponse, Error> {
+    #[inline(never)]
+    pub(crate) fn send(&self, request: PreparedRequest) -> PendingRequest<'_, BufferedResponse> {
+        Box::pin(self.send_with_retry(request))
+    }
+
+    async fn send_with_retry(&self, request: PreparedRequest) -> Result<BufferedResponse, Error> {
         let started_at = Instant::now();
         let mut backoff = RETRY_BACKOFF_MIN;
         loop {
-            let error = match self.send_without_retry(&request).await {
+            let error = match self.try_endpoints(&request).await {
                 Err(error) if request.is_read() && is_transient(&error) => error,
                 result => return result,
             };
@@ -277,10 +287,15 @@ impl Client {
     }
 
     /// Like `send`, but tries each endpoint at most once.
-    pub(crate) async fn send_without_retry(
-        &self,
-        request: &PreparedRequest,
-    ) -> Result<BufferedResponse, Error> {
+    #[inline(never)]
+    pub(crate) fn send_without_retry<'a>(
+        &'a self,
+        request: &'a PreparedRequest,
+    ) -> PendingRequest<'a, BufferedResponse> {
+        Box::pin(self.try_endpoints(request))
+    }
+
+    async fn try_endpoints(&self, request: &PreparedRequest) -> Result<BufferedResponse, Error> {
         if request.is_read() {
             return self
                 .hedge_and_read(
@@ -557,13 +572,14 @@ impl Client {
     /// Sends a hedged read, and returns the first endpoint that responds together with its unread response.
     /// An endpoint fails if it does not start to respond within `idle_timeout`. `request_timeout` replaces
     /// the client's request timeout, which would be too short for a stream.
-    pub(crate) async fn open_stream(
-        &self,
-        request: &PreparedRequest,
+    #[inline(never)]
+    pub(crate) fn open_stream<'a>(
+        &'a self,
+        request: &'a PreparedRequest,
         idle_timeout: Duration,
         request_timeout: Duration,
-    ) -> Result<(String, Response), Error> {
-        self.hedge(request.long_poll_timeout, |endpoint| {
+    ) -> PendingRequest<'a, (String, Response)> {
+        Box::pin(self.hedge(request.long_poll_timeout, move |endpoint| {
             let attempt =
                 timeout(idle_timeout, self.send_unbuffered(endpoint, request, Some(request_timeout)));
             async move {
@@ -572,8 +588,7 @@ impl Client {
                     .unwrap_or_else(|_| Err(idle_timeout_error(endpoint.as_str(), idle_timeout)));
                 result.map(|response| (endpoint.as_str().to_owned(), response))
             }
-        })
-        .await
+        }))
     }
 }
 
