@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use api::{Drills, Health, Leave, Ready, RepairBegun, Repairs, TreeRange};
+use api::{Drills, Health, Leave, Ready, RepairBegun, Repairs, TreeRange, WarningType};
 use hyper::Method;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -45,6 +45,17 @@ pub struct Readiness {
     pub ready: bool,
     /// The reason why the node is not ready.
     pub reason: Option<String>,
+}
+
+/// Returns whether a node warns in its response to `/readyz` that it is cut off from its peers or its upstream.
+/// Such a node still answers requests.
+pub fn is_cut_off(ready: &Ready) -> bool {
+    let kinds = [WarningType::Isolated, WarningType::RepairStalled, WarningType::NoUpstream];
+    kinds.into_iter().any(|kind| has_warning(ready, kind))
+}
+
+pub(crate) fn has_warning(ready: &Ready, kind: WarningType) -> bool {
+    ready.warnings.iter().any(|warning| warning.kind == kind.name())
 }
 
 impl Client {

@@ -90,7 +90,7 @@ pub use api::{
 pub use batch::{Operation, Outcome};
 pub use cluster::{
     AgreementView, ClusterView, DamageView, Evicted, Forgetting, MemberView, NodeView, PairView, Readiness,
-    RemovedView, WaitsFor, Warning,
+    RemovedView, WaitsFor, Warning, is_cut_off,
 };
 pub use error::{Error, with_causes};
 pub use kv::{

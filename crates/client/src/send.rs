@@ -21,6 +21,7 @@ use hyper_util::client::legacy::connect::capture_connection;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use crate::cluster::{has_warning, is_cut_off};
 use crate::endpoint::{self, Endpoint};
 use crate::error::{INTERRUPTED_PREFIX, STOPPED_RESPONDING_PREFIX, with_causes};
 use crate::http::{ConnectionHistory, Http, Response};
@@ -631,10 +632,7 @@ impl Client {
         if self.endpoints.len() < 2 {
             return;
         }
-        let kinds =
-            [WarningType::Isolated, WarningType::RepairStalled, WarningType::NoUpstream, WarningType::Stale]
-                .map(WarningType::name);
-        let is_stale = |ready: Ready| ready.warnings.iter().any(|warning| kinds.contains(&&*warning.kind));
+        let is_stale = |ready: Ready| is_cut_off(&ready) || has_warning(&ready, WarningType::Stale);
         let response = self.send_without_retry(&PreparedRequest::new(Method::GET, "/readyz")).await;
         if response.and_then(|response| response.json()).is_ok_and(is_stale) {
             let mut preferred = self.preferred.lock();
