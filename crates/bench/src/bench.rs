@@ -17,6 +17,7 @@ use std::future::Future;
 
 use clap::{Args, Subcommand};
 use client::Client;
+use futures_util::future::LocalBoxFuture;
 
 use super::error::CliError;
 use super::signals::StopSignals;
@@ -37,7 +38,14 @@ enum BenchCommand {
 }
 
 /// Runs the selected benchmark. A stop signal aborts it and kills any nodes that it started.
-pub async fn run(arguments: BenchArgs) -> Result<(), CliError> {
+///
+/// The future is boxed so that this crate compiles it, and not the caller's.
+#[inline(never)]
+pub fn run(arguments: BenchArgs) -> LocalBoxFuture<'static, Result<(), CliError>> {
+    Box::pin(run_benchmark(arguments))
+}
+
+async fn run_benchmark(arguments: BenchArgs) -> Result<(), CliError> {
     // Install the handlers before starting any child, so that an early signal cannot leave nodes running.
     let mut signals = StopSignals::listen()
         .map_err(|error| CliError::Failed(format!("cannot install signal handlers: {error}")))?;

@@ -8,6 +8,7 @@ mod status;
 mod sync;
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::reports::{NAME_RULE, is_name};
@@ -15,6 +16,7 @@ use clap::{Args, Subcommand};
 use client::{Client, ClientOptions, HowMany};
 use command::error::CliError;
 use command::output::{print_stderr, sanitize};
+use futures_util::future::LocalBoxFuture;
 
 use crate::index::Index;
 use crate::publisher::{RequestError, Store};
@@ -28,11 +30,28 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const DURATION_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// The connection options, which the program shares among all of its commands.
-pub trait Connector: Args + Clone + Send + 'static {
+pub trait Connector: Args + Clone + Send + Sync + 'static {
     /// Reads the files with the credentials, and returns a client.
     fn client(&self, options: ClientOptions) -> Result<Client, CliError>;
 
     fn members(&self) -> impl Future<Output = Result<Vec<Member>, CliError>>;
+}
+
+/// A [`Connector`] as a trait object. Code that is generic over the connector would be compiled in the caller's crate.
+trait DynConnector: Send + Sync {
+    fn client(&self, options: ClientOptions) -> Result<Client, CliError>;
+
+    fn members(&self) -> LocalBoxFuture<'_, Result<Vec<Member>, CliError>>;
+}
+
+impl<C: Connector> DynConnector for C {
+    fn client(&self, options: ClientOptions) -> Result<Client, CliError> {
+        Connector::client(self, options)
+    }
+
+    fn members(&self) -> LocalBoxFuture<'_, Result<Vec<Member>, CliError>> {
+        Box::pin(Connector::members(self))
+    }
 }
 
 /// Put a directory on every server, in stages, and take it back
@@ -48,27 +67,27 @@ enum BundleCommand<C: Connector> {
     ///
     /// Without --stages, all agents install it at once. The command skips .git and the files that match a pattern in
     /// DIR/.bundleignore.
-    Publish(Invocation<publish::PublishArgs, C>),
+    Publish(InvocationArgs<publish::PublishArgs, C>),
     /// Run an agent, which keeps the files of a bundle in DIR/current
     ///
     /// The agent unpacks a revision, checks it, switches to it, reloads the application and watches its health. If the
     /// reload or the health check fails, it returns to the last good revision. /bin/sh runs the commands, with the
     /// variables BUNDLE_NAME and BUNDLE_REVISION.
-    Sync(Invocation<sync::SyncArgs, C>),
+    Sync(InvocationArgs<sync::SyncArgs, C>),
     /// Show how many agents have their revision, and name the others
-    Status(Invocation<status::StatusArgs, C>),
+    Status(InvocationArgs<status::StatusArgs, C>),
     /// List the revisions of a bundle, the newest first, or all bundles
     List(list::ListArgs<C>),
     /// Show how a directory differs from the published files. Exits with 1 if it differs
-    Diff(Invocation<diff::DiffArgs, C>),
+    Diff(InvocationArgs<diff::DiffArgs, C>),
     /// Publish the files of an earlier revision again, for all agents at once
-    Rollback(Invocation<publish::RollbackArgs, C>),
+    Rollback(InvocationArgs<publish::RollbackArgs, C>),
     /// Create a key for signing revisions, and print its public key
     Keygen(keys::KeygenArgs),
 }
 
 #[derive(Debug, Args)]
-struct Invocation<A: Args, C: Connector> {
+struct InvocationArgs<A: Args, C: Connector> {
     /// Name of the bundle
     #[arg(value_parser = parse_name)]
     bundle: String,
@@ -90,16 +109,57 @@ impl<C: Connector> BundleArgs<C> {
     }
 }
 
-pub async fn run(arguments: BundleArgs<impl Connector>) -> Result<(), CliError> {
-    match &arguments.command {
-        BundleCommand::Publish(invocation) => publish::publish(invocation).await,
-        BundleCommand::Sync(invocation) => sync::run(invocation).await,
-        BundleCommand::Status(invocation) => status::run(invocation).await,
-        BundleCommand::List(arguments) => list::run(arguments).await,
-        BundleCommand::Diff(invocation) => diff::run(invocation).await.map_err(CliError::into_inconclusive),
-        BundleCommand::Rollback(invocation) => publish::rollback(invocation).await,
-        BundleCommand::Keygen(arguments) => keys::generate(arguments),
+struct Invocation<A> {
+    bundle: String,
+    arguments: A,
+    json: bool,
+    connector: Arc<dyn DynConnector>,
+}
+
+impl<A: Args, C: Connector> From<InvocationArgs<A, C>> for Invocation<A> {
+    fn from(InvocationArgs { bundle, arguments, json, connector }: InvocationArgs<A, C>) -> Self {
+        Self { bundle, arguments, json, connector: Arc::new(connector) }
     }
+}
+
+/// A [`BundleCommand`] that connects to the cluster, without the type of its connector.
+enum Task {
+    Publish(Invocation<publish::PublishArgs>),
+    Sync(Invocation<sync::SyncArgs>),
+    Status(Invocation<status::StatusArgs>),
+    List { bundle: Option<String>, json: bool, client: Client },
+    Diff(Invocation<diff::DiffArgs>),
+    Rollback(Invocation<publish::RollbackArgs>),
+}
+
+pub async fn run(arguments: BundleArgs<impl Connector>) -> Result<(), CliError> {
+    let task = match arguments.command {
+        BundleCommand::Publish(arguments) => Task::Publish(arguments.into()),
+        BundleCommand::Sync(arguments) => Task::Sync(arguments.into()),
+        BundleCommand::Status(arguments) => Task::Status(arguments.into()),
+        BundleCommand::List(list::ListArgs { bundle, json, connector }) => {
+            Task::List { bundle, json, client: Connector::client(&connector, client_options())? }
+        }
+        BundleCommand::Diff(arguments) => Task::Diff(arguments.into()),
+        BundleCommand::Rollback(arguments) => Task::Rollback(arguments.into()),
+        BundleCommand::Keygen(arguments) => return keys::generate(&arguments),
+    };
+    run_task(task).await
+}
+
+/// The future is boxed so that this crate compiles it, and not the caller's.
+#[inline(never)]
+fn run_task(task: Task) -> LocalBoxFuture<'static, Result<(), CliError>> {
+    Box::pin(async move {
+        match task {
+            Task::Publish(invocation) => publish::publish(&invocation).await,
+            Task::Sync(invocation) => sync::run(&invocation).await,
+            Task::Status(invocation) => status::run(&invocation).await,
+            Task::List { bundle, json, client } => list::run(client, bundle, json).await,
+            Task::Diff(invocation) => diff::run(&invocation).await.map_err(CliError::into_inconclusive),
+            Task::Rollback(invocation) => publish::rollback(&invocation).await,
+        }
+    })
 }
 
 fn client_options() -> ClientOptions {
@@ -111,7 +171,7 @@ fn client_options() -> ClientOptions {
     }
 }
 
-impl<A: Args, C: Connector> Invocation<A, C> {
+impl<A> Invocation<A> {
     fn connect(&self, level: HowMany) -> Result<Remote, CliError> {
         Ok(Remote { client: self.connector.client(client_options())?, bundle: self.bundle.clone(), level })
     }

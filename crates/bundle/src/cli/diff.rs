@@ -10,7 +10,7 @@ use command::output::{Colour, Screen, escape, print, print_json};
 use serde::Serialize;
 use similar::TextDiff;
 
-use super::{Connector, Invocation, find_revision, unusable};
+use super::{Invocation, find_revision, unusable};
 use crate::archive::{File, Files};
 use crate::publisher::download;
 use crate::system::source;
@@ -82,7 +82,7 @@ fn render(Change { path, change, executable, diff }: &Change<'_>, screen: Screen
     text
 }
 
-pub(super) async fn run(invocation: &Invocation<DiffArgs, impl Connector>) -> Result<(), CliError> {
+pub(super) async fn run(invocation: &Invocation<DiffArgs>) -> Result<(), CliError> {
     let DiffArgs { dir, revision } = &invocation.arguments;
     let new = source::read(dir).map_err(|error| unusable(dir, error))?;
     let (remote, index) = invocation.inspect().await?;

@@ -3,12 +3,12 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
-use client::HowMany;
+use client::{Client, HowMany};
 use command::error::CliError;
 use command::output::{Screen, TableCell, format_bytes, print, print_json, print_stderr, sanitize};
 use serde::Serialize;
 
-use super::{Connector, client_options, inspect, parse_name, unknown_bundle};
+use super::{Connector, inspect, parse_name, unknown_bundle};
 use crate::index::Index;
 use crate::record::{Record, Revision, RevisionId};
 use crate::system::remote::{Remote, list_names};
@@ -19,14 +19,14 @@ const COLUMNS: [&str; 6] = ["revision", "state", "time", "size", "author", "mess
 pub(super) struct ListArgs<C: Connector> {
     /// Name of the bundle [default: list every bundle with its newest revision]
     #[arg(value_parser = parse_name)]
-    bundle: Option<String>,
+    pub(super) bundle: Option<String>,
 
     /// Print the result as JSON
     #[arg(long)]
-    json: bool,
+    pub(super) json: bool,
 
     #[command(flatten)]
-    connector: C,
+    pub(super) connector: C,
 }
 
 #[derive(Serialize)]
@@ -82,11 +82,9 @@ fn to_cells(view: &RevisionView<'_>) -> Vec<TableCell> {
     cells.map(|text| TableCell::plain(sanitize(text))).into()
 }
 
-pub(super) async fn run(arguments: &ListArgs<impl Connector>) -> Result<(), CliError> {
-    let ListArgs { bundle, json, connector } = arguments;
-    let client = connector.client(client_options())?;
+pub(super) async fn run(client: Client, bundle: Option<String>, json: bool) -> Result<(), CliError> {
     let remote = Remote { client, bundle: bundle.clone().unwrap_or_default(), level: HowMany::Quorum };
-    if bundle.is_some() { list_revisions(remote, *json).await } else { list_bundles(remote, *json).await }
+    if bundle.is_some() { list_revisions(remote, json).await } else { list_bundles(remote, json).await }
 }
 
 async fn list_revisions(mut remote: Remote, json: bool) -> Result<(), CliError> {

@@ -12,7 +12,7 @@ use command::output::{print, print_json, print_stderr, sanitize};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{
-    Connector, Invocation, Member, find_revision, host_name, keys, listen_for_signals, parse_duration,
+    DynConnector, Invocation, Member, find_revision, host_name, keys, listen_for_signals, parse_duration,
     unusable,
 };
 use crate::archive::Archive;
@@ -158,7 +158,7 @@ impl RolloutArgs {
     }
 }
 
-pub(super) async fn publish(invocation: &Invocation<PublishArgs, impl Connector>) -> Result<(), CliError> {
+pub(super) async fn publish(invocation: &Invocation<PublishArgs>) -> Result<(), CliError> {
     let PublishArgs { dir, stages, bake, gate, replace, rollout } = &invocation.arguments;
     let remote = invocation.connect(rollout.w)?;
     if stages.len() > STAGES_MAX || stages.iter().any(|stage| stage.of(usize::MAX) == 0) {
@@ -179,17 +179,17 @@ pub(super) async fn publish(invocation: &Invocation<PublishArgs, impl Connector>
         replaces_unfinished: *replace,
         ..rollout.to_plan(&invocation.bundle)?
     };
-    roll_out(invocation, &remote, &plan, gate.as_deref(), &archive).await
+    roll_out(&*invocation.connector, invocation.json, &remote, &plan, gate.as_deref(), &archive).await
 }
 
-async fn find_failed_revision(invocation: &Invocation<impl Args, impl Connector>) -> Option<RevisionId> {
+async fn find_failed_revision(invocation: &Invocation<impl Args>) -> Option<RevisionId> {
     let read = async {
         read_fleet(&invocation.connector.members().await.ok()?, &invocation.bundle).await.common_failure()
     };
     tokio::time::timeout(REPORTS_TIMEOUT, read).await.ok()?.map(|(id, _)| id)
 }
 
-pub(super) async fn rollback(invocation: &Invocation<RollbackArgs, impl Connector>) -> Result<(), CliError> {
+pub(super) async fn rollback(invocation: &Invocation<RollbackArgs>) -> Result<(), CliError> {
     let RollbackArgs { to, rollout } = &invocation.arguments;
     let (remote, mut plan) = (invocation.connect(rollout.w)?, rollout.to_plan(&invocation.bundle)?);
     let index = Index::parse(&plan.bundle, &remote.read_index().await?, &plan.trusted);
@@ -208,18 +208,26 @@ pub(super) async fn rollback(invocation: &Invocation<RollbackArgs, impl Connecto
     if rollout.message.is_none() {
         plan.message = format!("roll back to {}", source.revision.id);
     }
-    roll_out(invocation, &remote, &plan, None, download(&remote, source.revision).await?.archive()).await
+    roll_out(
+        &*invocation.connector,
+        invocation.json,
+        &remote,
+        &plan,
+        None,
+        download(&remote, source.revision).await?.archive(),
+    )
+    .await
 }
 
 async fn roll_out(
-    invocation: &Invocation<impl Args, impl Connector>,
+    connector: &dyn DynConnector,
+    json: bool,
     remote: &Remote,
     plan: &Plan,
     gate: Option<&str>,
     archive: &Archive,
 ) -> Result<(), CliError> {
     let (members, is_interrupted, progress) = Default::default();
-    let connector = &invocation.connector;
     let store = &Failover::new(remote.clone(), async || connector.members().await.ok());
     if plan.waits || !plan.stages.is_empty() {
         store.discover().await;
@@ -242,7 +250,7 @@ async fn roll_out(
     };
     let rollout =
         result.map_err(|reason| CliError::Failed(sanitize(&format!("nothing was published: {reason}"))))?;
-    print_result(plan, rollout, invocation.json)
+    print_result(plan, rollout, json)
 }
 
 fn describe_agent(AgentProblem { name, reason }: &AgentProblem) -> String {
@@ -291,8 +299,8 @@ async fn terminal_closed() -> Option<()> {
 }
 
 /// The publisher's real environment.
-struct Process<'a, C> {
-    connector: &'a C,
+struct Process<'a> {
+    connector: &'a dyn DynConnector,
     plan: &'a Plan,
     gate: Option<&'a str>,
     started_at: Instant,
@@ -302,7 +310,7 @@ struct Process<'a, C> {
     progress: RefCell<String>,
 }
 
-impl<C: Connector> Environment for Process<'_, C> {
+impl Environment for Process<'_> {
     async fn read_reports(&self) -> Result<Fleet, String> {
         let (listed_at, members) = match self.members.take() {
             Some(recent) if recent.0.elapsed() < MEMBERSHIP_LIFETIME => recent,

@@ -9,7 +9,7 @@ use command::error::CliError;
 use command::output::{Screen, TableCell, format_count, print, print_json, sanitize};
 use serde::Serialize;
 
-use super::{Connector, Invocation};
+use super::Invocation;
 use crate::fleet::Unanswered;
 use crate::index::Index;
 use crate::record::position;
@@ -71,7 +71,7 @@ fn to_view<'a>(
     AgentView { name: agent, state, installed, target, duplicated, age_ms: *age_ms, error }
 }
 
-pub(super) async fn run(invocation: &Invocation<StatusArgs, impl Connector>) -> Result<(), CliError> {
+pub(super) async fn run(invocation: &Invocation<StatusArgs>) -> Result<(), CliError> {
     let bundle = invocation.bundle.as_str();
     let members = invocation.connector.members().await?;
     let fleet = read_fleet(&members, bundle).await;

@@ -6,6 +6,7 @@ mod executor;
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use api::reports::{AgentReport, AgentState, ReportReceipt};
@@ -19,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use self::executor::Executor;
 use super::{
-    Connector, Invocation, client_options, host_name, keys, listen_for_signals, parse_duration, parse_name,
+    DynConnector, Invocation, client_options, host_name, keys, listen_for_signals, parse_duration, parse_name,
 };
 use crate::agent::{Action, Agent, AgentOptions, Reporter};
 use crate::index::Index;
@@ -97,7 +98,7 @@ struct Driver<'a> {
     status_changed: Notify,
 }
 
-pub(super) async fn run(invocation: &Invocation<SyncArgs, impl Connector>) -> Result<(), CliError> {
+pub(super) async fn run(invocation: &Invocation<SyncArgs>) -> Result<(), CliError> {
     let arguments = &invocation.arguments;
     let name = arguments.name.clone().map_or_else(|| parse_name(&host_name()), Ok);
     let name = name.map_err(|reason| {
@@ -212,7 +213,7 @@ impl Driver<'_> {
         }
     }
 
-    async fn watch_index(&self, connector: &impl Connector, trusted: &[PublicKey]) -> Infallible {
+    async fn watch_index(&self, connector: &Arc<dyn DynConnector>, trusted: &[PublicKey]) -> Infallible {
         let (mut etag, mut backoff, mut was_disrupted) = (None, POLL_PAUSE_MIN, false);
         loop {
             let (was_waiting, asked_at) = (etag.is_some(), Instant::now());
