@@ -11,6 +11,7 @@ mod measure;
 mod nodes;
 mod repair;
 mod scenario;
+mod stats;
 mod work_dir;
 
 use std::future::Future;

@@ -1,5 +1,6 @@
 //! Writes or deletes a sequence of keys with concurrent clients, as fast as the nodes accept them.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,51 +39,108 @@ pub(crate) struct WriteSpec {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KeyAction {
     Put,
+    /// A put that is part of a batch request if the values are small, which is faster.
+    BatchedPut,
     /// A put with a time to live, in seconds.
     PutWithTtl(u64),
     Delete,
 }
 
-/// Performs `write_count` writes with `clients` concurrent clients. `nth_write(n)` describes write number
-/// `n`. Returns when all writes are acknowledged.
-pub(crate) async fn put_keys(
-    hosts: &[Arc<Host>],
+/// Writes keys of a dataset with concurrent clients. Each method returns when all of its writes are acknowledged.
+#[derive(Clone)]
+pub(crate) struct KeyWriter {
+    hosts: Vec<Arc<Host>>,
     dataset: Dataset,
-    write_count: u64,
-    nth_write: &(dyn Fn(u64) -> WriteSpec + Sync),
     clients: usize,
-    progress: &Progress,
-) -> Result<(), CliError> {
-    apply_to_keys(hosts, dataset, write_count, KeyAction::Put, nth_write, clients, progress).await
+    action: KeyAction,
 }
 
-/// Like `put_keys`, but sends small values in batch requests, which is faster.
-pub(crate) async fn put_keys_in_batches(
-    hosts: &[Arc<Host>],
-    dataset: Dataset,
-    write_count: u64,
-    nth_write: &(dyn Fn(u64) -> WriteSpec + Sync),
-    clients: usize,
-    progress: &Progress,
-) -> Result<(), CliError> {
-    let batch_len =
-        (BATCH_BYTES / (dataset.key_bytes + dataset.value_bytes).max(BATCH_BYTES / BATCH_WRITES_MAX)) as u64;
-    if batch_len < 2 {
-        return put_keys(hosts, dataset, write_count, nth_write, clients, progress).await;
+impl KeyWriter {
+    /// Creates a writer that sends one PUT for each key.
+    pub(crate) fn new(hosts: &[Arc<Host>], dataset: Dataset, clients: usize) -> Self {
+        Self { hosts: hosts.to_vec(), dataset, clients, action: KeyAction::Put }
     }
-    let host_clients = hosts.iter().map(|host| host.control_client()).collect::<Result<Vec<_>, _>>()?;
-    let send = async |_: &mut usize, batch_number: u64| {
-        let first = batch_number * batch_len;
-        let writes: Vec<WriteSpec> = (first..write_count.min(first + batch_len)).map(nth_write).collect();
-        for (node_index, client) in host_clients.iter().enumerate() {
-            let node_writes = writes.iter().filter(|spec| spec.node_index == node_index);
-            send_batch_with_retry(client, dataset, node_writes).await?;
+
+    pub(crate) fn with_action(self, action: KeyAction) -> Self {
+        Self { action, ..self }
+    }
+
+    /// Writes the first value of the first `key_count` keys.
+    pub(crate) async fn preload(&self, key_count: u64) -> Result<(), CliError> {
+        self.write_range("writing keys", 0..key_count, 0).await
+    }
+
+    /// Writes the keys with the given numbers, to the hosts in turn.
+    pub(crate) async fn write_range(
+        &self,
+        label: &str,
+        keys: Range<u64>,
+        value_version: u64,
+    ) -> Result<(), CliError> {
+        let nth_write = |number| {
+            let node_index = (number % self.hosts.len() as u64) as usize;
+            WriteSpec { node_index, key_number: keys.start + number, value_version }
+        };
+        let count = keys.end - keys.start;
+        self.write(count, &nth_write, &Progress::new(label, count)).await
+    }
+
+    pub(crate) async fn write_list(&self, label: &str, writes: &[WriteSpec]) -> Result<(), CliError> {
+        // `write` never asks for an index beyond `writes`, so this fallback is never used.
+        let placeholder = WriteSpec { node_index: 0, key_number: 0, value_version: 0 };
+        let nth_write = |number: u64| writes.get(number as usize).copied().unwrap_or(placeholder);
+        self.write(writes.len() as u64, &nth_write, &Progress::new(label, writes.len() as u64)).await
+    }
+
+    /// Performs `write_count` writes. `nth_write(n)` describes write number `n`.
+    pub(crate) async fn write(
+        &self,
+        write_count: u64,
+        nth_write: &dyn Fn(u64) -> WriteSpec,
+        progress: &Progress,
+    ) -> Result<(), CliError> {
+        let Self { ref hosts, dataset, clients, action } = *self;
+        let entry_bytes = dataset.key_bytes + dataset.value_bytes;
+        let batch_len = (BATCH_BYTES / entry_bytes.max(BATCH_BYTES / BATCH_WRITES_MAX)) as u64;
+        if action == KeyAction::BatchedPut && batch_len >= 2 {
+            return self.write_batches(batch_len, write_count, nth_write, progress).await;
         }
-        progress.add(writes.len() as u64);
-        Ok(())
-    };
-    let clients = 0..clients.clamp(1, CONCURRENT_BATCHES_MAX);
-    run_clients(clients, |batch_number| batch_number * batch_len < write_count, send).await.map(drop)
+        let send = async |(connections, value): &mut (Vec<Connection>, Vec<u8>), write_number| {
+            let spec = nth_write(write_number);
+            dataset.generate_value(spec.key_number, spec.value_version, value);
+            let Some(connection) = connections.get_mut(spec.node_index) else {
+                return Err(CliError::Failed(format!("there is no node number {}", spec.node_index)));
+            };
+            send_with_retry(connection, action, &dataset.key(spec.key_number), value).await?;
+            progress.add(1);
+            Ok(())
+        };
+        let new_client = |_| (hosts.iter().cloned().map(Connection::new).collect(), Vec::new());
+        run_clients((0..clients.max(1)).map(new_client), |number| number < write_count, send).await.map(drop)
+    }
+
+    async fn write_batches(
+        &self,
+        batch_len: u64,
+        write_count: u64,
+        nth_write: &dyn Fn(u64) -> WriteSpec,
+        progress: &Progress,
+    ) -> Result<(), CliError> {
+        let Self { ref hosts, dataset, clients, .. } = *self;
+        let host_clients = hosts.iter().map(|host| host.control_client()).collect::<Result<Vec<_>, _>>()?;
+        let send = async |_: &mut usize, batch_number: u64| {
+            let first = batch_number * batch_len;
+            let writes: Vec<WriteSpec> = (first..write_count.min(first + batch_len)).map(nth_write).collect();
+            for (node_index, client) in host_clients.iter().enumerate() {
+                let node_writes = writes.iter().filter(|spec| spec.node_index == node_index);
+                send_batch_with_retry(client, dataset, node_writes).await?;
+            }
+            progress.add(writes.len() as u64);
+            Ok(())
+        };
+        let clients = 0..clients.clamp(1, CONCURRENT_BATCHES_MAX);
+        run_clients(clients, |batch_number| batch_number * batch_len < write_count, send).await.map(drop)
+    }
 }
 
 async fn send_batch_with_retry(
@@ -113,30 +171,6 @@ async fn send_batch_with_retry(
         .map_or(Ok(()), |error| Err(CliError::Failed(format!("failed to write a key: {}", sanitize(&error)))))
 }
 
-/// Like `put_keys`, but applies `action` to each key.
-pub(crate) async fn apply_to_keys(
-    hosts: &[Arc<Host>],
-    dataset: Dataset,
-    write_count: u64,
-    action: KeyAction,
-    nth_write: &(dyn Fn(u64) -> WriteSpec + Sync),
-    clients: usize,
-    progress: &Progress,
-) -> Result<(), CliError> {
-    let send = async |(connections, value): &mut (Vec<Connection>, Vec<u8>), write_number| {
-        let spec = nth_write(write_number);
-        dataset.generate_value(spec.key_number, spec.value_version, value);
-        let Some(connection) = connections.get_mut(spec.node_index) else {
-            return Err(CliError::Failed(format!("there is no node number {}", spec.node_index)));
-        };
-        send_with_retry(connection, action, &dataset.key(spec.key_number), value).await?;
-        progress.add(1);
-        Ok(())
-    };
-    let new_client = |_| (hosts.iter().cloned().map(Connection::new).collect(), Vec::new());
-    run_clients((0..clients.max(1)).map(new_client), |number| number < write_count, send).await.map(drop)
-}
-
 /// Writes or deletes one key, retrying after connection errors, timeouts and 503 responses.
 async fn send_with_retry(
     connection: &mut Connection,
@@ -145,7 +179,7 @@ async fn send_with_retry(
     value: &[u8],
 ) -> Result<(), CliError> {
     let (method, target, value) = match action {
-        KeyAction::Put => ("PUT", format!("/v1/kv/{key}"), value),
+        KeyAction::Put | KeyAction::BatchedPut => ("PUT", format!("/v1/kv/{key}"), value),
         KeyAction::PutWithTtl(seconds) => ("PUT", format!("/v1/kv/{key}?ttl={seconds}s"), value),
         KeyAction::Delete => ("DELETE", format!("/v1/kv/{key}"), &b""[..]),
     };

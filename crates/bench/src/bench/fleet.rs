@@ -17,7 +17,6 @@ mod proxy;
 mod recovery;
 mod reports;
 mod roster;
-mod stats;
 mod thin_link;
 
 use std::future::Future;
@@ -29,7 +28,6 @@ use self::nodes::Fleet;
 use super::scenario::report::{Reporter, RowSink};
 use super::{run_until_interrupted, work_dir};
 use crate::error::CliError;
-use crate::output;
 
 /// The number of members in the parts `fill`, `idle` and `load`.
 const MEMBER_COUNT: usize = 3;
@@ -44,9 +42,7 @@ pub(crate) async fn run(
     stop_signal: impl Future<Output = ()>,
 ) -> Result<(), CliError> {
     arguments.validate()?;
-    if let Some(warning) = work_dir::check_work_dir(arguments.dir.as_deref(), arguments.disk_bytes())? {
-        output::print_stderr(&warning);
-    }
+    work_dir::check_work_dir(arguments.dir.as_deref(), arguments.disk_bytes())?;
     // If the limit stays too low, starting a node fails with an error that says so.
     let _ = rlimit::increase_nofile_limit(OPEN_FILES);
     let mut runner = Runner { arguments, stop_signal: pin!(stop_signal) };

@@ -14,8 +14,9 @@ use serde_json::json;
 
 use super::connection::Connection;
 use super::dataset::Dataset;
-use super::fill::{WriteSpec, put_keys, put_keys_in_batches};
+use super::fill::{KeyAction, KeyWriter, WriteSpec};
 use super::nodes::BenchCluster;
+use super::stats::Samples;
 use super::{run_until_interrupted, work_dir};
 use crate::error::CliError;
 use crate::output;
@@ -85,12 +86,10 @@ pub(crate) async fn run(
     arguments: &HistoryArgs,
     stop_signal: impl Future<Output = ()>,
 ) -> Result<(), CliError> {
-    if let Some(warning) = work_dir::check_work_dir(
+    work_dir::check_work_dir(
         arguments.dir.as_deref(),
         (arguments.history_mib << 22) + (arguments.keys << 10),
-    )? {
-        output::print_stderr(&warning);
-    }
+    )?;
     let mut nodes = BenchCluster::new(1, arguments.dir.as_deref())?;
     nodes.add_common_flag("--engine", &arguments.engine);
     let measure = async {
@@ -112,10 +111,8 @@ impl HistoryArgs {
 
 /// Returns the minimum, the median and the maximum.
 fn spread(values: impl Iterator<Item = f64>) -> [f64; 3] {
-    let mut values = Vec::from_iter(values);
-    values.sort_by(f64::total_cmp);
-    [values.first(), values.get(values.len() / 2), values.last()]
-        .map(|value| value.copied().unwrap_or(f64::NAN))
+    let samples = Samples::from_iter(values);
+    [samples.percentile(0), samples.upper_percentile(50), samples.percentile(100)]
 }
 
 fn cycle_through(key_count: u64) -> impl Fn(u64) -> WriteSpec {
@@ -159,11 +156,10 @@ async fn compare(
 async fn measure(nodes: &mut BenchCluster, variant: Variant, keys: u64) -> Result<Sample, CliError> {
     let (prefix, key_count) =
         if let Variant::Put(prefix) = variant { (prefix, HOT_KEYS.min(keys)) } else { (None, keys) };
-    nodes.start(0, prefix.map(|prefix| format!("--history-prefix={prefix}")).as_slice())?;
-    nodes.wait_ready(0).await?;
-    let (hosts, client) = ([nodes.host(0)?], nodes.host(0)?.control_client()?);
+    nodes.start_and_wait(0, prefix.map(|prefix| format!("--history-prefix={prefix}")).as_slice()).await?;
+    let (writer, client) = (KeyWriter::new(&[nodes.host(0)?], DATASET, CLIENTS), nodes.client(0)?);
     let (nth_write, progress) = (cycle_through(key_count), Progress::new("writing keys", key_count + keys));
-    put_keys_in_batches(&hosts, DATASET, key_count, &nth_write, CLIENTS, &progress).await?;
+    writer.clone().with_action(KeyAction::BatchedPut).write(key_count, &nth_write, &progress).await?;
 
     let (cpu_before, started_at) = (nodes.sample_cpu(), Instant::now());
     if let Variant::Delete { saves } = variant {
@@ -182,7 +178,7 @@ async fn measure(nodes: &mut BenchCluster, variant: Variant, keys: u64) -> Resul
             range = outcome.next.map(|next| KeyRange { start: Some(next.as_bytes().to_vec()), ..rest });
         }
     } else {
-        put_keys(&hosts, DATASET, keys, &nth_write, CLIENTS, &progress).await?;
+        writer.write(keys, &nth_write, &progress).await?;
     }
     let (elapsed, cpu) = (started_at.elapsed(), nodes.cpu_time_since(&cpu_before));
     if read_metric(nodes, "lost_records_total").await? > 0 {
@@ -213,30 +209,19 @@ async fn measure_queries(nodes: &mut BenchCluster, arguments: &HistoryArgs) -> R
         format!("--history-prefix={}", DATASET.prefix),
         format!("--history-bytes-max={}MiB", arguments.history_mib),
     ];
-    nodes.start(0, &flags)?;
-    nodes.wait_ready(0).await?;
+    nodes.start_and_wait(0, &flags).await?;
     // A record is larger than its key, its two values and 64 bytes, so these writes overfill the history.
     let writes = (arguments.history_mib << 20) / (DATASET.key_bytes + 2 * DATASET.value_bytes + 64) as u64;
-    put_keys_in_batches(
-        &[nodes.host(0)?],
-        DATASET,
-        writes,
-        &cycle_through(HOT_KEYS),
-        CLIENTS,
-        &Progress::new("filling the history", writes),
-    )
-    .await?;
+    let writer = KeyWriter::new(&[nodes.host(0)?], DATASET, CLIENTS).with_action(KeyAction::BatchedPut);
+    writer.write(writes, &cycle_through(HOT_KEYS), &Progress::new("filling the history", writes)).await?;
     for (name, prefix, is_key) in
         [("query of one key", DATASET.key(0), true), ("query of all keys", DATASET.prefix.to_owned(), false)]
     {
         // A new process has no freed memory that the query could reuse unnoticed.
         nodes.stop(0).await?;
-        nodes.start(0, &flags)?;
-        nodes.wait_ready(0).await?;
-        let (client, query) = (
-            nodes.host(0)?.control_client()?,
-            HistoryQuery { prefix: prefix.into(), is_key, ..HistoryQuery::default() },
-        );
+        nodes.start_and_wait(0, &flags).await?;
+        let (client, query) =
+            (nodes.client(0)?, HistoryQuery { prefix: prefix.into(), is_key, ..HistoryQuery::default() });
         let resident = || nodes.pid(0).and_then(resident_bytes).unwrap_or(0);
         let (before, started_at) = (resident(), Instant::now());
         let (mut request, mut peak) = (std::pin::pin!(client.history(&query)), before);

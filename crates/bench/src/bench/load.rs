@@ -10,16 +10,16 @@ mod with_repair;
 use std::future::Future;
 use std::sync::Arc;
 
-use command::progress::Progress;
-
 pub(crate) use self::args::{Durability, LoadArgs, VALUE_BYTES_MAX};
 use self::args::{Scenario, validate, value_bytes};
 use self::report::MeasurementReport;
 use self::with_repair::{WITH_REPAIR_NODE_COUNT, run_with_repair};
 use super::connection::Host;
-use super::fill::{WriteSpec, put_keys};
+use super::fill::KeyWriter;
 use super::measure::measure;
 use super::nodes::BenchCluster;
+use super::scenario::report::Reporter;
+use super::scenario::{bulk, cluster, gc, ranges, watch};
 use super::{run_until_interrupted, scenario, work_dir};
 use crate::error::CliError;
 use crate::output;
@@ -42,43 +42,41 @@ pub(crate) async fn run(arguments: LoadArgs, stop_signal: impl Future<Output = (
         arguments.key_size,
         value_bytes(&arguments),
     );
-    if let Some(warning) = work_dir::check_work_dir(arguments.dir.as_deref(), disk_bytes)? {
-        output::print_stderr(&warning);
-    }
+    work_dir::check_work_dir(arguments.dir.as_deref(), disk_bytes)?;
     let mut nodes = BenchCluster::new(node_count, arguments.dir.as_deref())?;
     if let Some(engine) = &arguments.engine {
         nodes.add_common_flag("--engine", engine);
     }
-    let result = run_until_interrupted(stop_signal, run_scenario(&mut nodes, &arguments)).await;
+    let result = run_until_interrupted(stop_signal, run_scenario(&mut nodes, node_count, &arguments)).await;
     nodes.kill_all().await;
     result
 }
 
-async fn run_scenario(nodes: &mut BenchCluster, arguments: &LoadArgs) -> Result<(), CliError> {
-    let config = arguments.scenario_config();
+async fn run_scenario(
+    nodes: &mut BenchCluster,
+    node_count: usize,
+    arguments: &LoadArgs,
+) -> Result<(), CliError> {
+    let title = if node_count == 1 { "one node" } else { "three nodes, one machine" };
+    let (config, mut reporter) = (arguments.scenario_config(), Reporter::new(title, arguments.json));
+    let emit = &mut |row| reporter.add(row);
     match arguments.scenario {
-        Scenario::Cluster => scenario::run_cluster(nodes, &config).await,
-        Scenario::Deletes => scenario::run_deletes(nodes, &config).await,
-        Scenario::Ttl => scenario::run_expiry(nodes, &config).await,
-        Scenario::Watch => scenario::run_watches(nodes, &config).await,
-        Scenario::Ranges => scenario::run_ranges(nodes, &config).await,
-        Scenario::Bulk => scenario::run_bulk(nodes, &config).await,
-        Scenario::Requests if arguments.with_repair => run_with_repair(nodes, arguments).await,
-        Scenario::Requests => run_on_local_cluster(nodes, arguments).await,
+        Scenario::Cluster => cluster::measure_cluster(nodes, &config, emit).await?,
+        Scenario::Deletes => gc::measure_deletes(nodes, &config, emit).await?,
+        Scenario::Ttl => gc::measure_expiry(nodes, &config, emit).await?,
+        Scenario::Watch => watch::measure_watches(nodes, &config, emit).await?,
+        Scenario::Ranges => ranges::measure_ranges(nodes, &config, emit).await?,
+        Scenario::Bulk => bulk::measure_bulk(nodes, &config, emit).await?,
+        Scenario::Requests if arguments.with_repair => return run_with_repair(nodes, arguments).await,
+        Scenario::Requests => return run_on_local_cluster(nodes, arguments).await,
     }
+    reporter.finish()
 }
 
 impl LoadArgs {
     /// Writes the keys that the measured requests will access.
     async fn preload_keys(&self, hosts: &[Arc<Host>]) -> Result<(), CliError> {
-        let progress = Progress::new("writing keys", self.keys);
-        let host_count = hosts.len() as u64;
-        let nth_write = |key_number: u64| WriteSpec {
-            node_index: (key_number % host_count) as usize,
-            key_number,
-            value_version: 0,
-        };
-        put_keys(hosts, self.dataset(), self.keys, &nth_write, usize::from(self.clients), &progress).await
+        KeyWriter::new(hosts, self.dataset(), self.clients.into()).preload(self.keys).await
     }
 
     fn print_report(&self, report: &MeasurementReport) -> Result<(), CliError> {
@@ -108,7 +106,7 @@ async fn run_on_endpoints(arguments: &LoadArgs) -> Result<(), CliError> {
 
 /// Starts local nodes and runs the load against them.
 async fn run_on_local_cluster(nodes: &mut BenchCluster, arguments: &LoadArgs) -> Result<(), CliError> {
-    let flags = ["--durability".to_owned(), arguments.durability.as_str().to_owned()];
+    let flags = arguments.durability.flags();
     let mut hosts = Vec::new();
     for index in 0..usize::from(arguments.nodes) {
         nodes.start(index, &flags)?;

@@ -4,11 +4,13 @@
 //! data on disk and communicate over loopback TCP.
 
 use std::ffi::OsString;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::Client;
 use command::cluster::{FollowerOptions, LocalCluster, NodeCommand};
 use command::usage::{self, CpuSample};
 
@@ -75,6 +77,15 @@ impl BenchCluster {
         Ok(Arc::new(Host::from_address(self.cluster.slot(index)?.client_address)))
     }
 
+    pub(crate) fn hosts(&self, indexes: Range<usize>) -> Result<Vec<Arc<Host>>, CliError> {
+        indexes.map(|index| self.host(index)).collect()
+    }
+
+    /// Returns a client for the requests that are not part of the workload.
+    pub(crate) fn client(&self, index: usize) -> Result<Client, CliError> {
+        self.host(index)?.control_client()
+    }
+
     pub(crate) fn work_dir(&self) -> &Path {
         &self.work_dir
     }
@@ -86,7 +97,31 @@ impl BenchCluster {
     /// Starts a node without waiting for it to become ready. When node 0 starts and no other node responds,
     /// it creates a new cluster.
     pub(crate) fn start(&mut self, index: usize, flags: &[String]) -> Result<(), CliError> {
-        let mut arguments = self.cluster.slot(index)?.serve_arguments(self.cluster.slots());
+        self.spawn(index, self.cluster.slot(index)?.serve_arguments(self.cluster.slots()), flags)
+    }
+
+    /// Starts a node and waits until it is ready.
+    pub(crate) async fn start_and_wait(&mut self, index: usize, flags: &[String]) -> Result<(), CliError> {
+        self.start(index, flags)?;
+        self.wait_ready(index).await
+    }
+
+    /// Starts all nodes at once, and waits until they are ready. The cluster must have no followers.
+    pub(crate) async fn start_all(&mut self, flags: &[String]) -> Result<(), CliError> {
+        let indexes = 0..self.cluster.slots().len();
+        indexes.clone().try_for_each(|index| self.start(index, flags))?;
+        for index in indexes {
+            self.wait_ready(index).await?;
+        }
+        Ok(())
+    }
+
+    fn spawn(
+        &mut self,
+        index: usize,
+        mut arguments: Vec<OsString>,
+        flags: &[String],
+    ) -> Result<(), CliError> {
         arguments.extend_from_slice(&self.common_flags);
         arguments.extend(flags.iter().map(OsString::from));
         Ok(self.cluster.start(index, NodeCommand::mangrove(&self.binary, &arguments))?)
@@ -104,10 +139,7 @@ impl BenchCluster {
         options: &FollowerOptions,
         flags: &[String],
     ) -> Result<(), CliError> {
-        let mut arguments = self.cluster.slot(index)?.follower_arguments(options);
-        arguments.extend_from_slice(&self.common_flags);
-        arguments.extend(flags.iter().map(OsString::from));
-        Ok(self.cluster.start(index, NodeCommand::mangrove(&self.binary, &arguments))?)
+        self.spawn(index, self.cluster.slot(index)?.follower_arguments(options), flags)
     }
 
     /// Returns an error with the reason from the node's log if a node has exited unexpectedly.

@@ -40,10 +40,7 @@ pub(crate) async fn run(
     let plan = build_plan(&arguments)?;
     let mut rows = Vec::new();
     let result = if arguments.cluster_urls.is_empty() {
-        if let Some(warning) = work_dir::check_work_dir(arguments.dir.as_deref(), plan.estimate_disk_bytes())?
-        {
-            output::print_stderr(&warning);
-        }
+        work_dir::check_work_dir(arguments.dir.as_deref(), plan.estimate_disk_bytes())?;
         let mut cluster = BenchCluster::new(plan.node_count, arguments.dir.as_deref())?;
         if let Some(engine) = &arguments.engine {
             cluster.add_common_flag("--engine", engine);

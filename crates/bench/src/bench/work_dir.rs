@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 use crate::error::CliError;
-use crate::output::format_bytes;
+use crate::output::{format_bytes, print_stderr};
 
 /// A generous estimate of the disk space that an entry needs in addition to its key and value. It covers the
 /// entry's metadata, the key index, and storage engine files that are not yet compacted.
@@ -46,8 +46,8 @@ pub(crate) fn estimate_disk_bytes(
     key_count.saturating_mul(entry_bytes).saturating_add(NODE_BASE_BYTES).saturating_mul(node_count)
 }
 
-/// Checks that the parent directory exists and has `needed_bytes` free. Returns a warning if it is on tmpfs.
-pub(crate) fn check_work_dir(parent: Option<&Path>, needed_bytes: u64) -> Result<Option<String>, CliError> {
+/// Checks that the parent directory exists and has `needed_bytes` free. Prints a warning if it is on tmpfs.
+pub(crate) fn check_work_dir(parent: Option<&Path>, needed_bytes: u64) -> Result<(), CliError> {
     let parent = parent_or_temp_dir(parent);
     let path = parent.display();
     if !parent.is_dir() {
@@ -55,7 +55,7 @@ pub(crate) fn check_work_dir(parent: Option<&Path>, needed_bytes: u64) -> Result
             "{path} is not a directory: choose an existing directory with --dir"
         )));
     }
-    let Ok(fs_stats) = rustix::fs::statvfs(&parent) else { return Ok(None) };
+    let Ok(fs_stats) = rustix::fs::statvfs(&parent) else { return Ok(()) };
     let free_bytes = fs_stats.f_bavail.saturating_mul(fs_stats.f_frsize);
     if free_bytes < needed_bytes {
         return Err(CliError::Refused(format!(
@@ -66,9 +66,12 @@ pub(crate) fn check_work_dir(parent: Option<&Path>, needed_bytes: u64) -> Result
     }
     let is_tmpfs = rustix::fs::statfs(&parent)
         .is_ok_and(|file_system| u64::try_from(file_system.f_type) == Ok(TMPFS_MAGIC));
-    Ok(is_tmpfs.then(|| {
-        format!("{path} is on tmpfs, where fsync costs nothing: choose a directory on a disk with --dir")
-    }))
+    if is_tmpfs {
+        print_stderr(&format!(
+            "{path} is on tmpfs, where fsync costs nothing: choose a directory on a disk with --dir"
+        ));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

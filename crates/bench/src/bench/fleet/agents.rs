@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep};
 use super::args::{DATASET, FleetArgs, Part};
 use super::idle::{Usage, pause};
 use super::nodes::Fleet;
-use super::stats::Samples;
 use crate::bench::dataset::Dataset;
 use crate::bench::scenario::report::{ResultRow, RowSink};
+use crate::bench::stats::Samples;
 use crate::error::CliError;
 use crate::output;
 

@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::args::{DATASET, FleetArgs};
 use super::nodes::{Fleet, require};
-use super::stats::Samples;
 use crate::bench::scenario::report::{ResultRow, RowSink};
+use crate::bench::stats::Samples;
 use crate::error::CliError;
 
 /// The prefix of the keys whose replication is timed.

@@ -10,8 +10,8 @@ use tokio::time::{Instant, sleep};
 use super::args::FleetArgs;
 use super::fill::wait_connected;
 use super::nodes::{Fleet, require};
-use super::stats::Samples;
 use crate::bench::scenario::report::{ResultRow, RowSink};
+use crate::bench::stats::Samples;
 use crate::error::CliError;
 use crate::output;
 

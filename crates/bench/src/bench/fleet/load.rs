@@ -8,10 +8,10 @@ use std::time::Duration;
 use super::affinity::CorePair;
 use super::args::{DATASET, FleetArgs};
 use super::nodes::{Fleet, require};
-use super::stats::Samples;
 use super::{MEMBER_COUNT, Runner};
 use crate::bench::measure::{self, LoadSpec, Operation, OperationMix, QuorumArgs, StopCondition};
 use crate::bench::scenario::report::{ResultRow, RowSink};
+use crate::bench::stats::Samples;
 use crate::error::CliError;
 use crate::output;
 
@@ -137,7 +137,7 @@ impl LoadTest<'_> {
     async fn measure_put_rate(&mut self) -> Result<PutRate, CliError> {
         self.settle().await?;
         let measurement = measure::measure(LoadSpec {
-            hosts: self.fleet.member_hosts()?,
+            hosts: self.fleet.nodes.hosts(self.fleet.members.clone())?,
             dataset: DATASET,
             key_count: self.arguments.keys,
             mix: OperationMix::only(Operation::Put),

@@ -6,8 +6,8 @@ use tokio::time::Instant;
 
 use super::Runner;
 use super::nodes::Fleet;
-use super::stats::Samples;
 use crate::bench::scenario::report::{ResultRow, RowSink};
+use crate::bench::stats::Samples;
 use crate::error::CliError;
 use crate::output;
 

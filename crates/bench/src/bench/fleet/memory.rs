@@ -1,13 +1,12 @@
 //! The part `memory`: the peak memory of a relay and its leaf while large values are overwritten at full speed.
 
-use command::progress::Progress;
 use command::usage::peak_resident_bytes;
 use tokio::time::Instant;
 
 use super::args::{DATASET, FleetArgs};
 use super::nodes::Fleet;
 use crate::bench::dataset::Dataset;
-use crate::bench::fill::{WriteSpec, put_keys};
+use crate::bench::fill::KeyWriter;
 use crate::bench::scenario::report::{ResultRow, RowSink};
 use crate::error::CliError;
 use crate::output;
@@ -27,12 +26,9 @@ pub(super) async fn measure(
         output::print_stderr("skipping the part memory: /proc does not report the memory of processes");
         return Ok(());
     }
-    let (hosts, count) = (fleet.member_hosts()?, arguments.large_values);
-    let write_all = async |value_version| {
-        let nth_write = |key_number| WriteSpec { node_index: 0, key_number, value_version };
-        let progress = Progress::new("writing large values", count);
-        put_keys(&hosts, LARGE_VALUES, count, &nth_write, CLIENT_COUNT, &progress).await
-    };
+    let writer = KeyWriter::new(&[fleet.nodes.host(0)?], LARGE_VALUES, CLIENT_COUNT);
+    let count = arguments.large_values;
+    let write_all = |version| writer.write_range("writing large values", 0..count, version);
     fleet.start_members_with_keys(arguments).await?;
     write_all(0).await?;
     fleet.start_follower(RELAY, fleet.members.clone(), true)?;

@@ -2,22 +2,20 @@
 
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use client::{Client, ClientOptions, ClusterView, Liveness};
 use command::cluster::FollowerOptions;
-use command::progress::{Progress, StatusLine};
+use command::progress::StatusLine;
 use model::Key;
 use tokio::time::{Instant, sleep};
 
 use super::args::{DATASET, FleetArgs};
 use super::proxy::Proxy;
-use crate::bench::connection::Host;
 use crate::bench::dataset::Dataset;
-use crate::bench::fill::{WriteSpec, put_keys};
+use crate::bench::fill::KeyWriter;
 use crate::bench::nodes::BenchCluster;
 use crate::error::CliError;
 use crate::output::sanitize;
@@ -71,7 +69,7 @@ impl Fleet {
             nodes.add_follower(&format!("f{number}"))?;
         }
         let relay_flags = vec!["--followers-max".to_owned(), arguments.slots.to_string()];
-        let mut member_flags = vec!["--durability".to_owned(), arguments.durability.as_str().to_owned()];
+        let mut member_flags = arguments.durability.flags().to_vec();
         if follower_count > 0 {
             member_flags.extend_from_slice(&relay_flags);
         }
@@ -111,13 +109,9 @@ impl Fleet {
     }
 
     pub(super) fn client(&self, index: usize) -> Result<Client, CliError> {
-        let Some(path) = &self.certificate else { return self.nodes.host(index)?.control_client() };
+        let Some(path) = &self.certificate else { return self.nodes.client(index) };
         let authorities = Some(std::fs::read(path).map_err(https_error)?);
         Ok(Client::with([self.url(index)?], ClientOptions { authorities, ..ClientOptions::default() })?)
-    }
-
-    pub(super) fn member_hosts(&self) -> Result<Vec<Arc<Host>>, CliError> {
-        self.members.clone().map(|index| self.nodes.host(index)).collect()
     }
 
     pub(super) fn start_member(&mut self, index: usize) -> Result<(), CliError> {
@@ -173,11 +167,8 @@ impl Fleet {
         arguments: &FleetArgs,
     ) -> Result<ClusterView, CliError> {
         self.start_members().await?;
-        let nth_write = |key_number| WriteSpec { node_index: 0, key_number, value_version: 0 };
-        let progress = Progress::new("writing keys", arguments.keys);
-        let hosts = [self.nodes.host(0)?];
-        put_keys(&hosts, DATASET, arguments.keys, &nth_write, arguments.clients.into(), &progress).await?;
-        drop(progress);
+        let writer = KeyWriter::new(&[self.nodes.host(0)?], DATASET, arguments.clients.into());
+        writer.preload(arguments.keys).await?;
         self.wait_members_identical().await
     }
 

@@ -8,8 +8,8 @@ use tokio::time::{Instant, sleep_until};
 use super::agents::{BUNDLE, count_current, publish};
 use super::args::FleetArgs;
 use super::nodes::Fleet;
-use super::stats::Samples;
 use crate::bench::scenario::report::{ResultRow, RowSink};
+use crate::bench::stats::Samples;
 use crate::error::CliError;
 
 pub(super) async fn measure(

@@ -9,8 +9,8 @@ use super::Runner;
 use super::args::{DATASET, FleetArgs};
 use super::nodes::{Fleet, put_value};
 use super::proxy::{Link, THIN_KBIT_PER_SECOND};
-use super::stats::Samples;
 use crate::bench::scenario::report::{ResultRow, RowSink};
+use crate::bench::stats::Samples;
 use crate::error::CliError;
 
 /// The name of each row, and the size of the values that saturate the link.

@@ -130,6 +130,10 @@ pub(crate) enum Durability {
 }
 
 impl Durability {
+    pub(crate) fn flags(self) -> [String; 2] {
+        ["--durability", self.as_str()].map(str::to_owned)
+    }
+
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Fsync => "fsync",
@@ -223,7 +227,6 @@ impl LoadArgs {
             clients: usize::from(self.clients),
             threads: self.threads(),
             seconds: self.seconds,
-            json: self.json,
         }
     }
 }

@@ -29,8 +29,7 @@ const FILL_TIMEOUT: Duration = Duration::from_secs(900);
 const SESSION_START_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn run_with_repair(nodes: &mut BenchCluster, arguments: &LoadArgs) -> Result<(), CliError> {
-    nodes.start(0, &node_flags("on", arguments.durability))?;
-    nodes.wait_ready(0).await?;
+    nodes.start_and_wait(0, &node_flags("on", arguments.durability)).await?;
     let hosts = vec![nodes.host(0)?];
     arguments.preload_keys(&hosts).await?;
 
@@ -50,8 +49,7 @@ pub(super) async fn run_with_repair(nodes: &mut BenchCluster, arguments: &LoadAr
         if governor_setting == "off" {
             // Node 0 was started with the governor on, so it needs a restart.
             nodes.stop(0).await?;
-            nodes.start(0, &node_flags(governor_setting, arguments.durability))?;
-            nodes.wait_ready(0).await?;
+            nodes.start_and_wait(0, &node_flags(governor_setting, arguments.durability)).await?;
         }
         let (measurement, mut repair_stats) =
             measure_fill_under_load(nodes, arguments, index, governor_setting, request_rate).await?;
@@ -77,7 +75,7 @@ fn node_flags(governor_setting: &str, durability: Durability) -> Vec<String> {
 /// Fills node 1 without any client load, and returns the rate in entries per second.
 async fn measure_fill_without_load(nodes: &mut BenchCluster, arguments: &LoadArgs) -> Result<f64, CliError> {
     nodes.start(1, &node_flags("on", arguments.durability))?;
-    let control_client = nodes.host(0)?.control_client()?;
+    let control_client = nodes.client(0)?;
     let peer_name = nodes.name(1)?;
     // Start counting towards `FILL_TIMEOUT` only once the transfer has started.
     wait_for_transfer_sessions(&control_client, &peer_name).await?;
@@ -132,7 +130,7 @@ async fn measure_fill_under_load(
     request_rate: u64,
 ) -> Result<(Measurement, RepairStats), CliError> {
     nodes.start(index, &node_flags(governor, arguments.durability))?;
-    let (control_client, peer_name) = (nodes.host(0)?.control_client()?, nodes.name(index)?);
+    let (control_client, peer_name) = (nodes.client(0)?, nodes.name(index)?);
     let (entries_before, bytes_before) =
         sum_entries_and_bytes(&wait_for_transfer_sessions(&control_client, &peer_name).await?);
     let spec = arguments.load_spec(vec![nodes.host(0)?], Some(request_rate));

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use client::Client;
 use command::explain::explain_write_error;
-use command::progress::Progress;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::RowSink;
@@ -16,7 +15,7 @@ use super::divergence::{DivergencePattern, KeySet};
 use super::results::{BenchCase, CaseResult, Sample};
 use super::session::SessionTotals;
 use crate::bench::connection::Host;
-use crate::bench::fill::{WriteSpec, put_keys};
+use crate::bench::fill::KeyWriter;
 use crate::bench::key_count_if_converged;
 use crate::error::CliError;
 use crate::output;
@@ -50,17 +49,9 @@ pub(super) async fn run_on_external_cluster(
         hosts.iter().map(|host| host.control_client()).collect::<Result<_, _>>()?;
     wait_converged(&control_clients, READY_TIMEOUT).await?;
     ensure_drills_allowed(&hosts, &control_clients).await?;
-    let progress = Progress::new("writing keys", plan.key_count);
-    let host_count = hosts.len() as u64;
-    let nth_write = |key_number: u64| WriteSpec {
-        node_index: (key_number % host_count) as usize,
-        key_number,
-        value_version: 0,
-    };
     let started_at = Instant::now();
-    put_keys(&hosts, plan.dataset, plan.key_count, &nth_write, plan.client_count, &progress).await?;
+    KeyWriter::new(&hosts, plan.dataset, plan.client_count).preload(plan.key_count).await?;
     let writes_per_second = plan.key_count as f64 / started_at.elapsed().as_secs_f64().max(1e-3);
-    drop(progress);
     wait_converged(&control_clients, CONVERGENCE_TIMEOUT).await?;
     let mut key_set = KeySet::new(plan.dataset, plan.key_count);
     // A divergence pattern determines which keys differ, and on which node.
@@ -178,20 +169,8 @@ impl ExternalCluster<'_> {
         let drill = last_node.drill_isolate(isolation_time).await.map_err(explain_write_error)?;
         let remaining = drill.remaining_ms.map_or(isolation_time, Duration::from_millis);
         let heals_at = Instant::now() + remaining;
-        let progress = Progress::new(format!("making {differing_count} keys differ"), writes.len() as u64);
-        // `put_keys` never asks for an index beyond `writes`, so this fallback is never used.
-        let placeholder = WriteSpec { node_index: 0, key_number: 0, value_version: 0 };
-        let nth_write = |write_number: u64| writes.get(write_number as usize).copied().unwrap_or(placeholder);
-        put_keys(
-            &partition_sides,
-            self.plan.dataset,
-            writes.len() as u64,
-            &nth_write,
-            self.plan.client_count,
-            &progress,
-        )
-        .await?;
-        drop(progress);
+        let writer = KeyWriter::new(&partition_sides, self.plan.dataset, self.plan.client_count);
+        writer.write_list(&format!("making {differing_count} keys differ"), &writes).await?;
         if Instant::now() >= heals_at {
             return Err(CliError::Failed(format!(
                 "writing {differing_count} keys took longer than the isolation time of {isolation_time:?}: choose a \

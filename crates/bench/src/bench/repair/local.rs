@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use client::{Client, Liveness};
-use command::progress::Progress;
 use tokio::time::{Instant, sleep};
 
 use super::RowSink;
@@ -12,7 +11,7 @@ use super::args::{BenchPlan, Method};
 use super::divergence::{DivergencePattern, KeySet};
 use super::results::{BenchCase, CaseResult, Sample};
 use super::session::{SessionTotals, repair_with_peer};
-use crate::bench::fill::{WriteSpec, put_keys_in_batches};
+use crate::bench::fill::{KeyAction, KeyWriter};
 use crate::bench::key_count_if_converged;
 use crate::bench::nodes::BenchCluster;
 use crate::error::CliError;
@@ -106,19 +105,9 @@ fn node_flags(method: Method, rtt: Duration, durability: &str) -> Vec<String> {
 
 /// Writes all keys to the first node. This step is not measured, so it does not wait for an fsync per write.
 async fn preload_keys(nodes: &mut BenchCluster, plan: &BenchPlan) -> Result<(), CliError> {
-    nodes.start(0, &node_flags(Method::Auto, Duration::ZERO, "interval"))?;
-    nodes.wait_ready(0).await?;
-    let progress = Progress::new("writing keys", plan.key_count);
-    let nth_write = |key_number: u64| WriteSpec { node_index: 0, key_number, value_version: 0 };
-    put_keys_in_batches(
-        &[nodes.host(0)?],
-        plan.dataset,
-        plan.key_count,
-        &nth_write,
-        plan.client_count,
-        &progress,
-    )
-    .await
+    nodes.start_and_wait(0, &node_flags(Method::Auto, Duration::ZERO, "interval")).await?;
+    let writer = KeyWriter::new(&[nodes.host(0)?], plan.dataset, plan.client_count);
+    writer.with_action(KeyAction::BatchedPut).preload(plan.key_count).await
 }
 
 /// Restarts node 0 and starts the other nodes, which are empty and copy all keys from it. Returns the cost of
@@ -130,16 +119,14 @@ async fn measure_initial_fill(
     rtt: Duration,
     flags: &[String],
 ) -> Result<CaseResult, CliError> {
-    nodes.start(0, flags)?;
-    nodes.wait_ready(0).await?;
+    nodes.start_and_wait(0, flags).await?;
     sleep(SETTLE_DELAY).await;
     let (cpu_before, new_node_name) = (nodes.sample_cpu(), nodes.name(1)?);
-    nodes.start(1, flags)?;
-    nodes.wait_ready(1).await?;
+    nodes.start_and_wait(1, flags).await?;
     // Node 1 was not running when `cpu_before` was sampled, so append a zero sample for it. All of its CPU
     // time then counts.
     let cpu_time = nodes.cpu_time_since(&[cpu_before, vec![Default::default()]].concat());
-    let control_clients = vec![nodes.host(0)?.control_client()?, nodes.host(1)?.control_client()?];
+    let control_clients = vec![nodes.client(0)?, nodes.client(1)?];
     let key_count = match key_count_if_converged(&control_clients).await? {
         Some(key_count) => key_count,
         None => {
@@ -159,8 +146,7 @@ async fn measure_initial_fill(
         .for_each(|session| totals.add(session));
     let wall_time = totals.costs.wall_time;
     for index in 2..plan.node_count {
-        nodes.start(index, flags)?;
-        nodes.wait_ready(index).await?;
+        nodes.start_and_wait(index, flags).await?;
     }
     let case = local_case(plan, plan.key_count, "empty", method, rtt);
     Ok(CaseResult {
@@ -175,7 +161,7 @@ async fn wait_all_ready(nodes: &mut BenchCluster, plan: &BenchPlan) -> Result<Ve
     let mut control_clients = Vec::new();
     for index in 0..plan.node_count {
         nodes.wait_ready(index).await?;
-        control_clients.push(nodes.host(index)?.control_client()?);
+        control_clients.push(nodes.client(index)?);
     }
     let deadline = Instant::now() + MEMBERS_ALIVE_TIMEOUT;
     for (index, control_client) in control_clients.iter().enumerate() {
@@ -207,24 +193,12 @@ async fn measure_case(
     pattern: DivergencePattern,
 ) -> Result<Vec<Sample>, CliError> {
     let mut samples = Vec::new();
-    let hosts = (0..plan.node_count).map(|index| nodes.host(index)).collect::<Result<Vec<_>, _>>()?;
+    let hosts = nodes.hosts(0..plan.node_count)?;
+    let writer = KeyWriter::new(&hosts, plan.dataset, plan.client_count).with_action(KeyAction::BatchedPut);
     for _ in 0..plan.runs_per_case {
         let keys_before_run = key_set.count();
         let writes = key_set.diverge(differing_count, pattern, plan.node_count)?;
-        let progress = Progress::new(format!("making {differing_count} keys differ"), writes.len() as u64);
-        // `put_keys_in_batches` never asks for an index beyond `writes`, so this fallback is never used.
-        let placeholder = WriteSpec { node_index: 0, key_number: 0, value_version: 0 };
-        let nth_write = |write_number: u64| writes.get(write_number as usize).copied().unwrap_or(placeholder);
-        put_keys_in_batches(
-            &hosts,
-            plan.dataset,
-            writes.len() as u64,
-            &nth_write,
-            plan.client_count,
-            &progress,
-        )
-        .await?;
-        drop(progress);
+        writer.write_list(&format!("making {differing_count} keys differ"), &writes).await?;
         if writes.len() <= FEW_WRITES {
             sleep(SHORT_SETTLE_DELAY).await;
         } else {

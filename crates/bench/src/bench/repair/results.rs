@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::session::{RepairCosts, SessionTotals};
 use crate::bench::measure::per_second;
+use crate::bench::stats::Samples;
 
 /// The parameters of one benchmark case.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,13 +56,10 @@ pub(super) struct SampleSummary {
 
 impl SampleSummary {
     /// Returns `None` if `values` is empty. The median of an even count is the mean of the two middle values.
-    fn from_values(mut values: Vec<f64>) -> Option<Self> {
-        values.sort_by(f64::total_cmp);
-        let (min, max) = (*values.first()?, *values.last()?);
-        let middle = values.len() / 2;
-        let upper = *values.get(middle)?;
-        let lower = if values.len().is_multiple_of(2) { *values.get(middle - 1)? } else { upper };
-        Some(Self { median: (lower + upper) / 2.0, min, max })
+    fn from_values(values: Vec<f64>) -> Option<Self> {
+        let samples = (!values.is_empty()).then(|| Samples::from_iter(values))?;
+        let median = (samples.median() + samples.upper_percentile(50)) / 2.0;
+        Some(Self { median, min: samples.percentile(0), max: samples.percentile(100) })
     }
 }
 

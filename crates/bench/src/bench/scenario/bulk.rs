@@ -7,13 +7,11 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use command::progress::Progress;
 use tokio::time::Instant;
 
 use super::ScenarioConfig;
 use super::report::{ResultRow, RowSink};
 use crate::bench::connection::{Connection, ListingStats, RequestError};
-use crate::bench::fill::{WriteSpec, put_keys};
 use crate::bench::load::Durability;
 use crate::bench::measure::per_second;
 use crate::bench::nodes::BenchCluster;
@@ -27,26 +25,14 @@ const LISTING_REPEATS: usize = 3;
 const SINGLE_PUT_VALUE_VERSION: u64 = 1;
 const BATCH_VALUE_VERSION: u64 = 2;
 
-pub(super) async fn measure_bulk(
+pub(crate) async fn measure_bulk(
     nodes: &mut BenchCluster,
     config: &ScenarioConfig,
     emit: RowSink<'_>,
 ) -> Result<(), CliError> {
-    nodes.start(0, &["--durability".to_owned(), Durability::Fsync.as_str().to_owned()])?;
-    nodes.wait_ready(0).await?;
+    nodes.start_and_wait(0, &Durability::Fsync.flags()).await?;
     let host = nodes.host(0)?;
-    let nth_write = |key_number: u64| WriteSpec { node_index: 0, key_number, value_version: 0 };
-    let progress = Progress::new("writing keys", config.key_count);
-    put_keys(
-        std::slice::from_ref(&host),
-        config.dataset,
-        config.key_count,
-        &nth_write,
-        config.clients,
-        &progress,
-    )
-    .await?;
-    drop(progress);
+    config.writer(&host).preload(config.key_count).await?;
     // List the keys in three ways: alone, with metadata (size, ETag and time), and with values as well.
     for (name, target) in [
         ("listing, keys alone", "/v1/kv?keys=true"),

@@ -8,20 +8,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use command::progress::Progress;
 use command::usage::loopback_bytes;
 use tokio::time::{Instant, sleep};
 
 use super::report::{ResultRow, RowSink};
 use super::{NODE_COUNT, ScenarioConfig};
 use crate::bench::connection::{Connection, Host};
-use crate::bench::fill::{WriteSpec, put_keys};
 use crate::bench::key_count_if_converged;
 use crate::bench::load::Durability;
-use crate::bench::measure::{
-    LoadSpec, Operation, OperationMix, QuorumArgs, StopCondition, measure, per_second,
-};
+use crate::bench::measure::{measure, per_second};
 use crate::bench::nodes::BenchCluster;
+use crate::bench::stats::Samples;
 use crate::error::CliError;
 
 /// The number of keys written while a node is down.
@@ -39,21 +36,21 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(600);
 /// about 15 s, until it reaches its maximum of 8 s.
 const IDLE_SETTLE_DELAY: Duration = Duration::from_secs(20);
 
-pub(super) async fn measure_cluster(
+pub(crate) async fn measure_cluster(
     nodes: &mut BenchCluster,
     config: &ScenarioConfig,
     emit: RowSink<'_>,
 ) -> Result<(), CliError> {
-    start_all(nodes, Durability::Interval).await?;
+    nodes.start_all(&Durability::Interval.flags()).await?;
     let first_host = nodes.host(0)?;
-    write_keys(&first_host, config, 0, config.key_count, "writing keys").await?;
+    config.writer(&first_host).preload(config.key_count).await?;
     wait_converged(nodes).await?;
     emit(measure_put_rate(&first_host, config, "single PUT, interval durability").await?)?;
     wait_converged(nodes).await?;
     for index in 0..NODE_COUNT {
         nodes.stop(index).await?;
     }
-    start_all(nodes, Durability::Fsync).await?;
+    nodes.start_all(&Durability::Fsync.flags()).await?;
     emit(measure_put_rate(&first_host, config, "single PUT, fsync").await?)?;
     wait_converged(nodes).await?;
     measure_replication_latency(nodes, config, emit).await?;
@@ -63,39 +60,9 @@ pub(super) async fn measure_cluster(
     measure_refill(nodes, emit).await
 }
 
-async fn start_all(nodes: &mut BenchCluster, durability: Durability) -> Result<(), CliError> {
-    let flags = ["--durability".to_owned(), durability.as_str().to_owned()];
-    for index in 0..NODE_COUNT {
-        nodes.start(index, &flags)?;
-    }
-    for index in 0..NODE_COUNT {
-        nodes.wait_ready(index).await?;
-    }
-    Ok(())
-}
-
-async fn write_keys(
-    host: &Arc<Host>,
-    config: &ScenarioConfig,
-    first_key: u64,
-    count: u64,
-    label: &str,
-) -> Result<(), CliError> {
-    let nth_write = |write_number: u64| WriteSpec {
-        node_index: 0,
-        key_number: first_key + write_number,
-        value_version: 0,
-    };
-    let progress = Progress::new(label, count);
-    put_keys(std::slice::from_ref(host), config.dataset, count, &nth_write, config.clients, &progress).await
-}
-
 /// Waits until all nodes have the same root, and returns their key count.
 async fn wait_converged(nodes: &BenchCluster) -> Result<u64, CliError> {
-    let mut control_clients = Vec::new();
-    for index in 0..NODE_COUNT {
-        control_clients.push(nodes.host(index)?.control_client()?);
-    }
+    let control_clients = (0..NODE_COUNT).map(|index| nodes.client(index)).collect::<Result<Vec<_>, _>>()?;
     let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
     loop {
         if let Some(keys) = key_count_if_converged(&control_clients).await? {
@@ -115,18 +82,7 @@ async fn measure_put_rate(
     config: &ScenarioConfig,
     name: &'static str,
 ) -> Result<ResultRow, CliError> {
-    let measurement = measure(LoadSpec {
-        hosts: vec![host.clone()],
-        dataset: config.dataset,
-        key_count: config.key_count,
-        mix: OperationMix::only(Operation::Put),
-        quorums: QuorumArgs::default(),
-        clients: config.clients,
-        threads: config.threads,
-        rate: None,
-        stop_condition: StopCondition::after(Duration::from_secs(config.seconds)),
-    })
-    .await?;
+    let measurement = measure(config.put_load(host)).await?;
     let failed_count = measurement.stats.error_count();
     let p99 = measurement.stats.operations().map(|(_, stats)| stats.latencies.value_at_quantile(0.99)).max();
     let note = format!(
@@ -162,17 +118,13 @@ async fn measure_replication_latency(
             wait_until_visible(&mut readers.1, &request_path)
         );
         first.and(second)?;
-        latencies.push(started_at.elapsed());
+        latencies.push(started_at.elapsed().as_secs_f64() * 1000.0);
         sleep(Duration::from_millis(3)).await;
     }
-    latencies.sort_unstable();
+    let latencies = Samples::from_iter(latencies);
     for (name, percentile) in [("visible on all nodes, p50", 50), ("visible on all nodes, p99", 99)] {
-        let rank = latencies.len() * percentile / 100;
-        let latency = latencies.get(rank).copied().unwrap_or_default();
-        emit(
-            ResultRow::new(name, latency.as_secs_f64() * 1000.0, "ms")
-                .with_note("from the start of the write, fsync"),
-        )?;
+        let row = ResultRow::new(name, latencies.upper_percentile(percentile), "ms");
+        emit(row.with_note("from the start of the write, fsync"))?;
     }
     Ok(())
 }
@@ -217,6 +169,12 @@ struct CatchUpStats {
 }
 
 impl CatchUpStats {
+    fn to_row(&self, name: &'static str) -> ResultRow {
+        let (keys, seconds) = (self.keys_received, self.time_to_converge.as_secs_f64());
+        let note = format!("{keys} keys, complete {seconds:.2} s after the process started");
+        ResultRow::new(name, self.keys_per_second(), "rows a second").with_note(note)
+    }
+
     /// Returns the transfer rate since the first key arrived. If all keys arrived between two polls, the
     /// measured transfer time is zero. The rate is then based on the time since the process started.
     fn keys_per_second(&self) -> f64 {
@@ -236,19 +194,10 @@ async fn measure_catch_up(
     let keys_before = wait_converged(nodes).await?;
     let last_node = NODE_COUNT - 1;
     nodes.stop(last_node).await?;
-    let first_host = nodes.host(0)?;
-    write_keys(&first_host, config, config.key_count, KEYS_WRITTEN_WHILE_DOWN, "writing keys, one node down")
-        .await?;
+    let keys = config.key_count..config.key_count + KEYS_WRITTEN_WHILE_DOWN;
+    config.writer(&nodes.host(0)?).write_range("writing keys, one node down", keys, 0).await?;
     let stats = restart_and_time_catch_up(nodes, last_node, keys_before).await?;
-    let note = format!(
-        "{} keys, complete {:.2} s after the process started",
-        stats.keys_received,
-        stats.time_to_converge.as_secs_f64()
-    );
-    emit(
-        ResultRow::new("catch-up after a node was down", stats.keys_per_second(), "rows a second")
-            .with_note(note),
-    )?;
+    emit(stats.to_row("catch-up after a node was down"))?;
     // The time until the node received the first key that it had missed.
     emit(
         ResultRow::new("first missing row back", stats.time_to_first_key.as_secs_f64(), "s")
@@ -261,14 +210,9 @@ async fn measure_refill(nodes: &mut BenchCluster, emit: RowSink<'_>) -> Result<(
     nodes.kill(last_node).await?;
     nodes.wipe(last_node)?;
     let stats = restart_and_time_catch_up(nodes, last_node, 0).await?;
-    let sessions = nodes.host(last_node)?.control_client()?.repairs().await?.repairs;
+    let sessions = nodes.client(last_node)?.repairs().await?.repairs;
     let bytes: u64 = sessions.iter().map(|session| session.bytes_total()).sum();
-    let note = format!(
-        "{} keys, complete {:.2} s after the process started",
-        stats.keys_received,
-        stats.time_to_converge.as_secs_f64()
-    );
-    emit(ResultRow::new("wiped node refilled", stats.keys_per_second(), "rows a second").with_note(note))?;
+    emit(stats.to_row("wiped node refilled"))?;
     let bytes_per_key = bytes as f64 / stats.keys_received.max(1) as f64;
     emit(
         ResultRow::new("wiped node refilled, on the wire", bytes_per_key, "bytes a row")
@@ -283,9 +227,9 @@ async fn restart_and_time_catch_up(
     index: usize,
     keys_before: u64,
 ) -> Result<CatchUpStats, CliError> {
-    let first_node_status = nodes.host(0)?.control_client()?.cluster().await?;
-    let control_client = nodes.host(index)?.control_client()?;
-    let flags = ["--durability".to_owned(), Durability::Fsync.as_str().to_owned()];
+    let first_node_status = nodes.client(0)?.cluster().await?;
+    let control_client = nodes.client(index)?;
+    let flags = Durability::Fsync.flags();
     let started_at = Instant::now();
     nodes.start(index, &flags)?;
     let mut time_to_first_key = None;

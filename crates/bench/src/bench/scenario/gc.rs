@@ -11,13 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::ClusterView;
-use command::progress::Progress;
 use tokio::time::{Instant, sleep};
 
 use super::report::{ResultRow, RowSink};
 use super::{NODE_COUNT, ScenarioConfig};
 use crate::bench::connection::Host;
-use crate::bench::fill::{KeyAction, WriteSpec, apply_to_keys};
+use crate::bench::fill::{KeyAction, KeyWriter};
 use crate::bench::nodes::BenchCluster;
 use crate::error::CliError;
 
@@ -43,42 +42,19 @@ impl<'a> GcCluster<'a> {
         nodes: &'a mut BenchCluster,
         config: &'a ScenarioConfig,
     ) -> Result<GcCluster<'a>, CliError> {
-        let mut cluster = GcCluster { nodes, hosts: Vec::new(), config };
-        for index in 0..NODE_COUNT {
-            cluster.start_node(index)?;
-        }
-        for index in 0..NODE_COUNT {
-            cluster.nodes.wait_ready(index).await?;
-            cluster.hosts.push(cluster.nodes.host(index)?);
-        }
-        Ok(cluster)
+        nodes.start_all(&Self::node_flags()).await?;
+        Ok(GcCluster { hosts: nodes.hosts(0..NODE_COUNT)?, nodes, config })
     }
 
-    fn start_node(&mut self, index: usize) -> Result<(), CliError> {
+    fn node_flags() -> [String; 6] {
         let grace = format!("{PURGE_GRACE_MINUTES}m");
-        let flags = ["--durability", "interval", "--forget-deletes", "on", "--forget-grace", &grace];
-        self.nodes.start(index, &flags.map(str::to_owned))
+        ["--durability", "interval", "--forget-deletes", "on", "--forget-grace", &grace].map(str::to_owned)
     }
 
     /// Applies `action` to every key, distributing the requests round-robin over the running nodes.
     async fn apply_to_all_keys(&self, action: KeyAction, label: &str) -> Result<(), CliError> {
-        let (config, host_count) = (self.config, self.hosts.len() as u64);
-        let nth_write = |key_number: u64| WriteSpec {
-            node_index: (key_number % host_count) as usize,
-            key_number,
-            value_version: 0,
-        };
-        let progress = Progress::new(label, config.key_count);
-        apply_to_keys(
-            &self.hosts,
-            config.dataset,
-            config.key_count,
-            action,
-            &nth_write,
-            config.clients,
-            &progress,
-        )
-        .await
+        let writer = KeyWriter::new(&self.hosts, self.config.dataset, self.config.clients);
+        writer.with_action(action).write_range(label, 0..self.config.key_count, 0).await
     }
 
     async fn fetch_cluster_views(&self) -> Result<Vec<ClusterView>, CliError> {
@@ -151,7 +127,8 @@ fn describe_gc_progress(view: &ClusterView) -> String {
     )
 }
 
-pub(super) async fn measure_deletes(
+/// Writes and deletes all keys, then measures how much memory and disk space is reclaimed, and when.
+pub(crate) async fn measure_deletes(
     nodes: &mut BenchCluster,
     config: &ScenarioConfig,
     emit: RowSink<'_>,
@@ -187,7 +164,9 @@ pub(super) async fn measure_deletes(
     cluster.report_footprint("tombstones off the disks", emit).await
 }
 
-pub(super) async fn measure_expiry(
+/// Writes all keys with a TTL while one node is down, then measures the time until they have expired and are
+/// removed from disk.
+pub(crate) async fn measure_expiry(
     nodes: &mut BenchCluster,
     config: &ScenarioConfig,
     emit: RowSink<'_>,
@@ -218,7 +197,7 @@ pub(super) async fn measure_expiry(
     let has_shrunk = |view: &ClusterView| Some(view.tree_bytes) <= empty_tree_bytes;
     cluster.wait_until("shrinking the trees", Instant::now(), has_shrunk).await?;
     cluster.report_footprint("all expired", emit).await?;
-    cluster.start_node(last_node)?;
+    cluster.nodes.start(last_node, &GcCluster::node_flags())?;
     let started_at = Instant::now();
     cluster.nodes.wait_ready(last_node).await?;
     cluster.hosts.push(cluster.nodes.host(last_node)?);

@@ -2,18 +2,16 @@
 
 use std::time::Duration;
 
-use command::progress::Progress;
-
 use super::ScenarioConfig;
 use super::bulk::request_failed_error;
 use super::report::{ResultRow, RowSink};
-use crate::bench::fill::{WriteSpec, put_keys_in_batches};
+use crate::bench::fill::KeyAction;
 use crate::bench::nodes::BenchCluster;
 use crate::error::CliError;
 
 const OPERATIONS: [&str; 2] = ["listing with values", "prefix delete"];
 
-pub(super) async fn measure_ranges(
+pub(crate) async fn measure_ranges(
     nodes: &mut BenchCluster,
     config: &ScenarioConfig,
     emit: RowSink<'_>,
@@ -36,20 +34,9 @@ async fn measure_cpu(
     config: &ScenarioConfig,
     key_count: u64,
 ) -> Result<[Duration; 2], CliError> {
-    nodes.start(0, &[])?;
-    nodes.wait_ready(0).await?;
-    let (host, progress) = (nodes.host(0)?, Progress::new("writing keys", key_count));
-    let nth_write = |key_number| WriteSpec { node_index: 0, key_number, value_version: 0 };
-    put_keys_in_batches(
-        std::slice::from_ref(&host),
-        config.dataset,
-        key_count,
-        &nth_write,
-        config.clients,
-        &progress,
-    )
-    .await?;
-    drop(progress);
+    nodes.start_and_wait(0, &[]).await?;
+    let host = nodes.host(0)?;
+    config.writer(&host).with_action(KeyAction::BatchedPut).preload(key_count).await?;
     nodes.wait_until_quiet().await;
 
     let before = nodes.sample_cpu();

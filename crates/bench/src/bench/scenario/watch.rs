@@ -13,10 +13,9 @@ use super::report::{ResultRow, RowSink};
 use super::watcher_pool::WatcherPool;
 use crate::bench::connection::{Connection, Host};
 use crate::bench::load::Durability;
-use crate::bench::measure::{
-    LoadSpec, Operation, OperationMix, QuorumArgs, StopCondition, measure, per_second,
-};
+use crate::bench::measure::{measure, per_second};
 use crate::bench::nodes::BenchCluster;
+use crate::bench::stats::Samples;
 use crate::error::CliError;
 
 /// The number of concurrent watches. The run in which writes match the watches uses a few more, because
@@ -28,13 +27,12 @@ const MEASUREMENT_PAIRS: usize = 3;
 /// The number of writes whose delivery to all watches is timed.
 const FANOUT_SAMPLES: u64 = 200;
 
-pub(super) async fn measure_watches(
+pub(crate) async fn measure_watches(
     nodes: &mut BenchCluster,
     config: &ScenarioConfig,
     emit: RowSink<'_>,
 ) -> Result<(), CliError> {
-    nodes.start(0, &["--durability".to_owned(), Durability::Fsync.as_str().to_owned()])?;
-    nodes.wait_ready(0).await?;
+    nodes.start_and_wait(0, &Durability::Fsync.flags()).await?;
     let host = nodes.host(0)?;
     // This warm-up run creates the keys, so that the measured runs only overwrite them.
     PutStats::default().run_and_accumulate(nodes, &host, config).await?;
@@ -85,18 +83,7 @@ impl PutStats {
         config: &ScenarioConfig,
     ) -> Result<(), CliError> {
         let cpu_before = nodes.sample_cpu();
-        let measurement = measure(LoadSpec {
-            hosts: vec![host.clone()],
-            dataset: config.dataset,
-            key_count: config.key_count,
-            mix: OperationMix::only(Operation::Put),
-            quorums: QuorumArgs::default(),
-            clients: config.clients,
-            threads: config.threads,
-            rate: None,
-            stop_condition: StopCondition::after(Duration::from_secs(config.seconds)),
-        })
-        .await?;
+        let measurement = measure(config.put_load(host)).await?;
         self.cpu_time += nodes.cpu_time_since(&cpu_before);
         self.successful_writes += measurement.stats.success_count();
         self.elapsed += measurement.elapsed;
@@ -138,35 +125,22 @@ async fn measure_watch_fanout(host: &Arc<Host>, emit: RowSink<'_>) -> Result<(),
     for write_number in 1..=FANOUT_SAMPLES {
         let started_at = Instant::now();
         match writer.request("PUT", "/v1/kv/bell", &write_number.to_le_bytes()).await {
-            Ok(response) if response.status < 300 => write_latencies.push(started_at.elapsed()),
+            Ok(response) if response.status < 300 => {
+                write_latencies.push(started_at.elapsed().as_secs_f64() * 1000.0)
+            }
             _ => return Err(CliError::Failed("failed to write a key".to_owned())),
         }
         watchers.wait_for_events(write_number * WATCH_COUNT as u64).await?;
-        delivery_latencies.push(started_at.elapsed());
+        delivery_latencies.push(started_at.elapsed().as_secs_f64() * 1000.0);
         sleep(Duration::from_millis(5)).await;
     }
     watchers.stop()?;
-    let percentile_ms = |latencies: &mut Vec<Duration>, percent: usize| {
-        latencies.sort_unstable();
-        latencies.get(latencies.len() * percent / 100).copied().unwrap_or_default().as_secs_f64() * 1000.0
-    };
-    let note = format!(
-        "from the start of the write, which itself took {:.2} ms",
-        percentile_ms(&mut write_latencies, 50)
-    );
-    emit(
-        ResultRow::new(
-            "one write told to 1,000 watches, p50",
-            percentile_ms(&mut delivery_latencies, 50),
-            "ms",
-        )
-        .with_note(note),
-    )?;
-    emit(ResultRow::new(
-        "one write told to 1,000 watches, p99",
-        percentile_ms(&mut delivery_latencies, 99),
-        "ms",
-    ))
+    let write_ms = Samples::from_iter(write_latencies).upper_percentile(50);
+    let note = format!("from the start of the write, which itself took {write_ms:.2} ms");
+    let deliveries = Samples::from_iter(delivery_latencies);
+    let row = |name, percent| ResultRow::new(name, deliveries.upper_percentile(percent), "ms");
+    emit(row("one write told to 1,000 watches, p50", 50).with_note(note))?;
+    emit(row("one write told to 1,000 watches, p99", 99))
 }
 
 #[cfg(test)]

@@ -20,6 +20,11 @@ impl Samples {
         self.0.get(rank.saturating_sub(1)).copied().unwrap_or(f64::NAN)
     }
 
+    /// Returns the smallest value that ranks above `percent` of the values, or NaN if there is none.
+    pub(super) fn upper_percentile(&self, percent: usize) -> f64 {
+        self.0.get(self.0.len() * percent / 100).copied().unwrap_or(f64::NAN)
+    }
+
     pub(super) fn median(&self) -> f64 {
         self.percentile(50)
     }
@@ -42,6 +47,7 @@ mod tests {
     fn percentiles_use_the_nearest_rank() {
         let samples: Samples = (1..=200).rev().map(f64::from).collect();
         assert_eq!([0, 50, 99, 100].map(|percent| samples.percentile(percent)), [1.0, 100.0, 198.0, 200.0]);
+        assert_eq!([50, 99].map(|percent| samples.upper_percentile(percent)), [101.0, 199.0]);
         let samples = Samples::from_iter([3.0, 1.0, 2.0]);
         assert_eq!((samples.median(), samples.percentile(99)), (2.0, 3.0));
         assert_eq!(samples.describe_rounds(1), "median of 3 rounds, from 1.0 to 3.0");
