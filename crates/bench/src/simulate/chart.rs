@@ -25,9 +25,17 @@ const STYLE: &str = "
 
 /// One curve in a panel. `class` is the CSS class that sets its colour.
 pub(super) struct Series {
-    pub(super) class: &'static str,
-    pub(super) name: &'static str,
-    pub(super) points: Vec<(f64, f64)>,
+    class: &'static str,
+    name: &'static str,
+    points: Vec<(f64, f64)>,
+}
+
+impl Series {
+    /// Skips the points whose y value is 0, which a logarithmic axis cannot show.
+    pub(super) fn new(class: &'static str, name: &'static str, mut points: Vec<(f64, f64)>) -> Self {
+        points.retain(|(_, y)| *y > 0.0);
+        Self { class, name, points }
+    }
 }
 
 pub(super) struct Panel {

@@ -171,7 +171,7 @@ fn format_assumptions() -> String {
 fn render_svg(reports: &[FleetReport]) -> String {
     let series = |class, name, y_value: &dyn Fn(&FleetReport) -> f64| {
         let points = reports.iter().map(|report| (f64::from(report.followers), y_value(report)));
-        Series { class, name, points: points.filter(|(_, y)| *y > 0.0).collect() }
+        Series::new(class, name, points.collect())
     };
     let panel = |title, y_unit, series| Panel { title, x_label: "followers", is_log_x: true, y_unit, series };
     let panels = [

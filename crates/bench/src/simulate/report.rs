@@ -91,25 +91,16 @@ fn format_stats(stats: RunStats) -> String {
 }
 
 fn stats_json(stats: RunStats) -> Value {
-    let RunStats {
-        steps,
-        faults,
-        requests,
-        acknowledged_writes: acknowledged,
-        frames,
-        checks,
-        lost_writes: lost,
-        quarantined_writes: quarantined,
-        exemptions,
-    } = stats;
     // The names are values and not fields, so that removing an exemption breaks no program.
-    let exemptions: Vec<Value> = exemptions
+    let exemptions: Vec<Value> = stats
+        .exemptions
         .iter()
         .map(|(exemption, count)| json!({ "name": exemption.name(), "count": count }))
         .collect();
     json!({
-        "steps": steps, "faults": faults, "requests": requests, "acknowledged": acknowledged, "frames": frames,
-        "checks": checks, "lost": lost, "quarantined": quarantined, "exemptions": exemptions,
+        "steps": stats.steps, "faults": stats.faults, "requests": stats.requests,
+        "acknowledged": stats.acknowledged_writes, "frames": stats.frames, "checks": stats.checks,
+        "lost": stats.lost_writes, "quarantined": stats.quarantined_writes, "exemptions": exemptions,
     })
 }
 
@@ -176,8 +167,8 @@ pub(super) fn format_failed_scenarios(
     seed: u64,
     replay_flags: &str,
 ) -> String {
-    let noun = if failed_rules.len() == 1 { "scenario" } else { "scenarios" };
-    let mut text = format!("{} {noun} failed{heading_suffix}\n{}", failed_rules.len(), commit_line());
+    let scenarios = command::output::pluralize(failed_rules.len() as u64, "scenario", "scenarios");
+    let mut text = format!("{scenarios} failed{heading_suffix}\n{}", commit_line());
     for rule in failed_rules {
         let _ = write!(text, "\nreplay: mangrove simulate --scenario {rule} --seed {seed}{replay_flags}");
     }

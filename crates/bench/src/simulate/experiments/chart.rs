@@ -4,7 +4,7 @@
 //! One experiment simulates *full nodes*, which run the whole protocol. The others simulate only rumors,
 //! which are new writes pushed by gossip.
 
-use sim::experiments::demers::TABLE_1987;
+use sim::experiments::demers::{EpidemicStats, TABLE_1987};
 
 use super::report::central_broadcast_messages;
 use super::{ClusterSizeResult, ExperimentResults};
@@ -15,73 +15,32 @@ pub(super) fn render_svg(results: &ExperimentResults) -> String {
 }
 
 fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
-    let points_by_cluster_size = |y_value: &dyn Fn(&ClusterSizeResult) -> Option<f64>| -> Vec<(f64, f64)> {
-        let point = |size_result: &ClusterSizeResult| {
-            Some((size_result.nodes as f64, y_value(size_result)?)).filter(|(_, y)| *y > 0.0)
-        };
-        results.size_results.iter().filter_map(point).collect()
+    let by_size = |class, name, y_value: &dyn Fn(&ClusterSizeResult) -> Option<f64>| {
+        let points = results.size_results.iter().filter_map(|size| Some((size.nodes as f64, y_value(size)?)));
+        Series::new(class, name, points.collect())
     };
-    let to_millis = |duration: std::time::Duration| duration.as_secs_f64() * 1_000.0;
+    let millis = |duration: std::time::Duration| Some(duration.as_secs_f64() * 1_000.0);
+    let times = vec![
+        by_size("ours", "full nodes, slowest write", &|size| {
+            millis(size.full_node_report.as_ref()?.max_convergence)
+        }),
+        by_size("rumor", "rumors only, last node reached", &|size| millis(size.rumor_report.max_latency)),
+        by_size("other", "rumors only, mean", &|size| millis(size.rumor_report.mean_latency)),
+    ];
+    let messages = vec![
+        by_size("other", "a central broadcaster", &|size| {
+            Some(central_broadcast_messages(results, size.nodes) as f64)
+        }),
+        by_size("rumor", "rumors and acks", &|size| Some(size.rumor_report.max_messages_sent as f64)),
+    ];
     // The residue is the fraction of nodes that a rumor never reaches. A node stops spreading a rumor after
-    // contacting `k` nodes that already have it. Skip a residue of 0, which a logarithmic axis cannot show.
-    let residue_points = |rows: &[sim::experiments::demers::EpidemicStats]| -> Vec<(f64, f64)> {
-        rows.iter().filter(|row| row.residue > 0.0).map(|row| (f64::from(row.k), row.residue)).collect()
-    };
+    // contacting `k` nodes that already have it.
+    let residues = |rows: &[EpidemicStats]| rows.iter().map(|row| (f64::from(row.k), row.residue)).collect();
+    let size_panel =
+        |title, y_unit, series| Panel { title, x_label: "nodes", is_log_x: true, y_unit, series };
     [
-        Panel {
-            title: "Time for a write to reach all nodes",
-            x_label: "nodes",
-            is_log_x: true,
-            y_unit: " ms",
-            series: vec![
-                Series {
-                    class: "ours",
-                    name: "full nodes, slowest write",
-                    points: points_by_cluster_size(&|size_result| {
-                        size_result
-                            .full_node_report
-                            .as_ref()
-                            .map(|full_nodes| to_millis(full_nodes.max_convergence))
-                    }),
-                },
-                Series {
-                    class: "rumor",
-                    name: "rumors only, last node reached",
-                    points: points_by_cluster_size(&|size_result| {
-                        Some(to_millis(size_result.rumor_report.max_latency))
-                    }),
-                },
-                Series {
-                    class: "other",
-                    name: "rumors only, mean",
-                    points: points_by_cluster_size(&|size_result| {
-                        Some(to_millis(size_result.rumor_report.mean_latency))
-                    }),
-                },
-            ],
-        },
-        Panel {
-            title: "Messages sent by the busiest node",
-            x_label: "nodes",
-            is_log_x: true,
-            y_unit: "",
-            series: vec![
-                Series {
-                    class: "other",
-                    name: "a central broadcaster",
-                    points: points_by_cluster_size(&|size_result| {
-                        Some(central_broadcast_messages(results, size_result.nodes) as f64)
-                    }),
-                },
-                Series {
-                    class: "rumor",
-                    name: "rumors and acks",
-                    points: points_by_cluster_size(&|size_result| {
-                        Some(size_result.rumor_report.max_messages_sent as f64)
-                    }),
-                },
-            ],
-        },
+        size_panel("Time for a write to reach all nodes", " ms", times),
+        size_panel("Messages sent by the busiest node", "", messages),
         Panel {
             // The labels follow Demers et al., who call nodes "sites" and the threshold `k` a "counter".
             title: "Not reached by the rumor, 1,000 sites",
@@ -89,17 +48,9 @@ fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
             is_log_x: false,
             y_unit: "",
             series: vec![
-                Series {
-                    class: "other",
-                    name: "Demers et al., 1987, table 1",
-                    points: residue_points(&TABLE_1987),
-                },
-                Series {
-                    class: "rumor",
-                    // Unlike in the paper, each rumor carries a list of the nodes that already have it.
-                    name: "Mangrove (with informed-node lists)",
-                    points: residue_points(&results.demers_rows),
-                },
+                Series::new("other", "Demers et al., 1987, table 1", residues(&TABLE_1987)),
+                // Unlike in the paper, each rumor carries a list of the nodes that already have it.
+                Series::new("rumor", "Mangrove (with informed-node lists)", residues(&results.demers_rows)),
             ],
         },
     ]
