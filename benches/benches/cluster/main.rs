@@ -30,7 +30,7 @@ use table::Table;
 fn main() -> ExitCode {
     // The benchmark starts Mangrove nodes by running its own executable with `serve`.
     if std::env::args_os().nth(1).is_some_and(|argument| argument == "serve") {
-        return node::cli::run();
+        return node::run();
     }
     let options = Options::parse();
     if options.link_megabits.is_some()

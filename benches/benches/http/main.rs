@@ -48,7 +48,7 @@ fn main() -> ExitCode {
     let args: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match args[..] {
         // This binary doubles as the node, by passing its arguments to the node's CLI.
-        ["serve", ..] => return node::cli::run(),
+        ["serve", ..] => return node::run(),
         ["plain", address, dir] => baseline::serve_plain(address.parse().unwrap(), dir.as_ref()),
         ["bare", address, bytes] => baseline::serve_bare(address.parse().unwrap(), bytes.parse().unwrap()),
         ["load", spec_json] => {

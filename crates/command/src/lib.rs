@@ -7,6 +7,7 @@
 //! | `output_file` | atomic writes of output files |
 //! | `progress` | progress bars and status lines |
 //! | `error` | the error type of commands, and exit codes |
+//! | `exit` | the fatal errors that stop a node |
 //! | `explain` | conversion of client errors into messages with a suggested fix |
 //! | `signals` | SIGINT and SIGTERM handling |
 //! | `cluster` | local clusters of child processes, for `mangrove dev` and the benchmarks |
@@ -14,6 +15,7 @@
 
 pub mod cluster;
 pub mod error;
+pub mod exit;
 pub mod explain;
 pub mod output;
 pub mod output_file;

@@ -12,11 +12,10 @@ use std::thread;
 use std::time::Duration;
 
 use anstream::{AutoStream, ColorChoice};
+use command::exit::FatalError;
+use settings::{LogFormat, Settings};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::Directive;
-
-use crate::exit::FatalError;
-use crate::settings::{LogFormat, Settings};
 
 /// The maximum time that an exiting process waits for the queued lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);

@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use service::{MemoryPermit, ServiceError};
+use settings::Settings;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
-
-use crate::settings::Settings;
 
 /// A read reserves this multiple of the stored size, for the record, the decoded entry and a JSON encoding.
 const READ_AMPLIFICATION: usize = 4;

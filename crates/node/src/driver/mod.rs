@@ -38,6 +38,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use command::exit::FatalError;
 use disk::files::NodeFiles;
 pub(crate) use disk::files::{StoreUse, update_member_file};
 use disk::watchdog::DiskOperation;
@@ -57,7 +58,7 @@ use model::WriterId;
 use replica::{Replica, ReplicaParts, Supervisor};
 use runtime::clock::{IncarnationClock, SharedClock, wall_ms};
 use runtime::protocol::{ProtocolDriver, ProtocolOutput};
-pub(crate) use service::responses::render;
+use settings::Settings;
 pub(crate) use startup::systemd::is_under_service_manager;
 use state::{ActiveMember, NodeIdentity, NodeParts, NodeState, WriteGate, initial_status};
 use storage::Engine;
@@ -66,8 +67,6 @@ use tokio_util::sync::CancellationToken;
 use transport::{Inbox, Transport};
 
 use crate::driver::startup::resources::NodeResources;
-use crate::exit::FatalError;
-use crate::settings::Settings;
 
 /// The capacity of the protocol thread's event channel. Request handlers and the task that polls the seeds
 /// send to it.
@@ -222,7 +221,7 @@ async fn run_member(
         client_drain,
         reopen_backoff: Default::default(),
     };
-    let data_dir = crate::settings::values::absolute_path(&node.settings.data_dir);
+    let data_dir = settings::values::absolute_path(&node.settings.data_dir);
     tracing::info!(name = %node.join_request.name, id = %node_id, http = %bound_http_address, gossip = %node.transport.local_address(), redis = bound_redis_address.map(tracing::field::display), data = %data_dir.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
     let roster = upstream::roster::SharedRoster::start(&node, draining.clone()).await;
     upstream::member::spawn(&node.node_state, &roster, &node.settings, draining.clone())?;

@@ -18,13 +18,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use service::ServiceError;
+use settings::Settings;
 use storage::{DiskUsage, Store};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::driver::state::NodeState;
 use crate::driver::telemetry::metrics;
-use crate::settings::Settings;
 
 /// How often the disk is measured. The next measurement comes early if clients spend half of
 /// `DiskSpace::client_budget`.

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use command::exit::FatalError;
 use gossip::meta::{Meta, MetaError};
 use gossip::policy::reopen::PROBE_INTERVAL;
 use model::{ClusterId, Entry, Key, NodeId};
@@ -12,7 +13,6 @@ use storage::{DamagedRecord, DataDir, DataDirError, EngineKind, QuarantineError,
 use tokio_util::sync::CancellationToken;
 
 use crate::driver::runtime::clock::SharedClock;
-use crate::exit::FatalError;
 
 const FILE_VERSION: u32 = 1;
 /// The file that holds the node ID. It exists in every data directory that has been used.

@@ -14,11 +14,10 @@ use std::sync::{Arc, OnceLock};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
+use command::exit::FatalError;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
-
-use crate::exit::FatalError;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval after a check that has found no operation running.
@@ -206,7 +205,7 @@ impl Watchdog {
     pub fn start(self: &Arc<Self>, data_dir: &Path, is_follower: bool) -> Result<DropGuard, FatalError> {
         let wake_interval = if is_follower { FOLLOWER_WAKE_INTERVAL } else { WAKE_INTERVAL };
         let (watchdog, stop, runtime) = (Arc::clone(self), CancellationToken::new(), Handle::current());
-        let (data_dir, guard) = (crate::settings::values::absolute_path(data_dir), stop.clone().drop_guard());
+        let (data_dir, guard) = (settings::values::absolute_path(data_dir), stop.clone().drop_guard());
         thread::Builder::new()
             .name("watchdog".into())
             .spawn(move || watchdog.run(&data_dir, wake_interval, &runtime, &stop))

@@ -9,18 +9,18 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use client::http::{Http, Response};
+use command::exit::FatalError;
 use follow::{Address, DialError, LinkFeatures};
 use http_api::websocket::{self, WebSocket};
 use hyper::http::request::Builder;
 use hyper::{Request, StatusCode, header};
 use service::{FOLLOW_FEATURES_HEADER, FOLLOW_PROTOCOL, FollowerConnection};
+use settings::Settings;
 use tokio::sync::watch;
+use transport::access_token::AccessToken;
 
 use super::seed_client::{CONNECT_TIMEOUT, SeedClient};
-use crate::access_token::AccessToken;
 use crate::driver::security::credentials::{read_setting_file, warn_if_world_accessible};
-use crate::exit::FatalError;
-use crate::settings::Settings;
 
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limits on an error response, and on the part of it that is shown.

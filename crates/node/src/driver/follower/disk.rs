@@ -13,16 +13,16 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use command::exit::FatalError;
 use follow::{Disk, FollowerMeta, RecoveredReplica};
 use model::{DigestKey, NodeId};
+use settings::Settings;
 use storage::small_file::{self, SmallFileError};
 use storage::{EngineKind, EngineOptions, EngineProfile, GcBounds, MemoryEngine, REPLICAS_DIR, Store};
 
 use crate::driver::disk::disk_space::{DiskMeasurement, ROOM_BYTES_MIN};
 use crate::driver::disk::files::{NODE_FILE, NodeFiles};
 use crate::driver::replica::Supervisor;
-use crate::exit::FatalError;
-use crate::settings::Settings;
 
 const META_FILE: &str = "follower";
 /// How long reopening waits for the requests and threads that use the stopped store.

@@ -25,8 +25,10 @@ mod telemetry;
 use std::sync::Arc;
 
 use ::service::ServiceHandle;
+use command::exit::FatalError;
 use http_api::ClientDrain;
 use model::NodeId;
+use settings::Settings;
 use tokio_util::sync::CancellationToken;
 
 use self::dial::Dialer;
@@ -48,8 +50,6 @@ use super::telemetry::metrics::MetricsCollector;
 use super::telemetry::traces;
 use super::upstream::admission::Admission;
 use super::upstream::connections::{Connections, Input};
-use crate::exit::FatalError;
-use crate::settings::Settings;
 
 /// Runs a follower until `shutdown` is cancelled.
 pub(super) async fn run(

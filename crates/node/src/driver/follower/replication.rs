@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use command::exit::FatalError;
 use follow::frames::STALE_AFTER;
 use follow::{
     Action, Address, Disk, Event, Follower, FollowerConfig, FollowerEnv, FollowerStatus, ServedReplica,
 };
 use gossip::clock::Now;
+use settings::Settings;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -22,8 +24,6 @@ use crate::driver::runtime::clock::{time_since_boot, wall_ms};
 use crate::driver::security::https::CertificateResolver;
 use crate::driver::upstream::admission::TokenAuthorizer;
 use crate::driver::upstream::connections::Connections;
-use crate::exit::FatalError;
-use crate::settings::Settings;
 
 /// An idle follower checks its data directory and its warnings at least this often.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);

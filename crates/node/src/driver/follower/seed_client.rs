@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use client::http::Http;
+use command::exit::FatalError;
 use follow::Address;
+use settings::Settings;
 
 use crate::driver::security::credentials::read_setting_file;
-use crate::exit::FatalError;
-use crate::settings::Settings;
 
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The file is read after a connection has failed, but at most this often.

@@ -17,10 +17,10 @@ use service::{
     TreeComparison, TreePath, UpdateRequest, WatchRequest,
 };
 use tokio_util::sync::CancellationToken;
+use transport::access_token::OPERATOR_NAME;
 
 use super::forward::SeedForwarder;
 use super::state::{FollowerState, Serving};
-use crate::access_token::OPERATOR_NAME;
 use crate::driver::replica::Replica;
 use crate::driver::service::{access_tokens, batch, export_import, listing, tree, update, watches};
 use crate::driver::upstream::admission::Admission;

@@ -11,11 +11,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::UNIX_EPOCH;
 
+use command::exit::FatalError;
 use history::record::{Body, Link, Record};
 use history::{ChangeId, Log, LogConfig, LogStats, STALL_TIMEOUT};
 use http_api::metric;
 use model::prefix_to_percent;
 use service::MetricsEncoder;
+use settings::Settings;
 use storage::small_file;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
@@ -25,8 +27,6 @@ use self::exchange::Exchange;
 pub use self::recorder::{Recorder, to_client};
 pub use self::rollback::RollbackDetector;
 use super::disk::files::NodeFiles;
-use crate::exit::FatalError;
-use crate::settings::Settings;
 
 /// Times follow a clock that is set back by more than this.
 const CLOCK_STEP_US: u64 = 1_000_000;

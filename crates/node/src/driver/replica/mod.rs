@@ -11,12 +11,14 @@ mod supervisor;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use command::exit::FatalError;
 use gossip::clock::{ExpiryClockReading, Now};
 use gossip::requests::coordinator::Visibility;
 use gossip::requests::reads::{ReadCoordinator, ReadPlan};
 use gossip::rules::Rules;
 use model::{ClientContext, ClusterId, ContextTokenKey, DigestKey, Entry, Hlc, Key, WriterId, context_token};
 use service::{MemoryPermit, ServiceError};
+use settings::Durability;
 use storage::{Flusher, Store, StoreError};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -31,8 +33,6 @@ use super::service::to_service_error;
 use super::service::watches::{self, Watches};
 use super::startup::connection_limits;
 use super::telemetry::metrics::MetricsCollector;
-use crate::exit::FatalError;
-use crate::settings::Durability;
 
 /// The correction of a fast clock changes only in steps of at least this size.
 const CLOCK_LEAD_STEP_MS: u64 = 500;

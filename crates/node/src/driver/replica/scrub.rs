@@ -6,11 +6,11 @@ use std::thread;
 use std::time::Duration;
 
 use api::ScrubView;
+use command::exit::FatalError;
 use storage::{ScrubAction, ScrubScheduler, StoreError};
 
 use super::Replica;
 use crate::driver::runtime::clock::wall_ms;
-use crate::exit::FatalError;
 
 /// The maximum duration of one sleep. The scrub thread notices the end of its replica only when it wakes.
 const SLEEP_MAX: Duration = Duration::from_secs(60 * 60);

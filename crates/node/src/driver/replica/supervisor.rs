@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
+use command::exit::FatalError;
+use settings::Settings;
 use storage::{Reserve, Store};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -22,8 +24,6 @@ use crate::driver::disk::watchdog::{DiskOperation, Watchdog};
 use crate::driver::service::batch;
 use crate::driver::service::export_import::CONCURRENT_EXPORTS_MAX;
 use crate::driver::service::tree::TREE_READS_MAX;
-use crate::exit::FatalError;
-use crate::settings::Settings;
 
 pub struct Supervisor {
     pub(super) settings: Settings,

@@ -4,14 +4,14 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use command::exit::FatalError;
 use model::NodeId;
 use model::text::{decode_text, normalize_to_utf8};
+use settings::{Settings, read_small_file};
+use transport::secret::Secrets;
 use transport::{Certificates, ClusterKeys, Transport};
 
 use super::reload;
-use crate::exit::FatalError;
-use crate::secret::Secrets;
-use crate::settings::{Settings, read_small_file};
 
 /// The permission bits for "others": users who are neither the file's owner nor in its group.
 const OTHERS_MODE_MASK: u32 = 0o007;

@@ -4,19 +4,18 @@
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
 
+use command::exit::FatalError;
 use listener::TlsConfig;
+use settings::Settings;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_util::sync::CancellationToken;
-use transport::crypto_provider;
+use transport::{certificate, crypto_provider};
 
 use super::credentials::{read_setting_file, warn_if_world_accessible};
 use super::reload;
-use crate::certificate;
-use crate::exit::FatalError;
-use crate::settings::Settings;
 
 struct CertificatePaths {
     cert: PathBuf,

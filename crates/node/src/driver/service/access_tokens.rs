@@ -19,11 +19,10 @@ use service::{
     AccessTokenRequest, Identity, NewAccessToken, PutRequest, Rights, ServiceError, UnixMillis, WriteOptions,
 };
 use storage::{LIST_BYTES_MAX, ListingQuery, ListingRow};
+use transport::access_token::{AccessToken, OPERATOR_NAME, key_prefix};
 
 use super::write::to_put_op;
 use super::{NodeService, to_service_error};
-use crate::access_token::{AccessToken, OPERATOR_NAME, key_prefix};
-
 use crate::driver::replica::Replica;
 
 /// The number of keys that are read from the store at a time when listing tokens.

@@ -13,6 +13,7 @@ use service::{
     BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, BatchResponse, DeleteRequest, MemoryPermit,
     ServiceError, UpdateRequest, WriteOptions,
 };
+use settings::Settings;
 use storage::{StoreError, UpdateOutcome};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -21,7 +22,6 @@ use super::listing::WRITES_PER_YIELD;
 use super::write::{apply_write, to_put_op};
 use super::{NodeService, to_service_error};
 use crate::driver::replica::{Replica, Supervisor};
-use crate::settings::Settings;
 
 /// The maximum total size of the values that one batch reads. It equals the size of the largest possible
 /// value.

@@ -15,13 +15,12 @@ use gossip::core::{
 };
 use gossip::liveness::LivenessState;
 use model::NodeId;
-use service::{RefusalKind, ServiceError, UnixMillis};
+use service::{RefusalKind, ServiceError, UnixMillis, find_node};
 use storage::{Store, StoreError};
 
 use crate::driver::runtime::pending_requests::NoResponseError;
 use crate::driver::state::ActiveMember;
 use crate::driver::telemetry::readiness::pending_quarantine_note;
-use crate::node_lookup::find_node;
 
 /// How long to wait for the protocol's response. This exceeds the protocol's own eviction timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);

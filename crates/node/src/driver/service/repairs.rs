@@ -7,12 +7,11 @@ use api::{Governor, RepairBegun, Repairs};
 use gossip::core::{Event, ServingState};
 use gossip::governor::GovernorStatus;
 use gossip::liveness::LivenessState;
-use service::ServiceError;
+use service::{ServiceError, find_node};
 
 use super::leave_evict::no_such_member_error;
 use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::{ActiveMember, NodeState};
-use crate::node_lookup::find_node;
 
 impl NodeState {
     /// Returns this node's repair sessions and statistics, which are empty until the node is a member.

@@ -4,12 +4,12 @@
 //! token replaces all values that the token covers. A response therefore includes a token only if the client
 //! has seen all of the values that it covers.
 
-use api::{COUNTER_CONTENT_TYPE, HASH_CONTENT_TYPE, HashView, SET_CONTENT_TYPE, SetView};
-use bytes::Bytes;
 use gossip::clock::ExpiryClockReading;
 use gossip::requests::should_issue_context_token;
 use model::{Contents, Entry, Key, Kind, Part, Sibling, SiblingSelection, Value};
-use service::{BatchGetResponse, DeleteResponse, GetResponse, PutResponse, ServiceError, SiblingData};
+use service::{
+    BatchGetResponse, DeleteResponse, GetResponse, PutResponse, ServiceError, SiblingData, render,
+};
 
 use crate::driver::replica::Replica;
 use crate::driver::state::ActiveMember;
@@ -31,18 +31,6 @@ pub(crate) fn to_sibling_data(value: Value, time: ExpiryClockReading) -> Sibling
     let (etag, dot, expires_ms) = (value.etag(), value.dot, time.to_wall_ms(value.ttl.expiry));
     let (value, content_type) = render(value.contents);
     SiblingData { value, content_type, etag, dot, expires_ms }
-}
-
-/// Returns the bytes and the content type that represent a value.
-pub(crate) fn render(contents: Contents) -> (Bytes, Option<String>) {
-    let (json, content_type) = match contents {
-        Contents::Plain { bytes, content_type } => return (bytes, content_type),
-        Contents::Counter(number) => (serde_json::to_vec(&number), COUNTER_CONTENT_TYPE),
-        Contents::Hash(fields) => (serde_json::to_vec(&HashView::new(&fields)), HASH_CONTENT_TYPE),
-        Contents::Set(elements) => (serde_json::to_vec(&SetView::new(&elements)), SET_CONTENT_TYPE),
-    };
-    // Serializing strings and numbers cannot fail.
-    (json.unwrap_or_default().into(), Some(content_type.to_owned()))
 }
 
 /// Replaces the contents of a hash or set with those of one part. The metadata still describes the whole value.

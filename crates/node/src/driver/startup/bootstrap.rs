@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use api::WarningType;
 use bytes::Bytes;
+use command::exit::FatalError;
 use gossip::bootstrap::{
     Bootstrap, BootstrapSettings, BootstrapStep, ClusterSummary, JoinRequest, JoinResponse, SeedResult,
 };
@@ -21,17 +22,15 @@ use gossip::policy::seeds::{
 };
 use model::{ClusterId, DigestKey};
 use service::Warning;
+use settings::FoundingPolicy;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use transport::{Inbox, Transport, TransportEvent};
 
-use crate::driver::Node;
-use crate::driver::random_bytes;
 use crate::driver::runtime::clock::MonotonicClock;
 use crate::driver::state::ActiveMember;
 use crate::driver::telemetry::connectivity::format_truncated_list;
-use crate::exit::FatalError;
-use crate::settings::FoundingPolicy;
+use crate::driver::{Node, random_bytes};
 
 /// Seed statuses are not logged during this initial period, because nodes that start together need that long
 /// to find each other.

@@ -5,19 +5,18 @@ use std::sync::Arc;
 use http_api::{ClientDrain, RequestLimits, RouterOptions, ServeOptions};
 use listener::TlsConfig;
 use service::{AccessPolicy, Service, ServiceHandle};
+use settings::Settings;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::driver::Node;
 use crate::driver::disk::disk_space;
 use crate::driver::service::NodeService;
-use crate::driver::startup::connection_limits;
-use crate::driver::startup::connection_limits::ConnectionLimits;
+use crate::driver::startup::connection_limits::{self, ConnectionLimits};
 use crate::driver::startup::resources::ClientListeners;
 use crate::driver::startup::systemd;
 use crate::driver::telemetry::history;
 use crate::driver::telemetry::metrics::resident_bytes;
-use crate::settings::Settings;
 
 impl Node {
     /// Spawns the server, the task that samples the node's status for the dashboard, the disk space

@@ -3,7 +3,7 @@
 //! The store and the connections to peers have priority over clients for file descriptors, because a store
 //! that cannot open a file stops accepting writes until the node restarts.
 
-use crate::settings::Settings;
+use settings::Settings;
 
 /// The default limit on client connections.
 const CONNECTIONS_DEFAULT: usize = 4_096;

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use command::exit::FatalError;
 use gossip::membership::ContactRecord;
 use gossip::meta::Meta;
 use model::WriterId;
@@ -12,7 +13,6 @@ use transport::Identity;
 
 use crate::driver::Node;
 use crate::driver::state::ActiveMember;
-use crate::exit::FatalError;
 
 /// The time allowed for in-flight client writes to finish before the process exits.
 const WRITE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);

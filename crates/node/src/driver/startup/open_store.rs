@@ -9,9 +9,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use command::exit::FatalError;
 use gossip::meta::Meta;
 use gossip::policy::startup;
 use gossip::rules::Rules;
+use settings::Settings;
 use storage::{
     DataLoss, Engine, EngineError, EngineKind, EngineOptions, LossHandlerError, OpenedEngine, ReadFailure,
     Store, find_missing_data_marker,
@@ -21,12 +23,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::retry::Retry;
 use super::systemd;
-use crate::driver::Node;
 use crate::driver::disk::files::{NODE_FILE, NodeFiles, StoreUse};
 use crate::driver::state::NodeState;
-use crate::driver::wall_ms;
-use crate::exit::FatalError;
-use crate::settings::Settings;
+use crate::driver::{Node, wall_ms};
 
 /// An open store and the member's metadata. If data loss was found while opening the store, the metadata
 /// records the loss and has been saved.

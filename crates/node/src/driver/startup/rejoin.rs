@@ -9,12 +9,12 @@
 
 use std::sync::atomic::Ordering;
 
+use command::exit::FatalError;
 use gossip::core::{ServingState, Status};
 use tokio_util::sync::CancellationToken;
 
 use crate::driver::state::ActiveMember;
 use crate::driver::{Node, NodeExit};
-use crate::exit::FatalError;
 
 impl Node {
     /// Completes once this node has been evicted and its quarantine file is complete. Never completes unless the

@@ -5,9 +5,11 @@
 
 use std::sync::{Arc, OnceLock};
 
+use command::exit::FatalError;
 use gossip::capabilities::Capabilities;
 use gossip::meta::Meta;
 use model::NodeId;
+use settings::Settings;
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -18,8 +20,6 @@ use crate::driver::disk::files::NodeFiles;
 use crate::driver::replica::Supervisor;
 use crate::driver::security::credentials::CredentialReloader;
 use crate::driver::state::NodeState;
-use crate::exit::FatalError;
-use crate::settings::Settings;
 
 /// The resources that a node holds exclusively.
 pub struct NodeResources {

@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
+use command::exit::FatalError;
 use tokio::time::{Instant, sleep};
 
 use super::systemd;
-use crate::exit::FatalError;
 
 /// The delay before a retry equals the duration of the failed attempt, clamped to these bounds.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);

@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use api::FollowRight;
 use follow::{Authorizer, Grant, LinkFeatures, UpstreamStatus};
 use service::{AccessError, FollowFeatures, FollowerAcceptor, ServiceError};
+use settings::Settings;
 use tokio::sync::Semaphore;
+use transport::access_token::OPERATOR_NAME;
 
 use super::connections::{Input, InputSender};
-use crate::access_token::OPERATOR_NAME;
 use crate::driver::replica::Replica;
 use crate::driver::service::access_tokens;
 use crate::driver::startup::connection_limits;
-use crate::settings::Settings;
 
 /// The number of connections beyond the child slots. They belong to callers that are about to be redirected.
 const EXTRA_CONNECTIONS_MAX: usize = 512;

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use command::exit::FatalError;
 use follow::{Connection, DialError, Event, WINDOW_BYTES};
 use service::FollowerConnection;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -18,8 +19,6 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
-
-use crate::exit::FatalError;
 
 /// The size of one read from an upstream, and from a child, which sends little.
 const UPSTREAM_READ_BYTES: usize = 64 << 10;

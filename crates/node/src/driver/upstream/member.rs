@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
+use command::exit::FatalError;
 use follow::{Action, Event, Rules, Source, Upstream, UpstreamEnv};
 use gossip::core::Status;
 use gossip::wire::Frame;
+use settings::Settings;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -17,8 +19,6 @@ use super::fleet::{SUMMARY_INTERVAL, send_best_effort};
 use super::roster::{SharedRoster, live_peers};
 use crate::driver::runtime::clock::{MonotonicClock, time_since_boot};
 use crate::driver::state::{ActiveMember, NodeState};
-use crate::exit::FatalError;
-use crate::settings::Settings;
 
 /// The links that wait this long for the disk are closed. The roster would otherwise keep listing them as connected.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);

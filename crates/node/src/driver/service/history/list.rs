@@ -15,12 +15,11 @@ use history::search::{Filter, Match};
 use history::{ChangeId, Gap, GapCause, Log};
 use model::{ClusterId, TtlAdoption, compact, prefix_to_percent};
 use serde::{Deserialize, Serialize};
-use service::{ServiceError, rfc3339};
+use service::{ServiceError, render, rfc3339};
 
 use super::{Answer, NodeService, Task, TaskResult, removed_since};
 use crate::driver::history::exchange::AskError;
 use crate::driver::history::{ChangeHistory, wall_us};
-use crate::driver::render;
 
 const PAGE_DEFAULT: usize = 100;
 /// The limit on a member's answer, unless it has only one change. The answer must cross a link of 64 kbit/s in time.

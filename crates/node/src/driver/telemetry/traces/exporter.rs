@@ -13,10 +13,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use client::http::{Http, HttpError};
 use client::with_causes;
+use command::exit::FatalError;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, USER_AGENT};
 use hyper::http::uri::InvalidUri;
 use hyper::{HeaderMap, Method, Request, Uri};
 use percent_encoding::percent_decode_str;
+use settings::Settings;
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -24,8 +26,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::response::{self, RejectedSpans};
 use super::{Span, SpanCounters, Tracer};
-use crate::exit::FatalError;
-use crate::settings::Settings;
 
 /// The maximum number of queued spans. A span takes about 500 bytes.
 const QUEUE_CAPACITY: usize = 8_192;

@@ -1,0 +1,131 @@
+//! Reads the files that `mangrove export` writes.
+
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use command::output_file::is_readable_only_once;
+use model::{ExportFormatError, ExportHeader, ExportItem, ExportReader};
+
+use super::input::{Format, Input};
+use crate::error::CliError;
+
+const READ_BUFFER_BYTES: usize = 256 * 1024;
+
+/// Reads an export from a file or from stdin, one entry at a time.
+pub(crate) struct ExportFile {
+    path: PathBuf,
+    input: Box<dyn Read + Send>,
+    start_offset: Option<u64>,
+    /// The size of the file, or 0 if it is unknown.
+    pub(crate) size_bytes: u64,
+    pub(crate) header: ExportHeader,
+    reader: ExportReader,
+    buffer: Vec<u8>,
+}
+
+impl ExportFile {
+    /// Opens the export at `path`, or stdin for `-`, and reads its header.
+    pub(crate) fn open(path: &Path) -> Result<Self, CliError> {
+        let input = Input::open(path)?;
+        if input.format != Format::Export {
+            return Err(CliError::Failed(format!(
+                "{} is JSON, not an export of Mangrove; to compare a file from Consul or etcd, use import --dry-run",
+                path.display()
+            )));
+        }
+        Self::new(path, input, None)
+    }
+
+    /// Reads the header from `input`. If `start_offset` is given, reading continues at that offset in the
+    /// uncompressed export, so that an import can resume where an earlier one stopped.
+    pub(super) fn new(path: &Path, input: Input, start_offset: Option<u64>) -> Result<Self, CliError> {
+        let read_error =
+            |error: io::Error| CliError::Refused(format!("{} cannot be read: {error}", path.display()));
+        let Input { bytes: mut input, size_bytes, .. } = input;
+        let (mut reader, mut buffer) = (ExportReader::default(), vec![0; READ_BUFFER_BYTES]);
+        let header = loop {
+            match reader.read().map_err(|format_error| corrupt_file_error(path, format_error, 0))? {
+                Some(ExportItem::Header(header)) => break header,
+                _ if !fill_reader(&mut reader, &mut *input, &mut buffer).map_err(read_error)? => {
+                    reader.finish().map_err(|format_error| corrupt_file_error(path, format_error, 0))?;
+                }
+                _ => {}
+            }
+        };
+        if let Some(offset) = start_offset {
+            if is_readable_only_once(path) {
+                return Err(CliError::Refused("--from needs a file, not stdin or a pipe".to_owned()));
+            }
+            input = Input::open_at(path, offset)?;
+            reader.resume_at(offset);
+        }
+        Ok(Self { path: path.into(), input, start_offset, size_bytes, header, reader, buffer })
+    }
+
+    fn explain(&self, error: ExportFormatError) -> CliError {
+        match self.start_offset {
+            Some(offset) if offset == error.offset && error.next_frame_offset.is_none() => {
+                CliError::Failed(format!(
+                    "{}: no complete entry starts at byte {offset}; check that an import of this file printed that --from",
+                    self.path.display()
+                ))
+            }
+            _ => corrupt_file_error(&self.path, error, self.reader.entry_count()),
+        }
+    }
+
+    /// Returns the byte offset of the next entry.
+    pub(crate) fn offset(&self) -> u64 {
+        self.reader.offset()
+    }
+
+    /// Returns the next entry or the trailer, and `None` after the trailer.
+    pub(crate) fn next_item(&mut self) -> Result<Option<ExportItem>, CliError> {
+        loop {
+            if let Some(item) = self.reader.read().map_err(|format_error| self.explain(format_error))? {
+                return Ok(Some(item));
+            }
+            let has_more =
+                fill_reader(&mut self.reader, &mut *self.input, &mut self.buffer).map_err(|error| {
+                    CliError::Failed(format!("{} cannot be read: {error}", self.path.display()))
+                })?;
+            if !has_more {
+                return self
+                    .reader
+                    .finish()
+                    .map(|()| None)
+                    .map_err(|format_error| self.explain(format_error));
+            }
+        }
+    }
+}
+
+/// Feeds the next bytes of `input` to `reader`. Returns `false` at the end of the input.
+fn fill_reader(reader: &mut ExportReader, input: &mut dyn Read, buffer: &mut [u8]) -> io::Result<bool> {
+    loop {
+        match input.read(buffer) {
+            Ok(0) => return Ok(false),
+            Ok(bytes_read) => {
+                reader.feed(buffer.get(..bytes_read).unwrap_or_default());
+                return Ok(true);
+            }
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+fn corrupt_file_error(path: &Path, format_error: ExportFormatError, intact_entry_count: u64) -> CliError {
+    let hint = match format_error.next_frame_offset {
+        Some(next_offset) => {
+            format!(
+                "; the next entry starts at byte {next_offset}: continue from there with import --from {next_offset}"
+            )
+        }
+        None => "; look for another copy of it".to_owned(),
+    };
+    CliError::Failed(format!(
+        "{}: {format_error}; the {intact_entry_count} preceding entries are intact{hint}",
+        path.display()
+    ))
+}

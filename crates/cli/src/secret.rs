@@ -1,0 +1,61 @@
+//! `mangrove secret`: generates cluster secrets.
+
+use std::fs::OpenOptions;
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand, ValueHint};
+use transport::secret::Secret;
+
+use super::error::CliError;
+use super::output;
+
+/// Generate a cluster secret, which nodes need in order to join
+#[derive(Debug, Args)]
+pub(crate) struct SecretArgs {
+    #[command(subcommand)]
+    command: SecretCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum SecretCommand {
+    New(NewSecretArgs),
+}
+
+/// Generate a new secret, and print it or write it to a file
+///
+/// Pass the file to every node of the cluster with --secret-file. Anyone who has it can join, read and write.
+#[derive(Debug, Args)]
+struct NewSecretArgs {
+    /// The file to create, readable only by its owner. An existing file is never overwritten [default:
+    /// stdout]
+    #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
+    file: Option<PathBuf>,
+}
+
+pub(crate) fn run(arguments: SecretArgs) -> Result<(), CliError> {
+    let SecretCommand::New(NewSecretArgs { file }) = arguments.command;
+    let Some(path) = file else { return output::print(Secret::random().encode() + "\n") };
+    match write_new_secret(&path) {
+        Ok(()) => {
+            output::print_stderr(&format!(
+                "wrote {path}; copy it to every node, and start them with: mangrove serve --secret-file {path}",
+                path = path.display()
+            ));
+            Ok(())
+        }
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Err(CliError::Refused(format!(
+            "{} already exists and was not changed: choose another file",
+            path.display()
+        ))),
+        Err(error) => Err(CliError::Refused(format!("{} cannot be written: {error}", path.display()))),
+    }
+}
+
+/// Writes a new secret to a file that only its owner can read. Fails if the file exists.
+pub(crate) fn write_new_secret(path: &Path) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    writeln!(file, "{}", Secret::random().encode())?;
+    file.sync_all()
+}
