@@ -15,7 +15,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("storage", &["files", "merkle", "model"]),
     ("gossip", &["api", "merkle", "model", "storage"]),
     ("follow", &["gossip", "merkle", "model", "storage"]),
-    ("sim", &["follow", "gossip", "merkle", "model", "storage"]),
+    ("requests", &["api", "gossip", "model", "storage"]),
+    ("sim", &["follow", "gossip", "merkle", "model", "requests", "storage"]),
     ("transport", &["gossip", "model", "storage"]),
     ("service", &["api", "model"]),
     ("listener", &[]),
@@ -58,6 +59,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "merkle",
             "model",
             "redis",
+            "requests",
             "service",
             "settings",
             "storage",
@@ -75,7 +77,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// The crates that perform no I/O. `clippy-no-io.toml` restricts their use of the standard library.
-const CRATES_WITHOUT_IO: &[&str] = &["api", "follow", "gossip", "merkle", "model", "sim"];
+const CRATES_WITHOUT_IO: &[&str] = &["api", "follow", "gossip", "merkle", "model", "requests", "sim"];
 
 const IO_LIBRARIES: &[&str] =
     &["axum", "hyper", "hyper-util", "mio", "rustix", "socket2", "tokio", "tokio-util"];

@@ -11,7 +11,6 @@
 //! | [`session`] | one anti-entropy exchange (a *session*) between two members |
 //! | [`repair`] | scheduling and timeouts of sessions |
 //! | [`rumor`] | pushing new writes to other members (rumor mongering) |
-//! | [`requests`] | coordination of clients' reads, writes and imports |
 //! | [`liveness`] | failure detection (SWIM) |
 //! | `quorum` | messages for quorum reads and writes |
 //! | [`ranges`] | summaries of key hash ranges, with which operators compare members |
@@ -44,9 +43,11 @@ pub mod promise;
 pub mod quorum;
 pub mod ranges;
 pub mod repair;
-pub mod requests;
 pub mod rules;
 pub mod rumor;
 pub mod session;
 pub mod stability;
 pub mod wire;
+
+/// The maximum number of plain siblings that a client's write may leave. A merge can leave more.
+pub const SIBLINGS_MAX: usize = 64;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use gossip::clock::Now;
 use gossip::core::TimeSource;
-use gossip::requests::coordinator::WriteLimits;
-use gossip::requests::{ServingSnapshot, WriteCoordinator, WriteOp, WriteRejection};
 use model::{Action, Dot, Entry, Hlc, Preconditions, WriterId};
+use requests::coordinator::WriteLimits;
+use requests::{ServingSnapshot, WriteCoordinator, WriteOp, WriteRejection};
 use storage::{GcBounds, MemoryEngine, Store, UpdateError};
 
 use crate::support::{DIGEST_KEY, TestClock, key};

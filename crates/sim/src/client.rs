@@ -15,13 +15,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::core::{ServingState, Status};
-use gossip::requests::{
-    AccessKind, WriteCoordinator, WriteOp, WriteOutcome, WriteRejection, serving_snapshot,
-    should_issue_context_token,
-};
 use model::{
     ClientContext, ClusterId, Dot, Entry, Expiry, Hash, HowMany, Key, Preconditions, Sibling, Tags,
     context_token,
+};
+use requests::{
+    AccessKind, WriteCoordinator, WriteOp, WriteOutcome, WriteRejection, serving_snapshot,
+    should_issue_context_token,
 };
 use storage::{UpdateError, UpdateOutcome};
 

@@ -12,12 +12,12 @@ mod types;
 use std::time::Duration;
 
 use gossip::core::CoreConfig;
-use gossip::requests::coordinator::{VALUE_BYTES_HARD_MAX, WriteLimits};
 use gossip::rules::Rules;
 use gossip::wire::WIRE_VERSION;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, RngExt};
+use requests::coordinator::{VALUE_BYTES_HARD_MAX, WriteLimits};
 
 use crate::client::{Op, OpKind};
 use crate::disk::SurvivingWrites;

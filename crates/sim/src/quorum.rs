@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use gossip::core::{CoreResponse, Event, QuorumWrite, ReplyId};
 use gossip::quorum::QuorumError;
-use gossip::requests::{TooFewMembers, required_members};
 use model::{Dot, Entry, HowMany, Key};
+use requests::{TooFewMembers, required_members};
 
 use crate::checks::ReplicationExpectation;
 use crate::client::{ReceivedContextToken, RequestOptions};

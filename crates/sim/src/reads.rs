@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::core::{Event, QuorumRead, ReplyId, TimeSource};
-use gossip::requests::coordinator::Visibility;
-use gossip::requests::reads::{ReadCoordinator, ReadPlan};
 use model::{ClientContext, Contents, Dot, Entry, HowMany, Key, SiblingSelection, context_token};
+use requests::coordinator::Visibility;
+use requests::reads::{ReadCoordinator, ReadPlan};
 
 use crate::client::{OpRequest, OpResult, ReceivedContextToken, no_member_running, request_timeout};
 use crate::digest_reads::PendingDigestRead;

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gossip::requests::import::{ImportOptions, import_entry};
-use gossip::requests::operations::OperationError;
-use gossip::requests::{WriteCoordinator, WriteOp, WriteRejection};
 use model::{Action, ClusterId, Contents, Dot, Entry, Hlc, Key, NewTtl, Patch, Preconditions, Sibling};
+use requests::import::{ImportOptions, import_entry};
+use requests::operations::OperationError;
+use requests::{WriteCoordinator, WriteOp, WriteRejection};
 use storage::{UpdateError, UpdateOutcome};
 
 use crate::client::{OpRequest, OpResult, no_member_running};

@@ -11,12 +11,12 @@ use gossip::bootstrap::WireVersions;
 use gossip::core::{CoreConfig, Event, ReplyId};
 use gossip::membership::ContactRecord;
 use gossip::policy::written_keys::WrittenKeys;
-use gossip::requests::coordinator::WriteLimits;
 use gossip::rules::Rules;
 use gossip::wire::WIRE_VERSION;
 use model::{Hlc, NodeId};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use requests::coordinator::WriteLimits;
 
 use crate::checks::Violation;
 use crate::client::Op;

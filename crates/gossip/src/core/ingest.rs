@@ -12,7 +12,7 @@ use model::{Entry, Key, NodeId};
 use super::local::LocalNode;
 use super::peers::Peers;
 use super::{Action, Env, PendingOp};
-use crate::requests::coordinator::WriteLimits;
+use crate::SIBLINGS_MAX;
 use crate::rules::Rule;
 use crate::session::{LoadInput, SessionId};
 use crate::stability::{FilteredRumor, filter_rumor, needs_repair};
@@ -124,7 +124,7 @@ fn record_handover_if_leaving(from: NodeId, node: &mut LocalNode, env: Env<'_>) 
 /// ahead of the local clock. This returns true only if the simulator has disabled a safety rule.
 fn should_drop_entry(entry: &Entry, too_far_ahead: bool, node: &LocalNode) -> bool {
     let rules = node.config.rules;
-    let exceeds_sibling_limit = entry.siblings().len() > WriteLimits::default().siblings_max;
+    let exceeds_sibling_limit = entry.siblings().len() > SIBLINGS_MAX;
     (exceeds_sibling_limit && !rules.is_enabled(Rule::MergeAcceptsAnySize))
         || (too_far_ahead && !rules.is_enabled(Rule::SkewNeverRejectsData))
 }

@@ -2,7 +2,7 @@
 //! with `--force`.
 //!
 //! A write is *unreplicated* unless another member is known to have it. The scan copies each entry with such a write to
-//! the quarantine file, from which [`crate::requests::recovery`] applies it. The store stays unchanged, because a resumed scan
+//! the quarantine file, from which `requests::recovery` applies it. The store stays unchanged, because a resumed scan
 //! would take a removed sibling for a client's delete. This node cannot query the members, because they no longer
 //! exchange data with it. It therefore considers a write replicated only in two cases:
 //!

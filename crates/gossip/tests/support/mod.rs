@@ -15,12 +15,12 @@ use gossip::clock::Now;
 use gossip::core::{Action, Core, CoreConfig, CoreResponse, Env, Event, Status, TimeSource};
 use gossip::membership::{Addition, ContactRecord, Membership};
 use gossip::meta::Meta;
-use gossip::requests::coordinator::{self, NewValue, WriteLimits};
 use gossip::stability::{StabilityState, remove_siblings};
 use gossip::wire::{self, Frame};
 use model::{ClusterId, Context, DigestKey, Dot, Entry, Hlc, Key, NodeId, WriterId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use requests::coordinator::{self, NewValue, WriteLimits};
 use storage::{MemoryEngine, Seq, Store};
 
 pub use clock::TestClock;

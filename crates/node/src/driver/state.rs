@@ -12,8 +12,8 @@ use blake3::Hash;
 use gossip::core::{Event, GcStatus, ReplicatedBound, ServingState, Status};
 use gossip::governor::GovernorStatus;
 use gossip::meta::Meta;
-use gossip::requests::coordinator::WriteLimits;
 use model::{Hlc, NodeId, WriterId};
+use requests::coordinator::WriteLimits;
 use tokio::sync::{Mutex, mpsc, watch};
 use transport::Transport;
 

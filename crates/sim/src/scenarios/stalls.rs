@@ -28,7 +28,7 @@ const ONE_MBIT: ThrottledLink =
 fn start_cluster_with_fanout(member_count: u16, fanout: usize) -> World {
     let mut config = SimConfig { seed: 1, ..SimConfig::default() };
     config.core.fanout = fanout;
-    config.limits.value_bytes_max = gossip::requests::coordinator::VALUE_BYTES_HARD_MAX;
+    config.limits.value_bytes_max = requests::coordinator::VALUE_BYTES_HARD_MAX;
     let mut world = World::new(&config);
     world.start_cluster(member_count).unwrap();
     world

@@ -11,10 +11,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use gossip::requests::coordinator::{self, NewValue};
 use gossip::rules::Rule;
 use gossip::session::MethodPreference;
 use model::{Dot, Entry, Hlc, Ttl};
+use requests::coordinator::{self, NewValue};
 
 use super::{Scenario, default_config, h, partition, secs, without_rumors};
 use crate::checks::Violation;

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use follow::Reconciler;
 use gossip::clock::{Clock, ExpiryClock, ExpiryClockReading, Now, ReservationRequired, Skew};
 use gossip::core::TimeSource;
-use gossip::requests::coordinator::WriteLimits;
-use gossip::requests::import::{ImportOptions, import_entry};
-use gossip::requests::operations::EntryEditor;
-use gossip::requests::{ServingSnapshot, WriteOp};
 use gossip::rules::Rules;
 use model::{Action, Contents, Entry, Hlc, NewTtl, WriterId};
+use requests::coordinator::WriteLimits;
+use requests::import::{ImportOptions, import_entry};
+use requests::operations::EntryEditor;
+use requests::{ServingSnapshot, WriteOp};
 use storage::GcBounds;
 
 use crate::reference::{Data, Event, IMPORTED, Request, Value};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use api::{Problem, Show};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use gossip::requests::reads::ReadPlan;
+use requests::reads::ReadPlan;
 use service::{
     ExpectedState, ForwardedRequest, ForwardedResponse, Forwarder, ListRequest, MAJORITY_HEADER,
     MAJORITY_REQUIRED, ServiceError,

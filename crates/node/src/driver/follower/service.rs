@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use api::{Drills, FollowersReset, FollowersView, Imported, KeyRange, Leave, RepairBegun, TreeRange};
 use follow::frames::to_millis;
-use gossip::requests::reads::ReadPlan;
 use model::{ClusterId, HowMany, Key};
+use requests::reads::ReadPlan;
 use service::{
     AccessToken, AccessTokenRequest, AdminService, BatchRequest, BatchResponse, ChangeStream, DataService,
     DeleteRequest, DeleteResponse, EventEncoder, EventStream, EvictionView, ExportStream, FollowFeatures,

@@ -13,10 +13,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use command::exit::FatalError;
 use gossip::clock::{ExpiryClockReading, Now};
-use gossip::requests::coordinator::Visibility;
-use gossip::requests::reads::{ReadCoordinator, ReadPlan};
 use gossip::rules::Rules;
 use model::{ClientContext, ClusterId, ContextTokenKey, DigestKey, Entry, Hlc, Key, WriterId, context_token};
+use requests::coordinator::Visibility;
+use requests::reads::{ReadCoordinator, ReadPlan};
 use service::{MemoryPermit, ServiceError};
 use settings::Durability;
 use storage::{Flusher, Store, StoreError};
@@ -277,8 +277,8 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
-    use gossip::requests::coordinator::{NewValue, WriteLimits, put};
     use model::{Dot, SiblingSelection, Ttl};
+    use requests::coordinator::{NewValue, WriteLimits, put};
     use storage::{GcBounds, MemoryEngine};
 
     use super::*;

@@ -12,8 +12,8 @@ use std::time::Duration;
 use api::{FollowRight, WithFollowRight};
 use blake3::Hash;
 use gossip::clock::ExpiryClockReading;
-use gossip::requests::WriteOp;
 use model::{Entry, Hlc, HowMany, Key, Preconditions, Sibling, Tags, prefix_from_percent, prefix_to_percent};
+use requests::WriteOp;
 use serde::{Deserialize, Serialize};
 use service::{
     AccessTokenRequest, Identity, NewAccessToken, PutRequest, Rights, ServiceError, UnixMillis, WriteOptions,

@@ -8,9 +8,9 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use futures_util::{StreamExt, stream};
-use gossip::requests::AccessKind;
 use history::record::Cause;
 use model::{Entry, HowMany, Key};
+use requests::AccessKind;
 use service::{MemoryPermit, ServiceError, WriteOptions};
 use storage::{Seq, UpdateOutcome};
 use tokio::sync::Semaphore;

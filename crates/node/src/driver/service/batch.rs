@@ -7,8 +7,8 @@ use std::iter::Peekable;
 use std::sync::Arc;
 use std::vec::IntoIter;
 
-use gossip::requests::WriteOp;
 use model::{Entry, Key, Part};
+use requests::WriteOp;
 use service::{
     BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, BatchResponse, DeleteRequest, MemoryPermit,
     ServiceError, UpdateRequest, WriteOptions,

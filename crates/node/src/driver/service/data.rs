@@ -3,9 +3,9 @@
 use api::KeyRange;
 use api::history::RangeDeleteOutcome;
 use gossip::quorum::entry_digest;
-use gossip::requests::reads::ReadPlan;
-use gossip::requests::{AccessKind, ServingSnapshot, WriteOp};
 use model::{Entry, Key};
+use requests::reads::ReadPlan;
+use requests::{AccessKind, ServingSnapshot, WriteOp};
 use service::{
     BatchRequest, BatchResponse, ChangeStream, DataService, DeleteRequest, DeleteResponse, EventEncoder,
     EventStream, GetResponse, Limits, ListPage, ListRequest, PendingUpdate, PutRequest, PutResponse,

@@ -6,8 +6,8 @@ use api::{FollowersReset, FollowersView};
 use follow::lineage::{Lineage, reset_key, reset_value};
 use gossip::core::ServingState;
 use gossip::liveness::LivenessState;
-use gossip::requests::WriteOp;
 use model::ClusterId;
+use requests::WriteOp;
 use service::{
     FollowFeatures, FollowerAcceptor, FollowerService, Forwarder, RosterService, ServiceError, WriteOptions,
     rfc3339,

@@ -30,8 +30,8 @@ mod write;
 
 use std::sync::Arc;
 
-use gossip::requests::{self, AccessKind, ServingSnapshot};
 use http_api::ClientDrain;
+use requests::{AccessKind, ServingSnapshot};
 use service::{AccessPolicy, ServiceError, ServiceHandle};
 use storage::StoreError;
 use tokio::sync::Semaphore;

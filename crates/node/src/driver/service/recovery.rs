@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use api::{Recovered, RecoveredKey};
-use gossip::requests::operations::{EntryEditor, OperationError};
-use gossip::requests::recovery::{RecoveryOptions, recover_entry};
 use model::{Entry, ExportEntry, Key, Sibling, WriterId};
+use requests::operations::{EntryEditor, OperationError};
+use requests::recovery::{RecoveryOptions, recover_entry};
 use service::{RecoveryRequest, ServiceError};
 use storage::{UpdateError, UpdateOutcome};
 

@@ -5,8 +5,8 @@
 //! has seen all of the values that it covers.
 
 use gossip::clock::ExpiryClockReading;
-use gossip::requests::should_issue_context_token;
 use model::{Contents, Entry, Key, Kind, Part, Sibling, SiblingSelection, Value};
+use requests::should_issue_context_token;
 use service::{
     BatchGetResponse, DeleteResponse, GetResponse, PutResponse, ServiceError, SiblingData, render,
 };

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use gossip::requests::operations::{self, EntryEditor, OperationError};
-use gossip::requests::{OperationsOutcome, WriteRejection, should_issue_context_token};
 use model::{Action, Entry, Key, Operation, Preconditions};
+use requests::operations::{self, EntryEditor, OperationError};
+use requests::{OperationsOutcome, WriteRejection, should_issue_context_token};
 use service::{KeyState, PendingUpdate, ServiceError, UpdateRequest, UpdateResponse};
 use storage::UpdateOutcome;
 

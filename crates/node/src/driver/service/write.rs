@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use gossip::clock::ReservationRequired;
 use gossip::core::Event;
-use gossip::requests::coordinator::{COMPONENTS_MAX, WriteLimitError};
-use gossip::requests::{WriteCoordinator, WriteOp, WriteRejection};
 use model::{Entry, Key, Preconditions};
+use requests::coordinator::{COMPONENTS_MAX, WriteLimitError};
+use requests::{WriteCoordinator, WriteOp, WriteRejection};
 use service::{PutRequest, ServiceError, WriteOptions};
 use storage::{StoreError, UpdateError, UpdateOutcome};
 

@@ -9,11 +9,11 @@ use api::history::{
     HistoryGap, HistoryQuery, HistoryView, MemberHistory, PAGE_MAX, RecordedChange, RecordedValue,
 };
 use bytes::Bytes;
-use gossip::requests::coordinator::Visibility;
 use history::record::{Body, Cause};
 use history::search::{Filter, Match};
 use history::{ChangeId, Gap, GapCause, Log};
 use model::{ClusterId, TtlAdoption, compact, prefix_to_percent};
+use requests::coordinator::Visibility;
 use serde::{Deserialize, Serialize};
 use service::{ServiceError, render, rfc3339};
 

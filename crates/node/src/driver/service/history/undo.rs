@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use api::history::{UndoRequest, Undone};
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use gossip::liveness::LivenessState;
-use gossip::requests::WriteRejection;
-use gossip::requests::operations::OperationError;
-use gossip::requests::undo::{UndoStatus, classify, restore};
 use history::record::{Body, Cause, Record};
 use history::search::{KeyDelete, Parts, Transition};
 use history::{ChangeId, Log};
 use model::{HowMany, NodeId, Preconditions};
+use requests::WriteRejection;
+use requests::operations::OperationError;
+use requests::undo::{UndoStatus, classify, restore};
 use serde::{Deserialize, Serialize};
 use service::{Author, HistoryFailure, ServiceError, WriteOptions};
 

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use gossip::clock::ReservationRequired;
+use gossip::rules::Rule;
 use model::{
     Component, Dot, Entry, Expiry, ExpiryRules, Hlc, Kind, Sibling, Ttl, TtlMarker, Value, parse_integer,
 };
 
 use super::{EntryEditor, OperationError};
-use crate::clock::ReservationRequired;
-use crate::requests::coordinator::{self, WriteLimitError};
-use crate::rules::Rule;
+use crate::coordinator::{self, WriteLimitError};
 
 /// The TTL of a value that a write is about to replace or delete.
 #[derive(Clone, Copy, Debug)]

@@ -4,10 +4,10 @@
 //! The caller reads the local entry and calls [`ReadCoordinator::plan`]. It then carries out the plan and
 //! passes the resulting entry to [`ReadCoordinator::select`].
 
+use gossip::rules::{Rule, Rules};
 use model::{ClientContext, Entry, Hlc, Kind, SiblingSelection, Value};
 
 use super::coordinator::Visibility;
-use crate::rules::{Rule, Rules};
 
 /// A counter, hash or set with more siblings gets no context token, because each sibling can add 16 bytes to it.
 const TOKEN_SIBLINGS_MAX: usize = 64;
@@ -106,7 +106,7 @@ mod tests {
     use model::{Context, Dot, Expiry, Ttl, WriterId};
 
     use super::*;
-    use crate::requests::coordinator::{NewValue, WriteLimits, delete, put};
+    use crate::coordinator::{NewValue, WriteLimits, delete, put};
 
     fn coordinator(now_ms: u64) -> ReadCoordinator {
         let visibility = Visibility { now_ms, adoption: model::TtlAdoption::default() };

@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
+use gossip::clock::ReservationRequired;
+use gossip::rules::Rule;
 use model::{
     Component, Contribution, Counter, Entry, Expiry, Hlc, Kind, Sibling, Ttl, Value, ValueType, WriterId,
 };
 
 use super::ttl::InheritableTtl;
 use super::{EntryEditor, OperationError};
-use crate::clock::ReservationRequired;
-use crate::rules::Rule;
 
 /// The parts of an entry from which a write that may remove them leaves markers.
 #[derive(Debug)]

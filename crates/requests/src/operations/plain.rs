@@ -1,11 +1,11 @@
 //! Writes and deletes plain values, for both protocols.
 
+use gossip::clock::ReservationRequired;
 use model::{ClientContext, Context, Dot, Entry, Hlc, Ttl};
 
 use super::{EntryEditor, OperationError};
-use crate::clock::ReservationRequired;
-use crate::requests::WriteOp;
-use crate::requests::coordinator::{self, NewValue, WriteLimitError};
+use crate::WriteOp;
+use crate::coordinator::{self, NewValue, WriteLimitError};
 
 /// The reason why a put or a delete failed. Unlike an operation, neither depends on the key's type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,6 +13,9 @@ mod ttl;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use gossip::clock::ReservationRequired;
+use gossip::core::TimeSource;
+use gossip::rules::Rule;
 use model::{
     Action, Component, Contents, Dot, Entry, Expiry, ExpiryRules, Hlc, Kind, NewTtl, Operation, Outcome,
     Sibling, Ttl, Value, ValueType, WriterId,
@@ -22,13 +25,8 @@ use thiserror::Error;
 pub(crate) use self::counter::BeforeReset;
 pub use self::plain::PlainWriteError;
 pub(crate) use self::ttl::remove_markers_of_absent_value;
-use crate::clock::ReservationRequired;
-use crate::core::TimeSource;
-use crate::requests::ServingSnapshot;
-use crate::requests::coordinator::{
-    self, COMPONENTS_MAX, NewValue, Visibility, WriteLimitError, WriteLimits,
-};
-use crate::rules::Rule;
+use crate::ServingSnapshot;
+use crate::coordinator::{self, COMPONENTS_MAX, NewValue, Visibility, WriteLimitError, WriteLimits};
 
 /// The reason why an operation failed. A failed operation changes nothing.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]

@@ -11,8 +11,8 @@
 use api::RecoveryOutcome;
 use model::{Component, Contribution, Counter, Dot, Entry, Expiry, Hlc, Kind, Sibling, Ttl, WriterId};
 
-use crate::requests::coordinator;
-use crate::requests::operations::{BeforeReset, EntryEditor, OperationError, remove_markers_of_absent_value};
+use crate::coordinator;
+use crate::operations::{BeforeReset, EntryEditor, OperationError, remove_markers_of_absent_value};
 
 #[derive(Clone, Copy, Debug)]
 pub struct RecoveryOptions<'a> {

@@ -27,6 +27,11 @@ pub mod undo;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gossip::clock::{Now, ReservationRequired};
+use gossip::core::{ServingState, Status, TimeSource};
+use gossip::liveness::LivenessState;
+use gossip::membership::MembershipVersion;
+use gossip::rules::{Rule, Rules};
 use model::{ClientContext, Dot, Entry, Hlc, HowMany, Key, Operation, Outcome, Preconditions, WriterId};
 use storage::{GcBounds, Store, UpdateError, UpdateOutcome};
 use thiserror::Error;
@@ -34,11 +39,6 @@ use thiserror::Error;
 use self::coordinator::{WriteLimitError, WriteLimits};
 use self::operations::{EntryEditor, OperationError, PlainWriteError};
 use self::reads::can_issue_context_token;
-use crate::clock::{Now, ReservationRequired};
-use crate::core::{ServingState, Status, TimeSource};
-use crate::liveness::LivenessState;
-use crate::membership::MembershipVersion;
-use crate::rules::{Rule, Rules};
 
 /// The kind of access that a client request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

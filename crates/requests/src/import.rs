@@ -1,5 +1,5 @@
 //! Pure functions that decide which values of an export to import. They complement the functions for client
-//! writes in [`crate::requests::coordinator`].
+//! writes in [`crate::coordinator`].
 //!
 //! A value is imported as a client write with a new *dot* (write ID) and an empty *context* (the version
 //! vector of writes that it replaces). Its original dot cannot be reused, because that dot may be below the
@@ -15,12 +15,12 @@
 
 use std::borrow::Cow;
 
+use gossip::rules::Rule;
 use model::{Component, Contents, Contribution, Counter, Entry, Expiry, Hlc, Kind, Sibling, Ttl, Value};
 use storage::GcBounds;
 
-use crate::requests::coordinator::{self, Visibility};
-use crate::requests::operations::{EntryEditor, OperationError, remove_markers_of_absent_value};
-use crate::rules::Rule;
+use crate::coordinator::{self, Visibility};
+use crate::operations::{EntryEditor, OperationError, remove_markers_of_absent_value};
 
 /// What an import does with values that have been replaced or deleted since the export.
 #[derive(Clone, Copy, Debug, Default)]

@@ -24,13 +24,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use gossip::membership::MembershipVersion;
+use gossip::rules::{Rule, Rules};
 use model::{
     ClientContext, Context, Dot, Entry, Expiry, Hlc, Kind, Sibling, Ttl, TtlAdoption, Value, WriterId,
 };
 use thiserror::Error;
-
-use crate::membership::MembershipVersion;
-use crate::rules::{Rule, Rules};
 
 /// The upper bound for the configurable value size limit, in bytes.
 pub const VALUE_BYTES_HARD_MAX: usize = 16 << 20;
@@ -65,7 +64,7 @@ impl Default for WriteLimits {
     fn default() -> Self {
         Self {
             value_bytes_max: 1 << 20,
-            siblings_max: 64,
+            siblings_max: gossip::SIBLINGS_MAX,
             context_writers_max: 256,
             counter_day: Duration::from_secs(24 * 60 * 60),
             compaction_threshold: 16,
@@ -155,7 +154,7 @@ pub fn effective_context(
 /// Decides which values of an entry clients see at one moment.
 #[derive(Clone, Copy, Debug)]
 pub struct Visibility {
-    /// The current time for expiry checks (see [`crate::clock::ExpiryClockReading`]).
+    /// The current time for expiry checks (see [`gossip::clock::ExpiryClockReading`]).
     pub now_ms: u64,
     pub adoption: TtlAdoption,
 }
@@ -354,8 +353,8 @@ mod tests {
                 Err(WriteLimitError::InvalidTtl { ttl })
             );
         }
-        let longest = compute_expiry(Some(TTL_MAX), crate::clock::WALL_MS_MAX, horizon, rules).unwrap();
-        assert!(longest < Expiry::NEVER && !longest.is_expired_at(Hlc::new(crate::clock::WALL_MS_MAX, 0)));
+        let longest = compute_expiry(Some(TTL_MAX), gossip::clock::WALL_MS_MAX, horizon, rules).unwrap();
+        assert!(longest < Expiry::NEVER && !longest.is_expired_at(Hlc::new(gossip::clock::WALL_MS_MAX, 0)));
         assert!(compute_expiry(Some(TTL_MAX), u64::MAX, horizon, rules).unwrap() < Expiry::NEVER);
     }
 
