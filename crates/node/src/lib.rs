@@ -2,6 +2,7 @@
 
 mod commands;
 mod driver;
-mod logging;
+mod host;
+mod replica;
 
 pub use commands::run;

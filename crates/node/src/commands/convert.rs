@@ -13,7 +13,7 @@ use command::progress::StatusLine;
 use settings::Settings;
 use storage::{ConversionProgress, DataDir, DataDirError, EngineError, EngineKind, EngineOptions};
 
-use crate::driver::{StoreUse, is_follower_directory, update_member_file};
+use crate::host::disk::files::{StoreUse, is_follower_directory, update_member_file};
 
 const NO_SPACE_MESSAGE: &str = "No space left on device";
 

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use cli::NodeCommands;
 
-use crate::logging;
+use crate::host::logging;
 
 /// Runs the command given on the command line and returns its exit code. An error is printed to stderr as a single line.
 #[must_use]

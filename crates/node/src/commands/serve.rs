@@ -18,7 +18,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::driver::{self, NodeExit};
-use crate::logging;
+use crate::host::{logging, systemd};
 
 /// The allocator cannot reuse the freed memory of a thread that sleeps, so a spare thread exits soon.
 const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(250);
@@ -70,7 +70,7 @@ async fn serve(loaded: LoadedSettings, arguments: &ServeArgs) -> Result<(), CliE
         return Ok(());
     }
     // systemd has been told that the node is stopping, so it must see the process exit.
-    if arguments.can_load_settings_again() && !driver::is_under_service_manager() {
+    if arguments.can_load_settings_again() && !systemd::is_under_service_manager() {
         restart::exec();
     }
     Err(CliError::Failed("this node is no longer a member: start it again, and it joins as a new one".into()))

@@ -20,14 +20,10 @@
 //! An *incarnation* is one run of the node as a member. `Meta` is a member's persisted metadata, such as its
 //! cluster ID and the membership.
 
-mod disk;
+pub mod damage;
 mod follower;
-mod freed_memory;
 mod history;
-mod memory_pool;
-mod replica;
 mod runtime;
-mod security;
 mod service;
 mod startup;
 mod state;
@@ -39,10 +35,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use command::exit::FatalError;
-use disk::files::NodeFiles;
-pub(crate) use disk::files::{StoreUse, update_member_file};
-use disk::watchdog::DiskOperation;
-pub(crate) use follower::is_follower_directory;
 use gossip::bootstrap::{JoinRequest, WireVersions};
 use gossip::core::{Core, CoreConfig, Env};
 use gossip::governor::GovernorConfig;
@@ -54,19 +46,23 @@ use gossip::session::SessionConfig;
 use gossip::wire::WIRE_VERSION;
 use http_api::ClientDrain;
 use model::WriterId;
-use replica::{Replica, ReplicaParts, Supervisor};
 use requests::coordinator::WriteLimits;
-use runtime::clock::{IncarnationClock, SharedClock, wall_ms};
-use runtime::protocol::{ProtocolDriver, ProtocolOutput};
 use settings::Settings;
-pub(crate) use startup::systemd::is_under_service_manager;
-use state::{ActiveMember, NodeIdentity, NodeParts, NodeState, WriteGate, initial_status};
 use storage::Engine;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use transport::{Inbox, Transport};
 
+use self::runtime::protocol::{ProtocolDriver, ProtocolOutput};
+use self::state::{ActiveMember, NodeIdentity, NodeParts, NodeState, WriteGate, initial_status};
 use crate::driver::startup::resources::NodeResources;
+use crate::host::clock::{IncarnationClock, SharedClock, wall_ms};
+use crate::host::disk::files::{NodeFiles, StoreUse, refuse_follower_directory};
+use crate::host::disk::watchdog::DiskOperation;
+use crate::host::ports::stop_after_drain;
+use crate::host::{security, traces};
+use crate::replica::metrics::MetricsCollector;
+use crate::replica::{Replica, ReplicaParts, Supervisor};
 
 /// The capacity of the protocol thread's event channel. Request handlers and the task that polls the seeds
 /// send to it.
@@ -146,7 +142,7 @@ async fn run_member(
     supervisor: &Arc<Supervisor>,
     shutdown: CancellationToken,
 ) -> Result<NodeExit, FatalError> {
-    follower::refuse_follower_directory(&settings.data_dir)?;
+    refuse_follower_directory(&settings.data_dir)?;
     if !startup::open_store::wait_for_data_dir(&settings, &shutdown).await {
         return Ok(NodeExit::Stopped);
     }
@@ -190,12 +186,9 @@ async fn run_member(
         http: http_address.clone(),
         gossip: gossip_address.clone(),
     };
-    let metrics = telemetry::metrics::MetricsCollector::new(
-        Some(&settings.data_dir),
-        Some(transport.clone()),
-        certificate_resolver,
-    );
-    let (tracer, exporter) = telemetry::traces::start_exporter(&settings, &name)?.unzip();
+    let metrics =
+        MetricsCollector::new(Some(&settings.data_dir), Some(transport.clone()), certificate_resolver);
+    let (tracer, exporter) = traces::start_exporter(&settings, &name)?.unzip();
     let parts = NodeParts { drills, metrics, changes, tracer };
     let node_state = NodeState::new(node_identity, limits, parts, Arc::clone(supervisor), transport.clone());
     let node_state = Arc::clone(node_state_cell.get_or_init(|| Arc::new(node_state)));
@@ -233,16 +226,12 @@ async fn run_member(
     let node_state = Arc::clone(&node.node_state);
     let is_ready = move || node_state.not_ready_reason().is_none();
     let stop = &supervisor.stop;
-    startup::client_server::stop_after_drain(shutdown, stop.clone(), node.client_drain.clone(), is_ready);
+    stop_after_drain(shutdown, stop.clone(), node.client_drain.clone(), is_ready);
     let result = node.run_until_shutdown(meta, &mut inbox, stop, &draining).await;
     stop.cancel();
     draining.cancel();
     let _ = server.await;
-    tokio::join!(
-        roster.save(),
-        node.transport.shutdown(DRAIN_TIMEOUT),
-        telemetry::traces::shutdown_exporter(exporter)
-    );
+    tokio::join!(roster.save(), node.transport.shutdown(DRAIN_TIMEOUT), traces::shutdown_exporter(exporter));
     let result = close_store(&node.node_state, result).await;
     Arc::clone(&node.node_state.changes).close().await;
     result
@@ -410,7 +399,7 @@ impl Node {
             serving: serving_tx,
             join_replies: BTreeMap::new(),
             io_runtime: tokio::runtime::Handle::current(),
-            replica_spans: telemetry::traces::ReplicaSpans::default(),
+            replica_spans: traces::ReplicaSpans::default(),
             rollback_detector,
             has_left: false,
         };
@@ -436,9 +425,9 @@ impl Node {
         let StopSignals { shutdown, draining } = stop_signals;
         let member = Arc::clone(&protocol.member);
         self.node_state.set_member(Arc::clone(&member));
-        disk::damage::DamageTracker::spawn_recovery_check(&self.node_state, &member);
+        damage::DamageTracker::spawn_recovery_check(&self.node_state, &member);
         if let Some(tracer) = &self.node_state.tracer {
-            telemetry::traces::spawn_repair_tracing(tracer, &member);
+            traces::spawn_repair_tracing(tracer, member.status.clone());
         }
         let stop_protocol = CancellationToken::new();
         let owned_inbox = std::mem::replace(inbox, Inbox::closed());
@@ -463,7 +452,7 @@ impl Node {
             .map_err(|error| FatalError::Failed(format!("cannot start the protocol thread: {error}")))?;
         let exit = tokio::select! {
             () = shutdown.cancelled() => Ok(IncarnationExit::Stopped),
-            engine = disk::damage::wait_until_must_reopen(&member, &self.reopen_backoff) => Ok(IncarnationExit::StoreStopped(engine)),
+            engine = damage::wait_until_must_reopen(&member, &self.reopen_backoff) => Ok(IncarnationExit::StoreStopped(engine)),
             dissolved = startup::bootstrap::wait_until_must_dissolve(self, &member, is_process_restart) => dissolved.map(|()| IncarnationExit::ClusterDissolved),
             () = self.wait_until_eviction_ends_incarnation(&member) => Ok(IncarnationExit::Evicted),
             duplicate_error = self.wait_until_duplicate_detected(&member) => Err(duplicate_error),

@@ -17,12 +17,8 @@ use requests::coordinator::WriteLimits;
 use tokio::sync::{Mutex, mpsc, watch};
 use transport::Transport;
 
-use super::disk::damage::DamageTracker;
-use super::disk::files::NodeFiles;
-use super::disk::watchdog::{OperationTracker, Watchdog};
+use super::damage::DamageTracker;
 use super::history::ChangeHistory;
-use super::replica::{Replica, Supervisor};
-use super::runtime::clock::{IncarnationClock, MonotonicClock};
 use super::runtime::pending_requests::PendingRequests;
 use super::runtime::written_keys::WrittenKeyQueue;
 use super::service::drill::DrillController;
@@ -30,9 +26,13 @@ use super::startup::bootstrap::ForeignSeeds;
 use super::telemetry::connectivity::PeerRefusals;
 use super::telemetry::history::History;
 use super::telemetry::latency::LatencyTracker;
-use super::telemetry::metrics::MetricsCollector;
-use super::telemetry::traces::Tracer;
 use super::upstream::fleet::Fleet;
+use crate::host::clock::{IncarnationClock, MonotonicClock};
+use crate::host::disk::files::NodeFiles;
+use crate::host::disk::watchdog::{OperationTracker, Watchdog};
+use crate::host::traces::Tracer;
+use crate::replica::metrics::MetricsCollector;
+use crate::replica::{Replica, Supervisor};
 
 /// This node's state as a cluster member, which request handlers use. Each incarnation (one run of the node
 /// as a member) has its own instance.

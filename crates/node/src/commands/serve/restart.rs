@@ -35,7 +35,7 @@ fn own_arguments() -> Vec<OsString> {
 
 /// Executes the command line again. Returns only if that fails.
 pub(super) fn exec() {
-    crate::logging::flush();
+    crate::host::logging::flush();
     let error = own_command().exec();
     tracing::warn!(%error, "the node cannot restart itself");
 }

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use transport::access_token::AccessToken;
 
 use super::seed_client::{CONNECT_TIMEOUT, SeedClient};
-use crate::driver::security::credentials::{read_setting_file, warn_if_world_accessible};
+use crate::host::security::credentials::{read_setting_file, warn_if_world_accessible};
 
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limits on an error response, and on the part of it that is shown.

@@ -9,7 +9,7 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -20,34 +20,13 @@ use settings::Settings;
 use storage::small_file::{self, SmallFileError};
 use storage::{EngineKind, EngineOptions, EngineProfile, GcBounds, MemoryEngine, REPLICAS_DIR, Store};
 
-use crate::driver::disk::disk_space::{DiskMeasurement, ROOM_BYTES_MIN};
-use crate::driver::disk::files::{NODE_FILE, NodeFiles};
-use crate::driver::replica::Supervisor;
+use crate::host::disk::disk_space::{DiskMeasurement, ROOM_BYTES_MIN};
+use crate::host::disk::files::{NODE_FILE, NodeFiles, is_member_directory};
+use crate::replica::Supervisor;
 
 const META_FILE: &str = "follower";
 /// How long reopening waits for the requests and threads that use the stopped store.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Fails if a member is about to use a follower's data directory.
-pub(in crate::driver) fn refuse_follower_directory(path: &Path) -> Result<(), FatalError> {
-    match is_follower_directory(path) {
-        true => Err(FatalError::InvalidSettings(format!(
-            "the data directory {} belongs to a follower, which cannot become a member: add --follow, or choose an \
-             empty --data-dir",
-            path.display()
-        ))),
-        false => Ok(()),
-    }
-}
-
-/// Returns whether `path` is the data directory of a follower.
-pub(crate) fn is_follower_directory(path: &Path) -> bool {
-    path.join(REPLICAS_DIR).is_dir() && !is_member_directory(path)
-}
-
-fn is_member_directory(path: &Path) -> bool {
-    path.join("member").exists() || EngineKind::has_data(&path.join("engine"))
-}
 
 pub(super) struct FollowerDisk {
     /// `None` if the follower keeps its data in memory.

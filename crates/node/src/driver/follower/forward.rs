@@ -19,8 +19,8 @@ use tokio::sync::Semaphore;
 use super::seed_client::SeedClient;
 use super::seeds::{RESPONSE_BYTES_MAX, Seeds, SendError, reports_cut_off};
 use super::state::{FollowerState, Serving};
-use crate::driver::memory_pool::MemoryPool;
-use crate::driver::service::listing;
+use crate::host::memory_pool::MemoryPool;
+use crate::replica::listing;
 
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of seeds that one request tries to connect to.

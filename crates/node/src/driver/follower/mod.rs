@@ -34,22 +34,20 @@ use tokio_util::sync::CancellationToken;
 use self::dial::Dialer;
 use self::direct_reports::DirectReporter;
 use self::disk::FollowerDisk;
-pub(crate) use self::disk::is_follower_directory;
-pub(super) use self::disk::refuse_follower_directory;
 use self::forward::SeedForwarder;
 use self::replication::Replicator;
 use self::service::FollowerNodeService;
 use self::state::FollowerState;
-use super::memory_pool::MemoryPool;
-use super::replica::Supervisor;
-use super::startup::client_server::{access_policy, spawn_server, stop_after_drain};
-use super::startup::resources::ClientListeners;
-use super::startup::retry::Retry;
-use super::startup::systemd;
-use super::telemetry::metrics::MetricsCollector;
-use super::telemetry::traces;
+use super::startup::client_server::{access_policy, spawn_server};
 use super::upstream::admission::Admission;
 use super::upstream::connections::{Connections, Input};
+use crate::host::memory_pool::MemoryPool;
+use crate::host::ports::{ClientListeners, stop_after_drain};
+use crate::host::retry::Retry;
+use crate::host::security::https;
+use crate::host::{systemd, traces};
+use crate::replica::Supervisor;
+use crate::replica::metrics::MetricsCollector;
 
 /// Runs a follower until `shutdown` is cancelled.
 pub(super) async fn run(
@@ -67,10 +65,8 @@ pub(super) async fn run(
     let bound_address = listeners.http.local_addr().unwrap_or(settings.http);
     let redis_address = listeners.redis.as_ref().and_then(|listener| listener.local_addr().ok());
     let draining = CancellationToken::new();
-    let (tls, certificate) = super::security::https::start(&settings, &draining)
-        .await?
-        .map(|https| (https.config, https.resolver))
-        .unzip();
+    let (tls, certificate) =
+        https::start(&settings, &draining).await?.map(|https| (https.config, https.resolver)).unzip();
     let (tracer, exporter) = traces::start_exporter(&settings, settings.name.as_str())?.unzip();
     let data_dir = (!settings.memory).then_some(settings.data_dir.as_path());
     let metrics = MetricsCollector::new(data_dir, None, certificate.clone());

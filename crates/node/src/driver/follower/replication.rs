@@ -17,13 +17,13 @@ use tokio_util::sync::CancellationToken;
 use super::dial::Dialer;
 use super::disk::FollowerDisk;
 use super::state::{FollowerState, Published, Serving, clock_error_ms};
-use crate::driver::disk::disk_space::MEASURE_INTERVAL;
-use crate::driver::disk::watchdog::DiskOperation;
-use crate::driver::replica::{Replica, ReplicaParts};
-use crate::driver::runtime::clock::{time_since_boot, wall_ms};
-use crate::driver::security::https::CertificateResolver;
 use crate::driver::upstream::admission::TokenAuthorizer;
 use crate::driver::upstream::connections::Connections;
+use crate::host::clock::{time_since_boot, wall_ms};
+use crate::host::disk::disk_space::MEASURE_INTERVAL;
+use crate::host::disk::watchdog::DiskOperation;
+use crate::host::security::https::CertificateResolver;
+use crate::replica::{Replica, ReplicaParts};
 
 /// An idle follower checks its data directory and its warnings at least this often.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);

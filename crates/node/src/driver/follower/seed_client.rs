@@ -10,7 +10,7 @@ use command::exit::FatalError;
 use follow::Address;
 use settings::Settings;
 
-use crate::driver::security::credentials::read_setting_file;
+use crate::host::security::credentials::read_setting_file;
 
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The file is read after a connection has failed, but at most this often.

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::dial::root_cause;
 use super::seed_client::SeedClient;
-use crate::driver::memory_pool::{MemoryPool, attach_permit};
+use crate::host::memory_pool::{MemoryPool, attach_permit};
 
 /// A member may wait this long for a quorum before it responds.
 const RESPONSE_TIMEOUT: Duration = service::TIMEOUT_MAX.saturating_add(Duration::from_secs(5));

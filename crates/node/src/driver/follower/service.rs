@@ -21,9 +21,8 @@ use transport::access_token::OPERATOR_NAME;
 
 use super::forward::SeedForwarder;
 use super::state::{FollowerState, Serving};
-use crate::driver::replica::Replica;
-use crate::driver::service::{access_tokens, batch, export_import, listing, tree, update, watches};
 use crate::driver::upstream::admission::Admission;
+use crate::replica::{Replica, access_tokens, batch, export, listing, operations, tree, watches};
 
 pub(super) struct FollowerNodeService {
     pub state: Arc<FollowerState>,
@@ -92,7 +91,7 @@ impl DataService for FollowerNodeService {
         if request.is_write() {
             return self.member_required();
         }
-        update::read(&self.state.serving_for_read()?.replica, &request).await
+        operations::read(&self.state.serving_for_read()?.replica, &request).await
     }
 
     async fn scan(&self, prefix: Vec<u8>, cursor: u64) -> Result<ScanPage, ServiceError> {
@@ -177,7 +176,7 @@ impl AdminService for FollowerNodeService {
     }
 
     async fn export(&self, prefix: Vec<u8>, is_admin: bool) -> Result<ExportStream, ServiceError> {
-        export_import::export(self.replica_for_read()?, prefix, is_admin)
+        export::export(self.replica_for_read()?, prefix, is_admin)
     }
 
     async fn import(&self, _: ImportRequest) -> Result<Imported, ServiceError> {

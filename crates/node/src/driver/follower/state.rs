@@ -10,10 +10,10 @@ use service::ServiceError;
 use settings::Settings;
 use tokio::sync::watch;
 
-use crate::driver::replica::{Replica, Supervisor};
-use crate::driver::runtime::clock::{time_since_boot, wall_ms};
-use crate::driver::telemetry::metrics::MetricsCollector;
-use crate::driver::telemetry::traces::Tracer;
+use crate::host::clock::{time_since_boot, wall_ms};
+use crate::host::traces::Tracer;
+use crate::replica::metrics::MetricsCollector;
+use crate::replica::{Replica, Supervisor};
 
 /// The member's time is only an estimate, so a smaller difference is ignored.
 const CLOCK_ERROR_MS_MIN: u64 = 10_000;

@@ -15,9 +15,9 @@ use service::{
 
 use super::service::FollowerNodeService;
 use super::state::{FollowerState, clock_error_ms};
-use crate::driver::runtime::clock::{time_since_boot, wall_ms};
 use crate::driver::upstream::admission::Admission;
 use crate::driver::upstream::views;
+use crate::host::clock::{time_since_boot, wall_ms};
 
 /// A follower warns once its replica has differed from its upstream's for this long.
 const INEXACT_WARNING_DELAY: Duration = Duration::from_secs(600);

@@ -26,7 +26,7 @@ use tokio::time::timeout;
 use self::exchange::Exchange;
 pub use self::recorder::{Recorder, to_client};
 pub use self::rollback::RollbackDetector;
-use super::disk::files::NodeFiles;
+use crate::host::disk::files::NodeFiles;
 
 /// Times follow a clock that is set back by more than this.
 const CLOCK_STEP_US: u64 = 1_000_000;

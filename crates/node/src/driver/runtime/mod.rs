@@ -1,6 +1,6 @@
 //! The thread that runs the gossip protocol, and the queues and worker threads around it.
 
-pub(super) mod clock;
+pub mod disk_monitor;
 mod join_screen;
 pub(super) mod pending_requests;
 pub(super) mod protocol;

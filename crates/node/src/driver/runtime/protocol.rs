@@ -29,13 +29,13 @@ use transport::{Direction, Inbox, JoinReply, OutFrame, RefusalCode, SendError, T
 
 use super::join_screen::{JoinScreen, ScreenedJoin};
 use super::repair_pool::{RepairPool, log_dot_collisions};
-use crate::driver::disk::files::NodeFiles;
-use crate::driver::disk::watchdog::{DiskOperation, OperationTracker};
 use crate::driver::history::RollbackDetector;
 use crate::driver::state::{ActiveMember, NodeState};
 use crate::driver::telemetry::connectivity::ConnectivityLogger;
 use crate::driver::telemetry::latency::LATENCY_WINDOW;
-use crate::driver::telemetry::traces::ReplicaSpans;
+use crate::host::disk::files::NodeFiles;
+use crate::host::disk::watchdog::{DiskOperation, OperationTracker};
+use crate::host::traces::ReplicaSpans;
 
 /// The number of `LATENCY_WINDOW` periods between two latency reports of an idle node.
 const IDLE_LATENCY_WINDOWS: u32 = 4;

@@ -15,7 +15,7 @@ use gossip::session::{LoadInput, RepairStep};
 use storage::Store;
 use tokio::sync::mpsc::UnboundedSender;
 
-use crate::driver::disk::watchdog::{DiskOperation, OperationTracker, Watchdog};
+use crate::host::disk::watchdog::{DiskOperation, OperationTracker, Watchdog};
 
 /// The maximum number of threads that load entries. More would only contend for the store's write lock.
 const LOAD_THREADS_MAX: usize = 2;

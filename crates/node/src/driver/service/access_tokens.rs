@@ -1,95 +1,30 @@
 //! Creates, lists, checks and revokes access tokens.
-//!
-//! Each token is stored under an internal key that clients cannot access, and is replicated like any other
-//! data. Revocation is a delete, and expiry is a TTL. A separate table of tokens would need its own gossip,
-//! repair and tombstones.
-//!
-//! If both sides of a partition create a token with the same name, the two become siblings. Both are valid,
-//! and revoking the name revokes both.
 
 use std::time::Duration;
 
-use api::{FollowRight, WithFollowRight};
-use blake3::Hash;
+use api::WithFollowRight;
 use gossip::clock::ExpiryClockReading;
-use model::{Entry, Hlc, HowMany, Key, Preconditions, Sibling, Tags, prefix_from_percent, prefix_to_percent};
+use model::{Hlc, HowMany, Preconditions, Sibling, Tags};
 use requests::WriteOp;
-use serde::{Deserialize, Serialize};
 use service::{
     AccessTokenRequest, Identity, NewAccessToken, PutRequest, Rights, ServiceError, UnixMillis, WriteOptions,
 };
 use storage::{LIST_BYTES_MAX, ListingQuery, ListingRow};
 use transport::access_token::{AccessToken, OPERATOR_NAME, key_prefix};
 
+use super::NodeService;
 use super::write::to_put_op;
-use super::{NodeService, to_service_error};
-use crate::driver::replica::Replica;
+use crate::replica::Replica;
+use crate::replica::access_tokens::{
+    StoredAccessToken, encode_prefixes, look_up, parse, storage_key, unexpired_tokens,
+};
+use crate::replica::errors::to_service_error;
 
 /// The number of keys that are read from the store at a time when listing tokens.
 const PAGE_ROWS: usize = 1_000;
 
 /// How long a revocation waits for other members.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The JSON value that is stored for an access token. Key prefixes are percent-encoded.
-#[derive(Debug, Serialize, Deserialize)]
-struct StoredAccessToken {
-    /// The hash of the token's secret, in hex.
-    hash: String,
-    /// The key prefixes that the token may read.
-    read: Vec<String>,
-    /// The key prefixes that the token may write.
-    write: Vec<String>,
-    admin: bool,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    follow: Option<FollowRight>,
-    /// An older node ignores this field, and grants the token's other rights.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    report: bool,
-}
-
-impl StoredAccessToken {
-    fn new(access_token: &AccessToken, rights: &Rights) -> Self {
-        let hash = access_token.hash().to_hex().to_string();
-        Self {
-            hash,
-            read: encode_prefixes(&rights.read),
-            write: encode_prefixes(&rights.write),
-            admin: rights.admin,
-            follow: rights.follow,
-            report: rights.report,
-        }
-    }
-
-    /// Returns the hash and the rights, or `None` if the value is malformed.
-    fn decode(sibling: &Sibling) -> Option<(Hash, Rights)> {
-        let stored_token: Self = serde_json::from_slice(sibling.value()).ok()?;
-        let decode_prefixes = |encoded: &[String]| {
-            encoded.iter().map(|text| prefix_from_percent(text).ok()).collect::<Option<Vec<_>>>()
-        };
-        let rights = Rights {
-            read: decode_prefixes(&stored_token.read)?,
-            write: decode_prefixes(&stored_token.write)?,
-            admin: stored_token.admin,
-            follow: stored_token.follow,
-            report: stored_token.report,
-        };
-        Some((Hash::from_hex(&stored_token.hash).ok()?, rights))
-    }
-}
-
-fn encode_prefixes(prefixes: &[Vec<u8>]) -> Vec<String> {
-    prefixes.iter().map(|prefix| prefix_to_percent(prefix)).collect()
-}
-
-/// Returns the key that stores the token `name`, or `None` if the name is invalid.
-fn storage_key(name: &str) -> Option<Key> {
-    Key::new([key_prefix().as_slice(), name.as_bytes()].concat()).ok().filter(|_| !name.is_empty())
-}
-
-fn unknown_token_error() -> ServiceError {
-    ServiceError::BadAccessToken { reason: "unknown access token: it has expired or was revoked".into() }
-}
 
 /// Verifies an access token and returns its rights. If several tokens share a name as siblings, each of them
 /// is valid.
@@ -113,32 +48,6 @@ pub(crate) async fn authenticate(service: &NodeService, text: &str) -> Result<Id
     // access. Reads and writes check readiness separately.
     let member = service.node_state.member().ok_or_else(|| service.not_ready_error())?;
     member.replica.blocking_limiter.run(|| look_up(&member.replica, access_token)).await
-}
-
-pub(crate) fn parse(text: &str) -> Result<AccessToken, ServiceError> {
-    AccessToken::parse(text).ok_or_else(|| ServiceError::BadAccessToken {
-        reason: "the access token is malformed or truncated; `mangrove token new` creates one".into(),
-    })
-}
-
-/// Returns the siblings that have not expired. Each is a token, and their TTLs are never updated.
-fn unexpired_tokens(entry: &Entry, now_ms: u64) -> impl Iterator<Item = &Sibling> {
-    entry
-        .siblings()
-        .iter()
-        .filter(move |sibling| !sibling.expiry().is_expired_at(Hlc::end_of_millisecond(now_ms)))
-}
-
-/// Verifies a stored token. This may block on the disk.
-pub(crate) fn look_up(replica: &Replica, access_token: AccessToken) -> Result<Identity, ServiceError> {
-    let (key, hash) = (storage_key(&access_token.name).ok_or_else(unknown_token_error)?, access_token.hash());
-    let entry =
-        replica.store.get(&key).map_err(|error| to_service_error(&error))?.ok_or_else(unknown_token_error)?;
-    let mut stored_tokens =
-        unexpired_tokens(&entry, replica.now_for_expiry().now_ms).filter_map(StoredAccessToken::decode);
-    let (_, rights) =
-        stored_tokens.find(|(stored_hash, _)| *stored_hash == hash).ok_or_else(unknown_token_error)?;
-    Ok(Identity { name: access_token.name, rights })
 }
 
 pub(crate) async fn list(service: &NodeService) -> Result<Vec<service::AccessToken>, ServiceError> {
@@ -268,7 +177,3 @@ fn to_view(
     };
     Some(service::AccessToken { inner: WithFollowRight { token, follow }, report })
 }
-
-// Tests that the stored format does not change.
-#[cfg(test)]
-mod frozen;

@@ -13,7 +13,8 @@ use service::{
     NewAccessToken, ServiceError, TreeComparison, TreePath, WriteOptions,
 };
 
-use super::{NodeService, access_tokens, export_import, tree};
+use super::{NodeService, access_tokens, import};
+use crate::replica::{export, tree};
 
 impl AdminService for NodeService {
     async fn authenticate(&self, access_token: &str) -> Result<Identity, ServiceError> {
@@ -33,7 +34,7 @@ impl AdminService for NodeService {
     }
 
     async fn export(&self, prefix: Vec<u8>, is_admin: bool) -> Result<ExportStream, ServiceError> {
-        export_import::export(self.replica_for_read()?, prefix, is_admin)
+        export::export(self.replica_for_read()?, prefix, is_admin)
     }
 
     async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {
@@ -46,7 +47,7 @@ impl AdminService for NodeService {
                 .disk_space
                 .admit_write(siblings.map(|sibling| sibling.value().len()).sum())?;
         }
-        self.abort_on_disk_hang(export_import::import(write, request)).await
+        self.abort_on_disk_hang(import::import(write, request)).await
     }
 
     async fn recover(&self, request: service::RecoveryRequest) -> Result<api::Recovered, ServiceError> {
@@ -72,7 +73,7 @@ impl AdminService for NodeService {
     }
 
     async fn compare(&self, peer: String, path: TreePath) -> Result<TreeComparison, ServiceError> {
-        tree::compare(self.member_for_read()?, &peer, path).await
+        super::tree::compare(self.member_for_read()?, &peer, path).await
     }
 
     async fn start_repair(&self, peer: String) -> Result<RepairBegun, ServiceError> {

@@ -14,9 +14,9 @@ use service::{
 
 use super::quorum::ReadResult;
 use super::write::to_put_op;
-use super::{NodeService, ServingMember, batch, listing, range_delete, update, watches};
-use crate::driver::replica::LocalRead;
+use super::{NodeService, ServingMember, batch, range_delete};
 use crate::driver::state::ActiveMember;
+use crate::replica::{LocalRead, listing, operations, watches};
 
 impl DataService for NodeService {
     async fn put(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
@@ -101,7 +101,7 @@ impl DataService for NodeService {
             return self.start_write(request).await;
         }
         let _timer = self.node_state.latency.start_timer();
-        update::read(&self.member_for_read()?.replica, &request).await
+        operations::read(&self.member_for_read()?.replica, &request).await
     }
 
     async fn scan(&self, prefix: Vec<u8>, cursor: u64) -> Result<ScanPage, ServiceError> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use service::{DRILL_DURATION_MAX, DRILL_DURATION_MIN, ServiceError};
 use transport::Transport;
 
-use crate::driver::runtime::clock::wall_ms;
+use crate::host::clock::wall_ms;
 
 /// Starts drills and reports their state.
 pub struct DrillController {

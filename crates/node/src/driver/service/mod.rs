@@ -10,22 +10,20 @@ mod admission;
 pub(super) mod batch;
 mod data;
 pub(super) mod drill;
-pub(super) mod export_import;
 mod followers;
 mod history;
+pub mod import;
 pub(super) mod leave_evict;
-pub(super) mod listing;
 pub(super) mod quorum;
 mod range_delete;
 mod recovery;
 pub(super) mod repairs;
 mod reports;
-pub(super) mod responses;
+pub mod responses;
 mod roster;
 mod telemetry;
-pub(super) mod tree;
+pub mod tree;
 pub(super) mod update;
-pub(super) mod watches;
 mod write;
 
 use std::sync::Arc;
@@ -33,15 +31,14 @@ use std::sync::Arc;
 use http_api::ClientDrain;
 use requests::{AccessKind, ServingSnapshot};
 use service::{AccessPolicy, ServiceError, ServiceHandle};
-use storage::StoreError;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use self::batch::REPLICATIONS_MAX;
 use self::reports::MemberReports;
 use crate::driver::history::Recorder;
-use crate::driver::replica::Replica;
 use crate::driver::state::{ActiveMember, NodeState};
+use crate::replica::Replica;
 
 /// The node's implementation of `Service`.
 #[derive(Clone)]
@@ -128,16 +125,5 @@ impl NodeService {
         ServiceError::NotReady {
             reason: self.node_state.not_ready_reason().unwrap_or_else(|| "starting".into()),
         }
-    }
-}
-
-pub(crate) fn to_service_error(error: &StoreError) -> ServiceError {
-    match error {
-        StoreError::Stopped(reason) => ServiceError::WritesStopped { reason: reason.to_string() },
-        StoreError::Closed => ServiceError::NotReady { reason: error.to_string() },
-        StoreError::Corrupt { .. } | StoreError::Engine(_) => {
-            ServiceError::WritesStopped { reason: error.to_string() }
-        }
-        _ => ServiceError::Internal { reason: error.to_string() },
     }
 }

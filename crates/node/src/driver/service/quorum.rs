@@ -21,10 +21,10 @@ use tokio::sync::Notify;
 use tokio::sync::mpsc::error::TrySendError;
 use transport::{RpcHandler, RpcReply};
 
-use crate::driver::replica::Replica;
 use crate::driver::runtime::pending_requests::NoResponseError;
 use crate::driver::state::{ActiveMember, NodeState};
-use crate::driver::telemetry::traces::ReplicaSpan;
+use crate::host::traces::ReplicaSpan;
+use crate::replica::Replica;
 
 /// How long a request waits for other members, unless the client specifies a timeout.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -17,10 +17,10 @@ use storage::{ListingPage, ListingQuery, ListingRow, UpdateOutcome};
 use tokio::task::spawn_blocking;
 
 use super::history::audit_fields;
-use super::listing::{WRITES_PER_YIELD, read_page, to_listing_query};
 use super::write::coordinate;
 use super::{NodeService, ServingMember};
 use crate::driver::history::{ChangeHistory, Recorder, to_client};
+use crate::replica::listing::{WRITES_PER_YIELD, read_page, to_listing_query};
 
 /// A page ends at either limit. A range delete waits for the disk once per page.
 const PAGE_KEYS: u64 = 1_024;

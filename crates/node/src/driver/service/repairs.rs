@@ -10,8 +10,8 @@ use gossip::liveness::LivenessState;
 use service::{ServiceError, find_node};
 
 use super::leave_evict::no_such_member_error;
-use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::{ActiveMember, NodeState};
+use crate::host::clock::wall_ms;
 
 impl NodeState {
     /// Returns this node's repair sessions and statistics, which are empty until the node is a member.

@@ -1,96 +1,10 @@
-//! Converts entries to the responses that clients receive.
-//!
-//! A *context token* is a signed string that records which writes a client has seen. A write with a context
-//! token replaces all values that the token covers. A response therefore includes a token only if the client
-//! has seen all of the values that it covers.
+//! Builds the responses to writes.
 
-use gossip::clock::ExpiryClockReading;
-use model::{Contents, Entry, Key, Kind, Part, Sibling, SiblingSelection, Value};
+use model::{Entry, Key, Kind, Sibling};
 use requests::should_issue_context_token;
-use service::{
-    BatchGetResponse, DeleteResponse, GetResponse, PutResponse, ServiceError, SiblingData, render,
-};
+use service::{DeleteResponse, PutResponse, ServiceError};
 
-use crate::driver::replica::Replica;
 use crate::driver::state::ActiveMember;
-
-/// Returns the unexpired siblings of an entry, latest first. The order is that of their dots (write IDs,
-/// which start with a timestamp).
-pub(crate) fn visible_sibling_data(entry: &Entry, replica: &Replica) -> Vec<SiblingData> {
-    let time = replica.now_for_expiry();
-    replica
-        .visibility_at(time)
-        .values(entry)
-        .into_iter()
-        .rev()
-        .map(|value| to_sibling_data(value, time))
-        .collect()
-}
-
-pub(crate) fn to_sibling_data(value: Value, time: ExpiryClockReading) -> SiblingData {
-    let (etag, dot, expires_ms) = (value.etag(), value.dot, time.to_wall_ms(value.ttl.expiry));
-    let (value, content_type) = render(value.contents);
-    SiblingData { value, content_type, etag, dot, expires_ms }
-}
-
-/// Replaces the contents of a hash or set with those of one part. The metadata still describes the whole value.
-fn narrow_to_part(value: Value, part: &Part) -> Result<Option<Value>, ServiceError> {
-    let found = value.contents.value_type();
-    if found != part.value_type() {
-        return Err(ServiceError::WrongType { found });
-    }
-    Ok(value
-        .contents
-        .part(part.name())
-        .cloned()
-        .map(|bytes| Value { contents: Contents::plain(bytes), ..value }))
-}
-
-impl Replica {
-    /// Builds the response to a read that resulted in `entry`.
-    pub(crate) fn build_get_response(
-        &self,
-        key: &Key,
-        entry: &Entry,
-        selection: SiblingSelection,
-        part: Option<&Part>,
-        membership_hash: u64,
-    ) -> Result<GetResponse, ServiceError> {
-        let time = self.now_for_expiry();
-        let mut outcome = self.read_coordinator(time).select(entry, selection);
-        if let Some((part, winner)) = part.and_then(|part| Some((part, outcome.siblings.drain(..).next()?))) {
-            outcome.siblings.extend(narrow_to_part(winner, part)?);
-            outcome.issues_context_token = false;
-        }
-        Ok(GetResponse {
-            siblings: outcome.siblings.into_iter().map(|value| to_sibling_data(value, time)).collect(),
-            sibling_count: outcome.sibling_count,
-            context: outcome
-                .issues_context_token
-                .then(|| self.issue_context_token(key, entry, membership_hash)),
-            memory: None,
-        })
-    }
-
-    /// Builds the response to a get in a batch, which returns only the latest sibling (the *winner*). `entry`
-    /// is `None` if the key is absent.
-    pub(crate) fn build_batch_get_response(
-        &self,
-        key: &Key,
-        entry: Option<&Entry>,
-        part: Option<&Part>,
-        membership_hash: u64,
-    ) -> Result<BatchGetResponse, ServiceError> {
-        let Some(entry) = entry else { return Ok(BatchGetResponse::default()) };
-        let response =
-            self.build_get_response(key, entry, SiblingSelection::Winner, part, membership_hash)?;
-        Ok(BatchGetResponse {
-            winner: response.siblings.into_iter().next(),
-            sibling_count: response.sibling_count,
-            context: response.context,
-        })
-    }
-}
 
 impl ActiveMember {
     /// Returns the hash of the current membership. Each context token includes it.

@@ -4,35 +4,18 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use model::{Action, Entry, Key, Operation, Preconditions};
-use requests::operations::{self, EntryEditor, OperationError};
+use requests::operations::{EntryEditor, OperationError};
 use requests::{OperationsOutcome, WriteRejection, should_issue_context_token};
 use service::{KeyState, PendingUpdate, ServiceError, UpdateRequest, UpdateResponse};
 use storage::UpdateOutcome;
 
-use super::write::{coordinate, write_limit_error};
+use super::write::coordinate;
 use super::{NodeService, ServingMember};
-use crate::driver::replica::Replica;
 use crate::driver::state::ActiveMember;
+use crate::replica::errors::operation_error;
 
 /// How long consecutive updates may hold the store's write lock. All other writes and the protocol wait for it.
 const LOCK_TIME_MAX: Duration = Duration::from_secs(1);
-/// An error names at most this many members.
-const NAMED_MEMBERS_MAX: usize = 10;
-
-/// Evaluates operations that are not writes.
-pub(crate) async fn read(replica: &Replica, request: &UpdateRequest) -> Result<PendingUpdate, ServiceError> {
-    let mut memory = None;
-    let entry = replica.read_entry_reserving(&request.key, &mut memory).await?.unwrap_or_default();
-    let visibility = replica.visibility();
-    let read = |operation| {
-        operations::read(&entry, operation, visibility).map_err(|error| to_service_error(error, &[]))
-    };
-    let response = UpdateResponse {
-        outcomes: request.operations.iter().map(read).collect(),
-        ..UpdateResponse::default()
-    };
-    Ok(PendingUpdate { response, acknowledgement: None, memory })
-}
 
 impl NodeService {
     pub(super) async fn start_write(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
@@ -160,26 +143,6 @@ impl ActiveMember {
     }
 
     pub(super) fn operation_error(&self, error: OperationError) -> ServiceError {
-        to_service_error(error, &self.status.borrow().members_without_types)
-    }
-}
-
-fn to_service_error(error: OperationError, outdated_members: &[String]) -> ServiceError {
-    match error {
-        OperationError::WrongType { found } => ServiceError::WrongType { found },
-        OperationError::NotAnInteger => ServiceError::NotAnInteger,
-        OperationError::Overflow => ServiceError::CounterOverflow,
-        OperationError::LimitExceeded(error) => write_limit_error(error),
-        OperationError::NeedsReservation(_) => ServiceError::Internal { reason: error.to_string() },
-        OperationError::MembersOutdated => {
-            let members = match outdated_members.split_at_checked(NAMED_MEMBERS_MAX) {
-                Some((named, others @ [_, ..])) => format!("{} and {} more", named.join(", "), others.len()),
-                _ if outdated_members.is_empty() => {
-                    return ServiceError::NotReady { reason: error.to_string() };
-                }
-                _ => outdated_members.join(", "),
-            };
-            ServiceError::MembersOutdated { members }
-        }
+        operation_error(error, &self.status.borrow().members_without_types)
     }
 }

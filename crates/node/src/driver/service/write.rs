@@ -9,13 +9,13 @@ use std::sync::Arc;
 use gossip::clock::ReservationRequired;
 use gossip::core::Event;
 use model::{Entry, Key, Preconditions};
-use requests::coordinator::{COMPONENTS_MAX, WriteLimitError};
 use requests::{WriteCoordinator, WriteOp, WriteRejection};
 use service::{PutRequest, ServiceError, WriteOptions};
 use storage::{StoreError, UpdateError, UpdateOutcome};
 
-use super::{NodeService, ServingMember, to_service_error};
+use super::{NodeService, ServingMember};
 use crate::driver::state::ActiveMember;
+use crate::replica::errors::{to_service_error, write_limit_error};
 
 impl NodeService {
     /// Applies a client's write if its preconditions hold, and waits until it is durable on as many members
@@ -160,17 +160,5 @@ pub(crate) async fn reserve_clock(
             reason: format!("the clock's reservation cannot be written: {error}"),
         }),
         Err(error) => Err(ServiceError::Internal { reason: error.to_string() }),
-    }
-}
-
-pub(super) fn write_limit_error(limit_error: WriteLimitError) -> ServiceError {
-    match limit_error {
-        WriteLimitError::ValueTooLarge { max, .. } => ServiceError::ValueTooLarge { limit_bytes: max },
-        WriteLimitError::InvalidTtl { .. } => ServiceError::BadTtl { reason: limit_error.to_string() },
-        WriteLimitError::TooManySiblings { max, .. } => ServiceError::TooManySiblings { limit: max },
-        WriteLimitError::TooManyComponents => ServiceError::TooManyComponents { limit: COMPONENTS_MAX },
-        WriteLimitError::ContextTooLarge { max, .. } => ServiceError::ContextTooLarge { limit: max },
-        // Front ends reject overlong content types before they call the service.
-        WriteLimitError::ContentTypeTooLong => ServiceError::Internal { reason: limit_error.to_string() },
     }
 }

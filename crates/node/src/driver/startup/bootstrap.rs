@@ -27,10 +27,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use transport::{Inbox, Transport, TransportEvent};
 
-use crate::driver::runtime::clock::MonotonicClock;
 use crate::driver::state::ActiveMember;
 use crate::driver::telemetry::connectivity::format_truncated_list;
 use crate::driver::{Node, random_bytes};
+use crate::host::clock::MonotonicClock;
 
 /// Seed statuses are not logged during this initial period, because nodes that start together need that long
 /// to find each other.

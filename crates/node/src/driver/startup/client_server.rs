@@ -10,13 +10,14 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::driver::Node;
-use crate::driver::disk::disk_space;
+use crate::driver::runtime::disk_monitor;
 use crate::driver::service::NodeService;
-use crate::driver::startup::connection_limits::{self, ConnectionLimits};
-use crate::driver::startup::resources::ClientListeners;
-use crate::driver::startup::systemd;
 use crate::driver::telemetry::history;
-use crate::driver::telemetry::metrics::resident_bytes;
+use crate::driver::telemetry::readiness::member_status;
+use crate::host::connection_limits::{self, ConnectionLimits};
+use crate::host::ports::ClientListeners;
+use crate::host::process::resident_bytes;
+use crate::host::systemd;
 
 impl Node {
     /// Spawns the server, the task that samples the node's status for the dashboard, the disk space
@@ -32,9 +33,9 @@ impl Node {
     ) -> JoinHandle<()> {
         let settings = &self.settings;
         history::History::spawn_sampler(&self.node_state, draining.clone());
-        disk_space::spawn_monitor(&self.node_state, settings, draining.clone());
+        disk_monitor::spawn_monitor(&self.node_state, settings, draining.clone());
         let node_state = Arc::clone(&self.node_state);
-        systemd::spawn_notifier(move || systemd::member_status(&node_state), draining.clone());
+        systemd::spawn_notifier(move || member_status(&node_state), draining.clone());
         let service = NodeService::new_handle(
             Arc::clone(&self.node_state),
             access_policy(settings),
@@ -105,23 +106,6 @@ pub(crate) fn spawn_server<S: Service>(
             tracing::warn!(connections = aborted_count, "aborted connections that did not close in time");
         }
     })
-}
-
-/// Cancels `stop` once `shutdown` is cancelled and the clients have been drained. A node that
-/// is not ready at that time has no clients to drain.
-pub(crate) fn stop_after_drain(
-    shutdown: CancellationToken,
-    stop: CancellationToken,
-    client_drain: ClientDrain,
-    is_ready: impl FnOnce() -> bool + Send + 'static,
-) {
-    tokio::spawn(async move {
-        shutdown.cancelled().await;
-        let _guard = if is_ready() { client_drain.run().await } else { None };
-        stop.cancel();
-        // The node keeps draining until the process exits.
-        std::future::pending::<()>().await;
-    });
 }
 
 fn serve_options(settings: &Settings, limits: &ConnectionLimits) -> ServeOptions {

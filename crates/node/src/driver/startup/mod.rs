@@ -3,10 +3,7 @@
 
 pub(super) mod bootstrap;
 pub(super) mod client_server;
-pub(super) mod connection_limits;
 pub(super) mod duplicate_node;
 pub(super) mod open_store;
 mod rejoin;
 pub(super) mod resources;
-pub(super) mod retry;
-pub(super) mod systemd;

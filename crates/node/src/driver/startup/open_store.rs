@@ -21,11 +21,12 @@ use storage::{
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::retry::Retry;
-use super::systemd;
-use crate::driver::disk::files::{NODE_FILE, NodeFiles, StoreUse};
+use crate::driver::Node;
 use crate::driver::state::NodeState;
-use crate::driver::{Node, wall_ms};
+use crate::host::clock::wall_ms;
+use crate::host::disk::files::{NODE_FILE, NodeFiles, StoreUse};
+use crate::host::retry::Retry;
+use crate::host::systemd;
 
 /// An open store and the member's metadata. If data loss was found while opening the store, the metadata
 /// records the loss and has been saved.

@@ -10,16 +10,16 @@ use gossip::capabilities::Capabilities;
 use gossip::meta::Meta;
 use model::NodeId;
 use settings::Settings;
-use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use transport::{BindError, ClusterKeys, DurabilityGate, Inbox, Limits, Transport};
 
-use super::retry::Retry;
-use crate::driver::disk::files::NodeFiles;
-use crate::driver::replica::Supervisor;
-use crate::driver::security::credentials::CredentialReloader;
 use crate::driver::state::NodeState;
+use crate::host::disk::files::NodeFiles;
+use crate::host::ports::ClientListeners;
+use crate::host::retry::Retry;
+use crate::host::security::credentials::CredentialReloader;
+use crate::replica::Supervisor;
 
 /// The resources that a node holds exclusively.
 pub struct NodeResources {
@@ -33,28 +33,6 @@ pub struct NodeResources {
     pub transport: Transport,
     /// Receives the messages and connection events from the transport.
     pub inbox: Inbox,
-}
-
-/// The ports on which a node accepts clients.
-pub struct ClientListeners {
-    pub http: TcpListener,
-    pub redis: Option<TcpListener>,
-}
-
-impl ClientListeners {
-    pub async fn bind(settings: &Settings) -> Result<Self, FatalError> {
-        let bind = async |name, address, flag| {
-            TcpListener::bind(address)
-                .await
-                .map_err(|error| FatalError::from_bind_error(name, address, flag, &error))
-        };
-        let http = bind("HTTP", settings.http, "--http").await?;
-        let redis = match settings.redis {
-            Some(address) => Some(bind("Redis", address, "--redis").await?),
-            None => None,
-        };
-        Ok(Self { http, redis })
-    }
 }
 
 impl NodeResources {

@@ -14,9 +14,9 @@ use service::{
 };
 use storage::TombstoneStats;
 
-use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::NodeState;
 use crate::driver::telemetry::connectivity::PeerRefusals;
+use crate::host::clock::wall_ms;
 
 impl NodeState {
     pub(crate) fn cluster_view(&self) -> ClusterView {

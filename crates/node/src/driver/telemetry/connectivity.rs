@@ -11,8 +11,8 @@ use model::NodeId;
 use tokio::sync::watch;
 use transport::{Refusal, RefusalCode};
 
-use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::{ActiveMember, NodeState};
+use crate::host::clock::wall_ms;
 
 /// If a connected peer sends no heartbeats for this long, heartbeats count as blocked. The grace period
 /// allows for startup, when the connection is established before the first heartbeat arrives.

@@ -8,8 +8,8 @@ use gossip::core::Status;
 use service::{ClusterView, SAMPLE_INTERVAL, SAMPLES_MAX, SampleView};
 use tokio_util::sync::CancellationToken;
 
-use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::NodeState;
+use crate::host::clock::wall_ms;
 
 /// The number of liveness checks per sample, so that short outages are recorded too.
 const CHECKS_PER_SAMPLE: u32 = 10;

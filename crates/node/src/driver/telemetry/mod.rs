@@ -1,10 +1,9 @@
-//! The status, readiness, metrics and traces that a node reports.
+//! The status, readiness and metrics that a member reports.
 
 pub(super) mod cluster_view;
 pub(super) mod connectivity;
 pub(super) mod history;
 pub(super) mod latency;
-pub(super) mod metrics;
+pub mod metrics;
 pub(super) mod readiness;
 pub(super) mod repair_stall;
-pub(super) mod traces;

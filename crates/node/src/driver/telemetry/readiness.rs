@@ -9,9 +9,9 @@ use gossip::stability::BehindReason;
 use service::{UnixMillis, Warning, to_sentence};
 use storage::DamagedDir;
 
-use crate::driver::disk::disk_space::ROOM_BYTES_MIN;
 use crate::driver::service::leave_evict::leave_progress;
 use crate::driver::state::{ActiveMember, NodeState};
+use crate::host::disk::disk_space::ROOM_BYTES_MIN;
 
 impl NodeState {
     /// Returns a sentence that explains why the node is not serving clients, or `None` if it is serving.
@@ -231,6 +231,19 @@ pub(crate) fn pending_quarantine_note(status: &Status) -> String {
              restart the node to continue. Do not delete its data directory until then.",
             reason.trim_end_matches('.')
         ),
+    }
+}
+
+pub fn member_status(node_state: &NodeState) -> String {
+    let has_free_space = node_state.supervisor.disk_space.check_free_space().is_ok();
+    node_state.not_ready_reason().unwrap_or_else(|| serving_status(has_free_space).to_owned())
+}
+
+fn serving_status(has_free_space: bool) -> &'static str {
+    if has_free_space {
+        "serves reads and writes"
+    } else {
+        "serves reads and deletes; the disk is nearly full"
     }
 }
 

@@ -9,8 +9,8 @@ use gossip::core::{MemberStatus, Status};
 use gossip::liveness::LivenessState;
 
 use super::connectivity::format_truncated_list;
-use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::NodeState;
+use crate::host::clock::wall_ms;
 
 /// The stall metric's `last_error` label has this value if no session has failed.
 pub const NO_ERROR_LABEL: &str = "none";

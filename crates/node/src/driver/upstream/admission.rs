@@ -11,9 +11,8 @@ use tokio::sync::Semaphore;
 use transport::access_token::OPERATOR_NAME;
 
 use super::connections::{Input, InputSender};
-use crate::driver::replica::Replica;
-use crate::driver::service::access_tokens;
-use crate::driver::startup::connection_limits;
+use crate::host::connection_limits;
+use crate::replica::{Replica, access_tokens};
 
 /// The number of connections beyond the child slots. They belong to callers that are about to be redirected.
 const EXTRA_CONNECTIONS_MAX: usize = 512;

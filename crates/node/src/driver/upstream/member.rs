@@ -17,8 +17,8 @@ use super::admission::{Admission, TokenAuthorizer};
 use super::connections::{Connections, Input};
 use super::fleet::{SUMMARY_INTERVAL, send_best_effort};
 use super::roster::{SharedRoster, live_peers};
-use crate::driver::runtime::clock::{MonotonicClock, time_since_boot};
 use crate::driver::state::{ActiveMember, NodeState};
+use crate::host::clock::{MonotonicClock, time_since_boot};
 
 /// The links that wait this long for the disk are closed. The roster would otherwise keep listing them as connected.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);

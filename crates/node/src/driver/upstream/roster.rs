@@ -19,9 +19,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::fleet::send_best_effort;
 use crate::driver::Node;
-use crate::driver::disk::files::NodeFiles;
-use crate::driver::runtime::clock::MonotonicClock;
 use crate::driver::state::NodeState;
+use crate::host::clock::MonotonicClock;
+use crate::host::disk::files::NodeFiles;
 
 const FILE_NAME: &str = "roster";
 const QUEUED_MESSAGES_MAX: usize = 256;

@@ -1,0 +1,239 @@
+//! Imports exported entries.
+
+use std::sync::Arc;
+
+use api::{Changed, DRY_RUN_CHANGES_MAX, Imported, Refused};
+use model::{Entry, ExportEntry, Key, Kind, Sibling};
+use requests::coordinator::WriteLimitError;
+use requests::import::{ImportOptions, ImportStatus, ImportedEntry, import_entry};
+use requests::operations::{EntryEditor, OperationError};
+use service::{ImportRequest, ServiceError};
+use storage::{Seq, StoreError};
+
+use super::admission::MultiKeyWrite;
+use super::write::{reserve_clock, with_coordinator};
+use crate::replica::export::CHUNK_BYTES;
+use crate::replica::tree::entry_hash;
+
+/// The number of entries that an import loads before it yields, unless they reach `CHUNK_BYTES` first.
+const IMPORT_CHUNK_ROWS: usize = 512;
+
+/// Imports exported entries as a bulk load, not atomically. Returns once the writes meet the node's durability
+/// setting.
+pub(super) async fn import(write: MultiKeyWrite, request: ImportRequest) -> Result<Imported, ServiceError> {
+    let is_same_cluster = request.header.cluster == write.serving.member.replica.cluster;
+    let mut importer = Importer {
+        write,
+        options: ImportOptions {
+            is_same_cluster,
+            undelete: request.undelete || request.restore,
+            restore: request.restore,
+            dry_run: request.dry_run,
+        },
+        report: Imported::default(),
+        last_seq: Seq(0),
+    };
+    let mut entries = request.entries.into_iter().peekable();
+    while entries.peek().is_some() {
+        let chunk = importer.verify_chunk(&mut entries);
+        if let Err(error) = importer.import_chunk(chunk).await {
+            return Err(importer.partial_import_error(error));
+        }
+        // An import can have thousands of entries, and must not starve other tasks.
+        tokio::task::yield_now().await;
+    }
+    importer.write.record_load(importer.last_seq);
+    if let Err(error) = importer.write.wait_durable().await {
+        return Err(importer.partial_import_error(error));
+    }
+    Ok(importer.report)
+}
+
+type EntryResult = Result<EntryOutcome, OperationError>;
+
+/// What an import did with one exported entry.
+struct EntryOutcome {
+    /// The status of each exported sibling.
+    statuses: Vec<ImportStatus>,
+    is_changed: bool,
+}
+
+struct Importer {
+    write: MultiKeyWrite,
+    options: ImportOptions,
+    report: Imported,
+    /// The sequence number of the import's latest store write.
+    last_seq: Seq,
+}
+
+impl Importer {
+    /// Takes the next chunk of entries, and reports those that are invalid.
+    fn verify_chunk(&mut self, entries: impl Iterator<Item = ExportEntry>) -> Vec<(Key, Entry)> {
+        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        for exported in entries.take(IMPORT_CHUNK_ROWS) {
+            bytes += exported.entry.estimated_size();
+            match self.verify(&exported) {
+                Ok(()) => chunk.push((exported.key, exported.entry)),
+                Err(reason) => self.reject(&exported.key, reason.to_owned()),
+            }
+            if bytes >= CHUNK_BYTES {
+                break;
+            }
+        }
+        chunk
+    }
+
+    fn verify(&self, ExportEntry { key, entry, hash }: &ExportEntry) -> Result<(), &'static str> {
+        // If the export comes from this cluster, the import adds the entry's original dots (write IDs) to the
+        // key's causal context, which marks those writes as seen. A forged dot could thus make an unrelated
+        // write count as replaced, so the entry's keyed hash is verified first.
+        let digest_key = &self.write.serving.member.replica.digest_key;
+        if self.options.is_same_cluster && entry_hash(entry.digest(key, digest_key), &digest_key.0) != *hash {
+            return Err("the entry claims to come from this cluster, but its hash is not valid");
+        }
+        // Content types are returned in a header, so they must pass the same check as in a PUT.
+        let is_printable = |content_type: &str| content_type.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+        match entry.siblings().iter().filter_map(Sibling::content_type).all(is_printable) {
+            true => Ok(()),
+            false => Err("a content type is not printable ASCII"),
+        }
+    }
+
+    async fn import_chunk(&mut self, mut chunk: Vec<(Key, Entry)>) -> Result<(), ServiceError> {
+        let member = &Arc::clone(&self.write.serving.member);
+        while !chunk.is_empty() {
+            member.wait_for_write_capacity().await;
+            let (outcomes, result) = member.replica.blocking_limiter.run_write(|| self.load(&chunk)).await;
+            let (mut retries, mut reservation) = (Vec::new(), None);
+            for ((key, exported), outcome) in chunk.into_iter().zip(outcomes) {
+                match outcome {
+                    Some(Ok(EntryOutcome { statuses, is_changed })) => {
+                        statuses.iter().for_each(|status| self.count_sibling(*status));
+                        self.record_dry_run_change(&key, &statuses);
+                        if is_changed {
+                            self.write.record_loaded_key(key);
+                        }
+                    }
+                    Some(Err(OperationError::NeedsReservation(required))) => {
+                        reservation = Some(required);
+                        retries.push((key, exported));
+                    }
+                    Some(Err(error @ OperationError::MembersOutdated)) => {
+                        self.reject(&key, member.operation_error(error).to_string())
+                    }
+                    Some(Err(error)) => self.reject(&key, error.to_string()),
+                    None => retries.push((key, exported)),
+                }
+            }
+            self.last_seq = result.map_err(|error| member.handle_write_error(&error))?;
+            if let Some(reservation) = reservation {
+                reserve_clock(member, reservation).await?;
+            }
+            chunk = retries;
+        }
+        Ok(())
+    }
+
+    /// Loads a chunk, and returns each entry's outcome and the sequence number that covers them. The load skips all
+    /// entries after the first that needs a clock reservation, so that writes to the same key keep their order.
+    fn load(&self, chunk: &[(Key, Entry)]) -> (Vec<Option<EntryResult>>, Result<Seq, StoreError>) {
+        let store = &self.write.serving.member.replica.store;
+        let mut outcomes: Vec<_> = chunk.iter().map(|_| None).collect();
+        let mut needs_reservation = false;
+        let recorder = &self.write.serving.recorder;
+        let result = store.load_with(chunk, |index, stored_entry, exported| {
+            let Some(outcome) = outcomes.get_mut(index).filter(|_| !needs_reservation) else {
+                return stored_entry;
+            };
+            let import = |editor: &EntryEditor<'_>| {
+                let imported = import_entry(&stored_entry, exported, self.options, editor)?;
+                self.check_dry_run(exported, &imported.statuses, editor.limits.value_bytes_max)
+                    .map(|()| imported)
+            };
+            match with_coordinator(&self.write.serving, |coordinator| coordinator.with_editor(import)) {
+                Ok(ImportedEntry { statuses, entry: new_entry }) => {
+                    *outcome = Some(Ok(EntryOutcome { statuses, is_changed: new_entry.is_some() }));
+                    // The record is queued at once, because a chunk of small entries can replace very large ones.
+                    if let Some(((key, _), new_entry)) = chunk.get(index).zip(new_entry.as_ref()) {
+                        recorder.record(key, recorder.observe(key, &stored_entry), new_entry);
+                    }
+                    new_entry.unwrap_or(stored_entry)
+                }
+                Err(error) => {
+                    needs_reservation = matches!(error, OperationError::NeedsReservation(_));
+                    *outcome = Some(Err(error));
+                    stored_entry
+                }
+            }
+        });
+        (outcomes, result.map(|()| store.last_seq()))
+    }
+
+    /// Fails if a real import would refuse one of the values because of its size.
+    fn check_dry_run(
+        &self,
+        exported: &Entry,
+        statuses: &[ImportStatus],
+        max: usize,
+    ) -> Result<(), OperationError> {
+        let values = exported.siblings().iter().filter(|sibling| sibling.kind() != Kind::ResetMarker);
+        for (sibling, status) in values.zip(statuses).filter(|_| self.options.dry_run) {
+            let bytes = sibling.value().len();
+            if sibling.kind() == Kind::Plain && self.options.should_import(*status) && bytes > max {
+                return Err(WriteLimitError::ValueTooLarge { bytes, max }.into());
+            }
+        }
+        Ok(())
+    }
+
+    fn count_sibling(&mut self, status: ImportStatus) {
+        let report = &mut self.report;
+        // In the public report, `brought` means imported, `brought_back` means undeleted, and `there` means
+        // already present. `deleted`, `newer` and `expired` count the values that were skipped because they
+        // have been deleted, have been overwritten or have expired.
+        let counter = match status {
+            ImportStatus::Missing => &mut report.brought,
+            ImportStatus::Deleted if self.options.undelete => &mut report.brought_back,
+            ImportStatus::Deleted => &mut report.deleted,
+            ImportStatus::Present => &mut report.there,
+            ImportStatus::Superseded if self.options.restore => &mut report.restored,
+            ImportStatus::Superseded => &mut report.newer,
+            ImportStatus::Expired => &mut report.expired,
+        };
+        *counter += 1;
+    }
+
+    /// In a dry run, adds the key to the report if the import would write it.
+    fn record_dry_run_change(&mut self, key: &Key, statuses: &[ImportStatus]) {
+        let Some(status) = statuses.iter().find(|status| self.options.should_import(**status)) else {
+            return;
+        };
+        if self.options.dry_run && self.report.changes.len() < DRY_RUN_CHANGES_MAX {
+            // These public labels mean: overwritten by the exported value, undeleted, and imported.
+            let change = match status {
+                ImportStatus::Superseded => "restored",
+                ImportStatus::Deleted => "brought_back",
+                _ => "brought",
+            };
+            self.report.changes.push(Changed { key: key.to_percent(), change: change.to_owned() });
+        }
+    }
+
+    fn reject(&mut self, key: &Key, reason: String) {
+        self.report.refused.push(Refused { key: key.to_percent(), reason });
+    }
+
+    /// Wraps `error` to report how many entries were already stored, if any. The wrapper is `Timeout`, the
+    /// error which tells a client that its request may have taken effect.
+    fn partial_import_error(&self, error: ServiceError) -> ServiceError {
+        let stored_count = self.write.key_count();
+        if stored_count == 0 {
+            return error;
+        }
+        let reason = format!(
+            "the import failed after storing up to {stored_count} entries: {error}; repeating the import is \
+             safe and stores no duplicates"
+        );
+        ServiceError::Timeout { reason }
+    }
+}

@@ -1,0 +1,5 @@
+//! The secrets and certificates of a node, which can be replaced while it runs.
+
+pub mod credentials;
+pub mod https;
+pub mod reload;

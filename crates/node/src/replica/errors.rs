@@ -1,0 +1,52 @@
+//! Converts the errors of the store and of operations to those that clients receive.
+
+use requests::coordinator::{COMPONENTS_MAX, WriteLimitError};
+use requests::operations::OperationError;
+use service::ServiceError;
+use storage::StoreError;
+
+pub(crate) fn to_service_error(error: &StoreError) -> ServiceError {
+    match error {
+        StoreError::Stopped(reason) => ServiceError::WritesStopped { reason: reason.to_string() },
+        StoreError::Closed => ServiceError::NotReady { reason: error.to_string() },
+        StoreError::Corrupt { .. } | StoreError::Engine(_) => {
+            ServiceError::WritesStopped { reason: error.to_string() }
+        }
+        _ => ServiceError::Internal { reason: error.to_string() },
+    }
+}
+
+pub fn write_limit_error(limit_error: WriteLimitError) -> ServiceError {
+    match limit_error {
+        WriteLimitError::ValueTooLarge { max, .. } => ServiceError::ValueTooLarge { limit_bytes: max },
+        WriteLimitError::InvalidTtl { .. } => ServiceError::BadTtl { reason: limit_error.to_string() },
+        WriteLimitError::TooManySiblings { max, .. } => ServiceError::TooManySiblings { limit: max },
+        WriteLimitError::TooManyComponents => ServiceError::TooManyComponents { limit: COMPONENTS_MAX },
+        WriteLimitError::ContextTooLarge { max, .. } => ServiceError::ContextTooLarge { limit: max },
+        // Front ends reject overlong content types before they call the service.
+        WriteLimitError::ContentTypeTooLong => ServiceError::Internal { reason: limit_error.to_string() },
+    }
+}
+
+/// An error names at most this many members.
+const NAMED_MEMBERS_MAX: usize = 10;
+
+pub fn operation_error(error: OperationError, outdated_members: &[String]) -> ServiceError {
+    match error {
+        OperationError::WrongType { found } => ServiceError::WrongType { found },
+        OperationError::NotAnInteger => ServiceError::NotAnInteger,
+        OperationError::Overflow => ServiceError::CounterOverflow,
+        OperationError::LimitExceeded(error) => write_limit_error(error),
+        OperationError::NeedsReservation(_) => ServiceError::Internal { reason: error.to_string() },
+        OperationError::MembersOutdated => {
+            let members = match outdated_members.split_at_checked(NAMED_MEMBERS_MAX) {
+                Some((named, others @ [_, ..])) => format!("{} and {} more", named.join(", "), others.len()),
+                _ if outdated_members.is_empty() => {
+                    return ServiceError::NotReady { reason: error.to_string() };
+                }
+                _ => outdated_members.join(", "),
+            };
+            ServiceError::MembersOutdated { members }
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! Lists, scans and counts ranges of keys.
+
+use std::sync::Arc;
+
+use api::{KeyRange, Show};
+use gossip::clock::ExpiryClockReading;
+use model::{Hlc, Key, Value};
+use service::{ConflictPage, ListItem, ListPage, ListRequest, ListRow, MemoryPermit, ScanPage, ServiceError};
+use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow, StoreError};
+
+use super::Replica;
+use super::errors::to_service_error;
+use super::responses::to_sibling_data;
+
+/// The number of keys counted per page. If the request is cancelled, counting stops after the current page.
+const COUNT_PAGE_KEYS: usize = 16 * 1024;
+/// The limits on the entries that one page of a scan reads.
+const SCAN_PAGE_ROWS: usize = 512;
+const SCAN_PAGE_BYTES: usize = 4 << 20;
+/// A scan's cursor is a key's hash position without this many low bits, so that every client can parse it as a number.
+const SCAN_CURSOR_SHIFT: u32 = 12;
+/// A page of conflicts ends once it has read this many entries, or this many bytes of them.
+const CONFLICT_PAGE_ENTRIES: usize = 64 << 10;
+const CONFLICT_PAGE_BYTES: usize = 32 << 20;
+/// The size of each read for such a page.
+const CONFLICT_READ_BYTES: usize = 1 << 20;
+/// The number of writes after which a request yields to other tasks.
+pub(crate) const WRITES_PER_YIELD: usize = 32;
+
+pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<ListPage, ServiceError> {
+    let ListRequest { range, reverse, delimiter, show, limit } = request;
+    let now_for_expiry = replica.now_for_expiry();
+    // The maximum logical counter makes the timestamp cover the whole current millisecond.
+    let now = Hlc::end_of_millisecond(now_for_expiry.now_ms);
+    let query = ListingQuery {
+        reverse,
+        delimiter,
+        include_entries: show != Show::Keys,
+        now,
+        ..to_listing_query(range)
+    };
+    let visibility = replica.visibility_at(now_for_expiry);
+    let to_list_row = move |row| match row {
+        ListingRow::CommonPrefix(prefix) => Some(ListRow::CommonPrefix(prefix)),
+        ListingRow::Key(key, None) => Some(ListRow::Key(key, None)),
+        ListingRow::Key(key, Some(entry)) => {
+            Some(ListRow::Key(key, Some(to_list_item(visibility.values(&entry), now_for_expiry, show)?)))
+        }
+    };
+    read_page(replica, query, limit, LIST_BYTES_MAX, move |page, memory| ListPage {
+        rows: page.rows.into_iter().filter_map(to_list_row).collect(),
+        next_page_key: page.next,
+        memory,
+    })
+    .await
+}
+
+/// Reads the keys under `prefix` among the next entries, in the order of their hash positions.
+pub(crate) async fn scan(
+    replica: Arc<Replica>,
+    prefix: Vec<u8>,
+    cursor: u64,
+) -> Result<ScanPage, ServiceError> {
+    let Some(first_token) = cursor.checked_mul(1 << SCAN_CURSOR_SHIFT) else {
+        return Ok(ScanPage::default());
+    };
+    // The values are decoded but not encoded, so they need half as much memory as in other reads.
+    let mut memory = None;
+    replica.read_memory.reserve_read(&mut memory, SCAN_PAGE_BYTES / 2).await?;
+    let page = run_blocking(&replica, move |replica| {
+        let visibility = replica.visibility();
+        let page = replica.store.read_range(None, first_token, u64::MAX, SCAN_PAGE_BYTES, SCAN_PAGE_ROWS)?;
+        let cursor_of = |key: &Key| key.token().0 >> SCAN_CURSOR_SHIFT;
+        // More keys may share the last key's cursor, so the next page starts with it, unless that makes no progress.
+        let next_cursor =
+            page.rows.last().filter(|_| page.has_more).map(|(key, _)| cursor_of(key).max(cursor + 1));
+        let is_listed = |key: &Key| {
+            key.as_bytes().starts_with(&prefix)
+                && !key.is_reserved()
+                && next_cursor.is_none_or(|next| cursor_of(key) < next)
+        };
+        let rows = page.rows.into_iter().filter(|(key, _)| is_listed(key));
+        let keys = rows.filter_map(|(key, stored)| {
+            Some((key, visibility.values(&stored.entry).pop()?.contents.value_type()))
+        });
+        Ok(ScanPage { keys: keys.collect(), next_cursor: next_cursor.unwrap_or(0), memory })
+    });
+    page.await?.map_err(|error| to_service_error(&error))
+}
+
+/// Lists conflicts in the order of their hash positions. The cursor is the upper half of a hash position.
+pub(crate) async fn list_conflicts(
+    replica: Arc<Replica>,
+    prefixes: Vec<Vec<u8>>,
+    cursor: u32,
+    limit: usize,
+) -> Result<ConflictPage, ServiceError> {
+    let mut memory = None;
+    replica.read_memory.reserve_read(&mut memory, 2 * CONFLICT_READ_BYTES).await?;
+    let page = run_blocking(&replica, move |replica| {
+        let _memory = memory;
+        read_conflicts(replica, &prefixes, cursor, limit)
+    });
+    page.await?.map_err(|error| to_service_error(&error))
+}
+
+fn read_conflicts(
+    replica: &Replica,
+    prefixes: &[Vec<u8>],
+    mut cursor: u32,
+    limit: usize,
+) -> Result<ConflictPage, StoreError> {
+    let (store, time) = (&replica.store, replica.now_for_expiry());
+    let visibility = replica.visibility_at(time);
+    let (mut keys, mut entry_count, mut bytes, mut last_key) = (Vec::new(), 0, 0, None);
+    let mut next_range = store.next_conflict_range(u64::from(cursor) << u32::BITS);
+    while let Some((first, last)) = next_range.clone().map(std::ops::RangeInclusive::into_inner) {
+        let read = store.read_range(last_key.as_ref(), first, last, CONFLICT_READ_BYTES, SCAN_PAGE_ROWS)?;
+        for (key, stored) in read.rows {
+            let is_full =
+                keys.len() >= limit || entry_count >= CONFLICT_PAGE_ENTRIES || bytes >= CONFLICT_PAGE_BYTES;
+            // A page cannot end between two keys that have the same cursor.
+            let previous_cursor = std::mem::replace(&mut cursor, (key.token().0 >> u32::BITS) as u32);
+            if is_full && cursor != previous_cursor {
+                return Ok(ConflictPage { keys, next_cursor: Some(cursor) });
+            }
+            entry_count += 1;
+            bytes += stored.entry.estimated_size();
+            let is_listed =
+                !key.is_reserved() && prefixes.iter().any(|prefix| key.as_bytes().starts_with(prefix));
+            if is_listed && visibility.count(&stored.entry) > 1 {
+                let item = to_list_item(visibility.values(&stored.entry), time, Show::Heads);
+                keys.extend(item.map(|item| (key.clone(), item)));
+            }
+            last_key = Some(key);
+        }
+        if !read.has_more {
+            next_range = last.checked_add(1).and_then(|token| store.next_conflict_range(token));
+        }
+    }
+    Ok(ConflictPage { keys, next_cursor: None })
+}
+
+/// Counts the keys in a range. `replica_for_read` is called for each page, and fails if the node stops serving.
+pub(crate) async fn count(
+    replica_for_read: impl Fn() -> Result<Arc<Replica>, ServiceError>,
+    range: KeyRange,
+) -> Result<u64, ServiceError> {
+    let now = Hlc::end_of_millisecond(replica_for_read()?.now_for_expiry().now_ms);
+    let mut query = ListingQuery { now, ..to_listing_query(range) };
+    let mut count = 0;
+    loop {
+        let count_page = |page: ListingPage, _| (page.rows.len() as u64, page.next);
+        let (page_key_count, next) =
+            read_page(replica_for_read()?, query.clone(), COUNT_PAGE_KEYS, LIST_BYTES_MAX, count_page)
+                .await?;
+        count += page_key_count;
+        let Some(next) = next else { return Ok(count) };
+        query.start = Some(next.as_bytes().to_vec());
+    }
+}
+
+pub(crate) fn to_listing_query(range: KeyRange) -> ListingQuery {
+    let KeyRange { prefix, start, end } = range;
+    ListingQuery { prefix, start, end, ..ListingQuery::default() }
+}
+
+/// Reads and converts a page on a blocking thread, once there is memory for it.
+pub(crate) async fn read_page<T: Send + 'static>(
+    replica: Arc<Replica>,
+    query: ListingQuery,
+    limit: usize,
+    bytes_max: usize,
+    convert: impl FnOnce(ListingPage, MemoryPermit) -> T + Copy + Send + 'static,
+) -> Result<T, ServiceError> {
+    let (mut memory, mut reserved_bytes) = (None, 0);
+    loop {
+        let (query, mut task_memory) = (query.clone(), memory.take());
+        let read = move |replica: &Replica| {
+            let mut reserve = |bytes| replica.read_memory.try_reserve_read(&mut task_memory, bytes);
+            let page = replica.store.list_reserving(&query, limit, bytes_max, &mut reserve)?;
+            Ok(convert(page, task_memory))
+        };
+        match run_blocking(&replica, read).await? {
+            Err(StoreError::MemoryRefused { bytes }) => {
+                // The size is an estimate. A margin and doubling keep the number of attempts small.
+                reserved_bytes =
+                    bytes.saturating_add(bytes / 8).max(usize::saturating_mul(reserved_bytes, 2));
+                replica.read_memory.reserve_read(&mut memory, reserved_bytes).await?;
+            }
+            result => return result.map_err(|error| to_service_error(&error)),
+        }
+    }
+}
+
+async fn run_blocking<T: Send + 'static>(
+    replica: &Arc<Replica>,
+    read: impl FnOnce(&Replica) -> Result<T, StoreError> + Send + 'static,
+) -> Result<Result<T, StoreError>, ServiceError> {
+    let task_replica = Arc::clone(replica);
+    let result = replica.blocking_limiter.run_scan(move || read(&task_replica)).await;
+    result.map_err(|error| ServiceError::Internal { reason: error.to_string() })
+}
+
+/// Converts a key's visible values to a listing item. Returns `None` if there are none.
+fn to_list_item(mut visible: Vec<Value>, now_for_expiry: ExpiryClockReading, show: Show) -> Option<ListItem> {
+    // The *winner* is the value that a plain get returns.
+    let (sibling_count, winner) = (visible.len(), to_sibling_data(visible.pop()?, now_for_expiry));
+    Some(ListItem::from_winner(&winner, sibling_count, show == Show::Values))
+}
