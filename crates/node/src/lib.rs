@@ -1,8 +1,10 @@
 //! Runs a node, as a member or as a follower.
 
 mod commands;
-mod driver;
+mod follower;
 mod host;
+mod member;
 mod replica;
+mod upstream;
 
 pub use commands::run;

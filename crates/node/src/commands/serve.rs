@@ -11,14 +11,17 @@ use std::time::Duration;
 
 use cli::ServeArgs;
 use command::error::{CliError, EXIT_INTERRUPTED};
+use command::exit::FatalError;
 use command::signals::StopSignals;
-use settings::LoadedSettings;
+use settings::{LoadedSettings, Settings};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::driver::{self, NodeExit};
+use crate::follower;
 use crate::host::{logging, systemd};
+use crate::member::{self, NodeExit};
+use crate::replica::Supervisor;
 
 /// The allocator cannot reuse the freed memory of a thread that sleeps, so a spare thread exits soon.
 const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(250);
@@ -65,7 +68,7 @@ async fn serve(loaded: LoadedSettings, arguments: &ServeArgs) -> Result<(), CliE
     if arguments.stop_with_stdin {
         stop_on_stdin_eof(shutdown.clone());
     }
-    let exit = driver::run(settings, shutdown.clone()).await?;
+    let exit = run_node(settings, shutdown.clone()).await?;
     if exit == NodeExit::Stopped || shutdown.is_cancelled() {
         return Ok(());
     }
@@ -74,6 +77,22 @@ async fn serve(loaded: LoadedSettings, arguments: &ServeArgs) -> Result<(), CliE
         restart::exec();
     }
     Err(CliError::Failed("this node is no longer a member: start it again, and it joins as a new one".into()))
+}
+
+/// Runs a node until `shutdown` is cancelled. The node then stops accepting requests, notifies its peers and
+/// flushes its store.
+///
+/// # Errors
+/// Returns an error if the node cannot start or fails while running.
+async fn run_node(settings: Settings, shutdown: CancellationToken) -> Result<NodeExit, FatalError> {
+    let supervisor = Supervisor::new(&settings);
+    // The guard lives until this function returns, so the watchdog also covers the final flush.
+    let _watchdog_guard = supervisor.watchdog.start(&settings.data_dir, settings.is_follower())?;
+    let result = match settings.is_follower() {
+        true => follower::run(settings, &supervisor, shutdown).await.map(|()| NodeExit::Stopped),
+        false => member::run(settings, &supervisor, shutdown).await,
+    };
+    supervisor.ensure_not_moved().and(result)
 }
 
 /// Raises the soft limit on open files to the hard limit. The soft limit is usually 1,024 because the

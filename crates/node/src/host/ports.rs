@@ -1,10 +1,18 @@
-//! Binds the ports for clients, and drains them at shutdown.
+//! Binds the ports for HTTP and Redis clients, serves them, and drains them at shutdown.
+
+use std::sync::Arc;
 
 use command::exit::FatalError;
-use http_api::ClientDrain;
+use http_api::{ClientDrain, RequestLimits, RouterOptions, ServeOptions};
+use listener::TlsConfig;
+use service::{AccessPolicy, Service, ServiceHandle};
 use settings::Settings;
 use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
+
+use super::connection_limits::{self, ConnectionLimits};
+use super::process::resident_bytes;
 
 /// The ports on which a node accepts clients.
 pub struct ClientListeners {
@@ -43,4 +51,89 @@ pub(crate) fn stop_after_drain(
         // The node keeps draining until the process exits.
         std::future::pending::<()>().await;
     });
+}
+
+pub fn access_policy(settings: &Settings) -> AccessPolicy {
+    if settings.require_token { AccessPolicy::RequireAccessToken } else { AccessPolicy::Open }
+}
+
+/// Serves clients until `draining` is cancelled. The returned task finishes when the last connection has closed.
+pub fn spawn_server<S: Service>(
+    service: ServiceHandle<S>,
+    settings: &Settings,
+    ClientListeners { http, redis }: ClientListeners,
+    redis_metrics: &Arc<redis_api::Metrics>,
+    tls: Option<Arc<TlsConfig>>,
+    client_drain: &ClientDrain,
+    draining: &CancellationToken,
+) -> JoinHandle<()> {
+    let mut router_options = RouterOptions {
+        allowed_hosts: settings.allowed_hosts(),
+        // Whether `/readyz` succeeds while the node cannot reach any other member.
+        ready_when_isolated: settings.ready_isolated,
+        client_drain: client_drain.clone(),
+        https: tls.is_some(),
+        limits: RequestLimits::new(
+            settings.requests_max,
+            usize::try_from(settings.body_memory_max).unwrap_or(usize::MAX),
+        )
+        .with_response_memory(usize::try_from(settings.response_memory_max).unwrap_or(usize::MAX)),
+        ..RouterOptions::default()
+    };
+    let redis_options = redis_api::Options {
+        allows_flush_all: settings.redis_flush_all,
+        db0_prefix: settings.redis_db0_prefix.clone().unwrap_or_default(),
+        limits: router_options.limits.clone(),
+        metrics: Arc::clone(redis_metrics),
+        client_drain: client_drain.clone(),
+        is_ready_when_isolated: settings.ready_isolated,
+        resident_bytes,
+    };
+    // A member takes the Redis writes of its followers even if it has no Redis port itself.
+    router_options.redis_executor = Some(redis_api::executor(service.clone(), redis_options.clone()));
+    let redis_port = redis.map(|listener| redis_api::port(listener, service.clone(), redis_options));
+    let http_port = http_api::port(http, http_api::router(service, router_options));
+    let options = serve_options(settings, &connection_limits::from_settings(settings));
+    let server = listener::serve(
+        [http_port].into_iter().chain(redis_port).collect(),
+        ServeOptions { tls, client_drain: client_drain.clone(), ..options },
+        draining.clone().cancelled_owned(),
+    );
+    tokio::spawn(async {
+        let aborted_count = server.await;
+        if aborted_count > 0 {
+            tracing::warn!(connections = aborted_count, "aborted connections that did not close in time");
+        }
+    })
+}
+
+fn serve_options(settings: &Settings, limits: &ConnectionLimits) -> ServeOptions {
+    ServeOptions {
+        connections_max: limits.connections,
+        connections_per_address_max: limits.connections_per_address,
+        // Despite its name, the setting `connections_idle_max` is a duration: the idle timeout of a
+        // connection. It maps to `header_timeout`, which includes the idle time between requests.
+        header_timeout: settings.connections_idle_max,
+        ..ServeOptions::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// The usual idle timeout of nginx and of cloud load balancers.
+    const PROXY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn default_idle_timeout_exceeds_that_of_proxies() {
+        let idle_timeout = |settings: &Settings| {
+            serve_options(settings, &connection_limits::from_settings(settings)).header_timeout
+        };
+        assert!(idle_timeout(&Settings::default()) >= 2 * PROXY_IDLE_TIMEOUT);
+        let idle = Duration::from_secs(25);
+        assert_eq!(idle_timeout(&Settings { connections_idle_max: idle, ..Settings::default() }), idle);
+    }
 }

@@ -1,9 +1,0 @@
-//! The status, readiness and metrics that a member reports.
-
-pub(super) mod cluster_view;
-pub(super) mod connectivity;
-pub(super) mod history;
-pub(super) mod latency;
-pub mod metrics;
-pub(super) mod readiness;
-pub(super) mod repair_stall;

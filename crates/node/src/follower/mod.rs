@@ -1,0 +1,137 @@
+//! Runs a node as a follower: a read-only replica that is not a cluster member. A follower has no transport, no
+//! hybrid logical clock and few periodic tasks, so an idle one costs almost nothing.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `replication` | the thread that runs the `follow` protocol |
+//! | `dial`, `seed_client` | opening connections to upstreams and seeds |
+//! | `direct_reports` | reporting to the roster without a link |
+//! | `disk` | the follower's files |
+//! | `state` | the state that requests read |
+//! | `service`, `telemetry` | the requests of clients and operators |
+//! | `forward`, `seeds` | passing writes on to a seed, and choosing that seed |
+
+mod dial;
+mod direct_reports;
+mod disk;
+mod forward;
+mod replication;
+mod seed_client;
+mod seeds;
+mod service;
+mod state;
+mod telemetry;
+
+use std::sync::Arc;
+
+use ::service::ServiceHandle;
+use command::exit::FatalError;
+use http_api::ClientDrain;
+use model::NodeId;
+use settings::Settings;
+use tokio_util::sync::CancellationToken;
+
+use self::dial::Dialer;
+use self::direct_reports::DirectReporter;
+use self::disk::FollowerDisk;
+use self::forward::SeedForwarder;
+use self::replication::Replicator;
+use self::service::FollowerNodeService;
+use self::state::FollowerState;
+use super::upstream::admission::Admission;
+use super::upstream::connections::{Connections, Input};
+use crate::host::memory_pool::MemoryPool;
+use crate::host::ports::{ClientListeners, access_policy, spawn_server, stop_after_drain};
+use crate::host::retry::Retry;
+use crate::host::security::https;
+use crate::host::{systemd, traces};
+use crate::replica::Supervisor;
+use crate::replica::metrics::MetricsCollector;
+
+/// Runs a follower until `shutdown` is cancelled.
+pub(super) async fn run(
+    settings: Settings,
+    supervisor: &Arc<Supervisor>,
+    shutdown: CancellationToken,
+) -> Result<(), FatalError> {
+    let dialer = Arc::new(Dialer::new(&settings)?);
+    let Some((disk, listeners)) =
+        shutdown.run_until_cancelled(acquire(&settings, supervisor)).await.transpose()?
+    else {
+        return Ok(());
+    };
+    let id = disk.node_id()?.unwrap_or_else(|| NodeId(rand::random()));
+    let bound_address = listeners.http.local_addr().unwrap_or(settings.http);
+    let redis_address = listeners.redis.as_ref().and_then(|listener| listener.local_addr().ok());
+    let draining = CancellationToken::new();
+    let (tls, certificate) =
+        https::start(&settings, &draining).await?.map(|https| (https.config, https.resolver)).unzip();
+    let (tracer, exporter) = traces::start_exporter(&settings, settings.name.as_str())?.unzip();
+    let data_dir = (!settings.memory).then_some(settings.data_dir.as_path());
+    let metrics = MetricsCollector::new(data_dir, None, certificate.clone());
+    let state =
+        Arc::new(FollowerState::new(&settings, id, bound_address, metrics, Arc::clone(supervisor), tracer));
+    tracing::info!(name = %settings.name, %id, http = %bound_address, redis = redis_address.map(tracing::field::display), follow = %settings.follow.join(","), "starting");
+
+    let connections = Connections::new()?;
+    let inputs = connections.input_sender();
+    let admission = settings.relay.as_ref().map(|_| Admission::new(inputs.clone(), &settings));
+    let forwarder = SeedForwarder::new(
+        dialer.seed_client(),
+        Arc::clone(&state),
+        settings.requests_max,
+        MemoryPool::for_reads(&settings),
+    );
+    let service = FollowerNodeService::new(Arc::clone(&state), admission, forwarder, draining.clone());
+    let handle = ServiceHandle::new(Arc::new(service), access_policy(&settings));
+    let client_drain = ClientDrain::new(settings.drain_time);
+    let server =
+        spawn_server(handle, &settings, listeners, &state.metrics.redis, tls, &client_drain, &draining);
+    let (status_state, readiness_state) = (Arc::clone(&state), Arc::clone(&state));
+    let stop = &supervisor.stop;
+    stop_after_drain(shutdown.clone(), stop.clone(), client_drain, move || {
+        readiness_state.not_ready_reason().is_none()
+    });
+    systemd::spawn_notifier(move || status_state.describe(), draining.clone());
+
+    let replicator = Replicator {
+        settings,
+        state,
+        disk,
+        connections,
+        dialer,
+        certificate,
+        shutdown: shutdown.clone(),
+        draining: draining.clone(),
+    };
+    let (config, state, dialer) =
+        (replicator.config(), Arc::clone(&replicator.state), Arc::clone(&replicator.dialer));
+    let reporter = Arc::new(DirectReporter { state, dialer, initial_report: config.initial_report() });
+    tokio::spawn(draining.clone().run_until_cancelled_owned(Arc::clone(&reporter).run()));
+    let mut finished = replicator.spawn(config)?;
+    let early_result = stop.run_until_cancelled(&mut finished).await;
+    reporter.wait_for_stopping_children().await;
+    draining.cancel();
+    let _ = inputs.send(Input::Stop);
+    // A follower that exits because of a fault must count as missing.
+    if shutdown.is_cancelled() {
+        reporter.report_stop().await;
+    }
+    let _ = server.await;
+    traces::shutdown_exporter(exporter).await;
+    let result = match early_result {
+        Some(result) => result,
+        None => finished.await,
+    };
+    result.unwrap_or_else(|_| Err(FatalError::Failed("the replication thread exited".into())))
+}
+
+/// Locks the data directory and binds the client ports. Transient errors are retried as for a member.
+async fn acquire(
+    settings: &Settings,
+    supervisor: &Arc<Supervisor>,
+) -> Result<(FollowerDisk, ClientListeners), FatalError> {
+    let mut retry = Retry::new(settings.start_wait);
+    let disk = retry.run(async || FollowerDisk::open(settings, supervisor)).await?;
+    Ok((disk, retry.run(async || ClientListeners::bind(settings).await).await?))
+}

@@ -1,0 +1,50 @@
+//! Starts the server for HTTP and Redis clients, and the background tasks that run alongside it.
+
+use std::sync::Arc;
+
+use listener::TlsConfig;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use super::Node;
+use crate::host::ports::{ClientListeners, access_policy, spawn_server};
+use crate::host::systemd;
+use crate::member::runtime::disk_monitor;
+use crate::member::service::NodeService;
+use crate::member::telemetry::history;
+use crate::member::telemetry::readiness::member_status;
+
+impl Node {
+    /// Spawns the server, the task that samples the node's status for the dashboard, the disk space
+    /// monitor and the systemd notifier.
+    ///
+    /// All of them run until `draining` is cancelled at the start of shutdown. The returned task finishes
+    /// when the last connection has closed.
+    pub(crate) fn spawn_client_server(
+        &self,
+        listeners: ClientListeners,
+        tls: Option<Arc<TlsConfig>>,
+        draining: &CancellationToken,
+    ) -> JoinHandle<()> {
+        let settings = &self.settings;
+        history::spawn_sampler(&self.node_state, draining.clone());
+        disk_monitor::spawn_monitor(&self.node_state, settings, draining.clone());
+        let node_state = Arc::clone(&self.node_state);
+        systemd::spawn_notifier(move || member_status(&node_state), draining.clone());
+        let service = NodeService::new_handle(
+            Arc::clone(&self.node_state),
+            access_policy(settings),
+            self.client_drain.clone(),
+            draining.clone(),
+        );
+        spawn_server(
+            service,
+            settings,
+            listeners,
+            &self.node_state.metrics.redis,
+            tls,
+            &self.client_drain,
+            draining,
+        )
+    }
+}

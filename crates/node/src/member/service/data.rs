@@ -1,0 +1,155 @@
+//! Implements `DataService`: reads, writes and watches of keys.
+
+use api::KeyRange;
+use api::history::RangeDeleteOutcome;
+use gossip::quorum::entry_digest;
+use model::{Entry, Key};
+use requests::reads::ReadPlan;
+use requests::{AccessKind, ServingSnapshot, WriteOp};
+use service::{
+    BatchRequest, BatchResponse, ChangeStream, DataService, DeleteRequest, DeleteResponse, EventEncoder,
+    EventStream, GetResponse, Limits, ListPage, ListRequest, PendingUpdate, PutRequest, PutResponse,
+    RangeDeleteRequest, ReadOptions, ScanPage, ServiceError, UpdateRequest, WatchRequest,
+};
+
+use super::quorum::ReadResult;
+use super::write::to_put_op;
+use super::{NodeService, ServingMember, batch, range_delete};
+use crate::member::state::ActiveMember;
+use crate::replica::{LocalRead, listing, operations, watches};
+
+impl DataService for NodeService {
+    async fn put(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
+        self.node_state
+            .supervisor
+            .disk_space
+            .admit_write(request.key.as_bytes().len() + request.value.len())?;
+        let (key, context) = (request.key.clone(), request.context.clone());
+        let options = request.options.clone();
+        let respond =
+            |member: &ActiveMember, created, entry: &Entry| member.build_put_response(&key, created, entry);
+        self.write(&key, context.as_deref(), &options, &to_put_op(request), respond).await
+    }
+
+    async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
+        // `member` is this node's state as a cluster member. `watermark` is the time up to which every member
+        // has every write.
+        let ServingMember { member, snapshot: ServingSnapshot { watermark, .. }, .. } =
+            self.member_for_access(AccessKind::Read)?;
+        let quorum = member.resolve_quorum(options.r, options.timeout, options.trace)?;
+        let timer = self.node_state.latency.start_timer();
+        let LocalRead { mut entry, client_context, plan, mut memory } =
+            member.replica.read_local(&key, options.context.as_deref(), watermark, quorum.required).await?;
+        drop(timer);
+        // A read that involves other members may go through the thread that runs the gossip protocol. That
+        // thread blocks if the local disk hangs, so such a read is rejected while the disk is hung.
+        if plan != ReadPlan::Local
+            && let Some(reason) = self.node_state.watchdog.hang_reason()
+        {
+            return Err(ServiceError::NotReady { reason });
+        }
+        if plan != ReadPlan::Local {
+            let digest = entry_digest(&key, entry.as_ref(), &member.replica.digest_key);
+            // A slow peer must not keep the memory from other reads, so a large entry is read again after the wait.
+            let is_released = memory.take().is_some();
+            entry = entry.filter(|_| !is_released);
+            // The rare paths are boxed, because every GET would otherwise copy their large futures.
+            let result = match plan {
+                // The client's causal context includes writes that the local entry lacks. The protocol's quorum
+                // read fetches those writes from peers, even if `r` is 1.
+                ReadPlan::CatchUp => {
+                    Box::pin(member.quorum_read_via_protocol(quorum, key.clone(), client_context)).await?
+                }
+                _ => Box::pin(member.quorum_read(quorum, key.clone(), digest, client_context)).await?,
+            };
+            match result {
+                ReadResult::Unchanged if !is_released => {}
+                ReadResult::Merged(merged) => {
+                    // The entry is large only if the disk had no space for it. A read must not wait while it holds one.
+                    let bytes = merged.as_ref().map_or(0, Entry::estimated_size);
+                    if !member.replica.read_memory.try_reserve_read(&mut memory, bytes) {
+                        return Err(ServiceError::Overloaded);
+                    }
+                    entry = merged;
+                }
+                ReadResult::Unchanged | ReadResult::Stored => {
+                    entry = Box::pin(member.replica.read_entry_reserving(&key, &mut memory)).await?;
+                }
+            }
+        }
+        let membership_hash = member.membership_hash();
+        let build = |entry| {
+            member.replica.build_get_response(
+                &key,
+                &entry,
+                options.siblings,
+                options.part.as_ref(),
+                membership_hash,
+            )
+        };
+        Ok(entry.map(build).transpose()?.map(|response| GetResponse { memory, ..response }))
+    }
+
+    async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
+        let DeleteRequest { key, context, options } = request;
+        let respond = |member: &ActiveMember, _, entry: &Entry| member.build_delete_response(&key, entry);
+        self.write(&key, context.as_deref(), &options, &WriteOp::Delete, respond).await
+    }
+
+    async fn start_update(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
+        if request.is_write() {
+            return self.start_write(request).await;
+        }
+        let _timer = self.node_state.latency.start_timer();
+        operations::read(&self.member_for_read()?.replica, &request).await
+    }
+
+    async fn scan(&self, prefix: Vec<u8>, cursor: u64) -> Result<ScanPage, ServiceError> {
+        listing::scan(self.replica_for_read()?, prefix, cursor).await
+    }
+
+    async fn list(&self, request: ListRequest) -> Result<ListPage, ServiceError> {
+        listing::list(self.replica_for_read()?, request).await
+    }
+
+    async fn list_conflicts(
+        &self,
+        prefixes: Vec<Vec<u8>>,
+        cursor: u32,
+        limit: usize,
+    ) -> Result<service::ConflictPage, ServiceError> {
+        listing::list_conflicts(self.replica_for_read()?, prefixes, cursor, limit).await
+    }
+
+    async fn count(&self, range: KeyRange) -> Result<u64, ServiceError> {
+        listing::count(|| self.replica_for_read(), range).await
+    }
+
+    async fn delete_range(&self, request: RangeDeleteRequest) -> Result<RangeDeleteOutcome, ServiceError> {
+        self.abort_on_disk_hang(Box::pin(range_delete::delete_range(self, request))).await
+    }
+
+    async fn batch(&self, request: BatchRequest) -> Result<BatchResponse, ServiceError> {
+        self.abort_on_disk_hang(batch::run_batch(self, request)).await
+    }
+
+    async fn watch(&self, request: WatchRequest, encoder: EventEncoder) -> Result<EventStream, ServiceError> {
+        watches::watch(&self.replica_for_read()?, request, encoder)
+    }
+
+    async fn watch_key(&self, key: Key) -> Result<ChangeStream, ServiceError> {
+        watches::watch_key(&self.replica_for_read()?, &key)
+    }
+
+    /// Returns the time up to which this node is known to have the data of a majority of the members.
+    fn majority_sync_time_ms(&self) -> Option<u64> {
+        let member = self.node_state.member()?;
+        let now = member.replica.now();
+        let as_of = member.status.borrow().majority_data_as_of(now)?;
+        Some(as_of.wall_ms_seen_from(now))
+    }
+
+    fn limits(&self) -> Limits {
+        Limits { value_bytes_max: self.node_state.limits.value_bytes_max }
+    }
+}

@@ -1,0 +1,96 @@
+//! Implements `FollowerService` for a member.
+
+use std::sync::Arc;
+
+use api::{FollowersReset, FollowersView};
+use follow::lineage::{Lineage, reset_key, reset_value};
+use gossip::core::ServingState;
+use gossip::liveness::LivenessState;
+use model::ClusterId;
+use requests::WriteOp;
+use service::{
+    FollowFeatures, FollowerAcceptor, FollowerService, Forwarder, RosterService, ServiceError, WriteOptions,
+    rfc3339,
+};
+
+use super::NodeService;
+use super::roster::MemberRoster;
+use crate::member::state::NodeState;
+use crate::upstream::views;
+
+impl FollowerService for NodeService {
+    async fn admit_follower(
+        &self,
+        access_token: Option<String>,
+        features: FollowFeatures,
+    ) -> Result<FollowerAcceptor, ServiceError> {
+        let admission = self.node_state.fleet.admission().ok_or(ServiceError::FollowersDisabled)?;
+        admission
+            .admit(
+                self.replica_for_read()?,
+                false,
+                &self.node_state.fleet.local_status(),
+                access_token,
+                features,
+            )
+            .await
+    }
+
+    fn followers_view(&self) -> FollowersView {
+        let fleet = &self.node_state.fleet;
+        FollowersView {
+            node: self.node_state.name.clone(),
+            fleet: views::fleet_view(&fleet.summary()),
+            slots: views::slots_view(&fleet.local_status(), fleet.admission()),
+            follower: None,
+        }
+    }
+
+    fn reports(&self) -> Result<&dyn service::ReportService, ServiceError> {
+        Ok(&*self.reports)
+    }
+
+    fn roster(&self) -> Result<Box<dyn RosterService>, ServiceError> {
+        let roster =
+            self.node_state.fleet.roster.get().ok_or(ServiceError::NotReady { reason: "starting".into() })?;
+        Ok(Box::new(MemberRoster { node_state: Arc::clone(&self.node_state), roster: Arc::clone(roster) }))
+    }
+
+    async fn reset_followers(&self, replaces: Option<ClusterId>) -> Result<FollowersReset, ServiceError> {
+        let (replica, key) = (self.replica_for_read()?, reset_key());
+        // The followers of a replaced cluster may have been offline during the earlier reset.
+        let previous = Lineage::of_member(replica.cluster, replica.read_entry(&key).await?.as_ref());
+        let value = reset_value(replaces.or(previous.replaces));
+        let put = WriteOp::Put { value, content_type: None, ttl: None, add_as_sibling: false };
+        let entry =
+            self.write(&key, None, &WriteOptions::default(), &put, |_, _, entry| entry.clone()).await?;
+        let lineage = Lineage::of_member(replica.cluster, Some(&entry));
+        let generation = rfc3339(lineage.generation.millis()).unwrap_or_default();
+        Ok(FollowersReset { generation, replaces: lineage.replaces })
+    }
+
+    fn cluster_id(&self) -> Option<ClusterId> {
+        self.node_state.member().map(|member| member.replica.cluster)
+    }
+
+    fn reaches_majority(&self) -> bool {
+        self.node_state.reaches_majority()
+    }
+
+    fn forwarder(&self) -> Option<Arc<dyn Forwarder>> {
+        None
+    }
+}
+
+impl NodeState {
+    pub(super) fn reaches_majority(&self) -> bool {
+        let Some(member) = self.member() else { return false };
+        let (now, status) = (member.monotonic_clock.now().mono, member.status.borrow());
+        let reachable = status.members.iter().filter(|member| member.state != LivenessState::Down).count();
+        // Heartbeats can get through although no data does.
+        reachable > status.members.len() / 2
+            && status.serving == ServingState::Ready
+            && status.last_exchange.isolated_since(now).is_none()
+            && status.majority_repair.stalled_for(now).is_none()
+    }
+}

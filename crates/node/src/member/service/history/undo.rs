@@ -1,0 +1,414 @@
+//! Undoes a change. The member that has its records makes the new writes, so old values need no protocol of their own.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::num::NonZeroU16;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::history::{UndoRequest, Undone};
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use gossip::liveness::LivenessState;
+use history::record::{Body, Cause, Record};
+use history::search::{KeyDelete, Parts, Transition};
+use history::{ChangeId, Log};
+use model::{HowMany, NodeId, Preconditions};
+use requests::WriteRejection;
+use requests::operations::OperationError;
+use requests::undo::{UndoStatus, classify, restore};
+use serde::{Deserialize, Serialize};
+use service::{Author, HistoryFailure, ServiceError, WriteOptions};
+
+use super::{Answer, NodeService, TASK_TIMEOUT, Task, TaskResult, audit_fields, failure, removed_since};
+use crate::member::history::ChangeHistory;
+use crate::member::history::exchange::AskError;
+use crate::member::service::admission::MultiKeyWrite;
+use crate::member::service::quorum::ReadResult;
+use crate::member::service::range_delete::parse_id;
+use crate::member::service::write::coordinate;
+use crate::member::state::ActiveMember;
+
+/// A member starts no further step after this time.
+const TIME_BUDGET: Duration = Duration::from_secs(3);
+/// The time for each read of a step, and for the replication of its writes.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
+/// A *step* reads, restores and replicates some keys of a part. The first one suits a link of 64 kbit/s, and the size
+/// doubles after each quick step.
+const STEP_BYTES_MIN: usize = 8 << 10;
+const STEP_BYTES_MAX: usize = 2 << 20;
+const QUICK_STEP: Duration = Duration::from_millis(500);
+/// An estimate of the traffic for a key, apart from its entry.
+const KEY_OVERHEAD_BYTES: usize = 256;
+const CONCURRENT_READS_MAX: usize = 32;
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct MemberUndone {
+    is_found: bool,
+    /// Its problems lack the member's name as their subject.
+    undone: Undone,
+    next: Option<Progress>,
+}
+
+/// The point at which a member continues an undo.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Progress {
+    /// The parts up to this time are done.
+    after_us: u64,
+    /// If this is not 0, only so many keys remain of the part at `after_us + 1`. They are counted from the part's end, so
+    /// that a purge cannot make the undo miss one.
+    keys_left: usize,
+}
+
+/// A cursor lists the members that have not finished.
+fn parse_cursor(text: &str) -> Option<BTreeMap<NodeId, Progress>> {
+    let parse_item = |item: &str| {
+        let (node, progress) = item.split_once('-')?;
+        let (time, keys) = progress.split_once('-')?;
+        Some((
+            NodeId(node.parse().ok()?),
+            Progress { after_us: time.parse().ok()?, keys_left: keys.parse().ok()? },
+        ))
+    };
+    text.split('.').map(parse_item).collect()
+}
+
+fn down_members(member: &ActiveMember) -> Vec<String> {
+    let status = member.status.borrow();
+    status
+        .members
+        .iter()
+        .filter(|other| other.state == LivenessState::Down)
+        .map(|other| other.name.clone())
+        .collect()
+}
+
+pub(super) async fn undo(
+    service: &NodeService,
+    request: UndoRequest,
+    author: Author,
+) -> Result<Undone, ServiceError> {
+    let member = service.member_for_read()?;
+    let id = parse_id(&request.id, member.replica.cluster)?;
+    let bad_cursor = || {
+        failure(
+            HistoryFailure::UnknownId,
+            "'start' is not the 'next' of an undo. Omit it to start again.".into(),
+        )
+    };
+    let cursor =
+        request.start.as_deref().map(|text| parse_cursor(text).ok_or_else(bad_cursor)).transpose()?;
+    let down = down_members(&member).join(", ");
+    if !request.force && down_members(&member).contains(&id.member) {
+        let detail = format!(
+            "{} has the records of this change, and is down. Start it, and repeat the undo.",
+            id.member
+        );
+        return Err(failure(HistoryFailure::MemberUnavailable, detail));
+    }
+    if !down.is_empty() && !request.force {
+        let detail = format!(
+            "These members are down, and may have later writes or a part of the change: {down}. Start them, or force the undo (--force)."
+        );
+        return Err(failure(HistoryFailure::MemberUnavailable, detail));
+    }
+    if !request.dry_run {
+        let (by, from) = audit_fields(&author);
+        tracing::info!(target: "audit", by, from, id = request.id, force = request.force, "an undo began");
+    }
+    let task_for = |node| {
+        let start = cursor.as_ref().map_or(Some(Progress::default()), |cursor| cursor.get(&node).copied())?;
+        Some(Task::Undo { request: request.clone(), author: author.clone(), start })
+    };
+    let (mut total, mut is_found, mut unfinished) = (Undone::default(), false, Vec::new());
+    let mut emptied = Vec::new();
+    for Answer { id: node, name, result } in
+        service.ask_members::<MemberUndone>(&member, TASK_TIMEOUT, task_for).await?
+    {
+        match result {
+            Ok(mut answer) => {
+                is_found |= answer.is_found;
+                if !answer.is_found && (name == id.member || cursor.is_some()) {
+                    emptied.push(format!("{name} no longer has its part of the change."));
+                }
+                unfinished.extend(
+                    answer.next.map(|next| format!("{}-{}-{}", node.0, next.after_us, next.keys_left)),
+                );
+                answer.undone.problems.iter_mut().for_each(|problem| *problem = format!("{name} {problem}."));
+                total.add(answer.undone);
+            }
+            Err(AskError::Outdated) if name != id.member => {}
+            Err(error) => total.problems.push(format!("{name} {error}.")),
+        }
+    }
+    if !is_found && !total.problems.is_empty() {
+        let detail = format!("{} It is safe to repeat the undo.", total.problems.join(" "));
+        return Err(failure(HistoryFailure::MemberUnavailable, detail));
+    }
+    if !is_found {
+        let detail = format!(
+            "The change {} has expired: no member has its values. They are kept for --undo-retention after a range delete and for \
+             --history-retention after a write, unless they are purged, damaged, lost or displaced, as `mangrove history` shows. \
+             Import an export instead.",
+            request.id
+        );
+        return Err(failure(HistoryFailure::ExpiredId, detail));
+    }
+    total.problems.extend(emptied);
+    if cursor.is_none() && removed_since(&member, id.time_us).contains(&id.member) {
+        total
+            .problems
+            .push(format!("{} was removed from the cluster with its part of the change.", id.member));
+    }
+    Ok(Undone { next: (!unfinished.is_empty()).then(|| unfinished.join(".")), ..total })
+}
+
+fn find_parts(
+    history: &ChangeHistory,
+    id: &ChangeId,
+    name: &str,
+    after_us: u64,
+) -> io::Result<(Arc<Log>, Parts)> {
+    let was_deleting = history.is_deleting(id);
+    let found = history.deletes.find_parts(id, name, after_us)?;
+    if was_deleting || history.is_deleting(id) {
+        return Err(io::Error::other("the delete is still running; stop it, or wait for its end"));
+    }
+    if found.is_found || name != id.member {
+        return Ok((Arc::clone(&history.deletes), found));
+    }
+    // A write has a single record, so no gap can hide a part of it.
+    Ok((
+        Arc::clone(&history.writes),
+        Parts { has_gap: false, ..history.writes.find_parts(id, name, after_us)? },
+    ))
+}
+
+pub(super) async fn undo_locally(
+    service: &NodeService,
+    request: &UndoRequest,
+    author: Author,
+    start: Progress,
+) -> TaskResult<MemberUndone> {
+    let (history, name) = (&service.node_state.changes, service.node_state.name.clone());
+    let member = service.node_state.member().ok_or("it is starting")?;
+    let id = ChangeId::parse(&request.id, member.replica.cluster).ok_or("the ID is invalid")?;
+    let (log, mut found) =
+        history.with_files(move |history| find_parts(history, &id, &name, start.after_us)).await?;
+    let mut answer = MemberUndone { is_found: found.is_found, ..MemberUndone::default() };
+    if found.is_found && start == Progress::default() {
+        let (problems, unsaved) = (&mut answer.undone.problems, found.unsaved_keys);
+        problems.extend(
+            (unsaved > 0).then(|| format!("has not saved, or has purged, {unsaved} of the deleted keys")),
+        );
+        problems.extend(
+            found
+                .has_gap
+                .then(|| "may have lost some of the deleted keys, because a file is damaged or gone".into()),
+        );
+    }
+    let member_count = member.status.borrow().members.len();
+    let live_count = u16::try_from(member_count.saturating_sub(down_members(&member).len()))
+        .ok()
+        .and_then(NonZeroU16::new);
+    let w = live_count.filter(|_| request.force).map_or(HowMany::All, HowMany::Members);
+    let options = WriteOptions { w, author, timeout: Some(QUORUM_TIMEOUT), ..WriteOptions::default() };
+    let (started_at, mut step_bytes, mut has_progressed) = (Instant::now(), STEP_BYTES_MIN, false);
+    'parts: while let Some((time_us, part)) = found.parts.pop_first() {
+        let part_log = Arc::clone(&log);
+        let mut transitions = history.with_files(move |_| part_log.read_part(part)).await?;
+        if start.keys_left > 0 && start.after_us == time_us - 1 {
+            transitions.drain(..transitions.len().saturating_sub(start.keys_left));
+        }
+        let mut has_failed = false;
+        while !transitions.is_empty() {
+            let position = Progress { after_us: time_us - 1, keys_left: transitions.len() };
+            let (step, step_started_at) = (take_step(&mut transitions, step_bytes), Instant::now());
+            let undo = undo_step(service, step, &options, request.dry_run, part.is_undone);
+            let undone = match service.abort_on_disk_hang(undo).await {
+                // On a thin link, the reads wait behind the retries of the last step's writes.
+                Err(ServiceError::TooFewResponses { .. }) if has_progressed && !has_failed => {
+                    answer.next = Some(position);
+                    break 'parts;
+                }
+                result => result?,
+            };
+            has_progressed = true;
+            has_failed |= !undone.problems.is_empty();
+            answer.undone.add(undone);
+            if step_started_at.elapsed() < QUICK_STEP {
+                step_bytes = STEP_BYTES_MAX.min(2 * step_bytes);
+            }
+            // The next task would not know of a failure, and would mark the part.
+            if started_at.elapsed() >= TIME_BUDGET && !transitions.is_empty() && !has_failed {
+                answer.next = Some(Progress { keys_left: transitions.len(), ..position });
+                break 'parts;
+            }
+        }
+        // The mark keeps a second undo from restoring a key whose later delete has been garbage-collected.
+        if !request.dry_run && !part.is_undone && !has_failed {
+            service.abort_on_disk_hang(flush_store(&member)).await?;
+            log.append(&Record {
+                time_us: history.next_time_us(),
+                body: Body::Undone { target_us: time_us },
+            });
+        }
+        answer.next = (found.has_more || !found.parts.is_empty())
+            .then_some(Progress { after_us: time_us, keys_left: 0 });
+        if started_at.elapsed() >= TIME_BUDGET {
+            break;
+        }
+    }
+    history.with_files(move |_| Ok(log.flush())).await?;
+    Ok(answer)
+}
+
+/// With `--durability interval`, a crash could otherwise keep the mark of an undo and lose its writes.
+async fn flush_store(member: &ActiveMember) -> Result<(), ServiceError> {
+    let flushed = member.replica.flusher.wait_durable(member.replica.store.last_assigned_seq());
+    flushed.await.map_err(|error| member.handle_write_error(&error))
+}
+
+/// Removes the first transitions that fit into `bytes_max`, and at least one.
+fn take_step(transitions: &mut Vec<Transition>, bytes_max: usize) -> Vec<Transition> {
+    let mut bytes = 0;
+    let fits = |Transition { key, before, .. }: &&Transition| {
+        bytes += KEY_OVERHEAD_BYTES + key.as_bytes().len() + before.estimated_size();
+        bytes <= bytes_max
+    };
+    let count = transitions.iter().take_while(fits).count().max(1);
+    transitions.drain(..count).collect()
+}
+
+async fn undo_step(
+    service: &NodeService,
+    transitions: Vec<Transition>,
+    options: &WriteOptions,
+    is_dry_run: bool,
+    is_repeated: bool,
+) -> Result<Undone, ServiceError> {
+    let member = service.member_for_read()?;
+    let read_all = |transitions: Vec<Transition>| {
+        let reads =
+            stream::iter(transitions).map(|transition| read_status(&member, transition, options.w).boxed());
+        reads.buffered(CONCURRENT_READS_MAX).try_collect::<Vec<_>>()
+    };
+    let mut keys = read_all(transitions).await?;
+    if !is_repeated && include_concurrent_deletes(service, &member, &mut keys).await? {
+        let transitions = keys.into_iter().map(|key| key.transition).collect();
+        keys = read_all(transitions).await?;
+    }
+    let (mut write, mut total) =
+        (service.admit_change(options, Cause::Undo)?.for_many_keys(), Undone::default());
+    for KeyStatus { transition, status, .. } in keys {
+        let (key, mut undone) = (transition.key.to_percent(), Undone::default());
+        let outcome = match status {
+            UndoStatus::Restorable if is_repeated => Ok(UndoStatus::Superseded),
+            UndoStatus::Restorable if !is_dry_run => restore_key(service, &mut write, transition).await?,
+            status => Ok(status),
+        };
+        match outcome {
+            Ok(UndoStatus::Restorable) => (undone.restored, undone.restored_keys) = (1, vec![key]),
+            Ok(UndoStatus::Superseded) => (undone.newer, undone.newer_keys) = (1, vec![key]),
+            Ok(UndoStatus::Unchanged) => undone.unchanged = 1,
+            Err(error) => undone.problems.push(format!("cannot restore {key}: {error}")),
+        }
+        total.add(undone);
+        tokio::task::coop::consume_budget().await;
+    }
+    write.wait_durable().await?;
+    // The wait lets the client read the result at any member. If it fails, repair delivers the keys.
+    write.replicate(&service.replication_permits).await;
+    Ok(total)
+}
+
+/// Classifies a key by its entries on `members`, because a later write may not have reached this member yet.
+async fn read_status(
+    member: &ActiveMember,
+    transition: Transition,
+    members: HowMany,
+) -> Result<KeyStatus, ServiceError> {
+    let (Transition { key, before, after }, quorum) =
+        (&transition, member.resolve_quorum(members, Some(QUORUM_TIMEOUT), None)?);
+    let stored = if !quorum.is_local_only()
+        && let ReadResult::Merged(entry) = member.quorum_read_via_protocol(quorum, key.clone(), None).await?
+    {
+        entry
+    } else {
+        member.replica.read_entry(key).await?
+    };
+    let (stored, visibility) = (stored.unwrap_or_default(), member.replica.visibility());
+    let status = classify(&stored, before, after, visibility);
+    let was_deleted_again =
+        status == UndoStatus::Superseded && visibility.count(&stored) + visibility.count(after) == 0;
+    Ok(KeyStatus { fingerprint: was_deleted_again.then(|| transition.fingerprint()), transition, status })
+}
+
+struct KeyStatus {
+    transition: Transition,
+    status: UndoStatus,
+    /// This is set if the change has deleted the key, and so has another one.
+    fingerprint: Option<u64>,
+}
+
+/// A range delete of the same writes at another member is no later change. But its tombstone looks like that of a
+/// rewritten key, so only that member's records can tell. Returns whether there was such a delete.
+async fn include_concurrent_deletes(
+    service: &NodeService,
+    member: &ActiveMember,
+    keys: &mut [KeyStatus],
+) -> Result<bool, ServiceError> {
+    let fingerprints: BTreeSet<u64> = keys.iter().filter_map(|key| key.fingerprint).collect();
+    if fingerprints.is_empty() {
+        return Ok(false);
+    }
+    let (local, down) = (service.node_state.node, down_members(member));
+    let task_for = |node| (node != local).then(|| Task::FindDeletes { fingerprints: fingerprints.clone() });
+    let mut is_found = false;
+    for Answer { name, result, .. } in
+        service.ask_members::<BTreeMap<u64, KeyDelete>>(member, QUORUM_TIMEOUT, task_for).await?
+    {
+        let deletes = match result {
+            Ok(deletes) => deletes,
+            Err(error) if matches!(error, AskError::Outdated) || down.contains(&name) => continue,
+            Err(error) => return Err(failure(HistoryFailure::MemberUnavailable, format!("{name} {error}"))),
+        };
+        for key in &mut *keys {
+            let delete = key.fingerprint.and_then(|hash| deletes.get(&hash));
+            is_found |= delete.is_some_and(|delete| key.transition.include(delete));
+        }
+    }
+    Ok(is_found)
+}
+
+/// Classifies the key again under the store's write lock, and restores it if it may. The inner error affects only this key.
+async fn restore_key(
+    service: &NodeService,
+    write: &mut MultiKeyWrite,
+    Transition { key, before, after }: Transition,
+) -> Result<Result<UndoStatus, OperationError>, ServiceError> {
+    service.node_state.supervisor.disk_space.admit_write(key.as_bytes().len() + before.estimated_size())?;
+    let applied = coordinate(&write.serving, &key, |coordinator| {
+        let mut outcome = Ok(UndoStatus::Unchanged);
+        let updated = coordinator.edit(&key, &Preconditions::default(), |stored, editor| {
+            outcome = Ok(classify(&stored, &before, &after, editor.visibility()));
+            if outcome != Ok(UndoStatus::Restorable) {
+                return Ok(None);
+            }
+            restore(stored, &before, editor).or_else(|error| {
+                outcome = Err(error);
+                match error {
+                    OperationError::NeedsReservation(required) => {
+                        Err(WriteRejection::NeedsReservation(required))
+                    }
+                    _ => Ok(None),
+                }
+            })
+        })?;
+        Ok((outcome, updated))
+    });
+    let (outcome, updated) = applied.await?;
+    if updated.changed {
+        write.record(key, updated);
+    }
+    Ok(outcome)
+}

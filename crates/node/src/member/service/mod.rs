@@ -1,0 +1,128 @@
+//! Implements the traits of the `service` crate. Front ends, such as the HTTP API, use them to read, write
+//! and inspect this node.
+//!
+//! The modules `data`, `admin`, `followers` and `telemetry` implement one trait each. This file decides whether the node
+//! can serve a request. `ServiceHandle` checks permissions before a request gets here.
+
+pub(super) mod access_tokens;
+mod admin;
+mod admission;
+pub(super) mod batch;
+mod data;
+mod followers;
+mod history;
+pub mod import;
+pub(super) mod leave_evict;
+pub(super) mod quorum;
+mod range_delete;
+mod recovery;
+pub(super) mod repairs;
+mod reports;
+pub mod responses;
+mod roster;
+mod telemetry;
+pub mod tree;
+pub(super) mod update;
+mod write;
+
+use std::sync::Arc;
+
+use http_api::ClientDrain;
+use requests::{AccessKind, ServingSnapshot};
+use service::{AccessPolicy, ServiceError, ServiceHandle};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use self::batch::REPLICATIONS_MAX;
+use self::reports::MemberReports;
+use super::history::Recorder;
+use super::state::{ActiveMember, NodeState};
+use crate::replica::Replica;
+
+/// The node's implementation of `Service`.
+#[derive(Clone)]
+pub struct NodeService {
+    pub(crate) node_state: Arc<NodeState>,
+    client_drain: ClientDrain,
+    /// Cancelled when the node starts to shut down.
+    draining: CancellationToken,
+    /// Limits the number of keys, across all batches, that are waiting for replication.
+    pub(crate) replication_permits: Arc<Semaphore>,
+    history_permits: Arc<Semaphore>,
+    reports: Arc<MemberReports>,
+}
+
+/// This node's state as a cluster member, and a snapshot of the protocol state that a request needs. The
+/// snapshot is taken when the request is admitted.
+pub(crate) struct ServingMember {
+    pub member: Arc<ActiveMember>,
+    pub snapshot: ServingSnapshot,
+    pub recorder: Recorder,
+}
+
+impl NodeService {
+    /// Creates the service, wrapped in the handle that checks permissions. There is no other constructor, so
+    /// a front end cannot bypass those checks.
+    pub fn new_handle(
+        node_state: Arc<NodeState>,
+        policy: AccessPolicy,
+        client_drain: ClientDrain,
+        draining: CancellationToken,
+    ) -> ServiceHandle<Self> {
+        let service = Self {
+            reports: Arc::new(MemberReports::new(node_state.name.clone())),
+            node_state,
+            client_drain,
+            draining,
+            replication_permits: Arc::new(Semaphore::new(REPLICATIONS_MAX)),
+            history_permits: Arc::new(Semaphore::new(history::CONCURRENT_TASKS_MAX)),
+        };
+        service.spawn_history_responder();
+        ServiceHandle::new(Arc::new(service), policy)
+    }
+
+    /// Returns this node's copy of the data, or an error if the node cannot serve reads.
+    fn replica_for_read(&self) -> Result<Arc<Replica>, ServiceError> {
+        Ok(Arc::clone(&self.member_for_read()?.replica))
+    }
+
+    /// Returns this node's member state, or an error if the node cannot serve reads.
+    pub(crate) fn member_for_read(&self) -> Result<Arc<ActiveMember>, ServiceError> {
+        Ok(self.member_for_access(AccessKind::Read)?.member)
+    }
+
+    /// Runs a request that may write, and aborts it if the disk starts to hang.
+    async fn abort_on_disk_hang<T>(
+        &self,
+        request: impl Future<Output = Result<T, ServiceError>>,
+    ) -> Result<T, ServiceError> {
+        // If the disk already hangs, the request need not be aborted: a write is rejected before it starts,
+        // and a read may still succeed.
+        let was_healthy = self.node_state.watchdog.hang_reason().is_none();
+        tokio::select! {
+            biased;
+            result = request => result,
+            reason = self.node_state.watchdog.wait_until_hung(), if was_healthy => Err(ServiceError::DiskStalled { reason }),
+        }
+    }
+
+    fn member_for_access(&self, access: AccessKind) -> Result<ServingMember, ServiceError> {
+        let member = self.node_state.member().ok_or_else(|| self.not_ready_error())?;
+        let snapshot = requests::serving_snapshot(&member.status.borrow(), access, member.limits.rules);
+        snapshot
+            .map(|snapshot| ServingMember { member, snapshot, recorder: Recorder::default() })
+            .ok_or_else(|| self.not_ready_error())
+    }
+
+    /// Returns an error if the disk is too full for client writes. Deletes and repairs skip this check,
+    /// because free space is reserved for them.
+    pub(crate) fn check_disk_space(&self) -> Result<(), ServiceError> {
+        self.node_state.supervisor.disk_space.check_free_space()
+    }
+
+    pub(crate) fn not_ready_error(&self) -> ServiceError {
+        ServiceError::NotReady {
+            reason: self.node_state.not_ready_reason().unwrap_or_else(|| "starting".into()),
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! Quorum reads and writes: requests that involve other members through the `r` or `w` parameter.
+//!
+//! A quorum read first compares the digest of the local entry with the peers' digests. If a digest differs or
+//! a peer is slow, it runs a *full read*, which merges the members' entries. Full reads and quorum writes run
+//! in the *protocol*, the state machine of the `gossip` crate.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use gossip::core::{CoreResponse, Event, QuorumRead, QuorumWrite, ReplyId};
+use gossip::membership::MembershipVersion;
+use gossip::policy::digest_reads::{DigestRead, DigestReadProgress, DigestResponder};
+use gossip::quorum::{DigestCheck, QuorumError};
+use model::{ClientContext, Entry, HowMany, Key, NodeId, SpanRef};
+use requests::{TooFewMembers, required_members};
+use service::ServiceError;
+use storage::{Seq, StoreError, UpdateOutcome};
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::sync::mpsc::error::TrySendError;
+use transport::{RpcHandler, RpcReply};
+
+use crate::host::traces::ReplicaSpan;
+use crate::member::state::pending_requests::NoResponseError;
+use crate::member::state::{ActiveMember, NodeState};
+use crate::replica::Replica;
+
+/// How long a request waits for other members, unless the client specifies a timeout.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The extra time to wait for the protocol after the request's timeout. The protocol enforces that timeout
+/// itself, so the margin only matters if the protocol has stopped.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
+
+/// The number of members that a request needs, with the request's timeout and trace span.
+#[derive(Debug, Clone, Copy)]
+pub struct Quorum {
+    /// The number of members, including this node. At least 1.
+    pub required: usize,
+    /// The client's `r` or `w` parameter. `HowMany` is the public name of the consistency level.
+    consistency_level: HowMany,
+    /// The membership version from which `required` was computed.
+    membership_version: MembershipVersion,
+    started_at: Instant,
+    timeout: Duration,
+    trace: Option<SpanRef>,
+}
+
+/// Where the result of a read that involves other members is.
+pub enum ReadResult {
+    /// The members agree with the local entry that the caller has read.
+    Unchanged,
+    Merged(Option<Entry>),
+    /// The merged entry is large, so the caller must reserve memory and read it from the store.
+    Stored,
+}
+
+impl Quorum {
+    /// Returns true if the request needs no other member.
+    pub fn is_local_only(&self) -> bool {
+        self.required <= 1
+    }
+
+    fn remaining_time(&self) -> Duration {
+        self.timeout.saturating_sub(self.started_at.elapsed())
+    }
+
+    fn write_event(&self, reply: ReplyId, key: Key, entry: Entry) -> Event {
+        let (quorum, timeout, trace) = (self.consistency_level, self.remaining_time(), self.trace);
+        Event::QuorumWrite(Box::new(QuorumWrite { reply, key, entry, quorum, timeout, trace }))
+    }
+}
+
+impl ActiveMember {
+    /// Converts a consistency level (the client's `r` or `w` parameter) to a number of members.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::ClusterTooSmall`] if the cluster has fewer members than required, and
+    /// [`ServiceError::TooFewMembers`] if too few of them are alive.
+    pub fn resolve_quorum(
+        &self,
+        consistency_level: HowMany,
+        timeout: Option<Duration>,
+        trace: Option<SpanRef>,
+    ) -> Result<Quorum, ServiceError> {
+        let status = self.status.borrow();
+        let membership_version = status.membership_version;
+        let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
+        let required = required_members(&status, consistency_level).map_err(
+            |TooFewMembers { required, live, members }| {
+                if required > members {
+                    ServiceError::ClusterTooSmall { required, members }
+                } else {
+                    ServiceError::TooFewMembers { required, live, members }
+                }
+            },
+        )?;
+        Ok(Quorum {
+            required,
+            consistency_level,
+            membership_version,
+            started_at: Instant::now(),
+            timeout,
+            trace,
+        })
+    }
+
+    /// Replicates an entry and waits until a quorum has stored it. The protocol also spreads the write to the
+    /// remaining members, so the caller need not queue a rumor (a gossip message with the write).
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::TooFewCopies`] if too few members confirm the write in time.
+    pub async fn replicate_write(&self, quorum: Quorum, key: Key, entry: Entry) -> Result<(), ServiceError> {
+        let request = |reply| quorum.write_event(reply, key.clone(), entry);
+        let response = self
+            .pending_requests
+            .request(&self.events, quorum.remaining_time() + TIMEOUT_MARGIN, request)
+            .await;
+        self.finish_replication(quorum, key, response)
+    }
+
+    /// Like [`ActiveMember::replicate_write`], but starts once the write `seq` is durable on this node.
+    /// `local_write` is dropped at that time.
+    ///
+    /// The flusher's thread passes the write to the protocol itself, so the calling task is woken only once, by
+    /// the result.
+    ///
+    /// # Errors
+    /// Also returns an error if the write cannot be made durable.
+    pub async fn replicate_when_durable(
+        self: &Arc<Self>,
+        quorum: Quorum,
+        key: &Key,
+        UpdateOutcome { entry, seq, .. }: &UpdateOutcome,
+        local_write: impl Send + 'static,
+    ) -> Result<(), ServiceError> {
+        let (member, runtime) = (Arc::downgrade(self), Handle::current());
+        let (events, written_key, entry) = (self.events.clone(), key.clone(), entry.clone());
+        let submit = async |reply| {
+            let on_durable = move |result: Result<(), StoreError>| {
+                drop(local_write);
+                let is_submitted = result.is_ok()
+                    && match events.try_send(quorum.write_event(reply, written_key, entry)) {
+                        Ok(()) => true,
+                        Err(TrySendError::Full(event)) => {
+                            runtime.spawn(async move { events.send(event).await.is_ok() });
+                            true
+                        }
+                        Err(TrySendError::Closed(_)) => false,
+                    };
+                if !is_submitted && let Some(member) = member.upgrade() {
+                    member
+                        .pending_requests
+                        .complete(reply, CoreResponse::Write(Err(QuorumError::Unavailable)));
+                }
+            };
+            self.replica.flusher.on_durable(*seq, Box::new(on_durable));
+            true
+        };
+        let time_limit = quorum.remaining_time() + TIMEOUT_MARGIN;
+        let response = self.pending_requests.request_with(&self.events, time_limit, submit).await;
+        // Even an error reports the local copy as stored, so it must be durable.
+        if self.replica.store.durable_seq() < *seq {
+            self.replica.flusher.wait_durable(*seq).await.map_err(|error| self.handle_write_error(&error))?;
+        }
+        self.finish_replication(quorum, key.clone(), response)
+    }
+
+    fn finish_replication(
+        &self,
+        quorum: Quorum,
+        key: Key,
+        response: Result<CoreResponse, NoResponseError>,
+    ) -> Result<(), ServiceError> {
+        let stored_copies = match response {
+            Ok(CoreResponse::Write(Ok(()))) => return Ok(()),
+            Ok(CoreResponse::Write(Err(QuorumError::TooFewResponses(stored_copies)))) => stored_copies,
+            _ => {
+                // The protocol may not have received the write, so queue the key to be gossiped as a rumor.
+                // Only the local copy is known to exist.
+                self.written_keys.push(key);
+                1
+            }
+        };
+        Err(ServiceError::TooFewCopies { stored: stored_copies, required: quorum.required })
+    }
+
+    /// Reads a key from a quorum, given the `digest` of this node's entry.
+    ///
+    /// Replicas usually agree, so this first compares digests by direct RPC. It starts a full read through
+    /// the protocol only if a digest differs or a response is slow.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`ActiveMember::quorum_read_via_protocol`].
+    pub async fn quorum_read(
+        &self,
+        quorum: Quorum,
+        key: Key,
+        digest: u128,
+        client_context: Option<ClientContext>,
+    ) -> Result<ReadResult, ServiceError> {
+        let digest_request = DigestCheck { key: key.clone(), digest, trace: quorum.trace };
+        let start_full_read = Notify::new();
+        let digest_read = async {
+            let matched = self.digests_match(quorum, digest_request, &start_full_read).await;
+            if !matched {
+                start_full_read.notify_one();
+            }
+            matched
+        };
+        let full_read = async {
+            start_full_read.notified().await;
+            self.quorum_read_via_protocol(quorum, key, client_context).await
+        };
+        tokio::select! {
+            biased;
+            // On a slow link, the digests may match after the full read has started.
+            true = digest_read => Ok(ReadResult::Unchanged),
+            result = full_read => result,
+        }
+    }
+
+    /// Compares this node's digest for the key with enough peers to form a quorum. Returns true if all their
+    /// digests match, and false if any peer differs or cannot be queried. If a peer is slow, notifies
+    /// `start_full_read` and keeps waiting.
+    async fn digests_match(
+        &self,
+        quorum: Quorum,
+        digest_request: DigestCheck,
+        start_full_read: &Notify,
+    ) -> bool {
+        let digest_read = DigestRead::start(
+            &self.status.borrow(),
+            quorum.required,
+            quorum.membership_version,
+            &mut rand::rng(),
+        );
+        let Some(mut digest_read) = digest_read else { return false };
+        let payload = digest_request.encode();
+        // All requests are sent before the first response is awaited.
+        let send = |peer: &NodeId| (*peer, self.transport.send_rpc(*peer, payload.clone()));
+        let responses: Vec<_> = digest_read.pending_peers().iter().map(send).collect();
+        for (peer, response) in responses {
+            let Some(response) = response else { return false };
+            let response = match response.await {
+                Ok(RpcReply::Response(response)) => Ok(response),
+                // The peer is slow. Start the full read, but keep waiting for this response.
+                Ok(RpcReply::Pending(response)) => {
+                    start_full_read.notify_one();
+                    response.await
+                }
+                Err(error) => Err(error),
+            };
+            let Ok(response) = response else { return false };
+            match digest_read.handle_response(peer, &response, &self.status.borrow()) {
+                DigestReadProgress::Waiting => {}
+                DigestReadProgress::Matched => return true,
+                DigestReadProgress::NeedsFullRead => return false,
+            }
+        }
+        false
+    }
+
+    /// Reads a key through the protocol. Returns the merged entry once a quorum has responded and the entry
+    /// includes all writes in `client_context`, the client's causal context.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::TooFewResponses`] or [`ServiceError::ContextNotReplicated`] if either
+    /// condition is not met in time, and [`ServiceError::NotReady`] if the protocol cannot run the read.
+    pub async fn quorum_read_via_protocol(
+        &self,
+        quorum: Quorum,
+        key: Key,
+        client_context: Option<ClientContext>,
+    ) -> Result<ReadResult, ServiceError> {
+        let (consistency_level, timeout, trace) =
+            (quorum.consistency_level, quorum.remaining_time(), quorum.trace);
+        let request = |reply| {
+            Event::QuorumRead(Box::new(QuorumRead {
+                reply,
+                key,
+                client_context,
+                quorum: consistency_level,
+                timeout,
+                trace,
+            }))
+        };
+        match self.pending_requests.request(&self.events, timeout + TIMEOUT_MARGIN, request).await {
+            Ok(CoreResponse::Read(Ok(entry))) => Ok(ReadResult::Merged(entry)),
+            Ok(CoreResponse::ReadLargeEntry) => Ok(ReadResult::Stored),
+            Ok(CoreResponse::Read(Err(QuorumError::TooFewResponses(response_count)))) => {
+                Err(ServiceError::TooFewResponses { responded: response_count, required: quorum.required })
+            }
+            Ok(CoreResponse::Read(Err(QuorumError::ContextNotReplicated))) => {
+                Err(ServiceError::ContextNotReplicated)
+            }
+            Ok(_) | Err(NoResponseError::NotSubmitted | NoResponseError::TimedOut) => {
+                let stopped =
+                    self.replica.store.stop_reason().map(|reason| format!("its store has stopped: {reason}"));
+                Err(ServiceError::NotReady {
+                    reason: stopped.unwrap_or_else(|| QuorumError::Unavailable.to_string()),
+                })
+            }
+        }
+    }
+}
+
+/// Creates the RPC handler for peers' digest requests. The handler runs on the Tokio runtime from which this
+/// function is called.
+pub fn digest_request_handler(node_state: &Arc<NodeState>) -> RpcHandler {
+    let node_state = Arc::downgrade(node_state);
+    RpcHandler::new(move |from, payload| {
+        node_state.upgrade().and_then(|node_state| handle_digest_request(&node_state, from, payload))
+    })
+}
+
+/// Handles a peer's digest request.
+///
+/// Returns the response and a store sequence number. The response may be sent only once all writes up to that
+/// number are durable. Returns `None` if the sender is not a member or the payload is not a digest request.
+fn handle_digest_request(node_state: &NodeState, from: NodeId, payload: &[u8]) -> Option<(Bytes, Seq)> {
+    let received_at = Instant::now();
+    let member = node_state.member()?;
+    let digest_request = DigestCheck::decode(payload)?;
+    let responder = DigestResponder::for_member(&member.status.borrow(), from)?;
+    let Replica { blocking_limiter, store, digest_key, .. } = &*member.replica;
+    // Reading the store may block. This handler is synchronous, so it cannot wait for the limiter's permit.
+    let (response, required_seq) =
+        blocking_limiter.run_without_permit(|| responder.respond(&digest_request, store, digest_key));
+    if let (Some(tracer), Some(parent)) = (&node_state.tracer, digest_request.trace) {
+        tracer.record_when_durable(
+            ReplicaSpan { from, name: "replica read", parent, received_at },
+            &member.replica.flusher,
+            required_seq,
+        );
+    }
+    Some((response, required_seq))
+}

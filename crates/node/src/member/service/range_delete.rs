@@ -1,0 +1,347 @@
+//! Deletes a range of keys, page by page, and saves each page first so that the delete can be undone.
+//!
+//! A page that cannot be saved is deleted anyway, because deletes must be able to free a full disk.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::KeyRange;
+use api::history::{RangeDeleteOutcome, UndoMode, UndoOffer};
+use futures_util::future::OptionFuture;
+use history::ChangeId;
+use history::record::{Body, Page, Record, Stage, push_entry, push_kept_key};
+use model::{ClusterId, Context, Dot, Entry, Hlc, Key, Preconditions, WriterId, prefix_to_percent};
+use requests::WriteOp;
+use service::{HistoryFailure, MemoryPermit, RangeDeleteRequest, ServiceError};
+use storage::{ListingPage, ListingQuery, ListingRow, UpdateOutcome};
+use tokio::task::spawn_blocking;
+
+use super::history::audit_fields;
+use super::write::coordinate;
+use super::{NodeService, ServingMember};
+use crate::member::history::{ChangeHistory, Recorder, to_client};
+use crate::replica::listing::{WRITES_PER_YIELD, read_page, to_listing_query};
+
+/// A page ends at either limit. A range delete waits for the disk once per page.
+const PAGE_KEYS: u64 = 1_024;
+const PAGE_BYTES: usize = 1 << 20;
+/// How long a range delete may run. It then stops and returns the key at which to continue.
+const TIME_BUDGET: Duration = Duration::from_secs(5);
+
+pub(super) fn parse_id(text: &str, cluster: ClusterId) -> Result<ChangeId, ServiceError> {
+    ChangeId::parse(text, cluster).ok_or_else(|| ServiceError::History {
+        kind: HistoryFailure::UnknownId,
+        detail: "The ID is unknown: this cluster has not issued it. Check it for typing errors; `mangrove history` lists the IDs.".into(),
+    })
+}
+
+struct ListedPage {
+    /// Each key, with the context of the entry that was read for saving.
+    keys: Vec<(Key, Option<Context>)>,
+    next: Option<Key>,
+}
+
+/// Returns a page, its encoded entries if the query includes them, and their memory.
+async fn list_page(
+    service: &NodeService,
+    query: ListingQuery,
+    keys_max: u64,
+) -> Result<(ListedPage, Vec<u8>, MemoryPermit), ServiceError> {
+    let encode = |ListingPage { rows, next }, memory| {
+        let (mut keys, mut entries) = (Vec::with_capacity(rows.len()), Vec::new());
+        for row in rows {
+            let ListingRow::Key(key, entry) = row else { continue };
+            entry.iter().for_each(|entry| push_entry(&mut entries, key.as_bytes(), entry));
+            keys.push((key, entry.map(|entry| entry.context().clone())));
+        }
+        (ListedPage { keys, next }, entries, memory)
+    };
+    read_page(service.replica_for_read()?, query, keys_max.min(PAGE_KEYS) as usize, PAGE_BYTES, encode).await
+}
+
+pub(super) async fn estimate_undo(
+    service: &NodeService,
+    range: KeyRange,
+    key_count: u64,
+) -> Result<UndoOffer, ServiceError> {
+    let log = &service.node_state.changes.deletes;
+    let now = Hlc::end_of_millisecond(service.replica_for_read()?.now_for_expiry().now_ms);
+    let mut query = ListingQuery { include_entries: true, now, ..to_listing_query(range) };
+    let (mut room, mut unsaved) = (log.room_since(u64::MAX), key_count);
+    while unsaved > 0 {
+        let (page, entries, _memory) = list_page(service, query.clone(), unsaved).await?;
+        let Some(rest) = room.checked_sub(entries.len() as u64) else { break };
+        (room, query.start) = (rest, page.next.map(|next| next.as_bytes().to_vec()));
+        unsaved = query.start.as_ref().map_or(0, |_| unsaved.saturating_sub(page.keys.len() as u64));
+    }
+    Ok(UndoOffer { id: None, seconds: log.config.retention.as_secs(), unsaved })
+}
+
+/// One request of a range delete.
+struct RangeDelete {
+    service: NodeService,
+    request: RangeDeleteRequest,
+    id: Arc<ChangeId>,
+    /// The text of `id`, or `None` if nothing is saved.
+    undo_id: Option<String>,
+    writer: WriterId,
+}
+
+/// The totals of a request. They are logged on drop, so a client cannot avoid the audit log by disconnecting.
+struct Totals<'a> {
+    delete: &'a RangeDelete,
+    keys: u64,
+    unsaved: u64,
+}
+
+impl Drop for Totals<'_> {
+    fn drop(&mut self) {
+        self.delete.audit("ended", Some(self));
+    }
+}
+
+/// If an error occurs after some keys were deleted, this returns `Ok` with the count and the key at which to continue. If
+/// the error persists, the client's next request receives it.
+pub(super) async fn delete_range(
+    service: &NodeService,
+    request: RangeDeleteRequest,
+) -> Result<RangeDeleteOutcome, ServiceError> {
+    let (member, history) = (service.member_for_read()?, &service.node_state.changes);
+    member.resolve_quorum(request.options.w, None, None)?;
+    let id = history.begin_delete(match &request.undo {
+        UndoMode::Continue(text) => parse_id(text, member.replica.cluster)?,
+        _ => ChangeId { member: service.node_state.name.clone(), time_us: history.next_time_us() },
+    });
+    let (wants_undo, config) = (request.undo != UndoMode::Off, &history.deletes.config);
+    let undo_id = (wants_undo && config.bytes_max > 0).then(|| id.to_text(member.replica.cluster));
+    let (deadline, mut remaining) = (Instant::now() + TIME_BUDGET, request.limit.unwrap_or(u64::MAX));
+    let delete =
+        Arc::new(RangeDelete { service: service.clone(), request, id, undo_id, writer: member.incarnation });
+
+    let mut page = delete.prepare_page(delete.request.range.start.clone(), remaining).await?;
+    if page.keys.is_empty() {
+        return Ok(RangeDeleteOutcome { next: page.next.take(), ..RangeDeleteOutcome::default() });
+    }
+    delete.audit("began", None);
+    let (mut totals, mut next) = (Totals { delete: &delete, keys: 0, unsaved: 0 }, None);
+    loop {
+        remaining = remaining.saturating_sub(page.keys.len() as u64);
+        // The next page is read and saved while this one is deleted.
+        let page_end = page.next.clone();
+        let start = page_end.as_ref().filter(|_| remaining > 0 && Instant::now() < deadline);
+        let prepare = OptionFuture::from(
+            start.map(|key| delete.prepare_page(Some(key.as_bytes().to_vec()), remaining)),
+        );
+        let (prepared, deleted) = tokio::join!(prepare, delete.delete_page(page, &mut totals));
+        next = match deleted {
+            Ok(next) => next,
+            // A repeated request would not find the keys that lack copies.
+            Err(error) if next.is_none() || matches!(error, ServiceError::TooFewCopies { .. }) => {
+                return Err(error);
+            }
+            Err(_) => break,
+        };
+        match prepared {
+            Some(Ok(prepared)) if next == page_end => page = prepared,
+            _ => break,
+        }
+    }
+    if delete.undo_id.is_some() {
+        let log = Arc::clone(&history.deletes);
+        let _ = spawn_blocking(move || log.flush()).await;
+    }
+    let offer = UndoOffer {
+        id: delete.undo_id.clone(),
+        seconds: config.retention.as_secs(),
+        unsaved: totals.unsaved,
+    };
+    Ok(RangeDeleteOutcome { keys: totals.keys, next, undo: wants_undo.then_some(offer) })
+}
+
+impl RangeDelete {
+    fn history(&self) -> &ChangeHistory {
+        &self.service.node_state.changes
+    }
+
+    fn audit(&self, verb: &str, totals: Option<&Totals<'_>>) {
+        let RangeDeleteRequest { range, options, is_flush, .. } = &self.request;
+        let (by, from) = audit_fields(&options.author);
+        let [start, end] = [&range.start, &range.end].map(|bound| bound.as_deref().map(prefix_to_percent));
+        let (keys, unsaved) = totals.map(|totals| (totals.keys, totals.unsaved)).unzip();
+        tracing::info!(
+            target: "audit", by, from, prefix = prefix_to_percent(&range.prefix), start, end, undo = self.undo_id, keys, unsaved,
+            "a {} {verb}", if *is_flush { "flush" } else { "range delete" }
+        );
+    }
+
+    fn to_record<'a>(&'a self, stage: Stage, last_dot: Dot, entries: &'a [u8]) -> Record<'a> {
+        let (client, prefix) = (to_client(&self.request.options.author), &self.request.range.prefix);
+        let page = Page {
+            client,
+            member: &self.id.member,
+            started_us: self.id.time_us,
+            prefix,
+            stage,
+            last_dot,
+            entries,
+        };
+        Record { time_us: self.history().next_time_us(), body: Body::Page(page) }
+    }
+
+    /// Lists a page and tries to save it. This precedes the admission, so that the waits do not count as a write in flight.
+    async fn prepare_page(
+        self: &Arc<Self>,
+        start: Option<Vec<u8>>,
+        keys_max: u64,
+    ) -> Result<OpenPage, ServiceError> {
+        // With `now` at zero, the listing includes expired values. They are deleted too, because they may still
+        // be visible on other nodes.
+        let (include_entries, range) = (self.undo_id.is_some(), self.request.range.clone());
+        let query = ListingQuery { now: Hlc::ZERO, start, include_entries, ..to_listing_query(range) };
+        let (ListedPage { keys, next }, entries, memory) = list_page(&self.service, query, keys_max).await?;
+        let mut page = OpenPage {
+            delete: Arc::clone(self),
+            keys,
+            next,
+            saved_us: None,
+            is_saved: false,
+            deleted_count: 0,
+            last_dot: Dot { hlc: Hlc::ZERO, writer: self.writer },
+            changed_entries: Vec::new(),
+            unsaved_keys: 0,
+            is_last: false,
+        };
+        // A delete that exceeds the log must not displace its own first pages, which it has reported as saved.
+        if !(1..=self.history().deletes.room_since(self.id.time_us)).contains(&(entries.len() as u64)) {
+            return Ok(page);
+        }
+        let save = move || {
+            let (_memory, stage) = (memory, Stage::Saved { keys: page.keys.len() as u32 });
+            let record = page.delete.to_record(stage, Dot { hlc: Hlc::MAX, ..page.last_dot }, &entries);
+            page.saved_us = Some(record.time_us);
+            page.is_saved = page.delete.history().deletes.append_durably(&record);
+            page
+        };
+        spawn_blocking(save).await.map_err(|_| self.service.not_ready_error())
+    }
+
+    /// Returns the key at which to continue.
+    async fn delete_page(
+        &self,
+        mut page: OpenPage,
+        totals: &mut Totals<'_>,
+    ) -> Result<Option<Key>, ServiceError> {
+        let (mut write, mut next) =
+            (self.service.admit_write(&self.request.options)?.for_many_keys(), page.next.clone());
+        if self.request.undo == UndoMode::Off {
+            write.serving.recorder = Recorder::default();
+        }
+        for ((key, context), row_number) in page.keys.iter().zip(1..) {
+            let result = match page.changed_entries.len() < PAGE_BYTES {
+                true => delete_key(&write.serving, key, page.saved_us.and(context.as_ref())).await,
+                false => Err(ServiceError::Overloaded),
+            };
+            let (DeletedKey { had_value, changed_entry }, updated) = match result {
+                Ok(deleted) => deleted,
+                // Fail if nothing was deleted yet. Otherwise end the page here, so that the next request retries this key.
+                Err(error) if write.key_count() == 0 => return Err(error),
+                Err(_) => {
+                    next = Some(key.clone());
+                    break;
+                }
+            };
+            changed_entry
+                .iter()
+                .for_each(|entry| push_entry(&mut page.changed_entries, key.as_bytes(), entry));
+            let own_dots = updated
+                .entry
+                .context()
+                .latest_dots()
+                .filter(|dot| dot.writer == write.serving.member.incarnation);
+            page.last_dot = own_dots.fold(page.last_dot, Dot::max);
+            let is_unsaved = had_value && !page.is_saved;
+            page.deleted_count = row_number;
+            page.unsaved_keys += u32::from(is_unsaved);
+            totals.unsaved += u64::from(is_unsaved);
+            totals.keys += u64::from(had_value);
+            write.record(key.clone(), updated);
+            if row_number % WRITES_PER_YIELD == 0 {
+                tokio::task::yield_now().await;
+            }
+        }
+        page.is_last = next.is_none();
+        drop(page);
+        write.wait_durable().await?;
+        write.replicate(&self.service.replication_permits).await.into_values().next().map_or(Ok(next), Err)
+    }
+}
+
+/// A page from its listing until its second record. That record is queued on drop, because the request can fail or be
+/// cancelled at any point. Without it, an undo would take this member's later deletes for those of the page.
+struct OpenPage {
+    delete: Arc<RangeDelete>,
+    keys: Vec<(Key, Option<Context>)>,
+    next: Option<Key>,
+    /// The time of the first record. A slow disk can store that record although `is_saved` is false.
+    saved_us: Option<u64>,
+    is_saved: bool,
+    deleted_count: usize,
+    last_dot: Dot,
+    changed_entries: Vec<u8>,
+    unsaved_keys: u32,
+    is_last: bool,
+}
+
+impl Drop for OpenPage {
+    fn drop(&mut self) {
+        let Self { ref delete, saved_us, last_dot, unsaved_keys, is_last, .. } = *self;
+        if saved_us.is_some() {
+            for (key, _) in self.keys.iter().skip(self.deleted_count) {
+                push_kept_key(&mut self.changed_entries, key.as_bytes());
+            }
+        } else if self.deleted_count == 0 && !is_last {
+            return;
+        }
+        let record = delete.to_record(
+            Stage::Deleted { saved_us, unsaved_keys, is_last },
+            last_dot,
+            &self.changed_entries,
+        );
+        let (history, prefix) = (delete.history(), &delete.request.range.prefix);
+        if delete.undo_id.is_some() {
+            history.deletes.append(&record);
+        } else if history
+            .prefixes
+            .iter()
+            .any(|recorded| recorded.starts_with(prefix) || prefix.starts_with(recorded))
+        {
+            // The history of a recorded key must show who deleted it, even without its value.
+            history.writes.append(&record);
+        }
+    }
+}
+
+#[derive(Default)]
+struct DeletedKey {
+    had_value: bool,
+    /// The entry that the delete found, if it is not the saved one.
+    changed_entry: Option<Entry>,
+}
+
+async fn delete_key(
+    serving: &ServingMember,
+    key: &Key,
+    saved: Option<&Context>,
+) -> Result<(DeletedKey, UpdateOutcome), ServiceError> {
+    coordinate(serving, key, |coordinator| {
+        let mut deleted = DeletedKey::default();
+        let updated = coordinator.edit(key, &Preconditions::default(), |stored, editor| {
+            deleted.had_value = editor.visibility().count(&stored) > 0;
+            deleted.changed_entry =
+                saved.is_some_and(|saved| saved != stored.context()).then(|| stored.clone());
+            Ok(editor.write(stored, &WriteOp::Delete, None)?.0)
+        })?;
+        Ok((deleted, updated))
+    })
+    .await
+}

@@ -1,0 +1,32 @@
+//! The metrics that only a member has.
+
+use std::time::Duration;
+
+use http_api::metric;
+use service::MetricsEncoder;
+
+use super::repair_stall::NO_ERROR_LABEL;
+use crate::member::state::NodeState;
+
+impl NodeState {
+    /// Writes the current values of a member's metrics to `encoder`.
+    pub(crate) async fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
+        encoder.write_series(&metric::FOLLOWER_WARNING, None::<([&str; 2], bool)>);
+        self.changes.encode_metrics(encoder);
+        // Repair is stalled if it has been too long since this node synced with a majority of the members.
+        let stall = self.repair_stall();
+        let (error_label, stall_duration) = stall
+            .as_ref()
+            .map_or((NO_ERROR_LABEL, Duration::ZERO), |stall| (&stall.error_kind, stall.duration));
+        encoder.write_series(&metric::REPAIR_STALLED, [([error_label], stall_duration.as_secs_f64())]);
+        let member = self.member();
+        self.metrics
+            .encode(
+                encoder,
+                &self.supervisor,
+                member.as_ref().map(|member| &*member.replica),
+                self.tracer.as_deref(),
+            )
+            .await;
+    }
+}
