@@ -22,6 +22,7 @@ use crate::follower;
 use crate::host::{logging, systemd};
 use crate::member::{self, NodeExit};
 use crate::replica::Supervisor;
+use crate::service::NodeService;
 
 /// The allocator cannot reuse the freed memory of a thread that sleeps, so a spare thread exits soon.
 const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(250);
@@ -89,8 +90,10 @@ async fn run_node(settings: Settings, shutdown: CancellationToken) -> Result<Nod
     // The guard lives until this function returns, so the watchdog also covers the final flush.
     let _watchdog_guard = supervisor.watchdog.start(&settings.data_dir, settings.is_follower())?;
     let result = match settings.is_follower() {
-        true => follower::run(settings, &supervisor, shutdown).await.map(|()| NodeExit::Stopped),
-        false => member::run(settings, &supervisor, shutdown).await,
+        true => follower::run(settings, &supervisor, shutdown, NodeService::Follower)
+            .await
+            .map(|()| NodeExit::Stopped),
+        false => member::run(settings, &supervisor, shutdown, NodeService::Member).await,
     };
     supervisor.ensure_not_moved().and(result)
 }

@@ -26,7 +26,7 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of seeds that one request tries to connect to.
 const ATTEMPTS_MAX: usize = 3;
 
-pub(super) struct SeedForwarder {
+pub struct SeedForwarder {
     seeds: Arc<Seeds>,
     state: Arc<FollowerState>,
     /// Limits the pending requests, so that a seed that hangs does not take the permits of local reads.
@@ -34,7 +34,7 @@ pub(super) struct SeedForwarder {
 }
 
 impl SeedForwarder {
-    pub fn new(
+    pub(super) fn new(
         client: Arc<SeedClient>,
         state: Arc<FollowerState>,
         requests_max: usize,

@@ -24,7 +24,7 @@ mod telemetry;
 
 use std::sync::Arc;
 
-use ::service::ServiceHandle;
+use ::service::Service;
 use command::exit::FatalError;
 use http_api::ClientDrain;
 use model::NodeId;
@@ -36,23 +36,24 @@ use self::direct_reports::DirectReporter;
 use self::disk::FollowerDisk;
 use self::forward::SeedForwarder;
 use self::replication::Replicator;
-use self::service::FollowerNodeService;
+pub use self::service::FollowerNodeService;
 use self::state::FollowerState;
 use super::upstream::admission::Admission;
 use super::upstream::connections::{Connections, Input};
 use crate::host::memory_pool::MemoryPool;
-use crate::host::ports::{ClientListeners, access_policy, spawn_server, stop_after_drain};
+use crate::host::ports::{ClientListeners, spawn_server, stop_after_drain};
 use crate::host::retry::Retry;
 use crate::host::security::https;
 use crate::host::{systemd, traces};
 use crate::replica::Supervisor;
 use crate::replica::metrics::MetricsCollector;
 
-/// Runs a follower until `shutdown` is cancelled.
-pub(super) async fn run(
+/// Runs a follower until `shutdown` is cancelled. `into_service` completes the follower's part of the service.
+pub async fn run<S: Service>(
     settings: Settings,
     supervisor: &Arc<Supervisor>,
     shutdown: CancellationToken,
+    into_service: fn(FollowerNodeService) -> S,
 ) -> Result<(), FatalError> {
     let dialer = Arc::new(Dialer::new(&settings)?);
     let Some((disk, listeners)) =
@@ -82,11 +83,15 @@ pub(super) async fn run(
         settings.requests_max,
         MemoryPool::for_reads(&settings),
     );
-    let service = FollowerNodeService::new(Arc::clone(&state), admission, forwarder, draining.clone());
-    let handle = ServiceHandle::new(Arc::new(service), access_policy(&settings));
+    let service = into_service(FollowerNodeService {
+        state: Arc::clone(&state),
+        draining: draining.clone(),
+        admission,
+        forwarder: Arc::new(forwarder),
+    });
     let client_drain = ClientDrain::new(settings.drain_time);
     let server =
-        spawn_server(handle, &settings, listeners, &state.metrics.redis, tls, &client_drain, &draining);
+        spawn_server(service, &settings, listeners, &state.metrics.redis, tls, &client_drain, &draining);
     let (status_state, readiness_state) = (Arc::clone(&state), Arc::clone(&state));
     let stop = &supervisor.stop;
     stop_after_drain(shutdown.clone(), stop.clone(), client_drain, move || {

@@ -27,20 +27,20 @@ pub(super) fn clock_error_ms(status: &FollowerStatus) -> Option<i64> {
 
 /// The replica that a follower serves, and how far it has got.
 #[derive(Clone)]
-pub(super) struct Serving {
+pub struct Serving {
     pub replica: Arc<Replica>,
     pub progress: ServedReplica,
 }
 
 #[derive(Default)]
-pub(super) struct Published {
+pub struct Published {
     /// `None` until the initial sync has completed.
     pub serving: Option<Serving>,
     /// `None` while the store is being opened.
     pub status: Option<FollowerStatus>,
 }
 
-pub(super) struct FollowerState {
+pub struct FollowerState {
     pub id: NodeId,
     pub name: String,
     pub http: String,

@@ -1,19 +1,14 @@
 //! A follower's readiness, warnings, status and metrics.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use api::{Drills, FollowerView, FollowersView, Repairs, UpstreamFailure, WarningType};
+use api::{FollowerView, FollowersView, UpstreamFailure, WarningType};
 use follow::frames::{STALE_AFTER, to_millis};
 use follow::{Failure, FollowerStatus};
+use model::Hlc;
 use model::hex::hex;
-use model::{Hlc, SpanRef, TraceParent};
-use service::{
-    ClusterView, GcView, MetricsEncoder, NodeView, PairView, Readiness, SampleView, TelemetryService,
-    TracedRequest, UnixMillis, Warning, to_sentence,
-};
+use service::{ClusterView, GcView, MetricsEncoder, NodeView, UnixMillis, Warning, to_sentence};
 
-use super::service::FollowerNodeService;
 use super::state::{FollowerState, clock_error_ms};
 use crate::host::clock::{time_since_boot, wall_ms};
 use crate::upstream::admission::Admission;
@@ -170,7 +165,7 @@ impl FollowerState {
     }
 
     /// Builds the view of a follower, which knows no members. This may block on the store's lock.
-    fn cluster_view(&self) -> ClusterView {
+    pub fn cluster_view(&self) -> ClusterView {
         let (status, replica, reason) =
             (self.status(), self.serving().map(|serving| serving.replica), self.not_ready_reason());
         let counts = replica.as_ref().map(|replica| replica.store.counts()).unwrap_or_default();
@@ -212,6 +207,16 @@ impl FollowerState {
             removed: Vec::new(),
         }
     }
+
+    pub async fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
+        let warnings = self.warnings_with_causes();
+        let series = warnings.iter().map(|(warning, cause)| ([warning.kind.as_str(), *cause], true));
+        encoder.write_series(&http_api::metric::FOLLOWER_WARNING, series);
+        encoder.write_value(&http_api::metric::COMPRESSION_SAVED_BYTES, self.status().traffic.bytes_saved);
+        let replica = self.serving().map(|serving| serving.replica);
+        let FollowerState { metrics, supervisor, tracer, .. } = self;
+        metrics.encode(encoder, supervisor, replica.as_deref(), tracer.as_deref()).await;
+    }
 }
 
 /// Explains why the follower receives no updates. Returns `None` if it has an upstream, or has not tried one yet.
@@ -223,73 +228,4 @@ fn describe_disconnection(status: &FollowerStatus) -> Option<String> {
     }
     let failures: Vec<String> = status.failures.iter().map(ToString::to_string).collect();
     (status.link.is_none() && !failures.is_empty()).then(|| failures.join("; "))
-}
-
-impl TelemetryService for FollowerNodeService {
-    async fn cluster_view(&self) -> ClusterView {
-        let state = Arc::clone(&self.state);
-        let view = tokio::task::spawn_blocking(move || state.cluster_view()).await;
-        view.unwrap_or_else(|_| self.state.cluster_view())
-    }
-
-    fn member_pairs(&self) -> Vec<PairView> {
-        Vec::new()
-    }
-
-    fn conflict_count(&self) -> u64 {
-        self.state.serving().map_or(0, |serving| serving.replica.store.conflict_count())
-    }
-
-    async fn repairs(&self) -> Repairs {
-        Repairs {
-            node: self.state.name.clone(),
-            node_id: self.state.id,
-            now_ms: wall_ms(),
-            repairs: Vec::new(),
-            checks: 0,
-            outcomes: Default::default(),
-            failures: Default::default(),
-            totals: Default::default(),
-            governor: None,
-        }
-    }
-
-    fn status_history(&self) -> Vec<SampleView> {
-        Vec::new()
-    }
-
-    fn drills(&self) -> Drills {
-        Drills { node: self.state.name.clone(), allowed: false, isolated_until_ms: None, remaining_ms: None }
-    }
-
-    fn readiness(&self) -> Readiness {
-        self.state
-            .not_ready_reason()
-            .map_or_else(|| Readiness::Ready(self.state.warnings()), Readiness::NotReady)
-    }
-
-    async fn write_metrics(&self, encoder: &mut MetricsEncoder) {
-        let warnings = self.state.warnings_with_causes();
-        let series = warnings.iter().map(|(warning, cause)| ([warning.kind.as_str(), *cause], true));
-        encoder.write_series(&http_api::metric::FOLLOWER_WARNING, series);
-        encoder
-            .write_value(&http_api::metric::COMPRESSION_SAVED_BYTES, self.state.status().traffic.bytes_saved);
-        let replica = self.state.serving().map(|serving| serving.replica);
-        let FollowerState { metrics, supervisor, tracer, .. } = &*self.state;
-        metrics.encode(encoder, supervisor, replica.as_deref(), tracer.as_deref()).await;
-    }
-
-    fn start_span(&self, parent: Option<TraceParent>) -> Option<SpanRef> {
-        self.state.tracer.as_ref()?.start_request_span(parent)
-    }
-
-    fn finish_span(&self, request: TracedRequest) {
-        if let Some(tracer) = &self.state.tracer {
-            tracer.record_request(request);
-        }
-    }
-
-    fn wait_for_shutdown(&self) -> impl Future<Output = ()> + Send + 'static {
-        self.draining.clone().cancelled_owned()
-    }
 }

@@ -53,13 +53,9 @@ pub(crate) fn stop_after_drain(
     });
 }
 
-pub fn access_policy(settings: &Settings) -> AccessPolicy {
-    if settings.require_token { AccessPolicy::RequireAccessToken } else { AccessPolicy::Open }
-}
-
 /// Serves clients until `draining` is cancelled. The returned task finishes when the last connection has closed.
 pub fn spawn_server<S: Service>(
-    service: ServiceHandle<S>,
+    service: S,
     settings: &Settings,
     ClientListeners { http, redis }: ClientListeners,
     redis_metrics: &Arc<redis_api::Metrics>,
@@ -67,6 +63,9 @@ pub fn spawn_server<S: Service>(
     client_drain: &ClientDrain,
     draining: &CancellationToken,
 ) -> JoinHandle<()> {
+    let policy = if settings.require_token { AccessPolicy::RequireAccessToken } else { AccessPolicy::Open };
+    // The front ends receive only this handle, so they cannot bypass its permission checks.
+    let service = ServiceHandle::new(Arc::new(service), policy);
     let mut router_options = RouterOptions {
         allowed_hosts: settings.allowed_hosts(),
         // Whether `/readyz` succeeds while the node cannot reach any other member.

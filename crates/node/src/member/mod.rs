@@ -23,3 +23,4 @@ mod telemetry;
 mod text;
 
 pub use self::lifecycle::{NodeExit, run};
+pub use self::service::{MemberService, access_tokens};

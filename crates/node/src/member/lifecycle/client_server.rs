@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use listener::TlsConfig;
+use service::Service;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::Node;
-use crate::host::ports::{ClientListeners, access_policy, spawn_server};
+use crate::host::ports::{ClientListeners, spawn_server};
 use crate::host::systemd;
 use crate::member::runtime::disk_monitor;
-use crate::member::service::NodeService;
+use crate::member::service::MemberService;
 use crate::member::telemetry::history;
 use crate::member::telemetry::readiness::member_status;
 
@@ -20,8 +21,9 @@ impl Node {
     ///
     /// All of them run until `draining` is cancelled at the start of shutdown. The returned task finishes
     /// when the last connection has closed.
-    pub(crate) fn spawn_client_server(
+    pub(crate) fn spawn_client_server<S: Service>(
         &self,
+        into_service: fn(MemberService) -> S,
         listeners: ClientListeners,
         tls: Option<Arc<TlsConfig>>,
         draining: &CancellationToken,
@@ -31,14 +33,10 @@ impl Node {
         disk_monitor::spawn_monitor(&self.node_state, settings, draining.clone());
         let node_state = Arc::clone(&self.node_state);
         systemd::spawn_notifier(move || member_status(&node_state), draining.clone());
-        let service = NodeService::new_handle(
-            Arc::clone(&self.node_state),
-            access_policy(settings),
-            self.client_drain.clone(),
-            draining.clone(),
-        );
+        let service =
+            MemberService::new(Arc::clone(&self.node_state), self.client_drain.clone(), draining.clone());
         spawn_server(
-            service,
+            into_service(service),
             settings,
             listeners,
             &self.node_state.metrics.redis,

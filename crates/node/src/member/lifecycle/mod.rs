@@ -25,6 +25,7 @@ use gossip::wire::WIRE_VERSION;
 use http_api::ClientDrain;
 use model::WriterId;
 use requests::coordinator::WriteLimits;
+use service::Service;
 use settings::Settings;
 use storage::Engine;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -35,7 +36,7 @@ use self::resources::NodeResources;
 use super::history::{ChangeHistory, RollbackDetector};
 use super::runtime::protocol::{ProtocolDriver, ProtocolOutput};
 use super::runtime::upstream;
-use super::service::quorum;
+use super::service::{MemberService, quorum};
 use super::state::drill::DrillController;
 use super::state::roster::SharedRoster;
 use super::state::written_keys::WrittenKeyQueue;
@@ -106,11 +107,12 @@ pub(crate) struct Node {
     reopen_backoff: Mutex<ReopenBackoff>,
 }
 
-/// Runs a member until `shutdown` is cancelled.
-pub async fn run(
+/// Runs a member until `shutdown` is cancelled. `into_service` completes the member's part of the service.
+pub async fn run<S: Service>(
     settings: Settings,
     supervisor: &Arc<Supervisor>,
     shutdown: CancellationToken,
+    into_service: fn(MemberService) -> S,
 ) -> Result<NodeExit, FatalError> {
     refuse_follower_directory(&settings.data_dir)?;
     if !open_store::wait_for_data_dir(&settings, &shutdown).await {
@@ -194,7 +196,7 @@ pub async fn run(
     )
     .await;
     upstream::spawn(&node.node_state, &roster, &node.settings, draining.clone())?;
-    let server = node.spawn_client_server(listeners, tls, &draining);
+    let server = node.spawn_client_server(into_service, listeners, tls, &draining);
     readiness::log_if_removed(meta.as_ref().filter(|_| !node.settings.rejoin));
     // The marker lets a later start detect that the data volume is not mounted.
     let is_marker_needed = !node.settings.require_data && !node.settings.rejoin;

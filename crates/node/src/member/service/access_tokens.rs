@@ -12,7 +12,7 @@ use service::{
 use storage::{LIST_BYTES_MAX, ListingQuery, ListingRow};
 use transport::access_token::{AccessToken, OPERATOR_NAME, key_prefix};
 
-use super::NodeService;
+use super::MemberService;
 use super::write::to_put_op;
 use crate::replica::Replica;
 use crate::replica::access_tokens::{
@@ -28,7 +28,7 @@ const REVOKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Verifies an access token and returns its rights. If several tokens share a name as siblings, each of them
 /// is valid.
-pub(crate) async fn authenticate(service: &NodeService, text: &str) -> Result<Identity, ServiceError> {
+pub(crate) async fn authenticate(service: &MemberService, text: &str) -> Result<Identity, ServiceError> {
     let access_token = parse(text)?;
     let hash = access_token.hash();
     // The built-in admin token, named `operator`, is not stored. Each node derives it from the cluster
@@ -50,14 +50,14 @@ pub(crate) async fn authenticate(service: &NodeService, text: &str) -> Result<Id
     member.replica.blocking_limiter.run(|| look_up(&member.replica, access_token)).await
 }
 
-pub(crate) async fn list(service: &NodeService) -> Result<Vec<service::AccessToken>, ServiceError> {
+pub(crate) async fn list(service: &MemberService) -> Result<Vec<service::AccessToken>, ServiceError> {
     let replica = service.replica_for_read()?;
     let result = tokio::task::spawn_blocking(move || read_all_access_tokens(&replica)).await;
     result.map_err(|error| ServiceError::Internal { reason: error.to_string() })?
 }
 
 pub(crate) async fn create(
-    service: &NodeService,
+    service: &MemberService,
     request: AccessTokenRequest,
 ) -> Result<NewAccessToken, ServiceError> {
     let AccessTokenRequest { name, rights, ttl } = request;
@@ -100,7 +100,7 @@ pub(crate) async fn create(
     Ok(NewAccessToken { inner: WithFollowRight { token, follow: view.inner.follow }, report: view.report })
 }
 
-pub(crate) async fn revoke(service: &NodeService, name: &str) -> Result<(), ServiceError> {
+pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<(), ServiceError> {
     let no_such_token_error = || ServiceError::NoSuchAccessToken { name: name.to_owned() };
     let key = storage_key(name).ok_or_else(no_such_token_error)?;
     let conditions = Preconditions { if_match: Some(Tags::Any), ..Preconditions::default() };

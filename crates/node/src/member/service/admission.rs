@@ -16,7 +16,7 @@ use storage::{Seq, UpdateOutcome};
 use tokio::sync::Semaphore;
 
 use super::quorum::Quorum;
-use super::{NodeService, ServingMember};
+use super::{MemberService, ServingMember};
 use crate::member::history::Recorder;
 use crate::member::state::{NodeState, WritePermit};
 
@@ -39,7 +39,7 @@ impl Drop for LocalWrite {
     }
 }
 
-impl NodeService {
+impl MemberService {
     /// Checks that the node can accept a write with these options.
     pub(super) fn admit_write(&self, options: &WriteOptions) -> Result<AdmittedWrite, ServiceError> {
         self.admit_change(options, Cause::Request)

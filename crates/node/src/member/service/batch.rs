@@ -14,7 +14,7 @@ use service::{
 };
 use storage::UpdateOutcome;
 
-use super::NodeService;
+use super::MemberService;
 use super::admission::MultiKeyWrite;
 use super::write::{apply_write, to_put_op};
 use crate::replica::batch::{BatchProgress, acquire_permit, keys_if_read_only};
@@ -30,7 +30,7 @@ const COMBINED_UPDATES_MAX: usize = 512;
 pub(crate) const REPLICATIONS_MAX: usize = 512;
 
 pub(crate) async fn run_batch(
-    service: &NodeService,
+    service: &MemberService,
     request: BatchRequest,
 ) -> Result<BatchResponse, ServiceError> {
     let internal_error = |reason: String| ServiceError::Internal { reason };
@@ -52,7 +52,7 @@ pub(crate) async fn run_batch(
 
 /// Runs all operations locally. Also returns the writes if they are durable.
 async fn run_operations(
-    service: &NodeService,
+    service: &MemberService,
     request: BatchRequest,
 ) -> Result<(BatchProgress, Option<MultiKeyWrite>), ServiceError> {
     let BatchRequest { author, operations, w, timeout, trace } = request;
@@ -84,7 +84,7 @@ impl BatchProgress {
     /// Runs `operation`, and those of the `later` operations that can be stored together with it.
     async fn run(
         &mut self,
-        service: &NodeService,
+        service: &MemberService,
         write: &mut MultiKeyWrite,
         operation: BatchOperation,
         later: &mut Peekable<IntoIter<BatchOperation>>,
@@ -136,7 +136,7 @@ impl BatchProgress {
 
     async fn run_updates(
         &mut self,
-        service: &NodeService,
+        service: &MemberService,
         write: &mut MultiKeyWrite,
         key: Key,
         mut requests: &[UpdateRequest],

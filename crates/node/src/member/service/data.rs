@@ -1,25 +1,23 @@
-//! Implements `DataService`: reads, writes and watches of keys.
+//! Reads and writes keys on a member.
 
-use api::KeyRange;
 use api::history::RangeDeleteOutcome;
 use gossip::quorum::entry_digest;
 use model::{Entry, Key};
 use requests::reads::ReadPlan;
 use requests::{AccessKind, ServingSnapshot, WriteOp};
 use service::{
-    BatchRequest, BatchResponse, ChangeStream, DataService, DeleteRequest, DeleteResponse, EventEncoder,
-    EventStream, GetResponse, Limits, ListPage, ListRequest, PendingUpdate, PutRequest, PutResponse,
-    RangeDeleteRequest, ReadOptions, ScanPage, ServiceError, UpdateRequest, WatchRequest,
+    BatchRequest, BatchResponse, DeleteRequest, DeleteResponse, GetResponse, PendingUpdate, PutRequest,
+    PutResponse, RangeDeleteRequest, ReadOptions, ServiceError, UpdateRequest,
 };
 
 use super::quorum::ReadResult;
 use super::write::to_put_op;
-use super::{NodeService, ServingMember, batch, range_delete};
+use super::{MemberService, ServingMember, batch, range_delete};
 use crate::member::state::ActiveMember;
-use crate::replica::{LocalRead, listing, operations, watches};
+use crate::replica::{LocalRead, operations};
 
-impl DataService for NodeService {
-    async fn put(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
+impl MemberService {
+    pub async fn put(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
         self.node_state
             .supervisor
             .disk_space
@@ -31,7 +29,7 @@ impl DataService for NodeService {
         self.write(&key, context.as_deref(), &options, &to_put_op(request), respond).await
     }
 
-    async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
+    pub async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
         // `member` is this node's state as a cluster member. `watermark` is the time up to which every member
         // has every write.
         let ServingMember { member, snapshot: ServingSnapshot { watermark, .. }, .. } =
@@ -90,13 +88,13 @@ impl DataService for NodeService {
         Ok(entry.map(build).transpose()?.map(|response| GetResponse { memory, ..response }))
     }
 
-    async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
+    pub async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
         let DeleteRequest { key, context, options } = request;
         let respond = |member: &ActiveMember, _, entry: &Entry| member.build_delete_response(&key, entry);
         self.write(&key, context.as_deref(), &options, &WriteOp::Delete, respond).await
     }
 
-    async fn start_update(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
+    pub async fn start_update(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
         if request.is_write() {
             return self.start_write(request).await;
         }
@@ -104,52 +102,22 @@ impl DataService for NodeService {
         operations::read(&self.member_for_read()?.replica, &request).await
     }
 
-    async fn scan(&self, prefix: Vec<u8>, cursor: u64) -> Result<ScanPage, ServiceError> {
-        listing::scan(self.replica_for_read()?, prefix, cursor).await
-    }
-
-    async fn list(&self, request: ListRequest) -> Result<ListPage, ServiceError> {
-        listing::list(self.replica_for_read()?, request).await
-    }
-
-    async fn list_conflicts(
+    pub async fn delete_range(
         &self,
-        prefixes: Vec<Vec<u8>>,
-        cursor: u32,
-        limit: usize,
-    ) -> Result<service::ConflictPage, ServiceError> {
-        listing::list_conflicts(self.replica_for_read()?, prefixes, cursor, limit).await
-    }
-
-    async fn count(&self, range: KeyRange) -> Result<u64, ServiceError> {
-        listing::count(|| self.replica_for_read(), range).await
-    }
-
-    async fn delete_range(&self, request: RangeDeleteRequest) -> Result<RangeDeleteOutcome, ServiceError> {
+        request: RangeDeleteRequest,
+    ) -> Result<RangeDeleteOutcome, ServiceError> {
         self.abort_on_disk_hang(Box::pin(range_delete::delete_range(self, request))).await
     }
 
-    async fn batch(&self, request: BatchRequest) -> Result<BatchResponse, ServiceError> {
+    pub async fn batch(&self, request: BatchRequest) -> Result<BatchResponse, ServiceError> {
         self.abort_on_disk_hang(batch::run_batch(self, request)).await
     }
 
-    async fn watch(&self, request: WatchRequest, encoder: EventEncoder) -> Result<EventStream, ServiceError> {
-        watches::watch(&self.replica_for_read()?, request, encoder)
-    }
-
-    async fn watch_key(&self, key: Key) -> Result<ChangeStream, ServiceError> {
-        watches::watch_key(&self.replica_for_read()?, &key)
-    }
-
     /// Returns the time up to which this node is known to have the data of a majority of the members.
-    fn majority_sync_time_ms(&self) -> Option<u64> {
+    pub fn majority_sync_time_ms(&self) -> Option<u64> {
         let member = self.node_state.member()?;
         let now = member.replica.now();
         let as_of = member.status.borrow().majority_data_as_of(now)?;
         Some(as_of.wall_ms_seen_from(now))
-    }
-
-    fn limits(&self) -> Limits {
-        Limits { value_bytes_max: self.node_state.limits.value_bytes_max }
     }
 }

@@ -1,4 +1,4 @@
-//! Implements `FollowerService` for a member.
+//! Answers a member's requests from and about followers.
 
 use std::sync::Arc;
 
@@ -8,18 +8,15 @@ use gossip::core::ServingState;
 use gossip::liveness::LivenessState;
 use model::ClusterId;
 use requests::WriteOp;
-use service::{
-    FollowFeatures, FollowerAcceptor, FollowerService, Forwarder, RosterService, ServiceError, WriteOptions,
-    rfc3339,
-};
+use service::{FollowFeatures, FollowerAcceptor, RosterService, ServiceError, WriteOptions, rfc3339};
 
-use super::NodeService;
+use super::MemberService;
 use super::roster::MemberRoster;
 use crate::member::state::NodeState;
 use crate::upstream::views;
 
-impl FollowerService for NodeService {
-    async fn admit_follower(
+impl MemberService {
+    pub async fn admit_follower(
         &self,
         access_token: Option<String>,
         features: FollowFeatures,
@@ -36,7 +33,7 @@ impl FollowerService for NodeService {
             .await
     }
 
-    fn followers_view(&self) -> FollowersView {
+    pub fn followers_view(&self) -> FollowersView {
         let fleet = &self.node_state.fleet;
         FollowersView {
             node: self.node_state.name.clone(),
@@ -46,17 +43,13 @@ impl FollowerService for NodeService {
         }
     }
 
-    fn reports(&self) -> Result<&dyn service::ReportService, ServiceError> {
-        Ok(&*self.reports)
-    }
-
-    fn roster(&self) -> Result<Box<dyn RosterService>, ServiceError> {
+    pub fn roster(&self) -> Result<Box<dyn RosterService>, ServiceError> {
         let roster =
             self.node_state.fleet.roster.get().ok_or(ServiceError::NotReady { reason: "starting".into() })?;
         Ok(Box::new(MemberRoster { node_state: Arc::clone(&self.node_state), roster: Arc::clone(roster) }))
     }
 
-    async fn reset_followers(&self, replaces: Option<ClusterId>) -> Result<FollowersReset, ServiceError> {
+    pub async fn reset_followers(&self, replaces: Option<ClusterId>) -> Result<FollowersReset, ServiceError> {
         let (replica, key) = (self.replica_for_read()?, reset_key());
         // The followers of a replaced cluster may have been offline during the earlier reset.
         let previous = Lineage::of_member(replica.cluster, replica.read_entry(&key).await?.as_ref());
@@ -68,22 +61,10 @@ impl FollowerService for NodeService {
         let generation = rfc3339(lineage.generation.millis()).unwrap_or_default();
         Ok(FollowersReset { generation, replaces: lineage.replaces })
     }
-
-    fn cluster_id(&self) -> Option<ClusterId> {
-        self.node_state.member().map(|member| member.replica.cluster)
-    }
-
-    fn reaches_majority(&self) -> bool {
-        self.node_state.reaches_majority()
-    }
-
-    fn forwarder(&self) -> Option<Arc<dyn Forwarder>> {
-        None
-    }
 }
 
 impl NodeState {
-    pub(super) fn reaches_majority(&self) -> bool {
+    pub fn reaches_majority(&self) -> bool {
         let Some(member) = self.member() else { return false };
         let (now, status) = (member.monotonic_clock.now().mono, member.status.borrow());
         let reachable = status.members.iter().filter(|member| member.state != LivenessState::Down).count();

@@ -1,35 +1,31 @@
-//! Implements the traits of the `service` crate. Front ends, such as the HTTP API, use them to read, write
-//! and inspect this node.
-//!
-//! The modules `data`, `admin`, `followers` and `telemetry` implement one trait each. This file decides whether the node
-//! can serve a request. `ServiceHandle` checks permissions before a request gets here.
+//! Serves the requests that need a member. This file decides whether the member can serve a request.
+//! `ServiceHandle` checks permissions before a request gets here.
 
-pub(super) mod access_tokens;
+pub mod access_tokens;
 mod admin;
 mod admission;
-pub(super) mod batch;
+mod batch;
 mod data;
 mod followers;
 mod history;
-pub mod import;
-pub(super) mod leave_evict;
+mod import;
+mod leave_evict;
 pub(super) mod quorum;
 mod range_delete;
 mod recovery;
-pub(super) mod repairs;
+mod repairs;
 mod reports;
-pub mod responses;
+mod responses;
 mod roster;
-mod telemetry;
-pub mod tree;
-pub(super) mod update;
+mod tree;
+mod update;
 mod write;
 
 use std::sync::Arc;
 
 use http_api::ClientDrain;
 use requests::{AccessKind, ServingSnapshot};
-use service::{AccessPolicy, ServiceError, ServiceHandle};
+use service::ServiceError;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
@@ -39,17 +35,17 @@ use super::history::Recorder;
 use super::state::{ActiveMember, NodeState};
 use crate::replica::Replica;
 
-/// The node's implementation of `Service`.
+/// The member's part of the node's `Service`.
 #[derive(Clone)]
-pub struct NodeService {
+pub struct MemberService {
     pub(crate) node_state: Arc<NodeState>,
     client_drain: ClientDrain,
     /// Cancelled when the node starts to shut down.
-    draining: CancellationToken,
+    pub draining: CancellationToken,
     /// Limits the number of keys, across all batches, that are waiting for replication.
     pub(crate) replication_permits: Arc<Semaphore>,
     history_permits: Arc<Semaphore>,
-    reports: Arc<MemberReports>,
+    pub reports: Arc<MemberReports>,
 }
 
 /// This node's state as a cluster member, and a snapshot of the protocol state that a request needs. The
@@ -60,15 +56,8 @@ pub(crate) struct ServingMember {
     pub recorder: Recorder,
 }
 
-impl NodeService {
-    /// Creates the service, wrapped in the handle that checks permissions. There is no other constructor, so
-    /// a front end cannot bypass those checks.
-    pub fn new_handle(
-        node_state: Arc<NodeState>,
-        policy: AccessPolicy,
-        client_drain: ClientDrain,
-        draining: CancellationToken,
-    ) -> ServiceHandle<Self> {
+impl MemberService {
+    pub fn new(node_state: Arc<NodeState>, client_drain: ClientDrain, draining: CancellationToken) -> Self {
         let service = Self {
             reports: Arc::new(MemberReports::new(node_state.name.clone())),
             node_state,
@@ -78,11 +67,11 @@ impl NodeService {
             history_permits: Arc::new(Semaphore::new(history::CONCURRENT_TASKS_MAX)),
         };
         service.spawn_history_responder();
-        ServiceHandle::new(Arc::new(service), policy)
+        service
     }
 
     /// Returns this node's copy of the data, or an error if the node cannot serve reads.
-    fn replica_for_read(&self) -> Result<Arc<Replica>, ServiceError> {
+    pub fn replica_for_read(&self) -> Result<Arc<Replica>, ServiceError> {
         Ok(Arc::clone(&self.member_for_read()?.replica))
     }
 

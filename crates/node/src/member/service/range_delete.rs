@@ -18,7 +18,7 @@ use tokio::task::spawn_blocking;
 
 use super::history::audit_fields;
 use super::write::coordinate;
-use super::{NodeService, ServingMember};
+use super::{MemberService, ServingMember};
 use crate::member::history::{ChangeHistory, Recorder, to_client};
 use crate::replica::listing::{WRITES_PER_YIELD, read_page, to_listing_query};
 
@@ -43,7 +43,7 @@ struct ListedPage {
 
 /// Returns a page, its encoded entries if the query includes them, and their memory.
 async fn list_page(
-    service: &NodeService,
+    service: &MemberService,
     query: ListingQuery,
     keys_max: u64,
 ) -> Result<(ListedPage, Vec<u8>, MemoryPermit), ServiceError> {
@@ -60,7 +60,7 @@ async fn list_page(
 }
 
 pub(super) async fn estimate_undo(
-    service: &NodeService,
+    service: &MemberService,
     range: KeyRange,
     key_count: u64,
 ) -> Result<UndoOffer, ServiceError> {
@@ -79,7 +79,7 @@ pub(super) async fn estimate_undo(
 
 /// One request of a range delete.
 struct RangeDelete {
-    service: NodeService,
+    service: MemberService,
     request: RangeDeleteRequest,
     id: Arc<ChangeId>,
     /// The text of `id`, or `None` if nothing is saved.
@@ -103,7 +103,7 @@ impl Drop for Totals<'_> {
 /// If an error occurs after some keys were deleted, this returns `Ok` with the count and the key at which to continue. If
 /// the error persists, the client's next request receives it.
 pub(super) async fn delete_range(
-    service: &NodeService,
+    service: &MemberService,
     request: RangeDeleteRequest,
 ) -> Result<RangeDeleteOutcome, ServiceError> {
     let (member, history) = (service.member_for_read()?, &service.node_state.changes);

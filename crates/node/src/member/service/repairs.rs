@@ -14,21 +14,8 @@ use crate::host::clock::wall_ms;
 use crate::member::state::{ActiveMember, NodeState};
 
 impl NodeState {
-    /// Returns this node's repair sessions and statistics, which are empty until the node is a member.
-    pub fn repairs_view(&self) -> Repairs {
-        let mut view = Repairs {
-            node: self.name.clone(),
-            node_id: self.node,
-            now_ms: wall_ms(),
-            repairs: Vec::new(),
-            // `checks` counts the sessions that only compared Merkle roots and found them equal.
-            checks: 0,
-            outcomes: Default::default(),
-            failures: Default::default(),
-            totals: Default::default(),
-            // The governor is the rate limiter for repair traffic.
-            governor: None,
-        };
+    /// Adds this node's repair sessions and statistics to an empty view. It has none until it is a member.
+    pub fn repairs_view(&self, mut view: Repairs) -> Repairs {
         if let Some(member) = self.member() {
             let status = member.status.borrow();
             view.node = status.name.clone();

@@ -79,7 +79,7 @@ impl Reports {
     }
 }
 
-pub(super) struct MemberReports {
+pub struct MemberReports {
     node: String,
     reports: Mutex<Reports>,
 }

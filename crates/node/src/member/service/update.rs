@@ -10,14 +10,14 @@ use service::{KeyState, PendingUpdate, ServiceError, UpdateRequest, UpdateRespon
 use storage::UpdateOutcome;
 
 use super::write::coordinate;
-use super::{NodeService, ServingMember};
+use super::{MemberService, ServingMember};
 use crate::member::state::ActiveMember;
 use crate::replica::errors::operation_error;
 
 /// How long consecutive updates may hold the store's write lock. All other writes and the protocol wait for it.
 const LOCK_TIME_MAX: Duration = Duration::from_secs(1);
 
-impl NodeService {
+impl MemberService {
     pub(super) async fn start_write(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
         let memory = self.reserve_for_replication(&request.key, &request.options).await?;
         let write = self.admit_write(&request.options)?;

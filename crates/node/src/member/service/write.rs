@@ -13,11 +13,11 @@ use requests::{WriteCoordinator, WriteOp, WriteRejection};
 use service::{PutRequest, ServiceError, WriteOptions};
 use storage::{StoreError, UpdateError, UpdateOutcome};
 
-use super::{NodeService, ServingMember};
+use super::{MemberService, ServingMember};
 use crate::member::state::ActiveMember;
 use crate::replica::errors::{to_service_error, write_limit_error};
 
-impl NodeService {
+impl MemberService {
     /// Applies a client's write if its preconditions hold, and waits until it is durable on as many members
     /// as `options` requires.
     ///

@@ -17,7 +17,7 @@ use requests::coordinator::Visibility;
 use serde::{Deserialize, Serialize};
 use service::{ServiceError, render, rfc3339};
 
-use super::{Answer, NodeService, Task, TaskResult, removed_since};
+use super::{Answer, MemberService, Task, TaskResult, removed_since};
 use crate::member::history::exchange::AskError;
 use crate::member::history::{ChangeHistory, wall_us};
 
@@ -56,7 +56,7 @@ fn main_log<'a>(history: &'a ChangeHistory, query: &HistoryQuery) -> &'a Log {
 }
 
 pub(super) async fn list(
-    service: &NodeService,
+    service: &MemberService,
     query: HistoryQuery,
     timeout: Duration,
 ) -> Result<HistoryView, ServiceError> {
@@ -109,7 +109,7 @@ fn combine(pages: impl Iterator<Item = (String, MemberPage)>, limit: usize) -> H
 }
 
 pub(super) async fn list_locally(
-    service: &NodeService,
+    service: &MemberService,
     query: HistoryQuery,
     since_us: Option<u64>,
 ) -> TaskResult<MemberPage> {

@@ -19,7 +19,7 @@ use serde_json::{Value, to_value};
 use service::{Author, HistoryFailure, HistoryFuture, HistoryService, ServiceError};
 use tokio::time::timeout;
 
-use super::{NodeService, range_delete};
+use super::{MemberService, range_delete};
 use crate::member::history::exchange::{AskError, Question};
 use crate::member::state::ActiveMember;
 
@@ -66,7 +66,7 @@ pub(super) fn audit_fields(author: &Author) -> (&str, String) {
     )
 }
 
-impl NodeService {
+impl MemberService {
     /// Runs the tasks of the other members until the node shuts down.
     pub(super) fn spawn_history_responder(&self) {
         let (service, mut questions) = (self.clone(), self.node_state.changes.exchange.subscribe());
@@ -173,7 +173,7 @@ impl NodeService {
     }
 }
 
-impl HistoryService for NodeService {
+impl HistoryService for MemberService {
     fn list_changes(&self, query: HistoryQuery, timeout: Duration) -> HistoryFuture<'_, HistoryView> {
         list::list(self, query, timeout).boxed()
     }

@@ -19,7 +19,7 @@ use requests::undo::{UndoStatus, classify, restore};
 use serde::{Deserialize, Serialize};
 use service::{Author, HistoryFailure, ServiceError, WriteOptions};
 
-use super::{Answer, NodeService, TASK_TIMEOUT, Task, TaskResult, audit_fields, failure, removed_since};
+use super::{Answer, MemberService, TASK_TIMEOUT, Task, TaskResult, audit_fields, failure, removed_since};
 use crate::member::history::ChangeHistory;
 use crate::member::history::exchange::AskError;
 use crate::member::service::admission::MultiKeyWrite;
@@ -83,7 +83,7 @@ fn down_members(member: &ActiveMember) -> Vec<String> {
 }
 
 pub(super) async fn undo(
-    service: &NodeService,
+    service: &MemberService,
     request: UndoRequest,
     author: Author,
 ) -> Result<Undone, ServiceError> {
@@ -184,7 +184,7 @@ fn find_parts(
 }
 
 pub(super) async fn undo_locally(
-    service: &NodeService,
+    service: &MemberService,
     request: &UndoRequest,
     author: Author,
     start: Progress,
@@ -280,7 +280,7 @@ fn take_step(transitions: &mut Vec<Transition>, bytes_max: usize) -> Vec<Transit
 }
 
 async fn undo_step(
-    service: &NodeService,
+    service: &MemberService,
     transitions: Vec<Transition>,
     options: &WriteOptions,
     is_dry_run: bool,
@@ -353,7 +353,7 @@ struct KeyStatus {
 /// A range delete of the same writes at another member is no later change. But its tombstone looks like that of a
 /// rewritten key, so only that member's records can tell. Returns whether there was such a delete.
 async fn include_concurrent_deletes(
-    service: &NodeService,
+    service: &MemberService,
     member: &ActiveMember,
     keys: &mut [KeyStatus],
 ) -> Result<bool, ServiceError> {
@@ -382,7 +382,7 @@ async fn include_concurrent_deletes(
 
 /// Classifies the key again under the store's write lock, and restores it if it may. The inner error affects only this key.
 async fn restore_key(
-    service: &NodeService,
+    service: &MemberService,
     write: &mut MultiKeyWrite,
     Transition { key, before, after }: Transition,
 ) -> Result<Result<UndoStatus, OperationError>, ServiceError> {

@@ -1,0 +1,356 @@
+//! Implements the traits of the `service` crate, through which the front ends reach the node.
+//!
+//! One type serves both roles, so the generic code of HTTP and Redis is compiled once. A request either reads the replica,
+//! needs a member, or has an implementation for each role.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::history::RangeDeleteOutcome;
+use api::{
+    Drills, FollowersReset, FollowersView, Imported, KeyRange, Leave, Recovered, RepairBegun, Repairs,
+    TreeRange,
+};
+use follow::frames::STALE_AFTER;
+use model::{ClusterId, Key, NodeId, SpanRef, TraceParent};
+use service::{
+    AccessToken, AccessTokenRequest, AdminService, BatchRequest, BatchResponse, ChangeStream, ClusterView,
+    ConflictPage, DataService, DeleteRequest, DeleteResponse, EventEncoder, EventStream, EvictionView,
+    ExportStream, FollowFeatures, FollowerAcceptor, FollowerService, Forwarder, GetResponse, HistoryService,
+    Identity, ImportRequest, Limits, ListPage, ListRequest, MetricsEncoder, NewAccessToken, PairView,
+    PendingUpdate, PutRequest, PutResponse, RangeDeleteRequest, ReadOptions, Readiness, RecoveryRequest,
+    ReportService, RosterService, SampleView, ScanPage, ServiceError, TelemetryService, TracedRequest,
+    TreeComparison, TreePath, UpdateRequest, WatchRequest,
+};
+
+use crate::follower::FollowerNodeService;
+use crate::host::clock::wall_ms;
+use crate::host::traces::Tracer;
+use crate::member::{MemberService, access_tokens};
+use crate::replica::{Replica, export, listing, tree, watches};
+
+pub enum NodeService {
+    Member(MemberService),
+    Follower(FollowerNodeService),
+}
+
+impl NodeService {
+    /// Fails on a follower with `ServiceError::MemberRequired`. The front end then forwards the reads and writes of keys.
+    fn member(&self) -> Result<&MemberService, ServiceError> {
+        match self {
+            Self::Member(member) => Ok(member),
+            Self::Follower(follower) => Err(follower.state.member_required_error()),
+        }
+    }
+
+    /// Returns the replica even if the node does not serve reads.
+    fn replica(&self) -> Option<Arc<Replica>> {
+        match self {
+            Self::Member(member) => member.node_state.member().map(|active| Arc::clone(&active.replica)),
+            Self::Follower(follower) => follower.state.serving().map(|serving| serving.replica),
+        }
+    }
+
+    fn replica_for_read(&self) -> Result<Arc<Replica>, ServiceError> {
+        match self {
+            Self::Member(member) => member.replica_for_read(),
+            Self::Follower(follower) => follower.replica_for_read(),
+        }
+    }
+
+    fn id_and_name(&self) -> (NodeId, String) {
+        match self {
+            Self::Member(member) => (member.node_state.node, member.node_state.name.clone()),
+            Self::Follower(follower) => (follower.state.id, follower.state.name.clone()),
+        }
+    }
+
+    fn tracer(&self) -> Option<&Tracer> {
+        match self {
+            Self::Member(member) => member.node_state.tracer.as_deref(),
+            Self::Follower(follower) => follower.state.tracer.as_deref(),
+        }
+    }
+}
+
+impl DataService for NodeService {
+    async fn put(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
+        self.member()?.put(request).await
+    }
+
+    async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
+        match self {
+            Self::Member(member) => member.get(key, options).await,
+            Self::Follower(follower) => follower.get(key, options).await,
+        }
+    }
+
+    async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
+        self.member()?.delete(request).await
+    }
+
+    async fn start_update(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
+        match self {
+            Self::Member(member) => member.start_update(request).await,
+            Self::Follower(follower) => follower.start_update(request).await,
+        }
+    }
+
+    async fn scan(&self, prefix: Vec<u8>, cursor: u64) -> Result<ScanPage, ServiceError> {
+        listing::scan(self.replica_for_read()?, prefix, cursor).await
+    }
+
+    async fn list(&self, request: ListRequest) -> Result<ListPage, ServiceError> {
+        listing::list(self.replica_for_read()?, request).await
+    }
+
+    async fn list_conflicts(
+        &self,
+        prefixes: Vec<Vec<u8>>,
+        cursor: u32,
+        limit: usize,
+    ) -> Result<ConflictPage, ServiceError> {
+        listing::list_conflicts(self.replica_for_read()?, prefixes, cursor, limit).await
+    }
+
+    async fn count(&self, range: KeyRange) -> Result<u64, ServiceError> {
+        listing::count(|| self.replica_for_read(), range).await
+    }
+
+    async fn delete_range(&self, request: RangeDeleteRequest) -> Result<RangeDeleteOutcome, ServiceError> {
+        self.member()?.delete_range(request).await
+    }
+
+    async fn batch(&self, request: BatchRequest) -> Result<BatchResponse, ServiceError> {
+        match self {
+            Self::Member(member) => member.batch(request).await,
+            Self::Follower(follower) => follower.batch(request).await,
+        }
+    }
+
+    async fn watch(&self, request: WatchRequest, encoder: EventEncoder) -> Result<EventStream, ServiceError> {
+        watches::watch(&self.replica_for_read()?, request, encoder)
+    }
+
+    async fn watch_key(&self, key: Key) -> Result<ChangeStream, ServiceError> {
+        watches::watch_key(&self.replica_for_read()?, &key)
+    }
+
+    fn majority_sync_time_ms(&self) -> Option<u64> {
+        match self {
+            Self::Member(member) => member.majority_sync_time_ms(),
+            Self::Follower(follower) => follower.majority_sync_time_ms(),
+        }
+    }
+
+    fn limits(&self) -> Limits {
+        match self {
+            Self::Member(member) => Limits { value_bytes_max: member.node_state.limits.value_bytes_max },
+            Self::Follower(follower) => Limits { value_bytes_max: follower.state.value_bytes_max },
+        }
+    }
+}
+
+impl AdminService for NodeService {
+    async fn authenticate(&self, access_token: &str) -> Result<Identity, ServiceError> {
+        match self {
+            Self::Member(member) => access_tokens::authenticate(member, access_token).await,
+            Self::Follower(follower) => follower.authenticate(access_token).await,
+        }
+    }
+
+    async fn list_access_tokens(&self) -> Result<Vec<AccessToken>, ServiceError> {
+        access_tokens::list(self.member()?).await
+    }
+
+    async fn create_access_token(&self, request: AccessTokenRequest) -> Result<NewAccessToken, ServiceError> {
+        access_tokens::create(self.member()?, request).await
+    }
+
+    async fn revoke_access_token(&self, name: String) -> Result<(), ServiceError> {
+        access_tokens::revoke(self.member()?, &name).await
+    }
+
+    async fn export(&self, prefix: Vec<u8>, is_admin: bool) -> Result<ExportStream, ServiceError> {
+        export::export(self.replica_for_read()?, prefix, is_admin)
+    }
+
+    async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {
+        self.member()?.import(request).await
+    }
+
+    async fn recover(&self, request: RecoveryRequest) -> Result<Recovered, ServiceError> {
+        self.member()?.recover(request).await
+    }
+
+    fn history(&self) -> Result<&dyn HistoryService, ServiceError> {
+        Ok(self.member()?)
+    }
+
+    async fn tree_range(&self, path: TreePath) -> Result<TreeRange, ServiceError> {
+        let (id, name) = self.id_and_name();
+        tree::read_tree_range(self.replica_for_read()?, id, name, path).await
+    }
+
+    async fn compare(&self, peer: String, path: TreePath) -> Result<TreeComparison, ServiceError> {
+        self.member()?.compare(peer, path).await
+    }
+
+    async fn start_repair(&self, peer: String) -> Result<RepairBegun, ServiceError> {
+        self.member()?.start_repair(peer).await
+    }
+
+    async fn leave_status(&self) -> Result<Leave, ServiceError> {
+        self.member()?.leave_status().await
+    }
+
+    async fn leave(&self, force: bool) -> Result<Leave, ServiceError> {
+        self.member()?.leave(force).await
+    }
+
+    async fn evict(&self, target: String, force: bool) -> Result<EvictionView, ServiceError> {
+        self.member()?.evict(target, force).await
+    }
+
+    fn isolate(&self, duration: Duration) -> Result<Drills, ServiceError> {
+        self.member()?.node_state.drills.isolate(duration)
+    }
+}
+
+impl FollowerService for NodeService {
+    async fn admit_follower(
+        &self,
+        access_token: Option<String>,
+        features: FollowFeatures,
+    ) -> Result<FollowerAcceptor, ServiceError> {
+        match self {
+            Self::Member(member) => member.admit_follower(access_token, features).await,
+            Self::Follower(follower) => follower.admit_follower(access_token, features).await,
+        }
+    }
+
+    fn followers_view(&self) -> FollowersView {
+        match self {
+            Self::Member(member) => member.followers_view(),
+            Self::Follower(follower) => follower.state.followers_view(follower.admission.as_ref()),
+        }
+    }
+
+    fn reports(&self) -> Result<&dyn ReportService, ServiceError> {
+        Ok(&*self.member()?.reports)
+    }
+
+    fn roster(&self) -> Result<Box<dyn RosterService>, ServiceError> {
+        self.member()?.roster()
+    }
+
+    async fn reset_followers(&self, replaces: Option<ClusterId>) -> Result<FollowersReset, ServiceError> {
+        self.member()?.reset_followers(replaces).await
+    }
+
+    fn cluster_id(&self) -> Option<ClusterId> {
+        self.replica().map(|replica| replica.cluster)
+    }
+
+    fn reaches_majority(&self) -> bool {
+        match self {
+            Self::Member(member) => member.node_state.reaches_majority(),
+            Self::Follower(follower) => follower.state.staleness().is_some_and(|age| age < STALE_AFTER),
+        }
+    }
+
+    fn forwarder(&self) -> Option<Arc<dyn Forwarder>> {
+        let Self::Follower(follower) = self else { return None };
+        Some(Arc::clone(&follower.forwarder) as Arc<dyn Forwarder>)
+    }
+}
+
+impl TelemetryService for NodeService {
+    async fn cluster_view(&self) -> ClusterView {
+        // Building the view reads the store, and may block.
+        match self {
+            Self::Member(member) => match self.replica() {
+                Some(replica) => replica.blocking_limiter.run(|| member.node_state.cluster_view()).await,
+                None => member.node_state.cluster_view(),
+            },
+            Self::Follower(follower) => {
+                let state = Arc::clone(&follower.state);
+                let view = tokio::task::spawn_blocking(move || state.cluster_view()).await;
+                view.unwrap_or_else(|_| follower.state.cluster_view())
+            }
+        }
+    }
+
+    fn member_pairs(&self) -> Vec<PairView> {
+        self.member().map(|member| member.node_state.pair_views()).unwrap_or_default()
+    }
+
+    fn conflict_count(&self) -> u64 {
+        self.replica().map_or(0, |replica| replica.store.conflict_count())
+    }
+
+    async fn repairs(&self) -> Repairs {
+        let (node_id, node) = self.id_and_name();
+        let empty = Repairs {
+            node,
+            node_id,
+            now_ms: wall_ms(),
+            repairs: Vec::new(),
+            checks: 0,
+            outcomes: Default::default(),
+            failures: Default::default(),
+            totals: Default::default(),
+            governor: None,
+        };
+        if let Self::Member(member) = self { member.node_state.repairs_view(empty) } else { empty }
+    }
+
+    fn status_history(&self) -> Vec<SampleView> {
+        self.member().map(|member| member.node_state.history.samples()).unwrap_or_default()
+    }
+
+    fn drills(&self) -> Drills {
+        match self {
+            Self::Member(member) => member.node_state.drills.view(),
+            Self::Follower(follower) => {
+                let node = follower.state.name.clone();
+                Drills { node, allowed: false, isolated_until_ms: None, remaining_ms: None }
+            }
+        }
+    }
+
+    fn readiness(&self) -> Readiness {
+        match self {
+            Self::Member(MemberService { node_state, .. }) => node_state
+                .not_ready_reason()
+                .map_or_else(|| Readiness::Ready(node_state.warnings()), Readiness::NotReady),
+            Self::Follower(FollowerNodeService { state, .. }) => state
+                .not_ready_reason()
+                .map_or_else(|| Readiness::Ready(state.warnings()), Readiness::NotReady),
+        }
+    }
+
+    async fn write_metrics(&self, encoder: &mut MetricsEncoder) {
+        match self {
+            Self::Member(member) => member.node_state.encode_metrics(encoder).await,
+            Self::Follower(follower) => follower.state.encode_metrics(encoder).await,
+        }
+    }
+
+    fn start_span(&self, parent: Option<TraceParent>) -> Option<SpanRef> {
+        self.tracer()?.start_request_span(parent)
+    }
+
+    fn finish_span(&self, request: TracedRequest) {
+        if let Some(tracer) = self.tracer() {
+            tracer.record_request(request);
+        }
+    }
+
+    fn wait_for_shutdown(&self) -> impl Future<Output = ()> + Send + 'static {
+        match self {
+            Self::Member(member) => member.draining.clone().cancelled_owned(),
+            Self::Follower(follower) => follower.draining.clone().cancelled_owned(),
+        }
+    }
+}
