@@ -2,12 +2,13 @@
 //! `follow_ca`, so that a renewed certificate needs no restart.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use client::http::Http;
 use command::exit::FatalError;
 use follow::Address;
+use parking_lot::Mutex;
 use settings::Settings;
 
 use crate::host::security::credentials::read_setting_file;
@@ -46,18 +47,18 @@ impl SeedClient {
     }
 
     pub fn get(&self) -> Http {
-        self.lock().client.clone()
+        self.state.lock().client.clone()
     }
 
     /// Reads the file again in the background, because the cause of a failed connection may be a new certificate.
     pub fn handle_failure(self: &Arc<Self>) {
         let Some(path) = self.ca_file.clone() else { return };
-        if self.lock().reloaded_at.take_if(|time| time.elapsed() >= RELOAD_INTERVAL_MIN).is_none() {
+        if self.state.lock().reloaded_at.take_if(|time| time.elapsed() >= RELOAD_INTERVAL_MIN).is_none() {
             return;
         }
         let this = Arc::clone(self);
         tokio::task::spawn_blocking(move || {
-            let (result, mut state) = (read_setting_file("follow_ca", &path), this.lock());
+            let (result, mut state) = (read_setting_file("follow_ca", &path), this.state.lock());
             state.reloaded_at = Some(Instant::now());
             let ca_pem = result.as_ref().ok().cloned();
             if std::mem::replace(&mut state.ca_pem, ca_pem) == state.ca_pem {
@@ -74,9 +75,5 @@ impl SeedClient {
                 Err(reason) => tracing::warn!("{reason}; using the previous certificates of follow_ca"),
             }
         });
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

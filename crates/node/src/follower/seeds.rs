@@ -4,7 +4,7 @@
 //! values as siblings. It moves on if that seed fails, or if the seed is *cut off* and another one is not. A seed is
 //! cut off if it cannot reach a majority of the members, so that an eviction would discard the writes that it accepts.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::{Problem, Ready, WarningType};
@@ -14,6 +14,7 @@ use futures_util::future::{BoxFuture, Shared};
 use futures_util::{FutureExt, StreamExt, stream};
 use hyper::Request;
 use hyper::header::CONTENT_LENGTH;
+use parking_lot::{Mutex, MutexGuard};
 use service::{ForwardedRequest, ForwardedResponse, MAJORITY_HEADER, MAJORITY_UNREACHABLE};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -130,7 +131,7 @@ impl Seeds {
     }
 
     fn choice(&self) -> MutexGuard<'_, SeedChoice> {
-        self.choice.lock().unwrap_or_else(PoisonError::into_inner)
+        self.choice.lock()
     }
 
     /// Returns the index of the seed for a new request.

@@ -7,7 +7,7 @@
 use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::thread::{self, Thread};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -15,6 +15,7 @@ use gossip::clock::{Clock, ExpiryClock, ExpiryClockReading, Now, ReservationRequ
 use gossip::core::TimeSource;
 use gossip::rules::Rules;
 use model::Hlc;
+use parking_lot::{Mutex, MutexGuard};
 use storage::small_file::{self, SmallFileError};
 use tokio::time::Instant;
 
@@ -107,7 +108,7 @@ impl SharedClock {
     }
 
     fn lock(&self) -> MutexGuard<'_, Clock> {
-        self.clock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.clock.lock()
     }
 
     /// Returns a new timestamp. It is greater than `observed`, unless `observed` is too far ahead of the wall
@@ -128,7 +129,7 @@ impl SharedClock {
     /// # Errors
     /// Returns an error if the file cannot be written. The previous reservation then remains the limit.
     pub fn reserve(&self, min_reservation: Hlc) -> Result<(), SmallFileError> {
-        let file = self.reservation_path.lock().unwrap_or_else(PoisonError::into_inner);
+        let file = self.reservation_path.lock();
         let clock = self.lock();
         if clock.reservation() >= min_reservation {
             return Ok(());
@@ -138,7 +139,7 @@ impl SharedClock {
         drop(clock);
         let saved = small_file::save(&file, FILE_VERSION, &new_reservation.as_u64().to_be_bytes());
         let save_error = saved.as_ref().err().map(ToString::to_string);
-        *self.last_save_error.lock().unwrap_or_else(PoisonError::into_inner) = save_error;
+        *self.last_save_error.lock() = save_error;
         saved?;
         self.lock().confirm_reservation(new_reservation);
         Ok(())
@@ -147,7 +148,7 @@ impl SharedClock {
     /// Returns the error if the last attempt to save a reservation failed. Writes are rejected until a retry
     /// succeeds.
     pub fn last_save_error(&self) -> Option<String> {
-        self.last_save_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.last_save_error.lock().clone()
     }
 
     /// Returns a new timestamp, saving a new reservation first if necessary. Returns `None` if that fails.
@@ -178,7 +179,7 @@ pub struct SharedExpiryClock(Mutex<ExpiryClock>);
 
 impl SharedExpiryClock {
     pub fn read(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryClockReading {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).time_at(horizon, now, rules)
+        self.0.lock().time_at(horizon, now, rules)
     }
 }
 

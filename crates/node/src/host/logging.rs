@@ -7,12 +7,13 @@ use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::panic::PanicHookInfo;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
 use anstream::{AutoStream, ColorChoice};
 use command::exit::FatalError;
+use parking_lot::{Condvar, Mutex};
 use settings::{LogFormat, Settings};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::Directive;
@@ -150,7 +151,9 @@ impl LogQueue {
             loop {
                 let (line, dropped) = worker_queue.pop_blocking();
                 let write_succeeded = output.write_all(&line).and_then(|()| output.flush()).is_ok();
-                if write_succeeded && dropped > reported_drops && worker_queue.lock_state().pending.is_empty()
+                if write_succeeded
+                    && dropped > reported_drops
+                    && worker_queue.0.state.lock().pending.is_empty()
                 {
                     on_dropped(dropped - reported_drops);
                     reported_drops = dropped;
@@ -162,13 +165,9 @@ impl LogQueue {
         Ok(queue)
     }
 
-    fn lock_state(&self) -> MutexGuard<'_, QueueState> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Enqueues a line, or drops and counts it if the queue is full. This never waits for the output.
     fn push(&self, line: &[u8]) {
-        let mut state = self.lock_state();
+        let mut state = self.0.state.lock();
         if state.pending_bytes > 0 && state.pending_bytes + line.len() > QUEUE_BYTES_MAX {
             state.dropped += 1;
             return;
@@ -180,21 +179,21 @@ impl LogQueue {
     }
 
     fn dropped_lines(&self) -> u64 {
-        self.lock_state().dropped
+        self.0.state.lock().dropped
     }
 
     /// Waits until all lines are written. `timeout` bounds the total wait, even if new lines keep arriving.
     fn wait_until_drained(&self, timeout: Duration) {
         let has_unwritten = |state: &mut QueueState| state.write_in_progress || !state.pending.is_empty();
         // A timeout is not an error: the remaining lines are abandoned.
-        drop(self.0.changed.wait_timeout_while(self.lock_state(), timeout, has_unwritten));
+        self.0.changed.wait_while_for(&mut self.0.state.lock(), has_unwritten, timeout);
     }
 
     /// Waits for the next line, and returns it with the total number of lines dropped so far.
     fn pop_blocking(&self) -> (Vec<u8>, u64) {
         let is_empty = |state: &mut QueueState| state.pending.is_empty();
-        let mut state =
-            self.0.changed.wait_while(self.lock_state(), is_empty).unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.state.lock();
+        self.0.changed.wait_while(&mut state, is_empty);
         let line = state.pending.pop_front().unwrap_or_default();
         state.pending_bytes -= line.len();
         state.write_in_progress = true;
@@ -204,7 +203,7 @@ impl LogQueue {
     /// Marks the current write as finished. A failed write, such as to a closed pipe, counts as a dropped
     /// line.
     fn finish_write(&self, write_succeeded: bool) {
-        let mut state = self.lock_state();
+        let mut state = self.0.state.lock();
         state.write_in_progress = false;
         state.dropped += u64::from(!write_succeeded);
         drop(state);

@@ -2,10 +2,11 @@
 //! the status of the cluster and of repairs.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http_api::metric;
+use parking_lot::Mutex;
 use service::{Histogram, MetricsEncoder};
 use storage::{FlushEvent, Store};
 use tokio::sync::Semaphore;
@@ -46,7 +47,7 @@ struct FlushMetrics {
 
 impl FlushMetrics {
     fn record_event(&self, event: FlushEvent) {
-        let mut started_at = self.started_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut started_at = self.started_at.lock();
         match event {
             FlushEvent::Started => *started_at = Some(Instant::now()),
             FlushEvent::Finished => {
@@ -59,7 +60,7 @@ impl FlushMetrics {
 
     /// Returns how long the flush in progress has been running.
     fn in_progress_duration(&self) -> Option<Duration> {
-        self.started_at.lock().unwrap_or_else(PoisonError::into_inner).map(|started_at| started_at.elapsed())
+        self.started_at.lock().map(|started_at| started_at.elapsed())
     }
 }
 

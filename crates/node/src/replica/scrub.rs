@@ -1,12 +1,13 @@
 //! Runs the *scrub*, which reads the store in the background to find damage before a client needs the data.
 
 use std::num::NonZeroU64;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use api::ScrubView;
 use command::exit::FatalError;
+use parking_lot::Mutex;
 use storage::{ScrubAction, ScrubScheduler, StoreError};
 
 use super::Replica;
@@ -39,7 +40,7 @@ impl Scrubber {
     /// scrub is disabled.
     fn step(&self, store: &storage::Store) -> Result<Option<Duration>, StoreError> {
         let Some(scheduler) = &self.scheduler else { return Ok(None) };
-        let lock = || scheduler.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || scheduler.lock();
         let next = lock().next_action(wall_ms());
         let (resume_after, bytes_max) = match next {
             ScrubAction::Sleep(delay) => return Ok(Some(delay)),
@@ -56,10 +57,7 @@ impl Scrubber {
 
     /// Returns the scrub's progress for the status API.
     pub fn view(&self, now_ms: u64) -> ScrubView {
-        let scheduler = self
-            .scheduler
-            .as_ref()
-            .map(|scheduler| scheduler.lock().unwrap_or_else(PoisonError::into_inner).clone());
+        let scheduler = self.scheduler.as_ref().map(|scheduler| scheduler.lock().clone());
         let counts = scheduler.as_ref().map(ScrubScheduler::counts).unwrap_or_default();
         ScrubView {
             bytes_per_second: self.bytes_per_second,

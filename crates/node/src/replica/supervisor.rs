@@ -8,9 +8,10 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use command::exit::FatalError;
+use parking_lot::Mutex;
 use settings::Settings;
 use storage::{Reserve, Store};
 use tokio::sync::Semaphore;
@@ -84,7 +85,7 @@ impl Supervisor {
     pub fn add_store(&self, dir: PathBuf, store: &Arc<Store>) {
         self.reserve().into_iter().for_each(|reserve| store.set_reserve(reserve));
         self.has_failed_to_open.store(false, Ordering::Relaxed);
-        lock(&self.stores).push((dir, Arc::downgrade(store)));
+        self.stores.lock().push((dir, Arc::downgrade(store)));
         self.refresh_budgets();
     }
 
@@ -100,7 +101,7 @@ impl Supervisor {
 
     /// Returns the stores that are on disk and open, oldest first, each with its directory.
     pub fn open_stores(&self) -> Vec<(PathBuf, Arc<Store>)> {
-        let mut stores = lock(&self.stores);
+        let mut stores = self.stores.lock();
         stores.retain(|(_, store)| store.strong_count() > 0);
         stores.iter().filter_map(|(dir, store)| Some((dir.clone(), store.upgrade()?))).collect()
     }
@@ -132,7 +133,7 @@ impl Supervisor {
         if let Some((dir, store)) =
             self.open_stores().pop().filter(|(_, store)| store.stop_reason().is_none())
         {
-            lock(&self.compactor).poll(self, dir, &store);
+            self.compactor.lock().poll(self, dir, &store);
         }
     }
 
@@ -184,8 +185,4 @@ fn are_files_writable(dir: &Path) -> bool {
     };
     let mut files = WalkDir::new(dir).into_iter().flatten().filter(|entry| entry.file_type().is_file());
     files.all(|file| is_writable(file.path()).unwrap_or_else(|error| error.kind() == ErrorKind::NotFound))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

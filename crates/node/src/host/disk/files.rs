@@ -2,12 +2,13 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use command::exit::FatalError;
 use gossip::meta::{Meta, MetaError};
 use gossip::policy::reopen::PROBE_INTERVAL;
 use model::{ClusterId, Entry, Key, NodeId};
+use parking_lot::Mutex;
 use storage::small_file::{self, SmallFileError, ignore_not_found, sync_dir};
 use storage::{
     DamagedRecord, DataDir, DataDirError, EngineKind, QuarantineError, QuarantineWriter, REPLICAS_DIR,
@@ -261,10 +262,7 @@ impl NodeFiles {
         loop {
             let result = self.try_save_meta(meta);
             let reason = result.as_ref().err().map(ToString::to_string);
-            let previous = std::mem::replace(
-                &mut *self.save_error.lock().unwrap_or_else(PoisonError::into_inner),
-                reason,
-            );
+            let previous = std::mem::replace(&mut *self.save_error.lock(), reason);
             let may_retry =
                 may_serve && self.retries_saves_until.as_ref().is_some_and(|stop| !stop.is_cancelled());
             let Some(error) = result.as_ref().err().filter(|_| may_retry) else { return result };
@@ -277,7 +275,7 @@ impl NodeFiles {
 
     /// Returns the failure while [`NodeFiles::save_meta`] is retrying.
     pub fn save_error(&self) -> Option<String> {
-        self.save_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.save_error.lock().clone()
     }
 
     /// Makes one attempt to durably save the member's metadata.
@@ -285,7 +283,7 @@ impl NodeFiles {
     /// # Errors
     /// Returns an error if the write fails. The previous metadata then remains on disk.
     pub fn try_save_meta(&self, meta: &Meta) -> Result<(), SmallFileError> {
-        let mut saved_version = self.save_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut saved_version = self.save_lock.lock();
         let (path, bytes) = (self.dir.file_path(MEMBER_FILE), meta.encode());
         let previous_version =
             saved_version.or_else(|| encoded_meta(&small_file::load(&path).ok()??.bytes).first().copied());
@@ -301,7 +299,7 @@ impl NodeFiles {
 
     /// Calls [`update_member_file`] between any saves of the metadata.
     pub(crate) fn set_store_use(&self, store_use: StoreUse) -> Result<(), String> {
-        let _save_lock = self.save_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _save_lock = self.save_lock.lock();
         update_member_file(&self.dir, store_use)
     }
 
@@ -317,7 +315,7 @@ impl NodeFiles {
         bounds: Option<storage::QuarantineBounds>,
         entries: &[(Key, Entry)],
     ) -> Result<(), QuarantineError> {
-        let mut cached_writer = self.quarantine.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached_writer = self.quarantine.lock();
         // After a failed append the writer is dropped, so that the next call reopens the file and checks for
         // a partial write.
         let mut writer = match cached_writer.take().filter(QuarantineWriter::is_file_still_at_path) {

@@ -2,10 +2,11 @@
 //! typically renewed every few weeks.
 
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use command::exit::FatalError;
 use listener::TlsConfig;
+use parking_lot::RwLock;
 use settings::Settings;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -40,7 +41,7 @@ pub struct CertificateResolver {
 
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner)))
+        Some(Arc::clone(&self.current.read()))
     }
 }
 
@@ -51,7 +52,7 @@ impl CertificateResolver {
             return Err(format!("the certificate of http_cert {reason}"));
         }
         self.warn_on_host_mismatch(&certified_key);
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = certified_key;
+        *self.current.write() = certified_key;
         tracing::info!("http_cert was reloaded: new connections use the new certificate");
         Ok(())
     }
@@ -70,13 +71,13 @@ impl CertificateResolver {
 
     /// Returns the BLAKE3 hash of the current certificate, by which followers recognize a relay.
     pub fn certificate_hash(&self) -> Option<[u8; 32]> {
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current.read();
         Some(*blake3::hash(current.cert.first()?).as_bytes())
     }
 
     /// Returns the expiry time of the current certificate, in seconds since the Unix epoch.
     pub fn expires_at(&self) -> Option<u64> {
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current.read();
         certificate::expires_at(current.cert.first()?)
     }
 }

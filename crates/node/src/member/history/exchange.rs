@@ -3,7 +3,7 @@
 //! A `Frame::History` holds a kind (1 byte), the question's random number (8 bytes), and JSON.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
@@ -12,6 +12,7 @@ use gossip::core::Status;
 use gossip::liveness::LivenessState;
 use gossip::wire::Frame;
 use model::NodeId;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use transport::Transport;
 
@@ -48,10 +49,6 @@ pub struct Exchange {
     outdated: Mutex<BTreeSet<NodeId>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn send(transport: &Transport, peer: NodeId, kind: u8, number: u64, json: &[u8]) {
     let message = [&[kind][..], &number.to_be_bytes(), json].concat();
     send_best_effort(transport, peer, &Frame::History(message.into()));
@@ -73,8 +70,8 @@ impl Exchange {
 
     pub fn handle_connection(&self, peer: NodeId, capabilities: Capabilities) {
         match capabilities.contains(Capabilities::HISTORY) {
-            true => lock(&self.outdated).remove(&peer),
-            false => lock(&self.outdated).insert(peer),
+            true => self.outdated.lock().remove(&peer),
+            false => self.outdated.lock().insert(peer),
         };
     }
 
@@ -84,7 +81,7 @@ impl Exchange {
             (QUESTION, number) if message.len() <= QUESTION_BYTES_MAX => {
                 self.questions.get()?.try_send(Question { from, number, json: message }).ok()
             }
-            (ANSWER, number) => lock(&self.waiting).remove(&(from, number))?.send(message).ok(),
+            (ANSWER, number) => self.waiting.lock().remove(&(from, number))?.send(message).ok(),
             _ => None,
         }
     }
@@ -102,7 +99,7 @@ impl Exchange {
         };
         let (number, (sender, mut receiver)) = (rand::random(), oneshot::channel());
         if is_live() {
-            let mut waiting = lock(&self.waiting);
+            let mut waiting = self.waiting.lock();
             waiting.retain(|_, sender| !sender.is_closed());
             waiting.insert((peer, number), sender);
             send(transport, peer, QUESTION, number, json);
@@ -111,7 +108,7 @@ impl Exchange {
             if let Ok(answer) = tokio::time::timeout(CHECK_INTERVAL, &mut receiver).await {
                 return answer.map_err(|_| AskError::Unreachable);
             }
-            if transport.is_connected(peer) && lock(&self.outdated).contains(&peer) {
+            if transport.is_connected(peer) && self.outdated.lock().contains(&peer) {
                 return Err(AskError::Outdated);
             }
         }

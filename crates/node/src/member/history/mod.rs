@@ -8,7 +8,7 @@ mod rollback;
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::UNIX_EPOCH;
 
 use command::exit::FatalError;
@@ -36,7 +36,7 @@ pub struct ChangeHistory {
     pub deletes: Arc<Log>,
     pub prefixes: Vec<Vec<u8>>,
     pub exchange: Exchange,
-    running_deletes: std::sync::Mutex<Vec<Weak<ChangeId>>>,
+    running_deletes: parking_lot::Mutex<Vec<Weak<ChangeId>>>,
     last_time_us: AtomicU64,
     reader: Arc<Mutex<()>>,
     files: Arc<NodeFiles>,
@@ -110,15 +110,14 @@ impl ChangeHistory {
 
     /// Counts a range delete as running until the result is dropped.
     pub fn begin_delete(&self, id: ChangeId) -> Arc<ChangeId> {
-        let (id, mut running) =
-            (Arc::new(id), self.running_deletes.lock().unwrap_or_else(PoisonError::into_inner));
+        let (id, mut running) = (Arc::new(id), self.running_deletes.lock());
         running.retain(|other| other.strong_count() > 0);
         running.push(Arc::downgrade(&id));
         id
     }
 
     pub fn is_deleting(&self, id: &ChangeId) -> bool {
-        let running = self.running_deletes.lock().unwrap_or_else(PoisonError::into_inner);
+        let running = self.running_deletes.lock();
         running.iter().filter_map(Weak::upgrade).any(|other| *other == *id)
     }
 

@@ -9,7 +9,7 @@ mod rejoin;
 mod resources;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use command::exit::FatalError;
@@ -24,6 +24,7 @@ use gossip::session::SessionConfig;
 use gossip::wire::WIRE_VERSION;
 use http_api::ClientDrain;
 use model::WriterId;
+use parking_lot::Mutex;
 use requests::coordinator::WriteLimits;
 use service::Service;
 use settings::Settings;

@@ -2,11 +2,12 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::reports::{AgentReport, AgentState, ReportEntry, ReportReceipt, ReportsView, SPREAD_PER_AGENT};
 use follow::roster::{ReportTable, Row};
+use parking_lot::{Mutex, MutexGuard};
 use service::{ReportCounts, ReportService, ReportsRequest};
 use tokio::time::Instant;
 
@@ -91,7 +92,7 @@ impl MemberReports {
     }
 
     fn lock_unexpired(&self) -> MutexGuard<'_, Reports> {
-        let mut reports = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reports = self.reports.lock();
         let expired =
             reports.table.changes_after(0).take_while(|(_, row)| row.received_at.elapsed() > RETENTION);
         let keys: Vec<ReportKey> = expired.map(|(_, row)| row.key.clone()).collect();

@@ -4,12 +4,13 @@
 //! process then starts a new incarnation, which fetches the lost data from other members.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use gossip::core::{Event, ServingState};
 use gossip::policy::reopen::{PROBE_INTERVAL, ReopenBackoff};
 use jiff::Timestamp;
 use model::Key;
+use parking_lot::Mutex;
 use service::{DamageView, UnixMillis};
 use storage::{DamagedDir, DamagedRecord, Engine};
 use tokio_util::sync::CancellationToken;
@@ -48,13 +49,9 @@ pub(crate) struct DamageReport {
 }
 
 impl DamageTracker {
-    fn lock(&self) -> MutexGuard<'_, Option<DamageReport>> {
-        self.report.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Marks the report as unresolved, sets its detection time to now, and then applies `update`.
     fn record_damage(&self, update: impl FnOnce(&mut DamageReport)) {
-        let mut report = self.lock();
+        let mut report = self.report.lock();
         let report = report.get_or_insert_default();
         (report.detected_at_ms, report.resolved) = (wall_ms(), false);
         update(report);
@@ -64,7 +61,7 @@ impl DamageTracker {
     pub fn record_bulk_loss(&self, description: &str) {
         tracing::error!(losses = %description, "records were lost");
         let has_unresolved_bulk_loss =
-            self.lock().as_ref().is_some_and(|report| report.is_bulk_loss && !report.resolved);
+            self.report.lock().as_ref().is_some_and(|report| report.is_bulk_loss && !report.resolved);
         self.record_damage(|report| {
             // After the engine salvages a damaged directory, the store also reports that records are missing.
             // Keep the first description, because it names the real cause.
@@ -106,13 +103,13 @@ impl DamageTracker {
 
     /// Returns a description of the unresolved damage, as a clause to embed in a message.
     pub fn unresolved_description(&self) -> Option<String> {
-        self.lock().as_ref().filter(|report| !report.resolved).map(|report| report.description.clone())
+        self.report.lock().as_ref().filter(|report| !report.resolved).map(|report| report.description.clone())
     }
 
     /// Returns the damage report for the status API. In the API, `held_again` counts the recovered records
     /// and `held_by_none` the unrecoverable ones. `healed` means that recovery is complete.
     pub fn view(&self) -> Option<DamageView> {
-        self.lock().clone().map(|report| DamageView {
+        self.report.lock().clone().map(|report| DamageView {
             found_at: Some(UnixMillis(report.detected_at_ms)),
             what: report.description,
             records: report.damaged_record_count,
@@ -142,8 +139,12 @@ impl DamageTracker {
     }
 
     fn check_recovery(&self, member: &ActiveMember) {
-        let keys =
-            self.lock().as_mut().map(|report| std::mem::take(&mut report.unchecked_keys)).unwrap_or_default();
+        let keys = self
+            .report
+            .lock()
+            .as_mut()
+            .map(|report| std::mem::take(&mut report.unchecked_keys))
+            .unwrap_or_default();
         let (mut recovered, mut unrecoverable) = (0, 0);
         for key in &keys {
             match member.replica.store.get(key) {
@@ -158,7 +159,7 @@ impl DamageTracker {
                 }
             }
         }
-        let mut report = self.lock();
+        let mut report = self.report.lock();
         let Some(report) = report.as_mut() else { return };
         report.recovered_count += recovered;
         report.unrecoverable_count += unrecoverable;
@@ -186,7 +187,7 @@ impl NodeState {
     /// Returns the damaged engine directories that were moved aside and still exist, oldest first. The disk
     /// monitor refreshes the list several times a second, so this call never blocks on the disk.
     pub fn damaged_engine_dirs(&self) -> Arc<[DamagedDir]> {
-        Arc::clone(&self.damage.damaged_dirs.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.damage.damaged_dirs.lock())
     }
 
     /// Replaces the list of damaged engine directories, and logs the new ones. The first call after a start
@@ -199,7 +200,7 @@ impl NodeState {
             let reason = reason.as_deref().unwrap_or("not recorded");
             tracing::warn!(directory = %directory.display(), reason, "an engine directory was moved aside; inspect it, then move or delete it");
         }
-        *self.damage.damaged_dirs.lock().unwrap_or_else(PoisonError::into_inner) = directories.into();
+        *self.damage.damaged_dirs.lock() = directories.into();
     }
 }
 
@@ -233,7 +234,7 @@ pub async fn wait_until_must_reopen(
     if !report.is_healthy() && !report.has_io_error() {
         return std::future::pending().await;
     }
-    let delay = backoff.lock().unwrap_or_else(PoisonError::into_inner).record_failure(time_since_boot());
+    let delay = backoff.lock().record_failure(time_since_boot());
     tokio::time::sleep(delay).await;
     loop {
         let (supervisor, dir) = (Arc::clone(&member.replica.supervisor), member.files.engine_dir());

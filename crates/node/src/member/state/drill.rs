@@ -1,9 +1,10 @@
 //! Drills, which isolate this node from its peers for a limited time so that operators can rehearse a network
 //! partition.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use service::{DRILL_DURATION_MAX, DRILL_DURATION_MIN, ServiceError};
 use transport::Transport;
 
@@ -36,7 +37,7 @@ impl DrillController {
         if !(DRILL_DURATION_MIN..=DRILL_DURATION_MAX).contains(&duration) {
             return Err(ServiceError::Internal { reason: format!("invalid drill duration: {duration:?}") });
         }
-        let mut until_ms = self.isolated_until_ms.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut until_ms = self.isolated_until_ms.lock();
         self.transport.isolate(Some(duration));
         *until_ms = wall_ms().saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
         tracing::warn!(
@@ -53,7 +54,7 @@ impl DrillController {
         let until_ms = Arc::clone(&self.isolated_until_ms);
         tokio::spawn(async move {
             tokio::time::sleep(duration).await;
-            if *until_ms.lock().unwrap_or_else(PoisonError::into_inner) == expected_until_ms {
+            if *until_ms.lock() == expected_until_ms {
                 tracing::warn!("the drill is over: this node is no longer isolated");
             }
         });
@@ -61,7 +62,7 @@ impl DrillController {
 
     /// Returns the current drill state.
     pub fn view(&self) -> api::Drills {
-        let until_ms = *self.isolated_until_ms.lock().unwrap_or_else(PoisonError::into_inner);
+        let until_ms = *self.isolated_until_ms.lock();
         let until_ms = self.transport.is_isolated().then_some(until_ms);
         api::Drills {
             node: self.node_name.clone(),

@@ -1,11 +1,12 @@
 //! A member's knowledge of the followers: its own children, and the summaries that the other members send.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use follow::{FleetSummary, UpstreamStatus};
 use model::NodeId;
+use parking_lot::Mutex;
 
 use super::roster::SharedRoster;
 use crate::upstream::admission::Admission;
@@ -40,28 +41,23 @@ impl Fleet {
     }
 
     pub fn local_status(&self) -> UpstreamStatus {
-        self.lock().local.clone()
+        self.state.lock().local.clone()
     }
 
     pub fn set_local_status(&self, status: UpstreamStatus) {
-        self.lock().local = status;
+        self.state.lock().local = status;
     }
 
     pub fn record_peer_summary(&self, peer: NodeId, summary: FleetSummary) {
-        self.lock().peers.insert(peer, (Instant::now(), summary));
+        self.state.lock().peers.insert(peer, (Instant::now(), summary));
     }
 
     /// Returns the summary of the followers of all members.
     pub fn summary(&self) -> FleetSummary {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.peers.retain(|_, (received_at, _)| received_at.elapsed() < SUMMARY_LIFETIME);
         let mut total = state.local.subtree.clone();
         state.peers.values().for_each(|(_, summary)| total.add(summary));
         total
-    }
-
-    fn lock(&self) -> MutexGuard<'_, FleetState> {
-        // Poisoning can be ignored, because no critical section can leave the state inconsistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -15,8 +15,8 @@ pub mod samples;
 pub mod written_keys;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use blake3::Hash;
@@ -24,6 +24,7 @@ use gossip::core::{Event, GcStatus, ReplicatedBound, ServingState, Status};
 use gossip::governor::GovernorStatus;
 use gossip::meta::Meta;
 use model::{Hlc, NodeId, WriterId};
+use parking_lot::RwLock;
 use requests::coordinator::WriteLimits;
 use tokio::sync::{Mutex, mpsc, watch};
 use transport::Transport;
@@ -244,7 +245,7 @@ impl NodeState {
 
     /// Returns the active member's state, or `None` while the node is starting.
     pub fn member(&self) -> Option<Arc<ActiveMember>> {
-        match &*self.phase.read().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.phase.read() {
             Phase::Starting(_) => None,
             Phase::Member(member) => Some(Arc::clone(member)),
         }
@@ -252,7 +253,7 @@ impl NodeState {
 
     /// Describes the current startup step, or returns an empty string if the node is a member.
     pub fn startup_status(&self) -> String {
-        match &*self.phase.read().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.phase.read() {
             Phase::Starting(reason) => reason.clone(),
             Phase::Member(_) => String::new(),
         }
@@ -261,12 +262,12 @@ impl NodeState {
     /// Marks the node as starting: it is looking for its cluster or opening its store. `reason` describes the
     /// current step.
     pub fn set_starting(&self, reason: String) {
-        *self.phase.write().unwrap_or_else(PoisonError::into_inner) = Phase::Starting(reason);
+        *self.phase.write() = Phase::Starting(reason);
     }
 
     /// Marks the node as a running member.
     pub fn set_member(&self, member: Arc<ActiveMember>) {
-        *self.phase.write().unwrap_or_else(PoisonError::into_inner) = Phase::Member(member);
+        *self.phase.write() = Phase::Member(member);
     }
 }
 

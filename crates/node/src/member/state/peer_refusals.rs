@@ -1,9 +1,9 @@
 //! Remembers why peers refuse the connections of this node.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use model::NodeId;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use transport::{Refusal, RefusalCode};
 
@@ -22,10 +22,7 @@ impl PeerRefusals {
     /// Records a peer's refusal if the cause is an incompatible wire version.
     pub fn record_refusal(&self, peer: NodeId, refusal: &Refusal) {
         if refusal.code == RefusalCode::NoCommonVersion {
-            self.version_refusals
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .insert(peer, refusal.reason.clone());
+            self.version_refusals.lock().insert(peer, refusal.reason.clone());
         }
     }
 
@@ -48,13 +45,13 @@ impl PeerRefusals {
 
     /// Clears the refusal of a peer that has accepted a connection.
     pub fn clear_refusal(&self, peer: NodeId) {
-        self.version_refusals.lock().unwrap_or_else(PoisonError::into_inner).remove(&peer);
+        self.version_refusals.lock().remove(&peer);
     }
 
     /// Returns the reason that a peer gave, if it refuses connections because of an incompatible wire
     /// version.
     pub fn version_refusal_reason(&self, peer: NodeId) -> Option<String> {
-        self.version_refusals.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).cloned()
+        self.version_refusals.lock().get(&peer).cloned()
     }
 }
 

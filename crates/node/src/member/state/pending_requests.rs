@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use gossip::core::{CoreResponse, Event, ReplyId};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -68,7 +68,7 @@ impl PendingRequests {
         let reply_id = self.next_id();
         let (reply_tx, reply_rx) = oneshot::channel();
         {
-            let mut senders = self.lock();
+            let mut senders = self.senders.lock();
             if senders.len() >= PENDING_MAX {
                 return Err(NoResponseError::NotSubmitted);
             }
@@ -86,21 +86,16 @@ impl PendingRequests {
 
     /// Delivers a response. It is discarded if the requester is no longer waiting.
     pub fn complete(&self, reply_id: ReplyId, response: CoreResponse) {
-        let reply_tx = self.lock().remove(&reply_id);
+        let reply_tx = self.senders.lock().remove(&reply_id);
         if let Some(reply_tx) = reply_tx {
             let _ = reply_tx.send(response);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ReplyId, oneshot::Sender<CoreResponse>>> {
-        // Poisoning can be ignored, because no critical section can leave the map in an inconsistent state.
-        self.senders.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
-        if self.pending.lock().remove(&self.reply_id).is_some() {
+        if self.pending.senders.lock().remove(&self.reply_id).is_some() {
             // If the channel is full, the cancellation is lost. That is harmless, because the request soon
             // times out in the protocol thread as well.
             let _ = self.events.try_send(Event::Cancel { reply: self.reply_id });

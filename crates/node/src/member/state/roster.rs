@@ -3,7 +3,7 @@
 //! The file is read and written on a thread of its own, and nothing else depends on it. A full, hung or damaged disk therefore
 //! costs at most the saved copy, which the other members replace.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use gossip::clock::Now;
 use gossip::liveness::LivenessState;
 use gossip::wire::Frame;
 use model::NodeId;
+use parking_lot::Mutex;
 use storage::small_file;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
@@ -98,16 +99,12 @@ impl SharedRoster {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Roster> {
-        self.roster.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn read<T>(&self, read: impl FnOnce(&Roster, Now) -> T) -> T {
-        read(&self.lock(), self.clock.now())
+        read(&self.roster.lock(), self.clock.now())
     }
 
     pub fn update<T>(&self, update: impl FnOnce(&mut Roster, Now) -> T) -> T {
-        let result = update(&mut self.lock(), self.clock.now());
+        let result = update(&mut self.roster.lock(), self.clock.now());
         self.changed.notify_one();
         result
     }
@@ -121,7 +118,7 @@ impl SharedRoster {
     async fn run(self: Arc<Self>, node_state: Arc<NodeState>, mut inbox: mpsc::Receiver<(NodeId, Bytes)>) {
         loop {
             for (member, message) in std::iter::from_fn(|| inbox.try_recv().ok()).take(QUEUED_MESSAGES_MAX) {
-                if let Err(error) = self.lock().handle_message(member, &message, self.clock.now()) {
+                if let Err(error) = self.roster.lock().handle_message(member, &message, self.clock.now()) {
                     tracing::debug!(%member, %error, "ignored a message for the roster");
                 }
             }
@@ -136,7 +133,7 @@ impl SharedRoster {
 
     fn poll(&self, node_state: &NodeState) -> Option<Duration> {
         let peers = live_peers(node_state);
-        let (mut roster, now) = (self.lock(), self.clock.now());
+        let (mut roster, now) = (self.roster.lock(), self.clock.now());
         let (messages, notice) = (roster.poll(&peers, now), roster.notice(&node_state.name, now.mono));
         let deadline = roster.next_deadline();
         drop(roster);
@@ -153,7 +150,7 @@ impl SharedRoster {
 
     fn save_if_due(&self) {
         let Ok(saved) = Arc::clone(&self.saved).try_lock_owned() else { return };
-        let has_changed = saved.revision != Some(self.lock().revision());
+        let has_changed = saved.revision != Some(self.roster.lock().revision());
         if saved.at.elapsed() >= if has_changed { saved.pause } else { SAVE_INTERVAL_MAX } {
             drop(self.start_save(saved));
         }

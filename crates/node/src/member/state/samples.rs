@@ -1,8 +1,8 @@
 //! Keeps the latest samples of the node's status, for the dashboard.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use service::{SAMPLES_MAX, SampleView};
 
 /// A ring buffer of the most recent samples.
@@ -12,20 +12,15 @@ pub struct History(Mutex<VecDeque<SampleView>>);
 impl History {
     /// Returns the samples, oldest first.
     pub fn samples(&self) -> Vec<SampleView> {
-        self.lock().iter().copied().collect()
+        self.0.lock().iter().copied().collect()
     }
 
     pub fn push(&self, sample: SampleView) {
-        let mut samples = self.lock();
+        let mut samples = self.0.lock();
         if samples.len() >= SAMPLES_MAX {
             samples.pop_front();
         }
         samples.push_back(sample);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<SampleView>> {
-        // Poisoning can be ignored, because no critical section can leave the buffer inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

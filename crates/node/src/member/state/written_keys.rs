@@ -1,10 +1,9 @@
 //! A thread-safe wrapper around [`WrittenKeys`], which passes written keys from request handlers to the
 //! protocol thread.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use gossip::policy::written_keys::WrittenKeys;
 use model::Key;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// A queue of the keys that clients have written. They wait here until the protocol thread gossips their
@@ -18,7 +17,7 @@ pub struct WrittenKeyQueue {
 impl WrittenKeyQueue {
     /// Appends a key and wakes the protocol thread. See [`WrittenKeys::push`].
     pub fn push(&self, key: Key) {
-        let was_empty = self.lock().push(key);
+        let was_empty = self.keys.lock().push(key);
         if was_empty {
             self.notify.notify_one();
         }
@@ -28,7 +27,7 @@ impl WrittenKeyQueue {
     pub async fn next_batch(&self) -> Vec<Key> {
         loop {
             self.notify.notified().await;
-            let mut keys = self.lock();
+            let mut keys = self.keys.lock();
             let batch = keys.take_oldest();
             if !keys.is_empty() {
                 self.notify.notify_one();
@@ -42,12 +41,7 @@ impl WrittenKeyQueue {
     /// Removes and returns one batch of the newest keys, to be sent at shutdown. Any older keys reach the
     /// peers through repair instead.
     pub fn take_final_batch(&self) -> Vec<Key> {
-        self.lock().take_newest()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, WrittenKeys> {
-        // Poisoning can be ignored, because no critical section can leave the queue in an inconsistent state.
-        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
+        self.keys.lock().take_newest()
     }
 }
 

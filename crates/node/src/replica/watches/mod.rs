@@ -22,11 +22,12 @@ mod wakeup;
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Bound;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use model::{Key, RESERVED_PREFIX, WriterId};
+use parking_lot::{Mutex, MutexGuard};
 use queue::{EventQueue, WatchMemory};
 pub use reader::{watch, watch_key};
 use service::{DisconnectReason, EventEncoder, EventId, ResetReason, WatchEvent};
@@ -304,9 +305,7 @@ impl Watches {
     }
 
     fn lock(&self) -> MutexGuard<'_, Registry> {
-        // Poisoning can be ignored: at worst a panic loses an event, and all watches are closed when the
-        // dispatcher exits.
-        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
+        self.registry.lock()
     }
 }
 

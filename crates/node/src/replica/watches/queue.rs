@@ -2,10 +2,11 @@
 //! the queue, and a single reader drains it.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use storage::Seq;
 use tokio::sync::Notify;
 
@@ -85,7 +86,7 @@ impl EventQueue {
     /// Appends the event for the change `seq`. If the event does not fit, the queue overflows: it drops that
     /// event and all later ones.
     pub fn push(&self, seq: Seq, event: &Bytes) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.final_event.is_some() || state.overflowed_after.is_some() {
             return;
         }
@@ -108,7 +109,7 @@ impl EventQueue {
 
     /// Makes the queue overflow at the change `seq`, whose event could not be kept.
     pub fn overflow(&self, seq: Seq) {
-        self.lock().overflowed_after.get_or_insert(Seq(seq.0.saturating_sub(1)));
+        self.state.lock().overflowed_after.get_or_insert(Seq(seq.0.saturating_sub(1)));
         self.notify.notify_one();
     }
 
@@ -121,7 +122,7 @@ impl EventQueue {
 
     /// Closes the queue, replacing all queued events with `final_event`. Later calls have no effect.
     pub fn close(&self, final_event: Bytes) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.final_event.is_none() {
             self.memory.queued_bytes.fetch_sub(state.queued_bytes, Ordering::Relaxed);
             *state = QueueState { final_event: Some(final_event), ..QueueState::default() };
@@ -131,7 +132,7 @@ impl EventQueue {
 
     /// Returns true if `recv` would wait.
     pub fn is_empty(&self) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         state.events.is_empty() && state.overflowed_after.is_none() && state.final_event.is_none()
     }
 
@@ -146,7 +147,7 @@ impl EventQueue {
     }
 
     fn try_recv(&self) -> Option<QueueItem> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(final_event) = &state.final_event {
             return Some(QueueItem::Closed(final_event.clone()));
         }
@@ -179,16 +180,11 @@ impl EventQueue {
         self.memory.queued_bytes.fetch_sub(size, Ordering::Relaxed);
         Some(event)
     }
-
-    fn lock(&self) -> MutexGuard<'_, QueueState> {
-        // Poisoning can be ignored, because no critical section can leave the state inconsistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for EventQueue {
     fn drop(&mut self) {
-        let queued_bytes = self.lock().queued_bytes;
+        let queued_bytes = self.state.lock().queued_bytes;
         self.memory.queued_bytes.fetch_sub(queued_bytes, Ordering::Relaxed);
     }
 }

@@ -4,13 +4,14 @@
 //! reconnect or a queue overflow, the reader reads the store's change log directly until it has caught up.
 
 use std::collections::{HashSet, VecDeque};
-use std::sync::{Arc, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::unfold;
 use model::{Key, RESERVED_PREFIX};
+use parking_lot::MutexGuard;
 use service::{
     ChangeStream, DisconnectReason, EventEncoder, EventId, EventStream, MemoryPermit, ResetReason,
     ServiceError, SiblingData, WatchEvent, WatchRequest,
