@@ -263,29 +263,10 @@ pub fn closest_match<'a>(word: &str, candidates: impl IntoIterator<Item = &'a st
     let distance_max = (word.chars().count() / 3).max(2);
     candidates
         .into_iter()
-        .map(|candidate| (edit_distance(word, candidate), candidate))
+        .map(|candidate| (strsim::levenshtein(word, candidate), candidate))
         .filter(|(distance, _)| *distance <= distance_max)
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, candidate)| candidate)
-}
-
-/// Returns the Levenshtein distance between `from` and `to`.
-fn edit_distance(from: &str, to: &str) -> usize {
-    let to: Vec<char> = to.chars().collect();
-    let mut row: Vec<usize> = (0..=to.len()).collect();
-    for (index, character) in from.chars().enumerate() {
-        let mut next_row = Vec::with_capacity(row.len());
-        let mut left_distance = index + 1;
-        next_row.push(left_distance);
-        for (previous_row_pair, target) in row.windows(2).zip(&to) {
-            let [diagonal, up] = previous_row_pair else { continue };
-            let substitution = diagonal + usize::from(character != *target);
-            left_distance = substitution.min(up + 1).min(left_distance + 1);
-            next_row.push(left_distance);
-        }
-        row = next_row;
-    }
-    row.last().copied().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -418,14 +399,6 @@ mod tests {
         }
         assert!(parse("~somebody/x").unwrap_err().to_string().contains("'~NAME'"));
         assert!(parse("").is_err());
-    }
-
-    #[test]
-    fn computes_edit_distance() {
-        assert_eq!(edit_distance("", "abc"), 3);
-        assert_eq!(edit_distance("abc", ""), 3);
-        assert_eq!(edit_distance("kitten", "sitting"), 3);
-        assert_eq!(edit_distance("same", "same"), 0);
     }
 
     #[test]
