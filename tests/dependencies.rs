@@ -35,6 +35,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "bundle",
             "client",
             "command",
+            "files",
             "gossip",
             "http",
             "model",

@@ -7,11 +7,11 @@ mod retention;
 
 use std::collections::HashSet;
 use std::ffi::OsString;
-use std::fs::{self, Metadata, Permissions};
-use std::io::{self, ErrorKind, Write};
+use std::fs::{self, Metadata};
+use std::io::{self, ErrorKind};
 use std::num::NonZeroUsize;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Instant;
@@ -31,6 +31,9 @@ use super::import::{self, ExportFile, ImportJob, ImportMode, SkipReason, Skipped
 use super::keys;
 use super::output::{self, Colour, Screen, format_bytes, pluralize};
 use super::signals::StopSignals;
+
+
+
 
 /// Export keys to a file or a directory, or compare an export file with the cluster
 ///
@@ -551,20 +554,17 @@ impl DirectoryWriter<'_> {
             _ => {}
         }
         // Replace the file atomically, so that a concurrent reader sees either the old or the new value.
-        let default_permissions = Permissions::from_mode(0o666);
-        let mut file = tempfile::Builder::new()
-            .permissions(default_permissions)
-            .tempfile_in(path.parent().unwrap_or(self.directory))?;
+        let mut file = files::Replacement::new(&path, 0o666)?;
         if let Ok(existing) = path.symlink_metadata() {
             copy_owner_and_mode(file.as_file(), &path, &existing)?;
         }
         file.write_all(value)?;
-        match file.persist(&path) {
+        match file.commit_without_sync() {
             Ok(file) => {
                 self.written_inodes.insert(inode_id(&file.metadata()?));
                 Ok(Ok(true))
             }
-            Err(error) => skip_if_name_too_long(error.error),
+            Err(error) => skip_if_name_too_long(error),
         }
     }
 

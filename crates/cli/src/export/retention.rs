@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
-use storage::small_file::sync_dir;
 
 use crate::error::CliError;
 
@@ -42,7 +41,7 @@ pub(super) async fn new_export_path(directory: &Path) -> Result<PathBuf, CliErro
 /// has given later names to other files. Files with other names are left alone.
 pub(super) fn delete_old_exports(directory: &Path, newest: &Path, keep: NonZeroUsize) -> io::Result<()> {
     // The new name must be durable before the old files go.
-    sync_dir(directory)?;
+    files::sync(directory)?;
     let mut others = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
