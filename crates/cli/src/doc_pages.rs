@@ -28,7 +28,7 @@ pub(crate) fn assert_up_to_date(name: &str, expected: &str) {
     assert!(
         actual == expected,
         "docs/{name} is out of date, starting at line {}: regenerate it with \
-         UPDATE_DOCS=1 cargo test -p mangrove --lib, and review the diff",
+         UPDATE_DOCS=1 cargo test --workspace --lib page, and review the diff",
         first_difference
             .map_or_else(|| actual.lines().count().min(expected.lines().count()) + 1, |line| line + 1)
     );

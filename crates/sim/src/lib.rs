@@ -29,11 +29,11 @@
 //!
 //! | simulator | production |
 //! |---|---|
-//! | `lifecycle`, `seeds` | `crates/node/src/driver/`: `mod.rs` starts and stops a member, `startup/bootstrap.rs` contacts the seeds |
-//! | `driver` | `crates/node/src/driver/runtime/protocol.rs`, which implements [`gossip::policy::runtime::Runtime`] for real nodes |
+//! | `lifecycle`, `seeds` | `crates/node/src/member/lifecycle/`: `mod.rs` starts and stops a member, `bootstrap.rs` contacts the seeds |
+//! | `driver` | `crates/node/src/member/runtime/protocol.rs`, which implements [`gossip::policy::runtime::Runtime`] for real nodes |
 //! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `inbound/` receives |
-//! | `client`, `reads`, `digest_reads`, `quorum` | `crates/node/src/driver/service/`, which serves writes and reads |
-//! | `fleet` | the code in `crates/node/src/driver/` that drives [`follow::Upstream`] and [`follow::Follower`] |
+//! | `client`, `reads`, `digest_reads`, `quorum` | `crates/node/src/member/service/`, which serves writes and reads |
+//! | `fleet` | the code in `crates/node/src/` that drives [`follow::Upstream`] and [`follow::Follower`] |
 //!
 //! Change the simulator and the production code together. Where they differ, the simulator does not test the
 //! production behaviour.
