@@ -32,9 +32,6 @@ use super::keys;
 use super::output::{self, Colour, Screen, format_bytes, pluralize};
 use super::signals::StopSignals;
 
-
-
-
 /// Export keys to a file or a directory, or compare an export file with the cluster
 ///
 /// An export file preserves each key's siblings, expiry and causal history.

@@ -18,7 +18,7 @@ pub(super) fn started_message(
     dev_dir: &Path,
     nodes: &[(&NodePlan, u32)],
 ) -> String {
-    let count = if nodes.len() == 1 { "1 node".to_owned() } else { format!("{} nodes", nodes.len()) };
+    let count = command::output::pluralize(nodes.len() as u64, "node", "nodes");
     let mut text = format!("{count}, with data and logs in {}\n", dev_dir.display());
     for (plan, pid) in nodes {
         text.push_str(&format!(

@@ -12,7 +12,7 @@ pub(super) const LIVENESS_REMOVED: &str = "removed";
 ///
 /// A row starts with what the queried node knows. If the member responds, `apply_self_report` adds the status
 /// that it reports about itself. The serialized field names are a stable interface.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct MemberRow {
     pub(crate) id: String,
     pub(crate) name: String,
@@ -89,28 +89,14 @@ impl MemberRow {
             name: member.name.clone(),
             liveness: liveness_name(member.liveness).to_owned(),
             leaving: member.leaving,
-            responded: false,
-            tls_error: None,
-            ready: None,
-            not_ready_reason: None,
-            warnings: Vec::new(),
             is_queried_node: member.id == queried_node.id,
-            keys: None,
-            tombstones: None,
-            scrub: None,
-            damage: None,
-            disk_nearly_full: false,
-            quarantine_bytes: 0,
             root: member.root.clone(),
             last_verified_in_sync: member.last_identical.clone(),
             clock_ahead_ms: member.clock_ahead_ms,
             repair_state: member.repair.clone(),
-            repair_progress: None,
             http: member.http.clone(),
             gossip: member.gossip.clone(),
-            gc: None,
-            refused_by: Vec::new(),
-            version: None,
+            ..Self::default()
         }
     }
 
@@ -121,29 +107,10 @@ impl MemberRow {
             id: queried_node.id.to_string(),
             name: queried_node.name.clone(),
             liveness: if view.cluster.is_none() { "not joined" } else { LIVENESS_REMOVED }.to_owned(),
-            leaving: false,
-            responded: false,
-            tls_error: None,
-            ready: None,
-            not_ready_reason: None,
-            warnings: Vec::new(),
             is_queried_node: true,
-            keys: None,
-            tombstones: None,
-            scrub: None,
-            damage: None,
-            disk_nearly_full: false,
-            quarantine_bytes: 0,
-            root: None,
-            last_verified_in_sync: None,
-            clock_ahead_ms: 0,
-            repair_state: None,
-            repair_progress: None,
             http: Some(queried_node.http.clone()),
             gossip: Some(queried_node.gossip.clone()),
-            gc: None,
-            refused_by: Vec::new(),
-            version: None,
+            ..Self::default()
         }
     }
 

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{Problem, Ready, WarningType};
+use api::Problem;
 use bytes::Bytes;
 use client::http::HttpError;
 use futures_util::future::{BoxFuture, Shared};
@@ -300,10 +300,8 @@ pub(super) fn reports_cut_off(response: &ForwardedResponse) -> bool {
 
 /// Interprets the `/readyz` of an older release, which reveals a partition only through its warnings.
 fn is_old_seed_cut_off(response: &ForwardedResponse) -> bool {
-    let kinds =
-        [WarningType::Isolated, WarningType::RepairStalled, WarningType::NoUpstream].map(WarningType::name);
-    let has_warning = |ready: Ready| ready.warnings.iter().any(|warning| kinds.contains(&&*warning.kind));
-    response.status == 503 || serde_json::from_slice(&response.body).is_ok_and(has_warning)
+    response.status == 503
+        || serde_json::from_slice(&response.body).is_ok_and(|ready| client::is_cut_off(&ready))
 }
 
 #[cfg(test)]

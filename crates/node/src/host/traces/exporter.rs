@@ -378,12 +378,8 @@ fn unix_nanos(timestamp: SystemTime) -> u64 {
 struct ProtoMessage(Vec<u8>);
 
 impl ProtoMessage {
-    fn write_varint(&mut self, mut number: u64) {
-        while number >= 0x80 {
-            self.0.push((number as u8) | 0x80);
-            number >>= 7;
-        }
-        self.0.push(number as u8);
+    fn write_varint(&mut self, number: u64) {
+        gossip::session::packed::put_varint(&mut self.0, number);
     }
 
     fn uint64(mut self, field: u64, number: u64) -> Self {
