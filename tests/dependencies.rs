@@ -52,6 +52,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cli",
             "client",
             "command",
+            "files",
             "follow",
             "gossip",
             "history",

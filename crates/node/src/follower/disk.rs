@@ -59,7 +59,7 @@ impl FollowerDisk {
         }
         let files = (!settings.memory).then(|| supervisor.lock_data_dir()).transpose()?;
         if let Some(files) = &files {
-            small_file::create_dir_durably(&files.dir().file_path(REPLICAS_DIR))
+            files::create_dir_durably(&files.dir().file_path(REPLICAS_DIR))
                 .map_err(|error| files.unusable_dir_error(error))?;
         }
         Ok(Self {

@@ -7,8 +7,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-use files::sync_parent;
-pub use files::{create_dir_durably, ignore_not_found, sync as sync_dir};
+use files::{ignore_not_found, sync_parent};
 use rustix::fs::{CWD, Mode, OFlags, RenameFlags, renameat_with};
 use thiserror::Error;
 

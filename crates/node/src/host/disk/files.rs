@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use command::exit::FatalError;
+use files::ignore_not_found;
 use gossip::meta::{Meta, MetaError};
 use gossip::policy::reopen::PROBE_INTERVAL;
 use model::{ClusterId, Entry, Key, NodeId};
 use parking_lot::Mutex;
-use storage::small_file::{self, SmallFileError, ignore_not_found, sync_dir};
+use storage::small_file::{self, SmallFileError};
 use storage::{
     DamagedRecord, DataDir, DataDirError, EngineKind, QuarantineError, QuarantineWriter, REPLICAS_DIR,
     Reserve,
@@ -372,7 +373,7 @@ impl NodeFiles {
     /// Durably marks the node's ID and store for deletion by [`NodeFiles::delete_retired_member`].
     pub fn retire_member(&self) -> Result<(), FatalError> {
         std::fs::rename(self.dir.file_path(MEMBER_FILE), self.dir.file_path(RETIRED_MEMBER_FILE))
-            .and_then(|()| sync_dir(&self.dir.file_path("")))
+            .and_then(|()| files::sync(&self.dir.file_path("")))
             .map_err(|error| self.unusable_dir_error(error))
     }
 
@@ -388,11 +389,11 @@ impl NodeFiles {
             if !self.dir.file_path(MEMBER_FILE).try_exists()? {
                 ignore_not_found(self.empty_engine_dir())?;
                 ignore_not_found(std::fs::remove_file(self.dir.file_path(NODE_FILE)))?;
-                sync_dir(&self.dir.file_path(""))?;
+                files::sync(&self.dir.file_path(""))?;
             }
             // The marker goes last, so that a start after a crash finishes the deletion.
             std::fs::remove_file(&marker)?;
-            sync_dir(&self.dir.file_path(""))
+            files::sync(&self.dir.file_path(""))
         };
         delete().map_err(|error| self.unusable_dir_error(error))
     }
@@ -415,7 +416,7 @@ impl NodeFiles {
                 if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
             ignore_not_found(removed)?;
         }
-        sync_dir(&self.dir.engine_path())
+        files::sync(&self.dir.engine_path())
     }
 }
 
