@@ -537,7 +537,7 @@ mod tests {
             gossip::membership::Addition { added_at: Hlc::ZERO, introducer: meta.node, name: "n1".into() };
         meta.membership.add(meta.node, addition).unwrap();
         assert!(files.save_meta(&Meta { caught_up: false, ..meta.clone() }).is_err());
-        *files.save_error.lock().unwrap() = None;
+        *files.save_error.lock() = None;
         std::thread::scope(|scope| {
             let save = scope.spawn(|| files.save_meta(&meta));
             while files.save_error().is_none() && !save.is_finished() {
