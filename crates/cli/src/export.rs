@@ -19,7 +19,7 @@ use std::time::Instant;
 use clap::Args;
 use client::{ImportOptions, KeyRange, Listed, Listing, Row, Show};
 use command::explain;
-use command::output_file::{OutputFile, copy_owner_and_mode, is_readable_only_once, is_stdout};
+use command::output_file::{OutputFile, is_readable_only_once, is_stdout, start_replacement};
 use command::progress::StatusLine;
 use futures_util::StreamExt;
 use model::{EXPORT_RANGE_COUNT, ExportEntry, ExportItem, ExportReader, ExportTrailer, Hlc, ShownHash};
@@ -551,10 +551,7 @@ impl DirectoryWriter<'_> {
             _ => {}
         }
         // Replace the file atomically, so that a concurrent reader sees either the old or the new value.
-        let mut file = files::Replacement::new(&path, 0o666)?;
-        if let Ok(existing) = path.symlink_metadata() {
-            copy_owner_and_mode(file.as_file(), &path, &existing)?;
-        }
+        let mut file = start_replacement(&path, 0o666)?;
         file.write_all(value)?;
         match file.commit_without_sync() {
             Ok(file) => {

@@ -106,7 +106,7 @@ pub fn start_replacement(path: &Path, mode: u32) -> io::Result<Replacement> {
 
 /// Gives `file` the owner, group and mode of the file at `path`, which it will replace. Only root may give a file
 /// away, so a change of owner that is refused only causes a warning.
-pub fn copy_owner_and_mode(file: &File, path: &Path, replaced: &Metadata) -> io::Result<()> {
+fn copy_owner_and_mode(file: &File, path: &Path, replaced: &Metadata) -> io::Result<()> {
     let (new, uid, gid) = (file.metadata()?, replaced.uid(), replaced.gid());
     let group_result = if new.gid() == gid { Ok(()) } else { fchown(file, None, Some(gid)) };
     // The owner changes last, because this process may then lack the right to set the mode.
