@@ -73,7 +73,7 @@ step_pool() {
         while read -r variable; do export "${variable?}"; done <"$scratch/$name.pooled"
         cat "$scratch/$name.tests"
     done >"$scratch/pool.tests"
-    run_listed_tests "$scratch/pool.tests"
+    run_listed_tests "$scratch/pool.tests" --profile pool
 }
 
 # Usage: measurements_of_tests STEP. A test that the pool did not finish counts as failed.
