@@ -1,5 +1,5 @@
 //! Generates the reference pages in `docs/` from the source, and tests that the committed pages are up to
-//! date. `docs/commands.md` is the exception: it needs the argument parser, so `cli/reference.rs` generates
+//! date. `docs/commands.md` is the exception: it needs the argument parser, so `reference.rs` generates
 //! it.
 
 mod hazards;
