@@ -73,7 +73,10 @@ update_debian_index() {
     [ -e "$scratch/apt-updated" ] || { [ "$(id -u)" = 0 ] && has apt-get && quietly apt-get update && touch "$scratch/apt-updated"; }
 }
 
-install_from_debian() { update_debian_index && DEBIAN_FRONTEND=noninteractive quietly apt-get install -y --no-install-recommends "$@"; }
+# The build may be running, so libraries that are already installed must not be replaced without need.
+install_from_debian() {
+    update_debian_index && DEBIAN_FRONTEND=noninteractive quietly apt-get install -y --no-install-recommends --no-upgrade "$@"
+}
 
 # Usage: install_from_conda COMMAND PACKAGE
 install_from_conda() { create_conda_environment "$1" "$2" && ln -sf "$cache/conda/$1/bin/$1" "$cache/bin/"; }
