@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
-use axum::http::{HeaderMap, HeaderValue, Request, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use bytes::Bytes;
 use service::{AccessPolicy, ServiceHandle};
 use tower::ServiceExt;
@@ -44,16 +44,15 @@ impl TestApi {
         TestApi { fake, router }
     }
 
-    /// Sends a request and reads the whole response. Adds a `Host` header if the request has none.
-    pub async fn send(&self, mut request: Request<Body>) -> TestResponse {
+    /// Sends a request and waits for the head of the response. Adds a `Host` header if the request has none.
+    pub async fn start(&self, mut request: Request<Body>) -> Response<Body> {
         request.headers_mut().entry(header::HOST).or_insert(HeaderValue::from_static("localhost"));
-        let response = self.router.clone().oneshot(request).await.unwrap();
-        let (parts, body) = response.into_parts();
-        TestResponse {
-            status: parts.status,
-            headers: parts.headers,
-            body: to_bytes(body, usize::MAX).await.unwrap(),
-        }
+        self.router.clone().oneshot(request).await.unwrap()
+    }
+
+    /// Sends a request and reads the whole response.
+    pub async fn send(&self, request: Request<Body>) -> TestResponse {
+        TestResponse::read(self.start(request).await).await
     }
 
     pub async fn call(
@@ -93,6 +92,11 @@ impl TestApi {
 }
 
 impl TestResponse {
+    pub async fn read(response: Response<Body>) -> Self {
+        let (parts, body) = response.into_parts();
+        Self { status: parts.status, headers: parts.headers, body: to_bytes(body, usize::MAX).await.unwrap() }
+    }
+
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(|value| value.to_str().unwrap())
     }

@@ -7,14 +7,15 @@ use axum::body::Body;
 use axum::http::{Request, StatusCode, header};
 use tokio::time::timeout;
 
-use crate::router::TestApi;
+use crate::router::{TestApi, TestResponse};
 
-/// How long to wait for a response that does not finish, such as an event stream. Tokio's clock is paused, so
-/// no real time passes.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// This exceeds the longest wait that a request can ask for. Tokio's clock is paused, so no real time passes.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3_660);
+/// How long an event stream is read.
+const STREAM_DURATION: Duration = Duration::from_secs(20);
 
-/// Parses `data` as a request and sends it. Asserts that the status is never 500, and that a rejected request
-/// stores nothing and gets an `application/problem+json` response.
+/// Parses `data` as a request and sends it. Asserts that every response ends unless it is an event stream, that the
+/// status is never 500, and that a rejected request stores nothing and gets an `application/problem+json` response.
 ///
 /// The input consists of a line `METHOD TARGET`, one line per header, an empty line and the body.
 pub fn fuzz_request(data: &[u8]) {
@@ -24,7 +25,17 @@ pub fn fuzz_request(data: &[u8]) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.unwrap().block_on(async {
         let api = TestApi::new();
-        let Ok(response) = timeout(RESPONSE_TIMEOUT, api.send(request)).await else { return };
+        let request_line = format!("{} {}", request.method(), request.uri());
+        let Ok(head) = timeout(RESPONSE_TIMEOUT, api.start(request)).await else {
+            panic!("{request_line} gets no response");
+        };
+        let is_stream = head.status().is_success()
+            && head.headers().get(header::CONTENT_TYPE).is_some_and(|value| value == "text/event-stream");
+        let limit = if is_stream { STREAM_DURATION } else { RESPONSE_TIMEOUT };
+        let Ok(response) = timeout(limit, TestResponse::read(head)).await else {
+            assert!(is_stream, "the response to {request_line} does not end");
+            return;
+        };
         assert_ne!(response.status, StatusCode::INTERNAL_SERVER_ERROR, "{}", response.text());
         if response.status.as_u16() < 400 {
             return;
