@@ -2,6 +2,7 @@
 
 #![cfg(target_os = "linux")]
 
+use std::cmp::Reverse;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -31,30 +32,48 @@ fn assert_has_the_writes(cluster: &mut Cluster) {
 }
 
 /// Checks a start during which `count` reads of the engine's file `name` fail. Returns whether damage was reported.
-fn reports_bad_reads(member_count: usize, name: &str, count: u32) -> bool {
-    let mut cluster = killed_after_writes(member_count);
+fn reports_bad_reads(mut cluster: Cluster, name: &str, count: u32) -> bool {
     let mut command = cluster.nodes[0].command();
     command.env("LD_PRELOAD", build_fault_shim(cluster.temp_dir()));
     command.env("BAD_FILE", format!("engine/{name}")).env("BAD_READS", count.to_string());
     cluster.nodes[0].start_with(command);
     assert_has_the_writes(&mut cluster);
-    cluster.nodes[0].log().contains(DAMAGE_MESSAGE)
+    let log = cluster.nodes[0].log();
+    assert!(log.contains("bad read"), "no read of {name} has failed");
+    log.contains(DAMAGE_MESSAGE)
+}
+
+/// Returns two clusters from [`killed_after_writes`]: one with the name of the file that has the live segment, and one
+/// with that of the other file. The log picks its first file at random.
+fn with_each_segment_file(member_count: usize) -> impl Iterator<Item = (Cluster, &'static str)> {
+    (0..2).map(move |index| {
+        let cluster = killed_after_writes(member_count);
+        let dir = cluster.nodes[0].data_dir.join("engine");
+        let mut names = ["commit-log/0", "commit-log/1"];
+        // A file starts with the big-endian position of its segment, or with zeros.
+        names.sort_by_key(|name| Reverse(fs::read(dir.join(name)).unwrap()));
+        (cluster, names[index])
+    })
 }
 
 #[test]
 fn short_read_fault_is_no_damage() {
-    assert!(!reports_bad_reads(1, "commit-log/0", 1));
-    assert!(!reports_bad_reads(1, "db", 2));
+    for (cluster, name) in with_each_segment_file(1) {
+        assert!(!reports_bad_reads(cluster, name, 1), "{name}");
+    }
+    assert!(!reports_bad_reads(killed_after_writes(1), "db", 2));
 }
 
 #[test]
 fn bad_sector_in_a_segment_is_repaired_from_a_peer() {
-    assert!(reports_bad_reads(2, "commit-log/0", 1_000));
+    for (cluster, name) in with_each_segment_file(2) {
+        assert!(reports_bad_reads(cluster, name, 1_000), "{name}");
+    }
 }
 
 #[test]
 fn bad_sector_in_the_marker_does_not_prevent_a_start() {
-    assert!(reports_bad_reads(2, "commit-log/mark", 1_000));
+    assert!(reports_bad_reads(killed_after_writes(2), "commit-log/mark", 1_000));
 }
 
 #[test]

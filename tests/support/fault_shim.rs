@@ -13,7 +13,7 @@ use std::process::Command;
 /// has remounted a faulty disk; `mount` cannot do that while files are open for writing.
 /// `$HANG_HISTORY` and `$FAIL_HISTORY` affect only the syncs of the history files.
 /// While that named by `$CLOCK_AHEAD` does, the clock is two hours ahead.
-/// The first `$BAD_READS` reads at the start of a file whose path contains `$BAD_FILE` fail.
+/// The first `$BAD_READS` reads at the start of a file whose path contains `$BAD_FILE` fail, and print `bad read`.
 ///
 /// The store of a bundle's agent is its unpacked files. With `$KILL_AT=N`, Mangrove is killed before its Nth change of a file.
 const SHIM_SOURCE: &str = r#"
@@ -74,7 +74,7 @@ int clock_gettime(clockid_t id, struct timespec *time) {
 static int is_bad_read(int fd) {
     static int count;
     const char *name = getenv("BAD_FILE");
-    return name && is_in(fd, name, name) && count++ < atoi(getenv("BAD_READS"));
+    return name && is_in(fd, name, name) && count++ < atoi(getenv("BAD_READS")) && syscall(SYS_write, 2, "bad read\n", 9);
 }
 ssize_t read(int fd, void *buffer, size_t count) {
     if (is_bad_read(fd)) return errno = EIO, -1;
