@@ -5,8 +5,8 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use crate::support::{
-    ChildGuard, Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, mangrove, run, run_cli, unused_address,
-    wait_until,
+    ChildGuard, Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, build_fault_shim, mangrove, run, run_cli,
+    unused_address, wait_until,
 };
 use test_support::authority::TestAuthority;
 
@@ -189,4 +189,21 @@ fn replaced_files_keep_their_owner_and_mode() {
         assert!(new.len() > 0, "{arguments:?}");
         assert_eq!((new.uid(), new.gid(), new.mode() & 0o777), (33, 34, 0o640), "{arguments:?}");
     }
+}
+
+/// Without that sync, a power cut could remove the name of a backup that was reported as complete.
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+fn export_succeeds_only_after_syncing_its_directory() {
+    let cluster = Cluster::start(1, &[]);
+    cluster.api(0).put("flag", "on");
+    let (dir, shim) = (cluster.temp_dir(), build_fault_shim(cluster.temp_dir()));
+    let export = |name: &str| {
+        let mut command = mangrove();
+        command.args(["export", name, "--endpoint", &cluster.nodes[0].url()]).current_dir(dir);
+        run(command.env("LD_PRELOAD", &shim).env("FAIL_DIRECTORY", dir.join("unsynced")), WAIT_TIMEOUT)
+    };
+    export("synced").expect_code(0);
+    let output = export("unsynced");
+    assert!(!output.status.success() && output.stderr.contains("Input/output error"), "{output:?}");
 }

@@ -14,6 +14,7 @@ use std::process::Command;
 /// `$HANG_HISTORY` and `$FAIL_HISTORY` affect only the syncs of the history files.
 /// While that named by `$CLOCK_AHEAD` does, the clock is two hours ahead.
 /// The first `$BAD_READS` reads at the start of a file whose path contains `$BAD_FILE` fail, and print `bad read`.
+/// Once the file named by `$FAIL_DIRECTORY` exists, the syncs of the directory that contains it fail.
 ///
 /// The store of a bundle's agent is its unpacked files. With `$KILL_AT=N`, Mangrove is killed before its Nth change of a file.
 const SHIM_SOURCE: &str = r#"
@@ -58,8 +59,12 @@ int open64(const char *path, int flags, ...) {
     va_end(rest);
     return CHANGE(flags & O_ACCMODE, SYS_openat, AT_FDCWD, path, flags, mode);
 }
+static int is_failing_directory(int fd) {
+    return is_on("FAIL_DIRECTORY") && faccessat(fd, basename(getenv("FAIL_DIRECTORY")), F_OK, 0) == 0;
+}
 static int sync_file(long call, int fd) {
     hold("HANG");
+    if (is_failing_directory(fd)) return errno = EIO, -1;
     if (is_on("HANG_HISTORY") && is_in_history(fd)) hold("HANG_HISTORY");
     if (is_on("FAIL_HISTORY") && is_in_history(fd)) return errno = EIO, -1;
     return is_on("FAIL") || (is_on("FAIL_STORE") && is_in_store(fd)) ? (errno = EIO, -1) : CHANGE(1, call, fd);
