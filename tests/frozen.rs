@@ -1,4 +1,4 @@
-//! Tests backward compatibility with the releases at commits 37c3c73, 2b7d561 and 90374a8. The current version
+//! Tests backward compatibility with the releases that `frozen/releases.rs` lists. The current version
 //! must start a cluster on their data directories, and their clients and scripts must still work.
 //!
 //! The encodings of individual records and frames are tested in their own crates, against the other golden
@@ -13,10 +13,14 @@ mod versions;
 use std::fs;
 use std::path::Path;
 
-use crate::support::{Cluster, WAIT_TIMEOUT, mangrove, parse_json, run, run_cli};
+use crate::history;
+use crate::support::{
+    Cluster, WAIT_TIMEOUT, build_fault_shim, mangrove, parse_json, run, run_cli, wait_until,
+};
 use http_api::METRICS;
 use hyper::Method;
-use releases::Release;
+use jiff::Timestamp;
+use releases::{Release, recorded_json};
 use serde_json::Value;
 use test_support::frozen_lines::check_frozen;
 
@@ -46,15 +50,90 @@ fn is_compatible_with_release_90374a8() {
 }
 
 #[test]
+fn is_compatible_with_release_1f2289b() {
+    start_and_verify_release(&releases::RELEASE_1F2289B);
+}
+
+#[test]
+fn commit_log_of_release_1f2289b_is_replayed() {
+    let mut cluster = releases::extract_cluster(&releases::RELEASE_1F2289B);
+    for name in ["lone", "logged-sled", "logged-fjall"] {
+        let node = cluster.add_node(name, &[]);
+        node.seeds.clear();
+        node.start_and_wait();
+        assert_eq!(node.api().get_text("only-in-log").as_deref(), Some("kept"), "{name}");
+        assert_eq!(node.api().get_text("deleted"), None, "{name}");
+        assert_eq!(node.api().fetch("/v1/cluster").unwrap().json()["damage"], Value::Null, "{name}");
+    }
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+fn history_of_release_1f2289b_is_listed_and_undone() {
+    let mut cluster = releases::extract_cluster(&releases::RELEASE_1F2289B);
+    let changes = &recorded_json(&cluster, "history.json")["changes"];
+    // History is kept for a year at most, so the members' clocks are set to an hour after the last change.
+    let changed_at: Timestamp = changes[0]["time"].as_str().unwrap().parse().unwrap();
+    let offset = changed_at.as_second() + 3_600 - Timestamp::now().as_second();
+    let shim = build_fault_shim(cluster.temp_dir());
+    for node in &mut cluster.nodes {
+        let mut command = node.command();
+        command.arg("--history-prefix=a/").env("LD_PRELOAD", &shim).env("CLOCK_OFFSET", offset.to_string());
+        node.start_with(command);
+    }
+    cluster.start_all();
+    let api = cluster.api(1);
+    wait_until("the recorded changes are listed", WAIT_TIMEOUT, || {
+        let listed = parse_json(&run_cli(api, &["history", "--prefix=a/", "--json"]));
+        if listed["changes"] == *changes { Ok(()) } else { Err(listed.to_string()) }
+    });
+
+    let range_delete = &recorded_json(&cluster, "range-delete.json")["undo"];
+    for (member, change, key, value) in
+        [(1, &changes[0], "a/deleted", "x"), (0, range_delete, "gone/one", "saved")]
+    {
+        assert_eq!(history::undo(cluster.api(member), change["id"].as_str().unwrap(), 0), [1, 0, 0]);
+        cluster.wait_everywhere(key, Some(value));
+    }
+}
+
+#[test]
+fn agent_of_release_1f2289b_keeps_its_revision_and_follows_a_rollback() {
+    let cluster = releases::start_cluster(&releases::RELEASE_1F2289B);
+    let bundle = |arguments: &str| {
+        let mut command = mangrove();
+        command.arg("bundle").args(arguments.split(' ')).args(["--endpoint", &cluster.nodes[0].url()]);
+        run(command.current_dir(cluster.temp_dir()), WAIT_TIMEOUT).expect_code(0);
+    };
+    let installed =
+        |dir: &str| fs::read_to_string(cluster.temp_dir().join(dir).join("current/app.ini")).unwrap();
+    // An agent that could not read its state would install the revision again, and fail this check.
+    bundle("sync web agent --name=old --once --trust=trusted.keys --check=false --reload=false");
+    bundle("sync web empty --name=new --once --trust=trusted.keys");
+    assert_eq!([installed("agent"), installed("empty")], ["second"; 2]);
+
+    bundle("rollback web --unsigned");
+    bundle("sync web agent --name=old --once");
+    assert_eq!(installed("agent"), "first");
+}
+
+#[test]
 fn follower_of_release_90374a8_serves_offline_and_then_follows() {
-    let release = &releases::RELEASE_90374A8;
+    assert_follower_serves_offline_and_then_follows(&releases::RELEASE_90374A8);
+}
+
+#[test]
+fn follower_of_release_1f2289b_serves_offline_and_then_follows() {
+    assert_follower_serves_offline_and_then_follows(&releases::RELEASE_1F2289B);
+}
+
+fn assert_follower_serves_offline_and_then_follows(release: &Release) {
     let mut cluster = releases::extract_cluster(release);
     let follower = cluster.add_follower("f1", &[0], &[]);
     // No member runs, so the data can come only from the follower's directory.
     cluster.nodes[follower].start_and_wait();
     assert_eq!(cluster.nodes[follower].view().root, release.root);
-    let expected: Value =
-        serde_json::from_slice(&fs::read(cluster.temp_dir().join("list.json")).unwrap()).unwrap();
+    let expected = recorded_json(&cluster, "list.json");
     assert!(cluster.api(follower).fetch(LIST_TARGET).unwrap().json() == expected);
 
     cluster.nodes[0].flags.extend(["--followers-max", "4"].map(str::to_owned));
@@ -70,8 +149,7 @@ fn follower_of_release_90374a8_serves_offline_and_then_follows() {
 fn start_and_verify_release(release: &Release) -> Cluster {
     let cluster = releases::start_cluster(release);
     let temp_dir = cluster.temp_dir();
-    let expected_json =
-        |name: &str| -> Value { serde_json::from_slice(&fs::read(temp_dir.join(name)).unwrap()).unwrap() };
+    let expected_json = |name: &str| recorded_json(&cluster, name);
     for node in &cluster.nodes {
         let get_json = |target: &str| node.api().fetch(target).unwrap().json();
         assert_eq!(node.view().root, release.root, "{} has a different root than the release", node.name);
@@ -79,7 +157,9 @@ fn start_and_verify_release(release: &Release) -> Cluster {
         // store opened. The node would report such a loss as damage.
         assert_eq!(get_json("/v1/cluster")["damage"], Value::Null, "{}", node.name);
         assert_member_file_is_upgraded(&node.data_dir);
-        node.wait_log("upgraded the format of the data directory", 1);
+        if release.has_older_format {
+            node.wait_log("upgraded the format of the data directory", 1);
+        }
         assert!(
             get_json(LIST_TARGET) == expected_json("list.json"),
             "{} lists different keys or values than the release",

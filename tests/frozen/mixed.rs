@@ -27,6 +27,15 @@ fn supports_types(program: &str) -> bool {
     has_flag(program, "--redis")
 }
 
+const ROSTER_VERSION: [u32; 3] = [0, 4, 0];
+const COMMIT_LOG_VERSION: [u32; 3] = [0, 7, 0];
+
+fn version_of(program: &str) -> [u32; 3] {
+    let text = run(Command::new(program).arg("--version"), WAIT_TIMEOUT).expect_code(0).stdout_text();
+    let mut numbers = text.split([' ', '.', '\n']).filter_map(|word| word.parse().ok());
+    [(); 3].map(|()| numbers.next().unwrap())
+}
+
 /// Returns the node's start command with a different binary.
 fn command_with_binary(program: &str, node: &Node) -> Command {
     let (current, mut command) = (node.command(), Command::new(program));
@@ -193,9 +202,10 @@ fn relays_of_both_versions_feed_each_other_and_new_followers_are_named() {
     }
     cluster.api(0).put("large", crate::support::random_bytes(1, 900_000));
     cluster.wait_equal_roots();
-    wait_roster(cluster.api(0), "new-1 connected, new-3 connected");
+    let old = if version_of(&old_binary) >= ROSTER_VERSION { ", old-2 connected" } else { "" };
+    wait_roster(cluster.api(0), &format!("new-1 connected, new-3 connected{old}"));
     cluster.nodes[3].stop();
-    wait_roster(cluster.api(0), "new-1 connected, new-3 stopped");
+    wait_roster(cluster.api(0), &format!("new-1 connected, new-3 stopped{old}"));
 }
 
 #[test]
@@ -248,6 +258,12 @@ fn typed_writes_reach_members_and_followers_of_both_versions(old_binary: &str) {
     cluster.api(old).delete("visits");
     cluster.wait_everywhere("visits", None);
     cluster.wait_equal_roots();
+    if version_of(old_binary) >= ROSTER_VERSION {
+        for member in [0, 1] {
+            wait_roster(cluster.api(member), "new connected, old connected");
+        }
+        return;
+    }
     // Neither follower can report its name until the older side of its link is upgraded.
     let api = cluster.api(0);
     wait_until("both followers are counted", WAIT_TIMEOUT, || {
@@ -403,8 +419,16 @@ fn earlier_version_never_ignores_the_commit_log_of_a_killed_node() {
     let (old_binary, node) = (old_binary(), &mut cluster.nodes[0]);
     ["first", "logged"].into_iter().for_each(|value| _ = node.api().put("key", value));
     node.kill9();
-    let output = run(&mut command_with_binary(&old_binary, node), WAIT_TIMEOUT).expect_code(2);
-    assert!(output.stderr.contains("has version 10"), "{}", output.stderr);
+    if version_of(&old_binary) >= COMMIT_LOG_VERSION {
+        node.start_with(command_with_binary(&old_binary, node));
+        node.wait_ready();
+        assert_eq!(node.api().get_text("key").as_deref(), Some("logged"));
+        assert_no_damage(node);
+        node.kill9();
+    } else {
+        let output = run(&mut command_with_binary(&old_binary, node), WAIT_TIMEOUT).expect_code(2);
+        assert!(output.stderr.contains("has version 10"), "{}", output.stderr);
+    }
     node.start_and_wait();
     assert_eq!(node.api().get_text("key").as_deref(), Some("logged"));
 }

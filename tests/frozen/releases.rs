@@ -5,6 +5,15 @@
 //! - `f1`: the data directory of a follower, if the release has followers.
 //! - `all.mangrove`: an export of the same data.
 //! - `list.json`, `siblings.json`, `context-token.a-plain`: responses recorded from that cluster.
+//!
+//! From version 0.7.0, an archive also contains:
+//!
+//! - `lone`: a single member that was killed after it wrote `only-in-log`. A first write goes to the engine, so its
+//!   commit log is in use but empty.
+//! - `logged-sled`, `logged-fjall`: single members that were killed after they wrote `deleted`, wrote `only-in-log`
+//!   and deleted `deleted`. The last two changes are only in their commit logs.
+//! - `history.json`, `range-delete.json`: the history of the prefix `a/`, and the result of deleting the prefix `gone/`.
+//! - `agent`, `trusted.keys`: the directory of an agent of the bundle `web`, and the key that signed both revisions.
 
 use std::path::Path;
 use std::process::Command;
@@ -23,17 +32,43 @@ pub struct Release {
     pub root: &'static str,
     /// The number of values in the export, counting each sibling.
     pub value_count: u64,
+    /// Whether a start has to upgrade the `member` file.
+    pub has_older_format: bool,
 }
 
 /// All three members use sled.
-pub const RELEASE_37C3C73: Release =
-    Release { commit: "37c3c73", root: "d4ac9b093e503ee29b35b18439fa5c02", value_count: 207 };
+pub const RELEASE_37C3C73: Release = Release {
+    commit: "37c3c73",
+    root: "d4ac9b093e503ee29b35b18439fa5c02",
+    value_count: 207,
+    has_older_format: true,
+};
 /// `n1` uses sled, and the other two use fjall.
-pub const RELEASE_2B7D561: Release =
-    Release { commit: "2b7d561", root: "431093e8d5d659c65553d08497aad955", value_count: 210 };
+pub const RELEASE_2B7D561: Release = Release {
+    commit: "2b7d561",
+    root: "431093e8d5d659c65553d08497aad955",
+    value_count: 210,
+    has_older_format: true,
+};
 /// Version 0.1.0 has the same engines, a follower, and typed values under `t/`.
-pub const RELEASE_90374A8: Release =
-    Release { commit: "90374a8", root: "64a3faed3d35780f59a23da6668b60fb", value_count: 219 };
+pub const RELEASE_90374A8: Release = Release {
+    commit: "90374a8",
+    root: "64a3faed3d35780f59a23da6668b60fb",
+    value_count: 219,
+    has_older_format: true,
+};
+/// Version 0.7.0 adds commit logs, history and a bundle.
+pub const RELEASE_1F2289B: Release = Release {
+    commit: "1f2289b",
+    root: "93c44a6355612bec6604262aa0c0cbc0",
+    value_count: 223,
+    has_older_format: false,
+};
+
+/// Reads a response that was recorded in the cluster's archive.
+pub fn recorded_json(cluster: &Cluster, name: &str) -> serde_json::Value {
+    serde_json::from_slice(&std::fs::read(cluster.temp_dir().join(name)).unwrap()).unwrap()
+}
 
 /// Extracts a release's archive into the temporary directory of a cluster that has not started yet.
 pub fn extract_cluster(release: &Release) -> Cluster {

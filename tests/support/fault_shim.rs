@@ -12,7 +12,7 @@ use std::process::Command;
 /// `$FAIL_STORE` fails only the syncs of the store's files. `$READ_ONLY` fails all changes of files, as after the kernel
 /// has remounted a faulty disk; `mount` cannot do that while files are open for writing.
 /// `$HANG_HISTORY` and `$FAIL_HISTORY` affect only the syncs of the history files.
-/// While that named by `$CLOCK_AHEAD` does, the clock is two hours ahead.
+/// While that named by `$CLOCK_AHEAD` does, the clock is two hours ahead. `$CLOCK_OFFSET` shifts it by that many seconds.
 /// The first `$BAD_READS` reads at the start of a file whose path contains `$BAD_FILE` fail, and print `bad read`.
 /// Once the file named by `$FAIL_DIRECTORY` exists, the syncs of the directory that contains it fail.
 ///
@@ -74,6 +74,7 @@ int fdatasync(int fd) { return sync_file(SYS_fdatasync, fd); }
 int clock_gettime(clockid_t id, struct timespec *time) {
     int result = syscall(SYS_clock_gettime, id, time);
     if (id == CLOCK_REALTIME && is_on("CLOCK_AHEAD")) time->tv_sec += 7200;
+    if (id == CLOCK_REALTIME && getenv("CLOCK_OFFSET")) time->tv_sec += atol(getenv("CLOCK_OFFSET"));
     return result;
 }
 static int is_bad_read(int fd) {
