@@ -22,6 +22,7 @@ use storage::{DurabilityWaiters, MemoryEngine, Seq, Store};
 use crate::clock::{NodeClock, WallClock};
 use crate::digest_reads::DigestRpc;
 use crate::disk::{Disk, MetaFile, SurvivingWrites};
+use crate::ledger::Receipt;
 use crate::network::ConnectionId;
 use crate::quorum::ReplicationRequirement;
 
@@ -227,7 +228,7 @@ pub(crate) struct ObservedState {
     /// The contexts of the tombstones that this incarnation has purged from its disk.
     pub(crate) purged_contexts: BTreeMap<Key, Context>,
     /// The writes that the node has applied, each with the position in the store that makes it durable.
-    pub(crate) unflushed_applied_writes: Vec<(Seq, Dot)>,
+    pub(crate) unflushed_applied_writes: Vec<(Seq, (Dot, Receipt))>,
 }
 
 impl Host {

@@ -72,6 +72,15 @@ impl LedgerWrite {
     }
 }
 
+/// What a member has received of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Receipt {
+    /// The member has at least the dot, which a client's context token can bring without the value.
+    Dot,
+    /// The member has also stored the value.
+    Value,
+}
+
 /// A client's delete. It is kept in `Ledger::pending_deletes` until it is acknowledged, and then in
 /// `Ledger::acked_deletes`.
 #[derive(Clone, Debug)]
@@ -105,7 +114,7 @@ pub(crate) struct Ledger {
     /// which their values may reappear.
     pub(crate) purged_contexts: BTreeMap<(ClusterId, Key), BTreeMap<Option<Exemption>, Context>>,
     /// The writes that each member has applied on its disk, except for those that a fault has since taken from it.
-    pub(crate) applied_writes: BTreeMap<NodeId, BTreeSet<Dot>>,
+    pub(crate) applied_writes: BTreeMap<NodeId, BTreeSet<(Dot, Receipt)>>,
     pub(crate) exemptions: ExemptionLog,
     /// The highest watermark that each cluster has ever persisted.
     pub(crate) max_watermarks: BTreeMap<ClusterId, Hlc>,

@@ -14,7 +14,7 @@ use model::{Dot, Entry, Hlc, Key, NodeId, Sibling};
 use super::durability::durable_entry;
 use crate::exemption::Exemption;
 use crate::host::{Host, HostId};
-use crate::ledger::LedgerWrite;
+use crate::ledger::{LedgerWrite, Receipt};
 use crate::world::World;
 
 impl World {
@@ -28,13 +28,16 @@ impl World {
         let (seq, known) = (member.store.last_seq(), self.ledger.applied_writes.get(&member.node));
         // The floor of a context also covers writes that the member never received.
         let is_received = |dot: Dot| dot.hlc > entry.context().floor() && entry.context().covers(dot);
-        let is_applied = |dot: Dot| {
+        let is_applied = |(dot, receipt): (Dot, Receipt)| {
             entry.sibling(dot).is_some()
-                || (is_received(dot) && self.values_replaced_by(entry, dot).next().is_none())
+                || (receipt == Receipt::Dot
+                    && is_received(dot)
+                    && self.values_replaced_by(entry, dot).next().is_none())
         };
-        let dots = self.ledger.writes_for_key(member.cluster, key).map(|(dot, _)| dot);
-        let dots = dots.filter(|dot| known.is_none_or(|known| !known.contains(dot)) && is_applied(*dot));
-        let applied: Vec<_> = dots.map(|dot| (seq, dot)).collect();
+        let writes = self.ledger.writes_for_key(member.cluster, key);
+        let parts = writes.flat_map(|(dot, _)| [(dot, Receipt::Dot), (dot, Receipt::Value)]);
+        let parts = parts.filter(|part| known.is_none_or(|known| !known.contains(part)) && is_applied(*part));
+        let applied: Vec<_> = parts.map(|part| (seq, part)).collect();
         if let Some(member) = self.hosts.get_mut(&host).and_then(Host::member_mut) {
             member.observed_store.unflushed_applied_writes.extend(applied);
         }
@@ -46,7 +49,7 @@ impl World {
         let durable_seq = member.flusher.durable_seq;
         let flushed =
             member.observed_store.unflushed_applied_writes.extract_if(.., |(seq, _)| *seq <= durable_seq);
-        self.ledger.applied_writes.entry(member.node).or_default().extend(flushed.map(|(_, dot)| dot));
+        self.ledger.applied_writes.entry(member.node).or_default().extend(flushed.map(|(_, part)| part));
     }
 
     /// Records that the host's node no longer has the writes to `key`, or to any key if that is `None`.
@@ -57,10 +60,10 @@ impl World {
             |dot: &Dot| key.is_some_and(|key| writes.get(dot).is_some_and(|write| write.key != *key));
         if let Some(dots) = host.stored_meta().and_then(|meta| self.ledger.applied_writes.get_mut(&meta.node))
         {
-            dots.retain(is_kept);
+            dots.retain(|(dot, _)| is_kept(dot));
         }
         if let Some(member) = host.member_mut() {
-            member.observed_store.unflushed_applied_writes.retain(|(_, dot)| is_kept(dot));
+            member.observed_store.unflushed_applied_writes.retain(|(_, (dot, _))| is_kept(dot));
         }
     }
 
@@ -84,13 +87,13 @@ impl World {
 
     /// Returns whether a remaining member for which `counts` holds has applied the write, even if it has no trace of
     /// the write now.
-    fn was_applied_by_remaining_member(&self, dot: Dot, counts: impl Fn(&Meta) -> bool) -> bool {
+    fn was_applied_by_remaining_member(&self, part: (Dot, Receipt), counts: impl Fn(&Meta) -> bool) -> bool {
         let metas = self.hosts.values().filter(|host| !self.is_removed(host)).filter_map(Host::stored_meta);
         let has_applied =
-            |node| self.ledger.applied_writes.get(&node).is_some_and(|dots| dots.contains(&dot));
+            |node| self.ledger.applied_writes.get(&node).is_some_and(|parts| parts.contains(&part));
         metas
             .filter(|meta| has_applied(meta.node))
-            .any(|meta| counts(&meta) && !self.is_orphan(&meta, dot.hlc))
+            .any(|meta| counts(&meta) && !self.is_orphan(&meta, part.0.hlc))
     }
 
     /// Returns whether the host's metadata and its entry for the key both satisfy their predicates.
@@ -129,7 +132,7 @@ impl World {
         let holders: Vec<&Host> = holders.collect();
         let is_exempt = !holders.is_empty()
             && holders.iter().all(|host| self.is_removed(host))
-            && !self.was_applied_by_remaining_member(dot, is_in_cluster);
+            && !self.was_applied_by_remaining_member((dot, Receipt::Dot), is_in_cluster);
         is_exempt.then_some(Exemption::OnlyOnRemovedMember)
     }
 
@@ -165,10 +168,16 @@ impl World {
         } else {
             return None;
         };
+        (!self.has_reached_member(membership, dot, Receipt::Dot)).then_some(exemption)
+    }
+
+    /// Returns whether a member other than an orphan has a write's value now, or has had what `receipt` names.
+    pub(super) fn has_reached_member(&self, membership: &Membership, dot: Dot, receipt: Receipt) -> bool {
+        let Some(write) = self.ledger.writes.get(&dot) else { return false };
         let is_member = |meta: &Meta| membership.contains(meta.node) && !self.is_orphan(meta, dot.hlc);
-        let has_reached_member = any_host_has_entry(&is_member, &|entry| entry.sibling(dot).is_some())
-            || self.was_applied_by_remaining_member(dot, is_member);
-        (!has_reached_member).then_some(exemption)
+        let has_value = |entry: &Entry| entry.sibling(dot).is_some();
+        self.hosts.values().any(|host| Self::has_entry(host, &write.key, &is_member, &has_value))
+            || self.was_applied_by_remaining_member((dot, receipt), is_member)
     }
 
     /// Returns the exemption under which the members in `membership` may lack a write.
@@ -192,7 +201,7 @@ impl World {
                 || (write.lost_a_copy && self.hosts.values().any(|host| self.is_removed(host)))
         };
         write.exemption().is_some()
-            || (may_be_outside() && !self.was_applied_by_remaining_member(dot, |_| true))
+            || (may_be_outside() && !self.was_applied_by_remaining_member((dot, Receipt::Dot), |_| true))
     }
 
     /// Returns whether the node is an orphan at time `at`: the cluster's watermark has reached `at` without

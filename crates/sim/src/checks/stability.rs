@@ -27,7 +27,7 @@ use super::dots::is_collected_tombstone;
 use super::durability::durable_entry;
 use crate::exemption::Exemption;
 use crate::host::{Host, HostId, Member, context_of};
-use crate::ledger::LedgerWrite;
+use crate::ledger::{LedgerWrite, Receipt};
 use crate::world::World;
 
 // The `vector` check: if the summary vector of node Y has `V[X] = t`, then Y's disk covers every write that X
@@ -262,7 +262,8 @@ impl World {
                     && meta.membership.removals().any(|(id, _)| id == write.node)
                     && self.ledger.successors(write).any(|(dot, successor)| {
                         dot.hlc > to && successor.acknowledged && meta.membership.contains(successor.node)
-                    });
+                    })
+                    && !self.has_reached_member(&meta.membership, *dot, Receipt::Value);
                 self.loss_exemption(&meta.membership, *dot)
                     .or(is_replaced_elsewhere.then_some(Exemption::OnlyOnRemovedMember))
                     .or(is_unknown_writer.then_some(Exemption::UnknownMember))

@@ -1,8 +1,9 @@
 //! Tests that the checks report known violations in situations that resemble an exemption.
 
+use gossip::rules::{Rule, Rules};
 use model::{Entry, Sibling};
 
-use super::{h, partition, secs};
+use super::{h, partition, secs, without_rumors};
 use crate::client::{OpRequest, OpResult, key};
 use crate::disk::SurvivingWrites;
 use crate::exemption::Exemption;
@@ -169,4 +170,34 @@ fn detects_follower_that_drops_value_of_key_that_removed_member_once_wrote() {
     add_follower(&mut world);
     let violation = violation_after_removal_at_follower(&mut world);
     assert!(violation.contains("neither replaced nor expired"), "{violation}");
+}
+
+/// Host 3 has a slow clock, so without the rule, its eviction lets the watermark pass its last write at once.
+#[test]
+fn detects_watermark_above_replaced_value_that_removed_member_had_delivered() {
+    let run = |rules| {
+        let mut config = SimConfig { seed: 1, rules, ..SimConfig::default() };
+        without_rumors(&mut config);
+        let mut world = World::new(&config);
+        world.start_cluster(3)?;
+        world.run_for(secs(25))?;
+        world.inject(&Fault::ClockJump { host: h(3), delta_ms: -60_000 });
+        world.run_for(secs(10))?;
+        world.put_acked(h(1), 2, "an idle member would not publish", None)?;
+        world.run_for(secs(30))?;
+        world.inject(&partition(&[1], secs(20)));
+        world.run_for(secs(8))?;
+        world.put_acked(h(3), 1, "delivered", None)?;
+        let (_, token) = world.read_all_siblings(h(3), 1)?;
+        world.wait_until("host 2 has the value", |world| world.has_record(h(2), &key(1)))?;
+        world.put_acked(h(2), 1, "replacement", token.as_ref())?;
+        world.stop(h(3));
+        world.inject(&Fault::Evict { host: h(2), target: h(3), force: true });
+        // Host 1 learns of the eviction, but cannot store the replacement.
+        world.inject(&Fault::NoSpaceForPeers { host: h(1), duration: secs(60) });
+        world.run_for(secs(50))
+    };
+    assert_eq!(run(Rules::default()), Ok(()));
+    let violation = run(Rules::default().without(Rule::ResyncAfterReconfiguration)).unwrap_err();
+    assert!(violation.check == "watermark" && violation.reason.contains("written on h3"), "{violation}");
 }
