@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use model::{
     ClientContext, ClusterId, Component, Context, ContextTokenError, ContextTokenKey, Contribution,
-    DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling, Ttl, WriterId, compact, context_token, stored,
+    DigestKey, Dot, Entry, EntryDecodeError, EntryError, Expiry, Hlc, Key, Sibling, Ttl, WriterId, compact,
+    context_token, stored,
 };
 use proptest::prelude::*;
 
@@ -74,6 +75,48 @@ fn merged(a: &Entry, b: &Entry) -> Entry {
     assert_eq!(outcome.changed, result != *a, "merge must report whether the entry changed");
     assert_eq!(outcome.dot_collisions, 0);
     result
+}
+
+fn to_bincode(value: impl serde::Serialize) -> Vec<u8> {
+    bincode::serde::encode_to_vec(value, bincode::config::standard()).unwrap()
+}
+
+/// Returns the compact encoding of plain siblings under a context that has only a floor, even if they are inconsistent.
+fn encode_compact(floor: Hlc, siblings: &[Sibling], max_expiry: Expiry) -> Vec<u8> {
+    let (newest, flags, floor_age, writer_count) = (floor.as_u64(), 0x87_u8, 0_u8, 0_u8);
+    let fields = |sibling: &Sibling| {
+        let (Dot { hlc, writer }, expiry) = (sibling.dot(), sibling.expiry().time().unwrap().as_u64());
+        let age = newest.wrapping_sub(hlc.as_u64());
+        (writer_count, writer.0.to_be_bytes(), age, expiry.to_be_bytes(), sibling.value().to_vec())
+    };
+    let siblings: Vec<_> = siblings.iter().map(fields).collect();
+    to_bincode((
+        newest.to_be_bytes(),
+        flags,
+        floor_age,
+        writer_count,
+        siblings,
+        max_expiry.time().unwrap().as_u64().to_be_bytes(),
+    ))
+}
+
+/// Asserts that the constructor and all three decoders report `error` for these parts, or return the same entry.
+fn assert_validation(floor: Hlc, siblings: &[Sibling], max_expiry: Expiry, error: Option<EntryError>) {
+    let mut context = Context::default();
+    context.raise_floor(floor);
+    let bytes = to_bincode((stored::VERSION, &context, siblings, max_expiry));
+    let built = Entry::from_parts(context, siblings.to_vec(), max_expiry);
+    assert_eq!(built.as_ref().err(), error.as_ref());
+    let expected = built.map_err(|error| EntryDecodeError::Corrupt(error.to_string()));
+    assert_eq!(stored::decode(&bytes), expected);
+    assert_eq!(compact::decode(&encode_compact(floor, siblings, max_expiry)), expected);
+    match bincode::serde::decode_from_slice::<Entry, _>(&bytes[1..], bincode::config::standard()) {
+        Ok((entry, _)) => assert_eq!(Ok(entry), expected),
+        Err(bincode::error::DecodeError::OtherString(reason)) => {
+            assert_eq!(Err(EntryDecodeError::Corrupt(reason)), expected)
+        }
+        Err(other) => panic!("{other}"),
+    }
 }
 
 proptest! {
@@ -177,10 +220,22 @@ proptest! {
     }
 
     #[test]
-    fn random_bytes_never_decode_to_inconsistent_entry(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        if let Ok(entry) = stored::decode(&bytes) {
-            prop_assert!(entry.siblings().iter().all(|s| entry.context().covers(s.dot())));
-        }
+    fn inconsistent_entry_is_rejected(dots in proptest::collection::btree_set(any_dot(), 2..6), position in any::<prop::sample::Index>()) {
+        let (floor, max_expiry) = (Hlc::new(12, 0), Expiry::at(Hlc::new(20, 0)));
+        let value = |dot, expiry| Sibling::new(dot, "value".into(), None, expiry);
+        let siblings: Vec<_> = dots.into_iter().map(|dot| value(dot, max_expiry)).collect();
+        let check = |edit: &dyn Fn(&mut Vec<Sibling>), error| {
+            let mut siblings = siblings.clone();
+            edit(&mut siblings);
+            assert_validation(floor, &siblings, max_expiry, error);
+        };
+        let (pair, any) = (position.index(siblings.len() - 1), position.index(siblings.len()));
+        let uncovered = Dot { hlc: Hlc::new(12, 1), writer: WriterId(1) };
+        check(&|_| {}, None);
+        check(&|s| s.swap(pair, pair + 1), Some(EntryError::UnsortedSiblings));
+        check(&|s| s[pair] = s[pair + 1].clone(), Some(EntryError::UnsortedSiblings));
+        check(&|s| s.push(value(uncovered, max_expiry)), Some(EntryError::UncoveredSibling));
+        check(&|s| s[any] = value(s[any].dot(), Expiry::at(Hlc::new(21, 0))), Some(EntryError::InconsistentExpiry));
     }
 
     #[test]
