@@ -381,6 +381,10 @@ impl World {
             observe: &|_| {},
         };
         let stored_entry = store.get(key).ok().flatten().unwrap_or_default();
+        #[cfg(test)]
+        crate::cases::Case::FloorAheadOfClock.mark_if(|| {
+            clock.peek_next(now.wall_ms).is_some_and(|next| next <= stored_entry.context().floor())
+        });
         loop {
             match write(&coordinator) {
                 Ok(outcome) => return Ok((outcome, stored_entry)),

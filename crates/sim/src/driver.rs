@@ -179,7 +179,11 @@ impl World {
         self.trace.hash_event(now, id, kind, 0);
         self.trace.log(now, || format!("{id} {}", describe_event(&event)));
         let env = Env { now: member.now(now, &wall_clock), store: &member.store, clock: &member.clock };
+        #[cfg(test)]
+        let is_session_progress = crate::cases::observe_event(member, &event);
         let actions = member.core.handle(event, env);
+        #[cfg(test)]
+        crate::cases::observe_actions(member, is_session_progress, &actions);
         self.check_core_resource_usage(id);
         self.execute_actions(id, actions);
         self.schedule_timer(id);

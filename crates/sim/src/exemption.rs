@@ -6,6 +6,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::fmt;
 
 use model::Dot;
 
@@ -122,12 +123,19 @@ exemptions! {
 
 /// How often each exemption applied. An exemption counts once for each write that it excuses, or once in a run if it
 /// concerns no write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ExemptionCounts([u64; Exemption::ALL.len()]);
 
 impl Default for ExemptionCounts {
     fn default() -> Self {
         Self([0; Exemption::ALL.len()])
+    }
+}
+
+/// Lists the exemptions that have applied. Tests compare this text with snapshots.
+impl fmt::Debug for ExemptionCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.iter().filter(|(_, count)| *count > 0)).finish()
     }
 }
 

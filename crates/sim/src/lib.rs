@@ -20,6 +20,7 @@
 //! | `plan`, `run` | generating a random run, executing it, and shrinking it if it fails |
 //! | `experiments` | measurements on large clusters, and a narrated demonstration |
 //! | `scenarios` | one scripted run for each safety rule that can be disabled |
+//! | `cases` | detecting, in tests, whether a run reaches a rare situation |
 //!
 //! The module `seeds` is about seed nodes, through which a node joins a cluster, not about random seeds.
 //!
@@ -38,6 +39,8 @@
 //! Change the simulator and the production code together. Where they differ, the simulator does not test the
 //! production behaviour.
 
+#[cfg(test)]
+mod cases;
 pub mod checks;
 pub mod client;
 mod clock;

@@ -1,6 +1,7 @@
 //! Combines this crate's integration tests into one binary.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
+mod exemptions;
 mod experiments;
 mod followers;
 mod large_cluster;

@@ -4,34 +4,27 @@
 use std::time::Duration;
 
 use sim::plan::{Plan, PlanOptions};
-use sim::run::{run, run_untraced, shrink};
-use sim::{Rule, Rules};
+use sim::run::{run, shrink};
+use sim::{Rule, Rules, RunStats};
 
-/// In seed 68,000,180, a client replaces a value with a token from a removed member.
+use crate::exemptions::{assert_exemptions, run_passing};
+
 #[test]
 fn seed_range_has_no_violations() {
-    let mut acknowledged = 0;
-    for seed in (0..60).chain([68_000_180]) {
-        let outcome = run(&Plan::random(seed, PlanOptions::default()), false);
-        assert_eq!(outcome.violation, None, "seed {seed}");
-        acknowledged += outcome.stats.acknowledged_writes;
-    }
-    assert!(acknowledged > 1_000, "too few writes were acknowledged: {acknowledged}");
+    let runs =
+        (0..60).map(|seed| run_passing(&Plan::random(seed, PlanOptions::default()), "default options"));
+    let total = runs.fold(RunStats::default(), RunStats::plus);
+    assert!(total.acknowledged_writes > 1_000, "too few writes were acknowledged: {total:?}");
+    assert_exemptions("default", [total]);
 }
 
-/// Seed 190 leaves a follower with an expired entry whose other copy was lost. In seed 1,006,945, a peer connects before
-/// it is known to be a member. In seed 2,053,660, an expired value returns after all members were behind, and is then
-/// replaced. In seed 2,077,345, a restored node with a slow clock writes to an entry whose floor is ahead of that clock.
-/// In seed 3,093,636, a restored node lacks a write of a removed member whose clock was slow. In seed
-/// 3,099,362, only a removed member has a TTL update and the delete that followed it.
 #[test]
 fn typed_operations_cause_no_violations() {
-    let regressions =
-        [(1, 2), (190, 2), (1_006_945, 0), (2_053_660, 0), (2_077_345, 0), (3_093_636, 0), (3_099_362, 0)];
-    for (seed, followers) in (0..40).map(|seed| (seed, 0)).chain(regressions) {
-        let plan = Plan::random(seed, PlanOptions { use_types: true, followers, ..PlanOptions::default() });
-        assert_eq!(run_untraced(&plan).0, None, "seed {seed}");
-    }
+    let runs = (0..40).map(|seed| (seed, 0)).chain([(1, 2)]).map(|(seed, followers)| {
+        let options = PlanOptions { use_types: true, followers, ..PlanOptions::default() };
+        run_passing(&Plan::random(seed, options), &format!("{followers} followers"))
+    });
+    assert_exemptions("types", runs);
 }
 
 /// Every fourth seed has values that are large enough for patches. The requests for a key come in pairs, so that
@@ -53,23 +46,27 @@ fn plan_with_patches(index: u64) -> Plan {
 #[test]
 fn patches_and_their_fallbacks_cause_no_violations() {
     let mut unseen = vec!["PatchedRumor", "EntryRequest", "operation: Patch", "NeedsEntry"];
+    let mut runs = Vec::new();
     for plan in (0..30).map(plan_with_patches) {
         let outcome = run(&plan, !unseen.is_empty());
         assert_eq!(outcome.violation, None, "seed {}", plan.config.seed);
         unseen.retain(|frame| !outcome.log.iter().any(|line| line.contains(frame)));
+        runs.push(outcome.stats);
     }
     assert!(unseen.is_empty(), "no run had {unseen:?}");
+    assert_exemptions("patches", runs);
 }
 
 /// The delay is so short that many of the simulated crashes and partitions end in an eviction.
 #[test]
 #[ignore = "large: .ci/run large runs it"]
 fn automatic_evictions_cause_no_violations() {
-    for seed in 0..30 {
+    let runs = (0..30).map(|seed| {
         let mut plan = Plan::random(seed, PlanOptions::default());
         plan.config.core.evict_after = Some(Duration::from_secs(5));
-        assert_eq!(run_untraced(&plan).0, None, "seed {seed}");
-    }
+        run_passing(&plan, "automatic evictions")
+    });
+    assert_exemptions("evictions", runs);
     // Without the setting, only an operator or a joining node starts an eviction.
     let count_promise_requests = |seed, evict_after| {
         let mut plan = Plan::random(seed, PlanOptions::default());
@@ -83,21 +80,23 @@ fn automatic_evictions_cause_no_violations() {
 }
 
 /// Random plans have too few members to reach the default limit for broadcasts of the membership.
-fn run_with_sampling(seed: u64) {
+fn run_with_sampling(seed: u64) -> RunStats {
     let mut plan = Plan::random(seed, PlanOptions::default());
     plan.config.core.membership_broadcast_peers_max = 0;
-    assert_eq!(run_untraced(&plan).0, None, "seed {seed}");
+    run_passing(&plan, "sampling")
 }
 
 #[test]
 fn incremental_membership_gossip_causes_no_violations() {
-    (0..30).for_each(run_with_sampling);
+    assert_exemptions("sampling", (0..30).map(run_with_sampling));
 }
 
 #[test]
 #[ignore = "takes minutes: cargo test --release -p mangrove-sim --test all in_many_seeds -- --ignored"]
 fn incremental_membership_gossip_causes_no_violations_in_many_seeds() {
-    (30..1_000).for_each(run_with_sampling);
+    for seed in 30..1_000 {
+        run_with_sampling(seed);
+    }
 }
 
 #[test]
@@ -228,10 +227,10 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
 #[test]
 fn regression_seeds_pass() {
     let options = PlanOptions { use_request_options: false, ..PlanOptions::default() };
-    for (seed, description) in REGRESSION_SEEDS {
-        let outcome = run(&Plan::random(*seed, options), false);
-        assert_eq!(outcome.violation, None, "seed {seed}: {description}");
-    }
+    let runs = REGRESSION_SEEDS
+        .iter()
+        .map(|(seed, description)| run_passing(&Plan::random(*seed, options), description));
+    assert_exemptions("regressions", runs);
 }
 
 /// Regression seeds for runs in which clients use quorum options.
@@ -258,30 +257,28 @@ const NO_GC_REGRESSION_SEEDS: &[(u64, &str)] = &[
 #[test]
 fn regression_seeds_without_gc_pass() {
     let options = PlanOptions { gc_enabled: false, ..PlanOptions::default() };
-    for (seed, description) in NO_GC_REGRESSION_SEEDS {
-        assert_passes_on_both_read_paths(*seed, options, description);
-    }
+    let runs = NO_GC_REGRESSION_SEEDS
+        .iter()
+        .flat_map(|(seed, description)| assert_passes_on_both_read_paths(*seed, options, description));
+    assert_exemptions("regressions_without_gc", runs);
 }
 
 #[test]
 fn quorum_regression_seeds_pass() {
-    for (seed, description) in QUORUM_REGRESSION_SEEDS {
-        assert_passes_on_both_read_paths(*seed, PlanOptions::default(), description);
-    }
+    let runs = QUORUM_REGRESSION_SEEDS.iter().flat_map(|(seed, description)| {
+        assert_passes_on_both_read_paths(*seed, PlanOptions::default(), description)
+    });
+    assert_exemptions("regressions_with_quorums", runs);
 }
 
 /// Runs a seed with and without digest reads. Their messages shift the timing of a run, and a regression seed
 /// reproduces its situation only with the timing under which it failed.
-fn assert_passes_on_both_read_paths(seed: u64, options: PlanOptions, description: &str) {
+fn assert_passes_on_both_read_paths(seed: u64, options: PlanOptions, description: &str) -> [RunStats; 2] {
     let mut plan = Plan::random(seed, options);
-    for disable_digest_reads in [true, false] {
+    [true, false].map(|disable_digest_reads| {
         plan.config.disable_digest_reads = disable_digest_reads;
-        let (violation, _) = run_untraced(&plan);
-        assert_eq!(
-            violation, None,
-            "seed {seed} ({description}), {options:?}, disable_digest_reads: {disable_digest_reads}"
-        );
-    }
+        run_passing(&plan, &format!("{description}, disable_digest_reads: {disable_digest_reads}"))
+    })
 }
 
 /// Seeds that have failed with options that no longer exist, or whose options were not recorded.
@@ -317,6 +314,7 @@ const UNKNOWN_OPTIONS_REGRESSION_SEEDS: &[u64] = &[
 #[test]
 fn regression_seeds_with_unknown_options_pass_in_every_mode() {
     let default = PlanOptions::default();
+    let mut runs = Vec::new();
     for options in [
         default,
         PlanOptions { use_request_options: false, ..default },
@@ -326,7 +324,8 @@ fn regression_seeds_with_unknown_options_pass_in_every_mode() {
             // These seeds failed with the timing of runs without digest reads.
             let mut plan = Plan::random(*seed, options);
             plan.config.disable_digest_reads = true;
-            assert_eq!(run_untraced(&plan).0, None, "seed {seed}, {options:?}");
+            runs.push(run_passing(&plan, &format!("{options:?}")));
         }
     }
+    assert_exemptions("regressions_with_unknown_options", runs);
 }

@@ -221,6 +221,13 @@ impl World {
                     true => any_disk_has_value(&other_disks, cluster, key, dot),
                     false => any_disk_covers(&other_disks, cluster, key, dot),
                 };
+                #[cfg(test)]
+                crate::cases::Case::LastCopyOnEvictedNode.mark_if(|| {
+                    write.loss.is_none()
+                        && write.node != node
+                        && !is_on_other_disk
+                        && any_disk_covers(&other_disks, cluster, key, dot)
+                });
                 write.record_loss_if(!is_on_other_disk, Exemption::LastCopyLost);
             }
         }

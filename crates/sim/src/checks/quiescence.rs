@@ -355,6 +355,14 @@ impl World {
                 let is_hidden = sibling.expiry().is_expired_at(Hlc::new(self.expiry_now_ms(*id), 0));
                 let is_expired = (write.loss.is_some() || is_hidden) && self.ledger.is_expired(write);
                 let exemption = write.resurrection.or(is_expired.then_some(Exemption::ExpiredValueReturns));
+                #[cfg(test)]
+                crate::cases::Case::OverwrittenValueHidden.mark_if(|| {
+                    is_expired
+                        && write.loss.or(write.resurrection).is_none()
+                        && self.acknowledged_replacements(write).any(|(dot, replacement)| {
+                            replacement.exemption().or(self.only_on_removed_members(dot)).is_none()
+                        })
+                });
                 if !self.excuse_lost_replacements(dot, write)
                     && !self.ledger.exemptions.excuse(dot, exemption)
                 {

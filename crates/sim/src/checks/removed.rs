@@ -133,6 +133,12 @@ impl World {
         let is_exempt = !holders.is_empty()
             && holders.iter().all(|host| self.is_removed(host))
             && !self.was_applied_by_remaining_member((dot, Receipt::Dot), is_in_cluster);
+        #[cfg(test)]
+        crate::cases::Case::TtlUpdateAndDeleteRemoved.mark_if(|| {
+            let seems_applied = |entry: &Entry| self.is_write_applied(entry, dot);
+            let mut members = self.hosts.values().filter(|host| !self.is_removed(host));
+            is_exempt && members.any(|host| Self::has_entry(host, &write.key, &is_in_cluster, &seems_applied))
+        });
         is_exempt.then_some(Exemption::OnlyOnRemovedMember)
     }
 

@@ -274,6 +274,13 @@ impl World {
             let matched_dots = token.map(|token| token.returned_dots.clone()).unwrap_or_default();
             let earlier_write_that_matched =
                 |matched: &Dot| self.ledger.successful_if_match_writes.get(&(host, *matched)).copied();
+            #[cfg(test)]
+            crate::cases::Case::SiblingMatchedTwice.mark_if(|| {
+                matched_dots
+                    .iter()
+                    .filter_map(earlier_write_that_matched)
+                    .any(|earlier_write| self.is_reflected_in(earlier_write, &matched_dots))
+            });
             let conflicting_write = matched_dots
                 .iter()
                 .filter_map(earlier_write_that_matched)

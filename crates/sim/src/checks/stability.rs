@@ -264,6 +264,10 @@ impl World {
                         dot.hlc > to && successor.acknowledged && meta.membership.contains(successor.node)
                     })
                     && !self.has_reached_member(&meta.membership, *dot, Receipt::Value);
+                #[cfg(test)]
+                crate::cases::Case::DotOnlyInToken.mark_if(|| {
+                    is_replaced_elsewhere && self.loss_exemption(&meta.membership, *dot).is_none()
+                });
                 self.loss_exemption(&meta.membership, *dot)
                     .or(is_replaced_elsewhere.then_some(Exemption::OnlyOnRemovedMember))
                     .or(is_unknown_writer.then_some(Exemption::UnknownMember))
@@ -372,6 +376,13 @@ impl World {
             // A write that replaced the value after the purge is no part of that tombstone.
             let has_only_expired =
                 !write.replaced_by.iter().any(|dot| purged.covers(*dot)) && self.ledger.is_expired(write);
+            #[cfg(test)]
+            crate::cases::Case::ReplacedAfterPurge.mark_if(|| {
+                has_only_expired
+                    && !write.replaced_by.is_empty()
+                    && !may_be_restored
+                    && write.resurrection.is_none()
+            });
             may_be_restored
                 .then_some(Exemption::UnvalidatedBackup)
                 .or(self.is_orphan(meta, purged.max_timestamp()).then_some(Exemption::UnknownMember))
@@ -470,6 +481,10 @@ impl World {
         // The extra millisecond allows for rounding, because hosts count whole milliseconds.
         let elapsed_limit_ms = extrapolated_horizon_ms + 1;
         let is_two_member_advance = published_times.len() == 2 && horizon.millis() <= two_member_limit_ms;
+        #[cfg(test)]
+        crate::cases::Case::HorizonAtLimit.mark_if(|| {
+            horizon > justified_horizon && !is_two_member_advance && horizon.millis() == elapsed_limit_ms
+        });
         let result = if horizon <= justified_horizon
             || is_two_member_advance
             || horizon.millis() <= elapsed_limit_ms

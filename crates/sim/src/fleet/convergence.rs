@@ -191,6 +191,21 @@ impl World {
                 let is_forgotten = values(&stored.entry) == values(&seen)
                     && self.ledger.is_expired(write)
                     && (is_gc_blocked || self.is_ahead_of_members(dot.hlc));
+                #[cfg(test)]
+                {
+                    use crate::cases::Case;
+                    let is_lost = self.lost_write_exemption(dot).is_some();
+                    let has_exited =
+                        self.hosts.get(&write.host).is_some_and(|host| host.permanent_exit_reason.is_some());
+                    Case::WriteOfExitedMember.mark_if(|| {
+                        is_lost
+                            && has_exited
+                            && write.exemption().is_none()
+                            && !self.ledger.removed_nodes.contains(&write.node)
+                    });
+                    Case::ExpiredWriteWhileGcBlocked.mark_if(|| !is_lost && is_forgotten && is_gc_blocked);
+                    Case::ExpiredWriteFromFuture.mark_if(|| !is_lost && is_forgotten && !is_gc_blocked);
+                }
                 self.lost_write_exemption(dot).or(is_forgotten.then_some(Exemption::FollowerHasExpiredWrite))
             })
         });

@@ -150,15 +150,26 @@ impl World {
         for store in host.disk.open_stores() {
             store.set_peer_budget(if now < host.disk_full_until { 0 } else { u64::MAX });
         }
+        #[cfg(test)]
+        let step = crate::cases::FollowerStep::begin(
+            &process.follower,
+            host.disk.open_stores().count(),
+            now < host.disk_full_until,
+        );
         let mut env = FollowerEnv {
             now: Now { mono: now - process.started_at, wall_ms: host.wall_clock.unix_ms(now) },
             disk: &mut host.disk,
             authorizer: &TokenChecker { tokens: &self.fleet.tokens, now },
         };
-        Some(call(&mut process.follower, &mut env))
+        let result = call(&mut process.follower, &mut env);
+        #[cfg(test)]
+        step.end(&process.follower, host.disk.open_stores().count());
+        Some(result)
     }
 
     pub(super) fn handle_follower_event(&mut self, id: FollowerId, event: Event) {
+        #[cfg(test)]
+        crate::cases::observe_follower_event(self.follower(id), &event);
         let write_count = |world: &Self| world.fleet.followers.get(&id).map_or(0, FollowerHost::write_count);
         let writes_before = write_count(self);
         self.with_follower(id, |follower, env| follower.handle(event, env));

@@ -15,6 +15,7 @@
 //! | `membership` | joining, replacing members and failure detection |
 //! | [`followers`] | the rules of followers |
 //! | `limitations` | tests that demonstrate known limitations |
+//! | `regressions` | tests that must reach a rare situation |
 //! | `stalls` | tests of slow or stalled links, hung disks and idle clusters |
 //! | `violations` | tests that no exemption hides a known violation |
 
@@ -27,6 +28,8 @@ mod leaving;
 mod limitations;
 mod membership;
 mod quorum;
+#[cfg(test)]
+mod regressions;
 #[cfg(test)]
 mod stalls;
 mod types;

@@ -84,7 +84,11 @@ impl World {
     }
 
     /// Like `wait_until`, but stops at the first event after which the condition holds.
-    fn step_until(&mut self, description: &str, condition: impl Fn(&World) -> bool) -> Result<(), Violation> {
+    pub(super) fn step_until(
+        &mut self,
+        description: &str,
+        condition: impl Fn(&World) -> bool,
+    ) -> Result<(), Violation> {
         let deadline = self.now() + secs(180);
         while !condition(self) {
             match self.event_queue.next_time().filter(|at| *at < deadline) {
