@@ -274,7 +274,8 @@ fn promtool_accepts_metrics_rules_and_queries() {
         ["check", "config", "deploy/prometheus/prometheus.yaml"],
         ["test", "rules", "deploy/prometheus/alerts.test.yaml"],
     ] {
-        run(&mut promtool(&arguments), WAIT_TIMEOUT).expect_code(0);
+        // The tests of the rules need many seconds of CPU time, and other tests share the cores.
+        run(&mut promtool(&arguments), 10 * WAIT_TIMEOUT).expect_code(0);
     }
     // Wrap the dashboard's queries in recording rules, so that promtool parses each expression.
     let rules: Vec<Value> = load_dashboard()
