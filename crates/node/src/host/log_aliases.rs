@@ -13,7 +13,10 @@ const ALIASES: &[(&str, &str)] = &[
     ("node::driver::security", "node::host::security"),
     ("node::driver::service::drill", "node::member::state::drill"),
     ("node::driver::service::watches", "node::replica::watches"),
-    ("node::driver::startup", "node::member::lifecycle"),
+    ("node::driver::startup::bootstrap", "node::member::lifecycle::bootstrap"),
+    ("node::driver::startup::duplicate_node", "node::member::lifecycle::duplicate_node"),
+    ("node::driver::startup::open_store", "node::member::lifecycle::open_store"),
+    ("node::driver::startup::rejoin", "node::member::lifecycle::rejoin"),
     ("node::driver::startup::client_server", "node::host::ports"),
     ("node::driver::startup::retry", "node::host::retry"),
     ("node::driver::startup::systemd", "node::host::systemd"),
@@ -75,6 +78,7 @@ mod tests {
                 "storage::engine::fjall::gate",
                 "storage::engine::sled::log",
             ),
+            ("node::driver::startup=debug", "node::member::lifecycle::rejoin", "node::member::lifecycle"),
             ("node=debug,node::host=off", "node::member::lifecycle", "node::host::clock"),
         ] {
             let targets: Targets = expand(filter).parse().unwrap();
