@@ -53,7 +53,7 @@ run_listed_tests() {
     return "$code"
 }
 
-# Usage: run_own_tests [NEXTEST_OPTION...]. Runs the tests of the current step at once.
+# Usage: run_own_tests [NEXTEST_OPTION...]. Runs the tests of the current step immediately, outside the pool.
 run_own_tests() {
     select_own_tests
     run_listed_tests "$scratch/$step.tests" "$@"

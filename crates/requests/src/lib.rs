@@ -1,4 +1,4 @@
-//! Handles client requests on a member: whether to serve them, how many members must take part, and how to
+//! Handles client requests: whether to serve them, how many members must take part, and how to
 //! apply a write.
 //!
 //! [`WriteCoordinator::write`] makes one attempt to update the stored entry under the store's lock. The

@@ -24,7 +24,7 @@
 //!
 //! The module `seeds` is about seed nodes, through which a node joins a cluster, not about random seeds.
 //!
-//! The simulator shares the logic in [`gossip::policy`] with production, including the dispatch of each
+//! The simulator shares the logic in [`gossip::policy`] and `requests` with production, including the dispatch of each
 //! action. It replaces only disks, sockets, tasks and the code that waits for them. The replacements run in
 //! virtual time, with the same limits and in the same order as the production code:
 //!

@@ -1,6 +1,7 @@
-//! The node's hybrid logical clock, shared by client writes and the protocol thread.
+//! The wall clock, the monotonic clocks, and a member's hybrid logical clock, which client writes and the protocol
+//! thread share.
 //!
-//! The clock issues timestamps only up to its *reservation*, an upper bound that is saved on disk. A
+//! The hybrid clock issues timestamps only up to its *reservation*, an upper bound that is saved on disk. A
 //! restarted node begins above that bound, so it never reuses a timestamp. A background thread renews the
 //! reservation before it runs out.
 

@@ -1,4 +1,4 @@
-//! Collects the node's own measurements for `/metrics`. The HTTP crate adds the metrics that it derives from
+//! Collects the measurements of both roles for `/metrics`. The HTTP crate adds the metrics that it derives from
 //! the status of the cluster and of repairs.
 
 use std::path::{Path, PathBuf};
