@@ -92,7 +92,7 @@ pub fn router<S: Service>(service: ServiceHandle<S>, options: RouterOptions) -> 
         metrics: RequestMetrics::default(),
         options,
     });
-    build_routes(&app).with_state(app)
+    build_routes().with_state(app)
 }
 
 impl<S: Service> App<S> {

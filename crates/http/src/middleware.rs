@@ -4,7 +4,6 @@
 //! documents (RFC 9457). `admit_and_run` checks size limits, the host name, the concurrency limit and the
 //! access token. It then runs the handler and writes the audit log.
 
-use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -45,16 +44,15 @@ const AUTH_FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_TARGET: &str = "http_api::app";
 
 /// The handler that runs once a request is admitted.
-pub(crate) type InnerHandler<'a> =
-    &'a mut (dyn FnMut(Request) -> BoxFuture<'static, Result<Response, Infallible>> + Send);
+pub(crate) type InnerHandler<'a> = &'a mut (dyn FnMut(Request) -> BoxFuture<'static, Response> + Send);
 
 /// Runs a request through admission and its handler, and instruments it until the response head is ready.
 pub(crate) async fn handle_request<S: Service>(
-    app: Arc<App<S>>,
+    app: &Arc<App<S>>,
     route: Route,
     request: Request,
     handler: InnerHandler<'_>,
-) -> Result<Response, Infallible> {
+) -> Response {
     let (mut parts, body) = request.into_parts();
     let kind = route.kind(&parts);
     let span_guard = SpanGuard::start(&app.service, kind, route.span_name(), &mut parts);
@@ -64,7 +62,7 @@ pub(crate) async fn handle_request<S: Service>(
     let expects_continue = parts.headers.contains_key(header::EXPECT);
     let client_ip = request_info.client_addr.map(|addr| addr.ip());
     let mut body = (!body.is_end_stream()).then(|| SharedBody::new(body, client_ip));
-    let result = AssertUnwindSafe(admit_and_run(&app, route, parts, &mut body, handler)).catch_unwind().await;
+    let result = AssertUnwindSafe(admit_and_run(app, route, parts, &mut body, handler)).catch_unwind().await;
     let result = result.unwrap_or_else(|panic| Err(Problem::internal(panic_message(panic.as_ref()))));
     let mut response = result.unwrap_or_else(|problem| {
         // If the connection closes with unread request bytes, the client may never receive the error
@@ -92,7 +90,7 @@ pub(crate) async fn handle_request<S: Service>(
         target: LOG_TARGET, method = %request_info.method, path = request_info.uri.path(), status, micros,
         "request"
     );
-    Ok(response)
+    response
 }
 
 /// The request extension through which the middleware passes the client's rights and the body to a handler.
@@ -161,7 +159,7 @@ async fn admit_and_run<S: Service>(
     let (is_get, client_addr, is_admin) =
         (parts.method == Method::GET, ClientInfo::address(&parts), access.is_admin());
     parts.extensions.insert(AdmittedRequest { access, body: body.clone() });
-    let Ok(mut response) = handler(Request::from_parts(parts, Body::empty())).await;
+    let mut response = handler(Request::from_parts(parts, Body::empty())).await;
     // A handler that fails puts its problem into a response extension.
     let problem = response.extensions_mut().remove::<Problem>();
     if let Some(audit_guard) = audit_guard {

@@ -4,25 +4,24 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
-use axum::handler::{Handler, HandlerService};
+use axum::extract::Request;
+use axum::handler::Handler;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::Response;
 use axum::routing::{MethodFilter, MethodRouter, on};
-use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use service::Service;
-use tower::layer::layer_fn;
-use tower::{Service as _, service_fn};
 
 use crate::access::AuthRequirement;
 use crate::app::App;
-use crate::metrics::RequestKind;
+use crate::metrics::{self, RequestKind};
 use crate::middleware::handle_request;
 use crate::problem::{Problem, ProblemKind};
 use crate::target::has_any_param;
 use crate::{
-    access_tokens, batch, cluster, dashboard, followers, history, kv, list, metrics, openapi, reports,
-    roster, transfer, tree, update, watch,
+    access_tokens, batch, cluster, dashboard, followers, history, kv, list, openapi, reports, roster,
+    transfer, tree, update, watch,
 };
 
 /// Defines `ROUTES` and `with_handlers`. Each row has a method, a path, an `AuthRequirement`, a `RequestKind`
@@ -33,10 +32,10 @@ macro_rules! routes {
             Route::new(stringify!($method), $path, AuthRequirement::$auth, RequestKind::$kind)$(.$builder($($argument)?))?,
         )*];
 
-        fn with_handlers<S: Service>(app: &Arc<App<S>>, router: Router<Arc<App<S>>>) -> Router<Arc<App<S>>> {
+        fn with_handlers<S: Service>(router: Router<Arc<App<S>>>) -> Router<Arc<App<S>>> {
             let mut routes = ROUTES.iter().copied();
             let mut next_route = || routes.next().unwrap_or(FALLBACK_ROUTE);
-            router$(.route($path, on(MethodFilter::$method, with_middleware(app, next_route(), $handler))))*
+            router$(.route($path, on(MethodFilter::$method, with_middleware(next_route(), $handler))))*
         }
     };
 }
@@ -173,9 +172,9 @@ impl Route {
 }
 
 /// Builds a router from the route table, with fallbacks for unknown paths and methods.
-pub(crate) fn build_routes<S: Service>(app: &Arc<App<S>>) -> Router<Arc<App<S>>> {
+pub(crate) fn build_routes<S: Service>() -> Router<Arc<App<S>>> {
     let mut router =
-        with_handlers(app, Router::new().fallback(with_middleware(app, FALLBACK_ROUTE, handle_unknown_path)));
+        with_handlers(Router::new().fallback(with_middleware(FALLBACK_ROUTE, handle_unknown_path)));
     // Each path also gets a fallback for the methods that have no row in the table.
     let mut one_route_per_path: Vec<Route> = ROUTES.to_vec();
     one_route_per_path.sort_by_key(|route| route.path);
@@ -184,32 +183,41 @@ pub(crate) fn build_routes<S: Service>(app: &Arc<App<S>>) -> Router<Arc<App<S>>>
         let methods = allowed_methods(route.path);
         let fallback = move |method: Method| std::future::ready(handle_unrouted_method(&method, &methods));
         let route = Route { auth: AuthRequirement::Public, kind: RequestKind::Unknown, ..route };
-        router =
-            router.route(route.path, MethodRouter::new().fallback(with_middleware(app, route, fallback)));
+        router = router.route(route.path, MethodRouter::new().fallback(with_middleware(route, fallback)));
     }
     router
 }
 
+type ResponseFuture = BoxFuture<'static, Response>;
+
 /// Wraps a handler in the middleware.
 ///
-/// For speed, the middleware is a single layer of plain functions. Built with axum's `from_fn_with_state`, it
+/// For speed, the middleware consists of plain functions. Built with axum's `from_fn_with_state`, it
 /// would be two layers that are boxed and cloned for each request, which makes routing a GET 25% more
-/// expensive. This layer boxes only the handler's future. That erases the handler's type, so the middleware
-/// is compiled once rather than once per handler.
-fn with_middleware<S, H, T>(app: &Arc<App<S>>, route: Route, handler: H) -> impl Handler<T, Arc<App<S>>>
-where
-    S: Service,
-    H: Handler<T, Arc<App<S>>>,
-    T: 'static,
-{
-    let app = Arc::clone(app);
-    handler.layer(layer_fn(move |handler: HandlerService<H, T, Arc<App<S>>>| {
-        let app = Arc::clone(&app);
-        service_fn(move |request| {
-            let (app, mut handler) = (Arc::clone(&app), handler.clone());
-            async move { handle_request(app, route, request, &mut |request| handler.call(request).boxed()).await }
+/// expensive. The handler's type is erased, so the middleware and axum's routing are compiled once rather than
+/// once per handler.
+fn with_middleware<S: Service, T>(
+    route: Route,
+    handler: impl Handler<T, Arc<App<S>>, Future = ResponseFuture>,
+) -> Endpoint<Arc<App<S>>> {
+    Endpoint { route, handler: Arc::new(move |request, app| handler.clone().call(request, app)) }
+}
+
+#[derive(Clone)]
+struct Endpoint<State> {
+    route: Route,
+    handler: Arc<dyn Fn(Request, State) -> ResponseFuture + Send + Sync>,
+}
+
+impl<S: Service> Handler<(), Arc<App<S>>> for Endpoint<Arc<App<S>>> {
+    type Future = ResponseFuture;
+
+    fn call(self, request: Request, app: Arc<App<S>>) -> ResponseFuture {
+        Box::pin(async move {
+            let mut handler = |request| (self.handler)(request, Arc::clone(&app));
+            handle_request(&app, self.route, request, &mut handler).await
         })
-    }))
+    }
 }
 
 /// Returns the value of the `Allow` header for a path.
