@@ -19,7 +19,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::follower;
-use crate::host::{logging, systemd};
+use crate::host::{logging, systemd, tasks};
 use crate::member::{self, NodeExit};
 use crate::replica::Supervisor;
 use crate::service::NodeService;
@@ -115,7 +115,7 @@ fn stop_on_signals(shutdown: CancellationToken) -> Result<(), CliError> {
         |error: std::io::Error| CliError::Failed(format!("cannot install signal handlers: {error}"));
     let mut signals = StopSignals::listen().map_err(listen_error)?;
     let mut hangups = HangupListener::listen().map_err(listen_error)?;
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         tokio::select! {
             () = signals.next() => {}
             () = hangups.terminal_closed() => {}

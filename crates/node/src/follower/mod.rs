@@ -44,7 +44,7 @@ use crate::host::memory_pool::MemoryPool;
 use crate::host::ports::{ClientListeners, spawn_server, stop_after_drain};
 use crate::host::retry::Retry;
 use crate::host::security::https;
-use crate::host::{systemd, traces};
+use crate::host::{systemd, tasks, traces};
 use crate::replica::Supervisor;
 use crate::replica::metrics::MetricsCollector;
 
@@ -112,7 +112,7 @@ pub async fn run<S: Service>(
     let (config, state, dialer) =
         (replicator.config(), Arc::clone(&replicator.state), Arc::clone(&replicator.dialer));
     let reporter = Arc::new(DirectReporter { state, dialer, initial_report: config.initial_report() });
-    tokio::spawn(draining.clone().run_until_cancelled_owned(Arc::clone(&reporter).run()));
+    tasks::spawn(draining.clone().run_until_cancelled_owned(Arc::clone(&reporter).run()));
     let mut finished = replicator.spawn(config)?;
     let early_result = stop.run_until_cancelled(&mut finished).await;
     reporter.wait_for_stopping_children().await;

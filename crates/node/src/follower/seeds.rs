@@ -21,6 +21,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::dial::root_cause;
 use super::seed_client::SeedClient;
 use crate::host::memory_pool::{MemoryPool, attach_permit};
+use crate::host::tasks;
 
 /// A member may wait this long for a quorum before it responds.
 const RESPONSE_TIMEOUT: Duration = service::TIMEOUT_MAX.saturating_add(Duration::from_secs(5));
@@ -163,7 +164,7 @@ impl Seeds {
                 previous => {
                     let recent = previous.filter(|search| now < search.started_at + SEARCH_LIFETIME);
                     let wait_until = recent.map_or(now + SEARCH_WAIT_MAX, |search| search.wait_until);
-                    let task = tokio::spawn(Arc::clone(self).move_to_majority(choice.index));
+                    let task = tasks::spawn(Arc::clone(self).move_to_majority(choice.index));
                     Search { started_at: now, wait_until, completion: task.map(drop).boxed().shared() }
                 }
             };

@@ -12,4 +12,5 @@ pub mod process;
 pub mod retry;
 pub mod security;
 pub mod systemd;
+pub mod tasks;
 pub mod traces;

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::connection_limits::{self, ConnectionLimits};
 use super::process::resident_bytes;
+use super::tasks;
 
 /// The ports on which a node accepts clients.
 pub struct ClientListeners {
@@ -44,7 +45,7 @@ pub(crate) fn stop_after_drain(
     client_drain: ClientDrain,
     is_ready: impl FnOnce() -> bool + Send + 'static,
 ) {
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         shutdown.cancelled().await;
         let _guard = if is_ready() { client_drain.run().await } else { None };
         stop.cancel();
@@ -98,7 +99,7 @@ pub fn spawn_server<S: Service>(
         ServeOptions { tls, client_drain: client_drain.clone(), ..options },
         draining.clone().cancelled_owned(),
     );
-    tokio::spawn(async {
+    tasks::spawn(async {
         let aborted_count = server.await;
         if aborted_count > 0 {
             tracing::warn!(connections = aborted_count, "aborted connections that did not close in time");

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+use super::tasks;
+
 /// The environment variable that names the service manager's socket. See sd_notify(3) for the protocol.
 const SOCKET_ENV_VAR: &str = "NOTIFY_SOCKET";
 /// The timeout for sending a notification, so that a service manager that does not read its socket cannot
@@ -36,7 +38,7 @@ pub fn spawn_notifier(describe: impl Fn() -> String + Send + 'static, draining: 
     if !is_under_service_manager() {
         return;
     }
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         notify("READY=1");
         let mut last_status = String::new();
         loop {

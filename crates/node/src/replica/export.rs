@@ -15,6 +15,7 @@ use super::Replica;
 use super::errors::to_service_error;
 use super::tree::entry_hash;
 use crate::host::clock::wall_ms;
+use crate::host::tasks;
 
 pub const CONCURRENT_EXPORTS_MAX: usize = 4;
 const STOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,7 +42,7 @@ pub fn export(replica: Arc<Replica>, prefix: Vec<u8>, is_admin: bool) -> Result<
         return Err(ServiceError::NotReady { reason });
     }
     let ((chunk_tx, exporter_rx), (client_tx, chunk_rx)) = (mpsc::channel(1), mpsc::channel(1));
-    tokio::spawn(forward_until_stopped(Arc::downgrade(&replica.store), exporter_rx, client_tx));
+    tasks::spawn(forward_until_stopped(Arc::downgrade(&replica.store), exporter_rx, client_tx));
     tokio::task::spawn_blocking(move || {
         let _permit = permit;
         if let Err(error) = Exporter::new(&replica, prefix, is_admin).run(&chunk_tx) {

@@ -17,6 +17,7 @@ use transport::{certificate, crypto_provider};
 
 use super::credentials::{read_setting_file, warn_if_world_accessible};
 use super::reload;
+use crate::host::tasks;
 
 struct CertificatePaths {
     cert: PathBuf,
@@ -113,7 +114,7 @@ pub async fn start(settings: &Settings, stop: &CancellationToken) -> Result<Opti
     let config = TlsConfig::new(crypto_provider(), &resolver)
         .map_err(|error| FatalError::InvalidSettings(format!("TLS cannot be used: {error}")))?;
     let reloading_resolver = Arc::clone(&resolver);
-    tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
+    tasks::spawn(stop.clone().run_until_cancelled_owned(async move {
         let error_suffix = "the node keeps serving the previous certificate";
         reload::poll_for_changes(pem, || paths.read(), |pem| reloading_resolver.replace(pem), error_suffix)
             .await;

@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::response::{self, RejectedSpans};
 use super::{Span, SpanCounters, Tracer};
+use crate::host::tasks;
 
 /// The maximum number of queued spans. A span takes about 500 bytes.
 const QUEUE_CAPACITY: usize = 8_192;
@@ -90,7 +91,7 @@ pub fn start_exporter(
         is_failing: false,
         earliest_request_at: Instant::now(),
     };
-    let task = tokio::spawn(exporter.run(stop.clone()));
+    let task = tasks::spawn(exporter.run(stop.clone()));
     let tracer = Tracer { sample_ratio_ppm: u64::from(settings.trace_ratio), queue, counters };
     Ok(Some((Arc::new(tracer), ExporterHandle { task, stop })))
 }

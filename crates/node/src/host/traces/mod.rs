@@ -30,6 +30,7 @@ use tokio::sync::mpsc::Sender;
 use tokio::sync::watch;
 
 use self::exporter::{Attribute, SpanKind, number_attribute, text_attribute};
+use super::tasks;
 
 /// The `trace_ratio` setting is stored in parts per million.
 const PARTS_PER_MILLION: u64 = 1_000_000;
@@ -237,7 +238,7 @@ impl ReplicaSpan {
 /// roots are not traced, because they are too frequent.
 pub fn spawn_repair_tracing(tracer: &Arc<Tracer>, mut status: watch::Receiver<Status>) {
     let tracer = Arc::clone(tracer);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let mut traced_session_ids = BTreeSet::new();
         while status.changed().await.is_ok() {
             let spans = new_repair_spans(&status.borrow_and_update().repairs, &mut traced_session_ids);

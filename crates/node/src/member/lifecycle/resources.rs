@@ -18,6 +18,7 @@ use crate::host::disk::files::NodeFiles;
 use crate::host::ports::ClientListeners;
 use crate::host::retry::Retry;
 use crate::host::security::credentials::CredentialReloader;
+use crate::host::tasks;
 use crate::member::state::NodeState;
 use crate::replica::Supervisor;
 
@@ -111,7 +112,7 @@ impl TransportRuntime {
     /// Spawns a task that reloads the cluster secrets and certificates until `self` is dropped.
     pub fn spawn_reloader(&self, reloader: CredentialReloader, transport: &Transport) {
         // The task blocks on file reads, so it runs on the caller's runtime rather than the transport's.
-        tokio::spawn(self.shutdown.clone().run_until_cancelled_owned(reloader.run(transport.clone())));
+        tasks::spawn(self.shutdown.clone().run_until_cancelled_owned(reloader.run(transport.clone())));
     }
 }
 

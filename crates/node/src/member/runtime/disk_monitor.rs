@@ -6,6 +6,7 @@ use settings::Settings;
 use tokio_util::sync::CancellationToken;
 
 use crate::host::disk::disk_space::{DiskMeasurement, MEASURE_INTERVAL, log_low_space_transition};
+use crate::host::tasks;
 use crate::member::state::NodeState;
 
 /// Spawns a task that checks and measures a member's disk until `stop` is cancelled.
@@ -30,7 +31,7 @@ pub fn spawn_monitor(node_state: &Arc<NodeState>, settings: &Settings, stop: Can
             log_low_space_transition(space);
         }
     };
-    tokio::spawn(stop.run_until_cancelled_owned(async move {
+    tasks::spawn(stop.run_until_cancelled_owned(async move {
         loop {
             // Each check is awaited, so a hung disk ties up only one blocking thread.
             let _ = tokio::task::spawn_blocking(check.clone()).await;

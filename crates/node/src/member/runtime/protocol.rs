@@ -31,6 +31,7 @@ use super::join_screen::{JoinScreen, ScreenedJoin};
 use super::repair_pool::{RepairPool, log_dot_collisions};
 use crate::host::disk::files::NodeFiles;
 use crate::host::disk::watchdog::{DiskOperation, OperationTracker};
+use crate::host::tasks;
 use crate::host::traces::ReplicaSpans;
 use crate::member::history::RollbackDetector;
 use crate::member::state::latency::LATENCY_WINDOW;
@@ -398,7 +399,7 @@ impl Runtime for NodeRuntime<'_> {
     fn close_writes(&mut self) {
         let (member, completion_tx) =
             (Arc::clone(&self.driver.member), self.background.completion_tx.clone());
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             member.write_gate.close().await;
             let _ = completion_tx.send(Event::WritesClosed);
         });

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::host::clock::{MonotonicClock, time_since_boot};
+use crate::host::tasks;
 use crate::member::peers::send_best_effort;
 use crate::member::state::fleet::SUMMARY_INTERVAL;
 use crate::member::state::roster::{SharedRoster, live_peers};
@@ -56,7 +57,7 @@ pub fn spawn(
         .spawn(move || feeder.run())
         .map_err(|error| FatalError::Failed(format!("cannot start the thread for followers: {error}")))?;
     let mut notices = roster.notice.subscribe();
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         while let Some(Ok(())) = draining.run_until_cancelled(notices.changed()).await {
             let _ = inputs.send(Input::Wake);
         }

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::{ActiveMember, NodeState};
 use crate::host::clock::{time_since_boot, wall_ms};
 use crate::host::disk::files::{DamagedFileError, NodeFiles};
+use crate::host::tasks;
 
 /// Tracks the data that this node has lost.
 #[derive(Debug, Default)]
@@ -128,7 +129,7 @@ impl DamageTracker {
         }
         let (node_state, mut status, member) =
             (Arc::clone(node_state), member.status.clone(), Arc::downgrade(member));
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let is_serving = status.wait_for(|status| status.serving == ServingState::Ready).await.is_ok();
             let Some(member) = member.upgrade().filter(|_| is_serving) else { return };
             let result = tokio::task::spawn_blocking(move || node_state.damage.check_recovery(&member)).await;

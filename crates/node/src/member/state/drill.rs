@@ -9,6 +9,7 @@ use service::{DRILL_DURATION_MAX, DRILL_DURATION_MIN, ServiceError};
 use transport::Transport;
 
 use crate::host::clock::wall_ms;
+use crate::host::tasks;
 
 /// Starts drills and reports their state.
 pub struct DrillController {
@@ -52,7 +53,7 @@ impl DrillController {
     /// Spawns a task that logs the end of this drill, unless another drill has replaced it by then.
     fn spawn_drill_end_logger(&self, duration: Duration, expected_until_ms: u64) {
         let until_ms = Arc::clone(&self.isolated_until_ms);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             tokio::time::sleep(duration).await;
             if *until_ms.lock() == expected_until_ms {
                 tracing::warn!("the drill is over: this node is no longer isolated");

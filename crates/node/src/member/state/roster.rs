@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::NodeState;
 use crate::host::clock::MonotonicClock;
 use crate::host::disk::files::NodeFiles;
+use crate::host::tasks;
 use crate::member::peers::send_best_effort;
 
 const FILE_NAME: &str = "roster";
@@ -82,7 +83,7 @@ impl SharedRoster {
             drop(file_lock);
         });
         let _ = node_state.fleet.roster.set(Arc::clone(&shared));
-        tokio::spawn(
+        tasks::spawn(
             draining.run_until_cancelled_owned(Arc::clone(&shared).run(Arc::clone(node_state), inbox)),
         );
         let _ = timeout(DISK_TIMEOUT, shared.saved.lock()).await;

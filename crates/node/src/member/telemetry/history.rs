@@ -8,6 +8,7 @@ use service::{ClusterView, SAMPLE_INTERVAL, SampleView};
 use tokio_util::sync::CancellationToken;
 
 use crate::host::clock::wall_ms;
+use crate::host::tasks;
 use crate::member::state::NodeState;
 
 /// The number of liveness checks per sample, so that short outages are recorded too.
@@ -23,7 +24,7 @@ struct CumulativeCounters {
 /// Spawns a task that takes samples until `stop` is cancelled.
 pub fn spawn_sampler(node_state: &Arc<NodeState>, stop: CancellationToken) {
     let node_state = Arc::clone(node_state);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let mut previous = CumulativeCounters::default();
         while let Some(down_count) =
             stop.run_until_cancelled(peak_down_count(|| node_state.down_member_count())).await

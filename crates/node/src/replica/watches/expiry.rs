@@ -9,6 +9,7 @@ use tokio::sync::mpsc::{Receiver, channel};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use crate::host::tasks;
 use crate::replica::Replica;
 
 /// The minimum time between two scans, so that values that expire in quick succession are batched.
@@ -24,7 +25,7 @@ pub fn spawn_expiry_task(replica: &Arc<Replica>, draining: CancellationToken) {
     // only sender, so the channel closes when the store is dropped.
     replica.store.on_earlier_expiry(Box::new(move || _ = wake_tx.try_send(())));
     let replica = Arc::downgrade(replica);
-    tokio::spawn(draining.run_until_cancelled_owned(async move { run(&replica, wake_rx).await }));
+    tasks::spawn(draining.run_until_cancelled_owned(async move { run(&replica, wake_rx).await }));
 }
 
 async fn run(replica: &Weak<Replica>, mut wake_rx: Receiver<()>) {

@@ -26,6 +26,7 @@ use super::{
     EventFormat, Interest, Registry, RenderedChange, Subscription, WatchedChange, Watches, expiry, wakeup,
 };
 use crate::host::memory_pool::attach_permit;
+use crate::host::tasks;
 use crate::replica::Replica;
 use crate::replica::responses::visible_sibling_data;
 
@@ -312,7 +313,7 @@ pub fn spawn_dispatcher(replica: &Arc<Replica>, is_follower: bool, draining: Can
     replica.store.on_change(through_pipe.unwrap_or_else(|| Box::new(move || notify.notify_one())));
     let close_guard = CloseOnDrop(Arc::clone(&replica.watches));
     expiry::spawn_expiry_task(replica, draining.clone());
-    tokio::spawn(run_dispatcher(Arc::downgrade(replica), close_guard, draining));
+    tasks::spawn(run_dispatcher(Arc::downgrade(replica), close_guard, draining));
 }
 
 async fn run_dispatcher(replica: Weak<Replica>, close_guard: CloseOnDrop, draining: CancellationToken) {

@@ -11,11 +11,13 @@ use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::sync::Notify;
 
+use crate::host::tasks;
+
 /// Returns a callback that notifies `wakeup` and never blocks. Its task ends when the callback is dropped.
 pub(super) fn through_pipe(wakeup: Arc<Notify>) -> io::Result<Box<dyn Fn() + Send + Sync>> {
     let (sender, mut receiver) = pipe::pipe()?;
     let sender = File::from(sender.into_nonblocking_fd()?);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         while let Ok(1..) = receiver.read(&mut [0; 64]).await {
             wakeup.notify_one();
         }

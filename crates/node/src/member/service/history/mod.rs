@@ -20,6 +20,7 @@ use service::{Author, HistoryFailure, HistoryFuture, HistoryService, ServiceErro
 use tokio::time::timeout;
 
 use super::{MemberService, range_delete};
+use crate::host::tasks;
 use crate::member::history::exchange::{AskError, Question};
 use crate::member::state::ActiveMember;
 
@@ -81,7 +82,7 @@ impl MemberService {
         };
         let responder = stream::poll_fn(move |context| questions.poll_recv(context))
             .for_each_concurrent(CONCURRENT_TASKS_MAX, respond);
-        tokio::spawn(self.draining.clone().run_until_cancelled_owned(responder));
+        tasks::spawn(self.draining.clone().run_until_cancelled_owned(responder));
     }
 
     /// The future is boxed because a task can ask the members in turn.
