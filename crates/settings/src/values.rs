@@ -241,7 +241,7 @@ fn expand_path_argument(path: PathBuf) -> Result<PathBuf, String> {
     }
 }
 
-/// Installs [`PathArgParser`] for every path argument of `command` and its subcommands.
+/// Installs `PathArgParser` for every path argument of `command` and its subcommands.
 pub fn with_path_expansion(command: Command) -> Command {
     let path_parser = ValueParser::path_buf();
     let set_parser = |argument: Arg| match argument.get_value_parser().type_id() == path_parser.type_id() {
