@@ -19,7 +19,7 @@ const OPTIONS: EngineOptions =
 const WRITES_PER_RUN: u64 = 80;
 
 on_each_engine! {
-    #[ignore = "large: .ci/run large runs it"]
+    #[ignore = "heavy: .ci/run heavy runs it"]
     kill_at_each_file_change_leaves_a_prefix,
     #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
     power_cut_leaves_a_prefix,
