@@ -67,18 +67,15 @@ fn repair_respects_rate_limit_and_completes() {
     assert_eq!(target.view().unwrap().keys, KEYS);
 }
 
-/// The sessions of followers use this limit, although the member itself repairs nothing.
 #[test]
-fn lone_member_publishes_each_change_of_its_limit() {
-    let cluster = Cluster::start(1, &["--forget-deletes", "off"]);
-    let api = cluster.api(0);
-    for has_clients in [true, false, true, false] {
-        wait_until("the limit follows the clients", Duration::from_secs(30), || {
-            (0..10).filter(|_| has_clients).for_each(|_| drop(api.get("k")));
-            let governor = &get_repairs(api)["governor"];
-            (governor["limit_bytes_per_second"].is_u64() == has_clients)
-                .then_some(())
-                .ok_or_else(|| governor.to_string())
-        });
-    }
+fn clients_alone_set_no_limit() {
+    let cluster = Cluster::start(2, NO_AUTO_REPLICATION);
+    let api = cluster.api(1);
+    let governor = wait_until("the governor has seen the clients", Duration::from_secs(30), || {
+        (0..10).for_each(|_| drop(api.get("k")));
+        start_repair(api, "n1");
+        let governor = get_repairs(api)["governor"].clone();
+        if governor["baseline_p99_us"].is_u64() { Ok(governor) } else { Err(governor.to_string()) }
+    });
+    assert!(governor["limit_bytes_per_second"].is_null() && governor["brake"] == "none", "{governor:#}");
 }

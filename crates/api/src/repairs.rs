@@ -234,7 +234,7 @@ pub struct Governor {
     pub rate_bytes_per_second: u64,
     /// The recent p99 latency of client requests in microseconds, or null if there were too few requests.
     pub p99_us: Option<u64>,
-    /// The baseline p99 latency that `p99_us` is compared with, or null until it has been measured.
+    /// The p99 latency when repair was last idle, or null until it has been measured.
     pub baseline_p99_us: Option<u64>,
 }
 

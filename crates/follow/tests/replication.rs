@@ -180,7 +180,7 @@ fn idle_follower_stays_fresh_without_writing() {
 fn throttled_session_does_not_count_as_stalled_child() {
     let mut fleet = Fleet::new(1);
     // Each value pauses the sessions for 64 s.
-    fleet.member.status.governor.limit_bytes_per_second = Some(16 << 10);
+    fleet.member.status.governor.cap_bytes_per_second = Some(16 << 10);
     fill(fleet.store(MEMBER), keys(0..2), 1, vec![7; 1 << 20]);
     let leaf = fleet.start_leaf();
     fleet.run_for(secs(60));

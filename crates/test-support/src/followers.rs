@@ -144,7 +144,6 @@ fn status_of_founder() -> Status {
     });
     let mut status = statuses.next_back().unwrap();
     (status.gc.watermark, status.gc.horizon) = (Hlc::ZERO, Hlc::ZERO);
-    status.governor.limit_bytes_per_second = None;
     status
 }
 

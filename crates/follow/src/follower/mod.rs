@@ -307,6 +307,7 @@ impl Follower {
             path,
             requires_token: replica.meta.requires_token,
             session_bytes_per_second: None,
+            session_paused_percent: 0,
         })
     }
 }

@@ -134,6 +134,7 @@ pub struct Upstream {
     next_feed_at: Duration,
     /// Repair throttling pauses all sessions until this time.
     sessions_paused_until: Duration,
+    sessions_running_since: Option<Duration>,
     deadline: Option<Duration>,
     status: UpstreamStatus,
     actions: Vec<Action>,
@@ -155,6 +156,7 @@ impl Upstream {
             fed_at: Duration::ZERO,
             next_feed_at: Duration::ZERO,
             sessions_paused_until: Duration::ZERO,
+            sessions_running_since: None,
             deadline: None,
             status: UpstreamStatus { slots, ..UpstreamStatus::default() },
             actions: Vec::new(),
@@ -428,7 +430,16 @@ impl Upstream {
     }
 
     fn continue_sessions(&mut self, source: &Source, now: Duration) {
+        /// While clients' requests wait, sessions run for a part of each such period.
+        const PERIOD: Duration = Duration::from_millis(20);
         if now < self.sessions_paused_until {
+            return;
+        }
+        let pause = PERIOD * source.session_paused_percent / 100;
+        if now >= *self.sessions_running_since.get_or_insert(now) + PERIOD.saturating_sub(pause)
+            && !pause.is_zero()
+        {
+            (self.sessions_paused_until, self.sessions_running_since) = (now + pause, None);
             return;
         }
         let mut bytes = 0;

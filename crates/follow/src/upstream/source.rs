@@ -31,6 +31,8 @@ pub struct Source {
     pub(crate) requires_token: bool,
     /// The limit that repair throttling puts on sessions.
     pub(crate) session_bytes_per_second: Option<u64>,
+    /// The percentage of the time in which sessions pause, because clients' requests wait.
+    pub(crate) session_paused_percent: u32,
 }
 
 impl Source {
@@ -70,7 +72,8 @@ impl Source {
             path: Path { member_url: own_status.and_then(|member| member.http.clone()), ..Path::default() },
             wall_ms: Some(now.wall_ms),
             requires_token: false,
-            session_bytes_per_second: status.governor.limit_bytes_per_second,
+            session_bytes_per_second: status.governor.cap_bytes_per_second,
+            session_paused_percent: status.governor.paused_percent,
         })
     }
 

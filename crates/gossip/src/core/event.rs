@@ -126,7 +126,7 @@ pub enum Event {
         /// The seed's membership.
         membership: Box<Membership>,
     },
-    /// The client load during the last measurement window. The driver sends it four times per second.
+    /// The client load during the last measurement window. The driver sends it most often during a repair.
     ForegroundLoad(ForegroundLoad),
     /// Whether followers replicate from this node. Their staleness includes the age of this node's sessions,
     /// so the node does not slow its sessions down while it has followers.

@@ -353,15 +353,14 @@ impl Core {
             }
             Event::StoreStopped { reason } => self.handle_store_stopped(reason, env),
             Event::ForegroundLoad(load) => {
-                let limit =
-                    |repair: &RepairScheduler| repair.governor_status(env.now.mono).limit_bytes_per_second;
-                let previous_limit = limit(&self.repair);
+                let pause = |repair: &RepairScheduler| repair.governor_status(env.now.mono).paused_percent;
+                let previous_pause = pause(&self.repair);
                 self.repair.record_foreground_load(env.now.mono, load);
-                // The sessions of followers take their limit from the status.
-                self.node.status_dirty |= limit(&self.repair) != previous_limit;
-                // This event is periodic, so it also serves to refresh the reported progress of running
-                // repairs.
-                self.node.status_dirty |= self.repair.is_repairing();
+                // The sessions of followers take their pauses from the status. This event is periodic, so it also
+                // serves to refresh the reported progress of running repairs.
+                if pause(&self.repair) != previous_pause || self.repair.is_repairing() {
+                    self.status_timer.record_session_progress();
+                }
             }
             Event::HasFollowers(has_followers) => {
                 self.repair.set_has_followers(has_followers, env.now.mono, &mut self.node.rng)

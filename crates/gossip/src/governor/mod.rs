@@ -1,35 +1,33 @@
-//! The governor, which limits the rate of repair so that it does not starve client requests.
+//! The governor, which keeps repair from delaying client (*foreground*) requests.
 //!
-//! Each node has one [`Governor`] for all of its anti-entropy sessions. Sent and received bytes are charged
-//! to the same leaky bucket, because both use the node's CPU, store lock and disk. Repair runs in small
-//! *slices* of at most one frame, and each slice waits for [`Governor::ready_at`].
+//! Each node has one [`Governor`] for all of its anti-entropy sessions. Repair runs in short *slices*, each of which
+//! reads or stores about one frame. Two independent limits can delay the next slice:
 //!
-//! This file contains the rate limiter and the rate meter. The `control` module derives the rate limit from
-//! the latency of client (*foreground*) requests. Incoming traffic is limited by flow control: a peer may
-//! send only the bytes for which this node has granted *credit*.
+//! * The `share` module limits the time in which repair works, but only while requests wait.
+//! * The operator's *cap* limits the bytes. Sent and received bytes are charged to the same leaky bucket. Incoming
+//!   traffic is limited by flow control: a peer may send only the bytes for which this node has granted *credit*.
 
-mod control;
+mod share;
 
 use std::num::NonZeroU64;
 use std::time::Duration;
 
 // `Brake` is the public API's name for the reason why repair is throttled.
 pub use api::Brake;
-use control::RateController;
+use share::TimeShare;
 
-/// The slice size, and thus the frame size, while repair is throttled. A node processes one slice in a few
+/// The slice size, and thus the frame size, while requests wait or the cap is low. A node processes one slice in a few
 /// milliseconds.
 const SLICE_BYTES: u64 = 32 << 10;
-/// The maximum flow control credit that a peer can have outstanding while repair is throttled or clients are
-/// active.
-const THROTTLED_CREDIT_BYTES_MAX: u64 = 512 << 10;
+/// The lower bound of [`Governor::credit_bytes_max`].
+const CAPPED_CREDIT_BYTES_MIN: u64 = 512 << 10;
 
 /// The operator's settings for the governor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GovernorConfig {
     /// An optional fixed limit on repair traffic, sent and received combined.
     pub max_bytes_per_second: Option<NonZeroU64>,
-    /// Whether repair slows down while client latency is above its recent baseline.
+    /// Whether repair gives way while client requests wait.
     pub adaptive: bool,
 }
 
@@ -39,12 +37,13 @@ impl Default for GovernorConfig {
     }
 }
 
-/// Statistics of the client requests that completed within one 250 ms window.
+/// Statistics of the client requests that completed within one window, which is the time since the last report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ForegroundLoad {
     pub requests: u64,
-    /// The 99th percentile latency in microseconds, or 0 if there were no requests.
-    pub p99_us: u64,
+    pub total_latency: Duration,
+    /// The 99th percentile latency of about the last second in microseconds, if there were requests.
+    pub p99_us: Option<u64>,
 }
 
 /// The governor's state, for status reporting.
@@ -52,6 +51,10 @@ pub struct ForegroundLoad {
 pub struct GovernorStatus {
     /// The current rate limit, or `None` if repair is unthrottled.
     pub limit_bytes_per_second: Option<u64>,
+    /// The operator's limit.
+    pub cap_bytes_per_second: Option<u64>,
+    /// The percentage of the time in which repair pauses for clients, or would pause if it were running.
+    pub paused_percent: u32,
     /// The reason for the limit.
     pub throttle_reason: Brake,
     /// The repair traffic, sent and received combined, over about the last second.
@@ -67,8 +70,12 @@ pub struct GovernorStatus {
 pub struct Governor {
     config: GovernorConfig,
     bucket: LeakyBucket,
-    controller: RateController,
+    time_share: TimeShare,
     meter: RateMeter,
+    /// Counts the microseconds in which repair works.
+    work_meter: RateMeter,
+    working_since: Option<Duration>,
+    p99_us: Option<u64>,
     /// The bytes that were charged to the bucket when credit was granted, but have not arrived yet.
     prepaid_bytes: u64,
 }
@@ -76,26 +83,36 @@ pub struct Governor {
 impl Governor {
     /// Creates a governor that allows repair to start immediately.
     pub fn new(config: GovernorConfig, now: Duration) -> Self {
-        let mut governor = Self {
+        Self {
             config,
-            bucket: LeakyBucket::new(None, now),
-            controller: RateController::new(now),
+            bucket: LeakyBucket::new(config.max_bytes_per_second.map(|cap| cap.get() as f64), now),
+            time_share: TimeShare::new(now),
             meter: RateMeter::new(now),
+            work_meter: RateMeter::new(now),
+            working_since: None,
+            p99_us: None,
             prepaid_bytes: 0,
-        };
-        governor.bucket.set_rate(now, governor.rate_limit());
-        governor
+        }
     }
 
     /// Records the client load of the window that just ended.
     pub fn record_foreground_load(&mut self, now: Duration, load: ForegroundLoad) {
-        self.meter.advance(now);
-        self.controller.record_window(now, load);
-        self.bucket.set_rate(now, self.rate_limit());
+        self.set_working(now, self.working_since.is_some());
+        self.time_share.record_window(now, load, self.config.adaptive);
+        self.p99_us = load.p99_us;
+    }
+
+    /// Records whether any repair reads or writes the store from now on.
+    pub fn set_working(&mut self, now: Duration, is_working: bool) {
+        if let Some(since) = std::mem::replace(&mut self.working_since, is_working.then_some(now)) {
+            let duration = now.saturating_sub(since);
+            self.time_share.record_work(now, duration);
+            self.work_meter.add(now, duration.as_micros() as u64);
+        }
     }
 
     pub fn record_sent(&mut self, now: Duration, bytes: u64) {
-        self.record_traffic(now, bytes);
+        self.meter.add(now, bytes);
         self.bucket.spend(now, bytes);
     }
 
@@ -103,7 +120,7 @@ impl Governor {
     /// the bucket, regardless of when the peer's data arrives.
     pub fn record_credit_granted(&mut self, now: Duration, bytes: u64) {
         // While there is no rate limit, credit is not charged in advance.
-        if self.rate_limit().is_some() {
+        if self.cap().is_some() {
             self.prepaid_bytes = self.prepaid_bytes.saturating_add(bytes);
             self.bucket.spend(now, bytes);
         }
@@ -114,7 +131,7 @@ impl Governor {
     pub fn record_received(&mut self, now: Duration, bytes: u64, data_bytes: u64) {
         let prepaid = data_bytes.min(bytes).min(self.prepaid_bytes);
         self.prepaid_bytes -= prepaid;
-        self.record_traffic(now, bytes);
+        self.meter.add(now, bytes);
         self.bucket.spend(now, bytes - prepaid);
     }
 
@@ -123,59 +140,56 @@ impl Governor {
         self.bucket.refund(now, std::mem::take(&mut self.prepaid_bytes));
     }
 
-    fn record_traffic(&mut self, now: Duration, bytes: u64) {
-        self.meter.add(now, bytes);
-        self.controller.record_traffic(now, bytes);
-        self.bucket.set_rate(now, self.rate_limit());
-    }
-
     /// Returns the number of bytes that can be sent, or granted as credit, each time the governor is ready.
     pub fn slice_bytes(&self) -> u64 {
-        if self.rate_limit().is_some() { SLICE_BYTES } else { u64::MAX }
+        match (self.time_share.share(), self.cap()) {
+            (Some(_), _) => SLICE_BYTES,
+            (None, Some(cap)) => SLICE_BYTES.max((cap as f64 * BURST_DURATION.as_secs_f64()) as u64),
+            (None, None) => u64::MAX,
+        }
     }
 
-    /// Returns the maximum credit that a peer can have outstanding. The maximum is small while clients are
-    /// active. Granted credit cannot be revoked, so a large grant would delay any throttling.
+    /// Returns the maximum credit that a peer can have outstanding. One second of the cap covers any usual round trip,
+    /// and limits the burst of a peer that has saved its credit.
     pub fn credit_bytes_max(&self) -> u64 {
-        let allows_unlimited_credit =
-            self.rate_limit().is_none() && (!self.config.adaptive || self.controller.are_clients_idle());
-        if allows_unlimited_credit { u64::MAX } else { THROTTLED_CREDIT_BYTES_MAX }
+        self.cap().map_or(u64::MAX, |cap| cap.max(CAPPED_CREDIT_BYTES_MIN))
+    }
+
+    /// Returns whether repair has used up its share of the time.
+    pub fn is_paused(&self, now: Duration) -> bool {
+        now < self.time_share.resume_at()
     }
 
     /// Returns the time at which the next slice can be sent or requested, which is `now` if repair can
     /// proceed immediately. Any mutating call can move this time in either direction.
     pub fn ready_at(&self, now: Duration) -> Duration {
-        let paused_until = if self.config.adaptive { self.controller.paused_until() } else { None };
-        self.bucket.ready_at().max(paused_until.unwrap_or_default()).max(now)
+        self.bucket.ready_at().max(self.time_share.resume_at()).max(now)
     }
 
-    pub fn status(&self, now: Duration) -> GovernorStatus {
-        let limit = self.rate_limit();
-        let is_adaptive_limit = self.config.adaptive
-            && self.controller.limit().is_some_and(|adaptive_limit| Some(adaptive_limit) == limit);
-        let round = |number: f64| number.round() as u64;
+    /// While a repair runs, the status expresses its share of the time as the rate that the share allows.
+    pub fn status(&self, now: Duration, is_repairing: bool) -> GovernorStatus {
+        let (rate, share) = (self.meter.rate(now), self.time_share.share());
+        let rate_while_working = rate * 1e6 / self.work_meter.rate(now).max(1.0);
+        let share_limit = share
+            .map(|share| (share * rate_while_working).round() as u64)
+            .filter(|limit| is_repairing && self.cap().is_none_or(|cap| *limit < cap));
         GovernorStatus {
-            limit_bytes_per_second: limit.map(round),
-            throttle_reason: match limit {
-                None => Brake::None,
-                Some(_) if is_adaptive_limit => self.controller.throttle_reason(),
-                // The limit is the operator's `max_bytes_per_second`.
-                Some(_) => Brake::Cap,
+            limit_bytes_per_second: share_limit.or(self.cap()),
+            cap_bytes_per_second: self.cap(),
+            paused_percent: share.map_or(0, |share| ((1.0 - share) * 100.0) as u32),
+            throttle_reason: match (share_limit, self.cap()) {
+                (Some(_), _) => self.time_share.throttle_reason(),
+                (None, Some(_)) => Brake::Cap,
+                (None, None) => Brake::None,
             },
-            rate_bytes_per_second: round(self.meter.rate(now)),
-            p99_us: self.controller.p99_us().map(round),
-            baseline_p99_us: self.controller.baseline_us().map(round),
+            rate_bytes_per_second: rate.round() as u64,
+            p99_us: self.p99_us,
+            baseline_p99_us: self.time_share.baseline_p99_us(),
         }
     }
 
-    /// Returns the lower of the configured cap and the adaptive limit, in bytes per second.
-    fn rate_limit(&self) -> Option<f64> {
-        let cap = self.config.max_bytes_per_second.map(|rate| rate.get() as f64);
-        let adaptive_limit = if self.config.adaptive { self.controller.limit() } else { None };
-        match (cap, adaptive_limit) {
-            (Some(cap), Some(adaptive_limit)) => Some(cap.min(adaptive_limit)),
-            (cap, adaptive_limit) => cap.or(adaptive_limit),
-        }
+    fn cap(&self) -> Option<u64> {
+        self.config.max_bytes_per_second.map(NonZeroU64::get)
     }
 }
 
@@ -196,12 +210,6 @@ pub(crate) struct LeakyBucket {
 impl LeakyBucket {
     fn new(rate: Option<f64>, now: Duration) -> Self {
         Self { rate, debt: 0.0, updated_at: now }
-    }
-
-    /// Changes the rate. Any debt carries over, in bytes.
-    fn set_rate(&mut self, now: Duration, rate: Option<f64>) {
-        self.advance(now);
-        self.rate = rate;
     }
 
     fn spend(&mut self, now: Duration, bytes: u64) {
@@ -326,20 +334,6 @@ mod bucket_tests {
             burst += 1_000;
         }
         assert!(burst <= 21_000, "{burst}");
-    }
-
-    #[test]
-    fn rate_change_keeps_debt_and_unlimited_rate_clears_it() {
-        let mut bucket = LeakyBucket::new(Some(1_000.0), Duration::ZERO);
-        bucket.spend(Duration::ZERO, 1_000);
-        assert_eq!(bucket.ready_at(), 1_000 * MS);
-        bucket.set_rate(500 * MS, Some(5_000.0));
-        assert_eq!(bucket.ready_at(), 600 * MS);
-        bucket.set_rate(550 * MS, None);
-        bucket.spend(550 * MS, 1 << 40);
-        assert!(bucket.ready_at() <= 550 * MS);
-        bucket.set_rate(560 * MS, Some(1_000.0));
-        assert!(bucket.ready_at() <= 560 * MS);
     }
 
     #[test]

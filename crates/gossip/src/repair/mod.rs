@@ -182,6 +182,7 @@ impl RepairScheduler {
     pub fn remove(&mut self, id: SessionId, now: Duration) -> Option<Session> {
         let SessionSlot { session, .. } = self.slots.remove(&id)?;
         self.runnable.retain(|other| *other != id);
+        self.record_work(now);
         if !session.has_only_compared_roots() && !self.is_repairing() {
             self.governor.refund_unused_credit(now);
             self.peers.clear_preemptions();
@@ -381,8 +382,23 @@ impl RepairScheduler {
         let governor = &self.governor;
         RepairBudget {
             is_ready: governor.ready_at(now) <= now,
+            is_paused: governor.is_paused(now),
             slice_bytes: governor.slice_bytes(),
             window_bytes: governor.credit_bytes_max(),
+        }
+    }
+
+    /// Charges the sessions' work so far to the governor. Call this whenever a session may have started or finished
+    /// a slice.
+    pub fn record_work(&mut self, now: Duration) {
+        let is_working = self.sessions().any(Session::is_busy);
+        self.governor.set_working(now, is_working);
+    }
+
+    /// Queues a session whose inputs wait for the end of the governor's pause.
+    pub fn resume_after_pause(&mut self, id: SessionId, now: Duration) {
+        if self.governor.is_paused(now) && self.session(id).is_some_and(Session::has_queued_inputs) {
+            self.make_runnable(id);
         }
     }
 
@@ -393,7 +409,7 @@ impl RepairScheduler {
 
     /// Returns the governor's state.
     pub fn governor_status(&self, now: Duration) -> GovernorStatus {
-        self.governor.status(now)
+        self.governor.status(now, self.is_repairing())
     }
 
     /// Records a sent or received frame in the session's counters and in the governor.

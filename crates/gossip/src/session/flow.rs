@@ -31,6 +31,8 @@ const DATA_CREDIT_BATCH: u64 = DATA_WINDOW / 32;
 pub struct RepairBudget {
     /// Whether repair can proceed now. If false, the session neither sends data nor grants data credit.
     pub is_ready: bool,
+    /// Whether repair gives way to clients. If true, even the frames that have arrived wait.
+    pub is_paused: bool,
     /// The maximum number of bytes to send, or of credit to grant, at a time. The last frame may exceed this
     /// limit.
     pub slice_bytes: u64,
@@ -59,7 +61,8 @@ pub struct FlowControl {
 }
 
 impl RepairBudget {
-    pub const UNLIMITED: Self = Self { is_ready: true, slice_bytes: u64::MAX, window_bytes: u64::MAX };
+    pub const UNLIMITED: Self =
+        Self { is_ready: true, is_paused: false, slice_bytes: u64::MAX, window_bytes: u64::MAX };
 
     /// Returns the number of data bytes that can be sent now.
     pub fn available_bytes(self) -> u64 {
@@ -189,8 +192,11 @@ mod tests {
     use super::*;
 
     const FRAME_BYTES: u64 = 128 << 10;
-    const THROTTLED: RepairBudget =
-        RepairBudget { is_ready: true, slice_bytes: FRAME_BYTES, window_bytes: INITIAL_DATA_WINDOW };
+    const THROTTLED: RepairBudget = RepairBudget {
+        slice_bytes: FRAME_BYTES,
+        window_bytes: INITIAL_DATA_WINDOW,
+        ..RepairBudget::UNLIMITED
+    };
 
     /// Sends frames until the credit runs out, and returns the number of bytes sent.
     fn send_until_blocked(sender: &mut FlowControl, receiver: &mut FlowControl) -> u64 {

@@ -252,6 +252,11 @@ impl Session {
         self.steps().is_some_and(StepQueue::is_busy)
     }
 
+    /// Returns whether any input waits for a step of the repair.
+    pub fn has_queued_inputs(&self) -> bool {
+        self.steps().is_some_and(StepQueue::has_inputs)
+    }
+
     /// Returns whether this side has asked the peer to resume an interrupted bulk transfer.
     pub fn is_resumed_load(&self) -> bool {
         self.steps().is_some_and(|steps| steps.progress().is_resumed_load)

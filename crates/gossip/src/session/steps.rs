@@ -108,6 +108,10 @@ impl StepQueue {
         self.repair.as_ref().is_none_or(|repair| repair.pending_merges() > 0)
     }
 
+    pub fn has_inputs(&self) -> bool {
+        !self.inputs.is_empty()
+    }
+
     pub fn push_frame(&mut self, frame: SessionFrame) -> Result<(), SessionError> {
         let bytes = wire::session_frame_len(&self.session, &frame);
         if self.inputs.len() >= QUEUED_FRAMES_MAX || self.queued_bytes + bytes > QUEUED_BYTES_MAX {
@@ -136,7 +140,7 @@ impl StepQueue {
 
     /// Handles the next input if it reads no entries, and otherwise returns a step for it.
     pub fn poll(&mut self, env: RepairEnv<'_>) -> Option<Vec<SessionAction>> {
-        let input = self.next_input()?;
+        let input = self.next_input(env.budget)?;
         let mut repair = self.repair.take()?;
         if repair.reads_entries(&input) {
             let (session, span) = (self.session, self.span.clone());
@@ -147,9 +151,9 @@ impl StepQueue {
         Some(self.finish(FinishedStep { session: self.session, repair, actions }))
     }
 
-    fn next_input(&mut self) -> Option<RepairInput> {
+    fn next_input(&mut self, budget: RepairBudget) -> Option<RepairInput> {
         let repair = self.repair.as_ref()?;
-        if !self.completions.is_empty() || repair.pending_merges() >= PENDING_MERGES_MAX {
+        if !self.completions.is_empty() || repair.pending_merges() >= PENDING_MERGES_MAX || budget.is_paused {
             return self.completions.pop_front();
         }
         // A diff that has yielded must finish its work before it handles the next frame.

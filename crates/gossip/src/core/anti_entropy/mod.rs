@@ -250,9 +250,12 @@ impl Core {
 
     /// Lets a session handle its queued events, until it starts a step or must wait.
     fn poll_session(&mut self, id: SessionId, env: Env<'_>) {
+        self.repair.record_work(env.now.mono);
         while let Some(actions) = self.with_session(id, env, Session::poll).flatten() {
             self.execute_session_actions(id, actions, env);
         }
+        self.repair.record_work(env.now.mono);
+        self.repair.resume_after_pause(id, env.now.mono);
     }
 
     fn execute_session_actions(&mut self, id: SessionId, actions: Vec<SessionAction>, env: Env<'_>) {

@@ -34,12 +34,9 @@ use crate::host::disk::watchdog::{DiskOperation, OperationTracker};
 use crate::host::tasks;
 use crate::host::traces::ReplicaSpans;
 use crate::member::history::RollbackDetector;
-use crate::member::state::latency::LATENCY_WINDOW;
+use crate::member::state::latency::LoadSampler;
 use crate::member::state::{ActiveMember, NodeState};
 use crate::member::telemetry::connectivity::ConnectivityLogger;
-
-/// The number of `LATENCY_WINDOW` periods between two latency reports of an idle node.
-const IDLE_LATENCY_WINDOWS: u32 = 4;
 
 /// Connects the protocol state machine to the transport, the store and the request handlers.
 pub struct ProtocolDriver {
@@ -110,7 +107,7 @@ impl ProtocolDriver {
             tracker: self.node_state.watchdog.tracker(DiskOperation::ProtocolStep),
         };
         background.tracker.clone().track(|| self.execute(initial_actions, &mut background))?;
-        let mut latency_window_end = Instant::now() + LATENCY_WINDOW;
+        let mut load_sampler = LoadSampler::new(Instant::now().into());
         let member = Arc::clone(&self.member);
         let mut next_key_batch_at = Instant::now();
         let mut connectivity_logger = ConnectivityLogger::default();
@@ -129,15 +126,9 @@ impl ProtocolDriver {
                     next_key_batch_at = Instant::now() + WRITE_BATCH_INTERVAL;
                     Event::LocalWrites { keys }
                 }
-                () = sleep_until(latency_window_end) => {
+                () = sleep_until(load_sampler.window_end(self.core.is_repairing()).into()) => {
                     connectivity_logger.poll(&self.node_state);
-                    let window = self.node_state.latency.finish_window();
-                    // `Core` uses the latency of client requests to throttle repair. An idle node, with no
-                    // requests and no repair, reports that latency less often.
-                    let is_active = window.requests > 0 || self.core.is_repairing();
-                    let window_count = if is_active { 1 } else { IDLE_LATENCY_WINDOWS };
-                    latency_window_end = Instant::now() + window_count * LATENCY_WINDOW;
-                    Event::ForegroundLoad(window)
+                    Event::ForegroundLoad(load_sampler.finish_window(&self.node_state.latency, Instant::now().into()))
                 }
                 Some(ScreenedJoin { request, reply, is_address_verified }) = join_screen.next() => {
                     if reply.is_abandoned() {

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use gossip::governor::ForegroundLoad;
 
-/// The length of a measurement window.
-pub const LATENCY_WINDOW: Duration = Duration::from_millis(250);
+/// The p99 latency covers about this time, because a single window has too few requests.
+const P99_PERIOD: Duration = Duration::from_secs(1);
 
 /// The base-2 logarithm of the number of buckets per power of two.
 const SUB_BUCKET_BITS: u32 = 4;
@@ -57,27 +57,69 @@ impl LatencyTracker {
     pub fn total_requests(&self) -> u64 {
         self.total_requests.load(Ordering::Relaxed)
     }
+}
 
-    /// Returns the request count and the p99 latency of the current window, and starts a new window.
-    pub fn finish_window(&self) -> ForegroundLoad {
-        let counts: Vec<u64> = self
-            .buckets
-            .iter()
-            .map(
-                |count| if count.load(Ordering::Relaxed) == 0 { 0 } else { count.swap(0, Ordering::Relaxed) },
-            )
-            .collect();
-        let requests: u64 = counts.iter().sum();
-        self.total_requests.fetch_add(requests, Ordering::Relaxed);
-        let requests_above_p99 = requests / 100;
-        let mut cumulative = 0;
-        // Search from the slowest bucket down for the one that contains the 99th percentile.
-        let index = counts.iter().rposition(|count| {
-            cumulative += count;
-            cumulative > requests_above_p99
-        });
-        ForegroundLoad { requests, p99_us: index.map_or(0, bucket_upper_bound) }
+/// Divides the requests of a [`LatencyTracker`] into windows.
+#[derive(Debug)]
+pub struct LoadSampler {
+    window_started_at: Instant,
+    period_started_at: Instant,
+    /// The histogram of the finished windows since `period_started_at`.
+    period_counts: Vec<u64>,
+    p99_us: Option<u64>,
+}
+
+impl LoadSampler {
+    pub fn new(now: Instant) -> Self {
+        Self {
+            window_started_at: now,
+            period_started_at: now,
+            period_counts: vec![0; BUCKET_COUNT],
+            p99_us: None,
+        }
     }
+
+    /// Returns the end of the current window. A repair must give way quickly, whereas an idle node should rarely wake.
+    pub fn window_end(&self, is_repairing: bool) -> Instant {
+        self.window_started_at
+            + match (is_repairing, self.p99_us) {
+                (true, _) => Duration::from_millis(25),
+                (false, Some(_)) => Duration::from_millis(250),
+                (false, None) => P99_PERIOD,
+            }
+    }
+
+    /// Returns the load of the current window, and starts a new window.
+    pub fn finish_window(&mut self, tracker: &LatencyTracker, now: Instant) -> ForegroundLoad {
+        let (mut requests, mut total_micros) = (0, 0);
+        for (index, (bucket, period_count)) in tracker.buckets.iter().zip(&mut self.period_counts).enumerate()
+        {
+            if bucket.load(Ordering::Relaxed) > 0 {
+                let count = bucket.swap(0, Ordering::Relaxed);
+                requests += count;
+                *period_count += count;
+                total_micros += count * bucket_upper_bound(index);
+            }
+        }
+        tracker.total_requests.fetch_add(requests, Ordering::Relaxed);
+        self.window_started_at = now;
+        if now >= self.period_started_at + P99_PERIOD {
+            (self.p99_us, self.period_started_at) = (p99_us(&self.period_counts), now);
+            self.period_counts.fill(0);
+        }
+        ForegroundLoad { requests, total_latency: Duration::from_micros(total_micros), p99_us: self.p99_us }
+    }
+}
+
+fn p99_us(counts: &[u64]) -> Option<u64> {
+    let requests_above_p99 = counts.iter().sum::<u64>() / 100;
+    let mut cumulative = 0;
+    // Search from the slowest bucket down for the one that contains the 99th percentile.
+    let index = counts.iter().rposition(|count| {
+        cumulative += count;
+        cumulative > requests_above_p99
+    });
+    index.map(bucket_upper_bound)
 }
 
 impl Drop for RequestTimer<'_> {
@@ -111,6 +153,10 @@ mod tests {
 
     const MICROSECOND: Duration = Duration::from_micros(1);
 
+    fn finish_window(tracker: &LatencyTracker) -> ForegroundLoad {
+        LoadSampler::new(Instant::now()).finish_window(tracker, Instant::now() + P99_PERIOD)
+    }
+
     #[test]
     fn buckets_are_contiguous_and_bound_their_values() {
         for micros in
@@ -131,16 +177,17 @@ mod tests {
     #[test]
     fn window_reports_only_its_own_requests() {
         let tracker = LatencyTracker::default();
-        assert_eq!(tracker.finish_window(), ForegroundLoad::default());
+        assert_eq!(finish_window(&tracker), ForegroundLoad::default());
         for n in 1..=1_000 {
             tracker.record(n * 10 * MICROSECOND);
         }
-        let window = tracker.finish_window();
+        let window = finish_window(&tracker);
         assert_eq!(window.requests, 1_000);
-        assert!((9_900..=10_600).contains(&window.p99_us), "{window:?}");
-        assert_eq!(tracker.finish_window(), ForegroundLoad::default());
+        assert!((9_900..=10_600).contains(&window.p99_us.unwrap()), "{window:?}");
+        assert!((5_005..5_300).contains(&window.total_latency.as_millis()), "{window:?}");
+        assert_eq!(finish_window(&tracker), ForegroundLoad::default());
         tracker.record(3_600_000_000 * MICROSECOND);
-        assert_eq!(tracker.finish_window(), ForegroundLoad { requests: 1, p99_us: MICROS_MAX });
+        assert_eq!(finish_window(&tracker).p99_us, Some(MICROS_MAX));
     }
 
     #[test]
@@ -148,18 +195,18 @@ mod tests {
         let tracker = LatencyTracker::default();
         (0..100).for_each(|_| tracker.record(10 * MICROSECOND));
         tracker.record(1_000_000 * MICROSECOND);
-        assert_eq!(tracker.finish_window().p99_us, 10);
+        assert_eq!(finish_window(&tracker).p99_us, Some(10));
         (0..98).for_each(|_| tracker.record(10 * MICROSECOND));
         (0..2).for_each(|_| tracker.record(1_000 * MICROSECOND));
-        assert!(tracker.finish_window().p99_us >= 1_000);
+        assert!(finish_window(&tracker).p99_us >= Some(1_000));
     }
 
     #[test]
     fn counts_request_when_timer_is_dropped() {
         let tracker = LatencyTracker::default();
         let timer = tracker.start_timer();
-        assert_eq!(tracker.finish_window().requests, 0);
+        assert_eq!(finish_window(&tracker).requests, 0);
         drop(timer);
-        assert_eq!(tracker.finish_window().requests, 1);
+        assert_eq!(finish_window(&tracker).requests, 1);
     }
 }

@@ -1,0 +1,116 @@
+//! Gives repair the time that clients leave.
+//!
+//! The *share* is the fraction of the time in which repair may read or write the store. It starts at 1, halves while
+//! requests wait, and grows linearly otherwise. A share of time needs no estimate of how fast a disk or a link is.
+//!
+//! The signal is the total time that requests spend in the node beyond their *baseline*, which is their mean latency
+//! without repair. By Little's law, that time per second is the number of requests that wait for repair. A light load
+//! therefore throttles nothing, even if a request occasionally meets a slice of repair.
+
+use std::time::Duration;
+
+use super::{Brake, ForegroundLoad};
+
+/// The share that repair always gets.
+pub(super) const SHARE_MIN: f64 = 0.05;
+const SHARE_GROWTH_PER_SECOND: f64 = 1.0;
+/// Latency up to this multiple of the baseline is ordinary variation.
+const BASELINE_TOLERANCE: f64 = 1.5;
+/// The mean number of requests that may wait.
+const WAITING_REQUESTS_MAX: f64 = 2.0;
+/// The mean time for which a request may wait. This protects a single client, which never forms a queue.
+const MEAN_WAIT_SECS_MAX: f64 = 0.025;
+/// How much unused waiting time carries over, so that one slow flush throttles nothing.
+const WAIT_ALLOWANCE_SECS_MAX: f64 = 0.5;
+/// The time constant with which old requests leave the baseline.
+const BASELINE_SECS: f64 = 5.0;
+/// A window counts toward the baseline if repair has worked for at most this fraction of it.
+const BASELINE_WORK_MAX: f64 = SHARE_MIN / 2.0;
+/// Repair may make up for this much lost time, because timers cannot measure shorter pauses.
+const TIMER_SLACK: Duration = Duration::from_millis(2);
+/// The longest pause, even after a slice that the disk has stalled.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct TimeShare {
+    /// `None` while repair may use all of the time.
+    share: Option<f64>,
+    wait_allowance_secs: f64,
+    are_requests_waiting: bool,
+    /// The number and the total latency of the requests in the baseline, weighted by their age.
+    baseline_requests: f64,
+    baseline_latency_secs: f64,
+    baseline_p99_us: Option<u64>,
+    window_started_at: Duration,
+    work_in_window: Duration,
+    resume_at: Duration,
+}
+
+impl TimeShare {
+    pub(super) fn new(now: Duration) -> Self {
+        Self { wait_allowance_secs: WAIT_ALLOWANCE_SECS_MAX, window_started_at: now, ..Self::default() }
+    }
+
+    pub(super) fn share(&self) -> Option<f64> {
+        self.share
+    }
+
+    pub(super) fn baseline_p99_us(&self) -> Option<u64> {
+        self.baseline_p99_us
+    }
+
+    /// Returns the time from which the next slice may start.
+    pub(super) fn resume_at(&self) -> Duration {
+        self.share.map_or(Duration::ZERO, |_| self.resume_at)
+    }
+
+    pub(super) fn throttle_reason(&self) -> Brake {
+        match self.share {
+            None => Brake::None,
+            Some(share) if share <= SHARE_MIN => Brake::Floor,
+            Some(_) if self.are_requests_waiting => Brake::Foreground,
+            Some(_) => Brake::Recovering,
+        }
+    }
+
+    /// Records that repair has worked for `duration`, until `now`.
+    pub(super) fn record_work(&mut self, now: Duration, duration: Duration) {
+        self.work_in_window += duration;
+        if let Some(share) = self.share {
+            let start = self.resume_at.max(now.saturating_sub(duration + TIMER_SLACK));
+            self.resume_at = (start + duration.div_f64(share)).min(now + PAUSE_MAX);
+        }
+    }
+
+    /// Records the requests of the window that ends now. The share changes only if `adapts` is set.
+    pub(super) fn record_window(&mut self, now: Duration, load: ForegroundLoad, adapts: bool) {
+        let started_at = std::mem::replace(&mut self.window_started_at, now);
+        let seconds = now.saturating_sub(started_at).as_secs_f64();
+        let (requests, latency_secs) = (load.requests as f64, load.total_latency.as_secs_f64());
+        // During a pause, requests may still wait for the previous slice.
+        let is_undisturbed = std::mem::take(&mut self.work_in_window).as_secs_f64()
+            <= seconds * BASELINE_WORK_MAX
+            && self.resume_at() <= started_at;
+        if is_undisturbed && load.requests > 0 {
+            let decay = (-seconds / BASELINE_SECS).exp();
+            self.baseline_requests = self.baseline_requests * decay + requests;
+            self.baseline_latency_secs = self.baseline_latency_secs * decay + latency_secs;
+            self.baseline_p99_us = load.p99_us.or(self.baseline_p99_us);
+        }
+        if !adapts {
+            return;
+        }
+        let baseline_secs = self.baseline_latency_secs / self.baseline_requests.max(1.0);
+        let tolerated_secs = requests * baseline_secs * BASELINE_TOLERANCE
+            + (seconds * WAITING_REQUESTS_MAX).min(requests * MEAN_WAIT_SECS_MAX);
+        let allowance_secs = self.wait_allowance_secs + tolerated_secs - latency_secs;
+        self.wait_allowance_secs = allowance_secs.clamp(0.0, WAIT_ALLOWANCE_SECS_MAX);
+        self.are_requests_waiting = allowance_secs < 0.0;
+        self.share = match self.are_requests_waiting {
+            true => Some((self.share.unwrap_or(1.0) / 2.0).max(SHARE_MIN)),
+            false => {
+                self.share.map(|share| share + seconds * SHARE_GROWTH_PER_SECOND).filter(|share| *share < 1.0)
+            }
+        };
+    }
+}
