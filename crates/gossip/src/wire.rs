@@ -97,7 +97,48 @@ pub enum Frame {
     EntryRequest(EntryRequest),
 }
 
+/// Whether a frame may change places with others in the send queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Precedence {
+    /// If the frame is small, it may overtake others. It depends on no earlier frame except the barriers.
+    Urgent,
+    /// The frame overtakes no other.
+    Ordinary,
+    /// The frame keeps its place, because it can change how the receiver treats later frames.
+    Barrier,
+}
+
 impl Frame {
+    /// Patches are not urgent, because they apply only after the earlier frames of their key.
+    pub fn precedence(&self) -> Precedence {
+        match self {
+            Self::KeyRequest(request) if matches!(request.operation, KeyOperation::Patch { .. }) => {
+                Precedence::Ordinary
+            }
+            Self::Rumor(_)
+            | Self::RumorResponse { .. }
+            | Self::EntryRequest(_)
+            | Self::KeyRequest(_)
+            | Self::KeyResponse { .. }
+            | Self::History(_) => Precedence::Urgent,
+            Self::Session { .. }
+            | Self::PatchedRumor { .. }
+            | Self::RangeRequest(_)
+            | Self::RangeResponse { .. }
+            | Self::TypeSupportRequest(_)
+            | Self::TypeSupportResponse { .. }
+            | Self::FleetSummary(_)
+            | Self::Roster(_) => Precedence::Ordinary,
+            Self::Membership(_)
+            | Self::MembershipVersions { .. }
+            | Self::MembershipUpdate(_)
+            | Self::PromiseRequest(_)
+            | Self::PromiseResponse(_)
+            | Self::ExpiryRulesEnabled
+            | Self::Goodbye => Precedence::Barrier,
+        }
+    }
+
     /// Returns the capabilities (optional protocol features) that a peer needs in order to decode this frame.
     ///
     /// The send queue drops the frame if the peer lacks any of them. A sender that depends on delivery, such

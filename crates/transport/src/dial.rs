@@ -186,6 +186,12 @@ pub(super) async fn connect_and_handshake(
     let connected = timeout(limits.connect_timeout, TcpStream::connect(remote)).await;
     let stream = connected.map_err(timeout_error)?.map_err(dial_error)?;
     stream.set_nodelay(true).map_err(dial_error)?;
+    // A backlog must stay in the send queue, because no frame can overtake it in the kernel. This does not limit the
+    // bytes in flight.
+    #[cfg(target_os = "linux")]
+    if let Err(error) = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(128 << 10) {
+        tracing::debug!(%error, "failed to set TCP_NOTSENT_LOWAT");
+    }
     let handshake = async {
         let PeerStream { reader, mut writer, auth } = tls::connect(tls_keys, server_name, stream).await?;
         let reader = ReadTimeout::new(reader, limits.idle_timeout);

@@ -1,4 +1,4 @@
-//! Writes a peer's queued frames (protocol messages) to the outbound connection, in order. A frame that
+//! Writes a peer's queued frames (protocol messages) to the outbound connection. A frame that
 //! depends on local store writes waits until they are durable. The sequence number of the last of those
 //! writes is the frame's *required sequence number*.
 //!

@@ -1,11 +1,13 @@
 //! The send queue and the reconnect backoff for one peer.
 //!
-//! The queue is bounded, preserves order and never sends a frame twice. When it is full, the connection is
+//! The queue is bounded and never sends a frame twice. When it is full, the connection is
 //! closed, because anti-entropy sessions cannot tolerate a dropped frame, and blocking would stall the
 //! protocol. The sessions restart on the next connection and transfer only the remaining differences.
 //!
-//! Best-effort frames, such as rumors (gossiped writes) and requests for single keys, may fill at most half
+//! Best-effort frames, such as rumors (gossiped writes) and requests for single keys, may fill about half
 //! of the queue. Further best-effort frames are dropped, so they never cause a disconnect.
+//!
+//! Frames leave in order, except that small urgent frames overtake a backlog: see [`Precedence`].
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,6 +18,7 @@ use thiserror::Error;
 
 use crate::capabilities::Capabilities;
 use crate::rules::{Rule, Rules};
+use crate::wire::{self, Frame, Precedence, WireError};
 
 /// The maximum number of frames queued for one peer, including those being written.
 pub const QUEUE_FRAMES_MAX: usize = 1_024;
@@ -52,6 +55,25 @@ pub struct OutFrame {
     /// Whether the frame may be dropped. Such frames can use only half of the queue, which leaves capacity
     /// for the others.
     pub best_effort: bool,
+    pub precedence: Precedence,
+}
+
+impl OutFrame {
+    /// # Errors
+    /// Returns an error if the frame is too large.
+    pub fn encode(frame: &Frame, required_seq: Seq) -> Result<Self, WireError> {
+        Ok(Self {
+            bytes: wire::encode(frame)?,
+            required_seq,
+            required_capabilities: frame.required_capabilities(),
+            best_effort: frame.is_best_effort(),
+            precedence: frame.precedence(),
+        })
+    }
+
+    fn can_overtake(&self) -> bool {
+        self.precedence == Precedence::Urgent && self.bytes.len() <= SMALL_FRAME_BYTES
+    }
 }
 
 /// The error returned when the queue has reached its frame or byte limit.
@@ -69,6 +91,8 @@ pub struct SendQueue<T> {
     /// The number of frames that are queued or being written.
     frame_count: usize,
     total_bytes: usize,
+    /// The size of the frames that have overtaken the first one.
+    overtaking_bytes: usize,
     generation: u64,
 }
 
@@ -84,7 +108,7 @@ pub struct FrameBatch {
 
 impl<T> Default for SendQueue<T> {
     fn default() -> Self {
-        Self { pending: VecDeque::new(), frame_count: 0, total_bytes: 0, generation: 0 }
+        Self { pending: VecDeque::new(), frame_count: 0, total_bytes: 0, overtaking_bytes: 0, generation: 0 }
     }
 }
 
@@ -107,9 +131,14 @@ impl<T: Copy> SendQueue<T> {
         bytes_max: usize,
     ) -> Result<(), QueueFull> {
         let length = frame.bytes.len();
-        let limit_divisor = if frame.best_effort { 2 } else { 1 };
-        let too_many_frames = self.frame_count >= frames_max / limit_divisor;
-        let too_many_bytes = self.total_bytes.saturating_add(length) > bytes_max / limit_divisor;
+        let limit = |max: usize| match (frame.best_effort, frame.can_overtake()) {
+            (false, _) => max,
+            (true, false) => max / 2,
+            // A backlog must leave some room for the frames that overtake it.
+            (true, true) => max / 2 + max / 16,
+        };
+        let too_many_frames = self.frame_count >= limit(frames_max);
+        let too_many_bytes = self.total_bytes.saturating_add(length) > limit(bytes_max);
         if self.frame_count > 0 && (too_many_frames || too_many_bytes) {
             return Err(QueueFull);
         }
@@ -119,13 +148,27 @@ impl<T: Copy> SendQueue<T> {
         Ok(())
     }
 
-    /// Returns the sequence number that must be durable before the first frame is sent. Returns `None` if the
+    /// Returns the position of the frame to send next. If urgent frames alone could fill the link, they alternate with
+    /// the backlog, so that sessions do not time out.
+    fn next_index(&self) -> usize {
+        let Some((_, first)) = self.pending.front() else { return 0 };
+        if self.total_bytes <= BATCH_BYTES
+            || self.overtaking_bytes >= first.bytes.len().max(SMALL_FRAME_BYTES)
+        {
+            return 0;
+        }
+        let mut candidates =
+            self.pending.iter().take_while(|(_, frame)| frame.precedence != Precedence::Barrier);
+        candidates.position(|(_, frame)| frame.can_overtake()).unwrap_or(0)
+    }
+
+    /// Returns the sequence number that must be durable before the next frame is sent. Returns `None` if the
     /// queue is empty or `generation` is stale.
     pub fn first_required_seq(&self, generation: u64) -> Option<Seq> {
         if generation != self.generation {
             return None;
         }
-        self.pending.front().map(|(_, frame)| frame.required_seq)
+        self.pending.get(self.next_index()).map(|(_, frame)| frame.required_seq)
     }
 
     /// Returns the highest sequence number that any queued frame is waiting for.
@@ -143,7 +186,11 @@ impl<T: Copy> SendQueue<T> {
             bytes += frame.bytes.len();
             bytes <= BATCH_BYTES
         };
-        self.pending.iter().take_while(fits_batch).map(|(_, frame)| frame.required_seq).max()
+        self.pending
+            .range(self.next_index()..)
+            .take_while(fits_batch)
+            .map(|(_, frame)| frame.required_seq)
+            .max()
     }
 
     /// Removes and returns the next batch, which is either one large frame or several small ones. The batch
@@ -162,10 +209,12 @@ impl<T: Copy> SendQueue<T> {
         if generation != self.generation {
             return batch;
         }
-        while let Some((_, frame)) = self.pending.front() {
+        loop {
+            let index = self.next_index();
+            let Some((_, frame)) = self.pending.get(index) else { break };
             let length = frame.bytes.len();
             if !capabilities.contains(frame.required_capabilities) {
-                self.pending.pop_front();
+                self.pending.remove(index);
                 self.frame_count = self.frame_count.saturating_sub(1);
                 self.total_bytes = self.total_bytes.saturating_sub(length);
                 batch.dropped_count += 1;
@@ -179,7 +228,8 @@ impl<T: Copy> SendQueue<T> {
             if must_wait || !(batch.frames.is_empty() || fits_batch) {
                 break;
             }
-            if let Some((_, frame)) = self.pending.pop_front() {
+            if let Some((_, frame)) = self.pending.remove(index) {
+                self.overtaking_bytes = if index == 0 { 0 } else { self.overtaking_bytes + length };
                 batch.bytes += length;
                 batch.frames.push(frame.bytes);
             }
@@ -203,7 +253,7 @@ impl<T: Copy> SendQueue<T> {
         }
         let dropped = self.frame_count;
         self.pending.clear();
-        (self.frame_count, self.total_bytes) = (0, 0);
+        (self.frame_count, self.total_bytes, self.overtaking_bytes) = (0, 0, 0);
         self.generation += 1;
         dropped
     }
@@ -264,10 +314,61 @@ mod tests {
     use super::*;
 
     fn push(queue: &mut SendQueue<()>, text: &'static str, required_capabilities: Capabilities) {
-        let frame =
-            OutFrame { bytes: text.into(), required_seq: Seq(0), required_capabilities, best_effort: false };
+        let frame = OutFrame {
+            bytes: text.into(),
+            required_seq: Seq(0),
+            required_capabilities,
+            best_effort: false,
+            precedence: Precedence::Barrier,
+        };
         let (frames_max, bytes_max) = (3, 9);
         queue.push(frame, (), frames_max, bytes_max).unwrap();
+    }
+
+    fn best_effort_frame(number: u8, length: usize, precedence: Precedence) -> OutFrame {
+        let (bytes, required_capabilities) = (vec![number; length].into(), Capabilities::NONE);
+        OutFrame { bytes, required_seq: Seq(0), required_capabilities, best_effort: true, precedence }
+    }
+
+    /// Queues frames of these lengths, and returns their positions in the order in which they leave.
+    fn sending_order(frames: &[(usize, Precedence)]) -> Vec<u8> {
+        let (mut queue, mut order) = (SendQueue::default(), Vec::new());
+        for (number, (length, precedence)) in (0..).zip(frames) {
+            queue.push(best_effort_frame(number, *length, *precedence), (), 100, usize::MAX).unwrap();
+        }
+        while !queue.is_empty() {
+            let batch = queue.take_batch(0, Seq(0), Capabilities::NONE, Rules::default());
+            order.extend(batch.frames.iter().map(|frame| frame[0]));
+            queue.mark_written(0, &batch);
+        }
+        order
+    }
+
+    #[test]
+    fn small_urgent_frames_overtake_a_backlog_but_no_barrier() {
+        use Precedence::{Barrier, Ordinary, Urgent};
+        let frames =
+            [(1 << 20, Urgent), (9, Ordinary), (9, Urgent), (9, Barrier), (1 << 20, Ordinary), (9, Urgent)];
+        assert_eq!(sending_order(&frames), [2, 0, 1, 3, 5, 4]);
+    }
+
+    #[test]
+    fn urgent_frames_do_not_starve_the_backlog() {
+        let mut frames = vec![(2 * SMALL_FRAME_BYTES, Precedence::Ordinary); 2];
+        frames.extend([(SMALL_FRAME_BYTES, Precedence::Urgent); 9]);
+        assert_eq!(sending_order(&frames)[..7], [2, 3, 0, 4, 5, 1, 6]);
+    }
+
+    #[test]
+    fn urgent_frame_finds_room_behind_a_backlog_and_waits_for_its_flush() {
+        let mut queue = SendQueue::default();
+        let mut push = |frame| queue.push(frame, (), QUEUE_FRAMES_MAX, QUEUE_BYTES_MAX);
+        while push(best_effort_frame(0, 1 << 20, Precedence::Urgent)).is_ok() {}
+        push(OutFrame { required_seq: Seq(5), ..best_effort_frame(1, 9, Precedence::Urgent) }).unwrap();
+        assert_eq!(queue.first_required_seq(0), Some(Seq(5)));
+        let sent =
+            [4, 5].map(|seq| queue.take_batch(0, Seq(seq), Capabilities::NONE, Rules::default()).bytes);
+        assert_eq!(sent, [0, 9]);
     }
 
     #[test]

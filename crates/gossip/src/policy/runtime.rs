@@ -14,7 +14,7 @@ use super::store;
 use crate::core::{Action, CoreResponse, Event, ReplyId, Status};
 use crate::meta::Meta;
 use crate::session::{LoadInput, RepairStep};
-use crate::wire::{self, Frame};
+use crate::wire::Frame;
 
 /// A failure after which the node must exit.
 #[derive(Debug, Error)]
@@ -123,11 +123,9 @@ pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), Runtime
 /// An anti-entropy session cannot tolerate a missing frame, so a failure closes the connection. That aborts
 /// the connection's sessions on both sides. A best-effort frame is simply dropped if the queue is full.
 fn send(runtime: &mut impl Runtime, to: NodeId, frame: &Frame, required_seq: Seq) {
-    let (best_effort, required_capabilities) = (frame.is_best_effort(), frame.required_capabilities());
-    let to_out_frame = |bytes| OutFrame { bytes, required_seq, required_capabilities, best_effort };
-    match wire::encode(frame).map(|bytes| runtime.send(to, frame, to_out_frame(bytes))) {
+    match OutFrame::encode(frame, required_seq).map(|encoded| runtime.send(to, frame, encoded)) {
         Ok(Ok(())) => return,
-        Ok(Err(QueueFull)) if best_effort => {
+        Ok(Err(QueueFull)) if frame.is_best_effort() => {
             return tracing::debug!(%to, "send queue is full; dropping a best-effort frame");
         }
         Ok(Err(error)) => tracing::warn!(%to, %error, "closing the connection"),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use gossip::bootstrap::SeedResult;
 use gossip::policy::seeds::SEED_REQUEST_TIMEOUT;
-use gossip::wire::{self, Frame};
+use gossip::wire::Frame;
 use model::NodeId;
 use storage::Seq;
 use tokio::time::timeout;
@@ -11,10 +11,8 @@ use transport::{OutFrame, Transport};
 
 /// Sends a frame whose loss a later one makes up for.
 pub fn send_best_effort(transport: &Transport, peer: NodeId, frame: &Frame) {
-    let Ok(bytes) = wire::encode(frame) else { return };
-    let required_capabilities = frame.required_capabilities();
-    let _ = transport
-        .try_send(peer, OutFrame { bytes, required_seq: Seq(0), required_capabilities, best_effort: true });
+    let Ok(encoded) = OutFrame::encode(frame, Seq(0)) else { return };
+    let _ = transport.try_send(peer, encoded);
 }
 
 pub async fn query_seed(transport: &Transport, seed: &str, request: Bytes) -> SeedResult {

@@ -98,6 +98,7 @@ fn frame_requiring_seq(bytes: impl Into<Bytes>, seq: u64) -> OutFrame {
         required_seq: Seq(seq),
         required_capabilities: Capabilities::NONE,
         best_effort: false,
+        precedence: gossip::wire::Precedence::Ordinary,
     }
 }
 
