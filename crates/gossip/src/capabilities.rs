@@ -32,6 +32,8 @@ impl Capabilities {
     pub const HISTORY: Self = Self(256);
     /// The node accepts a [`model::Patch`] in place of an entry, and sends the entry if its own patch does not apply.
     pub const PATCHES: Self = Self(512);
+    /// The node accepts sessions with windows up to [`crate::session::Windows::MAX`].
+    pub const LARGE_WINDOWS: Self = Self(1024);
     /// Every capability of this version.
     pub const ALL: Self = Self(
         Self::MEMBER_GC.0
@@ -43,7 +45,8 @@ impl Capabilities {
             | Self::EXPIRY_RULES.0
             | Self::ROSTER.0
             | Self::HISTORY.0
-            | Self::PATCHES.0,
+            | Self::PATCHES.0
+            | Self::LARGE_WINDOWS.0,
     );
 
     /// Creates a set from its wire encoding, ignoring the bits that this version does not know.

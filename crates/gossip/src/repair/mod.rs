@@ -28,6 +28,7 @@
 //! | `config` | intervals, timeouts and limits |
 //! | `schedule` | the choice of the next peer |
 //! | `throughput` | the speed and direction of a session |
+//! | `windows` | how much a session may have in flight |
 //! | `peers` | the backoff, last completed session and last error of each peer |
 //! | `history` | counters and reports of ended sessions |
 
@@ -36,6 +37,7 @@ mod history;
 mod peers;
 mod schedule;
 mod throughput;
+mod windows;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -50,11 +52,14 @@ pub use peers::LastSessionError;
 use peers::PeerRepairStates;
 use schedule::Schedule;
 use throughput::Throughput;
+use windows::WindowSizer;
 
+use crate::capabilities::Capabilities;
 use crate::clock::Now;
 use crate::governor::{ForegroundLoad, Governor, GovernorConfig, GovernorStatus};
 use crate::session::{
     AbortReason, Direction, RepairBudget, Session, SessionError, SessionFrame, SessionId, SessionOutcome,
+    Windows,
 };
 use crate::stability::MergeMode;
 use crate::wire;
@@ -93,6 +98,7 @@ const BUSY_RETRY_DELAY: Duration = Duration::from_millis(100);
 struct SessionSlot {
     session: Session,
     throughput: Throughput,
+    window_sizer: WindowSizer,
     last_sent_at: Duration,
 }
 
@@ -173,7 +179,12 @@ impl RepairScheduler {
     pub fn insert(&mut self, session: Session, now: Duration) {
         self.slots.insert(
             session.id(),
-            SessionSlot { session, throughput: Throughput::new(now), last_sent_at: now },
+            SessionSlot {
+                session,
+                throughput: Throughput::new(now),
+                window_sizer: WindowSizer::new(now),
+                last_sent_at: now,
+            },
         );
     }
 
@@ -377,14 +388,18 @@ impl RepairScheduler {
 
 // Sharing the governor's rate between sessions.
 impl RepairScheduler {
-    /// Returns how much repair work the governor allows now.
-    pub fn budget(&self, now: Duration) -> RepairBudget {
+    /// Returns how much repair work the session with `peer` may do now.
+    pub fn budget(&self, peer: NodeId, capabilities: Capabilities, now: Duration) -> RepairBudget {
+        let windows = match self.slots.values().find(|slot| slot.session.peer() == peer) {
+            Some(slot) if capabilities.contains(Capabilities::LARGE_WINDOWS) => slot.window_sizer.windows(),
+            _ => Windows::MIN,
+        };
         let governor = &self.governor;
         RepairBudget {
             is_ready: governor.ready_at(now) <= now,
             is_paused: governor.is_paused(now),
             slice_bytes: governor.slice_bytes(),
-            window_bytes: governor.credit_bytes_max(),
+            windows: Windows { data_bytes: windows.data_bytes.min(governor.credit_bytes_max()), ..windows },
         }
     }
 
@@ -418,6 +433,7 @@ impl RepairScheduler {
         let bytes = wire::session_frame_len(&id, frame) as u64 + LENGTH_PREFIX_BYTES;
         slot.session.record_frame(direction, frame, bytes, now);
         slot.throughput.add_frame(direction, bytes, frame.data_bytes());
+        slot.window_sizer.record_frame(direction, frame, now);
         let is_repair = !slot.session.has_only_compared_roots();
         match direction {
             Direction::Received if is_repair => self.governor.record_received(now, bytes, frame.data_bytes()),
@@ -448,12 +464,15 @@ impl RepairScheduler {
 
     /// Dequeues the next runnable session, if the governor allows work.
     pub fn next_runnable(&mut self, now: Duration) -> Option<SessionId> {
-        self.budget(now).is_ready.then(|| self.runnable.pop_front()).flatten()
+        (self.governor.ready_at(now) <= now).then(|| self.runnable.pop_front()).flatten()
     }
 
     /// Returns the sessions that are waiting for the governor and are due to send a keepalive.
     pub fn poll_throttled_keepalives(&mut self, now: Duration) -> Vec<SessionId> {
-        if self.runnable.is_empty() || now < self.throttled_keepalive_deadline || self.budget(now).is_ready {
+        if self.runnable.is_empty()
+            || now < self.throttled_keepalive_deadline
+            || self.governor.ready_at(now) <= now
+        {
             return Vec::new();
         }
         self.throttled_keepalive_deadline = now + THROTTLED_KEEPALIVE_INTERVAL;
@@ -486,7 +505,8 @@ impl RepairScheduler {
     /// Updates the throughput of each session. The caller does this before and after each batch of work.
     pub fn sample_throughput(&mut self, now: Duration) {
         for (id, slot) in &mut self.slots {
-            slot.throughput.sample(now, slot.session.is_busy() || self.runnable.contains(id));
+            let is_waiting_locally = slot.session.is_busy() || self.runnable.contains(id);
+            slot.throughput.sample(now, is_waiting_locally, slot.window_sizer.round_trip());
         }
     }
 

@@ -6,6 +6,10 @@ use crate::session::Direction;
 
 /// The length of a measurement window. A session counts as fast during its first window.
 const WINDOW: Duration = Duration::from_secs(2);
+/// On a long link, a window lasts this many round trips, up to `WINDOW_MAX`. The diff and TCP's slow start need about
+/// half of them, and a session that seemed slow for that reason would start a second download of the same entries.
+const WINDOW_ROUND_TRIPS: u32 = 30;
+const WINDOW_MAX: Duration = Duration::from_secs(6);
 /// A session counts as fast if it reaches this throughput.
 const FAST_BYTES_PER_SEC: f64 = (4 << 20) as f64;
 /// A session also counts as fast if it spends at least this fraction of its time waiting for the local node.
@@ -69,13 +73,14 @@ impl Throughput {
 
     /// Records whether the session is now waiting for this node. If the measurement window has elapsed, also
     /// decides whether the session is fast, and starts the next window.
-    pub fn sample(&mut self, now: Duration, is_waiting_locally: bool) {
+    pub fn sample(&mut self, now: Duration, is_waiting_locally: bool, round_trip: Duration) {
         if let Some(since) = std::mem::replace(&mut self.local_wait_since, is_waiting_locally.then_some(now))
         {
             self.local_wait_in_window += now.saturating_sub(since);
         }
         let elapsed = now.saturating_sub(self.window_start);
-        if elapsed < WINDOW {
+        let round_trip = if self.is_upload() { Duration::ZERO } else { round_trip };
+        if elapsed < (round_trip * WINDOW_ROUND_TRIPS).clamp(WINDOW, WINDOW_MAX) {
             return;
         }
         let window_bytes = self.bytes().saturating_sub(self.bytes_before_window) as f64;
@@ -128,11 +133,22 @@ mod tests {
     fn throughput_after_one_window(direction: Direction, bytes: u64, local_wait_ms: u64) -> Throughput {
         let mut throughput = Throughput::new(Duration::ZERO);
         throughput.add_frame(direction, bytes, bytes);
-        throughput.sample(Duration::ZERO, true);
-        throughput.sample(Duration::from_millis(local_wait_ms), false);
+        throughput.sample(Duration::ZERO, true, Duration::ZERO);
+        throughput.sample(Duration::from_millis(local_wait_ms), false, Duration::ZERO);
         assert!(throughput.should_run_alone(), "a new session runs alone");
-        throughput.sample(WINDOW, false);
+        throughput.sample(WINDOW, false, Duration::ZERO);
         throughput
+    }
+
+    #[test]
+    fn distant_download_runs_alone_during_slow_start() {
+        let (mut throughput, round_trip) = (Throughput::new(Duration::ZERO), Duration::from_millis(200));
+        for round in 4..60 {
+            let bytes = 14_000 << (round - 4).min(8);
+            throughput.add_frame(Direction::Received, bytes, bytes);
+            throughput.sample(round_trip * round, false, round_trip);
+            assert!(throughput.should_run_alone(), "round {round}");
+        }
     }
 
     #[test]

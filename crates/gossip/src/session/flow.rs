@@ -11,10 +11,8 @@
 use super::SessionError;
 use super::frames::SessionFrame;
 
-/// The maximum number of offer frames in flight.
-const OFFER_WINDOW: u32 = 8;
-/// The maximum number of data bytes in flight. This allows 40 MB/s at a round-trip time of 100 ms.
-const DATA_WINDOW: u64 = 4 << 20;
+/// Only offer frames up to this size may exceed the smallest window, so that a larger one needs no more memory.
+const SMALL_OFFER_FRAME_BYTES: usize = 128 << 10;
 /// The data credit that a sender starts with.
 const INITIAL_DATA_WINDOW: u64 = 512 << 10;
 /// The maximum size of a data frame. A frame can be sent while any credit remains, so the window can be
@@ -24,7 +22,23 @@ pub const DATA_FRAME_MAX: u64 = 1 << 20;
 /// no credit frames.
 const OFFER_CREDIT_BATCH: u32 = 2;
 /// The minimum number of data bytes per grant. A throttled receiver uses its slice size if that is smaller.
-const DATA_CREDIT_BATCH: u64 = DATA_WINDOW / 32;
+const DATA_CREDIT_BATCH: u64 = 128 << 10;
+
+/// How much a session may have in flight, or received and not yet processed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Windows {
+    /// The limit on the offers that this side sends.
+    pub offer_frames: u32,
+    /// The limit on the data that this side receives.
+    pub data_bytes: u64,
+}
+
+impl Windows {
+    /// The windows that every version accepts.
+    pub const MIN: Self = Self { offer_frames: 8, data_bytes: 4 << 20 };
+    /// The bound on memory. It allows 80 MB/s at a round-trip time of 200 ms.
+    pub const MAX: Self = Self { offer_frames: 32, data_bytes: 16 << 20 };
+}
 
 /// How much repair traffic the rate limiter (the *governor*) allows at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,13 +50,15 @@ pub struct RepairBudget {
     /// The maximum number of bytes to send, or of credit to grant, at a time. The last frame may exceed this
     /// limit.
     pub slice_bytes: u64,
-    /// The maximum data credit that the peer can have outstanding.
-    pub window_bytes: u64,
+    pub windows: Windows,
 }
 
 /// The flow control state of one side, for both directions.
 #[derive(Debug)]
 pub struct FlowControl {
+    offer_window: u32,
+    has_sent_large_offers: bool,
+    has_received_large_offers: bool,
     offer_frames_in_flight: u32,
     /// The number of received offer frames whose credit has not been returned yet.
     offer_frames_awaiting_credit: u32,
@@ -54,15 +70,15 @@ pub struct FlowControl {
     receive_credit: i64,
     /// The size of the most recent data credit from the peer.
     last_grant_bytes: u64,
-    /// The data credit that has not been granted to the peer yet.
-    grantable_bytes: u64,
+    /// The data credit that has been granted, and whose data has not been processed yet.
+    outstanding_bytes: i64,
     /// Whether the peer has used half of its initial credit. Until then, granting more is not worth a frame.
     is_streaming: bool,
 }
 
 impl RepairBudget {
     pub const UNLIMITED: Self =
-        Self { is_ready: true, is_paused: false, slice_bytes: u64::MAX, window_bytes: u64::MAX };
+        Self { is_ready: true, is_paused: false, slice_bytes: u64::MAX, windows: Windows::MIN };
 
     /// Returns the number of data bytes that can be sent now.
     pub fn available_bytes(self) -> u64 {
@@ -73,24 +89,33 @@ impl RepairBudget {
 impl Default for FlowControl {
     fn default() -> Self {
         Self {
+            offer_window: Windows::MIN.offer_frames,
+            has_sent_large_offers: false,
+            has_received_large_offers: false,
             offer_frames_in_flight: 0,
             offer_frames_awaiting_credit: 0,
             offer_frames_processed: 0,
             send_credit: INITIAL_DATA_WINDOW.cast_signed(),
             receive_credit: INITIAL_DATA_WINDOW.cast_signed(),
             last_grant_bytes: INITIAL_DATA_WINDOW,
-            grantable_bytes: DATA_WINDOW - INITIAL_DATA_WINDOW,
+            outstanding_bytes: INITIAL_DATA_WINDOW.cast_signed(),
             is_streaming: false,
         }
     }
 }
 
 impl FlowControl {
-    pub fn can_send_offers(&self) -> bool {
-        self.offer_frames_in_flight < OFFER_WINDOW
+    pub fn set_offer_window(&mut self, frames: u32) {
+        self.offer_window = frames;
     }
 
-    pub fn record_offers_sent(&mut self) {
+    pub fn can_send_offers(&self) -> bool {
+        let window = if self.has_sent_large_offers { Windows::MIN.offer_frames } else { self.offer_window };
+        self.offer_frames_in_flight < window
+    }
+
+    pub fn record_offers_sent(&mut self, bytes: usize) {
+        self.has_sent_large_offers |= bytes > SMALL_OFFER_FRAME_BYTES;
         self.offer_frames_in_flight += 1;
     }
 
@@ -110,9 +135,12 @@ impl FlowControl {
     }
 
     /// Records a received offer frame. Returns an error if the peer had no credit for it.
-    pub fn record_offers_received(&mut self) -> Result<(), SessionError> {
+    pub fn record_offers_received(&mut self, bytes: usize) -> Result<(), SessionError> {
         self.offer_frames_awaiting_credit += 1;
-        if self.offer_frames_awaiting_credit > OFFER_WINDOW {
+        // A sender stops at the smallest window once it has sent a large frame.
+        let windows = if self.has_received_large_offers { Windows::MIN } else { Windows::MAX };
+        self.has_received_large_offers |= bytes > SMALL_OFFER_FRAME_BYTES;
+        if self.offer_frames_awaiting_credit > windows.offer_frames {
             return Err(SessionError::Protocol("offers exceed the granted credit"));
         }
         Ok(())
@@ -136,7 +164,7 @@ impl FlowControl {
     /// Records that received data has been processed, so that its credit can be granted again. A chunk of a
     /// large entry counts as processed once it is buffered, and other data once it is stored.
     pub fn record_data_processed(&mut self, bytes: u64) {
-        self.grantable_bytes += bytes;
+        self.outstanding_bytes -= bytes.cast_signed();
     }
 
     /// Returns whether enough data credit has accumulated to be worth a frame. This ignores
@@ -147,9 +175,7 @@ impl FlowControl {
 
     /// Returns the data credit that can be granted without exceeding the budget's window.
     fn grantable_within_window(&self, budget: RepairBudget) -> u64 {
-        let window = i64::try_from(budget.window_bytes).unwrap_or(i64::MAX);
-        let free_window = window.saturating_sub(self.receive_credit.max(0));
-        self.grantable_bytes.min(u64::try_from(free_window).unwrap_or(0))
+        budget.windows.data_bytes.saturating_add_signed(-self.outstanding_bytes)
     }
 
     /// Grants any credit that is due, and returns the frame to send to the peer.
@@ -165,7 +191,7 @@ impl FlowControl {
             0
         };
         self.offer_frames_awaiting_credit -= offer_frames;
-        self.grantable_bytes -= data_bytes;
+        self.outstanding_bytes += data_bytes.cast_signed();
         self.receive_credit += data_bytes.cast_signed();
         (offer_frames > 0 || data_bytes > 0).then_some(SessionFrame::Credit { offer_frames, data_bytes })
     }
@@ -178,7 +204,7 @@ impl FlowControl {
             .ok()
             .and_then(|granted_bytes| self.send_credit.checked_add(granted_bytes));
         let (Some(in_flight), Some(send_credit)) =
-            (in_flight, send_credit.filter(|credit| *credit <= DATA_WINDOW.cast_signed()))
+            (in_flight, send_credit.filter(|credit| *credit <= Windows::MAX.data_bytes.cast_signed()))
         else {
             return Err(SessionError::Protocol("credit exceeds the window"));
         };
@@ -191,10 +217,11 @@ impl FlowControl {
 mod tests {
     use super::*;
 
+    const DATA_WINDOW: u64 = Windows::MIN.data_bytes;
     const FRAME_BYTES: u64 = 128 << 10;
     const THROTTLED: RepairBudget = RepairBudget {
         slice_bytes: FRAME_BYTES,
-        window_bytes: INITIAL_DATA_WINDOW,
+        windows: Windows { data_bytes: INITIAL_DATA_WINDOW, ..Windows::MIN },
         ..RepairBudget::UNLIMITED
     };
 
@@ -234,6 +261,31 @@ mod tests {
     }
 
     #[test]
+    fn data_in_flight_follows_the_window_in_both_directions() {
+        let (mut sender, mut receiver) = (FlowControl::default(), FlowControl::default());
+        send_until_blocked(&mut sender, &mut receiver);
+        for windows in [Windows::MIN, Windows::MAX, Windows::MIN] {
+            transfer_credit(&mut receiver, &mut sender, RepairBudget { windows, ..RepairBudget::UNLIMITED });
+            assert_eq!(send_until_blocked(&mut sender, &mut receiver), windows.data_bytes);
+        }
+    }
+
+    #[test]
+    fn both_sides_allow_a_large_window_only_for_small_offers() {
+        for (first_large_frame, expected_count) in [(0, 8), (20, 21), (99, 32)] {
+            let (mut sender, mut receiver) = (FlowControl::default(), FlowControl::default());
+            sender.set_offer_window(Windows::MAX.offer_frames);
+            for frame in 0..expected_count {
+                let bytes = SMALL_OFFER_FRAME_BYTES + usize::from(frame >= first_large_frame);
+                assert!(sender.can_send_offers());
+                sender.record_offers_sent(bytes);
+                receiver.record_offers_received(bytes).unwrap();
+            }
+            assert!(!sender.can_send_offers() && receiver.record_offers_received(1).is_err());
+        }
+    }
+
+    #[test]
     fn throttled_receiver_grants_one_slice_at_a_time() {
         let (mut sender, mut receiver) = (FlowControl::default(), FlowControl::default());
         send_until_blocked(&mut sender, &mut receiver);
@@ -262,8 +314,8 @@ mod tests {
         assert!(receiver.record_data_received(1).is_err());
         let mut sender = FlowControl::default();
         assert!(sender.handle_credit(1, 0).is_err());
-        assert!(sender.handle_credit(0, DATA_WINDOW).is_err());
+        assert!(sender.handle_credit(0, Windows::MAX.data_bytes).is_err());
         assert!(sender.handle_credit(0, u64::MAX).is_err());
-        sender.handle_credit(0, DATA_WINDOW - INITIAL_DATA_WINDOW).unwrap();
+        sender.handle_credit(0, Windows::MAX.data_bytes - INITIAL_DATA_WINDOW).unwrap();
     }
 }

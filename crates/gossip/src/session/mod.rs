@@ -42,9 +42,8 @@
 //!
 //! Sessions have these limits:
 //!
-//! * The receiver grants credit for at most 8 frames of offers and 512 KiB of data. The data credit grows to
-//!   4 MiB once data flows (`flow`). The rate limiter, [`crate::governor`], reduces the credit whenever
-//!   repair slows down client requests.
+//! * A session starts with credit for 8 frames of offers and 512 KiB of data. Once data flows, its [`Windows`]
+//!   follow the rate and the round trip.
 //! * Each side handles at most 125,000 differing keys. If there are more, the session exchanges those 125,000
 //!   without verifying that the sides are in sync, and the next session starts immediately. A partial session
 //!   fails if neither it nor the one before it has made progress.
@@ -76,7 +75,7 @@ use self::packed::ValueHashes;
 use crate::membership::Membership;
 pub use crate::repair::SessionConfig;
 
-pub use flow::RepairBudget;
+pub use flow::{RepairBudget, Windows};
 pub use frames::{
     AbortReason, CloseFrame, Offers, OpenRequest, OpenResponse, SessionFrame, SessionId, StabilityInfo,
 };

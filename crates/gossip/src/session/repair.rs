@@ -205,6 +205,7 @@ impl Repair {
     }
 
     pub fn handle(&mut self, input: RepairInput, env: RepairEnv<'_>) -> Vec<SessionAction> {
+        self.flow.set_offer_window(env.budget.windows.offer_frames);
         let result = match input {
             RepairInput::Start => self.start(env),
             RepairInput::Frame(frame) => self.handle_frame(frame, env),

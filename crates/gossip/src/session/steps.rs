@@ -19,7 +19,7 @@ use crate::wire;
 
 /// The limits on the frames that wait for a step. They exceed what flow control allows a peer to send.
 const QUEUED_FRAMES_MAX: usize = 4_096;
-const QUEUED_BYTES_MAX: usize = 32 << 20;
+const QUEUED_BYTES_MAX: usize = 48 << 20;
 /// No step starts while this many loads are pending. Two keep the store busy, and more would delay the events that
 /// must wait for them.
 const PENDING_MERGES_MAX: usize = 2;

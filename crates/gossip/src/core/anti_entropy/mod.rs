@@ -149,7 +149,8 @@ impl Core {
             sends_ttl_updates: self.node.config.rules.is_enabled(Rule::DeltaCarriesTtlUpdate),
             ..self.transfer_policy.options(peer, self.peers.capabilities(peer))
         };
-        SessionEnv { now: env.now, store: env.store, budget: self.repair.budget(env.now.mono), options }
+        let budget = self.repair.budget(peer, self.peers.capabilities(peer), env.now.mono);
+        SessionEnv { now: env.now, store: env.store, budget, options }
     }
 
     /// Calls `handle` with the session, unless it has ended.

@@ -314,8 +314,8 @@ impl Offerer {
             self.offered_count += offers.len();
             env.counters.differing_keys += offers.len() as u64;
             self.all_offers_sent = is_last;
-            env.flow.record_offers_sent();
             let packed = pack_offers(&offers);
+            env.flow.record_offers_sent(packed.len());
             env.outgoing.push(SessionFrame::Offers(Offers {
                 packed,
                 is_last,

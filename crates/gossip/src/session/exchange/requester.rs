@@ -118,7 +118,7 @@ impl Requester {
     }
 
     pub fn handle_offers(&mut self, offers: Offers, flow: &mut FlowControl) -> Result<(), SessionError> {
-        flow.record_offers_received()?;
+        flow.record_offers_received(offers.packed.len())?;
         if self.all_offers_received {
             return Err(SessionError::Protocol("offers after the last offer frame"));
         }
