@@ -340,3 +340,33 @@ fn preconditions_are_checked_atomically_with_write() {
     assert!(rejection.text().contains("2 siblings"), "{}", rejection.text());
     assert_eq!(put_if_match(&etags.join(", ")).header("mangrove-siblings"), Some("1"));
 }
+
+#[test]
+fn batch_prefix_delete_and_undo_reach_a_distant_member_in_few_frames() {
+    const KEYS: u64 = 3_000;
+    let cluster = Cluster::start(2, &[NO_AUTO_REPLICATION, &["--transport-delay", "100ms"]].concat());
+    let (near, far) = (cluster.api(0), cluster.api(1));
+    put(near, "/v1/kv/other?w=all", "v");
+    let frames = || near.metric(r#"FRAMES"#);
+    let frames_before = frames();
+    let operations: Vec<_> =
+        (0..KEYS).map(|number| json!({"op": "put", "key": format!("k/{number}"), "value": "dg=="})).collect();
+    let (headers, body) =
+        ([("content-type", "application/json")], json!({"operations": operations}).to_string());
+    let response = send(near, Method::POST, "/v1/batch?w=all&timeout=20s", &headers, &body).json();
+    assert_eq!(response["results"].as_array().unwrap().iter().find(|result| result["status"] != 201), None);
+    assert_eq!(far.view().unwrap().keys, KEYS + 1);
+
+    let deleted = send(near, Method::DELETE, "/v1/kv?prefix=k/&w=all&timeout=20s", &[], "").json();
+    // A busy machine may end the delete early.
+    let remaining = near.view().unwrap().keys;
+    assert!(remaining < KEYS && far.view().unwrap().keys == remaining, "{deleted}");
+
+    run_cli(near, &["undo", deleted["undo"]["id"].as_str().unwrap(), "--yes"]).expect_code(0);
+    assert_eq!(far.view().unwrap().keys, KEYS + 1);
+    assert!(
+        (1.0..KEYS as f64 / 4.0).contains(&(frames() - frames_before)),
+        "{} frames",
+        frames() - frames_before
+    );
+}

@@ -51,10 +51,6 @@ impl Setup {
         match fault {
             Fault::LinkThin | Fault::LinkFlaky | Fault::LinkSilent => setup.use_proxy(role),
             Fault::CertificateRenewed => setup.use_certificates(role),
-            // The governor would throttle the burst in favour of the test's reads.
-            Fault::MemoryLimit if role == Role::Member => {
-                setup.cluster.nodes[1].flags.push("--repair-governor=off".into())
-            }
             _ => {}
         }
         setup.cluster.nodes[0].start_and_wait();

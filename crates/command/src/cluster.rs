@@ -115,11 +115,6 @@ impl LocalCluster {
         Ok(self.slots.len() - 1)
     }
 
-    /// Returns the URLs of the members, which serve as the seeds of followers.
-    pub fn member_urls(&self) -> Vec<String> {
-        self.slots.iter().filter(|slot| !slot.is_follower).map(NodeSlot::url).collect()
-    }
-
     pub fn slots(&self) -> &[NodeSlot] {
         &self.slots
     }
@@ -364,7 +359,6 @@ mod tests {
         }
         let urls: std::collections::BTreeSet<String> = cluster.slots().iter().map(NodeSlot::url).collect();
         assert_eq!(urls.len(), 8);
-        assert_eq!(cluster.member_urls(), [cluster.slots()[0].url()]);
         assert!(!cluster.slots()[0].serve_arguments(cluster.slots()).contains(&"--join".into()));
         for _ in 0..2 {
             assert_eq!(cluster.pid(7), None);

@@ -34,6 +34,8 @@ impl Capabilities {
     pub const PATCHES: Self = Self(512);
     /// The node accepts sessions with windows up to [`crate::session::Windows::MAX`].
     pub const LARGE_WINDOWS: Self = Self(1024);
+    /// The node can decode [`crate::wire::Frame::BatchRequest`] and its response.
+    pub const BATCHES: Self = Self(2048);
     /// Every capability of this version.
     pub const ALL: Self = Self(
         Self::MEMBER_GC.0
@@ -46,7 +48,8 @@ impl Capabilities {
             | Self::ROSTER.0
             | Self::HISTORY.0
             | Self::PATCHES.0
-            | Self::LARGE_WINDOWS.0,
+            | Self::LARGE_WINDOWS.0
+            | Self::BATCHES.0,
     );
 
     /// Creates a set from its wire encoding, ignoring the bits that this version does not know.

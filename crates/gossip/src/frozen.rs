@@ -28,7 +28,7 @@ use crate::bootstrap::{ClusterSummary, JoinRejection, JoinRequest, JoinResponse,
 use crate::membership::{Addition, ContactRecord, Membership, MembershipVersion, Removal};
 use crate::meta::Meta;
 use crate::promise::{PromiseDecision, PromiseRejection, PromiseRequest, PromiseResponse, Promises};
-use crate::quorum::{self, DigestCheck, KeyRequest, KeyResponse};
+use crate::quorum::{self, BatchItems, DigestCheck, KeyRequest, KeyResponse};
 use crate::ranges::{RangeRequest, RangeSummary};
 use crate::session::packed::records::{RecordFrame, pack_records};
 use crate::session::packed::{
@@ -268,6 +268,11 @@ fn request_frames() -> Vec<(&'static str, Frame)> {
     requests.chain(responses).chain(decisions.into_iter().chain(rejections).map(promise_frame)).collect()
 }
 
+fn batch_frame(items: BatchItems) -> Frame {
+    let (informed_members, trace) = (vec![NodeId(1)], Some(TRACE));
+    Frame::BatchRequest(Box::new(quorum::BatchRequest { request_id: 7, items, informed_members, trace }))
+}
+
 /// This alias exists because the `each!` macro needs a type name without a path.
 type KeyOp = quorum::KeyOperation;
 
@@ -314,6 +319,9 @@ fn frame_encoding_is_stable() {
         TypeSupportResponse "Frame::TypeSupportResponse" =
             Frame::TypeSupportResponse { members: vec![NodeId(1)], are_types_enabled: true },
         ExpiryRulesEnabled "Frame::ExpiryRulesEnabled" = Frame::ExpiryRulesEnabled,
+        BatchRequest "Frame::BatchRequest" = batch_frame(BatchItems::Writes(Vec::new())),
+        BatchResponse "Frame::BatchResponse" =
+            Frame::BatchResponse { request_id: 7, watermark: at(0), confirmed: vec![true, false] },
         // `request_frames` and `session_frames` add more examples of the following variants.
         Session "Frame::Session" = Frame::Session { id, body: SessionFrame::Opened(OpenResponse::Busy) },
         PromiseResponse "Frame::PromiseResponse" = Frame::PromiseResponse(PromiseResponse {
@@ -323,6 +331,11 @@ fn frame_encoding_is_stable() {
         KeyResponse "Frame::KeyResponse" =
             Frame::KeyResponse { request_id: 0, watermark: Hlc::ZERO, response: KeyResponse::Stored },
     });
+    let batches = each!(BatchItems {
+        Writes "BatchItems::Writes" = BatchItems::Writes(vec![(key("b"), tombstone())]),
+        Digests "BatchItems::Digests" = BatchItems::Digests(vec![(key("a"), u128::MAX)]),
+    });
+    frames.extend(batches.into_iter().map(|(name, items)| (name, batch_frame(items))));
     frames.extend(request_frames());
     frames.extend(session_frames().into_iter().map(|(name, body)| (name, Frame::Session { id, body })));
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/frames.txt"));

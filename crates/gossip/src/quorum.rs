@@ -1,4 +1,4 @@
-//! The messages that a coordinator exchanges with other members for quorum reads and writes of a single key.
+//! The messages that a coordinator exchanges with other members for quorum reads and writes.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use model::{Context, DigestKey, Entry, Key, NodeId, Patch, SpanRef};
@@ -142,6 +142,39 @@ pub enum KeyResponse {
     TooLarge { digest: u128, context: Context },
     /// The patch of this attempt did not apply. The response names the key, because the request may have ended.
     NeedsEntry { key: Key, attempt: u32 },
+}
+
+/// A request that a peer confirm many keys with one response.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct BatchRequest {
+    /// An ID chosen by the sender and echoed in the response.
+    pub request_id: u64,
+    pub items: BatchItems,
+    /// The members that are also receiving the items.
+    pub informed_members: Vec<NodeId>,
+    /// The tracing span of the client's request, if it is traced.
+    pub trace: Option<SpanRef>,
+}
+
+/// The keys of a `BatchRequest`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum BatchItems {
+    /// The peer merges these entries, and confirms them once they are durable.
+    Writes(Vec<(Key, Entry)>),
+    /// The peer confirms the keys whose durable entries have these digests, from [`entry_digest`].
+    Digests(Vec<(Key, u128)>),
+}
+
+impl BatchItems {
+    /// A peer refuses a batch with more keys.
+    pub const KEYS_MAX: usize = 1_024;
+
+    pub fn key_count(&self) -> usize {
+        match self {
+            Self::Writes(items) => items.len(),
+            Self::Digests(items) => items.len(),
+        }
+    }
 }
 
 /// The error returned when a quorum read or write fails.

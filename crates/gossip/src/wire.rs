@@ -11,7 +11,7 @@ use thiserror::Error;
 use crate::capabilities::Capabilities;
 use crate::membership::{Membership, MembershipVersion};
 use crate::promise::{PromiseRequest, PromiseResponse};
-use crate::quorum::{KeyOperation, KeyRequest, KeyResponse};
+use crate::quorum::{BatchRequest, KeyOperation, KeyRequest, KeyResponse};
 use crate::ranges::{RangeRequest, RangeSummary};
 use crate::session::{SessionFrame, SessionId};
 
@@ -95,6 +95,15 @@ pub enum Frame {
         patches: Vec<(u32, Patch)>,
     },
     EntryRequest(EntryRequest),
+    BatchRequest(Box<BatchRequest>),
+    BatchResponse {
+        /// The ID from the request.
+        request_id: u64,
+        /// The responder's watermark, as in `KeyResponse`.
+        watermark: Hlc,
+        /// One flag for each key of the request, or none if the responder is unavailable.
+        confirmed: Vec<bool>,
+    },
 }
 
 /// Whether a frame may change places with others in the send queue.
@@ -109,14 +118,18 @@ pub enum Precedence {
 }
 
 impl Frame {
-    /// Patches are not urgent, because they apply only after the earlier frames of their key.
+    /// Patches are not urgent, because they apply only after the earlier frames of their key. Nor is an empty batch,
+    /// which asks whether an earlier one was lost.
     pub fn precedence(&self) -> Precedence {
         match self {
             Self::KeyRequest(request) if matches!(request.operation, KeyOperation::Patch { .. }) => {
                 Precedence::Ordinary
             }
+            Self::BatchRequest(request) if request.items.key_count() == 0 => Precedence::Ordinary,
             Self::Rumor(_)
             | Self::RumorResponse { .. }
+            | Self::BatchRequest(_)
+            | Self::BatchResponse { .. }
             | Self::EntryRequest(_)
             | Self::KeyRequest(_)
             | Self::KeyResponse { .. }
@@ -145,7 +158,8 @@ impl Frame {
     /// as a session, must check the peer's capabilities first.
     pub fn required_capabilities(&self) -> Capabilities {
         match self {
-            // Every peer with this capability also has `TYPES`.
+            // Every peer with one of these capabilities also has `TYPES`.
+            Self::BatchRequest(_) | Self::BatchResponse { .. } => Capabilities::BATCHES,
             Self::PatchedRumor { .. }
             | Self::EntryRequest(_)
             | Self::KeyResponse { response: KeyResponse::NeedsEntry { .. }, .. } => Capabilities::PATCHES,
@@ -202,6 +216,8 @@ impl Frame {
                 | Self::RumorResponse { .. }
                 | Self::KeyRequest(_)
                 | Self::KeyResponse { .. }
+                | Self::BatchRequest(_)
+                | Self::BatchResponse { .. }
                 | Self::RangeRequest(_)
                 | Self::RangeResponse { .. }
                 | Self::FleetSummary(_)

@@ -15,6 +15,7 @@ mod leaving;
 mod misbehaving_peer;
 mod patches;
 mod quorum;
+mod quorum_batches;
 mod regressions;
 #[expect(clippy::disallowed_methods, reason = "these tests read and write the fuzz seeds")]
 mod seeds;

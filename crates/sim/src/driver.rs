@@ -547,6 +547,7 @@ fn event_kind(event: &Event) -> &'static str {
         Event::EvictRequest { .. } => "evict request",
         Event::QuorumWrite(_) => "quorum write",
         Event::QuorumRead(_) => "quorum read",
+        Event::QuorumBatch(_) => "quorum batch",
         Event::RangeQuery(_) => "range query",
         Event::Cancel { .. } => "cancel",
         Event::WritesClosed => "writes closed",

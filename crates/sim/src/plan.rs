@@ -108,6 +108,7 @@ impl Plan {
             retain_context_tokens_from_writes,
             disable_digest_reads: false,
             pads_values: false,
+            uses_batches: false,
             fleet: FleetConfig::default(),
         };
         let hosts = random_hosts(host_count, &mut rng);

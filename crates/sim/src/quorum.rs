@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use gossip::core::{CoreResponse, Event, QuorumWrite, ReplyId};
-use gossip::quorum::QuorumError;
+use gossip::core::{CoreResponse, Event, QuorumBatch, QuorumWrite, ReplyId};
+use gossip::quorum::{BatchItems, QuorumError};
 use model::{Dot, Entry, HowMany, Key};
 use requests::{TooFewMembers, required_members};
 
@@ -93,12 +93,21 @@ impl World {
             context_token,
         })));
         let remaining = deadline.saturating_sub(self.now);
+        if self.uses_batches {
+            let items = BatchItems::Writes(vec![(key, entry)]);
+            let batch = QuorumBatch { reply, items, quorum, timeout: remaining, trace: None };
+            return self.schedule_core_event(host, Event::QuorumBatch(Box::new(batch)));
+        }
         let request = QuorumWrite { reply, key, entry, quorum, timeout: remaining, trace: None };
         self.schedule_core_event(host, Event::QuorumWrite(Box::new(request)));
     }
 
     /// Completes the client request that waits for this response. Responses to operator requests are ignored.
     pub(crate) fn handle_core_response(&mut self, host: HostId, reply: ReplyId, response: CoreResponse) {
+        let response = match response {
+            CoreResponse::Batch(results) => CoreResponse::Write(results.into_iter().collect()),
+            response => response,
+        };
         match (self.pending_ops.remove(&reply), response) {
             (Some(PendingOp::Write(pending)), CoreResponse::Write(result)) => {
                 let PendingWrite { key, expectation, context_token } = *pending;

@@ -54,6 +54,8 @@ pub struct SimConfig {
     pub disable_digest_reads: bool,
     /// Whether typed writes pad their values, so that later changes are sent as patches.
     pub pads_values: bool,
+    /// Whether quorum writes are replicated as batches.
+    pub uses_batches: bool,
     /// The followers, if there are any.
     pub fleet: FleetConfig,
 }
@@ -160,6 +162,7 @@ pub struct World {
     pub(crate) core_config: CoreConfig,
     pub(crate) limits: WriteLimits,
     pub(crate) pads_values: bool,
+    pub(crate) uses_batches: bool,
     pub(crate) trace: Trace,
     pub(crate) stats: RunStats,
     pub(crate) violation: Option<Violation>,
@@ -207,6 +210,7 @@ impl World {
             retain_context_tokens_from_writes: config.retain_context_tokens_from_writes,
             disable_digest_reads: config.disable_digest_reads,
             pads_values: config.pads_values,
+            uses_batches: config.uses_batches,
             pending_write_tokens: BTreeMap::new(),
             last_write_id: 0,
             pending_ops: BTreeMap::new(),

@@ -27,6 +27,22 @@ fn typed_operations_cause_no_violations() {
     assert_exemptions("types", runs);
 }
 
+fn plan_with_batches(seed: u64) -> Plan {
+    let mut plan = Plan::random(seed, PlanOptions { use_types: seed % 2 == 1, ..PlanOptions::default() });
+    plan.config.uses_batches = true;
+    plan
+}
+
+#[test]
+fn quorum_batches_cause_no_violations() {
+    assert_exemptions("batches", (0..40).map(|seed| run_passing(&plan_with_batches(seed), "batches")));
+    let is_detected = (0..40).map(plan_with_batches).any(|mut plan| {
+        plan.config.rules = Rules::default().without(Rule::AckWriteOnlyDurable);
+        run(&plan, false).violation.is_some()
+    });
+    assert!(is_detected, "no seed notices a batch that is confirmed before its flush");
+}
+
 /// Every fourth seed has values that are large enough for patches. The requests for a key come in pairs, so that
 /// patches race with each other and with the creation of their key.
 fn plan_with_patches(index: u64) -> Plan {

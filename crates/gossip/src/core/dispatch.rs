@@ -107,6 +107,13 @@ impl Core {
                     coordinator.handle_response(from, request_id, watermark, response, cx)
                 });
             }
+            Frame::BatchRequest(request) => {
+                self.with_quorum_coordinator(env, |_, cx| replica::handle_batch_request(from, *request, cx))
+            }
+            Frame::BatchResponse { request_id, watermark, confirmed } => self
+                .with_batch_coordinator(env, |batches, cx| {
+                    batches.handle_response(from, request_id, watermark, confirmed, cx)
+                }),
             Frame::RangeRequest(request) => ranges::handle_range_request(from, request, &mut self.node, env),
             Frame::RangeResponse { request_id, summary } => {
                 self.range_requests.handle_response(from, request_id, summary, &mut self.node)
@@ -152,6 +159,12 @@ impl Core {
                         cx,
                     )
                 });
+            }
+            Some(PendingOp::ReplicaBatch { from, request_id, informed_members, keys, confirmed }) => {
+                for (key, _) in keys.into_iter().zip(changed).filter(|(_, changed)| **changed) {
+                    self.rumors.enqueue(env.now.mono, key, informed_members.iter().copied().chain([from]));
+                }
+                replica::send_batch_response(from, request_id, confirmed, &mut self.node, env);
             }
             Some(
                 PendingOp::SessionFlush(..)

@@ -16,7 +16,7 @@ use crate::capabilities::Capabilities;
 use crate::governor::ForegroundLoad;
 use crate::membership::Membership;
 use crate::meta::Meta;
-use crate::quorum::QuorumError;
+use crate::quorum::{BatchItems, QuorumError};
 use crate::ranges::{RangeQuery, RangeSummary};
 use crate::session::{FinishedStep, LoadInput, RepairStep, SessionId};
 use crate::wire::Frame;
@@ -161,6 +161,8 @@ pub enum Event {
     /// A client requests a quorum read, or a read that must reflect the writes that it has already seen. The
     /// core responds on success or timeout.
     QuorumRead(Box<QuorumRead>),
+    /// A quorum must confirm many keys. The core responds with [`CoreResponse::Batch`].
+    QuorumBatch(Box<QuorumBatch>),
     /// An operator requests another member's summary of a range of key hashes. If that member does not
     /// respond, the core never responds either, so the caller needs its own timeout.
     RangeQuery(RangeQuery),
@@ -225,6 +227,17 @@ pub struct QuorumRead {
     /// The longest time to wait for the quorum.
     pub timeout: Duration,
     /// The tracing span of the client's request, as in [`QuorumWrite`].
+    pub trace: Option<SpanRef>,
+}
+
+/// Writes that are durable on this node, or digests of its entries. The other fields are those of [`QuorumWrite`].
+#[derive(Debug)]
+pub struct QuorumBatch {
+    pub reply: ReplyId,
+    /// At least one item, and no more than fit into a frame.
+    pub items: BatchItems,
+    pub quorum: HowMany,
+    pub timeout: Duration,
     pub trace: Option<SpanRef>,
 }
 
@@ -376,6 +389,8 @@ pub enum CoreResponse {
     /// A quorum read has succeeded, and the caller must read the local entry itself. Many reads can complete in one step,
     /// so the responses do not carry large entries.
     ReadLargeEntry,
+    /// The result for each key of a batch. If time remains, the caller repeats each failed key as a single request.
+    Batch(Vec<Result<(), QuorumError>>),
     /// The other member's summary of the range, or `None` if it is unavailable.
     Range(Option<Box<RangeSummary>>),
 }
@@ -417,6 +432,16 @@ pub enum PendingOp {
         informed_members: Vec<NodeId>,
         /// The key that was written.
         key: Key,
+    },
+    /// Merging the writes of a batch. The first fields are those of `ReplicaWrite`.
+    ReplicaBatch {
+        from: NodeId,
+        request_id: u64,
+        informed_members: Vec<NodeId>,
+        /// The keys, in the order of the merged entries.
+        keys: Vec<Key>,
+        /// The response.
+        confirmed: Vec<bool>,
     },
     /// A flush that must complete before this node acknowledges a replica write.
     ReplicaWriteFlush {

@@ -32,7 +32,7 @@
 //! | `gc` | `GarbageCollector` | publishing, the GC bounds, purging tombstones, and detecting restores |
 //! | `rumors` | `Rumors` | sending and receiving rumors |
 //! | `patches` | `PatchSender` | choosing the changes that rumors and quorum writes send in place of entries |
-//! | `quorum` | `QuorumCoordinator`, `RangeRequests` | quorum reads and writes, and range queries |
+//! | `quorum` | `QuorumCoordinator`, `BatchCoordinator`, `RangeRequests` | quorum reads and writes, and range queries |
 //!
 //! The other modules connect them:
 //!
@@ -70,7 +70,7 @@ mod timers;
 mod type_support;
 mod unreplicated;
 
-pub use event::{Action, CoreResponse, Event, PendingOp, QuorumRead, QuorumWrite, ReplyId};
+pub use event::{Action, CoreResponse, Event, PendingOp, QuorumBatch, QuorumRead, QuorumWrite, ReplyId};
 pub use eviction::{EvictError, EvictionResult};
 pub use leaving::{LeaveError, LeavingStatus};
 pub use status::{
@@ -98,6 +98,7 @@ use self::local::LocalNode;
 use self::peers::Peers;
 use self::peers::connections::DOWN_MEMBER_RETRY_INTERVAL;
 use self::quorum::QuorumContext;
+use self::quorum::batches::BatchCoordinator;
 use self::quorum::coordinator::QuorumCoordinator;
 use self::quorum::ranges::RangeRequests;
 use self::rumors::Rumors;
@@ -249,6 +250,7 @@ pub struct Core {
     started_at: Hlc,
     rumors: Rumors,
     quorums: QuorumCoordinator,
+    batches: BatchCoordinator,
     range_requests: RangeRequests,
     status_timer: StatusTimer,
     display_names: OnceLock<DisplayNames>,
@@ -297,6 +299,7 @@ impl Core {
             started_at: contact.stamp,
             rumors: Rumors::new(node.meta.node, node.config.fanout),
             quorums: QuorumCoordinator::new(contact.stamp),
+            batches: BatchCoordinator::new(contact.stamp),
             range_requests: RangeRequests::new(contact.stamp.as_u64()),
             status_timer: StatusTimer::new(env.now.mono),
             display_names: OnceLock::new(),
@@ -379,11 +382,15 @@ impl Core {
             Event::QuorumRead(request) => {
                 self.with_quorum_coordinator(env, |quorums, cx| quorums.handle_read(*request, cx))
             }
+            Event::QuorumBatch(batch) => {
+                self.with_batch_coordinator(env, |batches, cx| batches.start(*batch, cx))
+            }
             Event::RangeQuery(request) => {
                 self.range_requests.handle_query(request, &mut self.node, &mut self.peers)
             }
             Event::Cancel { reply } => {
                 self.quorums.cancel(reply);
+                self.batches.cancel(reply);
                 self.range_requests.cancel(reply);
                 self.joins.cancel(reply);
             }
@@ -416,6 +423,15 @@ impl Core {
         handler(quorums, &mut QuorumContext { env, node, peers, repair, rumors });
     }
 
+    fn with_batch_coordinator(
+        &mut self,
+        env: Env<'_>,
+        handler: impl FnOnce(&mut BatchCoordinator, &mut QuorumContext<'_>),
+    ) {
+        let Self { node, peers, repair, rumors, batches, .. } = self;
+        handler(batches, &mut QuorumContext { env, node, peers, repair, rumors });
+    }
+
     fn handle_store_stopped(&mut self, reason: String, env: Env<'_>) {
         if self.node.store_error.is_none() {
             tracing::error!(%reason, "the store stopped; this node no longer accepts writes");
@@ -431,6 +447,7 @@ impl Core {
         self.peers.send_goodbye(&mut self.node, env);
         self.dispatch_liveness_changes(env);
         self.quorums.fail_all(&mut self.node);
+        self.batches.finish_all(&mut self.node);
         self.fail_all_sessions(env);
         self.node.timers.stop(Timer::Maintenance);
         self.node.stopping = true;

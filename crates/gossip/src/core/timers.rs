@@ -133,9 +133,12 @@ impl Timer {
                 deadline: |core| core.node.timers.get(Self::Maintenance),
                 poll: Core::poll_maintenance,
             },
-            Self::Quorums => {
-                TimerEntry { deadline: |core| core.quorums.next_deadline(), poll: Core::poll_quorums }
-            }
+            Self::Quorums => TimerEntry {
+                deadline: |core| {
+                    core.quorums.next_deadline().into_iter().chain(core.batches.next_deadline()).min()
+                },
+                poll: Core::poll_quorums,
+            },
             Self::Rumors => TimerEntry {
                 deadline: |core| core.rumors.next_deadline(&core.node),
                 poll: |core, env| core.rumors.poll(&mut core.node, &core.peers, &mut core.repair, env),
@@ -183,6 +186,7 @@ impl Core {
 
     fn poll_quorums(&mut self, env: Env<'_>) {
         self.with_quorum_coordinator(env, |quorums, cx| quorums.poll(cx));
+        self.with_batch_coordinator(env, |batches, cx| batches.poll(cx));
     }
 
     fn poll_gc(&mut self, env: Env<'_>) {

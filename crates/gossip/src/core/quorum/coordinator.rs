@@ -15,6 +15,7 @@ use rand::seq::IndexedRandom;
 use storage::Store;
 
 use super::QuorumContext;
+use super::counting::{QuorumProgress, QuorumRequirement, should_ignore_response};
 use super::delivery::Deliveries;
 use crate::core::local::LocalNode;
 use crate::core::patches::{accepts_patches, fits_frame};
@@ -37,7 +38,7 @@ const READ_RETRY_DELAY: Duration = Duration::from_millis(25);
 /// The upper limit of the retry delay.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The first attempt of a write goes to this many more members than the quorum needs.
-const EXTRA_WRITE_REPLICAS: usize = 2;
+pub(super) const EXTRA_WRITE_REPLICAS: usize = 2;
 /// The maximum number of pending quorum requests. Further requests are rejected.
 pub(in crate::core) const PENDING_REQUESTS_MAX: usize = 4_096;
 /// The maximum number of completed reads that still accept late responses.
@@ -66,31 +67,13 @@ enum RequestKind {
     Read(Option<ClientContext>),
 }
 
-/// The progress of a request toward its quorum.
-#[derive(Clone, Copy, Debug)]
-struct QuorumProgress {
-    /// The number of other members that have responded.
-    responded: usize,
-    /// The number of other members that must respond.
-    required: usize,
-    /// What this node adds to the count that `QuorumError::TooFewResponses` reports. It is normally 1, but 0
-    /// if the request is a write and this node is leaving. It does not affect whether the quorum is reached.
-    local_responses: usize,
-}
-
 #[derive(Debug)]
 struct PendingRequest {
     reply: ReplyId,
     key: Key,
     trace: Option<SpanRef>,
     kind: RequestKind,
-    /// The other members at the start of the request. Members that join later do not count, because a
-    /// majority of the new membership need not intersect a majority of the old one.
-    eligible_peers: BTreeSet<NodeId>,
-    /// The quorum size, relative to the eligible peers plus this node.
-    quorum: HowMany,
-    /// Whether this node counts toward the quorum.
-    counts_self: bool,
+    requirement: QuorumRequirement,
     /// The replicas that have responded, each with the digest of its entry (`NO_DIGEST` for a write).
     responses: BTreeMap<NodeId, u128>,
     /// The entries of a read's responses for which the disk had no space. They are merged only into the result.
@@ -107,27 +90,7 @@ struct PendingRequest {
 impl PendingRequest {
     /// Returns whether `id` is an eligible peer that has not responded yet.
     fn is_awaiting(&self, id: NodeId) -> bool {
-        self.eligible_peers.contains(&id) && !self.responses.contains_key(&id)
-    }
-
-    /// Counts the received and required responses among the eligible peers that are still members. A leaving
-    /// member, even the local node, does not count for a write, because its copy may leave with it.
-    fn progress(
-        &self,
-        local_id: NodeId,
-        is_member: impl Fn(NodeId) -> bool,
-        is_leaving: impl Fn(NodeId) -> bool,
-    ) -> QuorumProgress {
-        let may_lose_write = |id| matches!(self.kind, RequestKind::Write(_)) && is_leaving(id);
-        let counts_toward_quorum = |id| is_member(id) && !may_lose_write(id);
-        let responded = self.responses.keys().filter(|id| counts_toward_quorum(**id)).count();
-        let eligible_count = self.eligible_peers.iter().filter(|id| is_member(**id)).count();
-        let local_contribution = usize::from(self.counts_self && !may_lose_write(local_id));
-        QuorumProgress {
-            responded,
-            required: self.quorum.of(eligible_count + 1) - local_contribution,
-            local_responses: usize::from(!may_lose_write(local_id)),
-        }
+        self.requirement.is_eligible(id) && !self.responses.contains_key(&id)
     }
 }
 
@@ -226,12 +189,7 @@ impl QuorumCoordinator {
         }
         let now = cx.env.now.mono;
         let retry_delay = if let RequestKind::Write(_) = kind { WRITE_RETRY_DELAY } else { READ_RETRY_DELAY };
-        let eligible_peers: BTreeSet<NodeId> = cx.node.other_members().collect();
-        // A node that is still recovering lost records does not count toward a read quorum, so the read needs
-        // one more remote response. The exception is a quorum of one, which the node still serves alone.
-        let counts_self = matches!(kind, RequestKind::Write(_))
-            || quorum.of(eligible_peers.len() + 1) == 1
-            || cx.node.has_complete_data();
+        let requirement = QuorumRequirement::new(quorum, matches!(kind, RequestKind::Write(_)), cx.node);
         self.last_id += 1;
         let request_id = self.last_id;
         let request = PendingRequest {
@@ -239,9 +197,7 @@ impl QuorumCoordinator {
             key,
             trace,
             kind,
-            eligible_peers,
-            quorum,
-            counts_self,
+            requirement,
             responses: BTreeMap::new(),
             unstored: Vec::new(),
             contacted_count: 0,
@@ -327,18 +283,7 @@ impl QuorumCoordinator {
         response: KeyResponse,
         cx: &mut QuorumContext<'_>,
     ) {
-        // Ignore the response in two cases:
-        //
-        // * This node has become behind since the request, so it must not merge the entry
-        //   (`Rule::BehindNodeIgnoresRumors`). The pending request then fails.
-        // * This node is *unvalidated* (its disk may be a restored backup), and the replica has a higher
-        //   watermark (the time up to which every member has every write). This node may then still have
-        //   deleted values whose tombstones the replica has garbage-collected, and a read would return them.
-        //   An anti-entropy session will soon resolve the difference.
-        let stability = &cx.node.meta.stability;
-        if !cx.node.can_serve_quorum()
-            || (stability.cap_while_unvalidated.is_some() && stability.watermark < replica_watermark)
-        {
+        if should_ignore_response(replica_watermark, cx.node) {
             return;
         }
         let Some(request) = self.pending.get(&request_id) else {
@@ -500,17 +445,9 @@ impl QuorumCoordinator {
         }
     }
 
-    /// Returns how many replicas have responded and how many must. Removed members do not count, and leaving
-    /// members do not count for writes (`Rule::IgnoreAcksOfRemovedMembers`).
     fn progress(&self, request_id: u64, node: &LocalNode) -> Option<QuorumProgress> {
-        let (is_rule_enabled, membership) =
-            (node.config.rules.is_enabled(Rule::IgnoreAcksOfRemovedMembers), &node.meta.membership);
         let request = self.pending.get(&request_id)?;
-        Some(request.progress(
-            node.meta.node,
-            |id| !is_rule_enabled || membership.contains(id),
-            |id| is_rule_enabled && membership.is_leaving(id),
-        ))
+        Some(request.requirement.progress(request.responses.keys(), node))
     }
 
     /// Responds to the client if the request has its quorum and, for a read, the result covers the client's

@@ -11,7 +11,9 @@
 //! For a read, the coordinator merges the replicas' entries in the same way as entries that arrive by gossip
 //! (*rumors*). It then responds to the client, and sends a read repair to the replicas with older data.
 
+pub(super) mod batches;
 pub(super) mod coordinator;
+mod counting;
 mod delivery;
 pub(super) mod ranges;
 pub(super) mod replica;

@@ -2,14 +2,14 @@
 //!
 //! A *rumor* spreads a new write by gossip. A `Rule` is a safety rule that only the simulator can disable.
 
-use model::{Key, NodeId, Sibling};
+use model::{Entry, Key, NodeId, Sibling};
 use storage::Seq;
 
 use super::QuorumContext;
 use crate::core::local::LocalNode;
 use crate::core::rumors::ENTRY_BYTES_MAX;
 use crate::core::{Action, Env, PendingOp, anti_entropy, ingest};
-use crate::quorum::{KeyOperation, KeyRequest, KeyResponse, entry_digest};
+use crate::quorum::{BatchItems, BatchRequest, KeyOperation, KeyRequest, KeyResponse, entry_digest};
 use crate::rules::Rule;
 use crate::wire::Frame;
 
@@ -53,22 +53,9 @@ pub(in crate::core) fn handle_key_request(from: NodeId, request: KeyRequest, cx:
             }
         }
     };
-    // Reject the write if it exceeds the store's disk budget for data from peers.
-    if !cx.env.store.admit_from_peer(&key, &entry) {
-        return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
-    }
-    // Find the dot (ID) of the client's write, which is the newest write in the entry. Unless the write was a
-    // delete, it created the newest sibling (the `winner`). `filter_rumor_entry` drops siblings that appear
-    // to have been replaced or deleted. If the filter drops the new sibling, the write must not be
-    // acknowledged.
-    let newest_timestamp = entry.context().max_timestamp();
-    let written_dot = entry.winner().map(Sibling::dot).filter(|dot| dot.hlc == newest_timestamp);
-    let Some(entry) = ingest::filter_rumor_entry(&key, entry, cx.node, cx.env) else {
-        anti_entropy::request_repair(from, cx.node, cx.repair, cx.env);
+    let Some((entry, is_accepted)) = admit_write(from, &key, entry, cx) else {
         return send_key_response(from, request_id, KeyResponse::Unavailable, cx.node);
     };
-    let is_accepted =
-        written_dot.is_none_or(|dot| entry.siblings().iter().any(|sibling| sibling.dot() == dot));
     // A request ID of zero suppresses the acknowledgement.
     let request_id = if is_accepted { request_id } else { 0 };
     ingest::merge_entries(
@@ -79,6 +66,76 @@ pub(in crate::core) fn handle_key_request(from: NodeId, request: KeyRequest, cx:
         cx.peers,
         cx.env,
     );
+}
+
+/// Returns the entry to merge, if any, and whether its write may be acknowledged.
+fn admit_write(from: NodeId, key: &Key, entry: Entry, cx: &mut QuorumContext<'_>) -> Option<(Entry, bool)> {
+    // Reject the write if it exceeds the store's disk budget for data from peers.
+    if !cx.env.store.admit_from_peer(key, &entry) {
+        return None;
+    }
+    // Find the dot (ID) of the client's write, which is the newest write in the entry. Unless the write was a
+    // delete, it created the newest sibling (the `winner`). `filter_rumor_entry` drops siblings that appear
+    // to have been replaced or deleted. If the filter drops the new sibling, the write must not be
+    // acknowledged.
+    let newest_timestamp = entry.context().max_timestamp();
+    let written_dot = entry.winner().map(Sibling::dot).filter(|dot| dot.hlc == newest_timestamp);
+    let Some(entry) = ingest::filter_rumor_entry(key, entry, cx.node, cx.env) else {
+        anti_entropy::request_repair(from, cx.node, cx.repair, cx.env);
+        return None;
+    };
+    let is_accepted =
+        written_dot.is_none_or(|dot| entry.siblings().iter().any(|sibling| sibling.dot() == dot));
+    Some((entry, is_accepted))
+}
+
+/// Handles a batch under the same conditions as single requests.
+pub(in crate::core) fn handle_batch_request(from: NodeId, request: BatchRequest, cx: &mut QuorumContext<'_>) {
+    let BatchRequest { request_id, items, informed_members, trace: _ } = request;
+    let can_serve = cx.node.can_serve_quorum() && items.key_count() <= BatchItems::KEYS_MAX;
+    let confirmed = match items {
+        // A probe takes this path too, so that its response follows those of earlier writes.
+        BatchItems::Writes(writes) if can_serve && !cx.node.is_leaving() => {
+            let (mut entries, mut confirmed) = (Vec::new(), Vec::new());
+            for (key, entry) in writes {
+                let admitted = admit_write(from, &key, entry, cx);
+                confirmed.push(matches!(admitted, Some((_, true))));
+                entries.extend(admitted.map(|(entry, _)| (key, entry)));
+            }
+            let keys = entries.iter().map(|(key, _)| key.clone()).collect();
+            let op = PendingOp::ReplicaBatch { from, request_id, informed_members, keys, confirmed };
+            return ingest::merge_entries(from, op, entries, cx.node, cx.peers, cx.env);
+        }
+        BatchItems::Digests(digests) if can_serve && cx.node.has_complete_data() => {
+            // Many large entries would stall the protocol, so they are left to single requests.
+            let mut bytes = 0;
+            let matches = |(key, digest): &(Key, u128)| {
+                bytes <= 2 * ENTRY_BYTES_MAX
+                    && cx.env.store.get(key).is_ok_and(|entry| {
+                        bytes += entry.as_ref().map_or(0, Entry::estimated_size);
+                        entry_digest(key, entry.as_ref(), &cx.node.meta.digest_key) == *digest
+                    })
+            };
+            digests.iter().map(matches).collect()
+        }
+        BatchItems::Writes(_) | BatchItems::Digests(_) => Vec::new(),
+    };
+    send_batch_response(from, request_id, confirmed, cx.node, cx.env);
+}
+
+/// Sends a response once everything that it confirms is durable.
+pub(in crate::core) fn send_batch_response(
+    to: NodeId,
+    request_id: u64,
+    confirmed: Vec<bool>,
+    node: &mut LocalNode,
+    env: Env<'_>,
+) {
+    let waits_for_flush =
+        confirmed.contains(&true) && node.config.rules.is_enabled(Rule::AckWriteOnlyDurable);
+    let seq = if waits_for_flush { env.store.last_seq() } else { Seq::default() };
+    let watermark = node.meta.stability.watermark;
+    node.send_when_durable(to, Frame::BatchResponse { request_id, watermark, confirmed }, seq);
 }
 
 /// Responds with the digest of the local entry. Also sends the entry, unless its digest equals

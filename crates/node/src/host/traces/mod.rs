@@ -20,7 +20,7 @@ use std::time::{Duration, Instant, SystemTime};
 use api::{RepairOutcome, RepairSession};
 pub use exporter::{shutdown_exporter, start_exporter};
 use gossip::core::Status;
-use gossip::quorum::{KeyOperation, KeyRequest};
+use gossip::quorum::{BatchItems, KeyOperation, KeyRequest};
 use gossip::session::SessionId;
 use gossip::wire::Frame;
 use model::{NodeId, SpanRef, TraceParent};
@@ -173,14 +173,18 @@ impl ReplicaSpans {
     /// Starts a span if `frame` is a traced request. Call this before the frame is processed. A retransmitted
     /// request keeps its original span.
     pub fn handle_request(&mut self, from: NodeId, frame: &Frame, tracer: &Tracer) {
-        let Frame::KeyRequest(request) = frame else { return };
-        let KeyRequest { request_id, operation, trace: Some(parent), .. } = &**request else {
-            return;
+        let (request_id, trace, is_read) = match frame {
+            Frame::KeyRequest(request) => {
+                let KeyRequest { request_id, operation, trace, .. } = &**request;
+                (request_id, trace, matches!(operation, KeyOperation::Read { .. }))
+            }
+            Frame::BatchRequest(request) => {
+                (&request.request_id, &request.trace, matches!(request.items, BatchItems::Digests(_)))
+            }
+            _ => return,
         };
-        let name = match operation {
-            KeyOperation::Write { .. } | KeyOperation::Patch { .. } => "replica write",
-            KeyOperation::Read { .. } => "replica read",
-        };
+        let Some(parent) = trace else { return };
+        let name = if is_read { "replica read" } else { "replica write" };
         if self.0.len() == PENDING_SPANS_MAX {
             // This node never responds to a write that was already superseded, so some spans never finish.
             // Discard the spans that are older than the coordinator's timeout.
@@ -195,7 +199,9 @@ impl ReplicaSpans {
 
     /// Removes and returns the span of the request that the outgoing `frame` responds to.
     pub fn take_for_response(&mut self, to: NodeId, frame: &Frame) -> Option<ReplicaSpan> {
-        let Frame::KeyResponse { request_id, .. } = frame else { return None };
+        let (Frame::KeyResponse { request_id, .. } | Frame::BatchResponse { request_id, .. }) = frame else {
+            return None;
+        };
         self.0.remove(&(to, *request_id))
     }
 }

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use futures_util::{StreamExt, stream};
 use history::record::Cause;
 use model::{Entry, HowMany, Key};
 use requests::AccessKind;
@@ -19,9 +18,6 @@ use super::quorum::Quorum;
 use super::{MemberService, ServingMember};
 use crate::member::history::Recorder;
 use crate::member::state::{NodeState, WritePermit};
-
-/// The maximum number of keys that one write replicates concurrently.
-const REPLICATIONS_PER_WRITE_MAX: usize = 128;
 
 /// The local part of a write, which ends when this guard is dropped. The wait for the replicas does not count
 /// as in flight. It does not count as latency either, because the node throttles repairs only for local load.
@@ -226,13 +222,7 @@ impl MultiKeyWrite {
             .filter_map(|(key, written)| Some((key.clone(), *written.entry.take()?)))
             .filter(|(_, entry)| !entry.is_blank())
             .collect();
-        let (member, quorum) = (&self.serving.member, self.quorum);
-        let replications = entries.into_iter().map(|(key, entry)| async move {
-            let _permit = permits.acquire().await;
-            member.replicate_write(quorum, key.clone(), entry).await.err().map(|error| (key, error))
-        });
-        let results = stream::iter(replications).buffer_unordered(REPLICATIONS_PER_WRITE_MAX);
-        let failures = results.filter_map(std::future::ready).collect().await;
+        let failures = self.serving.member.replicate_entries(self.quorum, entries, permits).await;
         // The protocol has already sent these writes to all peers.
         self.written.clear();
         failures

@@ -26,9 +26,6 @@ const HELD_BYTES_MAX: usize = 128 << 20;
 /// The maximum number of consecutive updates that are stored together. They hold the store's write lock.
 const COMBINED_UPDATES_MAX: usize = 512;
 
-/// The maximum number of keys that are replicated concurrently, across all batches.
-pub(crate) const REPLICATIONS_MAX: usize = 512;
-
 pub(crate) async fn run_batch(
     service: &MemberService,
     request: BatchRequest,

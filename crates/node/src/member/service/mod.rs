@@ -11,6 +11,7 @@ mod history;
 mod import;
 mod leave_evict;
 pub(super) mod quorum;
+mod quorum_batches;
 mod range_delete;
 mod recovery;
 mod repairs;
@@ -29,7 +30,6 @@ use service::ServiceError;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use self::batch::REPLICATIONS_MAX;
 use self::reports::MemberReports;
 use super::history::Recorder;
 use super::state::{ActiveMember, NodeState};
@@ -42,7 +42,7 @@ pub struct MemberService {
     client_drain: ClientDrain,
     /// Cancelled when the node starts to shut down.
     pub draining: CancellationToken,
-    /// Limits the number of keys, across all batches, that are waiting for replication.
+    /// Limits the quorum requests of all operations on many keys.
     pub(crate) replication_permits: Arc<Semaphore>,
     history_permits: Arc<Semaphore>,
     pub reports: Arc<MemberReports>,
@@ -63,7 +63,7 @@ impl MemberService {
             node_state,
             client_drain,
             draining,
-            replication_permits: Arc::new(Semaphore::new(REPLICATIONS_MAX)),
+            replication_permits: Arc::new(Semaphore::new(quorum_batches::IN_FLIGHT_MAX)),
             history_permits: Arc::new(Semaphore::new(history::CONCURRENT_TASKS_MAX)),
         };
         service.spawn_history_responder();

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use gossip::core::{CoreResponse, Event, QuorumRead, QuorumWrite, ReplyId};
+use gossip::core::{CoreResponse, Event, QuorumBatch, QuorumRead, QuorumWrite, ReplyId};
 use gossip::membership::MembershipVersion;
 use gossip::policy::digest_reads::{DigestRead, DigestReadProgress, DigestResponder};
-use gossip::quorum::{DigestCheck, QuorumError};
+use gossip::quorum::{BatchItems, DigestCheck, QuorumError};
 use model::{ClientContext, Entry, HowMany, Key, NodeId, SpanRef};
 use requests::{TooFewMembers, required_members};
 use service::ServiceError;
@@ -27,10 +27,10 @@ use crate::member::state::{ActiveMember, NodeState};
 use crate::replica::Replica;
 
 /// How long a request waits for other members, unless the client specifies a timeout.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The extra time to wait for the protocol after the request's timeout. The protocol enforces that timeout
 /// itself, so the margin only matters if the protocol has stopped.
-const TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
+pub(super) const TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 
 /// The number of members that a request needs, with the request's timeout and trace span.
 #[derive(Debug, Clone, Copy)]
@@ -61,8 +61,13 @@ impl Quorum {
         self.required <= 1
     }
 
-    fn remaining_time(&self) -> Duration {
+    pub(super) fn remaining_time(&self) -> Duration {
         self.timeout.saturating_sub(self.started_at.elapsed())
+    }
+
+    pub(super) fn batch_event(&self, reply: ReplyId, items: BatchItems) -> Event {
+        let (quorum, timeout, trace) = (self.consistency_level, self.remaining_time(), self.trace);
+        Event::QuorumBatch(Box::new(QuorumBatch { reply, items, quorum, timeout, trace }))
     }
 
     fn write_event(&self, reply: ReplyId, key: Key, entry: Entry) -> Event {

@@ -14,9 +14,12 @@ use model::{ClusterId, Context, Dot, Entry, Hlc, Key, Preconditions, WriterId, p
 use requests::WriteOp;
 use service::{HistoryFailure, MemoryPermit, RangeDeleteRequest, ServiceError};
 use storage::{ListingPage, ListingQuery, ListingRow, UpdateOutcome};
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinSet, spawn_blocking};
 
+use super::admission::MultiKeyWrite;
 use super::history::audit_fields;
+use super::quorum::DEFAULT_TIMEOUT;
+use super::quorum_batches::next_step_size;
 use super::write::coordinate;
 use super::{MemberService, ServingMember};
 use crate::member::history::{ChangeHistory, Recorder, to_client};
@@ -25,6 +28,8 @@ use crate::replica::listing::{WRITES_PER_YIELD, read_page, to_listing_query};
 /// A page ends at either limit. A range delete waits for the disk once per page.
 const PAGE_KEYS: u64 = 1_024;
 const PAGE_BYTES: usize = 1 << 20;
+/// The maximum number of pages that wait for the quorum at a time.
+const STEP_PAGES_MAX: usize = 16;
 /// How long a range delete may run. It then stops and returns the key at which to continue.
 const TIME_BUDGET: Duration = Duration::from_secs(5);
 
@@ -124,6 +129,7 @@ pub(super) async fn delete_range(
     }
     delete.audit("began", None);
     let (mut totals, mut next) = (Totals { delete: &delete, keys: 0, unsaved: 0 }, None);
+    let mut step = ReplicationStep { pages: JoinSet::new(), pages_max: 1, started_at: Instant::now() };
     loop {
         remaining = remaining.saturating_sub(page.keys.len() as u64);
         // The next page is read and saved while this one is deleted.
@@ -134,11 +140,8 @@ pub(super) async fn delete_range(
         );
         let (prepared, deleted) = tokio::join!(prepare, delete.delete_page(page, &mut totals));
         next = match deleted {
-            Ok(next) => next,
-            // A repeated request would not find the keys that lack copies.
-            Err(error) if next.is_none() || matches!(error, ServiceError::TooFewCopies { .. }) => {
-                return Err(error);
-            }
+            Ok((next, write)) => step.add(write, &delete).await.map(|()| next)?,
+            Err(error) if next.is_none() => return Err(error),
             Err(_) => break,
         };
         match prepared {
@@ -146,6 +149,7 @@ pub(super) async fn delete_range(
             _ => break,
         }
     }
+    step.finish().await?;
     if delete.undo_id.is_some() {
         let log = Arc::clone(&history.deletes);
         let _ = spawn_blocking(move || log.flush()).await;
@@ -225,12 +229,12 @@ impl RangeDelete {
         spawn_blocking(save).await.map_err(|_| self.service.not_ready_error())
     }
 
-    /// Returns the key at which to continue.
+    /// Returns the key at which to continue, and the durable deletes.
     async fn delete_page(
         &self,
         mut page: OpenPage,
         totals: &mut Totals<'_>,
-    ) -> Result<Option<Key>, ServiceError> {
+    ) -> Result<(Option<Key>, MultiKeyWrite), ServiceError> {
         let (mut write, mut next) =
             (self.service.admit_write(&self.request.options)?.for_many_keys(), page.next.clone());
         if self.request.undo == UndoMode::Off {
@@ -272,7 +276,43 @@ impl RangeDelete {
         page.is_last = next.is_none();
         drop(page);
         write.wait_durable().await?;
-        write.replicate(&self.service.replication_permits).await.into_values().next().map_or(Ok(next), Err)
+        Ok((next, write))
+    }
+}
+
+/// The deleted pages that wait for the quorum, while the next ones are deleted. A failure fails the whole request,
+/// because a repeated request would not find the keys that lack copies.
+struct ReplicationStep {
+    pages: JoinSet<Option<ServiceError>>,
+    pages_max: usize,
+    started_at: Instant,
+}
+
+impl ReplicationStep {
+    /// Starts to replicate a page, and waits for the quorum if that completes the step.
+    async fn add(&mut self, write: MultiKeyWrite, delete: &RangeDelete) -> Result<(), ServiceError> {
+        if !write.needs_replicas() {
+            return Ok(());
+        }
+        let permits = Arc::clone(&delete.service.replication_permits);
+        self.pages.spawn(async move { write.replicate(&permits).await.into_values().next() });
+        if self.pages.len() >= self.pages_max {
+            self.finish().await?;
+            let timeout = delete.request.options.timeout.unwrap_or(DEFAULT_TIMEOUT).min(TIME_BUDGET);
+            self.pages_max =
+                next_step_size(self.pages_max, self.started_at.elapsed(), timeout).min(STEP_PAGES_MAX);
+            self.started_at = Instant::now();
+        }
+        Ok(())
+    }
+
+    async fn finish(&mut self) -> Result<(), ServiceError> {
+        while let Some(joined) = self.pages.join_next().await {
+            joined
+                .map_err(|error| ServiceError::Internal { reason: error.to_string() })?
+                .map_or(Ok(()), Err)?;
+        }
+        Ok(())
     }
 }
 

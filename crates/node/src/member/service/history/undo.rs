@@ -5,14 +5,16 @@ use std::io;
 use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::vec::IntoIter;
 
 use api::history::{UndoRequest, Undone};
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use gossip::liveness::LivenessState;
+use gossip::quorum::entry_digest;
 use history::record::{Body, Cause, Record};
 use history::search::{KeyDelete, Parts, Transition};
 use history::{ChangeId, Log};
-use model::{HowMany, NodeId, Preconditions};
+use model::{Entry, HowMany, NodeId, Preconditions};
 use requests::WriteRejection;
 use requests::operations::OperationError;
 use requests::undo::{UndoStatus, classify, restore};
@@ -23,23 +25,23 @@ use super::{Answer, MemberService, TASK_TIMEOUT, Task, TaskResult, audit_fields,
 use crate::member::history::ChangeHistory;
 use crate::member::history::exchange::AskError;
 use crate::member::service::admission::MultiKeyWrite;
-use crate::member::service::quorum::ReadResult;
+use crate::member::service::quorum::{Quorum, ReadResult};
+use crate::member::service::quorum_batches::next_step_size;
 use crate::member::service::range_delete::parse_id;
 use crate::member::service::write::coordinate;
 use crate::member::state::ActiveMember;
 
 /// A member starts no further step after this time.
 const TIME_BUDGET: Duration = Duration::from_secs(3);
-/// The time for each read of a step, and for the replication of its writes.
+/// The time for the reads of a step, and for the replication of its writes.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
-/// A *step* reads, restores and replicates some keys of a part. The first one suits a link of 64 kbit/s, and the size
-/// doubles after each quick step.
-const STEP_BYTES_MIN: usize = 8 << 10;
-const STEP_BYTES_MAX: usize = 2 << 20;
-const QUICK_STEP: Duration = Duration::from_millis(500);
-/// An estimate of the traffic for a key, apart from its entry.
-const KEY_OVERHEAD_BYTES: usize = 256;
+/// A step reads, restores and replicates some keys. The first one suits a link of 64 kbit/s.
+const FIRST_STEP_BYTES: usize = 32 << 10;
+const STEP_BYTES_MAX: usize = 4 << 20;
+/// The maximum number of keys that are read at a time because the members disagree on them.
 const CONCURRENT_READS_MAX: usize = 32;
+/// The number of keys whose fingerprints fit into a question to another member.
+const KEYS_PER_QUESTION: usize = 1_024;
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct MemberUndone {
@@ -192,7 +194,7 @@ pub(super) async fn undo_locally(
     let (history, name) = (&service.node_state.changes, service.node_state.name.clone());
     let member = service.node_state.member().ok_or("it is starting")?;
     let id = ChangeId::parse(&request.id, member.replica.cluster).ok_or("the ID is invalid")?;
-    let (log, mut found) =
+    let (log, found) =
         history.with_files(move |history| find_parts(history, &id, &name, start.after_us)).await?;
     let mut answer = MemberUndone { is_found: found.is_found, ..MemberUndone::default() };
     if found.is_found && start == Progress::default() {
@@ -212,51 +214,36 @@ pub(super) async fn undo_locally(
         .and_then(NonZeroU16::new);
     let w = live_count.filter(|_| request.force).map_or(HowMany::All, HowMany::Members);
     let options = WriteOptions { w, author, timeout: Some(QUORUM_TIMEOUT), ..WriteOptions::default() };
-    let (started_at, mut step_bytes, mut has_progressed) = (Instant::now(), STEP_BYTES_MIN, false);
-    'parts: while let Some((time_us, part)) = found.parts.pop_first() {
-        let part_log = Arc::clone(&log);
-        let mut transitions = history.with_files(move |_| part_log.read_part(part)).await?;
-        if start.keys_left > 0 && start.after_us == time_us - 1 {
-            transitions.drain(..transitions.len().saturating_sub(start.keys_left));
-        }
-        let mut has_failed = false;
-        while !transitions.is_empty() {
-            let position = Progress { after_us: time_us - 1, keys_left: transitions.len() };
-            let (step, step_started_at) = (take_step(&mut transitions, step_bytes), Instant::now());
-            let undo = undo_step(service, step, &options, request.dry_run, part.is_undone);
-            let undone = match service.abort_on_disk_hang(undo).await {
-                // On a thin link, the reads wait behind the retries of the last step's writes.
-                Err(ServiceError::TooFewResponses { .. }) if has_progressed && !has_failed => {
-                    answer.next = Some(position);
-                    break 'parts;
-                }
-                result => result?,
-            };
-            has_progressed = true;
-            has_failed |= !undone.problems.is_empty();
-            answer.undone.add(undone);
-            if step_started_at.elapsed() < QUICK_STEP {
-                step_bytes = STEP_BYTES_MAX.min(2 * step_bytes);
-            }
-            // The next task would not know of a failure, and would mark the part.
-            if started_at.elapsed() >= TIME_BUDGET && !transitions.is_empty() && !has_failed {
-                answer.next = Some(Progress { keys_left: transitions.len(), ..position });
-                break 'parts;
-            }
-        }
-        // The mark keeps a second undo from restoring a key whose later delete has been garbage-collected.
-        if !request.dry_run && !part.is_undone && !has_failed {
-            service.abort_on_disk_hang(flush_store(&member)).await?;
-            log.append(&Record {
-                time_us: history.next_time_us(),
-                body: Body::Undone { target_us: time_us },
-            });
-        }
-        answer.next = (found.has_more || !found.parts.is_empty())
-            .then_some(Progress { after_us: time_us, keys_left: 0 });
-        if started_at.elapsed() >= TIME_BUDGET {
+    let mut reader = PartReader { log: Arc::clone(&log), found, open: None, position: start };
+    let (started_at, mut step_bytes, mut failed_parts) = (Instant::now(), FIRST_STEP_BYTES, BTreeSet::new());
+    while reader.open.is_some() || !reader.found.parts.is_empty() {
+        let (is_overdue, step_started_at) = (started_at.elapsed() >= TIME_BUDGET, Instant::now());
+        // The next task would not know of a failure, and would mark the part.
+        let can_stop = answer.next.is_some()
+            && reader.open.as_ref().is_none_or(|(part, _)| !failed_parts.contains(&part.time_us));
+        if is_overdue && can_stop {
             break;
         }
+        let Step { keys, bytes, finished_parts } = reader.read_step(history, step_bytes, !is_overdue).await?;
+        let undo = undo_step(service, keys, &options, request.dry_run, &mut failed_parts);
+        match service.abort_on_disk_hang(undo).await {
+            // The step was too large, and the next task starts with a small one.
+            Err(ServiceError::TooFewResponses { .. }) if can_stop => break,
+            result => answer.undone.add(result?),
+        }
+        step_bytes = next_step_size(bytes, step_started_at.elapsed(), QUORUM_TIMEOUT).min(STEP_BYTES_MAX);
+        // The mark keeps a second undo from restoring a key whose later delete has been garbage-collected.
+        for PartInfo { time_us, is_undone } in finished_parts {
+            if !request.dry_run && !is_undone && !failed_parts.contains(&time_us) {
+                service.abort_on_disk_hang(flush_store(&member)).await?;
+                log.append(&Record {
+                    time_us: history.next_time_us(),
+                    body: Body::Undone { target_us: time_us },
+                });
+            }
+        }
+        let has_more = reader.open.is_some() || reader.found.has_more || !reader.found.parts.is_empty();
+        answer.next = has_more.then_some(reader.position);
     }
     history.with_files(move |_| Ok(log.flush())).await?;
     Ok(answer)
@@ -268,41 +255,89 @@ async fn flush_store(member: &ActiveMember) -> Result<(), ServiceError> {
     flushed.await.map_err(|error| member.handle_write_error(&error))
 }
 
-/// Removes the first transitions that fit into `bytes_max`, and at least one.
-fn take_step(transitions: &mut Vec<Transition>, bytes_max: usize) -> Vec<Transition> {
-    let mut bytes = 0;
-    let fits = |Transition { key, before, .. }: &&Transition| {
-        bytes += KEY_OVERHEAD_BYTES + key.as_bytes().len() + before.estimated_size();
-        bytes <= bytes_max
-    };
-    let count = transitions.iter().take_while(fits).count().max(1);
-    transitions.drain(..count).collect()
+#[derive(Clone, Copy)]
+struct PartInfo {
+    time_us: u64,
+    is_undone: bool,
+}
+
+/// Divides the parts of a change into steps.
+struct PartReader {
+    log: Arc<Log>,
+    found: Parts,
+    /// The part in which the last step has ended, with its remaining keys.
+    open: Option<(PartInfo, IntoIter<Transition>)>,
+    position: Progress,
+}
+
+#[derive(Default)]
+struct Step {
+    keys: Vec<KeyStatus>,
+    bytes: usize,
+    finished_parts: Vec<PartInfo>,
+}
+
+impl PartReader {
+    /// Takes keys until they reach `bytes_min`.
+    async fn read_step(
+        &mut self,
+        history: &Arc<ChangeHistory>,
+        bytes_min: usize,
+        may_open_parts: bool,
+    ) -> TaskResult<Step> {
+        let mut step = Step::default();
+        while step.bytes < bytes_min {
+            if let Some((part, transitions)) = &mut self.open {
+                if let Some(transition) = transitions.next() {
+                    step.bytes += transition.key.as_bytes().len() + transition.before.estimated_size();
+                    step.keys.push(KeyStatus {
+                        part: *part,
+                        transition,
+                        status: UndoStatus::Unchanged,
+                        fingerprint: None,
+                    });
+                }
+                self.position = Progress { after_us: part.time_us - 1, keys_left: transitions.len() };
+                if self.position.keys_left == 0 {
+                    self.position.after_us = part.time_us;
+                    step.finished_parts.push(*part);
+                    self.open = None;
+                }
+            } else if may_open_parts && let Some((time_us, part)) = self.found.parts.pop_first() {
+                let log = Arc::clone(&self.log);
+                let mut transitions = history.with_files(move |_| log.read_part(part)).await?;
+                if self.position.keys_left > 0 && self.position.after_us == time_us - 1 {
+                    transitions.drain(..transitions.len().saturating_sub(self.position.keys_left));
+                }
+                self.open = Some((PartInfo { time_us, is_undone: part.is_undone }, transitions.into_iter()));
+            } else {
+                break;
+            }
+        }
+        Ok(step)
+    }
 }
 
 async fn undo_step(
     service: &MemberService,
-    transitions: Vec<Transition>,
+    mut keys: Vec<KeyStatus>,
     options: &WriteOptions,
     is_dry_run: bool,
-    is_repeated: bool,
+    failed_parts: &mut BTreeSet<u64>,
 ) -> Result<Undone, ServiceError> {
     let member = service.member_for_read()?;
-    let read_all = |transitions: Vec<Transition>| {
-        let reads =
-            stream::iter(transitions).map(|transition| read_status(&member, transition, options.w).boxed());
-        reads.buffered(CONCURRENT_READS_MAX).try_collect::<Vec<_>>()
-    };
-    let mut keys = read_all(transitions).await?;
-    if !is_repeated && include_concurrent_deletes(service, &member, &mut keys).await? {
-        let transitions = keys.into_iter().map(|key| key.transition).collect();
-        keys = read_all(transitions).await?;
+    read_statuses(service, &member, &mut keys, options.w).await?;
+    for keys in keys.chunks_mut(KEYS_PER_QUESTION) {
+        if include_concurrent_deletes(service, &member, keys).await? {
+            read_statuses(service, &member, keys, options.w).await?;
+        }
     }
     let (mut write, mut total) =
         (service.admit_change(options, Cause::Undo)?.for_many_keys(), Undone::default());
-    for KeyStatus { transition, status, .. } in keys {
+    for KeyStatus { part, transition, status, .. } in keys {
         let (key, mut undone) = (transition.key.to_percent(), Undone::default());
         let outcome = match status {
-            UndoStatus::Restorable if is_repeated => Ok(UndoStatus::Superseded),
+            UndoStatus::Restorable if part.is_undone => Ok(UndoStatus::Superseded),
             UndoStatus::Restorable if !is_dry_run => restore_key(service, &mut write, transition).await?,
             status => Ok(status),
         };
@@ -312,6 +347,7 @@ async fn undo_step(
             Ok(UndoStatus::Unchanged) => undone.unchanged = 1,
             Err(error) => undone.problems.push(format!("cannot restore {key}: {error}")),
         }
+        failed_parts.extend((!undone.problems.is_empty()).then_some(part.time_us));
         total.add(undone);
         tokio::task::coop::consume_budget().await;
     }
@@ -321,33 +357,55 @@ async fn undo_step(
     Ok(total)
 }
 
-/// Classifies a key by its entries on `members`, because a later write may not have reached this member yet.
-async fn read_status(
+/// Classifies the keys by their entries on `members`, because a later write may not have reached this member yet.
+async fn read_statuses(
+    service: &MemberService,
     member: &ActiveMember,
-    transition: Transition,
+    keys: &mut [KeyStatus],
     members: HowMany,
-) -> Result<KeyStatus, ServiceError> {
-    let (Transition { key, before, after }, quorum) =
-        (&transition, member.resolve_quorum(members, Some(QUORUM_TIMEOUT), None)?);
-    let stored = if !quorum.is_local_only()
-        && let ReadResult::Merged(entry) = member.quorum_read_via_protocol(quorum, key.clone(), None).await?
-    {
-        entry
-    } else {
-        member.replica.read_entry(key).await?
-    };
-    let (stored, visibility) = (stored.unwrap_or_default(), member.replica.visibility());
-    let status = classify(&stored, before, after, visibility);
-    let was_deleted_again =
-        status == UndoStatus::Superseded && visibility.count(&stored) + visibility.count(after) == 0;
-    Ok(KeyStatus { fingerprint: was_deleted_again.then(|| transition.fingerprint()), transition, status })
+) -> Result<(), ServiceError> {
+    let mut digests = Vec::with_capacity(keys.len());
+    for status in &mut *keys {
+        let key = status.transition.key.clone();
+        let stored = member.replica.read_entry(&key).await?;
+        let digest = entry_digest(&key, stored.as_ref(), &member.replica.digest_key);
+        digests.push((key, digest));
+        status.update(stored, member);
+    }
+    let quorum = member.resolve_quorum(members, Some(QUORUM_TIMEOUT), None)?;
+    let confirmed = member.confirm_digests(quorum, digests, &service.replication_permits).await;
+    let unconfirmed = keys.iter_mut().zip(confirmed).filter(|(_, is_confirmed)| !is_confirmed);
+    let reads: Vec<_> = unconfirmed.map(|(status, _)| status.read(member, quorum).boxed()).collect();
+    stream::iter(reads).buffer_unordered(CONCURRENT_READS_MAX).try_collect().await
 }
 
 struct KeyStatus {
+    part: PartInfo,
     transition: Transition,
     status: UndoStatus,
     /// This is set if the change has deleted the key, and so has another one.
     fingerprint: Option<u64>,
+}
+
+impl KeyStatus {
+    async fn read(&mut self, member: &ActiveMember, quorum: Quorum) -> Result<(), ServiceError> {
+        let key = &self.transition.key;
+        let stored = match member.quorum_read_via_protocol(quorum, key.clone(), None).await? {
+            ReadResult::Merged(entry) => entry,
+            ReadResult::Unchanged | ReadResult::Stored => member.replica.read_entry(key).await?,
+        };
+        self.update(stored, member);
+        Ok(())
+    }
+
+    fn update(&mut self, stored: Option<Entry>, member: &ActiveMember) {
+        let Transition { before, after, .. } = &self.transition;
+        let (stored, visibility) = (stored.unwrap_or_default(), member.replica.visibility());
+        self.status = classify(&stored, before, after, visibility);
+        let was_deleted_again =
+            self.status == UndoStatus::Superseded && visibility.count(&stored) + visibility.count(after) == 0;
+        self.fingerprint = (was_deleted_again && !self.part.is_undone).then(|| self.transition.fingerprint());
+    }
 }
 
 /// A range delete of the same writes at another member is no later change. But its tombstone looks like that of a

@@ -1,0 +1,117 @@
+//! Tests quorum requests for many keys in a single-threaded cluster.
+
+use std::time::Duration;
+
+use gossip::capabilities::Capabilities;
+use gossip::core::{CoreResponse, Event, QuorumBatch, ReplyId};
+use gossip::quorum::{BatchItems, QuorumError, entry_digest};
+use gossip::wire::Frame;
+use model::{Hlc, HowMany};
+
+use crate::quorum::no_replication;
+use crate::support::{DIGEST_KEY, TestCluster, id, key};
+
+const MS: Duration = Duration::from_millis(1);
+
+fn connected_cluster(capabilities: Capabilities) -> TestCluster {
+    let mut cluster = TestCluster::new(3, 3, no_replication());
+    cluster.capabilities = capabilities;
+    (2..=3).for_each(|peer| cluster.connect(id(1), id(peer)));
+    cluster.run_for(4_000 * MS);
+    cluster
+}
+
+fn start(cluster: &mut TestCluster, items: BatchItems, quorum: HowMany) {
+    let batch = QuorumBatch { reply: ReplyId(7), items, quorum, timeout: 2_000 * MS, trace: None };
+    cluster.handle_event(id(1), Event::QuorumBatch(Box::new(batch)));
+}
+
+fn write(cluster: &mut TestCluster, count: usize, quorum: HowMany) {
+    let writes = (0..count).map(|number| {
+        let key = key(&format!("k{number}"));
+        cluster.put_without_rumor(id(1), &key, "value", None);
+        (key.clone(), cluster.get(id(1), &key).unwrap())
+    });
+    let items = BatchItems::Writes(writes.collect());
+    start(cluster, items, quorum);
+}
+
+fn results_after(cluster: &mut TestCluster, millis: u32) -> Vec<Result<(), QuorumError>> {
+    cluster.run_for(millis * MS);
+    match cluster.nodes.get_mut(&id(1)).unwrap().responses.pop() {
+        Some(CoreResponse::Batch(results)) => results,
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the ID and the key count of each batch that the impersonated member has received.
+fn take_requests(cluster: &mut TestCluster) -> (Vec<u64>, Vec<usize>) {
+    let requests = cluster.intercepted.drain(..).filter_map(|(_, frame)| match frame {
+        Frame::BatchRequest(request) => Some((request.request_id, request.items.key_count())),
+        _ => None,
+    });
+    requests.unzip()
+}
+
+#[test]
+fn batch_takes_one_round_trip_and_two_frames_for_each_replica() {
+    let mut cluster = connected_cluster(Capabilities::ALL);
+    let frames_before = cluster.traffic.frames;
+    write(&mut cluster, 500, HowMany::All);
+    assert_eq!(results_after(&mut cluster, 1), [Ok(()); 500]);
+    assert_eq!(cluster.traffic.frames - frames_before, 4);
+    cluster.assert_converged();
+}
+
+#[test]
+fn items_are_sent_again_only_if_they_were_lost() {
+    let mut cluster = connected_cluster(Capabilities::ALL);
+    cluster.impersonated = Some(id(3));
+    write(&mut cluster, 2, HowMany::All);
+    assert_eq!(results_after(&mut cluster, 900), []);
+    assert_eq!(take_requests(&mut cluster).1, [2, 0]);
+    cluster.impersonated = None;
+    assert_eq!(results_after(&mut cluster, 700), [Ok(()); 2]);
+    cluster.assert_converged();
+}
+
+#[test]
+fn only_confirmed_keys_succeed() {
+    let failed = Err(QuorumError::TooFewResponses(2));
+    for (confirmed, millis, expected) in [
+        (vec![true, false], 1, [Ok(()), failed]),
+        (vec![true], 2_000, [failed; 2]),
+        (vec![true; 3], 2_000, [failed; 2]),
+    ] {
+        let mut cluster = connected_cluster(Capabilities::ALL);
+        cluster.impersonated = Some(id(3));
+        write(&mut cluster, 2, HowMany::All);
+        let request_id = take_requests(&mut cluster).0[0];
+        cluster.inject_frame(
+            id(3),
+            id(1),
+            Frame::BatchResponse { request_id, watermark: Hlc::ZERO, confirmed },
+        );
+        assert_eq!(results_after(&mut cluster, millis), expected);
+    }
+}
+
+#[test]
+fn later_write_on_one_replica_leaves_its_digest_unconfirmed() {
+    let mut cluster = connected_cluster(Capabilities::ALL);
+    write(&mut cluster, 2, HowMany::All);
+    cluster.run_for(MS);
+    cluster.put_without_rumor(id(3), &key("k1"), "later", None);
+    let digest =
+        |name| (key(name), entry_digest(&key(name), cluster.get(id(1), &key(name)).as_ref(), &DIGEST_KEY));
+    let items = BatchItems::Digests(["k0", "k1", "absent"].map(digest).to_vec());
+    start(&mut cluster, items, HowMany::All);
+    assert_eq!(results_after(&mut cluster, 1), [Ok(()), Err(QuorumError::TooFewResponses(2)), Ok(())]);
+}
+
+#[test]
+fn batch_for_older_members_ends_at_once() {
+    let mut cluster = connected_cluster(Capabilities::ALL.without(Capabilities::BATCHES));
+    write(&mut cluster, 2, HowMany::Quorum);
+    assert_eq!(results_after(&mut cluster, 0), [Err(QuorumError::Unavailable); 2]);
+}

@@ -1,0 +1,117 @@
+//! Replicates or compares many keys in few round trips, for batch requests, range deletes and undo.
+//!
+//! The keys travel in the protocol's batches, of which many are in flight at a time.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::{FutureExt, StreamExt, stream};
+use gossip::core::CoreResponse;
+use gossip::quorum::{BatchItems, QuorumError};
+use model::{Entry, Key};
+use service::ServiceError;
+use tokio::sync::Semaphore;
+
+use super::quorum::{Quorum, TIMEOUT_MARGIN};
+use crate::member::state::ActiveMember;
+
+/// A replica merges a batch of this size in a few milliseconds, during which its other frames wait.
+const BATCH_BYTES: usize = 64 << 10;
+/// The maximum number of batches and single keys in flight, for all clients together.
+pub(super) const IN_FLIGHT_MAX: usize = 512;
+const IN_FLIGHT_PER_CALL_MAX: usize = 128;
+/// A link's burst allowance can make a small step look fast.
+const STEP_GROWTH_MAX: f64 = 16.0;
+
+impl ActiveMember {
+    /// Waits until the quorum stores the entries, which must be durable, and returns the keys for which that failed. Each
+    /// request needs one of the `permits`.
+    pub(super) async fn replicate_entries(
+        &self,
+        quorum: Quorum,
+        entries: Vec<(Key, Entry)>,
+        permits: &Semaphore,
+    ) -> BTreeMap<Key, ServiceError> {
+        let size = |(key, entry): &(Key, Entry)| key.as_bytes().len() + entry.estimated_size();
+        // A large entry travels alone, so that it can be sent as a patch or by a session.
+        let (batched, mut singles): (Vec<_>, Vec<_>) = entries.into_iter().partition(|write| {
+            size(write) <= BATCH_BYTES / 16
+                || (size(write) <= BATCH_BYTES && self.replica.store.find_edit(&write.0, &write.1).is_none())
+        });
+        let batches = split(batched.clone(), size).into_iter().map(BatchItems::Writes).collect();
+        let mut failures = BTreeMap::new();
+        for ((key, entry), result) in
+            batched.into_iter().zip(self.run_batches(quorum, batches, permits).await)
+        {
+            match result {
+                Ok(()) => {}
+                Err(QuorumError::TooFewResponses(stored)) if quorum.remaining_time().is_zero() => {
+                    failures.insert(key, ServiceError::TooFewCopies { stored, required: quorum.required });
+                }
+                Err(_) => singles.push((key, entry)),
+            }
+        }
+        let replications = singles.into_iter().map(|(key, entry)| async move {
+            let _permit = permits.acquire().await;
+            self.replicate_write(quorum, key.clone(), entry).await.err().map(|error| (key, error))
+        });
+        let results = stream::iter(replications).buffer_unordered(IN_FLIGHT_PER_CALL_MAX);
+        failures.extend(results.filter_map(std::future::ready).collect::<Vec<_>>().await);
+        failures
+    }
+
+    /// Returns for each key whether the quorum has confirmed its digest.
+    pub(super) async fn confirm_digests(
+        &self,
+        quorum: Quorum,
+        digests: Vec<(Key, u128)>,
+        permits: &Semaphore,
+    ) -> Vec<bool> {
+        if quorum.is_local_only() {
+            return vec![true; digests.len()];
+        }
+        let batches = split(digests, |(key, digest)| key.as_bytes().len() + size_of_val(digest));
+        let batches = batches.into_iter().map(BatchItems::Digests).collect();
+        self.run_batches(quorum, batches, permits).await.iter().map(Result::is_ok).collect()
+    }
+
+    /// Returns the result for each key, in order.
+    async fn run_batches(
+        &self,
+        quorum: Quorum,
+        batches: Vec<BatchItems>,
+        permits: &Semaphore,
+    ) -> Vec<Result<(), QuorumError>> {
+        let requests = batches.into_iter().map(|items| async move {
+            let _permit = permits.acquire().await;
+            let (key_count, time_limit) = (items.key_count(), quorum.remaining_time() + TIMEOUT_MARGIN);
+            let event = |reply| quorum.batch_event(reply, items);
+            match self.pending_requests.request(&self.events, time_limit, event).await {
+                Ok(CoreResponse::Batch(results)) => results,
+                _ => vec![Err(QuorumError::Unavailable); key_count],
+            }
+        });
+        stream::iter(requests).buffered(IN_FLIGHT_PER_CALL_MAX).concat().boxed().await
+    }
+}
+
+fn split<T>(items: Vec<T>, size: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
+    let (mut batches, mut bytes) = (Vec::<Vec<T>>::new(), 0);
+    for item in items {
+        bytes += size(&item);
+        match batches.last_mut() {
+            Some(batch) if bytes <= BATCH_BYTES && batch.len() < BatchItems::KEYS_MAX => batch.push(item),
+            _ => {
+                bytes = size(&item);
+                batches.push(vec![item]);
+            }
+        }
+    }
+    batches
+}
+
+/// An operation on any number of keys proceeds in *steps*, and waits for the quorum after each. Returns the size of
+/// the step that follows one of `size`: what the members can confirm in half of the `timeout` at the same rate.
+pub(super) fn next_step_size(size: usize, elapsed: Duration, timeout: Duration) -> usize {
+    ((size as f64 * (timeout / 2).div_duration_f64(elapsed).min(STEP_GROWTH_MAX)) as usize).max(1)
+}
