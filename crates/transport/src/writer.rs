@@ -245,20 +245,17 @@ impl BatchSource<'_> {
     /// Checks, without waiting, whether all writes that the next batch requires are durable. If so, advances
     /// `durable_seq` to cover them, so that small frames that waited for the same disk flush are sent
     /// together. Returns the resulting `durable_seq`.
-    fn advance_durable_seq_without_waiting(&mut self, durable_seq: Seq) -> Seq {
+    fn advance_durable_seq_without_waiting(&mut self, mut durable_seq: Seq) -> Seq {
+        let is_durable =
+            |seq: &Seq| self.shared.durability_gate.wait_durable(*seq).now_or_never() == Some(Ok(()));
         let batch_required_seq = self.peer.state.lock().queue.batch_required_seq(self.queue_generation);
-        match batch_required_seq {
-            Some(required_seq) if required_seq > durable_seq => {
-                match self.shared.durability_gate.wait_durable(required_seq).now_or_never() {
-                    Some(Ok(())) => {
-                        self.durable_seq = Some(required_seq);
-                        required_seq
-                    }
-                    _ => durable_seq,
-                }
-            }
-            _ => durable_seq,
+        durable_seq =
+            batch_required_seq.filter(|seq| *seq > durable_seq && is_durable(seq)).unwrap_or(durable_seq);
+        let overtaking_seq = |durable_seq| self.peer.state.lock().queue.overtaking_required_seq(durable_seq);
+        while let Some(seq) = overtaking_seq(durable_seq).filter(is_durable) {
+            durable_seq = seq;
         }
+        *self.durable_seq.insert(durable_seq)
     }
 }
 

@@ -148,27 +148,33 @@ impl<T: Copy> SendQueue<T> {
         Ok(())
     }
 
-    /// Returns the position of the frame to send next. If urgent frames alone could fill the link, they alternate with
-    /// the backlog, so that sessions do not time out.
-    fn next_index(&self) -> usize {
-        let Some((_, first)) = self.pending.front() else { return 0 };
-        if self.total_bytes <= BATCH_BYTES
-            || self.overtaking_bytes >= first.bytes.len().max(SMALL_FRAME_BYTES)
-        {
-            return 0;
-        }
-        let mut candidates =
-            self.pending.iter().take_while(|(_, frame)| frame.precedence != Precedence::Barrier);
-        candidates.position(|(_, frame)| frame.can_overtake()).unwrap_or(0)
+    /// Returns the position and the required sequence number of each frame that may overtake a backlog. If such frames
+    /// alone could fill the link, they alternate with the backlog, so that sessions do not time out.
+    fn overtakers(&self) -> impl Iterator<Item = (usize, Seq)> {
+        let first_bytes = self.pending.front().map_or(0, |(_, first)| first.bytes.len());
+        let is_allowed =
+            self.total_bytes > BATCH_BYTES && self.overtaking_bytes < first_bytes.max(SMALL_FRAME_BYTES);
+        let frames = self.pending.iter().map(|(_, frame)| frame);
+        let candidates =
+            frames.take_while(move |frame| is_allowed && frame.precedence != Precedence::Barrier);
+        candidates
+            .enumerate()
+            .filter_map(|(index, frame)| frame.can_overtake().then_some((index, frame.required_seq)))
     }
 
-    /// Returns the sequence number that must be durable before the next frame is sent. Returns `None` if the
+    /// Returns the sequence number beyond `durable_seq` that another frame needs in order to overtake. The caller must
+    /// not wait for it, because the link would idle during every flush.
+    pub fn overtaking_required_seq(&self, durable_seq: Seq) -> Option<Seq> {
+        self.overtakers().map(|(_, seq)| seq).find(|seq| *seq > durable_seq)
+    }
+
+    /// Returns the sequence number that must be durable before the first frame is sent. Returns `None` if the
     /// queue is empty or `generation` is stale.
     pub fn first_required_seq(&self, generation: u64) -> Option<Seq> {
         if generation != self.generation {
             return None;
         }
-        self.pending.get(self.next_index()).map(|(_, frame)| frame.required_seq)
+        self.pending.front().map(|(_, frame)| frame.required_seq)
     }
 
     /// Returns the highest sequence number that any queued frame is waiting for.
@@ -186,11 +192,7 @@ impl<T: Copy> SendQueue<T> {
             bytes += frame.bytes.len();
             bytes <= BATCH_BYTES
         };
-        self.pending
-            .range(self.next_index()..)
-            .take_while(fits_batch)
-            .map(|(_, frame)| frame.required_seq)
-            .max()
+        self.pending.iter().take_while(fits_batch).map(|(_, frame)| frame.required_seq).max()
     }
 
     /// Removes and returns the next batch, which is either one large frame or several small ones. The batch
@@ -210,7 +212,8 @@ impl<T: Copy> SendQueue<T> {
             return batch;
         }
         loop {
-            let index = self.next_index();
+            let index =
+                self.overtakers().next().filter(|(_, seq)| *seq <= durable_seq).map_or(0, |(index, _)| index);
             let Some((_, frame)) = self.pending.get(index) else { break };
             let length = frame.bytes.len();
             if !capabilities.contains(frame.required_capabilities) {
@@ -360,15 +363,15 @@ mod tests {
     }
 
     #[test]
-    fn urgent_frame_finds_room_behind_a_backlog_and_waits_for_its_flush() {
+    fn urgent_frame_finds_room_behind_a_backlog_and_overtakes_once_it_is_durable() {
         let mut queue = SendQueue::default();
         let mut push = |frame| queue.push(frame, (), QUEUE_FRAMES_MAX, QUEUE_BYTES_MAX);
         while push(best_effort_frame(0, 1 << 20, Precedence::Urgent)).is_ok() {}
         push(OutFrame { required_seq: Seq(5), ..best_effort_frame(1, 9, Precedence::Urgent) }).unwrap();
-        assert_eq!(queue.first_required_seq(0), Some(Seq(5)));
+        assert_eq!(queue.overtaking_required_seq(Seq(4)), Some(Seq(5)));
         let sent =
             [4, 5].map(|seq| queue.take_batch(0, Seq(seq), Capabilities::NONE, Rules::default()).bytes);
-        assert_eq!(sent, [0, 9]);
+        assert_eq!(sent, [1 << 20, 9]);
     }
 
     #[test]
