@@ -430,16 +430,15 @@ impl Upstream {
     }
 
     fn continue_sessions(&mut self, source: &Source, now: Duration) {
-        /// While clients' requests wait, sessions run for a part of each such period.
-        const PERIOD: Duration = Duration::from_millis(20);
-        if now < self.sessions_paused_until {
-            return;
+        /// The longest work that a pause makes up for, because a stalled disk must not stop the sessions for long.
+        const WORK_MAX: Duration = Duration::from_millis(50);
+        // The next poll closely follows a slice that has produced data, so it shows how long the slice took.
+        if let Some(since) = self.sessions_running_since.take() {
+            let paused_percent = source.session_paused_percent.min(99);
+            let pause = now.saturating_sub(since).min(WORK_MAX) * paused_percent / (100 - paused_percent);
+            self.sessions_paused_until = self.sessions_paused_until.max(now + pause);
         }
-        let pause = PERIOD * source.session_paused_percent / 100;
-        if now >= *self.sessions_running_since.get_or_insert(now) + PERIOD.saturating_sub(pause)
-            && !pause.is_zero()
-        {
-            (self.sessions_paused_until, self.sessions_running_since) = (now + pause, None);
+        if now < self.sessions_paused_until {
             return;
         }
         let mut bytes = 0;
@@ -451,6 +450,7 @@ impl Upstream {
             }
             Ok(())
         });
+        self.sessions_running_since = (bytes > 0).then_some(now);
         if let Some(rate) = source.session_bytes_per_second {
             self.sessions_paused_until =
                 now + Duration::from_micros(bytes.saturating_mul(1_000_000) / rate.max(1));

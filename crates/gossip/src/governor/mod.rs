@@ -16,9 +16,11 @@ use std::time::Duration;
 pub use api::Brake;
 use share::TimeShare;
 
-/// The slice size, and thus the frame size, while requests wait or the cap is low. A node processes one slice in a few
+/// The slice size, and thus the frame size, while the share or the cap is low. A node processes one slice in a few
 /// milliseconds.
 const SLICE_BYTES: u64 = 32 << 10;
+/// Small slices are less efficient, so they are used only below this share.
+const SMALL_SLICE_SHARE: f64 = 0.25;
 /// The lower bound of [`Governor::credit_bytes_max`].
 const CAPPED_CREDIT_BYTES_MIN: u64 = 512 << 10;
 
@@ -143,9 +145,9 @@ impl Governor {
     /// Returns the number of bytes that can be sent, or granted as credit, each time the governor is ready.
     pub fn slice_bytes(&self) -> u64 {
         match (self.time_share.share(), self.cap()) {
-            (Some(_), _) => SLICE_BYTES,
-            (None, Some(cap)) => SLICE_BYTES.max((cap as f64 * BURST_DURATION.as_secs_f64()) as u64),
-            (None, None) => u64::MAX,
+            (Some(..SMALL_SLICE_SHARE), _) => SLICE_BYTES,
+            (_, Some(cap)) => SLICE_BYTES.max((cap as f64 * BURST_DURATION.as_secs_f64()) as u64),
+            (_, None) => u64::MAX,
         }
     }
 

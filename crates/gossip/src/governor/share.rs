@@ -26,6 +26,9 @@ const WAIT_ALLOWANCE_SECS_MAX: f64 = 0.5;
 const BASELINE_SECS: f64 = 5.0;
 /// A window counts toward the baseline if repair has worked for at most this fraction of it.
 const BASELINE_WORK_MAX: f64 = SHARE_MIN / 2.0;
+/// If requests still wait after this time at the minimum share, repair is not the cause, and they count toward the
+/// baseline too. A node that starts with a repair has no other way to learn it.
+const FLOOR_SETTLING_TIME: Duration = Duration::from_millis(500);
 /// Repair may make up for this much lost time, because timers cannot measure shorter pauses.
 const TIMER_SLACK: Duration = Duration::from_millis(2);
 /// The longest pause, even after a slice that the disk has stalled.
@@ -41,6 +44,7 @@ pub(super) struct TimeShare {
     baseline_requests: f64,
     baseline_latency_secs: f64,
     baseline_p99_us: Option<u64>,
+    last_above_floor_at: Duration,
     window_started_at: Duration,
     work_in_window: Duration,
     resume_at: Duration,
@@ -91,7 +95,10 @@ impl TimeShare {
         let is_undisturbed = std::mem::take(&mut self.work_in_window).as_secs_f64()
             <= seconds * BASELINE_WORK_MAX
             && self.resume_at() <= started_at;
-        if is_undisturbed && load.requests > 0 {
+        if self.throttle_reason() != Brake::Floor {
+            self.last_above_floor_at = now;
+        }
+        if (is_undisturbed || now >= self.last_above_floor_at + FLOOR_SETTLING_TIME) && load.requests > 0 {
             let decay = (-seconds / BASELINE_SECS).exp();
             self.baseline_requests = self.baseline_requests * decay + requests;
             self.baseline_latency_secs = self.baseline_latency_secs * decay + latency_secs;

@@ -75,6 +75,13 @@ fn heavy_load_that_does_not_wait_does_not_throttle_repair() {
 }
 
 #[test]
+fn node_that_starts_with_a_repair_learns_that_its_requests_are_slow_anyway() {
+    let mut node = Node { latency: 30 * MS, ..Node::new(0, true) };
+    node.run(2, 500, 0);
+    assert_eq!(node.run(30, 500, 0), 1.0);
+}
+
+#[test]
 fn repair_gives_way_only_while_requests_wait() {
     for (requests_per_second, wait_ms) in [(5_000, 4), (10, 300)] {
         let mut node = Node::new(0, true);
@@ -92,6 +99,9 @@ fn repair_gives_way_only_while_requests_wait() {
 #[test]
 fn repair_keeps_its_minimum_share_and_reports_it_as_a_rate() {
     let mut node = Node { latency: 100 * MS, ..Node::new(0, true) };
+    // A long history of quick requests keeps the baseline low.
+    let quick = ForegroundLoad { requests: 1 << 30, ..ForegroundLoad::default() };
+    node.governor.record_foreground_load(Duration::ZERO, quick);
     node.run(1, 5_000, 4);
     let speed = node.run(10, 5_000, 4);
     let limit = node.status().limit_bytes_per_second.unwrap() as f64 / FULL_RATE as f64;

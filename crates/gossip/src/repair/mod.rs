@@ -57,6 +57,7 @@ use windows::WindowSizer;
 use crate::capabilities::Capabilities;
 use crate::clock::Now;
 use crate::governor::{ForegroundLoad, Governor, GovernorConfig, GovernorStatus};
+use crate::policy::outgoing::QUEUE_FRAMES_MAX;
 use crate::session::{
     AbortReason, Direction, RepairBudget, Session, SessionError, SessionFrame, SessionId, SessionOutcome,
     Windows,
@@ -395,11 +396,15 @@ impl RepairScheduler {
             _ => Windows::MIN,
         };
         let governor = &self.governor;
+        // Small frames must not fill the peer's send queue.
+        let frames_max = QUEUE_FRAMES_MAX as u64 / 8;
+        let credit_bytes_max =
+            governor.credit_bytes_max().min(governor.slice_bytes().saturating_mul(frames_max));
         RepairBudget {
             is_ready: governor.ready_at(now) <= now,
             is_paused: governor.is_paused(now),
             slice_bytes: governor.slice_bytes(),
-            windows: Windows { data_bytes: windows.data_bytes.min(governor.credit_bytes_max()), ..windows },
+            windows: Windows { data_bytes: windows.data_bytes.min(credit_bytes_max), ..windows },
         }
     }
 
