@@ -186,7 +186,7 @@ fn batch_is_durable_on_requested_number_of_members() {
     let outcomes = results(&send(
         cluster.api(0),
         Method::POST,
-        "/v1/batch?w=all&timeout=20s",
+        "/v1/batch?w=all&timeout=15s",
         &headers,
         &body(&operations),
     ));
@@ -341,14 +341,14 @@ fn preconditions_are_checked_atomically_with_write() {
     assert_eq!(put_if_match(&etags.join(", ")).header("mangrove-siblings"), Some("1"));
 }
 
+/// The timeout allows 75 round trips, so the batch needs more than 128 keys in each.
 #[test]
-fn batch_prefix_delete_and_undo_reach_a_distant_member_in_few_frames() {
-    const KEYS: u64 = 3_000;
+#[ignore = "large: .ci/run large runs it"]
+fn batch_prefix_delete_and_undo_reach_a_distant_member() {
+    const KEYS: u64 = 10_000;
     let cluster = Cluster::start(2, &[NO_AUTO_REPLICATION, &["--transport-delay", "100ms"]].concat());
     let (near, far) = (cluster.api(0), cluster.api(1));
     put(near, "/v1/kv/other?w=all", "v");
-    let frames = || near.metric(r#"FRAMES"#);
-    let frames_before = frames();
     let operations: Vec<_> =
         (0..KEYS).map(|number| json!({"op": "put", "key": format!("k/{number}"), "value": "dg=="})).collect();
     let (headers, body) =
@@ -364,9 +364,4 @@ fn batch_prefix_delete_and_undo_reach_a_distant_member_in_few_frames() {
 
     run_cli(near, &["undo", deleted["undo"]["id"].as_str().unwrap(), "--yes"]).expect_code(0);
     assert_eq!(far.view().unwrap().keys, KEYS + 1);
-    assert!(
-        (1.0..KEYS as f64 / 4.0).contains(&(frames() - frames_before)),
-        "{} frames",
-        frames() - frames_before
-    );
 }

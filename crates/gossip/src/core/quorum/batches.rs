@@ -21,7 +21,9 @@ use crate::core::{Action, CoreResponse, QuorumBatch, ReplyId};
 use crate::quorum::{BatchItems, BatchRequest, QuorumError};
 use crate::wire::Frame;
 
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The delay doubles with each retry, because probes queue up behind a backlog.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(4);
 /// Further batches are rejected.
 const PENDING_BATCHES_MAX: usize = 1_024;
 
@@ -33,6 +35,7 @@ struct PendingBatch {
     in_flight: BTreeSet<NodeId>,
     responses: BTreeMap<NodeId, Vec<bool>>,
     retry_at: Duration,
+    retry_delay: Duration,
     deadline: Duration,
 }
 
@@ -64,6 +67,7 @@ impl BatchCoordinator {
             in_flight: BTreeSet::new(),
             responses: BTreeMap::new(),
             retry_at: now,
+            retry_delay: RETRY_DELAY,
             deadline: now + batch.timeout,
             batch,
         };
@@ -92,7 +96,9 @@ impl BatchCoordinator {
         cx: &mut QuorumContext<'_>,
     ) {
         let Some(pending) = self.pending.get_mut(&request_id) else { return };
-        pending.in_flight.remove(&from);
+        if pending.in_flight.remove(&from) && confirmed.is_empty() {
+            pending.retry_at = pending.retry_at.min(cx.env.now.mono + RETRY_DELAY);
+        }
         if confirmed.len() != pending.batch.items.key_count()
             || !pending.requirement.is_eligible(from)
             || should_ignore_response(replica_watermark, cx.node)
@@ -101,7 +107,7 @@ impl BatchCoordinator {
         }
         pending.responses.insert(from, confirmed);
         if pending.has_enough_responses(cx.node)
-            && (pending.in_flight.is_empty() || pending.results(cx.node).all(|result| result.is_ok()))
+            && (pending.in_flight.is_empty() || pending.is_confirmed(cx.node))
         {
             pending.respond(cx.node);
             self.pending.remove(&request_id);
@@ -114,9 +120,15 @@ impl BatchCoordinator {
             if now < pending.retry_at {
                 return true;
             }
+            // If some replicas have refused keys, the others get half of the time to confirm them.
+            let reserve = if pending.has_enough_responses(cx.node) {
+                pending.batch.timeout / 2
+            } else {
+                Duration::ZERO
+            };
             let targets = pending
                 .awaited_peers(cx)
-                .filter(|_| now < pending.deadline && !pending.has_enough_responses(cx.node));
+                .filter(|_| now + reserve < pending.deadline && !pending.is_confirmed(cx.node));
             match &targets {
                 Some(targets) => pending.send(*request_id, targets, cx),
                 None => pending.respond(cx.node),
@@ -142,7 +154,8 @@ impl PendingBatch {
     }
 
     fn send(&mut self, request_id: u64, targets: &[NodeId], cx: &mut QuorumContext<'_>) {
-        self.retry_at = self.deadline.min(cx.env.now.mono + RETRY_INTERVAL);
+        self.retry_at = self.deadline.min(cx.env.now.mono + self.retry_delay);
+        self.retry_delay = RETRY_DELAY_MAX.min(2 * self.retry_delay);
         for peer in targets {
             let (items, informed_members, trace) = match self.in_flight.insert(*peer) {
                 true => (self.batch.items.clone(), targets.to_vec(), self.batch.trace),
@@ -157,6 +170,10 @@ impl PendingBatch {
     fn has_enough_responses(&self, node: &LocalNode) -> bool {
         let progress = self.requirement.progress(self.responses.keys(), node);
         progress.responded >= progress.required
+    }
+
+    fn is_confirmed(&self, node: &LocalNode) -> bool {
+        self.results(node).all(|result| result.is_ok())
     }
 
     fn results(&self, node: &LocalNode) -> impl Iterator<Item = Result<(), QuorumError>> {

@@ -224,14 +224,18 @@ pub(super) async fn undo_locally(
         if is_overdue && can_stop {
             break;
         }
-        let Step { keys, bytes, finished_parts } = reader.read_step(history, step_bytes, !is_overdue).await?;
+        let Step { keys, finished_parts } = reader.read_step(history, step_bytes, !is_overdue).await?;
         let undo = undo_step(service, keys, &options, request.dry_run, &mut failed_parts);
-        match service.abort_on_disk_hang(undo).await {
+        let (undone, sent_bytes) = match service.abort_on_disk_hang(undo).await {
             // The step was too large, and the next task starts with a small one.
             Err(ServiceError::TooFewResponses { .. }) if can_stop => break,
-            result => answer.undone.add(result?),
-        }
-        step_bytes = next_step_size(bytes, step_started_at.elapsed(), QUORUM_TIMEOUT).min(STEP_BYTES_MAX);
+            result => result?,
+        };
+        answer.undone.add(undone);
+        // A real undo must measure the bytes that were sent, because unchanged keys say little about the link.
+        let bytes = if request.dry_run { step_bytes } else { sent_bytes };
+        step_bytes = next_step_size(bytes, step_started_at.elapsed(), QUORUM_TIMEOUT)
+            .clamp(FIRST_STEP_BYTES, STEP_BYTES_MAX);
         // The mark keeps a second undo from restoring a key whose later delete has been garbage-collected.
         for PartInfo { time_us, is_undone } in finished_parts {
             if !request.dry_run && !is_undone && !failed_parts.contains(&time_us) {
@@ -273,7 +277,6 @@ struct PartReader {
 #[derive(Default)]
 struct Step {
     keys: Vec<KeyStatus>,
-    bytes: usize,
     finished_parts: Vec<PartInfo>,
 }
 
@@ -285,11 +288,11 @@ impl PartReader {
         bytes_min: usize,
         may_open_parts: bool,
     ) -> TaskResult<Step> {
-        let mut step = Step::default();
-        while step.bytes < bytes_min {
+        let (mut step, mut bytes) = (Step::default(), 0);
+        while bytes < bytes_min {
             if let Some((part, transitions)) = &mut self.open {
                 if let Some(transition) = transitions.next() {
-                    step.bytes += transition.key.as_bytes().len() + transition.before.estimated_size();
+                    bytes += transition.key.as_bytes().len() + transition.before.estimated_size();
                     step.keys.push(KeyStatus {
                         part: *part,
                         transition,
@@ -318,13 +321,14 @@ impl PartReader {
     }
 }
 
+/// Also returns about how many bytes each member was sent.
 async fn undo_step(
     service: &MemberService,
     mut keys: Vec<KeyStatus>,
     options: &WriteOptions,
     is_dry_run: bool,
     failed_parts: &mut BTreeSet<u64>,
-) -> Result<Undone, ServiceError> {
+) -> Result<(Undone, usize), ServiceError> {
     let member = service.member_for_read()?;
     read_statuses(service, &member, &mut keys, options.w).await?;
     for keys in keys.chunks_mut(KEYS_PER_QUESTION) {
@@ -332,6 +336,8 @@ async fn undo_step(
             read_statuses(service, &member, keys, options.w).await?;
         }
     }
+    let digest_bytes: usize =
+        keys.iter().map(|key| key.transition.key.as_bytes().len() + size_of::<u128>()).sum();
     let (mut write, mut total) =
         (service.admit_change(options, Cause::Undo)?.for_many_keys(), Undone::default());
     for KeyStatus { part, transition, status, .. } in keys {
@@ -352,9 +358,10 @@ async fn undo_step(
         tokio::task::coop::consume_budget().await;
     }
     write.wait_durable().await?;
+    let sent_bytes = if write.needs_replicas() { digest_bytes + write.held_bytes() } else { STEP_BYTES_MAX };
     // The wait lets the client read the result at any member. If it fails, repair delivers the keys.
     write.replicate(&service.replication_permits).await;
-    Ok(total)
+    Ok((total, sent_bytes))
 }
 
 /// Classifies the keys by their entries on `members`, because a later write may not have reached this member yet.
