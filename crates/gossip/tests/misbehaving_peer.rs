@@ -240,7 +240,7 @@ fn rejects_protocol_violations_by_requester() {
         ("malformed data", vec![SessionFrame::Data(Bytes::from_static(&[7; 40]))]),
         ("malformed requests", vec![SessionFrame::Requests(Bytes::from_static(&[0xff; 40]))]),
         ("credit for unsent frames", vec![SessionFrame::Credit { offer_frames: 9, data_bytes: 0 }]),
-        ("credit beyond the window", vec![SessionFrame::Credit { offer_frames: 0, data_bytes: 4 << 20 }]),
+        ("credit beyond the window", vec![SessionFrame::Credit { offer_frames: 0, data_bytes: 16 << 20 }]),
         (
             "chunk of an oversized frame",
             vec![SessionFrame::Chunk { remaining: u64::MAX, bytes: Bytes::from_static(b"x") }],

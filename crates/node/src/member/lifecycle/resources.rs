@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 use command::exit::FatalError;
 use gossip::capabilities::Capabilities;
 use gossip::meta::Meta;
+use gossip::session::Windows;
 use model::NodeId;
 use settings::Settings;
 use tokio::runtime::{Builder, Runtime};
@@ -100,10 +101,14 @@ impl TransportRuntime {
     ) -> Result<(Transport, Inbox), FatalError> {
         let thread_exited = || FatalError::Failed("the transport thread exited".into());
         let runtime = self.runtime.as_ref().ok_or_else(thread_exited)?;
-        let capabilities = match settings.repair_compression {
+        let mut capabilities = match settings.repair_compression {
             true => Capabilities::ALL,
             false => Capabilities::ALL.without(Capabilities::COMPRESSION),
         };
+        // Four repairs with large windows can hold 64 MiB. By default, this excludes a node with less than 512 MiB.
+        if settings.response_memory_max < 4 * Windows::MAX.data_bytes {
+            capabilities = capabilities.without(Capabilities::LARGE_WINDOWS);
+        }
         let limits = Limits { send_delay: settings.transport_delay, capabilities, ..Default::default() };
         let started = runtime.spawn(Transport::start(settings.gossip, limits, gate, keys)).await;
         started.map_err(|_| thread_exited())?.map_err(bind_error)
