@@ -126,6 +126,24 @@ fn repair_benchmark_runs_on_temporary_nodes() {
 }
 
 #[test]
+fn repair_benchmark_reports_latency_of_clients() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let case = ["repair", "--keys", "500", "--differ", "100", "--repeat", "1"];
+    let arguments = [case.as_slice(), &["--rtt", "80ms", "--rate", "100", "--json"]].concat();
+    let output = run_bench(temp_dir.path(), &arguments).expect_code(0);
+    let rows = parse_json_lines(&output);
+    assert_eq!(rows.len(), 2, "{}", output.stdout_text());
+    for row in &rows {
+        let number = |name: &str| row[name].as_f64().unwrap_or_else(|| panic!("no {name} in {row:#}"));
+        assert_eq!(["rtt_ms", "rate", "client_failures"].map(number), [80.0, 100.0, 0.0], "{row:#}");
+        // A repair takes at least one round trip, in which eight requests are due.
+        assert!(number("client_requests") >= 8.0 && number("client_p99_ms") > 0.0, "{row:#}");
+        assert!(number("found") >= number("differ"), "{row:#}");
+    }
+    assert_dir_empty(temp_dir.path());
+}
+
+#[test]
 fn repair_benchmark_runs_against_existing_cluster() {
     let cluster = Cluster::start(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
     let urls: Vec<String> = (0..3).map(|index| format!("http://{}", cluster.api(index).address)).collect();

@@ -5,6 +5,7 @@ pub mod connection;
 mod dataset;
 mod fill;
 mod fleet;
+pub mod foreground;
 mod history;
 mod load;
 mod measure;

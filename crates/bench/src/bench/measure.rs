@@ -342,7 +342,7 @@ const SLEEP_MAX: Duration = Duration::from_millis(20);
 
 /// Schedules requests at a fixed interval and assigns each to the next idle client.
 #[derive(Debug)]
-struct Pacer {
+pub(super) struct Pacer {
     started_at: Instant,
     interval: Duration,
     /// Holds one permit for each request that is due but not yet claimed by a client.
@@ -353,7 +353,7 @@ struct Pacer {
 
 impl Pacer {
     /// Creates a pacer that schedules one request per `interval`, starting now.
-    fn new(interval: Duration) -> Self {
+    pub(super) fn new(interval: Duration) -> Self {
         let (due_requests, claimed_requests) = (AtomicU64::new(0), AtomicU64::new(0));
         let interval = interval.max(Duration::from_nanos(100));
         Self {
@@ -367,7 +367,7 @@ impl Pacer {
 
     /// Releases a permit for each request that becomes due. Blocks the thread until [`Pacer::stop`] is
     /// called.
-    fn run(&self) {
+    pub(super) fn run(&self) {
         while !self.due_permits.is_closed() {
             let due_count = self.started_at.elapsed().as_nanos() / self.interval.as_nanos().max(1);
             let due_count = u64::try_from(due_count).unwrap_or(u64::MAX);
@@ -386,13 +386,13 @@ impl Pacer {
     }
 
     /// Waits until a request is due and returns its scheduled time, or `None` after [`Pacer::stop`].
-    async fn next_due(&self) -> Option<Instant> {
+    pub(super) async fn next_due(&self) -> Option<Instant> {
         self.due_permits.acquire().await.ok()?.forget();
         Some(self.due_time(self.claimed_requests.fetch_add(1, Ordering::Relaxed).saturating_add(1)))
     }
 
     /// Stops the pacer and returns the number of requests that were due but never sent.
-    fn stop(&self) -> u64 {
+    pub(super) fn stop(&self) -> u64 {
         self.due_permits.close();
         self.due_requests
             .load(Ordering::Relaxed)

@@ -47,6 +47,12 @@ pub(crate) struct RepairArgs {
     #[arg(long, value_name = "DURATION", value_delimiter = ',', default_value = "0")]
     pub(super) rtt: Vec<String>,
 
+    /// Client requests per second during each repair, a tenth of them writes. Adds the clients' p99 latency to
+    /// the results. The writes make up to 16 more keys differ
+    #[arg(long, value_name = "COUNT", default_value_t = 0, conflicts_with = "cluster")]
+    #[arg(value_parser = clap::value_parser!(u32).range(..=1_000_000))]
+    rate: u32,
+
     /// Methods for finding the differences: auto, tree (Merkle tree) or sketch (rateless IBLT)
     #[arg(long, value_name = "METHOD", value_delimiter = ',', default_value = "auto")]
     pub(super) method: Vec<String>,
@@ -150,6 +156,8 @@ pub(super) struct BenchPlan {
     pub(super) node_count: usize,
     pub(super) runs_per_case: u64,
     pub(super) client_count: usize,
+    /// The requests per second of the foreground load, or 0 for none.
+    pub(super) request_rate: u32,
     /// The value of `--isolate`. If `None`, the time is estimated for each case.
     pub(super) isolation_time: Option<Duration>,
 }
@@ -224,6 +232,7 @@ fn parse_plan(arguments: &RepairArgs) -> Result<BenchPlan, String> {
         node_count: arguments.nodes,
         runs_per_case: arguments.repeat,
         client_count: usize::from(arguments.clients),
+        request_rate: arguments.rate,
         isolation_time,
     })
 }

@@ -99,6 +99,7 @@ fn external_case(
         requested_method: "auto",
         node_count,
         rtt: None,
+        request_rate: 0,
         key_bytes: plan.dataset.key_bytes,
         value_bytes: plan.dataset.value_bytes,
     }
@@ -206,6 +207,6 @@ impl ExternalCluster<'_> {
             .iter()
             .filter(|session| session.started_ms >= node_time_before_heal_ms && session.found > 0);
         new_sessions.for_each(|session| totals.add(session));
-        Ok(Sample { totals, wall_time, cpu: None, keys_before_run })
+        Ok(Sample { totals, wall_time, cpu: None, keys_before_run, foreground: Default::default() })
     }
 }

@@ -1,6 +1,7 @@
 //! The repair benchmark on local nodes. It writes different keys to each node, starts a repair, and measures
 //! the cost until all Merkle roots are equal.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::{Client, Liveness};
@@ -11,7 +12,9 @@ use super::args::{BenchPlan, Method};
 use super::divergence::{DivergencePattern, KeySet};
 use super::results::{BenchCase, CaseResult, Sample};
 use super::session::{SessionTotals, repair_with_peer};
+use crate::bench::connection::{Connection, Host};
 use crate::bench::fill::{KeyAction, KeyWriter};
+use crate::bench::foreground::{ForegroundRequest, ForegroundStats, with_foreground_load};
 use crate::bench::key_count_if_converged;
 use crate::bench::nodes::BenchCluster;
 use crate::error::CliError;
@@ -28,6 +31,9 @@ const SETTLE_DELAY: Duration = Duration::from_millis(1_500);
 /// The delay after at most `FEW_WRITES` writes, which leave little background work.
 const SHORT_SETTLE_DELAY: Duration = Duration::from_millis(250);
 const FEW_WRITES: usize = 1_000;
+
+/// The foreground load overwrites only this many keys. Rumors are off, so each of them is one more difference.
+const FOREGROUND_WRITE_KEYS: u64 = 16;
 
 /// Runs all cases on local nodes. A case combines a repair method, a round-trip time, a number of differing
 /// keys and a divergence pattern (which keys differ, and on which node).
@@ -84,6 +90,7 @@ fn local_case(
         requested_method: method.as_str(),
         node_count: plan.node_count,
         rtt: Some(rtt),
+        request_rate: plan.request_rate,
         key_bytes: plan.dataset.key_bytes,
         value_bytes: plan.dataset.value_bytes,
     }
@@ -121,22 +128,27 @@ async fn measure_initial_fill(
 ) -> Result<CaseResult, CliError> {
     nodes.start_and_wait(0, flags).await?;
     sleep(SETTLE_DELAY).await;
-    let (cpu_before, new_node_name) = (nodes.sample_cpu(), nodes.name(1)?);
-    nodes.start_and_wait(1, flags).await?;
-    // Node 1 was not running when `cpu_before` was sampled, so append a zero sample for it. All of its CPU
-    // time then counts.
-    let cpu_time = nodes.cpu_time_since(&[cpu_before, vec![Default::default()]].concat());
-    let control_clients = vec![nodes.client(0)?, nodes.client(1)?];
-    let key_count = match key_count_if_converged(&control_clients).await? {
+    let (sources, new_node_name) = (nodes.hosts(0..1)?, nodes.name(1)?);
+    let (source, new_node) = (nodes.client(0)?, nodes.client(1)?);
+    let fill = async {
+        let cpu_before = nodes.sample_cpu();
+        nodes.start_and_wait(1, flags).await?;
+        // Node 1 was not running when `cpu_before` was sampled, so append a zero sample for it. All of its CPU
+        // time then counts.
+        Ok(nodes.cpu_time_since(&[cpu_before, vec![Default::default()]].concat()))
+    };
+    let (cpu_time, foreground) = run_beside_clients(plan, &sources, fill).await?;
+    let sessions = new_node.repairs().await?.repairs;
+    if plan.request_rate > 0 {
+        // This repair replicates the clients' last writes, and is not measured.
+        repair_with_peer(&new_node, &nodes.name(0)?, &mut SessionTotals::default()).await?;
+    }
+    let key_count = match key_count_if_converged(&[source, new_node]).await? {
         Some(key_count) => key_count,
         None => {
             let message = format!("{new_node_name} is ready, but its data differs from the first node's");
             return Err(CliError::Failed(message));
         }
-    };
-    let sessions = match control_clients.last() {
-        Some(control_client) => control_client.repairs().await?.repairs,
-        None => Vec::new(),
     };
     let mut totals = SessionTotals::default();
     // Count only the sessions that did work. `found` is the number of differing keys that a session found.
@@ -151,7 +163,13 @@ async fn measure_initial_fill(
     let case = local_case(plan, plan.key_count, "empty", method, rtt);
     Ok(CaseResult {
         case,
-        samples: vec![Sample { totals, wall_time, cpu: Some(cpu_time), keys_before_run: key_count }],
+        samples: vec![Sample {
+            totals,
+            wall_time,
+            cpu: Some(cpu_time),
+            keys_before_run: key_count,
+            foreground,
+        }],
     })
 }
 
@@ -195,6 +213,12 @@ async fn measure_case(
     let mut samples = Vec::new();
     let hosts = nodes.hosts(0..plan.node_count)?;
     let writer = KeyWriter::new(&hosts, plan.dataset, plan.client_count).with_action(KeyAction::BatchedPut);
+    // The roots differ for as long as clients write, so only the necessary rounds are measured under load.
+    let measured_rounds = match plan.request_rate {
+        0 => ROUNDS_MAX,
+        _ if plan.node_count == 2 || pattern == DivergencePattern::Missing => 1,
+        _ => 2,
+    };
     for _ in 0..plan.runs_per_case {
         let keys_before_run = key_set.count();
         let writes = key_set.diverge(differing_count, pattern, plan.node_count)?;
@@ -204,9 +228,15 @@ async fn measure_case(
         } else {
             tokio::join!(sleep(SETTLE_DELAY), nodes.wait_until_quiet());
         }
-        let cpu_before = nodes.sample_cpu();
-        let totals = repair_until_converged(nodes, plan, control_clients).await?;
-        let cpu_time = nodes.cpu_time_since(&cpu_before);
+        let repair = async {
+            let cpu_before = nodes.sample_cpu();
+            let totals = repair_until_converged(nodes, plan, control_clients, measured_rounds).await?;
+            Ok((totals, nodes.cpu_time_since(&cpu_before)))
+        };
+        let ((totals, cpu_time), foreground) = run_beside_clients(plan, &hosts, repair).await?;
+        if plan.request_rate > 0 {
+            repair_until_converged(nodes, plan, control_clients, ROUNDS_MAX).await?;
+        }
         let converged_key_count = key_count_if_converged(control_clients).await?;
         if converged_key_count != Some(key_set.count()) {
             return Err(CliError::Failed(format!(
@@ -221,20 +251,47 @@ async fn measure_case(
             totals,
             cpu: Some(cpu_time),
             keys_before_run,
+            foreground,
         });
     }
     Ok(samples)
 }
 
-/// Runs rounds of repair until all roots are equal or `ROUNDS_MAX` is reached. In each round, node 0 repairs
+/// Runs `work` under the plan's foreground load, which is spread over `hosts` and adds no keys.
+async fn run_beside_clients<T>(
+    plan: &BenchPlan,
+    hosts: &[Arc<Host>],
+    work: impl Future<Output = Result<T, CliError>>,
+) -> Result<(T, ForegroundStats), CliError> {
+    let connections =
+        hosts.iter().cycle().take(plan.client_count.max(hosts.len())).cloned().map(Connection::new);
+    let send = async |connection: &mut Connection, request| {
+        let mut value = Vec::new();
+        let (method, key_number) = match request {
+            ForegroundRequest::Read(random) => ("GET", random % plan.key_count),
+            ForegroundRequest::Write(random) => {
+                let key_number = random % plan.key_count.min(FOREGROUND_WRITE_KEYS);
+                plan.dataset.generate_value(key_number, random, &mut value);
+                ("PUT", key_number)
+            }
+        };
+        let target = format!("/v1/kv/{}", plan.dataset.key(key_number));
+        connection.request(method, &target, &value).await.is_ok_and(|response| response.status < 300)
+    };
+    let (result, stats) = with_foreground_load(plan.request_rate, connections, send, work).await;
+    Ok((result?, stats))
+}
+
+/// Runs rounds of repair until all roots are equal or `rounds_max` is reached. In each round, node 0 repairs
 /// with every other node.
 async fn repair_until_converged(
     nodes: &BenchCluster,
     plan: &BenchPlan,
     control_clients: &[Client],
+    rounds_max: usize,
 ) -> Result<SessionTotals, CliError> {
     let mut totals = SessionTotals::default();
-    for round in 0..ROUNDS_MAX {
+    for round in 0..rounds_max {
         if round > 0 && key_count_if_converged(control_clients).await?.is_some() {
             break;
         }

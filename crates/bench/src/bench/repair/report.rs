@@ -69,8 +69,17 @@ pub(super) fn format_table(screen: Screen, rows: &[CaseResult]) -> String {
             Some(run_count) => format!("up to {run_count} runs"),
         }
     );
-    text.push_str(&screen.table(&HEADER, rows.iter().map(table_cells).collect()));
-    text + &screen.wrap(LEGEND, LEGEND_WIDTH) + "\n"
+    let (mut header, mut legend) = (HEADER.to_vec(), LEGEND.to_owned());
+    if case.request_rate > 0 {
+        header.extend(["p99", "failed"]);
+        legend += &format!(
+            "\np99: the clients' latency during the repair, at {} requests per second (\"-\" if none was due)\n\
+             failed: the clients' failed requests in all runs",
+            case.request_rate
+        );
+    }
+    text.push_str(&screen.table(&header, rows.iter().map(table_cells).collect()));
+    text + &screen.wrap(&legend, LEGEND_WIDTH) + "\n"
 }
 
 const LEGEND_WIDTH: usize = 97;
@@ -94,7 +103,9 @@ fn table_cells(row: &CaseResult) -> Vec<TableCell> {
         methods if methods.is_empty() => row.case.requested_method.to_owned(),
         methods => methods,
     };
-    vec![
+    let format_median_time =
+        |metric: &str| row.summary(metric).map_or("-".to_owned(), |summary| format_duration(summary.median));
+    let mut cells = vec![
         TableCell::coloured(Colour::Bold, row.case.differing_count.to_string()),
         TableCell::plain(row.case.divergence_pattern),
         TableCell::plain(method),
@@ -107,10 +118,13 @@ fn table_cells(row: &CaseResult) -> Vec<TableCell> {
         TableCell::plain(format_median_bytes("bytes_ideal")),
         TableCell::plain(format_duration(row.median("wall_ms"))),
         TableCell::coloured(Colour::Bold, format!("{:.0}", row.median("keys_per_second"))),
-        TableCell::plain(
-            row.summary("cpu_ms").map_or("-".to_owned(), |summary| format_duration(summary.median)),
-        ),
-    ]
+        TableCell::plain(format_median_time("cpu_ms")),
+    ];
+    if row.case.request_rate > 0 {
+        let failures: u64 = row.samples.iter().map(|sample| sample.foreground.failures).sum();
+        cells.extend([format_median_time("client_p99_ms"), failures.to_string()].map(TableCell::plain));
+    }
+    cells
 }
 
 fn format_duration(millis: f64) -> String {

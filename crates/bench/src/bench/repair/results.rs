@@ -7,6 +7,7 @@ use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::Value;
 
 use super::session::{RepairCosts, SessionTotals};
+use crate::bench::foreground::ForegroundStats;
 use crate::bench::measure::per_second;
 use crate::bench::stats::Samples;
 
@@ -24,6 +25,8 @@ pub(super) struct BenchCase {
     pub(super) node_count: usize,
     /// The simulated round-trip time, or `None` on an external cluster.
     pub(super) rtt: Option<Duration>,
+    /// The value of `--rate`.
+    pub(super) request_rate: u32,
     pub(super) key_bytes: usize,
     pub(super) value_bytes: usize,
 }
@@ -38,6 +41,7 @@ pub(super) struct Sample {
     pub(super) cpu: Option<Duration>,
     /// The number of keys that each node stored before this run.
     pub(super) keys_before_run: u64,
+    pub(super) foreground: ForegroundStats,
 }
 
 /// A case and all of its runs.
@@ -79,6 +83,9 @@ const METRICS: [&str; 11] = [
     "keys_held",
 ];
 
+/// The metrics that `--rate` appends to [`METRICS`].
+const FOREGROUND_METRICS: [&str; 3] = ["client_requests", "client_failures", "client_p99_ms"];
+
 impl CaseResult {
     /// Summarizes one of the [`METRICS`] over all runs. Returns `None` if the metric was not measured.
     pub(super) fn summary(&self, metric: &str) -> Option<SampleSummary> {
@@ -117,6 +124,9 @@ impl CaseResult {
             "cpu_ms" => sample.cpu.map(to_millis),
             "keys_per_second" => Some(per_second(self.case.differing_count, sample.wall_time).round()),
             "keys_held" => as_float(sample.keys_before_run),
+            "client_requests" => as_float(sample.foreground.requests),
+            "client_failures" => as_float(sample.foreground.failures),
+            "client_p99_ms" => sample.foreground.p99.map(to_millis),
             _ => None,
         }
     }
@@ -148,7 +158,12 @@ impl CaseResult {
         add_column("key_size", case.key_bytes.into());
         add_column("value_size", case.value_bytes.into());
         add_column("repeat", self.samples.len().into());
-        for metric in METRICS {
+        let mut metrics = METRICS.to_vec();
+        if case.request_rate > 0 {
+            add_column("rate", case.request_rate.into());
+            metrics.extend(FOREGROUND_METRICS);
+        }
+        for metric in metrics {
             let summary = self.summary(metric);
             let column_value = |pick: fn(SampleSummary) -> f64| {
                 summary.map_or(Value::Null, |summary| json_number(pick(summary)))

@@ -27,6 +27,7 @@ pub(super) fn example_case_result(differing_count: u64, run_count: u64) -> CaseR
         requested_method: "auto",
         node_count: 2,
         rtt: Some(Duration::ZERO),
+        request_rate: 0,
         key_bytes: 16,
         value_bytes: 128,
     };
@@ -47,6 +48,7 @@ pub(super) fn example_case_result(differing_count: u64, run_count: u64) -> CaseR
             totals,
             cpu: Some(Duration::from_micros(900 + 15 * differing_count)),
             keys_before_run: 1_000_000,
+            foreground: Default::default(),
         }
     };
     CaseResult { case, samples: (0..run_count).map(sample).collect() }
