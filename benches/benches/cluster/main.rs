@@ -28,8 +28,9 @@ use system::System;
 use table::Table;
 
 fn main() -> ExitCode {
-    // The benchmark starts Mangrove nodes by running its own executable with `serve`.
-    if std::env::args_os().nth(1).is_some_and(|argument| argument == "serve") {
+    // The benchmark starts Mangrove nodes by running its own executable with `serve`, and reads their
+    // version in the same way.
+    if std::env::args_os().nth(1).is_some_and(|argument| argument == "serve" || argument == "--version") {
         return node::run();
     }
     let options = Options::parse();
@@ -53,26 +54,21 @@ fn main() -> ExitCode {
 
 fn compare(engines: Vec<Mangrove>, options: &Options) -> Table {
     let mut table = Table::default();
-    for mangrove in engines {
-        let name = mangrove.name();
-        run(Some(mangrove), &name, options, &mut table);
-    }
-    run(Etcd::installed(), "etcd", options, &mut table);
-    run(Nats::installed(), "NATS", options, &mut table);
+    run(engines, "Mangrove", options, &mut table);
+    run(Vec::from_iter(Etcd::installed()), "etcd", options, &mut table);
+    run(Nats::installed().unwrap_or_default(), "NATS", options, &mut table);
     table
 }
 
-fn run<S: System>(system: Option<S>, name: &str, options: &Options, table: &mut Table) {
-    if !options.is_selected(name) {
-        return;
-    }
-    let Some(system) = system else {
+/// Measures the selected configurations of one system.
+fn run<S: System>(configurations: Vec<S>, name: &str, options: &Options, table: &mut Table) {
+    if configurations.is_empty() && options.is_selected(name) {
         let package = format!("{}-server", name.to_lowercase());
         table.notes.push(format!("{name} is not installed (Debian: apt install {package})"));
-        return;
-    };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let local = tokio::task::LocalSet::new();
-    let column = runtime.block_on(local.run_until(steps::run_all(&system, options)));
-    table.add(column);
+    }
+    for system in configurations.iter().filter(|system| options.is_selected(&system.name())) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let local = tokio::task::LocalSet::new();
+        table.add(runtime.block_on(local.run_until(steps::run_all(system, options))));
+    }
 }

@@ -12,6 +12,7 @@ use crate::system::{Acks, Client, Durability, System, request_json};
 
 pub struct Mangrove {
     binary: PathBuf,
+    version: String,
     /// The storage engine, or `None` if the binary offers no choice.
     engine: Option<String>,
 }
@@ -19,10 +20,16 @@ pub struct Mangrove {
 impl Mangrove {
     /// Returns one adapter for each engine listed in `mangrove serve --help`.
     pub fn for_each_engine(binary: &Path) -> io::Result<Vec<Mangrove>> {
+        let version = Command::new(binary).arg("--version").output()?;
+        let version = String::from_utf8_lossy(&version.stdout);
+        let version = version.split_whitespace().nth(1).unwrap_or_default();
         let help = Command::new(binary).args(["serve", "--help"]).output()?;
         let engines = parse_engines(&String::from_utf8_lossy(&help.stdout));
         let engines = if engines.is_empty() { vec![None] } else { engines.into_iter().map(Some).collect() };
-        Ok(engines.into_iter().map(|engine| Mangrove { binary: binary.to_owned(), engine }).collect())
+        Ok(engines
+            .into_iter()
+            .map(|engine| Mangrove { binary: binary.to_owned(), version: version.to_owned(), engine })
+            .collect())
     }
 }
 
@@ -36,7 +43,8 @@ impl System for Mangrove {
     type Client = HttpClient;
 
     fn name(&self) -> String {
-        self.engine.as_ref().map_or("Mangrove".to_owned(), |engine| format!("Mangrove, {engine}"))
+        let engine = self.engine.as_ref().map_or(String::new(), |engine| format!(", {engine}"));
+        format!("Mangrove {}{engine}", self.version)
     }
 
     fn durabilities(&self) -> &[Durability] {

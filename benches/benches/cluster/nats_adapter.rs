@@ -18,8 +18,7 @@ const STREAMS_PATH: &str = "/jsz?accounts=true&streams=true";
 
 pub struct Nats {
     version: String,
-    /// Whether the server can flush every write, which requires version 2.10 or later.
-    supports_fsync: bool,
+    durability: Durability,
 }
 
 fn run_nats_server(arguments: &[&str]) -> Option<std::process::Output> {
@@ -27,15 +26,18 @@ fn run_nats_server(arguments: &[&str]) -> Option<std::process::Output> {
 }
 
 impl Nats {
-    /// Returns `None` if NATS is not installed.
-    pub fn installed() -> Option<Nats> {
+    /// Returns an adapter for the default settings, and one that flushes every write if the server can, which
+    /// requires version 2.10. Returns `None` if NATS is not installed.
+    pub fn installed() -> Option<Vec<Nats>> {
         let version = String::from_utf8(run_nats_server(&["--version"])?.stdout).ok()?;
         let version = version.trim().strip_prefix("nats-server: v")?.to_owned();
         let dir = tempfile::tempdir().ok()?;
         let file = dir.path().join("nats.conf");
         std::fs::write(&file, "jetstream { sync_interval: always }").ok()?;
         let supports_fsync = run_nats_server(&["-t", "-c", file.to_str()?])?.status.success();
-        Some(Nats { version, supports_fsync })
+        let durabilities =
+            [Durability::Deferred].into_iter().chain(supports_fsync.then_some(Durability::Fsync));
+        Some(durabilities.map(|durability| Nats { version: version.clone(), durability }).collect())
     }
 }
 
@@ -43,11 +45,12 @@ impl System for Nats {
     type Client = NatsClient;
 
     fn name(&self) -> String {
-        format!("NATS {}", self.version)
+        let settings = if self.durability == Durability::Fsync { "fsync" } else { "default" };
+        format!("NATS {}, {settings}", self.version)
     }
 
     fn durabilities(&self) -> &[Durability] {
-        if self.supports_fsync { &[Durability::Fsync, Durability::Deferred] } else { &[Durability::Deferred] }
+        std::slice::from_ref(&self.durability)
     }
 
     fn ack_levels(&self, _: Durability) -> &[Acks] {

@@ -89,7 +89,7 @@ impl Table {
             options.row_source().describe(),
             ""
         );
-        self.columns.iter().for_each(|column| _ = write!(text, "{:>20}", column.name));
+        self.columns.iter().for_each(|column| _ = write!(text, "{:>23}", column.name));
         text.push('\n');
         for (metric, title, unit, higher_is_better) in METRICS {
             let _ = write!(text, "{title:37} {unit:<6}");
@@ -100,7 +100,7 @@ impl Table {
                 let cell = column
                     .get(metric)
                     .map_or("-".to_owned(), |value| format_cell(value, best, higher_is_better));
-                let _ = write!(text, "{cell:>20}");
+                let _ = write!(text, "{cell:>23}");
             }
             text.push('\n');
         }
