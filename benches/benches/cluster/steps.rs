@@ -35,6 +35,7 @@ pub async fn run_all<S: System>(system: &S, options: &Options) -> Column {
     let mut column = Column::new(system.name());
     let started_at = Instant::now();
     if let Err(error) = measure(system, options, &mut column).await {
+        eprintln!("{} stopped early: {error}", column.name);
         column.error = Some(error.to_string());
     }
     eprintln!("{}: {:.0} s", column.name, started_at.elapsed().as_secs_f64());

@@ -50,7 +50,10 @@ impl Column {
         Column { name, metrics: Vec::new(), error: None }
     }
 
+    /// Records a result and prints it to stderr, because the table appears only at the end.
     pub fn set(&mut self, metric: Metric, value: f64) {
+        let (_, title, unit, _) = METRICS.iter().find(|row| row.0 == metric).unwrap();
+        eprintln!("{}: {}: {value:.1} {unit}", self.name, title.trim_start());
         self.metrics.push((metric, value));
     }
 
