@@ -65,11 +65,8 @@ impl System for Etcd {
         Ok(command)
     }
 
-    async fn bootstrap(&self, slots: &[NodeSlot]) -> io::Result<()> {
-        for slot in slots {
-            request_json(slot.client_address, "/health", None).await?;
-        }
-        Ok(())
+    async fn check_ready(&self, slot: &NodeSlot) -> io::Result<()> {
+        request_json(slot.client_address, "/health", None).await.map(drop)
     }
 
     async fn find_leader(&self, slots: &[NodeSlot]) -> io::Result<usize> {
@@ -100,6 +97,11 @@ impl System for Etcd {
         }
         request_json(other_node, "/v3/cluster/member/add", Some(json!({ "peerURLs": peer }))).await?;
         Ok(())
+    }
+
+    /// Returns the revision, because a node applies the writes in order.
+    async fn progress(&self, slot: &NodeSlot) -> io::Result<u64> {
+        self.state_fingerprint(slot).await?.as_str().unwrap_or_default().parse().map_err(io::Error::other)
     }
 
     async fn connect(&self, slot: &NodeSlot, _: Acks) -> io::Result<GrpcClient> {
@@ -169,7 +171,7 @@ impl Client for GrpcClient {
         self.call("Put", &message).await.map(|_| 0)
     }
 
-    async fn has_row(&mut self, key: &str, _: u64) -> io::Result<bool> {
+    async fn get(&mut self, key: &str) -> io::Result<bool> {
         let mut message = Vec::with_capacity(128);
         put_bytes_field(&mut message, 1, key.as_bytes());
         // Set `serializable` (field 7), so that the node reads locally without contacting the leader.

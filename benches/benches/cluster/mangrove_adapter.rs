@@ -4,9 +4,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bench::bench::connection::Connection;
 use command::cluster::NodeSlot;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::system::{Acks, Client, Durability, System, request_json};
 
@@ -67,11 +68,8 @@ impl System for Mangrove {
         Ok(command)
     }
 
-    async fn bootstrap(&self, slots: &[NodeSlot]) -> io::Result<()> {
-        for slot in slots {
-            request_json(slot.client_address, "/readyz", None).await?;
-        }
-        Ok(())
+    async fn check_ready(&self, slot: &NodeSlot) -> io::Result<()> {
+        request_json(slot.client_address, "/readyz", None).await.map(drop)
     }
 
     /// Mangrove has no leader, so any node will do.
@@ -82,6 +80,11 @@ impl System for Mangrove {
     /// Returns the node's Merkle root.
     async fn state_fingerprint(&self, slot: &NodeSlot) -> io::Result<Value> {
         Ok(request_json(slot.client_address, "/v1/cluster", None).await?["root"].take())
+    }
+
+    /// Returns the number of keys.
+    async fn progress(&self, slot: &NodeSlot) -> io::Result<u64> {
+        Ok(request_json(slot.client_address, "/v1/cluster", None).await?["keys"].as_u64().unwrap_or(0))
     }
 
     async fn connect(&self, slot: &NodeSlot, acks: Acks) -> io::Result<HttpClient> {
@@ -104,7 +107,21 @@ impl Client for HttpClient {
         }
     }
 
-    async fn has_row(&mut self, key: &str, _: u64) -> io::Result<bool> {
+    /// Ignores the results of the individual operations, because the caller checks the node's progress.
+    async fn put_batch(&mut self, rows: &[(String, Vec<u8>)]) -> io::Result<()> {
+        if let [(key, value)] = rows {
+            return self.put(key, value).await.map(drop);
+        }
+        let to_operation = |(key, value): &(_, _)| json!({ "op": "put", "key": key, "value": BASE64_STANDARD.encode(value) });
+        let body = json!({ "operations": Value::from_iter(rows.iter().map(to_operation)) }).to_string();
+        let target = format!("/v1/batch{}", self.query);
+        match self.connection.request("POST", &target, body.as_bytes()).await?.status {
+            200 => Ok(()),
+            status => Err(io::Error::other(format!("a batch returned status {status}"))),
+        }
+    }
+
+    async fn get(&mut self, key: &str) -> io::Result<bool> {
         Ok(self.connection.request("GET", &format!("/v1/kv/{key}"), b"").await?.status == 200)
     }
 }

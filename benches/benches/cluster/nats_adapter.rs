@@ -88,6 +88,10 @@ impl System for Nats {
         self.find_leader(slots).await.map(|_| ())
     }
 
+    async fn check_ready(&self, slot: &NodeSlot) -> io::Result<()> {
+        request_json(slot.monitoring_address(), "/healthz", None).await.map(drop)
+    }
+
     async fn find_leader(&self, slots: &[NodeSlot]) -> io::Result<usize> {
         let report = request_json(slots[0].monitoring_address(), STREAMS_PATH, None).await?;
         let leader = &report["account_details"][0]["stream_detail"][0]["cluster"]["leader"];
@@ -100,6 +104,11 @@ impl System for Nats {
         let report = request_json(slot.monitoring_address(), STREAMS_PATH, None).await?;
         let state = &report["account_details"][0]["stream_detail"][0]["state"];
         Ok(json!([state["messages"], state["last_seq"]]))
+    }
+
+    /// Returns the number of messages, because the bucket keeps one for each key.
+    async fn progress(&self, slot: &NodeSlot) -> io::Result<u64> {
+        Ok(self.state_fingerprint(slot).await?[0].as_u64().unwrap_or(0))
     }
 
     async fn connect(&self, slot: &NodeSlot, _: Acks) -> io::Result<NatsClient> {
@@ -129,8 +138,8 @@ pub struct NatsClient {
 }
 
 impl NatsClient {
-    /// Publishes a message and waits for the reply.
-    async fn request(&mut self, subject: &str, message: &[u8]) -> io::Result<Value> {
+    /// Publishes a message and returns the reply, including its headers.
+    async fn round_trip(&mut self, subject: &str, message: &[u8]) -> io::Result<Vec<u8>> {
         let mut frame = format!("PUB {subject} {} {}\r\n", self.inbox, message.len()).into_bytes();
         frame.extend_from_slice(message);
         frame.extend_from_slice(b"\r\n");
@@ -140,7 +149,7 @@ impl NatsClient {
             self.stream.read_line(&mut self.line).await?;
             let mut fields = self.line.split_whitespace();
             match fields.next() {
-                Some("MSG") => break,
+                Some("MSG" | "HMSG") => break,
                 Some("PING") => self.stream.write_all(b"PONG\r\n").await?,
                 Some("INFO") => {}
                 _ => return Err(io::Error::other(format!("unexpected NATS reply {:?}", self.line))),
@@ -149,7 +158,15 @@ impl NatsClient {
         let length = self.line.split_whitespace().last().and_then(|field| field.parse::<usize>().ok());
         let mut payload = vec![0; length.unwrap_or(0) + 2];
         self.stream.read_exact(&mut payload).await?;
-        let response: Value = serde_json::from_slice(&payload)?;
+        Ok(payload)
+    }
+
+    /// Publishes a message and parses the reply as JSON.
+    async fn request(&mut self, subject: &str, message: &[u8]) -> io::Result<Value> {
+        let payload = self.round_trip(subject, message).await?;
+        let response: Value = serde_json::from_slice(&payload).map_err(|_| {
+            io::Error::other(format!("unexpected NATS reply {:?}", String::from_utf8_lossy(&payload)))
+        })?;
         match response.get("error") {
             Some(error) => Err(io::Error::other(format!("NATS returned {error}"))),
             None => Ok(response),
@@ -161,6 +178,12 @@ impl Client for NatsClient {
     async fn put(&mut self, key: &str, value: &[u8]) -> io::Result<u64> {
         let response = self.request(&format!("$KV.bench.{key}"), value).await?;
         response["seq"].as_u64().ok_or_else(|| io::Error::other("the reply has no sequence number"))
+    }
+
+    /// Uses a direct get, as NATS clients do. The first header line has a status code only if the read failed.
+    async fn get(&mut self, key: &str) -> io::Result<bool> {
+        let reply = self.round_trip(&format!("$JS.API.DIRECT.GET.KV_bench.$KV.bench.{key}"), b"").await?;
+        Ok(reply.starts_with(b"NATS/1.0\r\n"))
     }
 
     async fn has_row(&mut self, _: &str, seq: u64) -> io::Result<bool> {

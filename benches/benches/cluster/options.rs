@@ -15,6 +15,12 @@ pub struct Options {
     #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = number_in::<u64>(1..=10_000_000))]
     #[arg(default_value_if("quick", "true", "2000"))]
     pub rows: u64,
+    /// Rows that a node misses when it already has --rows [default: a tenth of --rows]
+    #[arg(long, value_name = "N", value_parser = number_in::<u64>(1..=10_000_000))]
+    missed: Option<u64>,
+    /// Client requests per second while a node recovers, a tenth of them writes. 0 runs no clients
+    #[arg(long, value_name = "N", default_value_t = 500, value_parser = number_in::<u32>(0..=1_000_000))]
+    pub rate: u32,
     /// Duration of each write rate measurement
     #[arg(long = "seconds", value_name = "SECONDS", default_value = "4", value_parser = parse_seconds)]
     #[arg(default_value_if("quick", "true", "1"))]
@@ -26,13 +32,20 @@ pub struct Options {
     /// Number of connections, each with one request in flight
     #[arg(long, value_name = "N", default_value_t = 32, value_parser = number_in::<usize>(1..=512))]
     pub clients: usize,
-    /// Take the values from the array in FILE, instead of 64 random bytes
+    /// Length of each random value
+    #[arg(long = "value-size", value_name = "BYTES", default_value = "64", conflicts_with = "json")]
+    #[arg(value_parser = |text: &str| number_in(1..=500_000)(text).map(Rows::Random))]
+    random: Rows,
+    /// Load Mangrove with N rows per request. The other systems always get one
+    #[arg(long = "batch", value_name = "N", default_value_t = 1, value_parser = number_in::<u64>(1..=10_000))]
+    pub batch_rows: u64,
+    /// Take the values from the array in FILE, instead of random bytes
     #[arg(long, value_name = "FILE", value_parser = Rows::from_json_file)]
     json: Option<Rows>,
-    /// Limit all traffic to N Mbit/s during the catch-up and the refill
+    /// Limit all traffic to N Mbit/s while a node recovers
     #[arg(long = "mbit", value_name = "N", value_parser = number_in::<u64>(1..=10_000))]
     pub link_megabits: Option<u64>,
-    /// Measure only the catch-up, the disk usage and the refill
+    /// Measure only the loading, the recoveries, the clean start and the disk usage
     #[arg(long = "recovery")]
     pub recovery_only: bool,
     /// Measure this `mangrove` executable instead of the code that the benchmark was built with
@@ -50,8 +63,12 @@ fn parse_seconds(text: &str) -> Result<Duration, String> {
 }
 
 impl Options {
+    pub fn missed_rows(&self) -> u64 {
+        self.missed.unwrap_or(self.rows.div_ceil(10))
+    }
+
     pub fn row_source(&self) -> &Rows {
-        self.json.as_ref().unwrap_or(&Rows::Random)
+        self.json.as_ref().unwrap_or(&self.random)
     }
 
     /// Returns the quiet period before idle cost is measured. Mangrove's anti-entropy backs off on an idle cluster,

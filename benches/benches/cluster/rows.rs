@@ -4,13 +4,11 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
 
-const RANDOM_VALUE_BYTES: usize = 64;
-
 /// The source of the values. Keys are always 20 bytes long, and in pseudorandom order.
 #[derive(Clone)]
 pub enum Rows {
-    /// Incompressible values.
-    Random,
+    /// Incompressible values of this many bytes.
+    Random(usize),
     /// JSON documents, which are repeated as often as necessary.
     Json(Vec<String>),
 }
@@ -30,8 +28,8 @@ impl Rows {
     /// Returns the key and the value of row `number`.
     pub fn get(&self, number: u64) -> (String, Vec<u8>) {
         let value = match self {
-            Rows::Random => {
-                let mut value = vec![0; RANDOM_VALUE_BYTES];
+            Rows::Random(value_bytes) => {
+                let mut value = vec![0; *value_bytes];
                 StdRng::seed_from_u64(number).fill_bytes(&mut value);
                 value
             }
@@ -43,7 +41,7 @@ impl Rows {
 
     pub fn describe(&self) -> String {
         match self {
-            Rows::Random => format!("keys of 20 bytes, values of {RANDOM_VALUE_BYTES}"),
+            Rows::Random(value_bytes) => format!("keys of 20 bytes, values of {value_bytes}"),
             Rows::Json(values) => {
                 let mean_bytes = values.iter().map(String::len).sum::<usize>() / values.len();
                 format!("keys of 20 bytes, {} JSON values of {mean_bytes} bytes on average", values.len())

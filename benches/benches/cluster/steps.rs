@@ -1,21 +1,21 @@
 //! The sequence of measurements that runs against each system.
 
 use std::io;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use command::cluster::{LocalCluster, NodeCommand};
 use command::usage::loopback_bytes;
-use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use crate::link::LinkLimit;
-use crate::load::write_rows;
+use crate::load::{FOREGROUND_ROWS, run_beside_clients, write_rows};
 use crate::nodes::{NODES, cpu_time, create_cluster, disk_bytes, resident_bytes, to_io_error};
 use crate::options::Options;
 use crate::system::{Acks, Client, Durability, System};
-use crate::table::{Column, Metric};
+use crate::table::{Column, Metric, Recovery};
 
-/// The time limit for every wait in this module.
+/// The time limit for every wait in this module. A wait for data gets another millisecond for each row.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// The time limit for one bootstrap attempt.
 const BOOTSTRAP_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,8 +25,7 @@ const RATE_ROWS_OFFSET: u64 = 1 << 32;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The pause between polls for a new row. Busy polling would slow down replication on a small machine.
 const VISIBILITY_POLL_INTERVAL: Duration = Duration::from_micros(200);
-/// The pause after writes. It lets deferred flushes complete, and lets Mangrove stop throttling repair in
-/// favour of clients.
+/// The pause after writes, which lets deferred flushes complete.
 const SETTLE_DELAY: Duration = Duration::from_secs(3);
 
 /// Runs all measurements for one system. On failure, it skips the remaining ones and records the error in the
@@ -45,12 +44,12 @@ pub async fn run_all<S: System>(system: &S, options: &Options) -> Column {
 async fn measure<S: System>(system: &S, options: &Options, column: &mut Column) -> io::Result<()> {
     let durabilities = system.durabilities();
     if durabilities.contains(&Durability::Deferred) && !options.recovery_only {
-        with_cluster(system, Durability::Deferred, async |cluster| {
+        with_cluster(system, Durability::Deferred, options, async |cluster| {
             cluster.measure_write_rates(options, column).await
         })
         .await?;
     }
-    with_cluster(system, durabilities[0], async |cluster| {
+    with_cluster(system, durabilities[0], options, async |cluster| {
         cluster.measure_recovery(options, column).await?;
         if options.recovery_only {
             return Ok(());
@@ -70,9 +69,11 @@ async fn measure<S: System>(system: &S, options: &Options, column: &mut Column) 
 async fn with_cluster<'a, S: System>(
     system: &'a S,
     durability: Durability,
+    options: &Options,
     work: impl AsyncFnOnce(&mut Cluster<'a, S>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut cluster = Cluster { system, nodes: create_cluster()?, durability, leader: 0 };
+    let data_timeout = WAIT_TIMEOUT + Duration::from_millis(options.rows + options.missed_rows());
+    let mut cluster = Cluster { system, nodes: create_cluster()?, durability, leader: 0, data_timeout };
     let result = match cluster.bootstrap().await {
         Ok(()) => work(&mut cluster).await,
         Err(error) => Err(error),
@@ -88,6 +89,7 @@ struct Cluster<'a, S> {
     durability: Durability,
     /// The index of the node that receives the writes.
     leader: usize,
+    data_timeout: Duration,
 }
 
 impl<S: System> Cluster<'_, S> {
@@ -113,50 +115,82 @@ impl<S: System> Cluster<'_, S> {
         self.nodes.start(node, NodeCommand::server(&command)).map_err(to_io_error)
     }
 
-    /// Sleeps before the next poll. Returns an error if a node has exited or `WAIT_TIMEOUT` has elapsed.
+    /// Sleeps before the next poll. Returns an error if a node has exited or `data_timeout` has elapsed.
     async fn wait_before_retry(&mut self, started_at: Instant, reason: &str) -> io::Result<()> {
         self.nodes.ensure_none_exited().map_err(to_io_error)?;
-        if started_at.elapsed() > WAIT_TIMEOUT {
-            return Err(io::Error::other(format!("timeout after {WAIT_TIMEOUT:?}: {reason}")));
+        if started_at.elapsed() > self.data_timeout {
+            return Err(io::Error::other(format!("timeout after {:?}: {reason}", self.data_timeout)));
         }
         sleep(POLL_INTERVAL).await;
         Ok(())
     }
 
-    /// Waits until the node's fingerprint equals `expected`, and returns the time since `started_at`.
-    async fn wait_for_state(
-        &mut self,
-        node: usize,
-        expected: &Value,
-        started_at: Instant,
-    ) -> io::Result<Duration> {
+    /// Waits until all running nodes have the same fingerprint.
+    async fn wait_converged(&mut self) -> io::Result<()> {
+        let started_at = Instant::now();
         loop {
-            let state = self.system.state_fingerprint(&self.nodes.slots()[node]).await;
-            if state.as_ref().is_ok_and(|state| state == expected) {
-                return Ok(started_at.elapsed());
+            let mut states = Vec::new();
+            for node in (0..NODES).filter(|node| self.nodes.pid(*node).is_some()) {
+                states.push(self.system.state_fingerprint(&self.nodes.slots()[node]).await.ok());
             }
-            self.wait_before_retry(
-                started_at,
-                &format!("n{} reports {state:?} instead of {expected}", node + 1),
-            )
-            .await?;
+            if states.iter().all(|state| state.is_some() && *state == states[0]) {
+                return Ok(());
+            }
+            self.wait_before_retry(started_at, &format!("the nodes differ: {states:?}")).await?;
         }
     }
 
-    /// Waits until all nodes have the leader's fingerprint, and returns that fingerprint.
-    async fn wait_converged(&mut self) -> io::Result<Value> {
-        let expected = self.system.state_fingerprint(&self.nodes.slots()[self.leader]).await?;
-        for node in 0..NODES {
-            self.wait_for_state(node, &expected, Instant::now()).await?;
+    /// Waits until the running nodes have converged and have had time to flush.
+    async fn settle(&mut self) -> io::Result<()> {
+        self.wait_converged().await?;
+        sleep(SETTLE_DELAY).await;
+        Ok(())
+    }
+
+    async fn leader_progress(&self) -> io::Result<u64> {
+        self.system.progress(&self.nodes.slots()[self.leader]).await
+    }
+
+    /// Starts a node, and returns the time until its progress reaches `target`.
+    async fn time_start(&mut self, node: usize, target: u64) -> io::Result<Duration> {
+        let (slot, started_at) = (self.nodes.slots()[node].clone(), Instant::now());
+        self.start_node(node)?;
+        loop {
+            let progress = self.system.progress(&slot).await;
+            if progress.as_ref().is_ok_and(|progress| *progress >= target) {
+                return Ok(started_at.elapsed());
+            }
+            let reason = format!("{} reports {progress:?} instead of {target}", slot.name);
+            self.wait_before_retry(started_at, &reason).await?;
         }
-        Ok(expected)
+    }
+
+    /// Waits until the node is ready, and returns the duration of the wait.
+    async fn wait_ready(&mut self, node: usize) -> io::Result<Duration> {
+        let started_at = Instant::now();
+        while let Err(error) = self.system.check_ready(&self.nodes.slots()[node]).await {
+            self.wait_before_retry(started_at, &error.to_string()).await?;
+        }
+        Ok(started_at.elapsed())
+    }
+
+    /// Writes new rows to the leader, and lets the running nodes settle.
+    async fn load_rows(&mut self, rows: Range<u64>, options: &Options) -> io::Result<()> {
+        let expected = self.leader_progress().await? + (rows.end - rows.start);
+        let (slot, acks) = (&self.nodes.slots()[self.leader], self.system.ack_levels(self.durability)[0]);
+        write_rows(self.system, slot, acks, options, rows, options.batch_rows, Duration::MAX).await?;
+        self.settle().await?;
+        match self.leader_progress().await? {
+            progress if progress == expected => Ok(()),
+            progress => Err(io::Error::other(format!("the loading ended at {progress}, not {expected}"))),
+        }
     }
 
     async fn measure_write_rates(&mut self, options: &Options, column: &mut Column) -> io::Result<()> {
         for (run_number, acks) in (1..).zip(self.system.ack_levels(self.durability)) {
             let (slot, first) = (&self.nodes.slots()[self.leader], run_number * RATE_ROWS_OFFSET);
             let (rows, elapsed) =
-                write_rows(self.system, slot, *acks, options, first, u64::MAX, options.duration).await?;
+                write_rows(self.system, slot, *acks, options, first..u64::MAX, 1, options.duration).await?;
             let metric = match (self.durability, acks) {
                 (Durability::Fsync, Acks::Majority) => Metric::FsyncMajorityRate,
                 (Durability::Fsync, Acks::One) => Metric::FsyncOneRate,
@@ -169,29 +203,18 @@ impl<S: System> Cluster<'_, S> {
         Ok(())
     }
 
-    /// Measures the catch-up of a node that was down during writes, the disk usage per row, and the refill of
-    /// the same node after its data is wiped.
+    /// Measures each [`Recovery`] of one node, and between them the disk usage, the CPU times and a clean start.
     async fn measure_recovery(&mut self, options: &Options, column: &mut Column) -> io::Result<()> {
-        let (rows, node) = (options.rows as f64, (self.leader + 1) % NODES);
-        sleep(SETTLE_DELAY).await;
+        let (rows, node) = (options.rows, (self.leader + 1) % NODES);
+        self.load_rows(FOREGROUND_ROWS, options).await?;
         let disk_before = disk_bytes(&self.nodes);
         self.nodes.stop(node, WAIT_TIMEOUT).await.map_err(to_io_error)?;
-        let (slot, acks) = (&self.nodes.slots()[self.leader], self.system.ack_levels(self.durability)[0]);
-        write_rows(self.system, slot, acks, options, 0, options.rows, Duration::MAX).await?;
-        let expected = self.system.state_fingerprint(&self.nodes.slots()[self.leader]).await?;
-        sleep(SETTLE_DELAY).await;
-        let _link_limit = options.link_megabits.map(LinkLimit::apply).transpose()?;
-        let started_at = Instant::now();
-        self.start_node(node)?;
-        column.set(
-            Metric::CatchUpRate,
-            rows / self.wait_for_state(node, &expected, started_at).await?.as_secs_f64(),
-        );
-
-        self.wait_converged().await?;
-        sleep(SETTLE_DELAY).await;
+        let cpu_before = cpu_time(&self.nodes);
+        self.load_rows(0..rows, options).await?;
+        column.set(Metric::LoadCpu, cpu_time(&self.nodes).saturating_sub(cpu_before).as_secs_f64());
+        self.recover(node, Recovery::CatchUp, options, column).await?;
         let written = disk_bytes(&self.nodes).saturating_sub(disk_before);
-        column.set(Metric::DiskPerRow, written as f64 / NODES as f64 / rows);
+        column.set(Metric::DiskPerRow, written as f64 / NODES as f64 / rows as f64);
 
         self.nodes.kill(node).await.map_err(to_io_error)?;
         self.nodes.wipe(node).map_err(to_io_error)?;
@@ -199,13 +222,45 @@ impl<S: System> Cluster<'_, S> {
         while let Err(error) = self.system.prepare_wiped_node(self.nodes.slots(), node).await {
             self.wait_before_retry(started_at, &error.to_string()).await?;
         }
-        let started_at = Instant::now();
-        self.start_node(node)?;
-        column.set(
-            Metric::RefillRate,
-            rows / self.wait_for_state(node, &expected, started_at).await?.as_secs_f64(),
-        );
-        Ok(())
+        let cpu_before = cpu_time(&self.nodes);
+        self.recover(node, Recovery::Refill, options, column).await?;
+        column.set(Metric::RefillCpu, cpu_time(&self.nodes).saturating_sub(cpu_before).as_secs_f64());
+
+        self.nodes.stop(node, WAIT_TIMEOUT).await.map_err(to_io_error)?;
+        let target = self.leader_progress().await?;
+        let elapsed = self.time_start(node, target).await? + self.wait_ready(node).await?;
+        column.set(Metric::CleanStart, elapsed.as_secs_f64() * 1_000.0);
+
+        self.settle().await?;
+        self.nodes.stop(node, WAIT_TIMEOUT).await.map_err(to_io_error)?;
+        self.load_rows(rows..rows + options.missed_rows(), options).await?;
+        self.recover(node, Recovery::Return, options, column).await
+    }
+
+    /// Starts `node` and measures its recovery while clients use the other two nodes, either of which may be the
+    /// source. Fails unless all nodes converge after the clients have stopped.
+    async fn recover(
+        &mut self,
+        node: usize,
+        recovery: Recovery,
+        options: &Options,
+        column: &mut Column,
+    ) -> io::Result<()> {
+        let (system, acks) = (self.system, self.system.ack_levels(self.durability)[0]);
+        let mut sources = self.nodes.slots().to_vec();
+        sources.remove(node);
+        let target = self.leader_progress().await?;
+        let _link_limit = options.link_megabits.map(LinkLimit::apply).transpose()?;
+        let (elapsed, clients) =
+            run_beside_clients(system, &sources, acks, options, self.time_start(node, target)).await?;
+        let rows = if recovery == Recovery::Return { options.missed_rows() } else { options.rows };
+        column.set(Metric::RecoveryRate(recovery), rows as f64 / elapsed.as_secs_f64());
+        if let Some(p99) = clients.p99 {
+            column.set(Metric::ClientP99(recovery), p99.as_secs_f64() * 1_000.0);
+            column.set(Metric::ClientFailures(recovery), clients.failures as f64);
+        }
+        self.wait_ready(node).await?;
+        self.settle().await
     }
 
     /// Measures replication latency by writing rows to the leader and polling the other two nodes until both
@@ -220,7 +275,8 @@ impl<S: System> Cluster<'_, S> {
             system.connect(&slots[(self.leader + 2) % NODES], acks).await?,
         ];
         let mut latencies = Vec::new();
-        for number in options.rows..options.rows + options.visibility_samples() {
+        let first = options.rows + options.missed_rows();
+        for number in first..first + options.visibility_samples() {
             let ((key, value), started_at) = (options.row_source().get(number), Instant::now());
             let seq = writer.put(&key, &value).await?;
             wait_until_visible(&mut readers, &key, seq).await?;

@@ -49,7 +49,15 @@ pub trait System {
     fn node_command(&self, slots: &[NodeSlot], node: usize, durability: Durability) -> io::Result<Command>;
 
     /// Prepares a new cluster for writes. The caller retries until this succeeds.
-    async fn bootstrap(&self, slots: &[NodeSlot]) -> io::Result<()>;
+    async fn bootstrap(&self, slots: &[NodeSlot]) -> io::Result<()> {
+        for slot in slots {
+            self.check_ready(slot).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs the system's own readiness check on one node.
+    async fn check_ready(&self, slot: &NodeSlot) -> io::Result<()>;
 
     /// Returns the index of the node that should receive writes.
     async fn find_leader(&self, slots: &[NodeSlot]) -> io::Result<usize>;
@@ -57,6 +65,10 @@ pub trait System {
     /// Returns a fingerprint of the node's local data. Two nodes have equal fingerprints if and only if their
     /// data is equal.
     async fn state_fingerprint(&self, slot: &NodeSlot) -> io::Result<Value>;
+
+    /// Returns the node's *progress*, a number that grows by one with each new row. A node that reaches another's
+    /// earlier progress has every key that the other had then, even if clients have overwritten rows since.
+    async fn progress(&self, slot: &NodeSlot) -> io::Result<u64>;
 
     /// Prepares the cluster for a node that will restart with an empty disk, if the system requires it. The
     /// caller retries until this succeeds.
@@ -72,8 +84,21 @@ pub trait Client {
     /// Writes a row and returns its sequence number, or 0 if the adapter does not use sequence numbers.
     async fn put(&mut self, key: &str, value: &[u8]) -> io::Result<u64>;
 
+    /// Writes several rows, in one request if the adapter supports that.
+    async fn put_batch(&mut self, rows: &[(String, Vec<u8>)]) -> io::Result<()> {
+        for (key, value) in rows {
+            self.put(key, value).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads a row without a quorum, and returns whether it exists.
+    async fn get(&mut self, key: &str) -> io::Result<bool>;
+
     /// Returns whether the connected node has the row locally.
-    async fn has_row(&mut self, key: &str, seq: u64) -> io::Result<bool>;
+    async fn has_row(&mut self, key: &str, _seq: u64) -> io::Result<bool> {
+        self.get(key).await
+    }
 }
 
 /// Sends a POST with a JSON `body`, or a GET if `body` is `None`, and returns the JSON response. Each call

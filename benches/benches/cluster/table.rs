@@ -4,6 +4,17 @@ use std::fmt::Write;
 
 use crate::options::Options;
 
+/// A situation in which a node fetches rows from the other two.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recovery {
+    /// The node was down while the rows were loaded.
+    CatchUp,
+    /// The node has lost its disk.
+    Refill,
+    /// The node has the loaded rows, and was down while more were written.
+    Return,
+}
+
 /// One row of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Metric {
@@ -13,8 +24,12 @@ pub enum Metric {
     DeferredOneRate,
     VisibilityMedian,
     VisibilityP99,
-    CatchUpRate,
-    RefillRate,
+    RecoveryRate(Recovery),
+    ClientP99(Recovery),
+    ClientFailures(Recovery),
+    LoadCpu,
+    RefillCpu,
+    CleanStart,
     DiskPerRow,
     IdleCpu,
     IdleBytes,
@@ -22,15 +37,25 @@ pub enum Metric {
 }
 
 /// The table's rows in order, as (metric, label, unit, whether higher is better).
-const METRICS: [(Metric, &str, &str, bool); 12] = [
+const METRICS: [(Metric, &str, &str, bool); 22] = [
     (Metric::FsyncMajorityRate, "PUT, fsync, acknowledged by two nodes", "/s", true),
     (Metric::FsyncOneRate, "PUT, fsync, acknowledged by one", "/s", true),
     (Metric::DeferredMajorityRate, "PUT, no fsync, acknowledged by two", "/s", true),
     (Metric::DeferredOneRate, "PUT, no fsync, acknowledged by one", "/s", true),
     (Metric::VisibilityMedian, "seen on all nodes, median", "ms", false),
     (Metric::VisibilityP99, "seen on all nodes, p99", "ms", false),
-    (Metric::CatchUpRate, "a node that was down catches up", "rows/s", true),
-    (Metric::RefillRate, "an empty disk is refilled", "rows/s", true),
+    (Metric::RecoveryRate(Recovery::CatchUp), "a node that was down catches up", "rows/s", true),
+    (Metric::ClientP99(Recovery::CatchUp), "  clients' p99", "ms", false),
+    (Metric::ClientFailures(Recovery::CatchUp), "  clients' failed requests", "", false),
+    (Metric::RecoveryRate(Recovery::Refill), "an empty disk is refilled", "rows/s", true),
+    (Metric::ClientP99(Recovery::Refill), "  clients' p99", "ms", false),
+    (Metric::ClientFailures(Recovery::Refill), "  clients' failed requests", "", false),
+    (Metric::RecoveryRate(Recovery::Return), "a node with most rows catches up", "rows/s", true),
+    (Metric::ClientP99(Recovery::Return), "  clients' p99", "ms", false),
+    (Metric::ClientFailures(Recovery::Return), "  clients' failed requests", "", false),
+    (Metric::LoadCpu, "loading, processor time of two nodes", "s", false),
+    (Metric::RefillCpu, "refill, processor time of all nodes", "s", false),
+    (Metric::CleanStart, "clean start after the refill", "ms", false),
     (Metric::DiskPerRow, "disk of a node, for each row", "B", false),
     (Metric::IdleCpu, "idle, processor time of all nodes", "ms/s", false),
     (Metric::IdleBytes, "idle, traffic between all nodes", "B/s", false),
@@ -86,10 +111,13 @@ impl Table {
         let link = options.link_megabits.map_or(String::new(), |rate| format!(", recovery at {rate} Mbit/s"));
         let mut text = format!(
             "Three nodes on one machine, {} clients on one node, {} rows, {}{link}.\n\
+             Clients send {} requests/s while a node recovers. The node with most rows lacks {} more.\n\
              In brackets: performance relative to the best non-Mangrove system (higher is better).\n\n{:44}",
             options.clients,
             options.rows,
             options.row_source().describe(),
+            options.rate,
+            options.missed_rows(),
             ""
         );
         self.columns.iter().for_each(|column| _ = write!(text, "{:>23}", column.name));
