@@ -1,7 +1,7 @@
 //! Gives repair the time that clients leave.
 //!
 //! The *share* is the fraction of the time in which repair may read or write the store. It starts at 1, halves while
-//! requests wait, and grows linearly otherwise. A share of time needs no estimate of how fast a disk or a link is.
+//! requests wait, and grows otherwise. A share of time needs no estimate of how fast a disk or a link is.
 //!
 //! The signal is the total time that requests spend in the node beyond their *baseline*, which is their mean latency
 //! without repair. By Little's law, that time per second is the number of requests that wait for repair. A light load
@@ -13,15 +13,14 @@ use super::{Brake, ForegroundLoad};
 
 /// The share that repair always gets.
 pub(super) const SHARE_MIN: f64 = 0.05;
-const SHARE_GROWTH_PER_SECOND: f64 = 1.0;
-/// Latency up to this multiple of the baseline is ordinary variation.
-const BASELINE_TOLERANCE: f64 = 1.5;
+/// The share grows in proportion to itself, so it recovers quickly from one slow flush, and cautiously on a busy node.
+const SHARE_DOUBLING_SECS: f64 = 0.5;
 /// The mean number of requests that may wait.
 const WAITING_REQUESTS_MAX: f64 = 2.0;
 /// The mean time for which a request may wait. This protects a single client, which never forms a queue.
 const MEAN_WAIT_SECS_MAX: f64 = 0.025;
 /// How much unused waiting time carries over, so that one slow flush throttles nothing.
-const WAIT_ALLOWANCE_SECS_MAX: f64 = 0.5;
+const WAIT_ALLOWANCE_SECS_MAX: f64 = 0.25;
 /// The time constant with which old requests leave the baseline.
 const BASELINE_SECS: f64 = 5.0;
 /// A window counts toward the baseline if repair has worked for at most this fraction of it.
@@ -108,16 +107,17 @@ impl TimeShare {
             return;
         }
         let baseline_secs = self.baseline_latency_secs / self.baseline_requests.max(1.0);
-        let tolerated_secs = requests * baseline_secs * BASELINE_TOLERANCE
-            + (seconds * WAITING_REQUESTS_MAX).min(requests * MEAN_WAIT_SECS_MAX);
+        let tolerated_secs =
+            requests * baseline_secs + (seconds * WAITING_REQUESTS_MAX).min(requests * MEAN_WAIT_SECS_MAX);
         let allowance_secs = self.wait_allowance_secs + tolerated_secs - latency_secs;
         self.wait_allowance_secs = allowance_secs.clamp(0.0, WAIT_ALLOWANCE_SECS_MAX);
         self.are_requests_waiting = allowance_secs < 0.0;
         self.share = match self.are_requests_waiting {
             true => Some((self.share.unwrap_or(1.0) / 2.0).max(SHARE_MIN)),
-            false => {
-                self.share.map(|share| share + seconds * SHARE_GROWTH_PER_SECOND).filter(|share| *share < 1.0)
-            }
+            false => self
+                .share
+                .map(|share| share * (seconds / SHARE_DOUBLING_SECS).exp2())
+                .filter(|share| *share < 1.0),
         };
     }
 }

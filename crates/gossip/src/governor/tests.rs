@@ -71,13 +71,13 @@ fn heavy_load_that_does_not_wait_does_not_throttle_repair() {
     let mut node = Node { is_repairing: false, latency: 10 * MS, ..Node::new(0, true) };
     node.run(5, 20_000, 0);
     node.is_repairing = true;
-    assert_eq!(node.run(30, 20_000, 1), 1.0);
+    assert_eq!(node.run(30, 20_000, 0), 1.0);
 }
 
 #[test]
 fn node_that_starts_with_a_repair_learns_that_its_requests_are_slow_anyway() {
     let mut node = Node { latency: 30 * MS, ..Node::new(0, true) };
-    node.run(2, 500, 0);
+    node.run(4, 500, 0);
     assert_eq!(node.run(30, 500, 0), 1.0);
 }
 
@@ -90,7 +90,7 @@ fn repair_gives_way_only_while_requests_wait() {
             let speed = node.run(seconds, requests_per_second, wait_ms);
             assert!((SHARE_MIN..0.6).contains(&speed), "{speed} at {requests_per_second} requests/s");
         }
-        node.run(2, 0, 0);
+        node.run(3, 0, 0);
         assert_eq!(node.run(1, 0, 0), 1.0);
     }
     assert_eq!(Node::new(0, false).run(5, 5_000, 4), 1.0);
