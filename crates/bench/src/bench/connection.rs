@@ -346,6 +346,7 @@ mod tests {
         let host = Host::from_address(listener.local_addr().unwrap());
         tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
+            drop(listener);
             for response in responses {
                 let mut request = [0; 4096];
                 assert!(stream.read(&mut request).await.unwrap() > 0);
