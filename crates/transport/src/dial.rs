@@ -189,7 +189,7 @@ pub(super) async fn connect_and_handshake(
     // A backlog must stay in the send queue, because no frame can overtake it in the kernel. This does not limit the
     // bytes in flight.
     #[cfg(target_os = "linux")]
-    if let Err(error) = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(128 << 10) {
+    if let Err(error) = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(32 << 10) {
         tracing::debug!(%error, "failed to set TCP_NOTSENT_LOWAT");
     }
     let handshake = async {

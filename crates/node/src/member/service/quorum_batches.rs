@@ -15,8 +15,8 @@ use tokio::sync::Semaphore;
 use super::quorum::{Quorum, TIMEOUT_MARGIN};
 use crate::member::state::ActiveMember;
 
-/// A replica merges a batch of this size in a few milliseconds, during which its other frames wait.
-const BATCH_BYTES: usize = 64 << 10;
+/// Other frames wait while a batch is sent, which takes a second at 256 kbit/s.
+const BATCH_BYTES: usize = 32 << 10;
 /// The maximum number of batches and single keys in flight, for all clients together.
 pub(super) const IN_FLIGHT_MAX: usize = 512;
 const IN_FLIGHT_PER_CALL_MAX: usize = 128;
@@ -35,7 +35,7 @@ impl ActiveMember {
         let size = |(key, entry): &(Key, Entry)| key.as_bytes().len() + entry.estimated_size();
         // A large entry travels alone, so that it can be sent as a patch or by a session.
         let (batched, mut singles): (Vec<_>, Vec<_>) = entries.into_iter().partition(|write| {
-            size(write) <= BATCH_BYTES / 16
+            size(write) <= BATCH_BYTES / 8
                 || (size(write) <= BATCH_BYTES && self.replica.store.find_edit(&write.0, &write.1).is_none())
         });
         let batches = split(batched.clone(), size).into_iter().map(BatchItems::Writes).collect();

@@ -25,7 +25,7 @@ use super::{Answer, MemberService, TASK_TIMEOUT, Task, TaskResult, audit_fields,
 use crate::member::history::ChangeHistory;
 use crate::member::history::exchange::AskError;
 use crate::member::service::admission::MultiKeyWrite;
-use crate::member::service::quorum::{Quorum, ReadResult};
+use crate::member::service::quorum::{DEFAULT_TIMEOUT, Quorum, ReadResult};
 use crate::member::service::quorum_batches::next_step_size;
 use crate::member::service::range_delete::parse_id;
 use crate::member::service::write::coordinate;
@@ -234,7 +234,8 @@ pub(super) async fn undo_locally(
         answer.undone.add(undone);
         // A real undo must measure the bytes that were sent, because unchanged keys say little about the link.
         let bytes = if request.dry_run { step_bytes } else { sent_bytes };
-        step_bytes = next_step_size(bytes, step_started_at.elapsed(), QUORUM_TIMEOUT)
+        // A step must not fill the link for so long that the requests of other clients time out.
+        step_bytes = next_step_size(bytes, step_started_at.elapsed(), DEFAULT_TIMEOUT)
             .clamp(FIRST_STEP_BYTES, STEP_BYTES_MAX);
         // The mark keeps a second undo from restoring a key whose later delete has been garbage-collected.
         for PartInfo { time_us, is_undone } in finished_parts {
