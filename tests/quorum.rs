@@ -341,14 +341,13 @@ fn preconditions_are_checked_atomically_with_write() {
     assert_eq!(put_if_match(&etags.join(", ")).header("mangrove-siblings"), Some("1"));
 }
 
-/// The timeout allows 75 round trips, so the batch needs more than 128 keys in each.
 #[test]
-#[ignore = "large: .ci/run large runs it"]
-fn batch_prefix_delete_and_undo_reach_a_distant_member() {
-    const KEYS: u64 = 10_000;
+fn batch_prefix_delete_and_undo_need_no_response_for_each_key() {
+    const KEYS: u64 = 2_500;
     let cluster = Cluster::start(2, &[NO_AUTO_REPLICATION, &["--transport-delay", "100ms"]].concat());
     let (near, far) = (cluster.api(0), cluster.api(1));
     put(near, "/v1/kv/other?w=all", "v");
+    let bytes_before = near.metric("mangrove_peer_received_bytes_total");
     let operations: Vec<_> =
         (0..KEYS).map(|number| json!({"op": "put", "key": format!("k/{number}"), "value": "dg=="})).collect();
     let (headers, body) =
@@ -364,4 +363,7 @@ fn batch_prefix_delete_and_undo_reach_a_distant_member() {
 
     run_cli(near, &["undo", deleted["undo"]["id"].as_str().unwrap(), "--yes"]).expect_code(0);
     assert_eq!(far.view().unwrap().keys, KEYS + 1);
+    // The response for a single key takes at least 13 bytes.
+    let bytes_per_key = (near.metric("mangrove_peer_received_bytes_total") - bytes_before) / KEYS as f64;
+    assert!(bytes_per_key < 13.0, "{bytes_per_key}");
 }
