@@ -18,6 +18,7 @@ use super::counting::{QuorumRequirement, should_ignore_response};
 use crate::capabilities::Capabilities;
 use crate::core::local::LocalNode;
 use crate::core::{Action, CoreResponse, QuorumBatch, ReplyId};
+use crate::policy::outgoing::Backoff;
 use crate::quorum::{BatchItems, BatchRequest, QuorumError};
 use crate::wire::Frame;
 
@@ -35,7 +36,7 @@ struct PendingBatch {
     in_flight: BTreeSet<NodeId>,
     responses: BTreeMap<NodeId, Vec<bool>>,
     retry_at: Duration,
-    retry_delay: Duration,
+    backoff: Backoff,
     deadline: Duration,
 }
 
@@ -67,7 +68,7 @@ impl BatchCoordinator {
             in_flight: BTreeSet::new(),
             responses: BTreeMap::new(),
             retry_at: now,
-            retry_delay: RETRY_DELAY,
+            backoff: Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX),
             deadline: now + batch.timeout,
             batch,
         };
@@ -154,8 +155,7 @@ impl PendingBatch {
     }
 
     fn send(&mut self, request_id: u64, targets: &[NodeId], cx: &mut QuorumContext<'_>) {
-        self.retry_at = self.deadline.min(cx.env.now.mono + self.retry_delay);
-        self.retry_delay = RETRY_DELAY_MAX.min(2 * self.retry_delay);
+        self.retry_at = self.deadline.min(cx.env.now.mono + self.backoff.next_delay(/* jitter */ 1.0));
         for peer in targets {
             let (items, informed_members, trace) = match self.in_flight.insert(*peer) {
                 true => (self.batch.items.clone(), targets.to_vec(), self.batch.trace),
@@ -168,8 +168,7 @@ impl PendingBatch {
     }
 
     fn has_enough_responses(&self, node: &LocalNode) -> bool {
-        let progress = self.requirement.progress(self.responses.keys(), node);
-        progress.responded >= progress.required
+        self.requirement.progress(self.responses.keys(), node).check().is_ok()
     }
 
     fn is_confirmed(&self, node: &LocalNode) -> bool {
@@ -180,12 +179,8 @@ impl PendingBatch {
         (0..self.batch.items.key_count()).map(move |index| {
             let confirmers =
                 self.responses.iter().filter(|(_, confirmed)| confirmed.get(index) == Some(&true));
-            let progress = self.requirement.progress(confirmers.map(|(peer, _)| peer), node);
-            match progress.responded >= progress.required {
-                true if node.can_serve_quorum() => Ok(()),
-                true => Err(QuorumError::Unavailable),
-                false => Err(QuorumError::TooFewResponses(progress.responded + progress.local_responses)),
-            }
+            self.requirement.progress(confirmers.map(|(peer, _)| peer), node).check()?;
+            if node.can_serve_quorum() { Ok(()) } else { Err(QuorumError::Unavailable) }
         })
     }
 

@@ -453,9 +453,7 @@ impl QuorumCoordinator {
     /// Responds to the client if the request has its quorum and, for a read, the result covers the client's
     /// context.
     fn try_complete_request(&mut self, request_id: u64, cx: &mut QuorumContext<'_>) {
-        let has_quorum = self
-            .progress(request_id, cx.node)
-            .is_some_and(|progress| progress.responded >= progress.required);
+        let has_quorum = self.progress(request_id, cx.node).is_some_and(|progress| progress.check().is_ok());
         // Even with a quorum, this node must not respond if it was removed or has become behind since the
         // request started (`Rule::BehindNodeRejectsClients`).
         if !has_quorum || !cx.node.can_serve_quorum() {
@@ -522,17 +520,12 @@ impl QuorumCoordinator {
     }
 
     fn fail_request(&mut self, request_id: u64, node: &mut LocalNode) {
-        let Some(QuorumProgress { responded, required, local_responses }) = self.progress(request_id, node)
-        else {
+        let Some(progress) = self.progress(request_id, node) else {
             return;
         };
         let Some(request) = self.remove(request_id) else { return };
         // If the quorum was reached, the read was still waiting for the writes in the client's context.
-        let error = if responded >= required {
-            QuorumError::ContextNotReplicated
-        } else {
-            QuorumError::TooFewResponses(responded + local_responses)
-        };
+        let error = progress.check().err().unwrap_or(QuorumError::ContextNotReplicated);
         respond_with_quorum_error(request.reply, &request.kind, error, node);
     }
 

@@ -5,18 +5,29 @@ use std::collections::BTreeSet;
 use model::{Hlc, HowMany, NodeId};
 
 use crate::core::local::LocalNode;
+use crate::quorum::QuorumError;
 use crate::rules::Rule;
 
 /// The progress of a request toward its quorum.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct QuorumProgress {
     /// The number of other members that have responded.
-    pub responded: usize,
+    responded: usize,
     /// The number of other members that must respond.
     pub required: usize,
     /// What this node adds to the count that `QuorumError::TooFewResponses` reports. It is normally 1, but 0
     /// if the request is a write and this node is leaving. It does not affect whether the quorum is reached.
-    pub local_responses: usize,
+    local_responses: usize,
+}
+
+impl QuorumProgress {
+    /// Fails unless the quorum is reached.
+    pub fn check(self) -> Result<(), QuorumError> {
+        if self.responded < self.required {
+            return Err(QuorumError::TooFewResponses(self.responded + self.local_responses));
+        }
+        Ok(())
+    }
 }
 
 /// The members whose responses a request needs.
