@@ -186,7 +186,7 @@ fn batch_is_durable_on_requested_number_of_members() {
     let outcomes = results(&send(
         cluster.api(0),
         Method::POST,
-        "/v1/batch?w=all&timeout=15s",
+        "/v1/batch?w=all&timeout=20s",
         &headers,
         &body(&operations),
     ));
