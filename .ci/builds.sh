@@ -78,7 +78,7 @@ build_old_release() {
     extract_commit "$1"
     mkdir -p "$dir"
     echo "building $1"
-    (cd "$scratch/$1" && quietly cargo build --locked --target-dir "$scratch/old-target" --bin mangrove)
+    (cd "$scratch/$1" && CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false quietly cargo build --locked --target-dir "$scratch/old-target" --bin mangrove)
     # The rename keeps an interrupted copy out of the cache.
     install -s "$scratch/old-target/debug/mangrove" "$dir/mangrove.$$"
     mv "$dir/mangrove.$$" "$dir/mangrove"
