@@ -65,6 +65,8 @@ impl ChildProcess {
     /// Limits the child's free disk space to `bytes`.
     pub fn with_free_space(mut self, base_dir: &Path, bytes: u64) -> ChildProcess {
         self.preload_shim(base_dir).command.env("DISK_FREE_BYTES", bytes.to_string());
+        // The child is expected to panic, and a backtrace is slow to print.
+        self.command.env("RUST_BACKTRACE", "0");
         self
     }
 
@@ -109,8 +111,7 @@ fn shim_path() -> &'static Path {
 fn nth_write(n: u64) -> (Vec<u8>, Vec<u8>) {
     let mut rng = StdRng::seed_from_u64(n);
     let len = [30, 300, 3_000, 12_000, 70_000, 900_000][rng.random_range(0..6_usize)];
-    let mut value = n.to_be_bytes().to_vec();
-    value.resize(8 + len, n as u8);
+    let value = [&n.to_be_bytes()[..], &vec![n as u8; len]].concat();
     (rng.random_range(0..KEY_COUNT).to_be_bytes().to_vec(), value)
 }
 

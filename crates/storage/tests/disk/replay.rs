@@ -281,7 +281,8 @@ fn apply_pages(
     match change {
         FileChange::Truncate(len) => {
             if keep_page(0) {
-                content.resize(*len, 0);
+                content.truncate(*len);
+                grow(content, *len);
             }
         }
         FileChange::Write(offset, data) => {
@@ -289,7 +290,7 @@ fn apply_pages(
             while !data.is_empty() {
                 let (chunk, rest) = data.split_at((PAGE_BYTES - offset % PAGE_BYTES).min(data.len()));
                 if keep_page(offset / PAGE_BYTES) {
-                    content.resize(content.len().max(offset + chunk.len()), 0);
+                    grow(content, offset + chunk.len());
                     content[offset..offset + chunk.len()].copy_from_slice(chunk);
                 }
                 (offset, data) = (offset + chunk.len(), rest);
@@ -298,10 +299,15 @@ fn apply_pages(
     }
 }
 
+/// Appends zeros up to `len`. Without optimization, `Vec::resize` is much slower.
+fn grow(content: &mut Vec<u8>, len: usize) {
+    content.extend_from_slice(&vec![0; len.saturating_sub(content.len())]);
+}
+
 fn write_sparse(path: &Path, content: &[u8]) {
     let mut file = File::create(path).unwrap();
     for (index, page) in content.chunks(PAGE_BYTES).enumerate() {
-        if page.iter().any(|byte| *byte != 0) {
+        if ![0; PAGE_BYTES].starts_with(page) {
             file.seek(SeekFrom::Start((index * PAGE_BYTES) as u64)).unwrap();
             file.write_all(page).unwrap();
         }
