@@ -261,6 +261,18 @@ fn import_stops_at_damaged_entry_and_can_resume() {
 }
 
 #[test]
+fn import_fills_each_request_without_exceeding_a_mebibyte() {
+    for (count, value_bytes, requests) in [(4_000, 10, 1.0), (18, 60_000, 2.0)] {
+        let cluster = Cluster::start(1, FAST_REPAIR);
+        let (api, file) = (cluster.api(0), cluster.temp_dir().join("export"));
+        fs::write(&file, synthetic_export(count, value_bytes)).unwrap();
+        run_cli(api, &["import", file.to_str().unwrap()]).expect_code(0);
+        assert_eq!(api.view().unwrap().keys, count);
+        assert_eq!(api.metric(r#"mangrove_http_requests_total{call="import",status="2xx"}"#), requests);
+    }
+}
+
+#[test]
 fn import_continues_after_node_restart() {
     let mut cluster = Cluster::start(1, FAST_REPAIR);
     let (api, file) = (cluster.api(0), cluster.temp_dir().join("export"));

@@ -33,11 +33,11 @@ use crate::export::is_access_token;
 use crate::keys;
 use crate::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
 
-/// A chunk is sent once it reaches this size or `CHUNK_ENTRIES_MAX` entries.
-const CHUNK_BYTES_TARGET: usize = 1 << 20;
-const CHUNK_ENTRIES_MAX: usize = 1_000;
-/// An entry must be this much smaller than the request size limit, to leave space for the other entries in
-/// the chunk.
+/// A chunk of several entries stays within this estimated size, which a proxy with a body limit of 1 MiB accepts.
+const CHUNK_BYTES_MAX: usize = 1_000_000;
+/// Each chunk costs a round trip, but its keys must leave room for those of other clients in the node's rumor queue.
+const CHUNK_ENTRIES_MAX: u64 = 8_000;
+/// An entry must be this much smaller than the request size limit, because its size is an estimate.
 const CHUNK_HEADROOM_BYTES: usize = 2 << 20;
 
 /// Options for importing an export file
@@ -175,8 +175,11 @@ impl ImportJob<'_> {
         loop {
             let offset = file.offset;
             let next = file.next_entry();
-            let is_end_of_entries = !matches!(next, Ok(Some(_)));
-            if is_end_of_entries || chunk.is_full() {
+            let should_send = match &next {
+                Ok(Some(item)) => item.as_ref().is_ok_and(|exported| !chunk.has_room_for(exported)),
+                Ok(None) | Err(_) => true,
+            };
+            if should_send {
                 let finished_chunk = std::mem::replace(&mut chunk, ImportChunk::new(&file, offset));
                 finished_chunk.send(self.remote, mode, &mut report).await?;
                 let processed = report.entries;
@@ -258,8 +261,9 @@ impl ImportChunk {
         }
     }
 
-    fn is_full(&self) -> bool {
-        self.bytes.len() >= CHUNK_BYTES_TARGET || self.entry_count >= CHUNK_ENTRIES_MAX as u64
+    fn has_room_for(&self, exported: &ExportEntry) -> bool {
+        self.entry_count < CHUNK_ENTRIES_MAX
+            && self.bytes.len() + exported.entry.estimated_size() <= CHUNK_BYTES_MAX
     }
 
     fn add(&mut self, exported: &ExportEntry, report: &mut ImportReport) {
