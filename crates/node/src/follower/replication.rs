@@ -123,6 +123,7 @@ impl Replicator {
             self.state.supervisor.open_stores().iter().filter(|(_, store)| store.stop_reason().is_none())
         {
             store.record_clean_stop().map_err(|error| FatalError::Failed(error.to_string()))?;
+            store.prepare_for_restart();
         }
         Ok(())
     }

@@ -350,6 +350,12 @@ impl<E: BaseEngine + 'static> BufferControl for WriteBuffer<E> {
         self.shared.close_log()
     }
 
+    fn prepare_for_restart(&self) {
+        if let Err(error) = self.shared.engine.prepare_for_restart() {
+            tracing::warn!(%error, "all writes are durable, but the next start will take longer");
+        }
+    }
+
     fn clear_record_cache(&self) {
         self.record_cache.iter().for_each(RecordCache::clear);
     }

@@ -21,7 +21,8 @@
 //! - A merge keeps many of the large values that it has written in memory (see `spacer`).
 //! - fjall frees disk space and drops LSM tombstones only in response to writes (see `compaction`).
 //! - A failed merge stops fjall permanently (see `gate`, which pauses merges, and `salvage`).
-//! - Closing the database is the only way to cancel a merge or free the journal (see `offline` and `reopen`).
+//! - Closing the database is the only way to cancel a merge or free the journal (see `offline`, `old_journals` and
+//!   `reopen`).
 //! - An ingested table is durable at once, even if earlier writes to other trees are not (see `ingest`).
 //! - fjall panics on some corrupt data, so every call catches panics.
 
@@ -32,6 +33,7 @@ mod gate;
 mod ingest;
 mod live_size;
 mod offline;
+mod old_journals;
 mod pacer;
 mod reopen;
 mod salvage;

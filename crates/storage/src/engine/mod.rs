@@ -386,6 +386,11 @@ pub(crate) trait BaseEngine: Engine {
 
     /// Returns the size of the pages on disk, if the engine must read a page to change a row in it. Otherwise returns 0.
     fn paged_bytes(&self) -> u64;
+
+    /// Implements [`BufferControl::prepare_for_restart`].
+    fn prepare_for_restart(&self) -> Result<(), EngineError> {
+        Ok(())
+    }
 }
 
 /// The operations that only the write buffer has.
@@ -396,6 +401,9 @@ pub trait BufferControl {
     /// # Errors
     /// See [`Engine::flush`].
     fn close_log(&self) -> Result<(), EngineError>;
+
+    /// Does optional work that shortens the next start. Call this after the last flush.
+    fn prepare_for_restart(&self);
 
     /// Forgets any copies of records that only gets use, so that gets and scans agree again after damage.
     fn clear_record_cache(&self);

@@ -148,4 +148,12 @@ impl Store {
         drop(state);
         self.flush_engine(last_seq)
     }
+
+    /// Shortens the next start, if the store has stopped cleanly. This is optional, so it comes last in a shutdown.
+    pub fn prepare_for_restart(&self) {
+        let has_stopped_cleanly = self.ensure_not_stopped().is_ok() && self.lock().closed;
+        if let Some(buffer) = self.engine.as_buffer().filter(|_| has_stopped_cleanly) {
+            buffer.prepare_for_restart();
+        }
+    }
 }

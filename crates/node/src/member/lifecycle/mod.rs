@@ -213,6 +213,9 @@ pub async fn run<S: Service>(
     tokio::join!(roster.save(), node.transport.shutdown(DRAIN_TIMEOUT), traces::shutdown_exporter(exporter));
     let result = close_store(&node.node_state, result).await;
     Arc::clone(&node.node_state.changes).close().await;
+    if let Some(member) = node.node_state.member() {
+        let _ = tokio::task::spawn_blocking(move || member.replica.store.prepare_for_restart()).await;
+    }
     result
 }
 

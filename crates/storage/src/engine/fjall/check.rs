@@ -16,7 +16,7 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek as _, SeekFrom};
 use std::path::Path;
 
-use lsm_tree::{AbstractTree, Config, SeqNo, SequenceNumberCounter};
+use lsm_tree::{AbstractTree, AnyTree, Config, SeqNo, SequenceNumberCounter};
 use rustix::fs::{SeekFrom as SparseSeek, seek};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
@@ -102,13 +102,23 @@ fn has_valid_section_count(table: &Path) -> io::Result<bool> {
 pub(super) fn flush_count_in_tables(dir: &Path) -> lsm_tree::Result<u64> {
     let mut min_flush_count = u64::MAX;
     for tree_number in 1..TREE_COUNT {
-        let counter = SequenceNumberCounter::default;
-        let tree = Config::new(dir.join(format!("keyspaces/{tree_number}")), counter(), counter()).open()?;
-        let value = tree.get(FLUSH_COUNT_KEY, SeqNo::MAX)?;
+        let value = open_tables(dir, tree_number)?.get(FLUSH_COUNT_KEY, SeqNo::MAX)?;
         min_flush_count = min_flush_count
             .min(value.and_then(|value| value.as_ref().try_into().ok()).map_or(0, u64::from_be_bytes));
     }
     Ok(min_flush_count)
+}
+
+/// Returns the sequence number up to which the tables of every tree have all writes.
+pub(super) fn sequence_in_tables(dir: &Path) -> lsm_tree::Result<Option<SeqNo>> {
+    (1..TREE_COUNT).try_fold(Some(SeqNo::MAX), |lowest, tree_number| {
+        Ok(lowest.min(open_tables(dir, tree_number)?.get_highest_persisted_seqno()))
+    })
+}
+
+fn open_tables(dir: &Path, tree_number: usize) -> lsm_tree::Result<AnyTree> {
+    let counter = SequenceNumberCounter::default;
+    Config::new(dir.join(format!("keyspaces/{tree_number}")), counter(), counter()).open()
 }
 
 /// The result of scanning one journal.
@@ -122,6 +132,8 @@ pub(super) struct JournalScan {
     /// Whether the scan stopped at a sequence number that is too large or out of order. A crash never causes
     /// this.
     pub(super) has_bad_sequence: bool,
+    /// The sequence number of the last batch before `valid_end`.
+    pub(super) last_sequence: Option<SeqNo>,
     /// The numbers of the first and the last flush before `valid_end`.
     flush_range: Option<(u64, u64)>,
 }
@@ -153,7 +165,7 @@ pub(super) fn scan_journals(files: &[File]) -> io::Result<Vec<JournalScan>> {
                 break;
             }
             previous = Some((sequence, index, scan));
-            scan.valid_end = reader.offset;
+            (scan.valid_end, scan.last_sequence) = (reader.offset, Some(sequence));
             if let Some(flush_count) = batch_flush_count {
                 scan.flush_range =
                     Some((scan.flush_range.map_or(flush_count, |(first, _)| first), flush_count));

@@ -16,7 +16,7 @@ use fjall::{CompressionType, Database, DatabaseBuilder, KeyspaceCreateOptions};
 use super::check::{self, JournalScan};
 use super::gate::MergeGate;
 use super::pacer::{Journal, journal_numbers, journal_path, memtable_size_limit};
-use super::{FLUSH_COUNT_KEY, Trees, write_flush_count};
+use super::{FLUSH_COUNT_KEY, Trees, old_journals, write_flush_count};
 use crate::engine::catch_panic;
 use crate::engine::crash_cleanup;
 use crate::engine::disk::{EngineOptions, EngineProfile};
@@ -135,6 +135,9 @@ pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureF
     for (file, scan) in files.iter().zip(&scans).filter(|(_, scan)| scan.trailing_bytes > 0) {
         file.set_len(scan.valid_end)?;
         file.sync_all()?;
+    }
+    if !has_failed {
+        old_journals::remove_if_obsolete(dir, &scans);
     }
     Ok(Ok(failure_flag))
 }

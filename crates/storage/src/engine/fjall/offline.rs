@@ -6,16 +6,13 @@
 //! problems, this module opens the database without its worker threads. The *offline compaction* then has
 //! three steps: it flushes the memtables, removes the journals, and only then merges.
 
-use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use fjall::AbstractTree;
 
 use super::directory::{self, WorkerThreads};
 use super::gate::FREE_BYTES_TO_RESUME_MERGE;
-use super::pacer::{journal_numbers, journal_path};
+use super::old_journals::{journal_bytes, replace_journals};
 use super::{OpenDatabase, to_engine_error};
 use crate::engine::disk::{EngineOptions, OpenError};
 use crate::engine::reserve::free_bytes;
@@ -32,8 +29,6 @@ const RECLAIMED_SPACE_DIVISOR: u64 = 8;
 const RECLAIMED_BYTES_MIN: u64 = 1 << 20;
 /// The extra space allowed for LSM tombstones and table indexes.
 const MARGIN_BYTES: u64 = 1 << 20;
-/// The unit in which `stat` counts the blocks of a file.
-const STAT_BLOCK_BYTES: u64 = 512;
 
 /// Compacts the directory if the disk is nearly full, the live data fits in the free space, and the
 /// compaction would free enough space. A failure does not change the stored data.
@@ -128,28 +123,6 @@ impl OpenDatabase {
     }
 }
 
-/// Replaces the journals with an empty one. The new journal is created first, because fjall requires at least
-/// one. The old journals are removed oldest first, so that a crash leaves no gap in their sequence.
-fn replace_journals(dir: &Path) -> io::Result<()> {
-    let numbers = journal_numbers(dir)?;
-    File::create(journal_path(dir, numbers.last().map_or(0, |last| last + 1)))?.sync_all()?;
-    for number in numbers {
-        files::sync(dir)?;
-        fs::remove_file(journal_path(dir, number))?;
-    }
-    files::sync(dir)
-}
-
 fn has_large_journals(dir: &Path) -> bool {
     journal_bytes(dir) >= (free_bytes(dir) / LARGE_JOURNAL_DIVISOR).max(RECLAIMED_BYTES_MIN)
-}
-
-/// Returns the disk space that the journals use. It is computed from the block count, because journals are
-/// sparse files.
-fn journal_bytes(dir: &Path) -> u64 {
-    let files = journal_numbers(dir)
-        .into_iter()
-        .flatten()
-        .filter_map(|number| journal_path(dir, number).metadata().ok());
-    files.map(|metadata| metadata.blocks() * STAT_BLOCK_BYTES).sum()
 }

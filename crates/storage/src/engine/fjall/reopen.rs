@@ -125,4 +125,8 @@ impl BaseEngine for FjallEngine {
     fn paged_bytes(&self) -> u64 {
         0
     }
+
+    fn prepare_for_restart(&self) -> Result<(), EngineError> {
+        self.database()?.make_journals_obsolete()
+    }
 }

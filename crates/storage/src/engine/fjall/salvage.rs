@@ -33,6 +33,10 @@ pub(super) fn request_verification(dir: &Path) {
     }
 }
 
+pub(super) fn is_verification_requested(dir: &Path) -> bool {
+    dir.join(VERIFY_MARKER_FILE).exists()
+}
+
 /// If verification was requested, reads every table as a merge would. The marker is removed only if all
 /// tables are intact.
 ///
