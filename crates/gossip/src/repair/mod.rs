@@ -15,8 +15,7 @@
 //!
 //! * No other repair starts while a running repair is too new for its speed to be known, or while it
 //!   downloads as fast as this node can store the data.
-//! * Of two concurrent downloads, the newer one ends after a time slice, unless it is fast and the older one
-//!   is slow.
+//! * Of two concurrent downloads, the newer one is only a trial, unless it is much faster.
 //! * A slow repair that holds the last permit ends after a time slice, so that short repairs always get a
 //!   turn.
 //!
@@ -28,11 +27,13 @@
 //! | `config` | intervals, timeouts and limits |
 //! | `schedule` | the choice of the next peer |
 //! | `throughput` | the speed and direction of a session |
+//! | `download` | the choice between concurrent downloads |
 //! | `windows` | how much a session may have in flight |
 //! | `peers` | the backoff, last completed session and last error of each peer |
 //! | `history` | counters and reports of ended sessions |
 
 mod config;
+mod download;
 mod history;
 mod peers;
 mod schedule;
@@ -47,6 +48,7 @@ use model::NodeId;
 use rand::{Rng, RngExt};
 
 pub use config::SessionConfig;
+use download::{Download, Progress};
 pub use history::{REPORTS_MAX, SessionHistory};
 pub use peers::LastSessionError;
 use peers::PeerRepairStates;
@@ -59,8 +61,8 @@ use crate::clock::Now;
 use crate::governor::{ForegroundLoad, Governor, GovernorConfig, GovernorStatus};
 use crate::policy::outgoing::QUEUE_FRAMES_MAX;
 use crate::session::{
-    AbortReason, Direction, RepairBudget, Session, SessionError, SessionFrame, SessionId, SessionOutcome,
-    Windows,
+    AbortReason, DATA_CREDIT_BATCH, Direction, RepairBudget, Session, SessionError, SessionFrame, SessionId,
+    SessionOutcome, Windows,
 };
 use crate::stability::MergeMode;
 use crate::wire;
@@ -100,7 +102,27 @@ struct SessionSlot {
     session: Session,
     throughput: Throughput,
     window_sizer: WindowSizer,
+    /// `None` unless the session is a download.
+    download: Option<Download>,
+    /// The bytes that are missing from a large entry whose first chunks have arrived.
+    incomplete_entry_bytes: u64,
     last_sent_at: Duration,
+}
+
+impl SessionSlot {
+    fn progress(&self, now: Duration) -> Progress {
+        let (bytes, age) =
+            (self.throughput.entry_bytes_received(), now.saturating_sub(self.session.started_at().mono));
+        Progress { bytes, bytes_per_second: bytes as f64 / age.as_secs_f64().max(0.001) }
+    }
+
+    /// Returns how many more bytes the session may receive, if it is a trial. A trial may complete its first
+    /// large entry, which the other peer may lack.
+    fn trial_bytes_left(&self) -> Option<u64> {
+        let bytes = self.download?.trial_bytes()?.saturating_sub(self.throughput.entry_bytes_received());
+        let is_first_entry = self.session.counters().entries_received == 0;
+        Some(if is_first_entry { bytes.max(self.incomplete_entry_bytes) } else { bytes })
+    }
 }
 
 /// The sessions of one node, and the policy that starts and ends them.
@@ -184,6 +206,8 @@ impl RepairScheduler {
                 session,
                 throughput: Throughput::new(now),
                 window_sizer: WindowSizer::new(now),
+                download: None,
+                incomplete_entry_bytes: 0,
                 last_sent_at: now,
             },
         );
@@ -391,7 +415,8 @@ impl RepairScheduler {
 impl RepairScheduler {
     /// Returns how much repair work the session with `peer` may do now.
     pub fn budget(&self, peer: NodeId, capabilities: Capabilities, now: Duration) -> RepairBudget {
-        let windows = match self.slots.values().find(|slot| slot.session.peer() == peer) {
+        let slot = self.slots.values().find(|slot| slot.session.peer() == peer);
+        let windows = match slot {
             Some(slot) if capabilities.contains(Capabilities::LARGE_WINDOWS) => slot.window_sizer.windows(),
             _ => Windows::MIN,
         };
@@ -400,6 +425,10 @@ impl RepairScheduler {
         let frames_max = QUEUE_FRAMES_MAX as u64 / 8;
         let credit_bytes_max =
             governor.credit_bytes_max().min(governor.slice_bytes().saturating_mul(frames_max));
+        let trial_bytes = slot.and_then(SessionSlot::trial_bytes_left);
+        let credit_bytes_max = trial_bytes.map_or(credit_bytes_max, |bytes| {
+            credit_bytes_max.min(bytes.next_multiple_of(DATA_CREDIT_BATCH))
+        });
         RepairBudget {
             is_ready: governor.ready_at(now) <= now,
             is_paused: governor.is_paused(now),
@@ -439,6 +468,9 @@ impl RepairScheduler {
         slot.session.record_frame(direction, frame, bytes, now);
         slot.throughput.add_frame(direction, bytes, frame.data_bytes());
         slot.window_sizer.record_frame(direction, frame, now);
+        if let (Direction::Received, SessionFrame::Chunk { remaining, .. }) = (direction, frame) {
+            slot.incomplete_entry_bytes = Windows::MAX.data_bytes.min(*remaining);
+        }
         let is_repair = !slot.session.has_only_compared_roots();
         match direction {
             Direction::Received if is_repair => self.governor.record_received(now, bytes, frame.data_bytes()),
@@ -453,6 +485,27 @@ impl RepairScheduler {
                 }
             }
         }
+        if frame.data_bytes() > 0 {
+            self.update_download(id, now);
+        }
+    }
+
+    /// Returns the progress of the fastest unlimited download other than `id`.
+    fn rival_of(&self, id: SessionId, now: Duration) -> Option<Progress> {
+        (self.slots.iter())
+            .filter(|(other, slot)| **other != id && matches!(slot.download, Some(Download::Unlimited)))
+            .map(|(_, slot)| slot.progress(now))
+            .max_by(|a, b| a.bytes_per_second.total_cmp(&b.bytes_per_second))
+    }
+
+    fn update_download(&mut self, id: SessionId, now: Duration) {
+        let rival = self.rival_of(id, now);
+        let Some(slot) = self.slots.get_mut(&id) else { return };
+        let download = match self.requested_peers.contains(&slot.session.peer()) {
+            true => Download::Unlimited,
+            false => Download::advance(slot.download, slot.progress(now), rival),
+        };
+        slot.download = slot.throughput.is_download().then_some(download);
     }
 
     /// Queues a session that has more work to do.
@@ -560,27 +613,36 @@ impl RepairScheduler {
         timeouts.chain((!self.runnable.is_empty()).then(resume_deadline)).min()
     }
 
-    /// Returns a session that has used up its time slice and must end. Also backs off from that session's
+    /// Returns a session that must make way for others. Also backs off from that session's
     /// peer.
     pub fn preempt(&mut self, now: Duration) -> Option<SessionId> {
         let start_order = |slot: &SessionSlot| (slot.session.started_at().mono, slot.session.id());
         let all_permits_taken = self.repairs().count() >= self.config.concurrent_repairs_max;
         let must_yield = |slot: &&SessionSlot| {
-            let mut older = self.repairs().filter(|other| start_order(other) < start_order(slot));
+            let older = self.repairs().filter(|other| start_order(other) < start_order(slot));
             let holds_last_permit =
-                all_permits_taken && older.clone().count() + 1 == self.config.concurrent_repairs_max;
-            // An older download keeps running, unless it is slow and the newer one is fast.
-            let outranks_newer_download =
-                |other: &SessionSlot| other.throughput.is_fast() || !slot.throughput.is_fast();
-            let duplicates_older_download = slot.throughput.is_download()
-                && older.any(|other| other.throughput.is_download() && outranks_newer_download(other));
-            now >= slot.session.started_at().mono + TIME_SLICE
-                && !self.requested_peers.contains(&slot.session.peer())
-                && (duplicates_older_download || (holds_last_permit && !slot.throughput.is_fast()))
+                all_permits_taken && older.count() + 1 == self.config.concurrent_repairs_max;
+            let has_used_slice = now >= slot.session.started_at().mono + TIME_SLICE;
+            if let Some(bytes_left) = slot.trial_bytes_left() {
+                // The data that has arrived is stored first.
+                return (bytes_left == 0 || has_used_slice)
+                    && !slot.session.is_busy()
+                    && !slot.session.has_queued_inputs();
+            }
+            let is_superseded = slot.download.is_some()
+                && self
+                    .rival_of(slot.session.id(), now)
+                    .is_some_and(|rival| rival.supersedes(slot.progress(now)));
+            !self.requested_peers.contains(&slot.session.peer())
+                && (is_superseded || (has_used_slice && holds_last_permit && !slot.throughput.is_fast()))
         };
         let (id, peer) =
             self.repairs().find(must_yield).map(|slot| (slot.session.id(), slot.session.peer()))?;
-        self.peers.back_off_after_preemption(peer, now);
+        // A trial that has outlived its rival may start again at once, with a new diff.
+        let is_trial = self.slots.get(&id).and_then(SessionSlot::trial_bytes_left).is_some();
+        if !is_trial || self.rival_of(id, now).is_some() {
+            self.peers.back_off_after_preemption(peer, now);
+        }
         Some(id)
     }
 }

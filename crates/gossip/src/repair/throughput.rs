@@ -96,6 +96,10 @@ impl Throughput {
         (self.bytes_sent + self.bytes_received).saturating_add(self.partial_frame_bytes)
     }
 
+    pub fn entry_bytes_received(&self) -> u64 {
+        self.entry_bytes_received
+    }
+
     pub fn bytes_sent(&self) -> u64 {
         self.bytes_sent
     }

@@ -22,7 +22,7 @@ pub const DATA_FRAME_MAX: u64 = 1 << 20;
 /// no credit frames.
 const OFFER_CREDIT_BATCH: u32 = 2;
 /// The minimum number of data bytes per grant. A throttled receiver uses its slice size if that is smaller.
-const DATA_CREDIT_BATCH: u64 = 128 << 10;
+pub const DATA_CREDIT_BATCH: u64 = 128 << 10;
 
 /// How much a session may have in flight, or received and not yet processed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -75,6 +75,7 @@ use self::packed::ValueHashes;
 use crate::membership::Membership;
 pub use crate::repair::SessionConfig;
 
+pub(crate) use flow::DATA_CREDIT_BATCH;
 pub use flow::{RepairBudget, Windows};
 pub use frames::{
     AbortReason, CloseFrame, Offers, OpenRequest, OpenResponse, SessionFrame, SessionId, StabilityInfo,

@@ -176,6 +176,40 @@ fn joining_node_switches_from_slow_peer_to_fast_peer() {
     assert_eq!(world.key_count(h(3)), 300);
 }
 
+/// Starts a cluster in which host 3 lacks 20 MB. It soon reaches host 1, and host 2 `second_peer_delay` later.
+fn start_download_over(links: [ThrottledLink; 2], second_peer_delay: Duration) -> World {
+    let mut world = start_cluster_with_fanout(3, 4);
+    world.inject(&partition(&[3], secs(20)));
+    world.inject(&Fault::PartitionPair { a: h(2), b: h(3), duration: secs(20) + second_peer_delay });
+    world.run_for(secs(10)).unwrap();
+    world.write_20kb_values(h(1), 1_000);
+    (1..).zip(links).for_each(|(host, link)| world.throttle(host, 3, link));
+    world
+}
+
+#[test]
+fn member_downloads_its_missing_data_once() {
+    let link = |megabits: u32, round_trip_ms| ThrottledLink {
+        bytes_per_second: megabits * 125_000,
+        round_trip: Duration::from_millis(round_trip_ms),
+        loss_permille: 0,
+    };
+    // A source that is replaced has already sent a window of 4 MiB.
+    for (links, delay, seconds_max, bytes_max) in [
+        ([link(20, 20); 2], 0, 30, 22_000_000),
+        ([link(10, 200); 2], 0, 40, 22_000_000),
+        ([link(1, 80); 2], 0, 200, 23_000_000),
+        ([link(1, 20), link(100, 20)], 10, 40, 26_000_000),
+    ] {
+        let mut world = start_download_over(links, secs(delay));
+        let has_finished = world.run_until(secs(seconds_max), |world| world.key_count(h(3)) == 1_000);
+        assert!(has_finished.unwrap(), "{links:?}");
+        world.run_for(secs(200)).unwrap();
+        let bytes: u64 = [1, 2].iter().map(|host| world.status(h(*host)).totals.bytes_sent).sum();
+        assert!((20_000_000..bytes_max).contains(&bytes), "{bytes} bytes over {links:?}");
+    }
+}
+
 /// A restart interrupts the first repair, and the second repair takes minutes. The traffic of the second
 /// repair must count as contact with the peer, even though no session has completed.
 #[test]

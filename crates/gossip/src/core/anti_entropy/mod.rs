@@ -302,7 +302,7 @@ impl Core {
     /// Aborts a session to give other sessions a turn.
     fn preempt_session(&mut self, id: SessionId, env: Env<'_>) {
         let Some(peer) = self.repair.session(id).map(Session::peer) else { return };
-        tracing::info!(peer = %self.node.meta.membership.display_name(peer), "session preempted in favor of older sessions");
+        tracing::info!(peer = %self.node.meta.membership.display_name(peer), "session preempted in favor of other sessions");
         self.abort_as_busy(id, env);
     }
 
