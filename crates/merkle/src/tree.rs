@@ -88,7 +88,7 @@ impl Tree {
     }
 
     /// Prepares for `key_count` keys, capped at `EXPECTED_KEYS_MAX`. An empty tree grows to the required size
-    /// immediately. A non-empty tree keeps its size. In both cases, the tree does not shrink below the
+    /// immediately. A non-empty tree does so in its next resize. In both cases, it does not shrink below the
     /// required size until this method is called with 0.
     pub fn set_expected_keys(&mut self, key_count: u64) {
         let leaf_bits = leaf_bits_for(key_count.min(EXPECTED_KEYS_MAX));
@@ -197,7 +197,7 @@ impl Tree {
 /// The result is still well below [`KEYS_PER_LEAF_MAX`], so a tree does not oscillate between two sizes.
 const KEYS_PER_LEAF_MIN: u64 = 3;
 
-/// The state of an incremental resize, which doubles or halves the number of leaves.
+/// The state of an incremental resize, which multiplies or halves the number of leaves.
 ///
 /// The new leaves and sketch cells are filled a few entries at a time while the tree stays in use, so no
 /// write waits for a resize. At any time, they include exactly the entries whose tokens are below `cursor`.
@@ -225,9 +225,8 @@ impl Resize {
         self.leaves.memory_bytes() + size_of_val(self.cells.as_slice())
     }
 
-    /// Checks that the old and new leaves agree between the cursor and `next_cursor`. One of the two levels
-    /// has twice as many leaves as the other. Each completed leaf of the coarser level must equal the sum of
-    /// two leaves of the finer level.
+    /// Checks that the old and new leaves agree between the cursor and `next_cursor`. Each completed leaf
+    /// of the coarser level must equal the sum of its leaves in the finer level.
     fn verify_leaves(&self, old_leaves: &Level, next_cursor: Option<u64>) -> Result<(), ResizeError> {
         let (coarse, fine) = if self.leaves.bits() > old_leaves.bits() {
             (old_leaves, &self.leaves)
@@ -235,8 +234,9 @@ impl Resize {
             (&self.leaves, old_leaves)
         };
         let end = next_cursor.map_or(coarse.range_count(), |next| coarse.slot(next));
+        let ratio = fine.range_count() / coarse.range_count();
         for slot in coarse.slot(self.cursor)..end {
-            if coarse.sum_ranges(slot, 1) != fine.sum_ranges(2 * slot, 2) {
+            if coarse.sum_ranges(slot, 1) != fine.sum_ranges(ratio * slot, ratio) {
                 return Err(ResizeError::Drifted { bits: coarse.bits(), value: slot as u64 });
             }
         }
@@ -275,11 +275,11 @@ impl Tree {
         self.resize.is_none() && self.root.count > capacity && self.leaf_bits() < LEAF_BITS_MAX
     }
 
-    /// Starts to double the number of leaves. Does nothing if a resize is in progress or the tree has its
-    /// maximum size.
+    /// Starts to double the number of leaves, or to grow to the size for the expected keys if that is larger. Does
+    /// nothing if a resize is in progress or the tree has its maximum size.
     pub fn start_growing(&mut self) {
         if self.resize.is_none() && self.leaf_bits() < LEAF_BITS_MAX {
-            let leaf_bits = self.leaf_bits() + 1;
+            let leaf_bits = (self.leaf_bits() + 1).max(self.min_leaf_bits);
             let cells = self.sketch.chunk_for_grow(leaf_bits);
             self.resize = Some(Resize { leaves: Level::new(leaf_bits), cells, cursor: 0 });
         }
@@ -361,9 +361,12 @@ impl Tree {
     /// four, and are dropped otherwise.
     fn install_grown_leaves(&mut self, leaves: Level) {
         let old_leaves = std::mem::replace(&mut self.leaves, leaves);
+        let skipped_bits =
+            (old_leaves.bits() + 1..self.leaf_bits()).filter(|bits| bits.is_multiple_of(LEVEL_BITS));
         if old_leaves.bits().is_multiple_of(LEVEL_BITS) {
             self.inner_levels.push(old_leaves);
         }
+        self.inner_levels.extend(skipped_bits.map(|bits| self.leaves.coarsened(bits)));
     }
 
     /// Installs the new leaves, and drops any inner level at the same depth because it is now redundant.
@@ -390,6 +393,14 @@ impl Level {
     pub(crate) fn new(bits: u8) -> Level {
         let range_count = 1_usize << bits;
         Level { bits, sums: vec![0; range_count], counts: vec![0; range_count] }
+    }
+
+    /// Returns the level of the same entries with shorter prefixes.
+    fn coarsened(&self, bits: u8) -> Level {
+        let ratio = self.range_count() >> bits;
+        let ranges = (0..1 << bits).map(|slot| self.sum_ranges(slot * ratio, ratio));
+        let (sums, counts) = ranges.map(|range| (range.sum, range.count as u32)).unzip();
+        Level { bits, sums, counts }
     }
 
     pub(crate) fn bits(&self) -> u8 {

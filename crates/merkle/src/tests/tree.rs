@@ -220,6 +220,26 @@ fn expected_key_count_sets_minimum_size_until_cleared() {
     );
 }
 
+#[test]
+fn tree_with_entries_grows_to_the_expected_size_in_one_resize() {
+    for bits in [5, 8, 13, 19] {
+        let (mut tree, mut data) = (Tree::new(), StoreData::new());
+        (0..50).for_each(|n| update(&mut tree, &mut data, u64::from(n) << 58, n, Some(1)));
+        tree.set_expected_keys(KEYS_PER_LEAF_MAX << bits);
+        tree.start_growing();
+        for n in 50.. {
+            update(&mut tree, &mut data, u64::from(n).reverse_bits(), n, Some(2));
+            resize_step(&mut tree, &data, 3).unwrap();
+            if tree.resize_cursor().is_none() {
+                break;
+            }
+        }
+        assert_eq!(tree.memory_bytes(), Tree::with_capacity(KEYS_PER_LEAF_MAX << bits).memory_bytes());
+        let prefixes: Vec<_> = (0..=bits).map(|bits| TokenPrefix::containing(7 << 58, bits)).collect();
+        assert_tree_matches_data(&tree, &data, &prefixes);
+    }
+}
+
 /// The sketch computes in a prime field that depends on the prefix length of the leaves. The field changes
 /// between 18 and 19 bits.
 #[test]

@@ -48,7 +48,7 @@ impl Store {
         Ok(true)
     }
 
-    /// Announces that `entry_count` entries are about to arrive from a peer, so that an empty store can size
+    /// Announces that `entry_count` entries are about to arrive from a peer, so that the store can size
     /// its tree in advance. Otherwise the tree would grow several times, and read all entries each time. Pass
     /// 0 when the transfer is over.
     pub fn set_expected_entries(&self, entry_count: u64) {
