@@ -142,7 +142,8 @@ fn record_frame() -> Bytes {
         Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), GcBounds::default(), &mut |_| {})
             .unwrap();
     store.merge(&[(key("a"), entry()), (key("b"), tombstone())]).unwrap();
-    let page = store.snapshot(store.take_snapshot().unwrap().0).read_page(0, usize::MAX).unwrap();
+    let page =
+        store.snapshot(store.take_snapshot().unwrap().0).read_spans(&[(0, u64::MAX)], usize::MAX).unwrap();
     let (frame, _) = pack_records(&page.unverified_records().unwrap());
     assert_eq!(RecordFrame::unpack(&frame, &store).unwrap().unwrap().batch.len(), 2);
     frame

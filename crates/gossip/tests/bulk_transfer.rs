@@ -68,6 +68,24 @@ fn transfer_with_an_older_release_resumes_through_the_diff() {
     );
 }
 
+#[test]
+fn transfer_passes_the_keys_that_the_receiver_has() {
+    let entries = entries_in_token_order();
+    let mut cluster = connected_cluster(&entries, 0);
+    let shared = [0, 1, 2, 700, 701, 1_024, 5_000, 5_100, KEY_COUNT - 1].map(|index| entries[index].clone());
+    cluster.nodes[&id(2)].store.merge(&shared).unwrap();
+    for number in 0..20 {
+        cluster.put_without_rumor(id(2), &key(&format!("new {number}")), "v", None);
+        cluster.put_without_rumor(id(2), &entries[number * 900 + 3].0, "concurrent", None);
+    }
+    cluster.run_for(Duration::from_secs(10));
+    cluster.assert_converged();
+    let repairs = finished_repairs(&cluster);
+    let [only] = &repairs[..] else { panic!("{repairs:#?}") };
+    assert_eq!((only.method, only.sent), (Some(RepairMethod::Bulk), 40));
+    assert_eq!(only.received, (KEY_COUNT - shared.len()) as u64);
+}
+
 /// The summaries of these keys exceed the size limit of one frame.
 #[test]
 fn repair_of_many_large_sets_is_split_into_frames() {
@@ -127,6 +145,8 @@ fn sparse_pages_share_a_frame() {
 fn damaged_record_is_rejected_by_the_receiver_and_then_found_by_the_sender() {
     let entries = entries_in_token_order();
     let mut cluster = connected_cluster(&entries, 0);
+    // A key that both have must not make the sender verify the keys near it.
+    cluster.nodes[&id(2)].store.merge(&entries[10..11]).unwrap();
     let (damaged_key, engine) = (&entries[100].0, &cluster.nodes[&id(1)].engine);
     let engine_key = [&damaged_key.token().0.to_be_bytes()[..], damaged_key.as_bytes()].concat();
     let mut record = engine.get(Space::Entries, &engine_key).unwrap().unwrap().to_vec();

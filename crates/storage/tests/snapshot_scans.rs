@@ -136,7 +136,7 @@ fn snapshot_rows_ignore_later_writes() {
         let (mut rows, mut next_token, mut write_numbers) = (Vec::new(), Some(0), 0..400);
         while let Some(first) = next_token {
             write_numbers.by_ref().take(50).for_each(|n| apply_write(&store, n * 11, n as u8 % 3));
-            let page = snapshot.read_page(first, bytes_max).unwrap();
+            let page = snapshot.read_spans(&[(first, u64::MAX)], bytes_max).unwrap();
             let (continuation, page) = (page.last_token().checked_add(1), page.verify().unwrap());
             assert!(page.iter().filter(|row| row.stored_entry.is_some()).count() <= bytes_max.div_ceil(50));
             rows.extend(page);

@@ -67,16 +67,9 @@ struct CopiedRow {
 }
 
 impl<'a> StoreSnapshot<'a> {
-    /// Reads the page that starts at `first_token`. It has about `bytes_max` bytes of keys and records at most.
-    ///
-    /// # Errors
-    /// Returns an error if the snapshot can no longer be read.
-    pub fn read_page(&self, first_token: u64, bytes_max: usize) -> Result<SnapshotPage<'a>, SnapshotError> {
-        self.read_spans(&[(first_token, u64::MAX)], bytes_max)
-    }
-
     /// Reads a page of the entries in `spans`, which are inclusive token ranges in ascending order. The page covers
-    /// them up to [`SnapshotPage::last_token`], and always includes their first token.
+    /// them up to [`SnapshotPage::last_token`], and always includes their first token. It has about `bytes_max`
+    /// bytes of keys and records at most.
     ///
     /// # Errors
     /// Returns an error if the snapshot can no longer be read.

@@ -224,15 +224,22 @@ impl Requester {
     /// Reads the next page of a bulk transfer. If the peer has none of its keys, sends it as a record frame.
     /// Otherwise its entries are verified, and then joined with the offers.
     fn read_bulk_page(&mut self, first_token: u64, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
-        let page =
-            env.snapshot.read_page(first_token, env.frame_bytes()).map_err(|_| SessionError::SnapshotLost)?;
+        // An offered key gets a page of its own, so that the keys around it can be sent as records.
+        let end = match self.offers.front() {
+            Some((token, _)) if *token >= first_token => token.saturating_sub(1).max(first_token),
+            _ => u64::MAX,
+        };
+        let page = env.snapshot.read_spans(&[(first_token, end)], env.frame_bytes());
+        let page = page.map_err(|_| SessionError::SnapshotLost)?;
         let last_token = page.last_token();
         let has_no_offers =
             self.offers.front().map_or(self.all_offers_received, |(token, _)| *token > last_token);
         // A node that is behind does not send whole entries.
         let may_send_records =
             has_no_offers && env.options.sends_records && env.merge_filter.mode != MergeMode::Behind;
-        let bytes_min = RECORD_FRAME_BYTES_MIN.min(env.frame_bytes() / 2);
+        // A record frame also ends the frame of the buffered items.
+        let frame_count = 1 + usize::from(!self.outbox.items.is_empty());
+        let bytes_min = (frame_count * RECORD_FRAME_BYTES_MIN).min(env.frame_bytes() / 2);
         let fills_frame = |records: &Vec<UnverifiedRecord<'_>>| {
             last_token == u64::MAX
                 || records.iter().map(|record| record.stored_len).sum::<usize>() >= bytes_min
