@@ -62,8 +62,8 @@ impl Runtime for HostRuntime<'_> {
         Ok(())
     }
 
-    fn merge(&mut self, op: u64, entries: &[(Key, Entry)]) {
-        self.world.merge(self.id, entries, |store| store::merge(store, op, entries));
+    fn merge(&mut self, op: u64, entries: &[(Key, Entry)], is_awaited: bool) {
+        self.world.merge(self.id, entries, |store| store::merge(store, op, entries, is_awaited));
     }
 
     fn load(&mut self, op: u64, input: LoadInput) -> Result<(), RuntimeError> {

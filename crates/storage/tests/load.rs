@@ -162,6 +162,24 @@ fn load_is_readable_at_once_and_after_a_restart(kind: EngineKind) {
     assert_contents(&open_on_disk(kind, temp_dir.path(), ""), &expected);
 }
 
+#[test]
+fn rumors_do_not_keep_a_load_from_being_ingested() {
+    let (temp_dir, entries) = (tempfile::tempdir().unwrap(), loaded_entries());
+    let store = open_on_disk(EngineKind::Fjall, temp_dir.path(), "");
+    let mut expected: EntryMap = entries.iter().cloned().collect();
+    for (number, batch) in (1..).zip(entries.chunks(ENTRIES_PER_BATCH)) {
+        let rumor = [(key(format!("rumor {number}")), single_value(dot(number, 2), b"v"))];
+        store.merge_unawaited(&rumor).unwrap();
+        expected.extend(rumor);
+        store.load_records(&to_record_batch(&store, batch)).unwrap();
+    }
+    assert_contents(&store, &expected);
+    store.flush().unwrap();
+    drop(store);
+    assert_journal_was_bypassed(temp_dir.path());
+    assert_contents(&open_on_disk(EngineKind::Fjall, temp_dir.path(), ""), &expected);
+}
+
 fn assert_journal_was_bypassed(base_dir: &Path) {
     let journal = std::fs::read(base_dir.join("engine/0.jnl")).unwrap();
     let logged_bytes = journal.iter().take(16 << 20).filter(|byte| **byte != 0).count();

@@ -290,6 +290,8 @@ pub enum Action {
         op: u64,
         /// The entries to merge.
         entries: Vec<(Key, Entry)>,
+        /// Whether a client may wait until the entries are durable.
+        is_awaited: bool,
     },
     /// Merges the entries of a repair into the store, concurrently with the core ([`crate::policy::merges`]). Then
     /// reports [`Event::Stored`].

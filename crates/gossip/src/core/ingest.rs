@@ -60,8 +60,9 @@ pub(super) fn merge_entries(
 ) {
     record_handover_if_leaving(from, node, env);
     observe_entries(from, &mut entries, node, peers, env);
+    let is_awaited = !matches!(op, PendingOp::Rumor { .. });
     let op = node.register_op(op);
-    node.emit(Action::Merge { op, entries });
+    node.emit(Action::Merge { op, entries, is_awaited });
 }
 
 /// Issues an action that loads the entries of a session.

@@ -226,7 +226,7 @@ pub struct Env<'a> {
 ///         match action {
 ///             Action::Persist(meta) => { /* Write `meta` to disk before the next action. */ }
 ///             Action::Send { to, frame, required_seq } => { /* Send once `required_seq` is durable. */ }
-///             Action::Merge { op, entries } => { /* Merge, then queue `Event::Stored`. */ }
+///             Action::Merge { op, entries, .. } => { /* Merge, then queue `Event::Stored`. */ }
 ///             _ => { /* A real driver executes every action. */ }
 ///         }
 ///     }

@@ -35,7 +35,7 @@ pub trait Runtime {
     /// node.
     fn wait_for_merges(&mut self) -> Result<(), RuntimeError>;
     /// Merges entries into the store before it returns. See [`Action::Merge`] and [`store::merge`].
-    fn merge(&mut self, op: u64, entries: &[(Key, Entry)]);
+    fn merge(&mut self, op: u64, entries: &[(Key, Entry)], is_awaited: bool);
     /// Starts to load entries. See [`Action::Load`] and [`store::load`]. An error is fatal to the node.
     fn load(&mut self, op: u64, input: LoadInput) -> Result<(), RuntimeError>;
     /// Starts a step of a repair. See [`Action::RunRepairStep`]. An error is fatal to the node.
@@ -84,7 +84,7 @@ pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), Runtime
         runtime.wait_for_merges()?;
     }
     match action {
-        Action::Merge { op, entries } => runtime.merge(op, &entries),
+        Action::Merge { op, entries, is_awaited } => runtime.merge(op, &entries, is_awaited),
         Action::Load { op, input } => runtime.load(op, input)?,
         Action::RunRepairStep(step) => runtime.run_repair_step(step)?,
         Action::Quarantine { op, entries } => runtime.quarantine(op, &entries),

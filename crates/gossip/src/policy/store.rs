@@ -10,8 +10,8 @@ use crate::stability::remove_siblings;
 
 /// Merges entries into the store. Also returns the number of dot collisions: different values with the same
 /// dot (write ID). A collision indicates a faulty disk or a cloned node.
-pub fn merge(store: &Store, op: u64, entries: &[(Key, Entry)]) -> (Event, usize) {
-    to_stored_event(op, store.merge(entries))
+pub fn merge(store: &Store, op: u64, entries: &[(Key, Entry)], is_awaited: bool) -> (Event, usize) {
+    to_stored_event(op, if is_awaited { store.merge(entries) } else { store.merge_unawaited(entries) })
 }
 
 /// Like [`merge`], but for the entries of a repair.

@@ -277,7 +277,7 @@ impl TestCluster {
                 Action::RunRepairStep(step) => {
                     follow_up_events.push(Event::RepairStepFinished(Box::new(step.run(&node.store))))
                 }
-                Action::Merge { op, entries } => {
+                Action::Merge { op, entries, .. } => {
                     let outcome = node.store.merge(&entries).unwrap();
                     follow_up_events.push(Event::Stored { op, changed: outcome.changed });
                 }

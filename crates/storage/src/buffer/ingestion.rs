@@ -1,7 +1,8 @@
 //! Collects the batches of a bulk load for an engine that can ingest sorted records (see [`crate::engine::Ingest`]).
 //!
 //! An ingestion creates a file and takes several syncs, so it pays off only for megabytes of records. A later write
-//! is not durable until those records are. Batches are therefore collected only while nothing else writes records.
+//! is not durable until those records are. Batches are therefore collected only while no client writes records.
+//! Background batches, such as those of rumors, are collected with those of the load.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use super::sealed::SealedBatch;
 use crate::engine::checksum;
 use crate::engine::chunks::INLINE_BYTES_MAX;
 use crate::engine::reserve::Reserve;
-use crate::engine::{BaseEngine, Batch, EngineError, Space, WriteOp};
+use crate::engine::{BaseEngine, Batch, EngineError, LOAD_PAUSE, Space, WriteOp};
 
 /// Batches are collected once no ordinary batch has written a record for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(10);
@@ -28,19 +29,24 @@ pub(super) struct IngestionPolicy {
     /// The memory that a run of batches should reach, or `None` if the engine cannot ingest records.
     run_bytes: Option<usize>,
     last_ordinary_write: Mutex<Option<Instant>>,
+    last_load: Mutex<Option<Instant>>,
 }
 
 impl IngestionPolicy {
     pub fn new(engine: &impl BaseEngine) -> Self {
         let run_bytes = engine.as_ingest().map(|ingest| ingest.batch_bytes());
-        Self { run_bytes, last_ordinary_write: Mutex::default() }
+        Self { run_bytes, last_ordinary_write: Mutex::default(), last_load: Mutex::default() }
     }
 
     /// Returns the memory that `batch` occupies if it should wait to be ingested. Must be called for every batch.
     pub fn admit(&self, batch: &Batch, reserve: Option<&Reserve>) -> Option<usize> {
         self.run_bytes?;
         let mut last_ordinary_write = self.last_ordinary_write.lock();
-        if !batch.is_load() {
+        if batch.is_load() {
+            *self.last_load.lock() = Some(Instant::now());
+        } else if batch.is_background() {
+            self.last_load.lock().filter(|written_at| written_at.elapsed() < LOAD_PAUSE)?;
+        } else {
             if batch.writes().iter().any(is_record) {
                 *last_ordinary_write = Some(Instant::now());
             }

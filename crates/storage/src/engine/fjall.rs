@@ -238,6 +238,9 @@ impl OpenDatabase {
     }
 
     fn commit_batch(&self, batch: &Batch) -> fjall::Result<()> {
+        if batch.is_load() {
+            self.defer_merges();
+        }
         let mut db_batch = OwnedWriteBatch::with_capacity(self.db.clone(), batch.writes().len());
         let mut bytes = 0;
         for write in last_write_per_key(batch.writes()) {

@@ -136,6 +136,7 @@ pub struct Batch {
     writes: Arc<Vec<WriteOp>>,
     /// Whether the batch is part of a bulk load, for which throughput matters more than latency.
     is_load: bool,
+    is_background: bool,
 }
 
 impl Batch {
@@ -159,6 +160,15 @@ impl Batch {
 
     pub(crate) fn is_load(&self) -> bool {
         self.is_load
+    }
+
+    /// Marks a batch for whose flush no client waits. During a load, it may be written like a batch of that load.
+    pub(crate) fn mark_as_background(&mut self) {
+        self.is_background = true;
+    }
+
+    pub(crate) fn is_background(&self) -> bool {
+        self.is_background
     }
 
     /// Appends a put.
@@ -197,9 +207,12 @@ impl Batch {
 
 impl From<Vec<WriteOp>> for Batch {
     fn from(writes: Vec<WriteOp>) -> Batch {
-        Batch { writes: Arc::new(writes), is_load: false }
+        Batch { writes: Arc::new(writes), is_load: false, is_background: false }
     }
 }
+
+/// A bulk load counts as paused if it has not written for this long.
+pub(crate) const LOAD_PAUSE: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// The lower and upper bound of a range of keys.
 pub(crate) type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);

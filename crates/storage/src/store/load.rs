@@ -48,7 +48,28 @@ impl ChunkAccess for LoadAccess {
     }
 }
 
+/// Like [`PointAccess`], but does not interrupt a load.
+struct BackgroundAccess;
+
+impl ChunkAccess for BackgroundAccess {
+    fn read(store: &Store, keys: &[&IncomingEntry<'_>]) -> Result<Vec<Option<LoadedRecord>>, StoreError> {
+        PointAccess::read(store, keys)
+    }
+
+    fn begin<'a>(keys: usize) -> WriteTxn<'a> {
+        WriteTxn::for_background(keys)
+    }
+}
+
 impl Store {
+    /// Like [`Store::merge`], for entries for whose flush no client waits. They do not slow a concurrent load down.
+    ///
+    /// # Errors
+    /// See [`Store::merge`].
+    pub fn merge_unawaited(&self, batch: &[(Key, Entry)]) -> Result<BatchMergeOutcome, StoreError> {
+        self.merge_with::<BackgroundAccess>(batch)
+    }
+
     /// Loads entries, with the same result as [`Store::merge`]. They should be in token order.
     ///
     /// A load schedules no flush until [`Store::maintain`] has written its index rows.
@@ -56,7 +77,11 @@ impl Store {
     /// # Errors
     /// See [`Store::merge`].
     pub fn load(&self, batch: &[(Key, Entry)]) -> Result<BatchMergeOutcome, StoreError> {
-        if batch.len() < LOAD_ENTRIES_MIN { self.merge(batch) } else { self.merge_with::<LoadAccess>(batch) }
+        if batch.len() < LOAD_ENTRIES_MIN {
+            self.merge_unawaited(batch)
+        } else {
+            self.merge_with::<LoadAccess>(batch)
+        }
     }
 
     /// Loads entries as [`Store::load`] does, but with the same result as [`Store::update_many`]. `resolve` also

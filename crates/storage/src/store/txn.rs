@@ -165,6 +165,8 @@ pub(super) struct WriteTxn<'a> {
     /// Whether the transaction is part of a bulk load, whose new key index rows are buffered in memory instead of
     /// being written with the records.
     is_load: bool,
+    /// See [`Batch::mark_as_background`].
+    is_background: bool,
     /// Whether the transaction removes garbage. Followers do that themselves, so the replication log omits it.
     pub(super) is_gc: bool,
     records: Vec<RecordWrite>,
@@ -191,6 +193,10 @@ impl<'a> WriteTxn<'a> {
 
     pub(super) fn for_load(keys: usize) -> WriteTxn<'a> {
         WriteTxn { is_load: true, ..WriteTxn::with_capacity(keys) }
+    }
+
+    pub(super) fn for_background(keys: usize) -> WriteTxn<'a> {
+        WriteTxn { is_background: true, ..WriteTxn::with_capacity(keys) }
     }
 
     pub(super) fn for_gc(keys: usize) -> WriteTxn<'a> {
@@ -287,6 +293,8 @@ impl<'a> WriteTxn<'a> {
         let mut batch = Batch::with_capacity(row_count + 1);
         if self.is_load {
             batch.mark_as_load();
+        } else if self.is_background {
+            batch.mark_as_background();
         }
         if let Some(checksum) = checksum.filter(|_| row_count > 0) {
             checksum.write_checkpoint(&mut batch, self.records.iter().map(|record| record.checksum_delta));

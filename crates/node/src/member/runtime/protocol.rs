@@ -274,8 +274,8 @@ impl Runtime for NodeRuntime<'_> {
         self.background.repair_pool.wait_for_loads()
     }
 
-    fn merge(&mut self, op: u64, entries: &[(Key, Entry)]) {
-        self.run_store_step(|store| Some(log_dot_collisions(store::merge(store, op, entries))));
+    fn merge(&mut self, op: u64, entries: &[(Key, Entry)], is_awaited: bool) {
+        self.run_store_step(|store| Some(log_dot_collisions(store::merge(store, op, entries, is_awaited))));
     }
 
     fn load(&mut self, op: u64, input: LoadInput) -> Result<(), RuntimeError> {

@@ -6,21 +6,32 @@ use bytes::Bytes;
 use fjall::AbstractTree;
 
 use super::gate::FREE_BYTES_TO_RESUME_MERGE;
+use super::pacer::L0_RUNS_MAX;
 use super::{OpenDatabase, prefixed_bounds, prefixed_key};
 use crate::engine::chunks::encode_inline;
+use crate::engine::disk::EngineProfile;
 use crate::engine::reserve::free_bytes;
 use crate::engine::{Batch, EngineError, Space};
 
 const OPERATION: &str = "ingest records";
 /// Fewer bytes than this go through the journal, because they are not worth a file.
 const TABLE_BYTES_MIN: u64 = 256 << 10;
-/// An ingestion may add a sorted run to level 0, and bypasses the backpressure that limits those runs.
-const L0_RUNS_MAX: usize = 8;
+/// Merges resume during a load once level 0 of a tree has this many sorted runs.
+const DEFERRED_L0_RUNS_MAX: usize = L0_RUNS_MAX * 3 / 4;
 
 impl OpenDatabase {
+    /// Call this for each write of a load. A follower defers nothing, because its only worker also writes the memtables.
+    pub(super) fn defer_merges(&self) {
+        let has_room = self.trees.all().iter().all(|tree| tree.tree.l0_run_count() < DEFERRED_L0_RUNS_MAX);
+        // Maintenance and all other merges wait for a full merge.
+        let has_full_merge = self.full_merge.try_lock().is_none_or(|merge| merge.is_some());
+        self.merge_gate.set_deferred(has_room && !has_full_merge && self.profile == EngineProfile::Member);
+    }
+
     /// Implements [`crate::engine::Ingest::ingest`].
     pub(super) fn ingest(&self, records: &[(&[u8], &Bytes)]) -> Result<(), EngineError> {
         let is_ingested = self.panic_guard.run(OPERATION, || {
+            self.defer_merges();
             self.try_ingest(records).map_err(|error| self.record_failure(OPERATION, error))
         })?;
         if is_ingested {
@@ -41,6 +52,7 @@ impl OpenDatabase {
         let bytes: u64 = records.iter().map(|(key, record)| (key.len() + record.len()) as u64).sum();
         let bounds = prefixed_bounds(Space::Entries, Bound::Included(first), Bound::Included(last));
         if bytes < TABLE_BYTES_MIN
+            // An ingestion may add a sorted run, and bypasses the backpressure that limits those runs.
             || tree.tree.l0_run_count() >= L0_RUNS_MAX
             // An ingestion also writes the memtable to a table.
             || free_bytes(&self.dir) < bytes + tree.tree.active_memtable().size() + FREE_BYTES_TO_RESUME_MERGE

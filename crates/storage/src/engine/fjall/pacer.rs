@@ -45,7 +45,7 @@ const FOLLOWER_SEALED_LARGE_MEMTABLES_MAX: usize = 1;
 /// limit by two windows before writers wait.
 pub(super) const FOLLOWER_LARGE_VALUE_WEIGHT: usize = 2;
 /// Rotation waits while level 0 of a tree has this many sorted runs. fjall itself stalls writes at twenty.
-const L0_RUNS_MAX: usize = 16;
+pub(super) const L0_RUNS_MAX: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// If only level-0 runs delay a rotation, and no merge runs for this many polls, the memtable is rotated
 /// anyway. fjall starts a merge only when a new table appears, so further waiting would not help.
