@@ -76,7 +76,14 @@ fn transfer_passes_the_keys_that_the_receiver_has() {
     cluster.nodes[&id(2)].store.merge(&shared).unwrap();
     for number in 0..20 {
         cluster.put_without_rumor(id(2), &key(&format!("new {number}")), "v", None);
-        cluster.put_without_rumor(id(2), &entries[number * 900 + 3].0, "concurrent", None);
+        let (mut entry, dot) =
+            (Entry::default(), Dot { hlc: Hlc::new(1_700_000_005_000, 0), writer: WriterId(99) });
+        entry.write(
+            &Context::default(),
+            dot,
+            Some(Sibling::new(dot, "concurrent".into(), None, Expiry::NEVER)),
+        );
+        cluster.nodes[&id(2)].store.merge(&[(entries[number * 900 + 3].0.clone(), entry)]).unwrap();
     }
     cluster.run_for(Duration::from_secs(10));
     cluster.assert_converged();
@@ -84,6 +91,7 @@ fn transfer_passes_the_keys_that_the_receiver_has() {
     let [only] = &repairs[..] else { panic!("{repairs:#?}") };
     assert_eq!((only.method, only.sent), (Some(RepairMethod::Bulk), 40));
     assert_eq!(only.received, (KEY_COUNT - shared.len()) as u64);
+    assert_eq!(cluster.values(id(2), &entries[903].0).len(), 2);
 }
 
 /// The summaries of these keys exceed the size limit of one frame.
@@ -146,8 +154,8 @@ fn damaged_record_is_rejected_by_the_receiver_and_then_found_by_the_sender() {
     let entries = entries_in_token_order();
     let mut cluster = connected_cluster(&entries, 0);
     // A key that both have must not make the sender verify the keys near it.
-    cluster.nodes[&id(2)].store.merge(&entries[10..11]).unwrap();
-    let (damaged_key, engine) = (&entries[100].0, &cluster.nodes[&id(1)].engine);
+    cluster.nodes[&id(2)].store.merge(&entries[3_190..3_191]).unwrap();
+    let (damaged_key, engine) = (&entries[3_200].0, &cluster.nodes[&id(1)].engine);
     let engine_key = [&damaged_key.token().0.to_be_bytes()[..], damaged_key.as_bytes()].concat();
     let mut record = engine.get(Space::Entries, &engine_key).unwrap().unwrap().to_vec();
     *record.last_mut().unwrap() ^= 1;
