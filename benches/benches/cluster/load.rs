@@ -51,6 +51,7 @@ pub async fn run_beside_clients<S: System, T>(
     slots: &[NodeSlot],
     acks: Acks,
     options: &Options,
+    rate: u32,
     work: impl Future<Output = io::Result<T>>,
 ) -> io::Result<(T, ForegroundStats)> {
     let clients = slots.iter().cycle().take(options.clients.max(slots.len())).map(|slot| (slot, None));
@@ -74,6 +75,6 @@ pub async fn run_beside_clients<S: System, T>(
         *idle_client = has_succeeded.then_some(client);
         has_succeeded
     };
-    let (result, stats) = with_foreground_load(options.rate, clients, send, work).await;
+    let (result, stats) = with_foreground_load(rate, clients, send, work).await;
     Ok((result?, stats))
 }

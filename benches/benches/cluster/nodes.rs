@@ -3,11 +3,13 @@
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use command::cluster::{ClusterError, LocalCluster};
 use command::usage::{self, CpuSample};
 use rustix::fs::SeekFrom;
+use tempfile::TempDir;
 
 pub const NODES: usize = 3;
 
@@ -27,6 +29,45 @@ pub fn to_io_error(error: ClusterError) -> io::Error {
 /// Returns the total CPU time of the running nodes.
 pub fn cpu_time(nodes: &LocalCluster) -> Duration {
     nodes.pids().filter_map(CpuSample::read).map(|sample| sample.total()).sum()
+}
+
+/// Waits up to 20 s for the nodes to use less than a quarter of a core.
+pub async fn wait_until_quiet(nodes: &LocalCluster) {
+    const INTERVAL: Duration = Duration::from_millis(500);
+    for _ in 0..40 {
+        let before = cpu_time(nodes);
+        tokio::time::sleep(INTERVAL).await;
+        if cpu_time(nodes).saturating_sub(before) < INTERVAL / 4 {
+            return;
+        }
+    }
+}
+
+/// A copy of the data directories of a stopped cluster.
+pub struct DataCopy(TempDir);
+
+impl DataCopy {
+    pub fn save(nodes: &LocalCluster) -> io::Result<Self> {
+        let dir = tempfile::Builder::new().prefix("mangrove-cluster-copy-").tempdir()?;
+        nodes.slots().iter().try_for_each(|slot| copy_dir(&slot.data_dir, &dir.path().join(&slot.name)))?;
+        Ok(Self(dir))
+    }
+
+    pub fn restore(&self, nodes: &LocalCluster) -> io::Result<()> {
+        for slot in nodes.slots() {
+            std::fs::remove_dir_all(&slot.data_dir)?;
+            copy_dir(&self.0.path().join(&slot.name), &slot.data_dir)?;
+        }
+        // The writeback would otherwise delay the syncs of the measurement.
+        rustix::fs::sync();
+        Ok(())
+    }
+}
+
+/// Uses `cp`, which preserves permissions and holes.
+fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
+    let status = Command::new("cp").arg("-a").args([from, to]).status()?;
+    status.success().then_some(()).ok_or_else(|| io::Error::other(format!("cannot copy {}", from.display())))
 }
 
 /// Returns the total resident memory of the running nodes.

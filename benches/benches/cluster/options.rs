@@ -7,6 +7,7 @@ use clap::Parser;
 use mangrove_benches::{NameFilter, number_in};
 
 use crate::rows::Rows;
+use crate::table::Recovery;
 
 /// Compares three-node clusters of Mangrove (with each storage engine), etcd and NATS
 #[derive(Parser)]
@@ -18,9 +19,14 @@ pub struct Options {
     /// Rows that a node misses when it already has --rows [default: a tenth of --rows]
     #[arg(long, value_name = "N", value_parser = number_in::<u64>(1..=10_000_000))]
     missed: Option<u64>,
-    /// Client requests per second while a node recovers, a tenth of them writes. 0 runs no clients
-    #[arg(long, value_name = "N", default_value_t = 500, value_parser = number_in::<u32>(0..=1_000_000))]
-    pub rate: u32,
+    /// Client requests per second while a node recovers, a tenth of them writes. 0 runs no clients. Each of
+    /// several rates gets its own rows
+    #[arg(long = "rate", value_name = "N,...", default_value = "500", value_delimiter = ',')]
+    #[arg(value_parser = number_in::<u32>(0..=1_000_000))]
+    pub rates: Vec<u32>,
+    /// Repeat each recovery and write rate N times, and show the median
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = number_in::<usize>(1..=99))]
+    pub repeat: usize,
     /// Duration of each write rate measurement
     #[arg(long = "seconds", value_name = "SECONDS", default_value = "4", value_parser = parse_seconds)]
     #[arg(default_value_if("quick", "true", "1"))]
@@ -65,6 +71,11 @@ fn parse_seconds(text: &str) -> Result<Duration, String> {
 impl Options {
     pub fn missed_rows(&self) -> u64 {
         self.missed.unwrap_or(self.rows.div_ceil(10))
+    }
+
+    /// Returns the client rates of a recovery. The node with most rows is measured only at the last one.
+    pub fn rates_of(&self, recovery: Recovery) -> &[u32] {
+        &self.rates[if recovery == Recovery::Return { self.rates.len() - 1 } else { 0 }..]
     }
 
     pub fn row_source(&self) -> &Rows {

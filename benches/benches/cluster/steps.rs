@@ -10,7 +10,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::link::LinkLimit;
 use crate::load::{FOREGROUND_ROWS, run_beside_clients, write_rows};
-use crate::nodes::{NODES, cpu_time, create_cluster, disk_bytes, resident_bytes, to_io_error};
+use crate::nodes::{
+    DataCopy, NODES, cpu_time, create_cluster, disk_bytes, resident_bytes, to_io_error, wait_until_quiet,
+};
 use crate::options::Options;
 use crate::system::{Acks, Client, Durability, System};
 use crate::table::{Column, Metric, Recovery};
@@ -31,7 +33,7 @@ const SETTLE_DELAY: Duration = Duration::from_secs(3);
 /// Runs all measurements for one system. On failure, it skips the remaining ones and records the error in the
 /// column.
 pub async fn run_all<S: System>(system: &S, options: &Options) -> Column {
-    let mut column = Column::new(system.name());
+    let mut column = Column::new(system.name(), options);
     let started_at = Instant::now();
     if let Err(error) = measure(system, options, &mut column).await {
         eprintln!("{} stopped early: {error}", column.name);
@@ -187,10 +189,10 @@ impl<S: System> Cluster<'_, S> {
     }
 
     async fn measure_write_rates(&mut self, options: &Options, column: &mut Column) -> io::Result<()> {
-        for (run_number, acks) in (1..).zip(self.system.ack_levels(self.durability)) {
+        for (run_number, acks) in (1..).zip(self.system.ack_levels(self.durability).repeat(options.repeat)) {
             let (slot, first) = (&self.nodes.slots()[self.leader], run_number * RATE_ROWS_OFFSET);
             let (rows, elapsed) =
-                write_rows(self.system, slot, *acks, options, first..u64::MAX, 1, options.duration).await?;
+                write_rows(self.system, slot, acks, options, first..u64::MAX, 1, options.duration).await?;
             let metric = match (self.durability, acks) {
                 (Durability::Fsync, Acks::Majority) => Metric::FsyncMajorityRate,
                 (Durability::Fsync, Acks::One) => Metric::FsyncOneRate,
@@ -207,24 +209,27 @@ impl<S: System> Cluster<'_, S> {
     async fn measure_recovery(&mut self, options: &Options, column: &mut Column) -> io::Result<()> {
         let (rows, node) = (options.rows, (self.leader + 1) % NODES);
         self.load_rows(FOREGROUND_ROWS, options).await?;
-        let disk_before = disk_bytes(&self.nodes);
         self.nodes.stop(node, WAIT_TIMEOUT).await.map_err(to_io_error)?;
-        let cpu_before = cpu_time(&self.nodes);
+        let (disk_before, cpu_before) = (disk_bytes(&self.nodes), cpu_time(&self.nodes));
         self.load_rows(0..rows, options).await?;
         column.set(Metric::LoadCpu, cpu_time(&self.nodes).saturating_sub(cpu_before).as_secs_f64());
-        self.recover(node, Recovery::CatchUp, options, column).await?;
         let written = disk_bytes(&self.nodes).saturating_sub(disk_before);
-        column.set(Metric::DiskPerRow, written as f64 / NODES as f64 / rows as f64);
+        column.set(Metric::DiskPerRow, written as f64 / (NODES - 1) as f64 / rows as f64);
+        self.catch_up(node, Recovery::CatchUp, options, column).await?;
 
-        self.nodes.kill(node).await.map_err(to_io_error)?;
-        self.nodes.wipe(node).map_err(to_io_error)?;
-        let started_at = Instant::now();
-        while let Err(error) = self.system.prepare_wiped_node(self.nodes.slots(), node).await {
-            self.wait_before_retry(started_at, &error.to_string()).await?;
+        for rate in options.rates.repeat(options.repeat) {
+            self.nodes.kill(node).await.map_err(to_io_error)?;
+            self.nodes.wipe(node).map_err(to_io_error)?;
+            let started_at = Instant::now();
+            while let Err(error) = self.system.prepare_wiped_node(self.nodes.slots(), node).await {
+                self.wait_before_retry(started_at, &error.to_string()).await?;
+            }
+            let cpu_before = cpu_time(&self.nodes);
+            self.recover(node, Recovery::Refill, rate, options, column).await?;
+            if rate == options.rates[0] {
+                column.set(Metric::RefillCpu, cpu_time(&self.nodes).saturating_sub(cpu_before).as_secs_f64());
+            }
         }
-        let cpu_before = cpu_time(&self.nodes);
-        self.recover(node, Recovery::Refill, options, column).await?;
-        column.set(Metric::RefillCpu, cpu_time(&self.nodes).saturating_sub(cpu_before).as_secs_f64());
 
         self.nodes.stop(node, WAIT_TIMEOUT).await.map_err(to_io_error)?;
         let target = self.leader_progress().await?;
@@ -234,7 +239,45 @@ impl<S: System> Cluster<'_, S> {
         self.settle().await?;
         self.nodes.stop(node, WAIT_TIMEOUT).await.map_err(to_io_error)?;
         self.load_rows(rows..rows + options.missed_rows(), options).await?;
-        self.recover(node, Recovery::Return, options, column).await
+        self.catch_up(node, Recovery::Return, options, column).await
+    }
+
+    /// Measures the catch-up of a stopped node. Repetitions start from a copy of all three directories, because loading
+    /// takes much longer than a catch-up, and because etcd does not allow one node alone to return to an earlier state.
+    async fn catch_up(
+        &mut self,
+        node: usize,
+        recovery: Recovery,
+        options: &Options,
+        column: &mut Column,
+    ) -> io::Result<()> {
+        let rates = options.rates_of(recovery).repeat(options.repeat);
+        if let [rate] = rates[..] {
+            return self.recover(node, recovery, rate, options, column).await;
+        }
+        let (target, sources) = (self.leader_progress().await?, [1, 2].map(|offset| (node + offset) % NODES));
+        for source in sources {
+            self.nodes.stop(source, WAIT_TIMEOUT).await.map_err(to_io_error)?;
+        }
+        let copy = DataCopy::save(&self.nodes)?;
+        for rate in rates {
+            self.nodes.kill_all().await;
+            copy.restore(&self.nodes)?;
+            self.start_node(sources[0])?;
+            self.time_start(sources[1], target).await?;
+            for source in sources {
+                self.wait_ready(source).await?;
+            }
+            self.wait_converged().await?;
+            wait_until_quiet(&self.nodes).await;
+            self.leader = sources[0];
+            self.recover(node, recovery, rate, options, column).await?;
+        }
+        self.leader = self.system.find_leader(self.nodes.slots()).await?;
+        match self.leader == node {
+            true => Err(io::Error::other("the recovered node has become the leader")),
+            false => Ok(()),
+        }
     }
 
     /// Starts `node` and measures its recovery while clients use the other two nodes, either of which may be the
@@ -243,6 +286,7 @@ impl<S: System> Cluster<'_, S> {
         &mut self,
         node: usize,
         recovery: Recovery,
+        rate: u32,
         options: &Options,
         column: &mut Column,
     ) -> io::Result<()> {
@@ -252,12 +296,12 @@ impl<S: System> Cluster<'_, S> {
         let target = self.leader_progress().await?;
         let _link_limit = options.link_megabits.map(LinkLimit::apply).transpose()?;
         let (elapsed, clients) =
-            run_beside_clients(system, &sources, acks, options, self.time_start(node, target)).await?;
+            run_beside_clients(system, &sources, acks, options, rate, self.time_start(node, target)).await?;
         let rows = if recovery == Recovery::Return { options.missed_rows() } else { options.rows };
-        column.set(Metric::RecoveryRate(recovery), rows as f64 / elapsed.as_secs_f64());
+        column.set(Metric::RecoveryRate(recovery, rate), rows as f64 / elapsed.as_secs_f64());
         if let Some(p99) = clients.p99 {
-            column.set(Metric::ClientP99(recovery), p99.as_secs_f64() * 1_000.0);
-            column.set(Metric::ClientFailures(recovery), clients.failures as f64);
+            column.set(Metric::ClientP99(recovery, rate), p99.as_secs_f64() * 1_000.0);
+            column.set(Metric::ClientFailures(recovery, rate), clients.failures as f64);
         }
         self.wait_ready(node).await?;
         self.settle().await

@@ -24,9 +24,10 @@ pub enum Metric {
     DeferredOneRate,
     VisibilityMedian,
     VisibilityP99,
-    RecoveryRate(Recovery),
-    ClientP99(Recovery),
-    ClientFailures(Recovery),
+    /// A recovery beside this many client requests per second.
+    RecoveryRate(Recovery, u32),
+    ClientP99(Recovery, u32),
+    ClientFailures(Recovery, u32),
     LoadCpu,
     RefillCpu,
     CleanStart,
@@ -36,23 +37,18 @@ pub enum Metric {
     Memory,
 }
 
-/// The table's rows in order, as (metric, label, unit, whether higher is better).
-const METRICS: [(Metric, &str, &str, bool); 22] = [
+/// A metric, its label, its unit, and whether higher is better.
+type Row<Label> = (Metric, Label, &'static str, bool);
+
+const WRITE_ROWS: [Row<&str>; 6] = [
     (Metric::FsyncMajorityRate, "PUT, fsync, acknowledged by two nodes", "/s", true),
     (Metric::FsyncOneRate, "PUT, fsync, acknowledged by one", "/s", true),
     (Metric::DeferredMajorityRate, "PUT, no fsync, acknowledged by two", "/s", true),
     (Metric::DeferredOneRate, "PUT, no fsync, acknowledged by one", "/s", true),
     (Metric::VisibilityMedian, "seen on all nodes, median", "ms", false),
     (Metric::VisibilityP99, "seen on all nodes, p99", "ms", false),
-    (Metric::RecoveryRate(Recovery::CatchUp), "a node that was down catches up", "rows/s", true),
-    (Metric::ClientP99(Recovery::CatchUp), "  clients' p99", "ms", false),
-    (Metric::ClientFailures(Recovery::CatchUp), "  clients' failed requests", "", false),
-    (Metric::RecoveryRate(Recovery::Refill), "an empty disk is refilled", "rows/s", true),
-    (Metric::ClientP99(Recovery::Refill), "  clients' p99", "ms", false),
-    (Metric::ClientFailures(Recovery::Refill), "  clients' failed requests", "", false),
-    (Metric::RecoveryRate(Recovery::Return), "a node with most rows catches up", "rows/s", true),
-    (Metric::ClientP99(Recovery::Return), "  clients' p99", "ms", false),
-    (Metric::ClientFailures(Recovery::Return), "  clients' failed requests", "", false),
+];
+const RESOURCE_ROWS: [Row<&str>; 7] = [
     (Metric::LoadCpu, "loading, processor time of two nodes", "s", false),
     (Metric::RefillCpu, "refill, processor time of all nodes", "s", false),
     (Metric::CleanStart, "clean start after the refill", "ms", false),
@@ -62,28 +58,74 @@ const METRICS: [(Metric, &str, &str, bool); 22] = [
     (Metric::Memory, "memory of a node", "MiB", false),
 ];
 
+/// Returns the table's rows in order.
+fn rows(options: &Options) -> Vec<Row<String>> {
+    let to_owned = |(metric, label, unit, higher_is_better): Row<&str>| {
+        (metric, label.to_owned(), unit, higher_is_better)
+    };
+    let mut rows = Vec::from(WRITE_ROWS.map(to_owned));
+    for (recovery, label) in [
+        (Recovery::CatchUp, "catch-up"),
+        (Recovery::Refill, "refill"),
+        (Recovery::Return, "catch-up with most rows"),
+    ] {
+        for &rate in options.rates_of(recovery) {
+            rows.extend(
+                [
+                    (
+                        Metric::RecoveryRate(recovery, rate),
+                        format!("{label}, {rate} req/s").as_str(),
+                        "rows/s",
+                        true,
+                    ),
+                    (Metric::ClientP99(recovery, rate), "  clients' p99", "ms", false),
+                    (
+                        Metric::ClientFailures(recovery, rate),
+                        "  clients' failed requests, in total",
+                        "",
+                        false,
+                    ),
+                ]
+                .map(to_owned),
+            );
+        }
+    }
+    rows.extend(RESOURCE_ROWS.map(to_owned));
+    rows
+}
+
 /// The results for one system.
 pub struct Column {
     pub name: String,
+    rows: Vec<Row<String>>,
     metrics: Vec<(Metric, f64)>,
     /// The error that stopped the measurements early, if any.
     pub error: Option<String>,
 }
 
 impl Column {
-    pub fn new(name: String) -> Column {
-        Column { name, metrics: Vec::new(), error: None }
+    pub fn new(name: String, options: &Options) -> Column {
+        Column { name, rows: rows(options), metrics: Vec::new(), error: None }
     }
 
     /// Records a result and prints it to stderr, because the table appears only at the end.
     pub fn set(&mut self, metric: Metric, value: f64) {
-        let (_, title, unit, _) = METRICS.iter().find(|row| row.0 == metric).unwrap();
+        let (_, title, unit, _) = self.rows.iter().find(|row| row.0 == metric).unwrap();
         eprintln!("{}: {}: {value:.1} {unit}", self.name, title.trim_start());
         self.metrics.push((metric, value));
     }
 
+    /// Returns the median of the results, or the sum if they are failures.
     fn get(&self, metric: Metric) -> Option<f64> {
-        self.metrics.iter().find(|(candidate, _)| *candidate == metric).map(|(_, value)| *value)
+        let mut values: Vec<f64> = self
+            .metrics
+            .iter()
+            .filter(|(candidate, _)| *candidate == metric)
+            .map(|(_, value)| *value)
+            .collect();
+        values.sort_by(f64::total_cmp);
+        let median = values.get(values.len() / 2)?.midpoint(values[(values.len() - 1) / 2]);
+        Some(if matches!(metric, Metric::ClientFailures(..)) { values.iter().sum() } else { median })
     }
 
     fn is_mangrove(&self) -> bool {
@@ -111,18 +153,21 @@ impl Table {
         let link = options.link_megabits.map_or(String::new(), |rate| format!(", recovery at {rate} Mbit/s"));
         let mut text = format!(
             "Three nodes on one machine, {} clients on one node, {} rows, {}{link}.\n\
-             Clients send {} requests/s while a node recovers. The node with most rows lacks {} more.\n\
+             Rates are medians of {}. The node with most rows lacks {} more.\n\
              In brackets: performance relative to the best non-Mangrove system (higher is better).\n\n{:44}",
             options.clients,
             options.rows,
             options.row_source().describe(),
-            options.rate,
+            options.repeat,
             options.missed_rows(),
             ""
         );
         self.columns.iter().for_each(|column| _ = write!(text, "{:>23}", column.name));
         text.push('\n');
-        for (metric, title, unit, higher_is_better) in METRICS {
+        for (metric, title, unit, higher_is_better) in rows(options) {
+            if self.columns.iter().all(|column| column.get(metric).is_none()) {
+                continue;
+            }
             let _ = write!(text, "{title:37} {unit:<6}");
             let others = self.columns.iter().filter(|column| !column.is_mangrove());
             let others = others.filter_map(|column| column.get(metric));
