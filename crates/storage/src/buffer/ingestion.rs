@@ -15,7 +15,7 @@ use super::sealed::SealedBatch;
 use crate::engine::checksum;
 use crate::engine::chunks::INLINE_BYTES_MAX;
 use crate::engine::reserve::Reserve;
-use crate::engine::{BaseEngine, Batch, EngineError, LOAD_PAUSE, Space, WriteOp};
+use crate::engine::{BaseEngine, Batch, BatchKind, EngineError, LOAD_PAUSE, Space, WriteOp};
 
 /// Batches are collected once no ordinary batch has written a record for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(10);
@@ -44,7 +44,7 @@ impl IngestionPolicy {
         let mut last_ordinary_write = self.last_ordinary_write.lock();
         if batch.is_load() {
             *self.last_load.lock() = Some(Instant::now());
-        } else if batch.is_background() {
+        } else if batch.kind == BatchKind::Background {
             self.last_load.lock().filter(|written_at| written_at.elapsed() < LOAD_PAUSE)?;
         } else {
             if batch.writes().iter().any(is_record) {

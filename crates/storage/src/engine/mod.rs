@@ -134,9 +134,17 @@ impl WriteOp {
 pub struct Batch {
     /// Reference-counted so that the write buffer can retain the batch without copying it.
     writes: Arc<Vec<WriteOp>>,
-    /// Whether the batch is part of a bulk load, for which throughput matters more than latency.
-    is_load: bool,
-    is_background: bool,
+    pub(crate) kind: BatchKind,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum BatchKind {
+    #[default]
+    Ordinary,
+    /// The batch is part of a bulk load, for which throughput matters more than latency.
+    Load,
+    /// No client waits for the batch's flush. During a load, it may be written like a batch of that load.
+    Background,
 }
 
 impl Batch {
@@ -155,20 +163,11 @@ impl Batch {
     /// Marks the batch as part of a bulk load. An engine may then write its records together with those of
     /// adjacent such batches (see [`Ingest`]). After a crash, their index rows may exist without the records.
     pub fn mark_as_load(&mut self) {
-        self.is_load = true;
+        self.kind = BatchKind::Load;
     }
 
     pub(crate) fn is_load(&self) -> bool {
-        self.is_load
-    }
-
-    /// Marks a batch for whose flush no client waits. During a load, it may be written like a batch of that load.
-    pub(crate) fn mark_as_background(&mut self) {
-        self.is_background = true;
-    }
-
-    pub(crate) fn is_background(&self) -> bool {
-        self.is_background
+        self.kind == BatchKind::Load
     }
 
     /// Appends a put.
@@ -207,7 +206,7 @@ impl Batch {
 
 impl From<Vec<WriteOp>> for Batch {
     fn from(writes: Vec<WriteOp>) -> Batch {
-        Batch { writes: Arc::new(writes), is_load: false, is_background: false }
+        Batch { writes: Arc::new(writes), kind: BatchKind::Ordinary }
     }
 }
 

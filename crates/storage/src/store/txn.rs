@@ -14,7 +14,7 @@ use super::GcCursor;
 use super::conflicts::has_conflict;
 use super::record::{RecordHeader, decode, decode_engine_key, split_engine_key, tombstone_gc_time};
 use crate::engine::checksum::{self, Checksum};
-use crate::engine::{Batch, Engine, EngineError, Space, ValuePart};
+use crate::engine::{Batch, BatchKind, Engine, EngineError, Space, ValuePart};
 use crate::store::scan::{Fingerprint, for_each_key};
 use crate::store::{EntryCounts, LoadedRecord, Seq, Store, StoreError, StoreState, TombstoneStats};
 
@@ -162,11 +162,8 @@ struct RecordWrite {
 #[derive(Default)]
 pub(super) struct WriteTxn<'a> {
     pub(super) changes: Vec<KeyChange<'a>>,
-    /// Whether the transaction is part of a bulk load, whose new key index rows are buffered in memory instead of
-    /// being written with the records.
-    is_load: bool,
-    /// See [`Batch::mark_as_background`].
-    is_background: bool,
+    /// The new key index rows of a bulk load are buffered in memory instead of being written with the records.
+    kind: BatchKind,
     /// Whether the transaction removes garbage. Followers do that themselves, so the replication log omits it.
     pub(super) is_gc: bool,
     records: Vec<RecordWrite>,
@@ -192,11 +189,11 @@ impl<'a> WriteTxn<'a> {
     }
 
     pub(super) fn for_load(keys: usize) -> WriteTxn<'a> {
-        WriteTxn { is_load: true, ..WriteTxn::with_capacity(keys) }
+        WriteTxn { kind: BatchKind::Load, ..WriteTxn::with_capacity(keys) }
     }
 
     pub(super) fn for_background(keys: usize) -> WriteTxn<'a> {
-        WriteTxn { is_background: true, ..WriteTxn::with_capacity(keys) }
+        WriteTxn { kind: BatchKind::Background, ..WriteTxn::with_capacity(keys) }
     }
 
     pub(super) fn for_gc(keys: usize) -> WriteTxn<'a> {
@@ -281,8 +278,11 @@ impl<'a> WriteTxn<'a> {
     /// Builds the engine batch, ordered so that a crash may safely truncate it anywhere (see [`Store`]).
     /// Index rows are sorted, and records keep the order in which they were added.
     fn build_batch(&mut self, checksum: Option<&mut Checksum>) -> Batch {
-        let mut added_keys: Vec<_> =
-            if self.is_load { Vec::new() } else { self.keys_whose_live_state_becomes(true).collect() };
+        let mut added_keys: Vec<_> = if self.kind == BatchKind::Load {
+            Vec::new()
+        } else {
+            self.keys_whose_live_state_becomes(true).collect()
+        };
         let mut removed_keys: Vec<_> = self.keys_whose_live_state_becomes(false).collect();
         added_keys.sort_unstable();
         removed_keys.sort_unstable();
@@ -291,11 +291,7 @@ impl<'a> WriteTxn<'a> {
         let index_writes = self.index_puts.len() + self.index_deletes.len();
         let row_count = added_keys.len() + self.records.len() + removed_keys.len() + index_writes;
         let mut batch = Batch::with_capacity(row_count + 1);
-        if self.is_load {
-            batch.mark_as_load();
-        } else if self.is_background {
-            batch.mark_as_background();
-        }
+        batch.kind = self.kind;
         if let Some(checksum) = checksum.filter(|_| row_count > 0) {
             checksum.write_checkpoint(&mut batch, self.records.iter().map(|record| record.checksum_delta));
         }
@@ -333,7 +329,7 @@ impl Store {
     pub(super) fn commit(&self, state: &mut StoreState, mut txn: WriteTxn<'_>) -> Result<Seq, StoreError> {
         let write_count = txn.write_count();
         let batch = txn.build_batch(state.checksum.as_mut());
-        if txn.is_load {
+        if batch.is_load() {
             self.deferred_index_keys.add(txn.keys_whose_live_state_becomes(true));
         }
         let inserts = txn.changes.iter().filter(|change| change.old_state == EntryState::Absent);
@@ -372,7 +368,9 @@ impl Store {
             //
             // Fewer flushes also save work with fjall. Each flush writes a flush counter into fjall's tables,
             // which makes their key ranges overlap. fjall then has to compact those tables repeatedly.
-            _ if txn.is_load && self.has_deferred_index_keys() => self.assign_seqs_without_flush(write_count),
+            _ if batch.is_load() && self.has_deferred_index_keys() => {
+                self.assign_seqs_without_flush(write_count)
+            }
             _ => self.assign_seqs(write_count),
         };
         self.append_to_change_log(&txn, write_count, seq);

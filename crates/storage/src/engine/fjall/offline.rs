@@ -8,8 +8,6 @@
 
 use std::path::Path;
 
-use fjall::AbstractTree;
-
 use super::directory::{self, WorkerThreads};
 use super::gate::FREE_BYTES_TO_RESUME_MERGE;
 use super::old_journals::{journal_bytes, replace_journals};
@@ -107,10 +105,7 @@ impl OpenDatabase {
         // A *version* is one state of an LSM tree. Releasing old ones lets the flush omit overwritten
         // values.
         self.release_old_versions()?;
-        for tree in self.trees.all() {
-            tree.tree.flush_active_memtable(self.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc())?;
-        }
-        Ok(true)
+        self.write_memtables().map(|()| true)
     }
 
     fn merge_offline(&self) -> fjall::Result<bool> {

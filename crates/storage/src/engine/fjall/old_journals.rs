@@ -31,12 +31,16 @@ impl OpenDatabase {
         {
             return Ok(());
         }
-        let obsolete_below = self.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
-        self.panic_guard.run(OPERATION, || {
-            (self.trees.all().into_iter())
-                .try_for_each(|tree| tree.tree.flush_active_memtable(obsolete_below))
-                .map_err(|error| self.record_failure(OPERATION, error.into()))
-        })
+        self.panic_guard
+            .run(OPERATION, || self.write_memtables().map_err(|error| self.record_failure(OPERATION, error)))
+    }
+
+    /// Writes the active memtables to tables on the calling thread.
+    pub(super) fn write_memtables(&self) -> fjall::Result<()> {
+        for tree in self.trees.all() {
+            tree.tree.flush_active_memtable(self.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc())?;
+        }
+        Ok(())
     }
 }
 
