@@ -10,7 +10,7 @@ release_steps=(heavy seeds fuzz optimized)
 # Each released commit has an archive of its data.
 for archive in tests/frozen/*.tar.gz; do release_steps+=("upgrade:$(basename "$archive" .tar.gz)"); done
 if [ -n "${MANGROVE_OLD_PROGRAM:-}" ]; then release_steps=("${release_steps[@]/#upgrade:*/upgrade}"); fi
-release_steps+=(chaos recovery fjall long:{sim,month,storage,power,system} memory:{sled,fjall} msrv kubernetes source:{compose,release})
+release_steps+=(chaos recovery cuts fjall long:{sim,month,storage,power,system} memory:{sled,fjall} msrv kubernetes source:{compose,release})
 other_steps=(image search)
 # These steps need only CPU time, so they run at the lowest priority while tests wait. `simulate` comes first, so that
 # `cargo test` gets the build lock before Clippy does.
@@ -253,6 +253,15 @@ step_chaos() { run_own_tests; }
 
 tools_recovery() { require_fault_injection; }
 step_recovery() { run_own_tests; }
+
+step_cuts() {
+    if [ "$(id -u)" != 0 ] || [ ! -e /dev/fuse ] || ! has mkfs.ext4 || ! has ip; then
+        unavailable "power cuts at block level need Linux, root, FUSE, loop devices, mkfs.ext4 and ip"
+    fi
+    require python3
+    cargo build --release --locked
+    python3 tests/power_cut.py "$(target_directory)/release/mangrove" --seed "${TEST_SEED:-1}"
+}
 
 step_msrv() {
     require_rust "$(workspace_property rust-version)"
