@@ -43,9 +43,11 @@ pub use directory::quarantine::{
     QuarantineBounds, QuarantineError, QuarantineReader, QuarantineWriter, QuarantinedEntry, quarantine_bytes,
 };
 pub use directory::recovery::{DamagedDir, list_damaged_dirs, remove_loss_marker};
+pub use directory::salvage::{KeySample, SalvageDamage, salvage};
 pub use engine::disk::{EngineKind, EngineOptions, EngineProfile};
 pub use engine::fjall::FjallEngine;
 pub use engine::memory::MemoryEngine;
+pub use engine::read_retry::find_bad_block;
 pub use engine::reserve::Reserve;
 pub use engine::sled::SledEngine;
 pub use engine::small_file;

@@ -14,6 +14,7 @@ pub(crate) mod data_dir;
 pub(crate) mod open;
 pub(crate) mod quarantine;
 pub(crate) mod recovery;
+pub(crate) mod salvage;
 
 #[cfg(test)]
 mod tests;

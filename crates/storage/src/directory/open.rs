@@ -7,13 +7,14 @@ use std::sync::Arc;
 use crate::buffer::WriteBuffer;
 use crate::buffer::commit_log::replay::{self, RecoveredLog};
 use crate::directory::recovery::{
-    finish_replacement, pending_conversion_dir, pending_replacement_dir, read_losses, record_loss,
-    replace_engine_dir,
+    can_recover_on_copy, finish_replacement, pending_conversion_dir, pending_replacement_dir, read_losses,
+    record_loss, replace_engine_dir,
 };
 use crate::engine::disk::{
-    DiskEngine, EngineKind, EngineOptions, EngineProfile, OpenError, open_retrying_while_locked,
+    DiskEngine, EngineKind, EngineOptions, EngineProfile, OpenError, retry_while_locked,
 };
 use crate::engine::fjall::FjallEngine;
+use crate::engine::read_retry::find_bad_block;
 use crate::engine::sled::SledEngine;
 use crate::engine::small_file::SmallFileError;
 use crate::engine::{Engine, EngineError};
@@ -67,12 +68,12 @@ fn open_with_log<E: DiskEngine>(
     let created = !dir.exists();
     let mut cleared_pages = Vec::new();
     let mut try_open = || {
-        let (engine, loss) = open_retrying_while_locked::<E>(dir, options)?;
+        let (engine, loss) = retry_while_locked(|| check_and_open::<E>(dir, options))?;
         let log = recover_log(&engine, dir, loss, may_resume_log, &mut cleared_pages);
         Ok((engine, log.map_err(OpenError::from_engine_error)?))
     };
-    let opened = match try_open() {
-        // A follower discards a damaged store, so a recovered copy would only take space.
+    let opened = match try_open().map_err(|error| attribute_to_bad_block(error, dir)) {
+        // A follower fills a new store instead, so a recovered copy would only take space.
         Err(OpenError::Damaged(reason)) if options.profile == EngineProfile::Member => {
             let try_recover = true;
             replace_engine_dir::<E>(dir, options, &reason, try_recover)?;
@@ -83,6 +84,31 @@ fn open_with_log<E: DiskEngine>(
     let (engine, log) = opened.map_err(|error| error.into_error(OPERATION))?;
     let loss_description = read_losses(dir).map_err(|e| loss_marker_error(&e))?;
     Ok((OpenedEngine { engine, loss_description, created, cleared_pages }, log))
+}
+
+fn check_and_open<E: DiskEngine>(
+    dir: &Path,
+    options: &EngineOptions,
+) -> Result<(E, Option<String>), OpenError> {
+    let has_peers = options.profile == EngineProfile::Member && options.allow_empty_replacement;
+    match E::check_before_open(dir, options.profile) {
+        Err(OpenError::Damaged(reason)) if has_peers && !can_recover_on_copy::<E>(dir) => {
+            tracing::warn!(%reason, "the store is damaged and cannot be copied, so it is recovered in place");
+        }
+        result => result?,
+    }
+    E::try_open(dir, options)
+}
+
+/// Turns an I/O error into damage if the directory has a block that stays unreadable.
+fn attribute_to_bad_block(error: OpenError, dir: &Path) -> OpenError {
+    let device_error = io::Error::from(rustix::io::Errno::IO).kind();
+    match &error {
+        OpenError::External(EngineError::Io { kind, .. }) if *kind == device_error => {
+            find_bad_block(dir).map_or(error, OpenError::Damaged)
+        }
+        _ => error,
+    }
 }
 
 /// Records the losses of a newly opened engine and of its commit log. Returns the log, unless it has drained it.

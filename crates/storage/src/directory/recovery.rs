@@ -203,6 +203,12 @@ fn verify_rows(engine: &dyn Engine) -> Result<(), EngineError> {
     Ok(())
 }
 
+/// Returns whether `dir` can be moved aside, and the disk has space for a copy of it.
+pub(crate) fn can_recover_on_copy<E: DiskEngine>(dir: &Path) -> bool {
+    matches!(find_link_or_mount(dir), Ok(None))
+        && E::recoverable_bytes(dir).is_some_and(|bytes| check_free_space(dir, bytes, "").is_ok())
+}
+
 /// Fails unless the disk has space to recover a copy of `bytes` bytes. `reason` describes the damage.
 fn check_free_space(dir: &Path, bytes: u64, reason: &str) -> Result<(), OpenError> {
     let free = reserve::free_bytes(dir);

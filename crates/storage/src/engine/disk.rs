@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::engine::{BaseEngine, EngineError};
+use crate::engine::{BaseEngine, EngineError, Space};
 
 /// The number of retries if the directory is locked. Together they take about two seconds.
 const LOCK_RETRIES_MAX: u32 = 40;
@@ -82,6 +82,18 @@ impl OpenError {
     }
 }
 
+/// A row in damaged files. It may be outdated or corrupt, and its space may be a guess.
+pub(crate) struct FoundRow<'a> {
+    pub space: Space,
+    pub key: &'a [u8],
+    /// `None` if the row records a removal.
+    pub value: Option<&'a [u8]>,
+    /// A later write has a higher order. It is 0 if it is unknown.
+    pub order: u64,
+}
+
+pub(crate) type FoundRowVisitor<'a> = &'a mut dyn FnMut(FoundRow<'_>) -> io::Result<()>;
+
 /// An engine that stores its data in a directory.
 pub(crate) trait DiskEngine: BaseEngine + Sized + 'static {
     const KIND: EngineKind;
@@ -92,6 +104,14 @@ pub(crate) trait DiskEngine: BaseEngine + Sized + 'static {
 
     /// Copies the files that are needed to rebuild the engine from `dir` to the empty directory `to`.
     fn copy_for_recovery(dir: &Path, to: &Path) -> io::Result<()>;
+
+    /// Visits every row that can be found in the files of `dir`, without changing them.
+    fn scavenge(dir: &Path, visit: FoundRowVisitor<'_>) -> io::Result<()>;
+
+    /// Fails if `try_open` would overwrite intact data because of damage.
+    fn check_before_open(_dir: &Path, _profile: EngineProfile) -> Result<(), OpenError> {
+        Ok(())
+    }
 
     /// Opens or creates the engine in `dir`, without recovering from damage. Also returns a description of
     /// any data loss that was detected.
@@ -106,17 +126,14 @@ pub(crate) fn describe_rollback(flushes_recovered: u64, flushes_completed: u64) 
     Some(format!("the newest records were lost: {lost_flushes} of {flushes_completed} flushes are missing"))
 }
 
-pub(crate) fn open_retrying_while_locked<E: DiskEngine>(
-    dir: &Path,
-    options: &EngineOptions,
-) -> Result<(E, Option<String>), OpenError> {
+pub(crate) fn retry_while_locked<T>(open: impl Fn() -> Result<T, OpenError>) -> Result<T, OpenError> {
     for _ in 0..LOCK_RETRIES_MAX {
-        match E::try_open(dir, options) {
+        match open() {
             Err(OpenError::External(EngineError::InUse { .. })) => std::thread::sleep(LOCK_RETRY_DELAY),
             opened => return opened,
         }
     }
-    E::try_open(dir, options)
+    open()
 }
 
 /// The choice of disk engine.

@@ -38,6 +38,7 @@ mod pacer;
 mod reopen;
 mod salvage;
 mod scan_start;
+mod scavenge;
 mod spacer;
 
 use std::collections::HashSet;

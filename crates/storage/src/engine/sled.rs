@@ -21,18 +21,21 @@
 //! - If an older segment is corrupt, sled skips the rest of that segment and continues with the next.
 //!   Corruption can therefore lose old writes but keep newer ones (see
 //!   [`EngineProperties::may_lose_writes_out_of_order`]).
+//! - sled's recovery overwrites the intact writes that follow damage (see `check`).
 //! - sled returns space to the file system only as a side effect of writes (see `compaction`).
 //! - sled panics on some corrupt data, so every call catches panics.
 
 mod cache;
+mod check;
 mod compaction;
 mod log;
+mod log_file;
 mod page;
 mod paged_table;
-mod preload;
+mod scavenge;
 mod table;
 
-use std::fs::{File, Metadata};
+use std::fs::{File, Metadata, TryLockError};
 use std::io;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -42,6 +45,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use bytes::Bytes;
 use files::{create_dir_durably, ignore_not_found};
 use parking_lot::Mutex;
+use rustix::io::Errno;
 use sled::{Db, Tree};
 
 use self::cache::CacheAccounting;
@@ -56,9 +60,10 @@ use crate::engine::chunks::{
 };
 use crate::engine::crash_cleanup;
 use crate::engine::disk::{
-    DiskEngine, EngineKind, EngineOptions, EngineProfile, OpenError, describe_rollback,
+    DiskEngine, EngineKind, EngineOptions, EngineProfile, FoundRowVisitor, OpenError, describe_rollback,
 };
 use crate::engine::marker::WriteFailureFlag;
+use crate::engine::read_retry::copy_readable_file;
 use crate::engine::{
     BaseEngine, Batch, BufferControl, DamagedPage, DiskUsage, Engine, EngineError, EngineProperties, Ingest,
     KeyVisitor, MaintenanceContext, PanicGuard, Space, ValuePart, Visitor, WriteOp, catch_panic,
@@ -286,22 +291,47 @@ impl DiskEngine for SledEngine {
     fn copy_for_recovery(dir: &Path, to: &Path) -> io::Result<()> {
         // `db` is sled's log. The marker file `mark` records the flush count and any write failure.
         for name in ["db", "mark"] {
-            ignore_not_found(
-                File::open(dir.join(name))
-                    .and_then(|mut from| io::copy(&mut from, &mut File::create(to.join(name))?).map(drop)),
-            )?;
+            ignore_not_found(copy_readable_file(&dir.join(name), &to.join(name)))?;
         }
         Ok(())
+    }
+
+    fn scavenge(dir: &Path, visit: FoundRowVisitor<'_>) -> io::Result<()> {
+        scavenge::scavenge(dir, visit)
+    }
+
+    fn check_before_open(dir: &Path, profile: EngineProfile) -> Result<(), OpenError> {
+        const OPERATION: &str = "open the engine";
+        let to_error = |error: io::Error| OpenError::External(EngineError::io(OPERATION, &error));
+        if !dir.join("db").is_file() {
+            return Ok(());
+        }
+        let log = File::open(dir.join("db")).map_err(to_error)?;
+        if let Err(TryLockError::WouldBlock) = log.try_lock() {
+            return Err(OpenError::External(EngineError::InUse {
+                operation: OPERATION,
+                reason: "the log is locked".into(),
+            }));
+        }
+        // A child process that is being spawned would share the lock beyond the end of this handle.
+        let _ = log.unlock();
+        crash_cleanup::clean_sled_dir(dir).map_err(to_error)?;
+        match check::find_damage(dir, &log) {
+            Ok(damage) => damage.map_or(Ok(()), |reason| Err(OpenError::Damaged(reason))),
+            // A follower has no writes of its own, and replaces a store that it cannot read.
+            Err(error)
+                if profile == EngineProfile::Follower && Errno::from_io_error(&error) == Some(Errno::IO) =>
+            {
+                Err(OpenError::Damaged(format!("the log is unreadable: {error}")))
+            }
+            Err(error) => Err(to_error(error)),
+        }
     }
 
     fn try_open(dir: &Path, options: &EngineOptions) -> Result<(SledEngine, Option<String>), OpenError> {
         const OPERATION: &str = "open the engine";
         let to_error = |e: io::Error| OpenError::External(EngineError::io(OPERATION, &e));
         create_dir_durably(dir).and_then(|()| crash_cleanup::clean_sled_dir(dir)).map_err(to_error)?;
-        // A follower has no writes of its own, and replaces a store that it cannot read.
-        if options.profile == EngineProfile::Member {
-            preload::preload(&dir.join("db")).map_err(to_error)?;
-        }
         let cache_bytes = options.total_cache_bytes() - options.record_cache_bytes();
         let cache_accounting = CacheAccounting::for_cache(cache_bytes);
         let config = ::sled::Config::new()

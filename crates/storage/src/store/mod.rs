@@ -62,7 +62,7 @@ mod merge;
 mod open;
 mod open_report;
 mod reclaim;
-mod record;
+pub(crate) mod record;
 mod record_batch;
 mod replication_log;
 mod scan;

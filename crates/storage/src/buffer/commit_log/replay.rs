@@ -6,7 +6,6 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use files::sync_parent;
@@ -20,12 +19,11 @@ use super::{
 use crate::buffer::memtable::Memtable;
 use crate::engine::crash_cleanup::sync_log_after_crash;
 use crate::engine::marker::{FlushMarker, WriteFailureFlag};
-use crate::engine::read_retry::{ReadOutcome, read_blocks, with_retries};
+use crate::engine::read_retry::{ReadOutcome, read_readable, with_retries};
 use crate::engine::{DAMAGED_RECORDS_MAX, DamagedPage, Engine, EngineError, Space};
 
 /// After a power cut, the marker is at most this far behind the log.
 const MARKER_LAG_MAX: u64 = 1 << 44;
-const BLOCK_BYTES: usize = 4096;
 
 /// The writes of a log that have no checkpoint yet.
 pub(crate) struct RecoveredLog {
@@ -91,7 +89,7 @@ fn clear_marker(path: &Path) -> io::Result<()> {
     }
 }
 
-fn read_log(engine_dir: &Path, first: Option<Segment>) -> io::Result<Option<RecoveredLog>> {
+pub(super) fn read_log(engine_dir: &Path, first: Option<Segment>) -> io::Result<Option<RecoveredLog>> {
     let marker_path = marker_path(engine_dir);
     let marker = open_marker(&marker_path)?;
     let (last_synced, flag) = match marker {
@@ -196,12 +194,7 @@ fn read_file(path: &Path, failure_flag: Option<&WriteFailureFlag>) -> io::Result
 
 /// Reads one of the log's files. Unreadable bytes are returned as zeros.
 pub(super) fn read_readable_blocks(file: &File) -> io::Result<(Vec<u8>, ReadOutcome)> {
-    let mut bytes = vec![0; file.metadata()?.len().min(SEGMENT_BYTES_MAX) as usize];
-    let outcome = read_blocks(bytes.len() as u64, BLOCK_BYTES, |offset, len| {
-        let block = bytes.get_mut(offset as usize..offset as usize + len).unwrap_or_default();
-        file.read_exact_at(block, offset)
-    });
-    Ok((bytes, outcome))
+    Ok(read_readable(file, 0, file.metadata()?.len().min(SEGMENT_BYTES_MAX) as usize))
 }
 
 impl RecoveredLog {

@@ -6,8 +6,11 @@ use std::path::Path;
 
 use files::create_dir_durably;
 
-use super::replay::read_readable_blocks;
-use super::{DIR_NAME, MARKER_FILE, SEGMENT_FILES};
+use super::replay::{read_log, read_readable_blocks};
+use super::{DIR_NAME, MARKER_FILE, SEGMENT_FILES, Segment, marker_path};
+use crate::engine::WriteOp;
+use crate::engine::disk::{FoundRow, FoundRowVisitor};
+use crate::engine::marker::FlushMarker;
 use crate::engine::read_retry::{ReadOutcome, with_retries};
 
 /// Copies the log's files to another engine directory. Parts that stay unreadable are left out, because they must not
@@ -22,6 +25,30 @@ pub(crate) fn copy(engine_dir: &Path, to: &Path) -> io::Result<()> {
         }
         create_dir_durably(&to)?;
         fs::write(to.join(name), bytes)?;
+    }
+    Ok(())
+}
+
+/// Visits the writes of the log, which are newer than all rows of the engine. They are read from a copy in `scratch`.
+pub(crate) fn scavenge(engine_dir: &Path, scratch: &Path, visit: FoundRowVisitor<'_>) -> io::Result<()> {
+    copy(engine_dir, scratch)?;
+    // Without the marker, the position with which each file starts reveals the newest segment.
+    let position =
+        |name| Some(u64::from_be_bytes(*fs::read(scratch.join(DIR_NAME).join(name)).ok()?.first_chunk()?));
+    let newest = SEGMENT_FILES
+        .into_iter()
+        .filter_map(position)
+        .max()
+        .filter(|position| *position > 0 && !FlushMarker::is_present(&marker_path(scratch)));
+    let memtables = read_log(scratch, newest.map(|position| Segment::containing(position).previous()))?
+        .map(|log| log.memtables)
+        .unwrap_or_default();
+    for (memtable, order) in memtables.iter().zip([u64::MAX - 1, u64::MAX]) {
+        for batch in memtable.batches() {
+            for (space, key, value) in batch.writes().iter().map(WriteOp::as_parts) {
+                visit(FoundRow { space, key, value: value.map(|value| &value[..]), order })?;
+            }
+        }
     }
     Ok(())
 }

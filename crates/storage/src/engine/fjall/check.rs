@@ -25,7 +25,7 @@ use super::FLUSH_COUNT_KEY;
 use crate::engine::paths::display_path;
 
 /// The number of LSM trees. Tree 0 is internal to fjall and lists the others.
-const TREE_COUNT: usize = 4;
+pub(super) const TREE_COUNT: usize = 4;
 /// The size of a table's trailer: a magic number (4 bytes), two 1-byte fields, a checksum (16), and the
 /// offset (8) and length (8) of the table of contents.
 const TABLE_TRAILER_BYTES: u64 = 38;

@@ -6,7 +6,7 @@
 //! the last flush count and a flag for failed writes.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{self, Read};
+use std::io;
 use std::path::Path;
 
 use files::{create_dir_durably, ignore_not_found, sync_files_in, sync_parent};
@@ -22,6 +22,7 @@ use crate::engine::crash_cleanup;
 use crate::engine::disk::{EngineOptions, EngineProfile};
 use crate::engine::marker::{FlushMarker, WriteFailureFlag};
 use crate::engine::paths::path_with_suffix;
+use crate::engine::read_retry::copy_readable_dir;
 use crate::engine::small_file;
 
 /// The names of the trees on disk. The tree `rows` holds the indexes, and `large` holds the large values.
@@ -179,41 +180,25 @@ pub(super) fn total_bytes(dir: &Path) -> u64 {
 /// Copies a damaged directory, keeping only the readable prefix of each journal. The caller reports the data
 /// loss, so gaps between the copied journals are marked as already reported.
 pub(super) fn copy_readable(dir: &Path, to: &Path) -> io::Result<()> {
-    copy_except_journals(dir, to)?;
-    let mut file_numbers = journal_numbers(dir)?;
-    file_numbers.retain(|number| journal_path(dir, *number).is_file());
+    copy_readable_dir(dir, to)?;
+    for path in
+        journal_numbers(to)?.into_iter().map(|number| journal_path(to, number)).filter(|path| path.is_dir())
+    {
+        fs::remove_dir_all(path)?;
+    }
+    let file_numbers = journal_numbers(to)?;
     let files = file_numbers
         .iter()
-        .map(|number| File::open(journal_path(dir, *number)))
+        .map(|number| OpenOptions::new().read(true).write(true).open(journal_path(to, *number)))
         .collect::<io::Result<Vec<_>>>()?;
     let scans = check::scan_journals(&files)?;
-    for (number, scan) in file_numbers.iter().zip(&scans) {
-        let mut from = File::open(journal_path(dir, *number))?.take(scan.valid_end);
-        io::copy(&mut from, &mut File::create(journal_path(to, *number))?)?;
-    }
+    files.iter().zip(&scans).try_for_each(|(file, scan)| file.set_len(scan.valid_end))?;
     if file_numbers.is_empty() {
         File::create(journal_path(to, 0))?;
     }
     let last_missing_flush = check::last_missing_flush(&scans).to_be_bytes();
     small_file::save(&to.join(REPORTED_GAP_FILE), REPORTED_GAP_VERSION, &last_missing_flush)
         .map_err(io::Error::other)?;
-    sync_files_in(to)
-}
-
-fn copy_except_journals(dir: &Path, to: &Path) -> io::Result<()> {
-    fs::create_dir_all(to)?;
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
-        if from.extension().is_some_and(|extension| extension == "jnl") {
-            continue;
-        }
-        if entry.file_type()?.is_dir() {
-            copy_except_journals(&from, &to)?;
-        } else {
-            io::copy(&mut File::open(&from)?, &mut File::create(to)?)?;
-        }
-    }
     sync_files_in(to)
 }
 

@@ -10,7 +10,7 @@ use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard, RwLockWriteGua
 
 use super::directory::{self, WorkerThreads};
 use super::{OpenDatabase, check, offline, pacer, salvage, to_engine_error};
-use crate::engine::disk::{self, DiskEngine, EngineKind, EngineOptions, OpenError};
+use crate::engine::disk::{self, DiskEngine, EngineKind, EngineOptions, FoundRowVisitor, OpenError};
 use crate::engine::{BaseEngine, EngineError, Ingest, catch_panic, damaged_error};
 
 const REOPEN_OPERATION: &str = "reopen the engine";
@@ -68,7 +68,7 @@ impl FjallEngine {
         // The database must be closed before the directory is opened again. Overwriting it with a placeholder
         // error closes it.
         *database = Err(EngineError::io(REOPEN_OPERATION, &io::ErrorKind::Interrupted.into()));
-        *database = match disk::open_retrying_while_locked::<FjallEngine>(&self.dir, &self.options) {
+        *database = match disk::retry_while_locked(|| Self::try_open(&self.dir, &self.options)) {
             Ok((reopened, None)) => reopened.database.into_inner(),
             Ok((_, Some(data_loss))) => Err(damaged_error(REOPEN_OPERATION, &data_loss)),
             Err(error) => Err(error.into_error(REOPEN_OPERATION)),
@@ -95,6 +95,10 @@ impl DiskEngine for FjallEngine {
 
     fn copy_for_recovery(dir: &Path, to: &Path) -> io::Result<()> {
         if salvage::copy_live_rows(dir, to)? { Ok(()) } else { directory::copy_readable(dir, to) }
+    }
+
+    fn scavenge(dir: &Path, visit: FoundRowVisitor<'_>) -> io::Result<()> {
+        super::scavenge::scavenge(dir, visit)
     }
 
     fn try_open(dir: &Path, options: &EngineOptions) -> Result<(FjallEngine, Option<String>), OpenError> {

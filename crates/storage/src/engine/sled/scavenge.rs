@@ -1,0 +1,127 @@
+//! Finds the rows in a damaged log. It reads the newest intact version of every leaf, so it needs no inner node and no
+//! snapshot. It cannot tell to which tree a leaf belongs.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use super::SEGMENT_BYTES;
+use super::log_file::{MessageKind, list_segments, messages, read_bytes, read_number};
+use super::page::PageReader;
+use crate::engine::Space;
+use crate::engine::chunks::{EncodedValue, LargeValueHeader, decode_chunk_key, decode_value};
+use crate::engine::disk::{FoundRow, FoundRowVisitor};
+use crate::engine::paths::with_path;
+use crate::engine::read_retry::read_readable;
+
+/// The place of some bytes in the file and in the order of the log.
+#[derive(Clone, Copy)]
+struct Location {
+    file_offset: u64,
+    len: usize,
+    order: u64,
+}
+
+impl Location {
+    fn read(self, log: &File) -> Vec<u8> {
+        read_readable(log, self.file_offset, self.len).0
+    }
+}
+
+#[derive(Default)]
+struct Leaf {
+    /// The bytes that all keys share and omit.
+    prefix: Vec<u8>,
+    values: BTreeMap<Vec<u8>, Location>,
+}
+
+impl Leaf {
+    /// Applies a message. Returns `None` if it changes no rows.
+    fn apply(&mut self, kind: MessageKind, mut body: &[u8], message: Location) -> Option<()> {
+        let input = &mut body;
+        let locate_value = |input: &mut &[u8]| {
+            let len = read_bytes(input)?.len();
+            Some(Location {
+                file_offset: message.file_offset + (message.len - input.len() - len) as u64,
+                len,
+                ..message
+            })
+        };
+        if kind == MessageKind::Link {
+            match (input.split_off_first()?, read_bytes(input)?) {
+                (0, key) => self.values.insert(key.to_vec(), locate_value(input)?),
+                (1, key) => self.values.remove(key),
+                _ => return None,
+            };
+            return Some(());
+        }
+        let (_next, _merging_child) = (read_number(input)?, read_number(input)?);
+        let (_is_merging, prefix_len) = (input.split_off_first()?, *input.split_off_first()?);
+        let (lower_bound, _upper_bound) = (read_bytes(input)?, read_bytes(input)?);
+        self.prefix = lower_bound.get(..usize::from(prefix_len))?.to_vec();
+        input.split_off_first().filter(|is_inner_node| **is_inner_node == 0)?;
+        let keys: Vec<_> = (0..read_number(input)?).map(|_| read_bytes(input)).collect::<Option<_>>()?;
+        self.values =
+            keys.into_iter().map(|key| Some((key.to_vec(), locate_value(input)?))).collect::<Option<_>>()?;
+        Some(())
+    }
+}
+
+fn read_leaves(log: &File) -> io::Result<BTreeMap<u64, Leaf>> {
+    let mut leaves = BTreeMap::<u64, Leaf>::new();
+    for segment in list_segments(log.metadata()?.len(), |offset, len| Ok(read_readable(log, offset, len).0))?
+    {
+        let (bytes, _) = read_readable(log, segment.file_offset, segment.len);
+        for message in messages(&bytes, Some(segment.number)) {
+            let (len, start) = (message.body.len(), (message.end - message.body.len()) as u64);
+            let order = segment.number.saturating_mul(SEGMENT_BYTES as u64).saturating_add(start);
+            if matches!(message.kind, MessageKind::Node | MessageKind::Replacement) {
+                leaves.remove(&message.node);
+            }
+            if matches!(message.kind, MessageKind::Node | MessageKind::Link) {
+                let location = Location { file_offset: segment.file_offset + start, len, order };
+                leaves.entry(message.node).or_default().apply(message.kind, message.body, location);
+            }
+        }
+    }
+    Ok(leaves)
+}
+
+pub(super) fn scavenge(dir: &Path, visit: FoundRowVisitor<'_>) -> io::Result<()> {
+    let path = dir.join("db");
+    let log = File::open(&path).map_err(|error| with_path(&path, &error))?;
+    let leaves = read_leaves(&log)?;
+    let rows = || {
+        leaves.values().flat_map(|leaf| {
+            leaf.values.iter().map(|(key, value)| ([&leaf.prefix[..], key].concat(), *value))
+        })
+    };
+    let chunks: HashMap<_, _> =
+        rows().filter_map(|(key, value)| Some((decode_chunk_key(&key)?, value))).collect();
+    let assemble = |header: LargeValueHeader<'_>| -> Vec<u8> {
+        (1..)
+            .map_while(|index| chunks.get(&(header.id.get(), index)))
+            .flat_map(|chunk| chunk.read(&log))
+            .collect()
+    };
+    for (key, location) in rows() {
+        let mut visit_encoded = |key: &[u8], encoded: &[u8]| {
+            let mut found = |space, value: &[u8]| {
+                visit(FoundRow { space, key, value: Some(value), order: location.order })
+            };
+            match decode_value(encoded) {
+                Some(EncodedValue::Inline([])) => found(Space::KeyIndex, &[]),
+                Some(EncodedValue::Inline(value)) => found(Space::Entries, value),
+                Some(EncodedValue::Large(header)) => found(Space::Entries, &assemble(header)),
+                None => Ok(()),
+            }
+        };
+        let value = location.read(&log);
+        match PageReader::new(&value).and_then(PageReader::into_rows) {
+            Ok(page) => page.iter().try_for_each(|row| visit_encoded(&row.key, row.value))?,
+            Err(_) => visit_encoded(&key, &value)?,
+        }
+    }
+    Ok(())
+}
