@@ -145,7 +145,9 @@ fn single_node_continues_without_damaged_record_and_reports_it() {
     corrupt_records(&cluster.nodes[0], &[key(7)]);
     cluster.nodes[0].start_and_wait();
     assert_eq!(api.fetch("/v1/kv/k/7").unwrap().status, 503);
-    let report = wait_recovered(api);
+    cluster.nodes[0].wait_log("continuing with the remaining data", 1);
+    let report = damage_report(api);
+    assert_eq!(report["healed"], false);
     assert_eq!((&report["held_again"], &report["held_by_none"]), (&0.into(), &1.into()));
     cluster.nodes[0].wait_ready();
     assert_eq!(api.get_value(&key(7)), None);

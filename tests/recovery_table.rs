@@ -10,6 +10,7 @@
 #![cfg(target_os = "linux")]
 
 mod agent;
+mod alone;
 mod history;
 mod setup;
 
@@ -48,6 +49,8 @@ enum Fault {
     /// Every large read fails with an I/O error.
     DiskUnreadable,
     FlippedBit,
+    /// Every read of one block of the store fails with an I/O error. This fault never ends.
+    BadSector,
     LinkThin,
     LinkFlaky,
     LinkSilent,
@@ -58,7 +61,7 @@ enum Fault {
     MemoryLimit,
 }
 
-const ALL_FAULTS: [Fault; 14] = [
+const ALL_FAULTS: [Fault; 15] = [
     Fault::DiskFull,
     Fault::DiskNearlyFull,
     Fault::DiskHung,
@@ -67,6 +70,7 @@ const ALL_FAULTS: [Fault; 14] = [
     Fault::DiskReadOnly,
     Fault::DiskUnreadable,
     Fault::FlippedBit,
+    Fault::BadSector,
     Fault::LinkThin,
     Fault::LinkFlaky,
     Fault::LinkSilent,
@@ -93,6 +97,7 @@ impl Fault {
                 (&["Input/output error"], &[STOPPED, UNSAVED])
             }
             Self::DiskReadOnly => (&["Read-only file system"], &[STOPPED, UNSAVED]),
+            Self::BadSector => (&["Input/output error", "damaged"], &[STOPPED, "mangrove_behind"]),
             Self::FlippedBit => (&["damaged"], &[STOPPED, "mangrove_behind"]),
             Self::LinkThin | Self::LinkFlaky | Self::LinkSilent | Self::MemoryLimit => (
                 &["receives no updates", "too slow", "is exchanged with", "repair with a majority"],
@@ -179,7 +184,8 @@ fn check_during_fault(setup: &Setup, case @ Case(fault, role, _, moment): Case) 
     // An engine opens only on a disk that completes writes.
     let can_open = !stops_store && fault != Fault::DiskHung;
     let can_serve = fault != Fault::DiskUnreadable && (can_open || moment == Moment::WhileRunning);
-    let intact_count = if fault == Fault::FlippedBit { KEY_COUNT * 3 / 4 } else { KEY_COUNT };
+    let intact_count =
+        if matches!(fault, Fault::FlippedBit | Fault::BadSector) { KEY_COUNT * 3 / 4 } else { KEY_COUNT };
     // A member expires values by its own clock, however wrong that is.
     let ttl = if role == Role::Member { "3h" } else { "1h" };
     (0..8).for_each(|number| drop(member.put(&format!("new/{number}"), value(number))));
@@ -315,6 +321,9 @@ fn nodes_recover_from_a_sample_of_the_faults() {
         Case(DiskReadOnly, Relay, "fjall", WhileRunning),
         Case(DiskFull, Leaf, "fjall", AtStart),
         Case(FlippedBit, Leaf, "sled", WhileRunning),
+        Case(BadSector, Member, "sled", AtStart),
+        Case(BadSector, Member, "fjall", AtStart),
+        Case(DiskUnreadable, Leaf, "sled", AtStart),
         Case(LinkFlaky, Leaf, "fjall", WhileRunning),
         Case(ClockAhead, Relay, "fjall", AtStart),
     ];

@@ -210,6 +210,7 @@ fn no_node_reports_recovery_when_all_stores_are_lost() {
     }
     for api in cluster.apis() {
         assert_eq!(api.fetch("/v1/cluster").unwrap().json()["damage"]["healed"], false);
+        assert!(api.fetch("/readyz").unwrap().text().contains("data-lost"));
     }
 }
 

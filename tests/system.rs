@@ -50,6 +50,7 @@ mod import_formats;
 mod import_restore;
 mod invalid_input;
 mod kubernetes;
+mod last_copy;
 mod layers;
 mod leave;
 mod lost_disks;

@@ -160,6 +160,23 @@ tests:
           - labels: ALERTS{alertname="MangroveStoreMovedAside", alertstate="firing", severity="ticket", job="mangrove", instance="n1", type="store-moved-aside"}
             value: 1
 
+  - name: a member loses data until an operator accepts that
+    interval: 1m
+    input_series:
+      - series: mangrove_serving{job="mangrove", instance="n1"}
+        values: 1x30
+      - series: mangrove_warning{job="mangrove", instance="n1", type="data-lost"}
+        values: 0x9 1x9 0x10
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 11m
+        exp_samples:
+          - labels: ALERTS{alertname="MangroveDataLost", alertstate="firing", severity="page", job="mangrove", instance="n1", type="data-lost"}
+            value: 1
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 25m
+        exp_samples: []
+
   - name: repair stalls, its error changes, and a seed belongs to another cluster
     interval: 1m
     input_series:

@@ -351,6 +351,15 @@ groups:
           description: They are fetched again from the other members. Memory or the disk may be failing.
           runbook: docs/runbook.md#mangroverecordsdamaged
 
+      - alert: MangroveDataLost
+        expr: mangrove_warning{type="data-lost"} == 1
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.instance }} has lost data that no member could heal."
+          description: Its followers receive no updates until you have restored the data or accepted the loss.
+          runbook: docs/runbook.md#mangrovedatalost
+
       - alert: MangroveStoreMovedAside
         expr: mangrove_warning{type="store-moved-aside"} == 1
         labels:

@@ -1,6 +1,7 @@
 //! Starts the nodes of one case, and turns its fault on and off.
 
 use std::fs;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -60,6 +61,25 @@ impl Setup {
         if role == Role::Relay {
             setup.cluster.add_follower("leaf", &[1], FOLLOWER_FLAGS);
             setup.cluster.nodes[2].start_and_wait();
+        }
+        Some(setup)
+    }
+
+    /// Like `new`, but the subject is the only member, and index 0 is its follower.
+    pub fn alone(case @ Case(_, _, engine, _): Case, shim: &Path, has_follower: bool) -> Option<Self> {
+        let disk = SmallDisk::with_size(200)?;
+        let flags = ["--followers-max=4", "--start-wait=1h", "--engine", engine];
+        let mut cluster = Cluster::new(1, &[FAST_REPAIR, &MEMORY_FLAGS, &flags].concat());
+        cluster.nodes[0].data_dir = disk.path().join("data");
+        cluster.add_follower("follower", &[0], FOLLOWER_FLAGS);
+        cluster.nodes.swap(0, 1);
+        let (link, shim) = (Arc::default(), shim.to_owned());
+        let mut setup =
+            Self { case, cluster, https_relay: None, disk, link, shim, log_bytes_before_fault: 0 };
+        setup.start_subject();
+        setup.cluster.nodes[1].wait_ready();
+        if has_follower {
+            setup.cluster.nodes[0].start_and_wait();
         }
         Some(setup)
     }
@@ -131,10 +151,14 @@ impl Setup {
 
     /// Starts the node that has the fault.
     pub fn start_subject(&mut self) {
-        let switches = ["HANG", "FAIL", "FAIL_STORE", "FAIL_READ", "READ_ONLY", "CLOCK_AHEAD"];
         let mut command = self.cluster.nodes[1].command();
-        command.env("LD_PRELOAD", &self.shim).envs(switches.map(|name| (name, self.path(name))));
+        self.add_shim(&mut command);
         self.cluster.nodes[1].start_with(command);
+    }
+
+    pub fn add_shim(&self, command: &mut Command) {
+        let switches = ["HANG", "FAIL", "FAIL_STORE", "FAIL_READ", "READ_ONLY", "CLOCK_AHEAD", "BAD_SECTOR"];
+        command.env("LD_PRELOAD", &self.shim).envs(switches.map(|name| (name, self.path(name))));
     }
 
     pub fn log_since_fault(&self) -> String {
@@ -167,7 +191,13 @@ impl Setup {
             }
             Fault::DiskUnreadable => switch("FAIL_READ"),
             Fault::ClockAhead => switch("CLOCK_AHEAD"),
-            Fault::FlippedBit | Fault::MemoryLimit if !is_active => {}
+            Fault::FlippedBit | Fault::BadSector | Fault::MemoryLimit if !is_active => {}
+            Fault::BadSector => {
+                let (file, offset) =
+                    &find_copies(&self.cluster.nodes[1].data_dir, &value(KEY_COUNT / 2)[9_000..9_016])[0];
+                fs::write(self.path("BAD_SECTOR"), format!("{} {offset}", file.metadata().unwrap().ino()))
+                    .unwrap();
+            }
             Fault::FlippedBit => {
                 flip_bit(&self.cluster.nodes[1].data_dir, &value(KEY_COUNT / 2)[9_000..9_016]);
             }
@@ -227,8 +257,14 @@ pub fn fill_disk(path: &Path, free_bytes: u64) {
 
 /// Flips a bit in each file that contains `needle`.
 pub fn flip_bit(dir: &Path, needle: &[u8]) {
-    use std::os::unix::fs::FileExt;
-    let (mut paths, mut count) = (vec![dir.to_owned()], 0);
+    for (file, offset) in find_copies(dir, needle) {
+        file.write_all_at(&[needle[0] ^ 1], offset).unwrap();
+    }
+}
+
+/// Returns each file that contains `needle`, and its first offset there.
+fn find_copies(dir: &Path, needle: &[u8]) -> Vec<(fs::File, u64)> {
+    let (mut paths, mut copies) = (vec![dir.to_owned()], Vec::new());
     while let Some(path) = paths.pop() {
         if let Ok(entries) = fs::read_dir(&path) {
             paths.extend(entries.flatten().map(|entry| entry.path()));
@@ -237,10 +273,10 @@ pub fn flip_bit(dir: &Path, needle: &[u8]) {
             let mut bytes = vec![0; 8 << 20];
             let length = file.read_at(&mut bytes, 0).unwrap();
             if let Some(offset) = bytes[..length].windows(needle.len()).position(|window| window == needle) {
-                file.write_all_at(&[needle[0] ^ 1], offset as u64).unwrap();
-                count += 1;
+                copies.push((file, offset as u64));
             }
         }
     }
-    assert!(count > 0, "no file contains the value");
+    assert!(!copies.is_empty(), "no file contains the value");
+    copies
 }

@@ -14,6 +14,7 @@ use std::process::Command;
 /// `$HANG_HISTORY` and `$FAIL_HISTORY` affect only the syncs of the history files.
 /// While that named by `$CLOCK_AHEAD` does, the clock is two hours ahead. `$CLOCK_OFFSET` shifts it by that many seconds.
 /// The first `$BAD_READS` reads at the start of a file whose path contains `$BAD_FILE` fail, and print `bad read`.
+/// If the file named by `$BAD_SECTOR` contains an inode number and an offset, every read of that byte fails.
 /// Once the file named by `$FAIL_DIRECTORY` exists, the syncs of the directory that contains it fail.
 ///
 /// The store of a bundle's agent is its unpacked files. With `$KILL_AT=N`, Mangrove is killed before its Nth change of a file.
@@ -82,12 +83,24 @@ static int is_bad_read(int fd) {
     const char *name = getenv("BAD_FILE");
     return name && is_in(fd, name, name) && count++ < atoi(getenv("BAD_READS")) && syscall(SYS_write, 2, "bad read\n", 9);
 }
+static int has_bad_sector(int fd, long long offset, size_t count) {
+    long long inode = 0, bad = -1;
+    struct stat file;
+    FILE *list = is_on("BAD_SECTOR") && is_in(fd, "/engine", "/replica") ? fopen(getenv("BAD_SECTOR"), "r") : NULL;
+    if (!list) return 0;
+    int is_listed = fscanf(list, "%lld %lld", &inode, &bad) == 2 && fstat(fd, &file) == 0 && file.st_ino == inode;
+    fclose(list);
+    if (offset < 0) offset = lseek(fd, 0, SEEK_CUR);
+    return is_listed && offset <= bad && bad < offset + count;
+}
 ssize_t read(int fd, void *buffer, size_t count) {
+    if (has_bad_sector(fd, -1, count)) return errno = EIO, -1;
     if (is_bad_read(fd)) return errno = EIO, -1;
     return is_on("FAIL_READ") && is_in_bundle(fd) ? (errno = EIO, -1) : syscall(SYS_read, fd, buffer, count);
 }
 ssize_t pread64(int fd, void *buffer, size_t count, off64_t offset) {
     if (count > 10000 && getenv("HANG_READ") && rename(getenv("HANG_READ"), getenv("HELD_READ")) == 0) hold("HELD_READ");
+    if (has_bad_sector(fd, offset, count)) return errno = EIO, -1;
     if (offset == 0 && is_bad_read(fd)) return errno = EIO, -1;
     if (count > 10000 && is_on("FAIL_READ")) return errno = EIO, -1;
     return syscall(SYS_pread64, fd, buffer, count, offset);

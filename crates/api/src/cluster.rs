@@ -243,8 +243,7 @@ pub struct DamageView<Time = String> {
     pub held_again: u64,
     /// The number of removed records whose keys no other member had.
     pub held_by_none: u64,
-    /// Whether recovery is complete. Recovery requires a finished repair session with an up-to-date member. A
-    /// single-node cluster needs no session.
+    /// Whether recovery is complete. Recovery requires a finished repair session with an up-to-date member.
     pub healed: bool,
     /// The path of the file that preserves the removed records, or null if none were removed.
     pub kept_in: Option<String>,
@@ -275,11 +274,13 @@ pub enum WarningType {
     ReplicaDamaged,
     /// The follower's clock differs from its member's by ten seconds or more.
     ClockDiffers,
+    /// The member has lost data that no other member could heal, and no operator has accepted that yet.
+    DataLost,
 }
 
 impl WarningType {
     /// All warning types.
-    pub const ALL: [WarningType; 10] = [
+    pub const ALL: [WarningType; 11] = [
         WarningType::Isolated,
         WarningType::NoDatagrams,
         WarningType::StoreMovedAside,
@@ -290,6 +291,7 @@ impl WarningType {
         WarningType::Stale,
         WarningType::ReplicaDamaged,
         WarningType::ClockDiffers,
+        WarningType::DataLost,
     ];
 
     /// Returns the name used in JSON and in metric labels.
@@ -305,6 +307,7 @@ impl WarningType {
             WarningType::Stale => "stale",
             WarningType::ReplicaDamaged => "replica-damaged",
             WarningType::ClockDiffers => "clock-differs",
+            WarningType::DataLost => "data-lost",
         }
     }
 }

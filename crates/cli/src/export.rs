@@ -4,6 +4,7 @@
 //! An export file preserves each key's siblings and causal history.
 
 mod retention;
+mod source;
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -25,6 +26,7 @@ use futures_util::StreamExt;
 use model::{EXPORT_RANGE_COUNT, ExportEntry, ExportItem, ExportReader, ExportTrailer, Hlc, ShownHash};
 use serde::Serialize;
 
+use self::source::{Doubt, Source};
 use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
 use super::import::{self, ExportFile, ImportJob, ImportMode, SkipReason, SkippedPath, SkippedPathView};
@@ -34,7 +36,8 @@ use super::signals::StopSignals;
 
 /// Export keys to a file or a directory, or compare an export file with the cluster
 ///
-/// An export file preserves each key's siblings, expiry and causal history.
+/// An export file preserves each key's siblings, expiry and causal history. The command prefers an endpoint that
+/// is up to date, and warns if there is none.
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
     /// The output file, or - for stdout. An existing file is replaced only once the export is complete
@@ -47,7 +50,7 @@ pub(crate) struct ExportArgs {
     dir: bool,
 
     /// Treat FILE as a directory of exports: add one that is named after the time in UTC, and then delete all but
-    /// the newest COUNT. Other files are left alone
+    /// the newest COUNT. Other files are left alone. Nothing is deleted if the new export may be incomplete
     #[arg(long, value_name = "COUNT", conflicts_with_all = ["dir", "verify"])]
     keep: Option<NonZeroUsize>,
 
@@ -71,6 +74,9 @@ pub(crate) struct ExportArgs {
 /// Only the owner may read an export, because it contains all of the cluster's data.
 const OWNER_ONLY_MODE: u32 = 0o600;
 
+/// An export counts as stale if it is complete only up to this long before its start.
+const STALE_AFTER_MS: i64 = 10 * 60_000;
+
 /// The output of `export --json`.
 #[derive(Debug, Serialize)]
 struct ExportSummary {
@@ -80,6 +86,10 @@ struct ExportSummary {
     tokens: u64,
     bytes: u64,
     seconds: f64,
+    /// The export has every write that a majority had at this time. It is null if the node does not know that.
+    complete_until: Option<String>,
+    /// Why the export may be incomplete.
+    warning: Option<String>,
     /// The file that `--keep` has added.
     #[serde(skip_serializing_if = "Option::is_none")]
     file: Option<String>,
@@ -103,7 +113,9 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
             "the export and the --json output cannot both go to stdout: specify a file".to_owned(),
         ));
     }
-    let remote = arguments.endpoints.connect_to_first_ready().await?;
+    let source = source::choose(&arguments.endpoints).await?;
+    let has_loss = arguments.keep.is_some() && source.doubt == Some(Doubt::DataLost);
+    let path = if has_loss { path.with_extension("incomplete.mangrove") } else { path };
     let mut target =
         OutputFile::open(&path, OWNER_ONLY_MODE).map_err(|error| CliError::Refused(error.to_string()))?;
     // A regular file is written under a temporary name. Handle stop signals in that case, so that an
@@ -120,19 +132,29 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
         }
     };
     let mut summary = tokio::select! {
-        summary = stream_export(&remote, &prefix, &mut target, arguments.json) => summary?,
+        summary = stream_export(&source, &prefix, &mut target, arguments.json) => summary?,
         () = stop_signal => return Err(CliError::Failed("the export was stopped: nothing was written".to_owned())),
     };
     let overwrite = true;
     target.commit(overwrite).map_err(|error| CliError::from_output_error(&error))?;
-    if let Some(keep) = arguments.keep {
+    summary.file = arguments.keep.map(|_| path.display().to_string());
+    // An older member never states the time.
+    if arguments.keep.is_some()
+        && summary.complete_until.is_none()
+        && source.view.node.version == env!("CARGO_PKG_VERSION")
+    {
+        summary.warning.get_or_insert_with(|| Doubt::Stale.describe(&source.view.node.name));
+    }
+    if let Some(warning) = &summary.warning {
+        let consequence = if arguments.keep.is_some() { ", so no older export was deleted" } else { "" };
+        output::print_stderr(&format!("warning: {warning}{consequence}"));
+    } else if let Some(keep) = arguments.keep {
         retention::delete_old_exports(&arguments.file, &path, keep).map_err(|error| {
             CliError::Failed(format!(
                 "{} is complete, but older exports cannot be deleted: {error}",
                 path.display()
             ))
         })?;
-        summary.file = Some(path.display().to_string());
     }
     if summary.keys == 0 {
         warn_about_unused_prefix(&prefix);
@@ -142,10 +164,14 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
         count => format!(" and {}", pluralize(count, "access token", "access tokens")),
     };
     let line = format!(
-        "exported {}{tokens}, {}, in {:.1} s{}",
+        "exported {}{tokens}, {}, in {:.1} s{}{}",
         pluralize(summary.keys, "key", "keys"),
         format_bytes(summary.bytes),
         summary.seconds,
+        summary
+            .complete_until
+            .as_ref()
+            .map_or_else(String::new, |time| format!(", complete up to {}", output::sanitize(time))),
         summary.file.as_ref().map_or_else(String::new, |file| format!(", to {file}"))
     );
     if arguments.json {
@@ -167,18 +193,19 @@ fn warn_about_unused_prefix(prefix: &[u8]) {
 /// Copies the export stream from the node to `target`, parsing it on the way to detect a truncated or corrupt
 /// export.
 async fn stream_export(
-    remote: &RemoteClient,
+    Source { remote, view, doubt }: &Source,
     prefix: &[u8],
     target: &mut OutputFile,
     json: bool,
 ) -> Result<ExportSummary, CliError> {
     let started = Instant::now();
     // For a prefix export, the key count is not known in advance. A total of 0 means "unknown".
-    let total_keys = if prefix.is_empty() { remote.client.cluster().await?.keys } else { 0 };
+    let total_keys = if prefix.is_empty() { view.keys } else { 0 };
     let mut progress = StatusLine::new(total_keys, json);
     let mut reader = ExportReader::default();
     let (mut bytes, mut keys, mut tokens, mut cluster) = (0, 0, 0, String::new());
-    let mut chunks = std::pin::pin!(remote.client.export(prefix).await?);
+    let (complete_until, chunks) = remote.client.export_with_time(prefix).await?;
+    let (mut chunks, mut started_ms) = (pin!(chunks), 0);
     let retry_hint = "run the export again, or choose another node with --endpoint";
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk.map_err(|error| {
@@ -194,10 +221,12 @@ async fn stream_export(
             reader.read().map_err(|format_error| incomplete_export_error(&format_error, retry_hint))?
         {
             match item {
-                ExportItem::Header(header) => cluster = header.cluster.to_string(),
+                ExportItem::Header(header) => {
+                    (cluster, started_ms) = (header.cluster.to_string(), header.started_ms)
+                }
                 ExportItem::Entry(exported) => {
                     keys += u64::from(is_user_key(&exported));
-                    tokens += u64::from(is_access_token(&exported));
+                    tokens += u64::from(exported.key.is_access_token());
                 }
                 ExportItem::Trailer(_) => {}
             }
@@ -208,16 +237,15 @@ async fn stream_export(
     }
     reader.finish().map_err(|format_error| incomplete_export_error(&format_error, retry_hint))?;
     let seconds = started.elapsed().as_secs_f64();
-    Ok(ExportSummary { cluster, keys, tokens, bytes, seconds, file: None })
+    let time = complete_until.as_ref().and_then(|time| time.parse::<jiff::Timestamp>().ok());
+    let is_stale = time.is_some_and(|time| time.as_millisecond() + STALE_AFTER_MS < started_ms as i64);
+    let warning = doubt.or(is_stale.then_some(Doubt::Stale)).map(|doubt| doubt.describe(&view.node.name));
+    Ok(ExportSummary { cluster, keys, tokens, bytes, seconds, complete_until, warning, file: None })
 }
 
 /// Returns whether the entry has a value, and is not part of the cluster's internal data.
 fn is_user_key(exported: &ExportEntry) -> bool {
     exported.entry.is_live() && !exported.key.is_reserved()
-}
-
-pub(super) fn is_access_token(exported: &ExportEntry) -> bool {
-    exported.key.is_reserved() && exported.key.as_bytes().starts_with(&transport::access_token::key_prefix())
 }
 
 fn incomplete_export_error(format_error: &model::ExportFormatError, retry_hint: &str) -> CliError {
@@ -303,7 +331,15 @@ async fn compare_with_cluster(
     // The first byte of a token is the index of its range.
     let is_in_changed_range =
         |token: u64| range_has_changed.get((token >> 56) as usize).is_none_or(|has_changed| *has_changed);
-    let job = ImportJob { remote, file: path, start_offset: None, prefix: &[], deletes_added: false, json };
+    let job = ImportJob {
+        remote,
+        file: path,
+        start_offset: None,
+        prefix: &[],
+        deletes_added: false,
+        imports_tokens: false,
+        json,
+    };
     let dry_run_report =
         job.send_entries(mode, |exported| is_in_changed_range(exported.key.token().0)).await?;
     // Unlike the number in the cluster's status, a count omits access tokens and expired keys.

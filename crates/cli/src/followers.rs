@@ -43,7 +43,7 @@ enum FollowersCommand {
 ///
 /// Use it after the cluster was restored from a backup or created again, or after a relay was compromised.
 /// Verify the cluster's data first. Each follower serves its old copy until the new one is complete, so it
-/// needs space for both.
+/// needs space for both. Like accept-loss, a reset ends the warning data-lost.
 #[derive(Debug, Args)]
 struct ResetArgs {
     /// ID of an earlier cluster whose followers switch to this one. On such a follower, mangrove status shows it

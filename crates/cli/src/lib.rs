@@ -1,5 +1,6 @@
 //! The command-line interface. Each subcommand has its own module, and [`run`] dispatches to them.
 
+mod accept_loss;
 mod batch;
 mod bundle;
 mod compare;
@@ -38,6 +39,7 @@ mod quarantine;
 mod reference;
 mod repair;
 mod repairs;
+mod salvage;
 mod scale_down;
 mod secret;
 mod serve;
@@ -58,6 +60,7 @@ use tokio::runtime::Builder;
 
 pub use self::convert::ConvertArgs;
 use self::error::CliError;
+pub use self::salvage::SalvageArgs;
 pub use self::serve::ServeArgs;
 
 /// Mangrove: a replicated key-value store whose replicas verify that they are identical.
@@ -108,6 +111,8 @@ enum Command {
     Verify(verify::VerifyArgs),
     Export(export::ExportArgs),
     Import(import::ImportArgs),
+    Salvage(salvage::SalvageArgs),
+    AcceptLoss(accept_loss::AcceptLossArgs),
     Convert(convert::ConvertArgs),
     Bench(bench::BenchArgs),
     Simulate(simulate::SimulateArgs),
@@ -131,6 +136,7 @@ fn parse_command_line() -> Result<CommandLine, clap::Error> {
 /// The functions that need a node's own code. The binary supplies them.
 pub struct NodeCommands {
     pub serve: fn(&ServeArgs) -> Result<(), CliError>,
+    pub salvage: fn(&SalvageArgs) -> Result<(), CliError>,
     pub convert: fn(&ConvertArgs) -> Result<(), CliError>,
     /// Prepares the process to run a bundle agent, and returns the agent's runtime.
     pub prepare_small_daemon: fn() -> Builder,
@@ -218,6 +224,8 @@ async fn execute(command: Command, node: &NodeCommands) -> Result<(), CliError> 
         Command::Verify(arguments) => verify::run(arguments).await,
         Command::Export(arguments) => export::run(arguments).await,
         Command::Import(arguments) => import::run(arguments).await,
+        Command::Salvage(arguments) => (node.salvage)(&arguments),
+        Command::AcceptLoss(arguments) => accept_loss::run(arguments).await,
         Command::Convert(arguments) => (node.convert)(&arguments),
         Command::Bench(arguments) => bench::run(arguments).await,
         Command::Simulate(arguments) => simulate::run(&arguments),

@@ -561,13 +561,16 @@ const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Client {
     /// Sends a hedged read, and returns the response body as a stream.
+    /// The header `Mangrove-As-Of` precedes the stream.
     pub(crate) async fn send_streaming(
         &self,
         request: PreparedRequest,
-    ) -> Result<impl Stream<Item = Result<Bytes, Error>> + Send + use<>, Error> {
+    ) -> Result<(Option<String>, impl Stream<Item = Result<Bytes, Error>> + Send + use<>), Error> {
         let (endpoint, response) =
             self.open_stream(&request, STREAM_IDLE_TIMEOUT, STREAM_REQUEST_TIMEOUT).await?;
-        Ok(body_stream(endpoint, response))
+        let as_of =
+            response.headers.get("mangrove-as-of").and_then(|time| time.to_str().ok()).map(str::to_owned);
+        Ok((as_of, body_stream(endpoint, response)))
     }
 
     /// Sends a hedged read, and returns the first endpoint that responds together with its unread response.

@@ -40,6 +40,14 @@ impl Client {
         &self,
         prefix: &[u8],
     ) -> Result<impl Stream<Item = Result<Bytes, Error>> + Send + use<>, Error> {
+        Ok(self.export_with_time(prefix).await?.1)
+    }
+
+    /// Like `export`, but also returns the time (RFC 3339) up to which the export is complete, if the node knows it.
+    pub async fn export_with_time(
+        &self,
+        prefix: &[u8],
+    ) -> Result<(Option<String>, impl Stream<Item = Result<Bytes, Error>> + Send + use<>), Error> {
         self.send_streaming(PreparedRequest::new(
             Method::GET,
             format!("/v1/export?prefix={}", url_encode(prefix)),
@@ -71,6 +79,19 @@ impl Client {
     pub async fn restore(&self, export: impl Into<Bytes>, dry_run: bool) -> Result<Imported, Error> {
         let target = with_parameter("/v1/import?restore=true", &format!("dry_run={dry_run}"));
         self.send_import(target, export.into()).await
+    }
+
+    /// Like `import` with `bring_back`, but also imports access tokens, including those that have since been revoked.
+    ///
+    /// # Errors
+    /// See [`Client::import`].
+    pub async fn import_with_tokens(
+        &self,
+        export: impl Into<Bytes>,
+        dry_run: bool,
+    ) -> Result<Imported, Error> {
+        self.send_import(format!("/v1/import?tokens=true&bring_back=true&dry_run={dry_run}"), export.into())
+            .await
     }
 
     /// Applies the writes that only a removed member had. `entries` holds that member's whole entries in the

@@ -151,7 +151,7 @@ impl<S: Service> App<S> {
         AsOf(timestamp_header(self.service.majority_sync_time_ms()))
     }
 
-    /// Like `as_of`, but only on a follower. A member sends the header only for the read of a single key.
+    /// Like `as_of`, but only on a follower. A member sends the header only for an export and the read of a single key.
     pub fn follower_as_of(&self) -> AsOf {
         if self.service.is_follower() { self.as_of() } else { AsOf(None) }
     }

@@ -435,7 +435,7 @@ pub(crate) mod spec {
     );
     pub(crate) const TYPE: HeaderSpec =
         ("Mangrove-Type", "`counter`, `hash` or `set`. Absent for a plain value.");
-    const AS_OF: HeaderSpec = (
+    pub(crate) const AS_OF: HeaderSpec = (
         "Mangrove-As-Of",
         "The response reflects every write that a majority of members had at this time. Absent if no such \
          time is known.",

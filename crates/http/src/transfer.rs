@@ -37,7 +37,7 @@ pub(crate) async fn export<S: Service>(
     let mut query = Query::parse(parts.uri.query(), &["prefix"])?;
     let prefix = check_key_length("prefix", query.take("prefix"))?.unwrap_or_default();
     // A HEAD response keeps this empty body, which must not declare `Content-Length: 0`.
-    let mut response = app.follower_as_of().add_to(Response::new(empty_body_without_length()));
+    let mut response = app.as_of().add_to(Response::new(empty_body_without_length()));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(EXPORT_MEDIA_TYPE));
     response.extensions_mut().insert(TolerateSlowReader);
     let entries = app.service.export(&access, prefix).await?;
@@ -54,16 +54,24 @@ pub(crate) async fn import<S: Service>(
     mut body: BodyGuard,
     request: Request,
 ) -> Result<Response, Problem> {
-    let mut query = Query::parse(request.uri().query(), &["bring_back", "restore", "dry_run"])?;
+    let mut query = Query::parse(request.uri().query(), &["bring_back", "restore", "dry_run", "tokens"])?;
     // `bring_back` means undelete: it also imports keys that were deleted after the export. `restore` resets
     // each key to its exported state.
     let (undelete, restore) = (query.take_bool("bring_back")?, query.take_bool("restore")?);
-    let dry_run = query.take_bool("dry_run")?;
+    let (dry_run, includes_tokens) = (query.take_bool("dry_run")?, query.take_bool("tokens")?);
     require_export_content_type(request.headers())?;
     let limits = BodyLimits { bytes_max: IMPORT_BYTES_MAX, ..app.body_limits };
     let (bytes, _memory_reservation) = app.read_body(&mut body, &limits).await.map_err(reword_size_error)?;
     let (header, entries) = parse_export(&bytes)?;
-    let request = ImportRequest { author: Author::default(), header, entries, undelete, restore, dry_run };
+    let request = ImportRequest {
+        author: Author::default(),
+        header,
+        entries,
+        undelete,
+        restore,
+        dry_run,
+        includes_tokens,
+    };
     json_response(&app.service.import(&access, request).await?)
 }
 
@@ -168,7 +176,7 @@ pub(crate) mod spec {
         OperationSpec::new("export", "Export entries", description)
             .tag(tag::BULK)
             .parameters([params::prefix_param()])
-            .response(StatusCode::OK, "The entries.", &[FOLLOWER_AS_OF], [bytes(EXPORT_MEDIA_TYPE)])
+            .response(StatusCode::OK, "The entries.", &[crate::kv::spec::AS_OF], [bytes(EXPORT_MEDIA_TYPE)])
             .problems(&[COMMON_PROBLEMS])
     }
 

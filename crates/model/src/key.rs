@@ -62,6 +62,17 @@ impl Key {
         self.0.starts_with(RESERVED_PREFIX)
     }
 
+    /// The names of access tokens follow [`RESERVED_PREFIX`] and these bytes.
+    pub const ACCESS_TOKEN_INFIX: &[u8] = b"token/";
+
+    /// Returns whether the key stores an access token.
+    #[must_use]
+    pub fn is_access_token(&self) -> bool {
+        self.as_bytes()
+            .strip_prefix(RESERVED_PREFIX)
+            .is_some_and(|rest| rest.starts_with(Self::ACCESS_TOKEN_INFIX))
+    }
+
     /// Returns the key's hash position.
     pub fn token(&self) -> Token {
         Token(crate::Hash(*blake3::hash(&self.0).as_bytes()).prefix_u64())

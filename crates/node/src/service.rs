@@ -172,7 +172,11 @@ impl AdminService for NodeService {
     }
 
     async fn export(&self, prefix: Vec<u8>, is_admin: bool) -> Result<ExportStream, ServiceError> {
-        export::export(self.replica_for_read()?, prefix, is_admin)
+        let replica = match self {
+            Self::Member(member) => member.replica_for_read()?,
+            Self::Follower(follower) => follower.replica_for_export()?,
+        };
+        export::export(replica, prefix, is_admin)
     }
 
     async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {

@@ -187,6 +187,8 @@ pub struct ImportRequest {
     pub undelete: bool,
     /// Whether to reset each key to its exported state, replacing newer values too.
     pub restore: bool,
+    /// Whether to import access tokens.
+    pub includes_tokens: bool,
     /// Whether to report the outcome without storing anything.
     pub dry_run: bool,
 }

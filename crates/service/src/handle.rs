@@ -297,14 +297,16 @@ impl<S: Service> ServiceHandle<S> {
 
     /// Skips reserved keys, which hold the cluster's internal data, such as access tokens. An export includes
     /// these keys so that its root hash matches the cluster's Merkle root. Importing them would restore
-    /// revoked access tokens, or make another cluster's tokens valid in this cluster.
+    /// revoked access tokens, or make another cluster's tokens valid in this cluster, so the request must ask for them.
     pub async fn import(
         &self,
         access: &Access,
         mut request: ImportRequest,
     ) -> Result<Imported, ServiceError> {
         access.check_admin()?;
-        request.entries.retain(|exported| !exported.key.is_reserved());
+        request.entries.retain(|exported| {
+            !exported.key.is_reserved() || (request.includes_tokens && exported.key.is_access_token())
+        });
         request.author = access.author();
         self.service.import(request).await
     }

@@ -73,6 +73,7 @@ fn import_request(names: &[&str]) -> ImportRequest {
         entries: names.iter().map(to_entry).collect(),
         undelete: true,
         restore: true,
+        includes_tokens: false,
         dry_run: false,
     }
 }

@@ -47,7 +47,7 @@ exemptions! {
     /// A value is missing because a write replaced it and was then lost or quarantined.
     ReplacedByLostWrite, "replaced_by_lost_write", "A write that is lost can take with it the value that it replaced";
     /// The only member serves although it has lost data.
-    SoleMember, "sole_member", "A single-node cluster continues with the remaining data";
+    SoleMember, "sole_member", "A single-node cluster cannot heal damage";
     /// A node claims to have a write whose record is damaged, and has not read that record since.
     UndetectedDamage, "undetected_damage", "Damage in records that are never read is found within about a day";
     /// A member joined, left or lost data, so that two quorums need not overlap.

@@ -78,7 +78,7 @@ impl fmt::Debug for AccessToken {
 
 /// Returns the prefix of the keys under which tokens are stored. The token's name follows the prefix.
 pub fn key_prefix() -> Vec<u8> {
-    [model::RESERVED_PREFIX, b"token/"].concat()
+    [model::RESERVED_PREFIX, model::Key::ACCESS_TOKEN_INFIX].concat()
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 
 use crate::error::CliError;
+use crate::import::ExportFile;
 
 /// The name of an export, as a time format. It has no colons, because some file systems reject them.
 const NAME_FORMAT: &str = "%Y-%m-%dT%H%M%SZ.mangrove";
@@ -38,17 +39,20 @@ pub(super) async fn new_export_path(directory: &Path) -> Result<PathBuf, CliErro
 }
 
 /// Deletes the oldest exports in `directory` until `keep` remain. `newest` is always kept, even if a wrong clock
-/// has given later names to other files. Files with other names are left alone.
+/// has given later names to other files. Files with other names are left alone, and so are the exports of other
+/// clusters, because a new cluster may not have their data yet.
 pub(super) fn delete_old_exports(directory: &Path, newest: &Path, keep: NonZeroUsize) -> io::Result<()> {
     // The new name must be durable before the old files go.
     files::sync(directory)?;
-    let mut others = Vec::new();
+    let cluster_of = |path: &Path| ExportFile::open(path).ok().map(|file| file.header.cluster);
+    let (cluster, mut others) = (cluster_of(newest), Vec::new());
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let time = entry.file_name().to_str().and_then(|name| DateTime::strptime(NAME_FORMAT, name).ok());
         if let Some(time) = time
             && entry.file_type()?.is_file()
             && entry.path() != newest
+            && cluster_of(&entry.path()).is_none_or(|other| Some(other) == cluster)
         {
             others.push((time, entry.path()));
         }

@@ -29,7 +29,6 @@ use super::source::{DumpReport, Source};
 use crate::delete::{DELETE_BATCH_KEYS, delete_keys};
 use crate::endpoint::{EndpointArgs, RemoteClient};
 use crate::error::CliError;
-use crate::export::is_access_token;
 use crate::keys;
 use crate::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
 
@@ -37,6 +36,7 @@ use crate::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sa
 const CHUNK_BYTES_MAX: usize = 1_000_000;
 /// Each chunk costs a round trip, but its keys must leave room for those of other clients in the node's rumor queue.
 const CHUNK_ENTRIES_MAX: u64 = 8_000;
+const CHUNK_TOKENS_MAX: u64 = 500;
 /// An entry must be this much smaller than the request size limit, because its size is an estimate.
 const CHUNK_HEADROOM_BYTES: usize = 2 << 20;
 
@@ -57,6 +57,11 @@ pub(crate) struct FromExportArgs {
     // Clap ignores `requires` if --dir is present, because --restore conflicts with it.
     #[arg(long, requires = "restore", conflicts_with_all = ["start_offset", "bring_back"])]
     pub(super) delete_added: bool,
+
+    /// Also import the access tokens, which an admin's export of all keys contains. Tokens that were revoked after the
+    /// export become valid again
+    #[arg(long, conflicts_with_all = ["dir", "prefix", "start_offset"])]
+    tokens: bool,
 
     /// Skip the confirmation prompt
     #[arg(long)]
@@ -85,12 +90,18 @@ pub(super) async fn run(
         ));
     }
     let remote = endpoints.connect_to_first_ready_member().await?;
+    if arguments.tokens {
+        output::print_stderr(
+            "warning: --tokens also brings back tokens that were revoked after the export: check `mangrove token list`",
+        );
+    }
     let job = ImportJob {
         remote: &remote,
         file,
         start_offset: arguments.start_offset,
         prefix,
         deletes_added: arguments.delete_added,
+        imports_tokens: arguments.tokens,
         json,
     };
     let report = if arguments.restore {
@@ -98,6 +109,11 @@ pub(super) async fn run(
     } else {
         import_missing(&job, arguments).await?
     };
+    if arguments.tokens && report.tokens + report.tokens_replaced == 0 {
+        output::print_stderr(
+            "warning: the export has no valid access token; only an admin's export of all keys contains them",
+        );
+    }
     if json {
         output::print_json(&report)?;
     } else {
@@ -148,6 +164,7 @@ pub(crate) struct ImportJob<'a> {
     pub(crate) prefix: &'a [u8],
     /// Whether a restore deletes the keys that the file lacks.
     pub(crate) deletes_added: bool,
+    pub(crate) imports_tokens: bool,
     pub(crate) json: bool,
 }
 
@@ -172,6 +189,7 @@ impl ImportJob<'_> {
         let mut report =
             ImportReport { prefix: self.effective_prefix(&file.header)?, ..ImportReport::default() };
         let mut chunk = ImportChunk::new(&file, file.offset);
+        let mut tokens = ImportChunk::for_tokens(&file);
         loop {
             let offset = file.offset;
             let next = file.next_entry();
@@ -185,10 +203,19 @@ impl ImportJob<'_> {
                 let processed = report.entries;
                 progress.update(offset, || format!("{processed} keys, {}", format_bytes(offset)));
             }
+            if matches!(next, Ok(None)) || tokens.entry_count >= CHUNK_TOKENS_MAX {
+                let finished_chunk = std::mem::replace(&mut tokens, ImportChunk::for_tokens(&file));
+                finished_chunk
+                    .send(self.remote, ImportMode::Tokens { dry_run: mode.is_dry_run() }, &mut report)
+                    .await?;
+            }
             match next {
+                Ok(Some(Ok(entry))) if self.imports_tokens && entry.key.is_access_token() => {
+                    tokens.add(&entry, &mut report)
+                }
                 // An export includes the cluster's internal (reserved) keys, which clients cannot import.
                 Ok(Some(Ok(entry))) if entry.key.is_reserved() => {
-                    report.tokens_skipped += u64::from(is_access_token(&entry))
+                    report.tokens_skipped += u64::from(entry.key.is_access_token())
                 }
                 Ok(Some(Ok(entry))) if filter(&entry) => chunk.add(&entry, &mut report),
                 Ok(Some(Ok(_))) => {}
@@ -261,6 +288,10 @@ impl ImportChunk {
         }
     }
 
+    fn for_tokens(file: &Source<'_>) -> Self {
+        Self { offset: None, ..Self::new(file, 0) }
+    }
+
     fn has_room_for(&self, exported: &ExportEntry) -> bool {
         self.entry_count < CHUNK_ENTRIES_MAX
             && self.bytes.len() + exported.entry.estimated_size() <= CHUNK_BYTES_MAX
@@ -305,8 +336,14 @@ impl ImportChunk {
                 rerun_note(matches!(mode, ImportMode::Restore { .. }))
             ))
         })?;
-        report.record_processed(self.key_count, self.value_count);
-        report.merge_response(imported);
+        if let ImportMode::Tokens { .. } = mode {
+            report.tokens += imported.brought + imported.brought_back + imported.there;
+            report.tokens_replaced += imported.newer;
+            imported.refused.into_iter().for_each(|refusal| report.record_refusal(refusal));
+        } else {
+            report.record_processed(self.key_count, self.value_count);
+            report.merge_response(imported);
+        }
         Ok(())
     }
 }
@@ -391,20 +428,22 @@ pub(crate) enum ImportMode {
     Merge(ImportOptions),
     /// Keys are reset to their state in the export.
     Restore { dry_run: bool },
+    /// The entries are access tokens. Revoked ones return, but a newer token of the same name is preserved.
+    Tokens { dry_run: bool },
 }
 
 impl ImportMode {
     fn is_dry_run(self) -> bool {
         match self {
             Self::Merge(options) => options.dry_run,
-            Self::Restore { dry_run } => dry_run,
+            Self::Restore { dry_run } | Self::Tokens { dry_run } => dry_run,
         }
     }
 
     /// Returns whether a chunk may be sent again after `error`. If a restore request got no response, the
     /// node may have applied it. Repeating it would then overwrite any writes made in between.
     fn can_retry(self, error: &Error) -> bool {
-        let is_idempotent = self.is_dry_run() || matches!(self, Self::Merge(_));
+        let is_idempotent = self.is_dry_run() || !matches!(self, Self::Restore { .. });
         is_retryable(error) || (is_idempotent && matches!(error, Error::Unreachable { .. }))
     }
 }
@@ -444,6 +483,7 @@ async fn import_with_retry(client: &Client, chunk: Bytes, mode: ImportMode) -> R
 async fn send_chunk(client: &Client, chunk: Bytes, mode: ImportMode) -> Result<Imported, Error> {
     match mode {
         ImportMode::Merge(options) => client.import(chunk, options).await,
+        ImportMode::Tokens { dry_run } => client.import_with_tokens(chunk, dry_run).await,
         ImportMode::Restore { dry_run } => client.restore(chunk, dry_run).await,
     }
 }
@@ -468,7 +508,11 @@ pub(crate) struct ImportReport {
     /// The number of keys that the restore deleted because they were added after the export.
     #[serde(rename = "deleted_added")]
     added_keys_deleted: u64,
-    /// The number of access tokens in the export, which are never imported.
+    /// The number of access tokens that `--tokens` has imported or found present.
+    tokens: u64,
+    /// The number of access tokens whose names belong to newer tokens.
+    tokens_replaced: u64,
+    /// The number of access tokens that were skipped because `--tokens` is not set.
     tokens_skipped: u64,
     #[serde(flatten)]
     dump: Option<DumpReport>,
@@ -567,9 +611,13 @@ impl ImportReport {
         add_line(*expired, "skipped: expired");
         let not_refused = self.written_count() + self.outcomes.there + newer + deleted + expired;
         add_line(self.total_values.saturating_sub(not_refused), "skipped: refused");
-        if self.tokens_skipped > 0 {
-            let tokens = pluralize(self.tokens_skipped, "access token", "access tokens");
-            lines.push(format!("{tokens} skipped: create any that are missing with `mangrove token new`"));
+        let token_outcomes = [
+            (self.tokens, if dry_run { "to be imported" } else { "imported" }),
+            (self.tokens_replaced, "skipped: the name belongs to a newer token"),
+            (self.tokens_skipped, "skipped: pass --tokens to import access tokens"),
+        ];
+        for (count, outcome) in token_outcomes.into_iter().filter(|(count, _)| *count > 0) {
+            lines.push(format!("{} {outcome}", pluralize(count, "access token", "access tokens")));
         }
         if self.added_keys_deleted > 0 {
             let (verb, keys) = (if dry_run { "to be deleted" } else { "deleted" }, self.added_keys_deleted);

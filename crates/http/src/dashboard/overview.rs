@@ -165,7 +165,7 @@ fn render_node(view: &ClusterView, now_ms: u64) -> Markup {
                 p.note.(if damage.healed { "differs" } else { "away" }) {
                     "Records were lost" @if let Some(time) = damage.found_at { ", " (time_ago(time.0, now_ms)) } ": " (damage.what) ". "
                     @if damage.healed { "They were restored from the other members." }
-                    @else { "They are being restored from the other members." }
+                    @else { "No other member has restored them yet." }
                 }
             }
         }

@@ -69,6 +69,7 @@ table! {
         WARNING Gauge "mangrove_warning" ["type"]
             "1 for each condition that needs attention although the node is serving: isolated (no recent \
              contact with another member), no-datagrams (heartbeats arrive over TCP but not UDP), \
+             data-lost (no member could heal a loss of data), \
              store-moved-aside (a store that could not be opened is still on disk), repair-stalled (no \
              repair with a majority has completed recently), foreign-seed (a seed belongs to another \
              cluster), no-upstream (a follower has no upstream), replica-differs (a follower's data has \

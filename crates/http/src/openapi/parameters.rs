@@ -342,11 +342,12 @@ pub(crate) fn watch_params() -> [Parameter; 4] {
     ]
 }
 
-pub(crate) fn import_params() -> [Parameter; 3] {
+pub(crate) fn import_params() -> [Parameter; 4] {
     [
         query("bring_back", boolean(), "Also import values whose keys were deleted after the export."),
         query("restore", boolean(), "Reset each key to its exported state, even if it has newer values."),
         query("dry_run", boolean(), "Report the outcome without storing anything."),
+        query("tokens", boolean(), "Also import the access tokens, which can make revoked ones valid again."),
     ]
 }
 

@@ -78,6 +78,9 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
         EngineError::Io { kind: ErrorKind::Unsupported, reason, .. } => CliError::Refused(format!(
             "{reason}, which the command would not preserve, so nothing was changed: link or mount the whole data directory instead"
         )),
+        error if error.is_damage() => CliError::Failed(format!(
+            "{display_path} is damaged and was not converted; `mangrove salvage` exports its readable keys: {error}"
+        )),
         error => {
             let current_engine = EngineKind::detect(&dir.engine_path()).unwrap_or(source_engine).name();
             // sled reports some operating system errors only as text.

@@ -1,6 +1,7 @@
 //! The commands that need a node's own code. The `cli` crate parses the command line and runs all other commands.
 
 mod convert;
+mod salvage;
 mod serve;
 
 use std::process::ExitCode;
@@ -15,6 +16,7 @@ pub fn run() -> ExitCode {
     let result = cli::run(&NodeCommands {
         serve: serve::run,
         convert: convert::run,
+        salvage: salvage::run,
         prepare_small_daemon: serve::prepare_small_daemon,
     });
     if let Some(message) = result.as_ref().err().and_then(|error| error.message()) {

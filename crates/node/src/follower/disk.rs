@@ -5,6 +5,7 @@
 //! | `node` | the node ID, which only status reports show |
 //! | `follower` | the metadata (`FollowerMeta`), which names the store in use |
 //! | `replicas/N/` | a store. There are two only during a reset, or after damage |
+//! | `replica.damaged/` | a copy that cannot be served, until it has a replacement |
 //! | `reserve` | no data, only disk space that is released when the disk is full |
 
 use std::fs;
@@ -20,11 +21,11 @@ use settings::Settings;
 use storage::small_file::{self, SmallFileError};
 use storage::{EngineKind, EngineOptions, EngineProfile, GcBounds, MemoryEngine, REPLICAS_DIR, Store};
 
+use super::damaged_copy::{self, META_FILE};
 use crate::host::disk::disk_space::{DiskMeasurement, ROOM_BYTES_MIN};
 use crate::host::disk::files::{NODE_FILE, NodeFiles, is_member_directory};
 use crate::replica::Supervisor;
 
-const META_FILE: &str = "follower";
 /// How long reopening waits for the requests and threads that use the stopped store.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -41,6 +42,8 @@ pub(super) struct FollowerDisk {
     /// The store that the saved metadata names.
     saved_number: Option<u64>,
     last_number: u64,
+    /// Whether the saved store has lost records, so that it is kept when the follower gives it up.
+    has_lost_records: bool,
 }
 
 impl FollowerDisk {
@@ -75,6 +78,7 @@ impl FollowerDisk {
             stores: Vec::new(),
             saved_number: None,
             last_number: 0,
+            has_lost_records: false,
         })
     }
 
@@ -89,8 +93,8 @@ impl FollowerDisk {
         self.files.as_deref().map(load).transpose()
     }
 
-    /// Opens the saved replica, and deletes all other stores. A replica that is too damaged to open is deleted
-    /// too, because the upstream has all data.
+    /// Opens the saved replica, and deletes all other stores. A replica that is too damaged to open is moved
+    /// aside.
     pub fn recover(&mut self) -> Result<Option<RecoveredReplica>, FatalError> {
         self.try_recover().inspect_err(|_| self.supervisor.record_failure_to_open())
     }
@@ -103,7 +107,9 @@ impl FollowerDisk {
             Err(RecoveryError::Fatal(error)) => return Err(error),
             Err(RecoveryError::Damaged(reason)) => {
                 tracing::error!(%reason, "the store is damaged; this follower starts again with an empty one");
-                remove_meta_file(files).map_err(|error| files.unusable_dir_error(error))?;
+                damaged_copy::keep(files)
+                    .and_then(|()| remove_meta_file(files))
+                    .map_err(|error| files.unusable_dir_error(error))?;
                 None
             }
         };
@@ -120,6 +126,7 @@ impl FollowerDisk {
         };
         remove_others().map_err(|error| files.unusable_dir_error(error))?;
         self.stores.clear();
+        self.has_lost_records = recovered.as_ref().is_some_and(|recovered| recovered.has_lost_records);
         self.saved_number = None;
         if let Some(RecoveredReplica { meta, store, .. }) = &recovered {
             (self.saved_number, self.last_number) = (Some(meta.store_number), meta.store_number);
@@ -218,6 +225,10 @@ impl Disk for FollowerDisk {
         let Some(files) = &self.files else {
             return Ok((self.last_number, open(Arc::new(MemoryEngine::new()))?));
         };
+        // An upstream of the same cluster has the data, so the damaged copy must not keep the new one from fitting.
+        if !damaged_copy::leaves_room(files, self.kept_free) {
+            damaged_copy::remove_if(files, |old| old.digest_key.0 == digest_key.0);
+        }
         let opened = self
             .engine
             .unwrap_or(EngineKind::Fjall)
@@ -235,12 +246,20 @@ impl Disk for FollowerDisk {
         if let Some(files) = &self.files {
             small_file::save(&files.dir().file_path(META_FILE), FollowerMeta::VERSION, &meta.encode())
                 .map_err(io::Error::other)?;
+            if meta.complete.is_some() {
+                damaged_copy::remove_if(files, |old| {
+                    old.lineage == meta.lineage || meta.lineage.succeeds(&old.lineage)
+                });
+            }
         }
         self.saved_number = Some(meta.store_number);
         Ok(())
     }
 
     fn remove_meta(&mut self) -> io::Result<()> {
+        if std::mem::take(&mut self.has_lost_records) {
+            self.files.as_deref().map_or(Ok(()), damaged_copy::keep)?;
+        }
         self.files.as_deref().map_or(Ok(()), remove_meta_file)?;
         self.saved_number = None;
         Ok(())

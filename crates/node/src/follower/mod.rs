@@ -11,6 +11,7 @@
 //! | `service`, `telemetry` | the requests of clients and operators |
 //! | `forward`, `seeds` | passing writes on to a seed, and choosing that seed |
 
+pub mod damaged_copy;
 mod dial;
 mod direct_reports;
 mod disk;

@@ -29,7 +29,13 @@ pub struct FollowerNodeService {
 impl FollowerNodeService {
     /// Returns the replica for a read of many keys. Any of them could be missing from a damaged replica.
     pub fn replica_for_read(&self) -> Result<Arc<Replica>, ServiceError> {
-        let replica = self.state.serving_for_read()?.replica;
+        self.state.serving_for_read()?;
+        self.replica_for_export()
+    }
+
+    /// Returns an intact replica however stale it is, because it may be the last copy.
+    pub fn replica_for_export(&self) -> Result<Arc<Replica>, ServiceError> {
+        let replica = self.state.serving().ok_or_else(|| self.state.not_ready_error())?.replica;
         if replica.store.has_found_damage() {
             let reason = "this follower's copy is damaged, so it serves only reads of single keys until it has a new one";
             return Err(ServiceError::NotReady { reason: reason.into() });

@@ -24,3 +24,4 @@ mod text;
 
 pub use self::lifecycle::{NodeExit, run};
 pub use self::service::{MemberService, access_tokens};
+pub use self::state::loss::LOSS_FILE;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use merkle::RangeDigest;
-use model::{EXPORT_RANGE_COUNT, Entry, ExportHeader, ExportWriter, Key};
+use model::{ClusterId, DigestKey, EXPORT_RANGE_COUNT, Entry, ExportHeader, ExportWriter, Key};
 use service::{ExportStream, ServiceError};
 use storage::{ListingQuery, ListingRow, Store, StoreError};
 use tokio::sync::mpsc;
@@ -80,32 +80,15 @@ async fn forward_until_stopped(
 
 struct Exporter<'a> {
     store: &'a Store,
-    digest_key: &'a [u8; 32],
     prefix: Vec<u8>,
-    includes_reserved_keys: bool,
-    writer: ExportWriter,
-    buffer: Vec<u8>,
-    total_digest: RangeDigest,
-    /// The digest of each token range, indexed by the first byte of the token.
-    range_digests: Vec<RangeDigest>,
+    encoder: ExportEncoder<'a>,
 }
 
 impl<'a> Exporter<'a> {
     fn new(replica: &'a Replica, prefix: Vec<u8>, includes_reserved_keys: bool) -> Self {
-        let mut buffer = Vec::new();
-        let header = ExportHeader { cluster: replica.cluster, started_ms: wall_ms(), prefix: prefix.clone() };
-        let writer = ExportWriter::start(&header, &mut buffer);
-        let (store, digest_key) = (&*replica.store, &replica.digest_key.0);
-        Self {
-            store,
-            digest_key,
-            prefix,
-            includes_reserved_keys,
-            writer,
-            buffer,
-            total_digest: RangeDigest::ZERO,
-            range_digests: vec![RangeDigest::ZERO; EXPORT_RANGE_COUNT],
-        }
+        let encoder =
+            ExportEncoder::new(replica.cluster, &replica.digest_key, prefix.clone(), includes_reserved_keys);
+        Self { store: &replica.store, prefix, encoder }
     }
 
     /// Sends chunks until the export is complete or the receiver is dropped.
@@ -122,8 +105,8 @@ impl<'a> Exporter<'a> {
             if let Some(reason) = self.store.stop_reason() {
                 return Err(StoreError::Stopped(reason.into()));
             }
-            if !self.buffer.is_empty()
-                && chunk_tx.blocking_send(Ok(std::mem::take(&mut self.buffer).into())).is_err()
+            if !self.encoder.buffer.is_empty()
+                && chunk_tx.blocking_send(Ok(std::mem::take(&mut self.encoder.buffer).into())).is_err()
             {
                 return Ok(());
             }
@@ -131,13 +114,7 @@ impl<'a> Exporter<'a> {
                 break;
             }
         }
-        let hash = |digest: &RangeDigest| digest.root_hash(self.digest_key);
-        // Only a full export includes the hashes of the token ranges.
-        let range_hashes: Vec<_> =
-            self.range_digests.iter().filter(|_| self.prefix.is_empty()).map(hash).collect();
-        let mut trailer = Vec::new();
-        self.writer.finish(&hash(&self.total_digest), &range_hashes, &mut trailer);
-        let _ = chunk_tx.blocking_send(Ok(trailer.into()));
+        let _ = chunk_tx.blocking_send(Ok(self.encoder.finish().into()));
         Ok(())
     }
 
@@ -146,7 +123,7 @@ impl<'a> Exporter<'a> {
     fn read_in_token_order(&mut self, cursor: &mut Option<Key>) -> Result<bool, StoreError> {
         let page = self.store.read_range(cursor.as_ref(), 0, u64::MAX, CHUNK_BYTES, CHUNK_ROWS)?;
         for (key, stored) in &page.rows {
-            self.append_entry(key, &stored.entry, stored.digest);
+            self.encoder.append_entry(key, &stored.entry, stored.digest);
         }
         *cursor = page.rows.into_iter().next_back().map(|(key, _)| key).or(cursor.take());
         Ok(page.has_more)
@@ -165,18 +142,52 @@ impl<'a> Exporter<'a> {
             ..ListingQuery::default()
         };
         let page = self.store.list(&query, CHUNK_ROWS, CHUNK_BYTES)?;
-        let digest_key = model::DigestKey(*self.digest_key);
+        let digest_key = DigestKey(*self.encoder.digest_key);
         for row in &page.rows {
             if let ListingRow::Key(key, Some(entry)) = row {
-                self.append_entry(key, entry, entry.digest(key, &digest_key));
+                self.encoder.append_entry(key, entry, entry.digest(key, &digest_key));
             }
         }
         *cursor = page.next;
         Ok(cursor.is_some())
     }
+}
+
+/// Encodes entries, and computes the hashes with which an export ends.
+pub struct ExportEncoder<'a> {
+    digest_key: &'a [u8; 32],
+    includes_reserved_keys: bool,
+    writer: ExportWriter,
+    /// The bytes that the caller has not taken yet.
+    pub buffer: Vec<u8>,
+    total_digest: RangeDigest,
+    /// The digest of each token range, indexed by the first byte of the token. Only a full export has them.
+    range_digests: Vec<RangeDigest>,
+}
+
+impl<'a> ExportEncoder<'a> {
+    pub fn new(
+        cluster: ClusterId,
+        digest_key: &'a DigestKey,
+        prefix: Vec<u8>,
+        includes_reserved_keys: bool,
+    ) -> Self {
+        let range_digests = vec![RangeDigest::ZERO; if prefix.is_empty() { EXPORT_RANGE_COUNT } else { 0 }];
+        let mut buffer = Vec::new();
+        let writer =
+            ExportWriter::start(&ExportHeader { cluster, started_ms: wall_ms(), prefix }, &mut buffer);
+        Self {
+            digest_key: &digest_key.0,
+            includes_reserved_keys,
+            writer,
+            buffer,
+            total_digest: RangeDigest::ZERO,
+            range_digests,
+        }
+    }
 
     /// Writes an entry to the buffer and adds it to the digests. Skips tombstones.
-    fn append_entry(&mut self, key: &Key, entry: &Entry, digest: u128) {
+    pub fn append_entry(&mut self, key: &Key, entry: &Entry, digest: u128) {
         if entry.siblings().is_empty() || (key.is_reserved() && !self.includes_reserved_keys) {
             return;
         }
@@ -186,5 +197,13 @@ impl<'a> Exporter<'a> {
             *range = range.add(entry_digest);
         }
         self.writer.write_entry(key, entry, &entry_hash(digest, self.digest_key), &mut self.buffer);
+    }
+
+    /// Returns the rest of the export.
+    pub fn finish(mut self) -> Vec<u8> {
+        let hash = |digest: &RangeDigest| digest.root_hash(self.digest_key);
+        let range_hashes: Vec<_> = self.range_digests.iter().map(hash).collect();
+        self.writer.finish(&hash(&self.total_digest), &range_hashes, &mut self.buffer);
+        self.buffer
     }
 }

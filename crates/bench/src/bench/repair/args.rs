@@ -43,7 +43,7 @@ pub(crate) struct RepairArgs {
     #[arg(long, value_name = "SHAPE", value_delimiter = ',', default_value = "random")]
     pub(super) shape: Vec<String>,
 
-    /// Round-trip times to simulate in the transport between nodes
+    /// Round-trip times to simulate in the transport between nodes, comma-separated. The copy to an empty node uses the first
     #[arg(long, value_name = "DURATION", value_delimiter = ',', default_value = "0")]
     pub(super) rtt: Vec<String>,
 

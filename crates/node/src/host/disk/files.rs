@@ -66,6 +66,12 @@ pub(crate) fn update_member_file(dir: &DataDir, store_use: StoreUse) -> Result<(
     Ok(())
 }
 
+/// Reads the metadata in a directory that this process has not locked.
+pub(crate) fn read_member_meta(dir: &Path) -> Result<Option<Meta>, String> {
+    let saved = small_file::load(&dir.join(MEMBER_FILE)).map_err(|error| error.to_string())?;
+    saved.map(|saved| Meta::decode(encoded_meta(&saved.bytes)).map_err(|error| error.to_string())).transpose()
+}
+
 fn encoded_meta(member_file: &[u8]) -> &[u8] {
     member_file.strip_prefix(OPEN_STORE_PREFIX).unwrap_or(member_file)
 }
@@ -107,6 +113,7 @@ fn decode_meta(dir: &DataDir, bytes: &[u8]) -> Result<Meta, FatalError> {
 /// | `history/` | the changes that this member has recorded |
 /// | `reserve` | no data, only disk space that is released when the disk is full |
 /// | `damaged` | the raw bytes of damaged records |
+/// | `loss` | a loss of data that is neither healed nor accepted |
 #[derive(Debug)]
 pub struct NodeFiles {
     dir: DataDir,

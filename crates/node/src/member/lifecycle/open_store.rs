@@ -6,6 +6,7 @@
 //! part of it.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -135,6 +136,11 @@ impl StoreOpener {
             return Err(self.transient_error("`engine` is a symbolic link whose target is missing"));
         }
         let kind = self.engine_kind()?;
+        self.node_state
+            .damage
+            .loss
+            .load(&self.files, &self.meta)
+            .map_err(|error| self.transient_error(error))?;
         self.node_state.supervisor.check_before_opening().map_err(|error| self.transient_error(error))?;
         tracing::info!(engine = %kind.name(), "opening the store");
         // The loss is recorded before the engine recreates its directory, so that a node killed in between
@@ -144,6 +150,7 @@ impl StoreOpener {
             // just joined, and `should_record_data_loss` is false on one that has just created its cluster.
             if self.meta.caught_up && self.meta.should_record_data_loss() {
                 self.node_state.damage.record_bulk_loss("the engine directory was missing");
+                remember_loss(&self.node_state, &self.files, &self.meta)?;
             }
             self.record_data_loss()?;
         }
@@ -151,7 +158,9 @@ impl StoreOpener {
         // The first attempt salvages (copies) the readable records. The second starts with an empty
         // directory.
         for may_salvage in [true, false] {
-            let Some(reason) = unreadable_reason(&store).filter(|_| self.meta.has_other_members()) else {
+            let Some(reason) =
+                self.meta.has_other_members().then(|| unreadable_reason(&store, &dir)).flatten()
+            else {
                 break;
             };
             // Salvaging helps only after a read failure. If the engine can read everything, a copy would
@@ -208,6 +217,7 @@ impl StoreOpener {
         }
         if let Some(loss_description) = &loss_description {
             self.node_state.damage.record_bulk_loss(loss_description);
+            remember_loss(&self.node_state, &self.files, &self.meta)?;
         }
         if created || loss_description.is_some() {
             self.record_data_loss()?;
@@ -223,7 +233,9 @@ impl StoreOpener {
         let mut on_progress = |entries: u64| {
             node_state.set_starting(format!("opening the store: {entries} entries read"));
         };
-        let mut persist_behind_state = |meta: &mut Meta| record_data_loss(files, meta);
+        let mut persist_behind_state = |meta: &mut Meta| {
+            record_data_loss(files, meta).and_then(|()| remember_loss(node_state, files, meta))
+        };
         let mut report_damage = |loss: DataLoss<'_>| match loss {
             // A gap means that records are missing and their keys are unknown.
             DataLoss::Gap => {
@@ -260,6 +272,14 @@ fn transient_error(files: &NodeFiles, reason: impl ToString) -> FatalError {
     FatalError::DataDirUnusable { path: files.path(), reason: reason.to_string(), is_transient: true }
 }
 
+/// Records a loss until it is healed or accepted. A failure does not keep a member from its peers, which may heal it.
+fn remember_loss(node_state: &NodeState, files: &NodeFiles, meta: &Meta) -> Result<(), FatalError> {
+    match node_state.damage.loss.record(files, meta) {
+        Err(error) if !meta.has_other_members() => Err(transient_error(files, error)),
+        _ => Ok(()),
+    }
+}
+
 /// Durably records in the member's metadata that data was lost.
 fn record_data_loss(files: &NodeFiles, meta: &mut Meta) -> Result<(), FatalError> {
     if meta.should_record_data_loss() && meta.caught_up && meta.has_other_members() {
@@ -272,11 +292,11 @@ fn record_data_loss(files: &NodeFiles, meta: &mut Meta) -> Result<(), FatalError
 }
 
 /// Returns the reason why the store is unreadable, if the cause is damaged data on disk.
-fn unreadable_reason(store: &Store) -> Option<String> {
+fn unreadable_reason(store: &Store, dir: &Path) -> Option<String> {
     let report = store.open_report();
     match &report.read_failure {
         Some(ReadFailure { reason, is_damage: true }) => Some(reason.clone()),
-        Some(ReadFailure { is_damage: false, .. }) => None,
+        Some(ReadFailure { is_damage: false, .. }) => storage::find_bad_block(dir),
         None => store.stop_reason(),
     }
 }

@@ -18,6 +18,9 @@ pub fn spawn_monitor(node_state: &Arc<NodeState>, settings: &Settings, stop: Can
         let (supervisor, space) = (&node_state.supervisor, &node_state.supervisor.disk_space);
         supervisor.check_disk();
         node_state.set_damaged_engine_dirs(storage::list_damaged_dirs(&engine_dir));
+        if let Some(member) = node_state.member() {
+            node_state.damage.forget_if_accepted(&member);
+        }
         let measure = || supervisor.refresh_budgets().or_else(|| DiskMeasurement::measure(&engine_dir, None));
         let mut measured = measure();
         // The engine's needs count only if it shares the history's disk.

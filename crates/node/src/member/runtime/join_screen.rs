@@ -49,11 +49,13 @@ impl JoinScreen {
         Self { runtime, transport, scan: Arc::new(scan), checks: JoinSet::new() }
     }
 
-    /// Starts to check a request. A member's request, or a malformed one, passes without a probe.
-    pub fn push(&mut self, bytes: Bytes, reply: JoinReply) {
+    /// Starts to check a request. A member's request, or a malformed one, passes without a probe. A member that `has_loss`
+    /// admits nobody.
+    pub fn push(&mut self, bytes: Bytes, reply: JoinReply, has_loss: bool) {
         let (transport, scan) = (self.transport.clone(), Arc::clone(&self.scan));
         let task = async move {
             let result = match JoinRequest::decode(&bytes) {
+                Ok(JoinRequest { cluster: None, .. }) if has_loss => Err(JoinRejection::NotReady),
                 Ok(request @ JoinRequest { cluster: None, .. }) => check(&request, &transport, &scan).await,
                 _ => Ok(false),
             };

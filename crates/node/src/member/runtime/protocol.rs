@@ -254,7 +254,7 @@ impl ProtocolDriver {
             }
             TransportEvent::JoinRequest { reply, .. } if reply.is_abandoned() => None,
             TransportEvent::JoinRequest { request, reply, .. } => {
-                join_screen.push(request, reply);
+                join_screen.push(request, reply, self.node_state.damage.loss.exists());
                 None
             }
             TransportEvent::Datagram { bytes, .. } => Some(Event::Heartbeat { bytes }),

@@ -134,7 +134,8 @@ impl Feeder {
         let now = self.clock.now().mono;
         let awake_for = self.suspension.time_since_resume(now, time_since_boot());
         let replica = self.incarnation.as_ref().map(|incarnation| &*incarnation.member.replica);
-        let source = self.incarnation.as_ref().and_then(|Incarnation { member, status, .. }| {
+        let without_loss = self.incarnation.as_ref().filter(|_| !self.node_state.damage.loss.exists());
+        let source = without_loss.and_then(|Incarnation { member, status, .. }| {
             let (replica, member_now) = (&member.replica, member.monotonic_clock.now());
             Source::of_member(&replica.store, &replica.digest_key, status, member_now, Rules::default())
                 .map(|source| source.resumed(awake_for))

@@ -115,7 +115,7 @@ impl MemberService {
 
     /// Returns the time up to which this node is known to have the data of a majority of the members.
     pub fn majority_sync_time_ms(&self) -> Option<u64> {
-        let member = self.node_state.member()?;
+        let member = self.node_state.member().filter(|_| !self.node_state.damage.loss.exists())?;
         let now = member.replica.now();
         let as_of = member.status.borrow().majority_data_as_of(now)?;
         Some(as_of.wall_ms_seen_from(now))

@@ -22,6 +22,10 @@ impl MemberService {
         features: FollowFeatures,
     ) -> Result<FollowerAcceptor, ServiceError> {
         let admission = self.node_state.fleet.admission().ok_or(ServiceError::FollowersDisabled)?;
+        if self.node_state.damage.loss.exists() {
+            let reason = "this member has lost data, and feeds no followers until that is healed or accepted";
+            return Err(ServiceError::NotReady { reason: reason.into() });
+        }
         admission
             .admit(
                 self.replica_for_read()?,

@@ -15,6 +15,7 @@ use service::{DamageView, UnixMillis};
 use storage::{DamagedDir, DamagedRecord, Engine};
 use tokio_util::sync::CancellationToken;
 
+use super::loss::LossRecord;
 use super::{ActiveMember, NodeState};
 use crate::host::clock::{time_since_boot, wall_ms};
 use crate::host::disk::files::{DamagedFileError, NodeFiles};
@@ -23,6 +24,7 @@ use crate::host::tasks;
 /// Tracks the data that this node has lost.
 #[derive(Debug, Default)]
 pub struct DamageTracker {
+    pub loss: LossRecord,
     /// The damage found since the process started.
     report: Mutex<Option<DamageReport>>,
     /// The damaged engine directories that this or an earlier process moved aside. The directories remain on
@@ -124,7 +126,7 @@ impl DamageTracker {
     /// Spawns a task that waits until the member is serving again, then checks and logs which lost records
     /// were recovered. The task exits if the incarnation ends first.
     pub fn spawn_recovery_check(node_state: &Arc<NodeState>, member: &Arc<ActiveMember>) {
-        if node_state.damage.unresolved_description().is_none() {
+        if node_state.damage.unresolved_description().is_none() && !node_state.damage.loss.exists() {
             return;
         }
         let (node_state, mut status, member) =
@@ -137,6 +139,13 @@ impl DamageTracker {
                 tracing::error!(%error, "failed to check whether the lost records were recovered");
             }
         });
+    }
+
+    /// Forgets a loss and its report once an operator has accepted it. This may block on the disk.
+    pub fn forget_if_accepted(&self, member: &ActiveMember) {
+        if self.loss.end_if_accepted(member) {
+            *self.report.lock() = None;
+        }
     }
 
     fn check_recovery(&self, member: &ActiveMember) {
@@ -160,19 +169,18 @@ impl DamageTracker {
                 }
             }
         }
+        let (is_single_node, were_all_behind) = {
+            let status = member.status.borrow();
+            (status.members.len() == 1, status.recovered_after_all_members_were_behind)
+        };
+        let is_healed =
+            self.loss.settle(member, /* had_complete_peer */ !is_single_node && !were_all_behind);
         let mut report = self.report.lock();
         let Some(report) = report.as_mut() else { return };
         report.recovered_count += recovered;
         report.unrecoverable_count += unrecoverable;
-        let status = member.status.borrow();
-        let is_single_node = status.members.len() == 1;
-        // The damage stays unresolved if the node cannot know what is missing. There are two such cases:
-        // - All members were *behind* (possibly missing data), so no member was known to have a complete
-        //   copy.
-        // - This node is the only member, and does not know which keys it lost.
-        report.resolved =
-            !(status.recovered_after_all_members_were_behind || (is_single_node && report.is_bulk_loss));
-        let outcome = match (is_single_node, status.recovered_after_all_members_were_behind) {
+        report.resolved = is_healed;
+        let outcome = match (is_single_node, were_all_behind) {
             (true, _) => "continuing with the remaining data: there is no other member",
             (_, true) => {
                 "continuing with the remaining data: every member has lost records, or was restored from a backup"

@@ -8,6 +8,7 @@ pub mod drill;
 pub mod fleet;
 pub mod foreign_seeds;
 pub mod latency;
+pub mod loss;
 pub mod peer_refusals;
 pub mod pending_requests;
 pub mod roster;

@@ -136,7 +136,10 @@ impl NodeState {
         });
         // A foreign seed is a seed node that belongs to another cluster.
         let foreign_seeds = self.member().and_then(|member| member.foreign_seeds.warning());
-        let warnings = [isolated, self.full_disk_warning(), stalled, heartbeats_blocked, foreign_seeds]
+        let loss = self
+            .member()
+            .and_then(|member| self.damage.loss.warning(member.status.borrow().members.len() != 1));
+        let warnings = [loss, isolated, self.full_disk_warning(), stalled, heartbeats_blocked, foreign_seeds]
             .into_iter()
             .flatten();
         warnings.chain(damaged_dirs.iter().map(damaged_store_warning)).collect()

@@ -1,0 +1,113 @@
+//! Applies the faults of disks to the only member of a cluster, with and without a follower.
+//!
+//! After a fault that passes, the member has all data. After damage, it either has all data or reports the loss, and
+//! `mangrove salvage` finds most keys. The follower serves all keys throughout.
+
+use super::*;
+use crate::support::{mangrove, parse_json, run};
+
+#[derive(Clone, Copy, Debug)]
+struct AloneCase {
+    case: Case,
+    has_follower: bool,
+}
+
+fn check(AloneCase { case: case @ Case(fault, _, _, moment), has_follower }: AloneCase, shim: &Path) {
+    let Some(mut setup) = Setup::alone(case, shim, has_follower) else {
+        return println!("SKIPPED: cannot mount a small disk here");
+    };
+    let (follower, member) = (has_follower.then(|| setup.cluster.api(0)), setup.cluster.api(1));
+    member.put("deleted", "v");
+    (0..KEY_COUNT).for_each(|number| drop(member.put(&format!("old/{number}"), value(number))));
+    member.delete("deleted");
+    setup.cluster.wait_equal_roots();
+    setup.cluster.nodes[1].stop();
+    if moment == Moment::WhileRunning {
+        setup.start_subject();
+        setup.cluster.nodes[1].wait_ready();
+    }
+    setup.set_fault(true);
+    if moment == Moment::AtStart {
+        setup.start_subject();
+    }
+    let watch_follower = || {
+        thread::sleep(STOPPED_DURATION);
+        assert!(
+            follower.is_none_or(|follower| count_served(follower) == KEY_COUNT),
+            "{case:?}: the follower lacks keys"
+        );
+    };
+    if matches!(fault, Fault::FlippedBit | Fault::BadSector) {
+        let has_loss =
+            wait_until(format!("{case:?}: the member has all keys, or reports a loss"), WAIT_TIMEOUT, || {
+                thread::sleep(POLL_PAUSE);
+                let has_key = |number| {
+                    member.fetch(&format!("/v1/kv/old/{number}")).is_ok_and(|read| read.body == value(number))
+                };
+                let (has_all, readiness) =
+                    ((0..KEY_COUNT).all(has_key), member.fetch("/readyz").map(|response| response.text()));
+                let has_loss = !setup.cluster.nodes[1].is_alive()
+                    || readiness
+                        .as_ref()
+                        .is_ok_and(|text| text.contains("data-lost") || text.contains("store has stopped"));
+                (has_all || has_loss).then_some(has_loss).ok_or(format!("{readiness:?}"))
+            });
+        watch_follower();
+        if has_loss {
+            check_salvage(&mut setup, case);
+        }
+        return;
+    }
+    let write =
+        thread::spawn(move || member.try_put("during", "v").is_ok_and(|response| response.is_success()));
+    watch_follower();
+    setup.set_fault(false);
+    let is_acknowledged = write.join().unwrap();
+    wait_until(format!("{case:?}: all nodes recover"), 2 * WAIT_TIMEOUT, || {
+        thread::sleep(POLL_PAUSE);
+        follower.into_iter().chain([member]).try_for_each(|api| check_recovered(api, member))
+    });
+    assert!(
+        !is_acknowledged || member.get_text("during").is_some(),
+        "{case:?}: an acknowledged write is lost"
+    );
+}
+
+fn check_salvage(setup: &mut Setup, case: Case) {
+    let (export, node) = (setup.cluster.temp_dir().join("salvaged"), &mut setup.cluster.nodes[1]);
+    if node.is_alive() {
+        node.kill9();
+    }
+    let dir = Some(node.data_dir.join("engine.damaged.1"))
+        .filter(|dir| dir.exists())
+        .unwrap_or(node.data_dir.clone());
+    let mut command = mangrove();
+    setup.add_shim(command.args(["salvage", "--json"]).args([dir, export]));
+    let summary = parse_json(&run(&mut command, WAIT_TIMEOUT).expect_code(3));
+    assert!(summary["keys"].as_u64().unwrap() >= KEY_COUNT * 3 / 4, "{case:?}: {summary}");
+}
+
+#[test]
+fn only_member_survives_a_sample_of_the_faults() {
+    let cases = [(Fault::BadSector, "sled"), (Fault::FlippedBit, "fjall"), (Fault::DiskUnreadable, "sled")];
+    let to_case = |(fault, engine)| AloneCase {
+        case: Case(fault, Role::Member, engine, Moment::AtStart),
+        has_follower: true,
+    };
+    check_all(cases.map(to_case).into(), check);
+}
+
+#[test]
+#[ignore = "takes several minutes: .ci/run recovery runs it"]
+fn only_member_survives_each_disk_fault() {
+    let mut cases = Vec::new();
+    for fault in ALL_FAULTS.into_iter().take_while(|fault| *fault != Fault::LinkThin) {
+        for engine in ["sled", "fjall"] {
+            for moment in [Moment::WhileRunning, Moment::AtStart] {
+                let case = Case(fault, Role::Member, engine, moment);
+                cases.extend([false, true].map(|has_follower| AloneCase { case, has_follower }));
+            }
+        }
+    }
+    check_all(cases, check);
+}
