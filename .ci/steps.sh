@@ -32,7 +32,7 @@ test_patterns() {
     containers) system 'containers::[^:]+$' ;;
     memory:*) system "containers::memory::${1#*:}_" ;;
     upgrade*) system frozen::mixed:: ;;
-    recovery) system recovery_table:: ;;
+    recovery) system recovery_table:: last_copy::campaign:: ;;
     long:sim) printf '%s\n' ::default_id_limit_ ::collects_tombstones_with_more_ _no_violations_in_many_seeds ;;
     long:month) echo ::month_long_outage_ ;;
     long:storage) printf '%s\n' ::survives_300_kills_ ::open_survives_every_amount_ ;;
