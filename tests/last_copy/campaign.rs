@@ -91,9 +91,7 @@ fn run_campaign(engine: &str, key_count: u64, trials: usize) {
         }
         let moved = Some(node.data_dir.join("engine.damaged.1")).filter(|dir| dir.exists());
         let kept = &read_files(moved.as_ref().unwrap_or(&store))[*path];
-        let neighbours = blocks
-            .iter()
-            .filter(|other| other.0 == *path && other.1 != *offset && other.1.abs_diff(*offset) < 1 << 20);
+        let neighbours = blocks.iter().filter(|other| other.0 == *path && other.1 != *offset);
         let changed = neighbours
             .filter(|(_, offset, block)| kept.get(*offset..offset + block.len()) != Some(block))
             .count();

@@ -55,6 +55,8 @@ pub(crate) fn recover(
     // No frame matches a malformed row, so the marker then reveals the loss.
     let first = row.map(|row| Segment::containing(row.as_ref().try_into().map_or(0, u64::from_be_bytes)));
     let Some(mut log) = read_log(engine_dir, first).map_err(to_error)? else { return Ok(None) };
+    // A clean stop removes the log, which an engine that has lost its last writes still names.
+    log.loss.take_if(|_| engine_has_lost_writes && !engine_dir.join(DIR_NAME).exists());
     // If the engine is intact, a log that it does not name is a stray copy, which would undo newer writes.
     if !engine_has_lost_writes && log.memtables.first().map(|memtable| memtable.segment) != first {
         log.memtables.clear();

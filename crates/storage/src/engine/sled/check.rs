@@ -25,8 +25,8 @@ const FLUSH_MESSAGE_BYTES_MAX: usize = 32;
 pub(super) fn find_damage(dir: &Path, log: &File) -> io::Result<Option<String>> {
     let (_, flush_count) = FlushMarker::open(&dir.join("mark"))?;
     let first_replayed = snapshot_segment(dir)?;
-    let check = || check_log(log, first_replayed, flush_count);
-    check().or_else(|_| {
+    let check = || check_log(log, first_replayed, flush_count, /* tolerates_old_bad_blocks */ true);
+    check_log(log, first_replayed, flush_count, /* tolerates_old_bad_blocks */ false).or_else(|_| {
         if read_through(log)?.ensure_mostly_readable()? {
             return check();
         }
@@ -41,7 +41,12 @@ fn snapshot_segment(dir: &Path) -> io::Result<u64> {
     Ok(fs::read_dir(dir)?.flatten().filter_map(log_offset).max().unwrap_or(0) / SEGMENT_BYTES as u64)
 }
 
-fn check_log(log: &File, first_replayed: u64, completed_flushes: u64) -> io::Result<Option<String>> {
+fn check_log(
+    log: &File,
+    first_replayed: u64,
+    completed_flushes: u64,
+    tolerates_old_bad_blocks: bool,
+) -> io::Result<Option<String>> {
     let segments = list_segments(log.metadata()?.len(), |offset, len| read_exact(log, offset, len))?;
     let (older, replayed) =
         segments.split_at(segments.partition_point(|segment| segment.number < first_replayed));
@@ -60,8 +65,10 @@ fn check_log(log: &File, first_replayed: u64, completed_flushes: u64) -> io::Res
     for segment in older.iter().rev() {
         // Unless the flush count is needed, the store's scan reports a failed read of these segments itself.
         let result = read(segment, &mut bytes);
-        if replay.flush_count == 0 {
+        if replay.flush_count == 0 || !tolerates_old_bad_blocks {
             result?;
+        }
+        if replay.flush_count == 0 {
             replay.flush_count = messages(&bytes, Some(segment.number))
                 .filter_map(|message| flush_count(&message))
                 .max()
