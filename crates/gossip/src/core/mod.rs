@@ -413,6 +413,11 @@ impl Core {
         self.node.membership_version
     }
 
+    /// Returns [`Status::recovered_after_all_members_were_behind`] without waiting for the next status.
+    pub fn has_recovered_from_all_behind(&self) -> bool {
+        self.gc.has_recovered_from_all_behind()
+    }
+
     /// Lends the quorum coordinator and its context to `handler`.
     fn with_quorum_coordinator(
         &mut self,

@@ -332,6 +332,14 @@ impl Runtime for NodeRuntime<'_> {
     }
 
     fn save_meta(&mut self, meta: Box<Meta>) -> io::Result<()> {
+        // If a crash came between these two writes in the other order, the next start would take the loss for healed.
+        if meta.caught_up && self.driver.core.has_recovered_from_all_behind() {
+            self.driver
+                .node_state
+                .damage
+                .loss
+                .settle(&self.driver.member, /* had_complete_peer */ false);
+        }
         self.driver.files.save_meta(&meta).map_err(io::Error::other)
     }
 
