@@ -249,15 +249,19 @@ impl ComparisonReport {
         let cells = |row: &DifferenceRow| {
             vec![TableCell::plain(sanitize(&row.key)), TableCell::plain(sanitize(&row.description))]
         };
-        let table = screen.table(&["key", "value"], self.differences.iter().map(cells).collect());
+        let table = screen
+            .table(&["key", "value"], self.differences.iter().take(TABLE_ROWS_MAX).map(cells).collect());
         let count = self.differences.len();
         let line = match count {
             1 => format!("1 key differs between {names}"),
-            _ => format!("{count} keys differ between {names}"),
+            ..=TABLE_ROWS_MAX => format!("{count} keys differ between {names}"),
+            _ => format!("{count} keys differ between {names}; --json lists all of them"),
         };
         format!("{table}{}\n", screen.paint(Colour::Red, &line))
     }
 }
+
+const TABLE_ROWS_MAX: usize = 100;
 
 fn build_row(names: &[String], difference: KeyDifference) -> DifferenceRow {
     let KeyDifference { key, etags } = difference;

@@ -138,10 +138,9 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
     let overwrite = true;
     target.commit(overwrite).map_err(|error| CliError::from_output_error(&error))?;
     summary.file = arguments.keep.map(|_| path.display().to_string());
-    // An older member never states the time.
     if arguments.keep.is_some()
         && summary.complete_until.is_none()
-        && source.view.node.version == env!("CARGO_PKG_VERSION")
+        && states_completeness(&source.view.node.version)
     {
         summary.warning.get_or_insert_with(|| Doubt::Stale.describe(&source.view.node.name));
     }
@@ -182,6 +181,11 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
     } else {
         output::print(format!("{}\n", Screen::stdout().paint(Colour::Green, &line)))
     }
+}
+
+/// Returns whether a node of this version states the time up to which its export is complete.
+fn states_completeness(version: &str) -> bool {
+    version.split('.').map(|number| number.parse().unwrap_or(u64::MAX)).ge([0, 8])
 }
 
 fn warn_about_unused_prefix(prefix: &[u8]) {

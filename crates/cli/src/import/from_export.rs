@@ -602,11 +602,8 @@ impl ImportReport {
                 lines.push(format!("{} {label}", pluralize(count, "value", "values")));
             }
         };
-        let (replaced, when) = match self.dump {
-            Some(_) => ("the key has another value", "in this cluster"),
-            None => ("replaced since the export", "since the export"),
-        };
-        add_line(*newer, &format!("skipped: {replaced}; pass --restore to overwrite the newer values"));
+        let when = if self.dump.is_some() { "in this cluster" } else { "since the export" };
+        add_line(*newer, "skipped: the key has another value; pass --restore to overwrite it");
         add_line(*deleted, &format!("skipped: deleted {when}; pass --bring-back to write deleted values"));
         add_line(*expired, "skipped: expired");
         let not_refused = self.written_count() + self.outcomes.there + newer + deleted + expired;
