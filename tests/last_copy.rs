@@ -161,12 +161,19 @@ fn loss_reaches_neither_followers_nor_backups_until_it_is_accepted() {
 
 #[test]
 fn offline_follower_keeps_its_damaged_copy_until_it_has_a_new_one() {
-    for engine in ["sled", "fjall"] {
+    for (engine, is_linked) in [("sled", false), ("fjall", false), ("fjall", true)] {
         let (mut cluster, values) = start_member_and_follower(engine, &[]);
         cluster.nodes.iter_mut().for_each(|node| node.stop());
-        let (copy, export) =
+        let (mut copy, export) =
             (cluster.nodes[1].data_dir.join("replica.damaged"), cluster.temp_dir().join("export"));
         damage_one_value(&cluster.nodes[1].data_dir);
+        if is_linked {
+            let (link, target) =
+                (cluster.nodes[1].data_dir.join("replicas"), cluster.temp_dir().join("elsewhere"));
+            fs::rename(&link, &target).unwrap();
+            std::os::unix::fs::symlink(&target, link).unwrap();
+            copy = target.join("replica.damaged");
+        }
         cluster.nodes[1].start();
         wait_readiness(cluster.api(1), "initial sync");
         salvage(&copy, &export).expect_code(3);

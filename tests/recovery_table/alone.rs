@@ -4,7 +4,7 @@
 //! `mangrove salvage` finds most keys. The follower serves all keys throughout.
 
 use super::*;
-use crate::support::{mangrove, parse_json, run};
+use crate::support::{mangrove, parse_json, run, run_cli};
 
 #[derive(Clone, Copy, Debug)]
 struct AloneCase {
@@ -78,13 +78,35 @@ fn check_salvage(setup: &mut Setup, case: Case) {
     if node.is_alive() {
         node.kill9();
     }
-    let dir = Some(node.data_dir.join("engine.damaged.1"))
-        .filter(|dir| dir.exists())
+    let dir = ["engine.damaged.1", "replica.damaged"]
+        .into_iter()
+        .map(|name| node.data_dir.join(name))
+        .find(|dir| dir.exists())
         .unwrap_or(node.data_dir.clone());
     let mut command = mangrove();
     setup.add_shim(command.args(["salvage", "--json"]).args([dir, export]));
     let summary = parse_json(&run(&mut command, WAIT_TIMEOUT).expect_code(3));
     assert!(summary["keys"].as_u64().unwrap() >= KEY_COUNT * 3 / 4, "{case:?}: {summary}");
+}
+
+#[test]
+fn offline_follower_keeps_a_journal_that_has_a_bad_sector() {
+    check_all(vec![Case(Fault::BadSector, Role::Leaf, "fjall", Moment::AtStart)], |case, shim| {
+        let Some(mut setup) = Setup::new(case, shim) else {
+            return println!("SKIPPED: cannot mount a small disk here");
+        };
+        let member = setup.cluster.api(0);
+        (0..KEY_COUNT).for_each(|number| drop(member.put(&format!("old/{number}"), value(number))));
+        setup.cluster.wait_equal_roots();
+        setup.cluster.nodes.iter_mut().for_each(|node| node.stop());
+        setup.set_fault(true);
+        setup.start_subject();
+        let copy = setup.cluster.nodes[1].data_dir.join("replica.damaged/follower");
+        wait_until("the follower moves its copy aside", WAIT_TIMEOUT, || {
+            copy.exists().then_some(()).ok_or(String::new())
+        });
+        check_salvage(&mut setup, case);
+    });
 }
 
 #[test]
@@ -110,4 +132,31 @@ fn only_member_survives_each_disk_fault() {
         }
     }
     check_all(cases, check);
+}
+
+/// The disk is too full for new values, but the data has shrunk, so the new copy fits in place of the old one.
+#[test]
+#[ignore = "takes a minute: .ci/run recovery runs it"]
+fn reset_ends_on_a_nearly_full_disk() {
+    let cases =
+        ["sled", "fjall"].map(|engine| Case(Fault::DiskNearlyFull, Role::Leaf, engine, Moment::WhileRunning));
+    check_all(cases.into(), |case, shim| {
+        let Some(mut setup) = Setup::new(case, shim) else {
+            return println!("SKIPPED: cannot mount a small disk here");
+        };
+        let member = setup.cluster.api(0);
+        (0..100).for_each(|number| drop(member.put(&format!("{number}"), random_bytes(number, 400_000))));
+        setup.cluster.wait_equal_roots();
+        setup.set_fault(true);
+        setup.cluster.nodes[1].pause();
+        run_cli(member, &["followers", "reset", "--yes"]).expect_code(0);
+        (10..100).for_each(|number| drop(member.delete(&format!("{number}"))));
+        setup.cluster.nodes[1].resume();
+        wait_until(format!("{case:?}: the reset ends"), 2 * WAIT_TIMEOUT, || {
+            thread::sleep(POLL_PAUSE);
+            let response = setup.cluster.api(1).fetch("/v1/kv/99")?;
+            (response.status == 404).then_some(()).ok_or(response.status.to_string())
+        });
+        setup.cluster.wait_equal_roots();
+    });
 }

@@ -231,7 +231,7 @@ impl Disk for MemoryDisk {
         Ok((self.stores.len() as u64 - 1, Arc::clone(self.store())))
     }
 
-    fn has_room_for_one_copy(&self) -> bool {
+    fn has_room_for_one_copy(&self, _: Option<u64>) -> bool {
         self.fits_only_one_copy
     }
 

@@ -93,7 +93,7 @@ pub(super) struct Link {
     /// Whether values were left out because the disk is nearly full, and have not been received since.
     pub has_omissions: bool,
     /// The size of the values that were left out since the last session started.
-    omitted_bytes: u64,
+    pub omitted_bytes: u64,
     /// The time between the start and the arrival of the last round.
     round_delay: Duration,
     pub outbox: Vec<Bytes>,

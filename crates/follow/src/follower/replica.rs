@@ -40,9 +40,9 @@ pub trait Disk {
         true
     }
 
-    /// Returns whether the disk would have room to spare without the newest store. That store can then grow to the size of
-    /// the one that it replaces.
-    fn has_room_for_one_copy(&self) -> bool {
+    /// Returns whether the newest store would fit without the one that it replaces. It lacks `missing_bytes`, which is
+    /// `None` while that is unknown.
+    fn has_room_for_one_copy(&self, _missing_bytes: Option<u64>) -> bool {
         false
     }
 }

@@ -134,8 +134,10 @@ impl Follower {
             return self.short_of_room_since = None;
         };
         let has_lasted = env.now.mono >= *self.short_of_room_since.get_or_insert(env.now.mono) + SHORTAGE_MIN;
-        let must_choose =
-            has_lasted && !link.has_room_for_omissions(staged) && env.disk.has_room_for_one_copy();
+        let missing_bytes = (!link.is_in_session()).then_some(link.omitted_bytes);
+        let must_choose = has_lasted
+            && !link.has_room_for_omissions(staged)
+            && env.disk.has_room_for_one_copy(missing_bytes);
         let Some(mut staged) = self.staged.take_if(|_| must_choose) else { return };
         tracing::warn!(
             "the disk has no room for a second copy; this follower serves nothing until the new one is complete"

@@ -24,28 +24,44 @@ pub fn read_meta(dir: &Path) -> Option<FollowerMeta> {
     FollowerMeta::decode(&saved.bytes).ok().filter(|_| saved.version == FollowerMeta::VERSION)
 }
 
+/// The copy is inside the directory of the stores if that is a link or a mount point, because no store can leave its disk.
 fn path(files: &NodeFiles) -> PathBuf {
-    files.dir().file_path(DAMAGED_COPY_DIR)
+    let (data_dir, stores) = (files.dir().file_path(""), files.dir().file_path(REPLICAS_DIR));
+    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+    let is_separate = stores.is_symlink() || device(&stores) != device(&data_dir);
+    if is_separate { stores } else { data_dir }.join(DAMAGED_COPY_DIR)
 }
 
-/// Moves the stores and then the metadata aside. An incomplete store does not displace an earlier copy, and stores on
-/// another disk cannot be moved.
+pub(super) fn is_copy(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DAMAGED_COPY_DIR))
+}
+
+/// Moves the stores and then the metadata aside. An incomplete store does not displace an earlier copy.
 pub(super) fn keep(files: &NodeFiles) -> io::Result<()> {
     let (copy, data_dir) = (path(files), files.dir().file_path(""));
-    let stores = data_dir.join(REPLICAS_DIR).symlink_metadata()?;
-    if !stores.is_dir() || stores.dev() != data_dir.metadata()?.dev() {
-        return Ok(());
-    }
-    if copy.join(META_FILE).exists() && read_meta(&data_dir).is_some_and(|meta| meta.complete.is_some()) {
+    if copy.join(META_FILE).exists() {
+        if read_meta(&data_dir).is_none_or(|meta| meta.complete.is_none()) {
+            return Ok(());
+        }
         // The earlier copy belongs to another cluster, so only an operator removes it.
-        fs::rename(&copy, data_dir.join(format!("{DAMAGED_COPY_DIR}.{}", wall_ms())))?;
+        fs::rename(&copy, copy.with_file_name(format!("{DAMAGED_COPY_DIR}.{}", wall_ms())))?;
     }
-    create_dir_durably(&copy)?;
-    for name in [REPLICAS_DIR, META_FILE].into_iter().filter(|name| !copy.join(name).exists()) {
-        ignore_not_found(fs::rename(files.dir().file_path(name), copy.join(name)))?;
-        files::sync(&copy)?;
+    let kept_stores = copy.join(REPLICAS_DIR);
+    create_dir_durably(&copy).and_then(|()| create_dir_durably(&kept_stores))?;
+    for store in fs::read_dir(data_dir.join(REPLICAS_DIR))? {
+        let store = store?;
+        let target = kept_stores.join(store.file_name());
+        if store.file_name().to_string_lossy().parse::<u64>().is_ok() && !target.exists() {
+            fs::rename(store.path(), target)?;
+        }
     }
-    create_dir_durably(&files.dir().file_path(REPLICAS_DIR))
+    files::sync(&kept_stores)?;
+    let (meta, kept_meta) = (data_dir.join(META_FILE), copy.join(META_FILE));
+    ignore_not_found(
+        fs::rename(&meta, &kept_meta)
+            .or_else(|_| fs::copy(&meta, &kept_meta).and_then(|_| files::sync(&kept_meta))),
+    )?;
+    files::sync(&copy)
 }
 
 /// Returns whether a new store fits beside the copy, even if the data has grown to several times its size.

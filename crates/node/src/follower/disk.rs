@@ -11,6 +11,7 @@
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -118,7 +119,7 @@ impl FollowerDisk {
         let remove_others = || {
             for entry in fs::read_dir(files.dir().file_path(REPLICAS_DIR))? {
                 let path = entry?.path();
-                if Some(&path) != kept_dir.as_ref() && path.is_dir() {
+                if Some(&path) != kept_dir.as_ref() && path.is_dir() && !damaged_copy::is_copy(&path) {
                     fs::remove_dir_all(path)?;
                 }
             }
@@ -207,11 +208,14 @@ impl Disk for FollowerDisk {
             .is_none_or(|files| self.supervisor.can_reopen(&files.dir().file_path(REPLICAS_DIR)))
     }
 
-    fn has_room_for_one_copy(&self) -> bool {
+    fn has_room_for_one_copy(&self, missing_bytes: Option<u64>) -> bool {
         let stores = self.supervisor.open_stores();
         let [(dir, served), .., (_, staged)] = &stores[..] else { return false };
+        // The new copy is no larger than the old one. It is much smaller if data was deleted or overwritten.
+        let growth = missing_bytes.map_or(u64::MAX, |bytes| bytes.saturating_add(bytes / 4));
+        let freed = served.disk_usage().stored.saturating_sub(growth).max(staged.disk_usage().stored);
         DiskMeasurement::measure(dir, Some(served)).is_none_or(|measured| {
-            measured.after_freeing(staged.disk_usage().stored).peer_budget(self.kept_free) >= ROOM_BYTES_MIN
+            measured.after_freeing(freed).with_half_headroom().peer_budget(self.kept_free) >= ROOM_BYTES_MIN
         })
     }
 
@@ -247,6 +251,7 @@ impl Disk for FollowerDisk {
             small_file::save(&files.dir().file_path(META_FILE), FollowerMeta::VERSION, &meta.encode())
                 .map_err(io::Error::other)?;
             if meta.complete.is_some() {
+                self.supervisor.is_replacing_copy.store(false, Ordering::Relaxed);
                 damaged_copy::remove_if(files, |old| {
                     old.lineage == meta.lineage || meta.lineage.succeeds(&old.lineage)
                 });
@@ -261,6 +266,7 @@ impl Disk for FollowerDisk {
             self.files.as_deref().map_or(Ok(()), damaged_copy::keep)?;
         }
         self.files.as_deref().map_or(Ok(()), remove_meta_file)?;
+        self.supervisor.is_replacing_copy.store(true, Ordering::Relaxed);
         self.saved_number = None;
         Ok(())
     }

@@ -42,6 +42,9 @@ pub struct Supervisor {
     compactor: Mutex<Compactor>,
     path_change_reason: OnceLock<String>,
     has_failed_to_open: AtomicBool,
+    /// Set while a follower replaces a copy that it has given up. The new one may use the engine's headroom, so that it
+    /// fits wherever the old one did.
+    pub is_replacing_copy: AtomicBool,
 }
 
 impl Supervisor {
@@ -59,6 +62,7 @@ impl Supervisor {
             compactor: Mutex::default(),
             path_change_reason: OnceLock::new(),
             has_failed_to_open: false.into(),
+            is_replacing_copy: false.into(),
         })
     }
 
@@ -112,7 +116,8 @@ impl Supervisor {
         let mut newest = None;
         for (dir, store) in self.open_stores() {
             self.reserve().inspect(|reserve| reserve.release_or_refill());
-            newest = DiskMeasurement::measure(&dir, Some(&store)).inspect(|measured| {
+            let keeps_headroom = !self.is_replacing_copy.load(Ordering::Relaxed);
+            newest = DiskMeasurement::measure(&dir, keeps_headroom.then_some(&store)).inspect(|measured| {
                 store.set_peer_budget(measured.peer_budget(self.settings.disk_kept_free))
             });
         }

@@ -128,6 +128,11 @@ impl DiskMeasurement {
         i64::try_from(self.free).unwrap_or(i64::MAX).saturating_sub_unsigned(needed.saturating_add(margin))
     }
 
+    /// Returns what the measurement would be if the engine needed only half of its headroom.
+    pub fn with_half_headroom(self) -> Self {
+        Self { engine: DiskUsage { headroom: self.engine.headroom / 2, ..self.engine }, ..self }
+    }
+
     /// Returns what the measurement would be with `bytes` more free space.
     pub fn after_freeing(self, bytes: u64) -> Self {
         Self { free: self.free.saturating_add(bytes), ..self }
