@@ -65,7 +65,10 @@ pub(crate) fn run(SalvageArgs { data_dir, file, json }: &SalvageArgs) -> Result<
     let dir = data_dir.canonicalize().map_err(|error| refuse(error.to_string()))?;
     let earlier_stores =
         storage::list_damaged_dirs(&dir.join("engine")).into_iter().map(|damaged| damaged.path);
-    for path in earlier_stores.chain([dir.join(DAMAGED_COPY_DIR)]).filter(|path| path.exists()) {
+    for path in earlier_stores
+        .chain([dir.join(DAMAGED_COPY_DIR), dir.join(REPLICAS_DIR).join(DAMAGED_COPY_DIR)])
+        .filter(|path| path.exists())
+    {
         output::print_stderr(&format!(
             "warning: the node has moved a store aside, which may have more data: salvage {} too",
             path.display()

@@ -131,6 +131,7 @@ impl FollowerDisk {
         self.saved_number = None;
         if let Some(RecoveredReplica { meta, store, .. }) = &recovered {
             (self.saved_number, self.last_number) = (Some(meta.store_number), meta.store_number);
+            self.supervisor.is_replacing_copy.store(meta.complete.is_none(), Ordering::Relaxed);
             self.stores.push((meta.store_number, Arc::downgrade(store)));
             self.supervisor.add_store(store_dir(files, meta.store_number), store);
         }

@@ -42,8 +42,8 @@ pub struct Supervisor {
     compactor: Mutex<Compactor>,
     path_change_reason: OnceLock<String>,
     has_failed_to_open: AtomicBool,
-    /// Set while a follower replaces a copy that it has given up. The new one may use the engine's headroom, so that it
-    /// fits wherever the old one did.
+    /// Set while a follower replaces a copy that it has given up, or resumes an incomplete one. The new copy
+    /// may use the engine's headroom, so that it fits wherever the old one did.
     pub is_replacing_copy: AtomicBool,
 }
 
