@@ -120,38 +120,39 @@ fn story_output_is_deterministic() {
 
     Round 1
 
-        1 ●         ○ 2
-            ╲
-               ╲
-                  ▼
-        3 ○         ● 4
+        1 ● ──────▶ ● 2
 
-    server 1 sends the file to server 4, which stores it and will pass it on.
+
+
+        3 ○         ○ 4
+
+    server 1 sends the file to server 2, which stores it and will pass it on.
     2 of 4 have it.
 
     Round 2
 
-        1 ●         ○ 2
-          │
-          │
-          ▼
-        3 ● ◀────── ● 4
+        1 ●         ● 2
+            ╲     ╱
+               ╳
+            ▼     ▼
+        3 ●         ● 4
 
-    server 4 sends the file to server 3, which stores it and will pass it on.
-    server 1 sends the file to server 3, which replies that it already has it.
-    3 of 4 have it.
+    server 2 sends the file to server 3, which stores it and will pass it on.
+    server 1 sends the file to server 4, which stores it and will pass it on.
+    All four have it.
 
     Round 3
 
-        1 ● ──────▶ ● 2
-                  ▲ ▲
-               ╱    │
-            ╱       │
-        3 ●         ● 4
+        1 ●         ● 2
+          │         │
+          │         │
+          ▼         ▼
+        3 ● ◀────── ● 4
 
-    server 3 sends the file to server 2, which stores it and will pass it on.
-    server 4 sends the file to server 2, which replies that it already has it.
-    server 1 sends the file to server 2, which replies that it already has it.
+    server 3 sends the file to server 4, which replies that it already has it.
+    server 2 sends the file to server 4, which replies that it already has it.
+    server 4 sends the file to server 3, which replies that it already has it.
+    server 1 sends the file to server 3, which replies that it already has it.
     All four have it.
 
     The gossip has now stopped. A server stops once it has reached all peers, or two peers that already had the

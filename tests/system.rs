@@ -88,3 +88,4 @@ mod types;
 mod verify;
 mod volumes;
 mod watch;
+mod zones;

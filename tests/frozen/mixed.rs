@@ -323,7 +323,7 @@ fn write_on_all_nodes(cluster: &Cluster, label: &str) {
         api.put(&format!("large/{index}"), vec![index as u8; 900_000]);
         api.put("gone", "x");
         api.delete("gone");
-        let lines: String = (0..[5, 2_000, 1][index])
+        let lines: String = (0..[5, 2_000, 1][index % 3])
             .map(|n| format!("{{\"op\":\"put\",\"key\":\"{index}/{n}\",\"text\":\"{label}\"}}\n"))
             .collect();
         let headers = [("content-type", "application/x-ndjson")];
@@ -451,4 +451,23 @@ fn edits_reach_members_and_followers_of_an_earlier_version() {
         assert!(bytes[patches::RELAY] < 10_000, "{bytes:?}");
     }
     assert_eq!(cluster.api(4).metric("mangrove_upstream_connections_total"), 1.0);
+}
+
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn members_with_zones_converge_with_an_earlier_version() {
+    let mut cluster = Cluster::new(4, FAST_REPAIR);
+    let command = command_with_binary(&old_binary(), &cluster.nodes[0]);
+    cluster.nodes[0].start_with(command);
+    for (node, zone) in cluster.nodes[1..].iter_mut().zip(["east", "east", "west"]) {
+        node.flags.push(format!("--zone={zone}"));
+    }
+    cluster.start_all();
+    write_on_all_nodes(&cluster, "zones");
+    cluster.wait_in_sync(Timestamp::now());
+    cluster.api(1).put("key?w=two-zones", "v");
+    cluster.nodes[3].kill9();
+    assert_eq!(cluster.api(1).try_put("key?w=two-zones&timeout=1s", "v").unwrap().status, 503);
+    cluster.nodes[3].start_and_wait();
+    cluster.wait_in_sync(Timestamp::now());
 }

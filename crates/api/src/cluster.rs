@@ -164,6 +164,8 @@ pub struct MemberView<Time = String> {
     pub id: NodeId,
     /// The member's name.
     pub name: String,
+    /// The member's zone, or null if it has none or the responding node has not learned it yet.
+    pub zone: Option<String>,
     /// Whether the member is reachable.
     pub liveness: Liveness,
     /// Whether the member is leaving the cluster.

@@ -161,6 +161,7 @@ impl SimulateArgs {
             gc_enabled: !self.keep_deletes,
             use_request_options: !self.plain_clients,
             use_types: self.types,
+            use_zones: self.experiments.zones,
         }
     }
 
@@ -170,9 +171,10 @@ impl SimulateArgs {
         let keep_deletes_flag = if self.keep_deletes { " --keep-deletes" } else { "" };
         let plain_clients_flag = if self.plain_clients { " --plain-clients" } else { "" };
         let types_flag = if self.types { " --types" } else { "" };
+        let zones_flag = if self.experiments.zones { " --zones" } else { "" };
         let followers = self.checked_followers().filter(|count| *count > 0);
         let followers_flag = followers.map(|count| format!(" --followers {count}")).unwrap_or_default();
-        format!("{followers_flag}{rule_flags}{keep_deletes_flag}{plain_clients_flag}{types_flag}")
+        format!("{followers_flag}{rule_flags}{keep_deletes_flag}{plain_clients_flag}{types_flag}{zones_flag}")
     }
 }
 

@@ -110,6 +110,7 @@ mod tests {
     /// Returns a member with placeholder values in the fields that the prompt does not use.
     fn member(id: &str, name: &str, liveness: Liveness, last_sync: Option<&str>) -> MemberView {
         MemberView {
+            zone: None,
             id: id.parse().unwrap(),
             name: name.into(),
             liveness,

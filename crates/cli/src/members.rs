@@ -87,8 +87,10 @@ fn render_members(screen: Screen, rows: &[MemberRow]) -> String {
         ];
         texts.into_iter().map(|text| TableCell::plain(sanitize(&text))).collect()
     };
-    let header = ["name", "id", "liveness", "http", "gossip", "version"];
-    screen.table(&header, rows.iter().map(render_row).collect())
+    let mut header = vec!["name", "id", "liveness", "http", "gossip", "version"];
+    let mut cells: Vec<_> = rows.iter().map(render_row).collect();
+    super::status::insert_zone_column(rows, &mut header, &mut cells);
+    screen.table(&header, cells)
 }
 
 /// Renders one line for each former member.

@@ -10,7 +10,7 @@ use client::{HowMany, Tags};
 /// Write quorum options
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct WriteQuorumArgs {
-    /// Number of members that must store the write on disk before it succeeds: a number, quorum or all
+    /// Number of members that must store the write on disk before it succeeds: a number, quorum, all or two-zones
     #[arg(long, value_name = "MEMBERS", default_value = "1")]
     pub(crate) w: HowMany,
 

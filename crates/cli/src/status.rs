@@ -13,6 +13,7 @@ mod report;
 mod tests;
 mod time;
 mod watch;
+mod zones;
 
 use clap::Args;
 use jiff::Timestamp;
@@ -22,6 +23,7 @@ use self::fetch::fetch_report;
 pub(crate) use self::member_row::{MemberRow, liveness_name};
 pub(crate) use self::time::format_time_and_age;
 use self::watch::watch;
+pub(crate) use self::zones::insert_zone_column;
 use super::endpoint::EndpointArgs;
 use super::error::CliError;
 use super::output::{self, Screen};

@@ -137,7 +137,11 @@ async fn write_fails_over_on_too_few_members_but_not_on_too_few_copies() {
     }));
     client.put(&key("k"), "v").await.unwrap();
     assert_eq!(node_b.fake.values(b"k").len(), 1);
-    node_b.fake.inject_failure(InjectedFailure::Error(ServiceError::TooFewCopies { stored: 1, required: 2 }));
+    node_b.fake.inject_failure(InjectedFailure::Error(ServiceError::TooFewCopies {
+        stored: 1,
+        required: 2,
+        counts_zones: false,
+    }));
     node_a.fake.state.lock().unwrap().failure = None;
     let too_few_copies = expect_problem(client.put(&key("l"), "v").await.unwrap_err());
     assert!(too_few_copies.slug() == "too-few-copies" && !too_few_copies.stored_nothing());

@@ -36,6 +36,8 @@ impl Capabilities {
     pub const LARGE_WINDOWS: Self = Self(1024);
     /// The node can decode [`crate::wire::Frame::BatchRequest`] and its response.
     pub const BATCHES: Self = Self(2048);
+    /// The node can decode [`crate::wire::Frame::Zones`] and [`crate::wire::Frame::DownloadClaim`].
+    pub const ZONES: Self = Self(4096);
     /// Every capability of this version.
     pub const ALL: Self = Self(
         Self::MEMBER_GC.0
@@ -49,7 +51,8 @@ impl Capabilities {
             | Self::HISTORY.0
             | Self::PATCHES.0
             | Self::LARGE_WINDOWS.0
-            | Self::BATCHES.0,
+            | Self::BATCHES.0
+            | Self::ZONES.0,
     );
 
     /// Creates a set from its wire encoding, ignoring the bits that this version does not know.

@@ -320,6 +320,11 @@ fn frame_encoding_is_stable() {
         TypeSupportResponse "Frame::TypeSupportResponse" =
             Frame::TypeSupportResponse { members: vec![NodeId(1)], are_types_enabled: true },
         ExpiryRulesEnabled "Frame::ExpiryRulesEnabled" = Frame::ExpiryRulesEnabled,
+        Zones "Frame::Zones" = Frame::Zones(crate::zones::ZoneAnnouncement {
+            own: Some("a".into()), others: vec![(NodeId(1), "b".into())],
+        }),
+        DownloadClaim "Frame::DownloadClaim" =
+            Frame::DownloadClaim(crate::repair::DownloadClaim { bytes: 1, age_ms: 2 }),
         BatchRequest "Frame::BatchRequest" = batch_frame(BatchItems::Writes(Vec::new())),
         BatchResponse "Frame::BatchResponse" =
             Frame::BatchResponse { request_id: 7, watermark: at(0), confirmed: vec![true, false] },

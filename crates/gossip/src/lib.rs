@@ -19,6 +19,7 @@
 //! | [`governor`] | rate limiting of repair |
 //! | [`stability`] | tracking which writes all members have, so that tombstones can be garbage-collected |
 //! | [`promise`] | the votes (*promises*) with which a majority evicts a member that is down |
+//! | [`zones`] | the zone of each member |
 //! | [`clock`] | the hybrid logical clock |
 //! | [`rules`] | safety rules that only the simulator can disable |
 //! | [`meta`] | the persistent state of a member, apart from its data |
@@ -48,6 +49,7 @@ pub mod rumor;
 pub mod session;
 pub mod stability;
 pub mod wire;
+pub mod zones;
 
 /// The maximum number of plain siblings that a client's write may leave. A merge can leave more.
 pub const SIBLINGS_MAX: usize = 64;

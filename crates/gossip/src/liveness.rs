@@ -17,6 +17,7 @@
 //! * An idle cluster sends few packets and suspends unneeded timers. A small cluster sends one-way
 //!   keepalives, called *beacons*, instead of probes (see `idle`).
 //! * A node with many peers probes more slowly while their responses are late (see `pacing`).
+//! * The timers grow with the measured round trip of each peer (see `round_trips`).
 //! * A node that shuts down sends a *goodbye*, so that its peers mark it down immediately.
 //!
 //! This module does not authenticate packets. It trusts any packet that has the right cluster ID prefix.
@@ -25,6 +26,7 @@
 
 mod idle;
 mod pacing;
+mod round_trips;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -126,6 +128,7 @@ pub struct Liveness {
     timer_seq: u64,
     idle: idle::IdleState,
     pacing: pacing::ProbePacing,
+    round_trips: round_trips::RoundTrips,
     connections: PeerConnections,
     /// The next round of announcements starts after this member.
     announce_cursor: NodeId,
@@ -158,6 +161,7 @@ impl Liveness {
             timer_seq: 0,
             idle: idle::IdleState::default(),
             pacing: pacing::ProbePacing::default(),
+            round_trips: round_trips::RoundTrips::default(),
             connections: PeerConnections::default(),
             announce_cursor: NodeId(0),
             unannounced: BTreeSet::new(),
@@ -223,6 +227,7 @@ impl Liveness {
         let Some(liveness) = self.members.remove(&node) else { return };
         self.down_count -= usize::from(liveness.state == LivenessState::Down);
         self.idle.remove_member(node);
+        self.round_trips.remove(node);
         self.unannounced.remove(&node);
         let foca_member = self.foca.iter_membership_state().find(|member| member.id().node == node).cloned();
         if let Some(identity) = foca_member.map(|member| *member.id()) {
@@ -272,6 +277,7 @@ impl Liveness {
         if filtered.highest_own_epoch_in_packet > self.foca.identity().epoch {
             self.advance_epoch_past(now, filtered.highest_own_epoch_in_packet);
         }
+        self.round_trips.record_received(now.mono, filtered.header.src.node, &filtered.header.message);
         let result = self.foca.handle_data(&filtered.bytes, &mut self.runtime);
         let is_rejected_by_foca = result.is_err();
         self.process_foca_output(now, result);
@@ -307,6 +313,17 @@ impl Liveness {
                 None => {}
                 Some(LivenessTimer::Announce) => self.announce_to_down_members(now),
                 Some(LivenessTimer::Beacon) => self.send_beacons(now),
+                // Foca would tell a member that has refuted the suspicion that it is down.
+                Some(LivenessTimer::Foca(Timer::ChangeSuspectToDown { member_id, incarnation, .. }))
+                    if self
+                        .foca
+                        .iter_members()
+                        .any(|member| *member.id() == member_id && member.incarnation() > incarnation) => {}
+                Some(timer @ LivenessTimer::Foca(Timer::ChangeSuspectToDown { member_id, .. }))
+                    if now.mono < self.round_trips.earliest_failure(member_id.node) =>
+                {
+                    self.set_timer(self.round_trips.earliest_failure(member_id.node), timer);
+                }
                 Some(LivenessTimer::Foca(timer)) => {
                     let result = self.foca.handle_timer(timer, &mut self.runtime);
                     self.process_foca_output(now, result);
@@ -370,6 +387,11 @@ impl Liveness {
         self.members.iter().map(with_effective_state)
     }
 
+    /// Returns the estimated round trip to a member, which is zero until any member has answered a probe.
+    pub fn round_trip(&self, node: NodeId) -> Duration {
+        self.round_trips.estimate(node)
+    }
+
     /// Returns the local node's current epoch.
     pub fn epoch(&self) -> u64 {
         self.foca.identity().epoch
@@ -423,6 +445,7 @@ impl Liveness {
             };
             self.timers = timers.into_iter().map(postpone).collect();
             self.idle.shift_last_seen(lateness);
+            self.round_trips.discard_pending();
         }
     }
 
@@ -444,12 +467,14 @@ impl Liveness {
             if let Ok(header) = PostcardCodec.decode_header(&mut &body[..]) {
                 self.idle.record_sent(to.node, &header.message);
                 self.pacing.record_sent(now.mono, &header.message);
+                self.round_trips.record_sent(now.mono, to.node, &header.message);
             }
             self.output.packets.push((to.node, encode_packet(self.cluster, &body)));
         }
         self.record_state_changes(now);
         while let Some((delay, timer)) = self.runtime.to_schedule() {
             let delay = if self.has_many_peers() { self.pacing.scale(delay, &timer) } else { delay };
+            let delay = delay.max(self.round_trips.delay_min(&timer));
             self.set_timer(now.mono.saturating_add(delay), LivenessTimer::Foca(timer));
         }
         while let Some(notification) = self.runtime.to_notify() {
@@ -524,7 +549,7 @@ fn foca_config(config: &LivenessConfig) -> foca::Config {
 // Configuration.
 
 /// The failure detector's settings. The defaults detect a killed member within 5 s in clusters of 2 to 32
-/// members.
+/// members on a local network. The timeouts are minimums, which grow with the round trip.
 ///
 /// The detection time is the sum of:
 ///

@@ -6,6 +6,9 @@
 //! have received it so far. These members are *informed*, and no node forwards the rumor to them. If the
 //! cluster is no larger than the fanout, each member therefore receives the rumor only once.
 //!
+//! With [zones](crate::zones), that algorithm runs within each zone. A rumor reaches another zone through one *gateway*, a
+//! member that is chosen at random for each round, and only if no member of that zone is informed.
+//!
 //! Losing a rumor is harmless, because anti-entropy also delivers every write. The queues in this module can
 //! therefore drop items when they are full.
 
@@ -15,6 +18,8 @@ use std::time::Duration;
 use model::{Key, NodeId};
 use rand::Rng;
 use rand::seq::IndexedRandom;
+
+use crate::zones::Zones;
 
 /// The default number of members that receive a rumor in each round.
 pub const FANOUT: u8 = 3;
@@ -39,7 +44,22 @@ const REJECTION_SAMPLING_RATIO: usize = 4;
 #[derive(Clone, Debug, Default)]
 struct PendingKey {
     informed: BTreeSet<NodeId>,
+    /// Members whose zones have every pending change, although those changes took different gateways.
+    zone_witnesses: Vec<NodeId>,
     duplicate_count: u8,
+    /// The key skips the rounds before this time, because the responses of distant recipients are still on their way.
+    held_until: Duration,
+}
+
+/// The possible recipients of a round.
+#[derive(Clone, Copy)]
+pub struct Routes<'a> {
+    /// The live members that are not in another zone, sorted and free of duplicates.
+    pub local: &'a [NodeId],
+    /// One live member of each other zone.
+    pub gateways: &'a [NodeId],
+    pub zones: &'a Zones,
+    pub round_trip: &'a dyn Fn(NodeId) -> Duration,
 }
 
 /// A rumor to send to one member.
@@ -98,13 +118,17 @@ impl RumorSpreader {
             return;
         }
         let mut informed: BTreeSet<NodeId> = informed.into_iter().collect();
+        let mut zone_witnesses = Vec::new();
         // A pending change may be concurrent with this one, so a member is informed only if it has both.
         if !informed.is_empty()
             && let Some(pending) = self.pending.get(&key)
         {
+            // A change that has crossed to all zones has more recipients than one that has yet to do so.
+            let earlier = Vec::from_iter(pending.informed.iter().chain(&pending.zone_witnesses).copied());
+            zone_witnesses = std::cmp::min_by_key(earlier, informed.iter().copied().collect(), Vec::len);
             informed.retain(|member| pending.informed.contains(member));
         }
-        self.pending.insert(key, PendingKey { informed, duplicate_count: 0 });
+        self.pending.insert(key, PendingKey { informed, zone_witnesses, ..PendingKey::default() });
         let earliest = self.last_round_at.map_or(now, |last| now.max(last + ROUND_INTERVAL_MIN));
         self.next_round_at = Some(self.next_round_at.map_or(earliest, |deadline| deadline.min(earliest)));
     }
@@ -132,6 +156,18 @@ impl RumorSpreader {
     /// Runs a round if one is due, and returns the rumors to send. `live` must be sorted and free of
     /// duplicates.
     pub fn poll_round(&mut self, now: Duration, live: &[NodeId], rng: &mut impl Rng) -> Vec<RumorPush> {
+        let routes =
+            Routes { local: live, gateways: &[], zones: &Zones::default(), round_trip: &|_| Duration::ZERO };
+        self.poll_routed_round(now, routes, rng)
+    }
+
+    /// Like [`Self::poll_round`], for a network with distances and zones.
+    pub fn poll_routed_round(
+        &mut self,
+        now: Duration,
+        routes: Routes<'_>,
+        rng: &mut impl Rng,
+    ) -> Vec<RumorPush> {
         if self.next_round_at.is_none_or(|deadline| deadline > now) {
             return Vec::new();
         }
@@ -143,9 +179,28 @@ impl RumorSpreader {
         let mut groups: BTreeMap<(NodeId, Vec<NodeId>, bool), Vec<Key>> = BTreeMap::new();
         let (local_id, fanout) = (self.local_id, self.fanout);
         self.pending.retain(|key, state| {
+            if now < state.held_until {
+                return true;
+            }
             state.informed.insert(local_id);
-            let (chosen, has_more_uninformed) = choose_targets(live, &state.informed, fanout, rng);
+            let (mut chosen, has_more_uninformed) =
+                choose_targets(routes.local, &state.informed, fanout, rng);
+            if has_more_uninformed {
+                let round_trip = chosen.iter().map(|peer| (routes.round_trip)(*peer)).max();
+                state.held_until =
+                    now + round_trip.filter(|time| *time > RESEND_INTERVAL).unwrap_or_default();
+            }
+            chosen.extend(routes.gateways.iter().filter(|gateway| {
+                state
+                    .informed
+                    .iter()
+                    .chain(&state.zone_witnesses)
+                    .all(|member| routes.zones.of(*member) != routes.zones.of(**gateway))
+            }));
             state.informed.extend(chosen.iter().copied());
+            state.informed.extend(
+                state.zone_witnesses.drain(..).filter(|member| routes.zones.of_distant(*member).is_some()),
+            );
             let informed: Vec<NodeId> = state.informed.iter().copied().collect();
             for to in chosen {
                 groups.entry((to, informed.clone(), has_more_uninformed)).or_default().push(key.clone());
@@ -254,6 +309,31 @@ mod tests {
         last_receiver.enqueue(Duration::ZERO, key(1), pushes[1].informed.clone());
         assert_eq!(last_receiver.poll_round(Duration::ZERO, &members(3), &mut rng), []);
         assert_eq!(last_receiver.pending_count(), 0);
+    }
+
+    #[test]
+    fn only_the_writer_sends_a_hot_key_to_other_zones() {
+        let mut zones = Zones::new(Some("a".into()));
+        for (id, zone) in [(2, "a"), (3, "b"), (4, "c"), (5, "c")] {
+            let announcement = crate::zones::ZoneAnnouncement { own: Some(zone.into()), others: Vec::new() };
+            zones.record(NodeId(id), model::WriterId(1), announcement, &Default::default());
+        }
+        let routes = Routes {
+            local: &[NodeId(2)],
+            gateways: &[NodeId(3), NodeId(4)],
+            zones: &zones,
+            round_trip: &|_| Duration::ZERO,
+        };
+        let recipients = |changes: &[&[u64]]| {
+            let mut spreader = RumorSpreader::new(NodeId(1), 3);
+            changes.iter().for_each(|informed| {
+                spreader.enqueue(Duration::ZERO, key(1), informed.iter().copied().map(NodeId))
+            });
+            let pushes = spreader.poll_routed_round(Duration::ZERO, routes, &mut StdRng::seed_from_u64(1));
+            Vec::from_iter(pushes.iter().map(|push| push.to.0))
+        };
+        assert_eq!(recipients(&[&[1, 3, 4], &[1, 3, 5], &[1, 3, 4]]), [2]);
+        assert_eq!(recipients(&[&[], &[1, 3, 5]]), [2, 3, 4]);
     }
 
     #[test]

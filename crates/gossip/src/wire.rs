@@ -13,7 +13,9 @@ use crate::membership::{Membership, MembershipVersion};
 use crate::promise::{PromiseRequest, PromiseResponse};
 use crate::quorum::{BatchRequest, KeyOperation, KeyRequest, KeyResponse};
 use crate::ranges::{RangeRequest, RangeSummary};
+use crate::repair::DownloadClaim;
 use crate::session::{SessionFrame, SessionId};
+use crate::zones::ZoneAnnouncement;
 
 /// The wire protocol version, which is the first byte of every frame.
 pub const WIRE_VERSION: u8 = 5;
@@ -104,6 +106,8 @@ pub enum Frame {
         /// One flag for each key of the request, or none if the responder is unavailable.
         confirmed: Vec<bool>,
     },
+    Zones(ZoneAnnouncement),
+    DownloadClaim(DownloadClaim),
 }
 
 /// Whether a frame may change places with others in the send queue.
@@ -133,6 +137,8 @@ impl Frame {
             | Self::EntryRequest(_)
             | Self::KeyRequest(_)
             | Self::KeyResponse { .. }
+            | Self::Zones(_)
+            | Self::DownloadClaim(_)
             | Self::History(_) => Precedence::Urgent,
             Self::Session { .. }
             | Self::PatchedRumor { .. }
@@ -185,6 +191,7 @@ impl Frame {
             | Self::RangeResponse { .. } => Capabilities::NONE,
             Self::ExpiryRulesEnabled => Capabilities::EXPIRY_RULES,
             Self::FleetSummary(_) => Capabilities::FLEET_SUMMARY,
+            Self::Zones(_) | Self::DownloadClaim(_) => Capabilities::ZONES,
             Self::Roster(_) => Capabilities::ROSTER,
             Self::History(_) => Capabilities::HISTORY,
         }
@@ -223,6 +230,7 @@ impl Frame {
                 | Self::FleetSummary(_)
                 | Self::Roster(_)
                 | Self::History(_)
+                | Self::DownloadClaim(_)
                 | Self::ExpiryRulesEnabled
                 | Self::TypeSupportRequest(_)
                 | Self::TypeSupportResponse { .. }

@@ -47,6 +47,8 @@ pub struct RouterOptions {
     /// The initial time limit for a whole request body. The limit grows as bytes arrive, so that a large
     /// upload on a slow link does not time out.
     pub body_total_timeout: Duration,
+    /// The node's zone.
+    pub zone: Option<String>,
     /// Runs the Redis commands that followers forward.
     pub redis_executor: Option<Arc<dyn service::RedisExecutor>>,
 }
@@ -56,6 +58,7 @@ impl Default for RouterOptions {
         RouterOptions {
             allowed_hosts: AllowedHosts::Any,
             ready_when_isolated: true,
+            zone: None,
             client_drain: ClientDrain::default(),
             https: false,
             limits: RequestLimits::default(),

@@ -14,7 +14,7 @@ use service::{FOLLOW_FEATURES_HEADER, FOLLOW_PROTOCOL, Service};
 use crate::access::bearer_token;
 use crate::app::{App, json_response};
 use crate::body::{JsonBody, JsonFields, bad_field};
-use crate::forward::with_majority_header;
+use crate::forward::describe_seed;
 use crate::middleware::AdmittedRequest;
 use crate::options::list_header_items;
 use crate::problem::{Problem, ProblemKind};
@@ -36,8 +36,7 @@ pub(crate) async fn follow<S: Service>(
     request: Request,
 ) -> Result<Response, Problem> {
     let (mut parts, _) = request.into_parts();
-    let on_upgrade = take_upgrade(&mut parts)
-        .ok_or_else(|| with_majority_header(upgrade_required(), app.service.reaches_majority()))?;
+    let on_upgrade = take_upgrade(&mut parts).ok_or_else(|| describe_seed(upgrade_required(), &app))?;
     let features = list_header_items(&parts.headers, HeaderName::from_static(FOLLOW_FEATURES_HEADER));
     let features = features.take(FEATURES_MAX).map(str::to_owned).collect();
     // The cookie is ignored, because a browser is never a follower.

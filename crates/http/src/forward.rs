@@ -199,7 +199,19 @@ pub(crate) fn check_majority<S: Service>(app: &App<S>, headers: &HeaderMap) -> R
     Err(with_majority_header(ServiceError::NotReady { reason }.into(), false))
 }
 
-pub(crate) fn with_majority_header(problem: Problem, reaches_majority: bool) -> Problem {
+/// Adds the headers by which a follower chooses among its seeds.
+pub(crate) fn describe_seed<S: Service>(problem: Problem, app: &App<S>) -> Problem {
+    let mut problem = with_majority_header(problem, app.service.reaches_majority());
+    if app.service.forwarder().is_some() {
+        problem = problem.with_header(HOPS, HeaderValue::from(1));
+    }
+    match app.options.zone.as_ref().and_then(|zone| HeaderValue::from_str(zone).ok()) {
+        Some(zone) => problem.with_header(HeaderName::from_static(service::ZONE_HEADER), zone),
+        None => problem,
+    }
+}
+
+fn with_majority_header(problem: Problem, reaches_majority: bool) -> Problem {
     let value = if reaches_majority { "reachable" } else { MAJORITY_UNREACHABLE };
     problem.with_header(MAJORITY, HeaderValue::from_static(value))
 }

@@ -95,9 +95,11 @@ pub(crate) fn parse_replica_count(query: &mut Query, name: &str) -> Result<HowMa
     let replica_count = std::str::from_utf8(&bytes).ok().and_then(|text| text.parse().ok());
     let is_too_large =
         |count: &HowMany| matches!(count, HowMany::Members(number) if number.get() > REPLICA_COUNT_MAX);
-    replica_count.filter(|count| !is_too_large(count)).ok_or_else(|| {
+    let is_write = name == "w";
+    replica_count.filter(|count| !is_too_large(count) && (is_write || *count != HowMany::TwoZones)).ok_or_else(|| {
+        let zones = if is_write { "'two-zones', " } else { "" };
         let detail = format!(
-            "'{name}' must be a number of members from 1 to {REPLICA_COUNT_MAX}, 'quorum' or 'all'. Use \
+            "'{name}' must be a number of members from 1 to {REPLICA_COUNT_MAX}, {zones}'quorum' or 'all'. Use \
              {name}=quorum, for example, or omit it to involve only this node."
         );
         Problem::new(ProblemKind::BadParameter, detail)
@@ -213,7 +215,7 @@ pub(crate) const EXPIRES: HeaderName = HeaderName::from_static("mangrove-expires
 pub(crate) const AS_OF: HeaderName = HeaderName::from_static("mangrove-as-of");
 
 /// `Mangrove-Hops`: the number of followers that have forwarded the request.
-pub(crate) const HOPS: HeaderName = HeaderName::from_static("mangrove-hops");
+pub(crate) const HOPS: HeaderName = HeaderName::from_static(service::HOPS_HEADER);
 /// The cluster of the follower that has forwarded a request.
 pub(crate) const CLUSTER: HeaderName = HeaderName::from_static("mangrove-cluster");
 

@@ -153,6 +153,7 @@ impl From<ServiceError> for Problem {
             }
             ServiceError::ClusterTooSmall { .. }
             | ServiceError::TooFewMembers { .. }
+            | ServiceError::TooFewZones { .. }
             | ServiceError::TooFewCopies { .. }
             | ServiceError::TooFewResponses { .. }
             | ServiceError::ContextNotReplicated => quorum_problem(&error),
@@ -288,12 +289,23 @@ fn quorum_problem(error: &ServiceError) -> Problem {
                  this node. Nothing was read or stored; try again, or ask for fewer members."
             ),
         ),
-        ServiceError::TooFewCopies { stored, required } => Problem::retryable(
+        ServiceError::TooFewZones { is_permanent: true } => Problem::new(
+            Kind::ClusterTooSmall,
+            "The write requires two zones, but the members are in fewer. Nothing was stored; add a member with another \
+             --zone, or use another level.",
+        ),
+        ServiceError::TooFewZones { is_permanent: false } => Problem::retryable(
+            Kind::TooFewMembers,
+            "The write requires two zones, but fewer are reachable from this node. Nothing was stored; try again, or \
+             use another level.",
+        ),
+        ServiceError::TooFewCopies { stored, required, counts_zones } => Problem::retryable(
             Kind::TooFewCopies,
             format!(
-                "The write timed out after it was stored by {stored} of the {required} members required. It \
+                "The write timed out after it was stored by {stored} of the {required} {} required. It \
                  is not rolled back, and will reach the others automatically. Read the key before you write \
-                 again."
+                 again.",
+                if *counts_zones { "zones" } else { "members" }
             ),
         )
         .with_header(COPIES, HeaderValue::from(*stored)),
@@ -647,9 +659,9 @@ kinds! {
     /// Too few members agreed to the eviction.
     NoMajority CONFLICT "no-majority" "No majority for the eviction" NOT_STORED
         "See `detail`, which explains what a forced eviction would lose.";
-    /// `w` or `r` exceeds the number of members.
+    /// `w` or `r` exceeds the number of members or zones.
     ClusterTooSmall CONFLICT "not-so-many-members" "The cluster has too few members" NOT_STORED
-        "Use `quorum` or `all`.";
+        "Use `quorum` or `all`, or give the members zones.";
     /// The key would have more than 64 siblings after the write.
     TooManySiblings CONFLICT "too-many-siblings" "Too many siblings" NOT_STORED
         "GET with `?siblings=true`, merge the values, and write with the context token of the response.";
@@ -731,14 +743,14 @@ kinds! {
     /// The node has reached its limit of requests, watches or memory for bodies.
     Overloaded SERVICE_UNAVAILABLE "overloaded" "Too many concurrent requests" NOT_STORED
         "Use another node, or try again after `Retry-After`.";
-    /// Fewer members are reachable than `w` or `r` requires.
+    /// Fewer members or zones are reachable than `w` or `r` requires.
     TooFewMembers SERVICE_UNAVAILABLE "too-few-members" "Too few members are reachable" NOT_STORED
         "Try again after `Retry-After`, or ask for fewer members.";
     /// Fewer than `w` members stored the write before the timeout. `Mangrove-Copies` gives the number that
     /// did.
     TooFewCopies SERVICE_UNAVAILABLE "too-few-copies" "Stored, but not by enough members" STORED
         "No action is needed: the write is not rolled back and will reach the other members. To confirm, \
-         read with `r`.";
+         read with `r`. With `w=two-zones`, repeat the write.";
     /// Fewer than `r` members responded to a read before the timeout.
     TooFewResponses SERVICE_UNAVAILABLE "too-few-answers" "Too few members responded" NOT_STORED
         "Try again with a longer `timeout`, or a smaller `r`.";

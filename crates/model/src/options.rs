@@ -17,6 +17,8 @@ pub enum HowMany {
     Quorum,
     /// All members of the cluster.
     All,
+    /// Members in two zones. Only writes have this level.
+    TwoZones,
 }
 
 /// The siblings that a read returns.
@@ -34,7 +36,7 @@ pub enum SiblingSelection {
 
 /// The error returned when a string is not a valid consistency level.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[error("the member count must be a number from 1 to 65535, 'quorum' or 'all'")]
+#[error("the member count must be a number from 1 to 65535, 'quorum' or 'all', or 'two-zones' for a write")]
 pub struct HowManyError;
 
 impl Default for HowMany {
@@ -52,6 +54,7 @@ impl HowMany {
             Self::Members(count) => usize::from(count.get()),
             Self::Quorum => cluster_size / 2 + 1,
             Self::All => cluster_size.max(1),
+            Self::TwoZones => 2,
         }
     }
 }
@@ -62,6 +65,7 @@ impl fmt::Display for HowMany {
             Self::Members(count) => write!(f, "{count}"),
             Self::Quorum => f.write_str("quorum"),
             Self::All => f.write_str("all"),
+            Self::TwoZones => f.write_str("two-zones"),
         }
     }
 }
@@ -73,6 +77,7 @@ impl FromStr for HowMany {
         match text {
             "quorum" => Ok(Self::Quorum),
             "all" => Ok(Self::All),
+            "two-zones" => Ok(Self::TwoZones),
             // `parse` alone would accept a leading `+`.
             _ if !text.bytes().all(|byte| byte.is_ascii_digit()) => Err(HowManyError),
             _ => text.parse().map(Self::Members).map_err(|_| HowManyError),
@@ -188,7 +193,7 @@ mod tests {
     #[test]
     fn consistency_level_parses_from_number_or_keyword() {
         for (text, expected_for_three, expected_for_four) in
-            [("1", 1, 1), ("quorum", 2, 3), ("all", 3, 4), ("7", 7, 7)]
+            [("1", 1, 1), ("quorum", 2, 3), ("all", 3, 4), ("7", 7, 7), ("two-zones", 2, 2)]
         {
             let level: HowMany = text.parse().unwrap();
             // `of(n)` is the number of members that the level requires in a cluster of n.

@@ -26,6 +26,8 @@ pub mod undo;
 
 use std::time::Duration;
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use gossip::clock::{Now, ReservationRequired};
 use gossip::core::{ServingState, Status, TimeSource};
@@ -108,10 +110,31 @@ pub fn required_members(status: &Status, consistency_level: HowMany) -> Result<u
     if consistency_level == HowMany::default() {
         return Ok(1);
     }
+    if consistency_level == HowMany::TwoZones {
+        return require_two_zones(status);
+    }
     let members = status.members.len();
     let live = status.members.iter().filter(|member| member.state != LivenessState::Down).count();
     let required = consistency_level.of(members);
     if required > live { Err(TooFewMembers { required, live, members }) } else { Ok(required) }
+}
+
+/// The numbers in the error count zones. A member that has not stated its zone may be in another one.
+fn require_two_zones(status: &Status) -> Result<usize, TooFewMembers> {
+    let (mut zones, mut live_zones, mut unconfirmed) = (BTreeSet::new(), BTreeSet::new(), 0);
+    for member in &status.members {
+        zones.extend(member.zone.as_deref());
+        live_zones.extend(
+            member.zone.as_deref().filter(|_| member.state != LivenessState::Down && !member.leaving),
+        );
+        unconfirmed += usize::from(!member.is_zone_confirmed);
+    }
+    let (required, live) = (2, live_zones.len());
+    if live < required {
+        Err(TooFewMembers { required, live, members: zones.len() + unconfirmed })
+    } else {
+        Ok(required)
+    }
 }
 
 /// A client's write operation.

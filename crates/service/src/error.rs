@@ -117,9 +117,17 @@ pub enum ServiceError {
         /// The number of members in the cluster.
         members: usize,
     },
+    /// A write needs two zones, but fewer are reachable. Nothing was stored.
+    #[error("fewer than two zones are reachable")]
+    TooFewZones {
+        /// Whether all members together are known to be in fewer than two zones.
+        is_permanent: bool,
+    },
     /// Too few members stored the write before the timeout. The write is not rolled back.
     #[error("stored by {stored} of {required} members")]
     TooFewCopies {
+        /// Whether the numbers count zones in place of members.
+        counts_zones: bool,
         /// The number of members known to have stored the write, including this node.
         stored: usize,
         /// The number of members that the request requires.

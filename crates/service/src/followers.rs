@@ -80,6 +80,11 @@ pub const MAJORITY_REQUIRED: &str = "required";
 /// In a response, this value states that the node is cut off.
 pub const MAJORITY_UNREACHABLE: &str = "unreachable";
 
+/// The number of followers that have forwarded a request. In the response to a probe, it marks a seed as a follower.
+pub const HOPS_HEADER: &str = "mangrove-hops";
+/// The header from which a follower learns the zone of a seed.
+pub const ZONE_HEADER: &str = "mangrove-zone";
+
 /// Sends a follower's requests to one of its seeds. The seed checks the client's permissions.
 pub trait Forwarder: Send + Sync {
     /// Sends an HTTP request once, and returns the response whatever its status is.

@@ -193,6 +193,17 @@ define_settings! {
             example: "n1",
         }
 
+        zone: Option<NodeName> {
+            summary: "The node's site or region",
+            details: "Data crosses to each zone about once, `w=two-zones` waits for a second zone, and followers prefer \
+                the members and relays of their own.",
+            syntax: ZONE,
+            expected: "a name of 1 to 63 characters (A-Z, a-z, 0-9, '.', '_' and '-')",
+            default: None,
+            default_help: "no zone",
+            example: "eu-west",
+        }
+
         insecure: bool {
             summary: "Allow listening on non-loopback addresses without authentication or encryption",
             details: "This applies to the HTTP and Redis addresses without `require_token` and `http_cert`, and the \
@@ -332,15 +343,6 @@ define_settings! {
             details: "The follower downloads all data at every start.",
             syntax: SWITCH,
             default: false,
-        }
-
-        zone: Option<NodeName> {
-            summary: "The follower's site or region; it prefers relays in the same zone",
-            syntax: ZONE,
-            expected: "a name of 1 to 63 characters (A-Z, a-z, 0-9, '.', '_' and '-')",
-            default: None,
-            default_help: "no zone",
-            example: "eu-west",
         }
 
         staleness_max: Option<Duration> {
@@ -657,7 +659,7 @@ define_settings! {
 
         fanout: usize {
             summary: "The number of random live members to which a new write is sent in each round",
-            details: "A higher number spreads writes faster but sends more messages.",
+            details: "A higher number spreads writes faster but sends more messages. With zones, it applies within each.",
             syntax: Syntax { value_name: "MEMBERS", ..NUMBER },
             range: 1..=64,
             expected: "a number from 1 to 64",

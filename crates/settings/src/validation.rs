@@ -183,7 +183,6 @@ fn reject_follower_settings(
     let follower_setting = first_set([
         ("relay", settings.relay.is_some()),
         ("memory", settings.memory),
-        ("zone", settings.zone.is_some()),
         ("staleness_max", settings.staleness_max.is_some()),
         ("follow_token", settings.follow_token.is_some()),
         ("follow_token_file", settings.follow_token_file.is_some()),

@@ -248,6 +248,7 @@ impl World {
         if let Some(monitor) = &mut self.monitor {
             monitor.record_datagram(id, bytes.len());
         }
+        self.count_bytes_between_zones(id, to, bytes.len());
         let Some(queue_delay) = self.datagram_queue_delay(id, to) else { return };
         for delay in self.net.datagram_delays(id, to, bytes.len()) {
             self.event_queue

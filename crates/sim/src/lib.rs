@@ -15,6 +15,7 @@
 //! | `client`, `reads`, `digest_reads`, `quorum`, `ledger` | client writes and reads, and a record of the outcome of every write |
 //! | `typed` | client writes to counters, hashes and sets, and TTL updates |
 //! | `checks`, `exemption` | the invariant checks, and the situations in which they accept a violation |
+//! | `zones` | the placement of hosts in zones, and the loss of a zone |
 //! | `fault` | fault injection |
 //! | `fleet` | followers, with their connections, faults and checks |
 //! | `plan`, `run` | generating a random run, executing it, and shrinking it if it fails |
@@ -65,6 +66,7 @@ mod throttle;
 mod trace;
 pub mod typed;
 mod world;
+pub mod zones;
 
 pub use disk::SurvivingWrites;
 pub use exemption::{Exemption, ExemptionCounts};

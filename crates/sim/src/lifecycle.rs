@@ -96,7 +96,8 @@ impl World {
         // behind, because it has no peer to catch up with.
         let is_behind = !meta.caught_up && meta.has_other_members();
         let (node, cluster, digest_key) = (meta.node, meta.cluster, meta.digest_key.clone());
-        let config = CoreConfig { wire_versions: host.wire_versions, ..self.core_config.clone() };
+        let zone = self.net.config.zones.and_then(|zones| zones.label(id, &mut host.rng));
+        let config = CoreConfig { zone, wire_versions: host.wire_versions, ..self.core_config.clone() };
         let (core, initial_actions) = Core::start(config, meta, contact, rng_seed, env);
         let member = Member {
             core,

@@ -17,6 +17,7 @@ use rand::rngs::StdRng;
 use crate::host::HostId;
 use crate::throttle::ThrottledLink;
 use crate::world::RngSource;
+use crate::zones::ZoneLayout;
 
 pub(crate) use self::delivery::{ConnectionId, Side, SimConnection};
 
@@ -40,6 +41,8 @@ pub struct NetworkConfig {
     /// The delay before a lost frame is first retransmitted. Frames are lost at the same rate as datagrams.
     /// If this timeout is zero, frames are never lost.
     pub retransmit_timeout: Duration,
+    /// The zones of the hosts, if they have any.
+    pub zones: Option<ZoneLayout>,
 }
 
 impl Default for NetworkConfig {
@@ -53,6 +56,7 @@ impl Default for NetworkConfig {
             duplicate_permille: 0,
             bytes_per_ms: 100_000,
             retransmit_timeout: Duration::ZERO,
+            zones: None,
         }
     }
 }
@@ -232,7 +236,10 @@ impl Network {
         let transfer_micros = bytes as u64 * 1_000 / u64::from(bytes_per_ms.max(1));
         let throttle_latency =
             self.throttles.get(&(from, to)).map_or(Duration::ZERO, |throttle| throttle.round_trip / 2);
-        Duration::from_micros(base_micros + transfer_micros) * self.slowdown(from, to) + throttle_latency
+        let zone_latency = self.config.zones.map_or(Duration::ZERO, |zones| zones.delay(from, to));
+        Duration::from_micros(base_micros + transfer_micros) * self.slowdown(from, to)
+            + throttle_latency
+            + zone_latency
     }
 
     /// Returns the random extra delay that loss and retransmission add to a frame. The timeout doubles after

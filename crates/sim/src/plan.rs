@@ -44,6 +44,8 @@ pub struct PlanOptions {
     pub use_request_options: bool,
     /// Whether most requests use counters, hashes, sets and TTL updates.
     pub use_types: bool,
+    /// Whether the members are in zones, of which one fails.
+    pub use_zones: bool,
     /// The number of followers.
     pub followers: u16,
     /// The safety rules of followers that are enabled.
@@ -57,6 +59,7 @@ impl Default for PlanOptions {
             gc_enabled: true,
             use_request_options: true,
             use_types: false,
+            use_zones: false,
             followers: 0,
             follower_rules: fleet::Rules::default(),
         }
@@ -84,8 +87,13 @@ impl Plan {
         let rng_source = RngSource::new(seed);
         let mut rng = rng_source.derive("plan", [0, 0]);
         // The members cause most of the cost of a run, so runs with followers have fewer of them.
-        let host_counts: &[u16] =
-            if options.followers > 0 { &[1, 1, 2, 2, 2, 3, 3, 3, 3, 4] } else { &[2, 3, 3, 3, 3, 4, 5] };
+        let host_counts: &[u16] = if options.use_zones {
+            &[3, 3, 4, 5, 5, 6]
+        } else if options.followers > 0 {
+            &[1, 1, 2, 2, 2, 3, 3, 3, 3, 4]
+        } else {
+            &[2, 3, 3, 3, 3, 4, 5]
+        };
         let host_count = *host_counts.choose(&mut rng).unwrap_or(&3);
         // The garbage collector advances in steps of ten seconds, so only long runs exercise it.
         let is_long_run = options.gc_enabled && rng.random_ratio(1, 2);
@@ -160,6 +168,9 @@ impl Plan {
         let mut plan = Self { config, hosts, ops, faults, end };
         if options.use_types {
             types::use_typed_workload(&mut plan, &mut rng_source.derive("types", [0, 0]));
+        }
+        if options.use_zones {
+            crate::zones::add_zones(&mut plan, &mut rng_source.derive("zones", [0, 0]));
         }
         if options.followers > 0 {
             fleet::plan::add_fleet(&mut plan, options);

@@ -73,6 +73,8 @@ pub struct RunStats {
     pub acknowledged_writes: u64,
     /// Frames (messages on connections) delivered.
     pub frames: u64,
+    /// The bytes of the frames and datagrams that members sent to other zones.
+    pub bytes_between_zones: u64,
     /// Invariant checks performed.
     pub checks: u64,
     /// Acknowledged writes whose loss is not a violation. Either faults destroyed every copy, or the
@@ -95,6 +97,7 @@ impl RunStats {
             requests: self.requests + other.requests,
             acknowledged_writes: self.acknowledged_writes + other.acknowledged_writes,
             frames: self.frames + other.frames,
+            bytes_between_zones: self.bytes_between_zones + other.bytes_between_zones,
             checks: self.checks + other.checks,
             lost_writes: self.lost_writes + other.lost_writes,
             quarantined_writes: self.quarantined_writes + other.quarantined_writes,

@@ -21,8 +21,16 @@ fn run_rumors(nodes: usize, loss_permille: u32, partition: Option<Partition>) ->
 fn run_full_nodes(nodes: u16, partition: Option<Partition>) -> cluster::ClusterReport {
     let core = CoreConfig { gc_enabled: false, ..CoreConfig::default() };
     let min_duration = Duration::from_secs(8);
-    let config =
-        ClusterConfig { nodes, writes: 5, loss_permille: 10, partition, min_duration, core, seed: 3 };
+    let config = ClusterConfig {
+        zones: None,
+        nodes,
+        writes: 5,
+        loss_permille: 10,
+        partition,
+        min_duration,
+        core,
+        seed: 3,
+    };
     cluster::run(&config, &mut |_| {}).unwrap()
 }
 
@@ -155,4 +163,27 @@ fn reference_epidemic_reproduces_demers_table() {
         assert!((residue / row.residue - 1.0).abs() < 0.15, "k {}: {residue}", row.k);
         assert!((traffic / row.traffic - 1.0).abs() < 0.05, "k {}: {traffic}", row.k);
     }
+}
+
+#[test]
+fn each_write_crosses_to_each_zone_about_once() {
+    let zones = sim::zones::ZoneLayout::THREE_REGIONS;
+    let run = |nodes, writes| {
+        let (min_duration, core) = (Duration::from_secs(20), CoreConfig::default());
+        let config = ClusterConfig {
+            zones: Some(zones),
+            nodes,
+            writes,
+            loss_permille: 0,
+            partition: None,
+            min_duration,
+            core,
+            seed: 1,
+        };
+        cluster::run(&config, &mut |_| {}).unwrap()
+    };
+    let (idle, busy) = (run(9, 1), run(9, 100));
+    let bytes_per_write = (busy.stats.bytes_between_zones - idle.stats.bytes_between_zones) / 100;
+    assert!(bytes_per_write < 1_000, "{bytes_per_write}");
+    assert!(busy.mean_convergence < zones.round_trip * 7 / 10, "{busy:?}");
 }

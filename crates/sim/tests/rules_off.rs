@@ -9,12 +9,12 @@ use sim::{Rule, Rules};
 /// the protocol or to plan generation invalidates a row, the test prints a replacement seed.
 const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::DeleteMakesDot, 1, "purged"),
-    (Rule::NoDotReuse, 8, "vector"),
+    (Rule::NoDotReuse, 12, "vector"),
     (Rule::ExactContexts, 0, "covered"),
     (Rule::ContextCoversOnlyReturnedSiblings, 0, "covered"),
     (Rule::MergeAcceptsAnySize, 34, "vector"),
     (Rule::PublishOnlyDurable, 0, "vector"),
-    (Rule::ClockStartsAboveWatermark, 6, "dots"),
+    (Rule::ClockStartsAboveWatermark, 6, "watermark"),
     (Rule::MembershipVersionIsHash, 0, "roster"),
     (Rule::HandOverBeforeLeaving, 17, "acknowledged"),
     (Rule::EvictionNeedsMajority, 2, "roster"),

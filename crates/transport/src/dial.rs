@@ -12,7 +12,7 @@ use gossip::capabilities::Capabilities;
 use model::NodeId;
 use thiserror::Error;
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
@@ -27,6 +27,8 @@ use crate::tls::{self, PeerAuth, PeerStream, Reader, TlsError, Writer};
 
 /// The maximum number of addresses tried per host name.
 const ADDRESSES_MAX: usize = 16;
+/// The handshakes take two round trips, and may lose a packet. The TCP connect measures one round trip.
+const HANDSHAKE_ROUND_TRIPS: u32 = 4;
 
 #[derive(Debug, Error)]
 pub(super) enum DialError {
@@ -68,7 +70,7 @@ pub(super) struct HandshakeParams<'a> {
     pub server_name: Option<ServerName<'static>>,
     pub first_frame: Bytes,
     pub response_bytes_max: usize,
-    /// The timeout for the TLS and Mangrove handshakes together. It excludes the TCP connect.
+    /// The timeout for the TLS and Mangrove handshakes together. It excludes the TCP connect and the round trips.
     pub handshake_timeout: Duration,
 }
 
@@ -183,8 +185,10 @@ pub(super) async fn connect_and_handshake(
         None => DialError::Io { remote, source },
     };
     let timeout_error = |_| dial_error(io::ErrorKind::TimedOut.into());
+    let started_at = Instant::now();
     let connected = timeout(limits.connect_timeout, TcpStream::connect(remote)).await;
     let stream = connected.map_err(timeout_error)?.map_err(dial_error)?;
+    let handshake_timeout = handshake_timeout + started_at.elapsed() * HANDSHAKE_ROUND_TRIPS;
     stream.set_nodelay(true).map_err(dial_error)?;
     // A backlog must stay in the send queue, because no frame can overtake it in the kernel. This does not limit the
     // bytes in flight.

@@ -244,7 +244,7 @@ impl Operation {
 // A `HowMany` is a quorum size: a number of members, a majority, or all members.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct QuorumArgs {
-    /// Number of members that must store a write on disk: a number, quorum or all
+    /// Number of members that must store a write on disk: a number, quorum, all or two-zones
     #[arg(long, value_name = "MEMBERS", default_value = "1")]
     w: HowMany,
 

@@ -63,6 +63,11 @@ pub(super) struct ExperimentArgs {
     #[arg(long, value_name = "PERCENT:DURATION", requires = "nodes", value_parser = parse_partition)]
     partition: Option<Partition>,
 
+    /// Place the members in zones, and report the bytes between them. Each random run then loses a zone. With --nodes,
+    /// the full nodes are in three zones that are 200 ms apart
+    #[arg(long, conflicts_with_all = ["story", "scenario", "rumors_only", "followers"])]
+    pub(super) zones: bool,
+
     /// Number of members that a rumor is pushed to in each round
     #[arg(long, value_name = "N", requires = "nodes", default_value_t = FANOUT,
           value_parser = clap::value_parser!(u8).range(1..=64))]
@@ -211,6 +216,7 @@ fn run_spread_experiments(
         writes: arguments.writes,
         loss_permille: arguments.loss_permille,
         partition: arguments.partition,
+        zones: arguments.zones.then_some(sim::zones::ZoneLayout::THREE_REGIONS),
         min_duration: arguments.min_simulated_time,
         // All other settings match the defaults of `mangrove serve`.
         core: CoreConfig { fanout: usize::from(arguments.fanout), gc_enabled, ..CoreConfig::default() },

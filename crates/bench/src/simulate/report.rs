@@ -74,6 +74,7 @@ fn format_stats(stats: RunStats) -> String {
         requests,
         acknowledged_writes: acknowledged,
         frames,
+        bytes_between_zones,
         checks,
         lost_writes: lost,
         quarantined_writes: quarantined,
@@ -84,6 +85,9 @@ fn format_stats(stats: RunStats) -> String {
          ({lost} lost as the guarantees permit, {quarantined} in quarantine files), {frames} frames, \
          {checks} checks"
     );
+    if bytes_between_zones > 0 {
+        let _ = write!(text, ", {bytes_between_zones} bytes between zones");
+    }
     for (exemption, count) in exemptions.iter().filter(|(_, count)| *count > 0) {
         let _ = write!(text, "\n  {count:>7} exempt: {}", exemption.name());
     }
@@ -101,6 +105,7 @@ fn stats_json(stats: RunStats) -> Value {
         "steps": stats.steps, "faults": stats.faults, "requests": stats.requests,
         "acknowledged": stats.acknowledged_writes, "frames": stats.frames, "checks": stats.checks,
         "lost": stats.lost_writes, "quarantined": stats.quarantined_writes, "exemptions": exemptions,
+        "bytes_between_zones": stats.bytes_between_zones,
     })
 }
 

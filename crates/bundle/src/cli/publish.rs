@@ -117,8 +117,8 @@ struct RolloutArgs {
     #[arg(long, value_name = "ID")]
     after: Option<RevisionId>,
 
-    /// Members that must store the revision. A number works without a majority, but allows no stages and removes no old revisions
-    #[arg(long, value_name = "N|quorum|all", default_value = "quorum")]
+    /// Members that must store the revision: quorum, all, two-zones or a number. The last two work without a majority, but allow no stages and remove no old revisions
+    #[arg(long, value_name = "MEMBERS", default_value = "quorum")]
     w: HowMany,
 }
 

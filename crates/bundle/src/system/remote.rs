@@ -81,7 +81,13 @@ impl Remote {
     }
 
     async fn read(&self, key: &Key) -> Result<Option<Value>, RequestError> {
-        Ok(self.client.get_with(key, &ReadOptions { r: self.level, ..ReadOptions::default() }).await?.value)
+        // Reads have no level for zones.
+        let r = if self.level == HowMany::TwoZones {
+            HowMany::Members(std::num::NonZeroU16::MIN.saturating_add(1))
+        } else {
+            self.level
+        };
+        Ok(self.client.get_with(key, &ReadOptions { r, ..ReadOptions::default() }).await?.value)
     }
 }
 

@@ -19,6 +19,8 @@ use crate::repairs::{fraction_done, method_name};
 
 /// The timeout for the status request to each member.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for a live member that has a zone, and may be far away.
+const DISTANT_MEMBER_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The maximum number of concurrent status requests.
 const MEMBER_CONCURRENCY: usize = 16;
@@ -86,7 +88,12 @@ pub(crate) async fn collect_member_rows(
 async fn fetch_peer_views(remote: &RemoteClient, rows: &mut [MemberRow]) -> BTreeMap<String, ClusterView> {
     futures_util::stream::iter(rows.iter_mut().filter(|row| !row.is_queried_node))
         .map(|row| async move {
-            let peer = remote.connect_to_peer(row.http.as_ref()?, MEMBER_TIMEOUT).ok()?;
+            let timeout = if row.zone.is_some() && row.liveness == "alive" {
+                DISTANT_MEMBER_TIMEOUT
+            } else {
+                MEMBER_TIMEOUT
+            };
+            let peer = remote.connect_to_peer(row.http.as_ref()?, timeout).ok()?;
             let response = peer.client.cluster().await;
             let peer_view = response.inspect_err(|error| row.tls_error = tls_error_message(error)).ok()?;
             Some((peer_view.node.id.to_string(), peer_view))

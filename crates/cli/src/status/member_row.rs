@@ -16,6 +16,7 @@ pub(super) const LIVENESS_REMOVED: &str = "removed";
 pub(crate) struct MemberRow {
     pub(crate) id: String,
     pub(crate) name: String,
+    pub(crate) zone: Option<String>,
     pub(crate) liveness: String,
     pub(crate) leaving: bool,
     /// Whether the member responded. If not, `root` is the last root hash that the queried node saw for the
@@ -87,6 +88,7 @@ impl MemberRow {
         Self {
             id: member.id.to_string(),
             name: member.name.clone(),
+            zone: member.zone.clone(),
             liveness: liveness_name(member.liveness).to_owned(),
             leaving: member.leaving,
             is_queried_node: member.id == queried_node.id,
@@ -117,6 +119,9 @@ impl MemberRow {
     /// Fills in the status that the member reported about itself.
     pub(super) fn apply_self_report(&mut self, self_report: &ClusterView) {
         self.responded = true;
+        if let Some(own) = self_report.own() {
+            self.zone = own.zone.clone();
+        }
         self.ready = self_report.node.ready;
         self.not_ready_reason = self_report.node.reason.clone();
         self.warnings = self_report.node.warnings.clone();

@@ -13,6 +13,7 @@ use super::follower::FollowerStatus;
 use super::gc_warning::{gc_warning, is_majority_alive};
 use super::member_row::{LIVENESS_REMOVED, MemberRow};
 use super::time::{format_age, format_time_and_age};
+use super::zones::{insert_zone_column, zone_warnings};
 use crate::followers::{RosterSummary, describe_fleet};
 use crate::output::{Colour, Screen, TableCell, format_bytes, sanitize};
 
@@ -95,9 +96,10 @@ impl StatusReport {
             Some(..EXACT_TIME_WIDTH_MIN) => ("verified in sync", format_age),
             _ => ("last verified in sync", format_time_and_age),
         };
-        let rows =
+        let mut rows: Vec<_> =
             self.members.iter().map(|row| row.cells(common_root, &|at| format_time(at, now))).collect();
-        let header = ["name", "liveness", "keys", "root", sync_header, "repair", "http"];
+        let mut header = vec!["name", "liveness", "keys", "root", sync_header, "repair", "http"];
+        insert_zone_column(&self.members, &mut header, &mut rows);
         let mut text = screen.table(&header, rows) + "\n";
         let mut push_line = |colour: Option<Colour>, line: &str| {
             // Wrap only at the width of the terminal.
@@ -156,7 +158,8 @@ impl StatusReport {
         // A removed node does not know the state of garbage collection in the cluster. Only the queried
         // node's row can have `LIVENESS_REMOVED`.
         let lines = [self.down_members_advice(), gc_warning(&self.members, now)];
-        for line in lines.iter().flatten().filter(|_| !queried_is_removed) {
+        let zone_lines = zone_warnings(&Vec::from_iter(self.current_members()));
+        for line in lines.iter().flatten().chain(&zone_lines).filter(|_| !queried_is_removed) {
             push_line(Some(Colour::Yellow), line);
         }
         text

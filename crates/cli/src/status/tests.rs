@@ -137,6 +137,7 @@ fn sync_matrix_has_cell_for_each_pair() {
 
 fn row(name: &str, root: &str) -> MemberRow {
     MemberRow {
+        zone: None,
         id: format!("id-{name}"),
         name: name.to_owned(),
         liveness: "alive".to_owned(),

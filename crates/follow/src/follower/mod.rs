@@ -38,7 +38,7 @@ pub use self::reconcile::Reconciler;
 use self::replica::Replica;
 pub use self::replica::{Disk, FollowerMeta, RecoveredReplica, ServedReplica};
 use self::reporter::Reporter;
-use self::search::{Accepted, Search};
+use self::search::{Accepted, Goal, Search};
 pub use self::status::{BLOCKED_AFTER, FollowerStatus, LinkStatus, MemberClock};
 use self::stores::{Halt, ReopenBackoff};
 use crate::codec;
@@ -252,6 +252,7 @@ impl Follower {
             is_resetting: self.staged.is_some() && self.damage.is_none(),
             link: self.link.as_ref().map(|link| LinkStatus {
                 url: link.address.url.clone(),
+                entry_seed: self.search.entry_seed,
                 member_url: link.path.member_url.clone(),
                 depth: link.path.depth(),
                 opened_at: link.opened_at,
@@ -269,6 +270,11 @@ impl Follower {
             traffic: self.traffic,
             relay: self.relay.as_ref().map(Upstream::status),
         }
+    }
+
+    /// Sets the indexes of the seeds that the follower prefers. It moves to one of them if that one is fresh.
+    pub fn set_near_seeds(&mut self, indexes: &[usize]) {
+        indexes.clone_into(&mut self.search.near_seeds);
     }
 
     /// Sets the hash of the relay's certificate, which the next heartbeat reports.
@@ -328,7 +334,11 @@ impl Follower {
             replica: self.target().map(|replica| (replica.meta.lineage, replica.meta.bounds)),
             is_filled: self.damage.is_none() && self.target().is_some_and(Replica::is_filled),
             excluded: self.search.excluded.clone(),
-            current_position: self.position(now),
+            current_position: match self.search.goal {
+                // This position accepts any slot that is fresh and not too deep.
+                Goal::Nearer => Some(Position { depth: DEPTH_MAX + 1, is_stale: false }),
+                Goal::Any | Goal::Better => self.position(now),
+            },
             heartbeat: Heartbeat { acked_bytes: 0, ..self.heartbeat(now) },
         };
         let frame = codec::encode_child_frame(&ChildFrame::Hello(Box::new(hello)));
@@ -475,6 +485,7 @@ impl Follower {
         let Some(link) = self.close_link() else { return };
         self.disconnected_since.get_or_insert(now);
         self.link_ended_at = now;
+        self.search.set_goal(Goal::Any, &mut self.actions);
         self.search.stop(&mut self.actions);
         // A link that keeps failing soon after it opens must not cause a busy loop.
         let was_healthy = now >= link.opened_at + self.config.heartbeat_interval;
@@ -509,15 +520,24 @@ impl Follower {
 
     fn poll_search(&mut self, now: Duration) {
         let position = self.position(now);
-        if position.is_some_and(|position| position.depth <= DEPTH_MAX && !position.is_stale) {
+        let is_satisfactory =
+            position.is_some_and(|position| position.depth <= DEPTH_MAX && !position.is_stale);
+        let goal = match position {
+            None => Goal::Any,
+            Some(_) if is_satisfactory && self.search.knows_nearer_seed() => Goal::Nearer,
+            Some(_) => Goal::Better,
+        };
+        self.search.set_goal(goal, &mut self.actions);
+        if is_satisfactory && goal != Goal::Nearer {
             self.search.stop(&mut self.actions);
             if self.link.as_ref().is_some_and(|link| now >= link.opened_at + 2 * STALE_AFTER) {
                 self.search.reset_backoff();
+                self.search.nearer_count = 0;
             }
             return;
         }
         self.search.poll(now, &mut self.rng, &mut self.actions);
-        self.search.schedule(position.is_some(), now, &mut self.rng);
+        self.search.schedule(now, &mut self.rng);
     }
 
     /// Returns the relay's vacancy, which is empty until the relay can accept children.

@@ -27,7 +27,20 @@ const BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// The backoff of a follower that has an upstream and looks for a better one.
 const IMPROVEMENT_BACKOFF_MIN: Duration = Duration::from_secs(4);
 const IMPROVEMENT_BACKOFF_MAX: Duration = Duration::from_secs(300);
+/// The backoff of a follower whose only reason to move is a nearer seed. It spreads the moves of a fleet.
+const NEARER_BACKOFF_MIN: Duration = Duration::from_secs(16);
+const NEARER_BACKOFF_MAX: Duration = Duration::from_secs(60);
 const FAILURES_MAX: usize = 4;
+
+/// What a search looks for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Goal {
+    Any,
+    /// An upstream that is fresher, or fewer hops from a member.
+    Better,
+    /// An upstream in the branch of a near seed.
+    Nearer,
+}
 
 #[derive(Clone)]
 struct Candidate {
@@ -56,6 +69,11 @@ pub(super) struct Accepted {
 
 pub(super) struct Search {
     seeds: Vec<Address>,
+    /// The indexes of the seeds that are known to be near.
+    pub near_seeds: Vec<usize>,
+    /// The index of the seed that has led to the last upstream.
+    pub entry_seed: Option<usize>,
+    pub goal: Goal,
     rules: Rules,
     attempts: BTreeMap<u64, Attempt>,
     last_connection: u64,
@@ -70,6 +88,8 @@ pub(super) struct Search {
     /// separate, so that an outage does not delay the search for a better upstream.
     search_count: u32,
     improvement_count: u32,
+    /// The number of searches for a nearer upstream since a near one has lasted.
+    pub nearer_count: u32,
     /// The lineage that a seed has reported most recently.
     pub confirmed_lineage: Option<Lineage>,
     /// The latest failure of each of the last few addresses, oldest first.
@@ -80,6 +100,9 @@ impl Search {
     pub fn new(seeds: Vec<Address>, rules: Rules) -> Self {
         Self {
             seeds,
+            near_seeds: Vec::new(),
+            entry_seed: None,
+            goal: Goal::Any,
             rules,
             attempts: BTreeMap::new(),
             last_connection: 0,
@@ -90,12 +113,14 @@ impl Search {
             next_start_at: Some(Duration::ZERO),
             search_count: 0,
             improvement_count: 0,
+            nearer_count: 0,
             confirmed_lineage: None,
             failures: Vec::new(),
         }
     }
 
-    /// Starts a search now. It tries `hint` first and then the seeds, but `avoided` last. `hint` came from the
+    /// Starts a search now. It tries `hint` first and then the seeds, the near ones first, but `avoided` last.
+    /// `hint` came from the
     /// node at `hinted_by`.
     pub fn start(
         &mut self,
@@ -105,7 +130,10 @@ impl Search {
     ) {
         let mut seeds = self.seeds.clone();
         seeds.shuffle(rng);
-        seeds.sort_by_key(|seed| avoided.is_some_and(|avoided| avoided.url == seed.url));
+        let is_near =
+            |seed: &Address| self.seed_index(seed).is_some_and(|index| self.near_seeds.contains(&index));
+        seeds.retain(|seed| self.goal != Goal::Nearer || is_near(seed));
+        seeds.sort_by_key(|seed| (avoided.is_some_and(|avoided| avoided.url == seed.url), !is_near(seed)));
         let hint = hint.filter(|(hint, hinted_by)| !self.is_downgrade(hinted_by, hint)).map(|(hint, _)| hint);
         seeds.retain(|seed| hint.as_ref().is_none_or(|hint| hint.url != seed.url));
         self.candidates = hint
@@ -115,6 +143,21 @@ impl Search {
             .collect();
         self.excluded = avoided.map(|avoided| avoided.url.clone()).into_iter().collect();
         (self.is_running, self.next_start_at, self.retries_left) = (true, None, RETRIES_PER_SEARCH);
+    }
+
+    fn seed_index(&self, address: &Address) -> Option<usize> {
+        self.seeds.iter().position(|seed| seed.url == address.url)
+    }
+
+    pub fn knows_nearer_seed(&self) -> bool {
+        !self.near_seeds.is_empty() && self.entry_seed.is_some_and(|index| !self.near_seeds.contains(&index))
+    }
+
+    /// Changes the goal. A search for a nearer upstream shares neither its candidates nor its backoff with the others.
+    pub fn set_goal(&mut self, goal: Goal, actions: &mut Vec<Action>) {
+        if (std::mem::replace(&mut self.goal, goal) == Goal::Nearer) != (goal == Goal::Nearer) {
+            self.stop(actions);
+        }
     }
 
     /// Cancels the running search and the scheduled one.
@@ -130,13 +173,14 @@ impl Search {
     }
 
     /// Schedules a search after the backoff, unless one is running or scheduled.
-    pub fn schedule(&mut self, has_upstream: bool, now: Duration, rng: &mut impl Rng) {
+    pub fn schedule(&mut self, now: Duration, rng: &mut impl Rng) {
         if self.is_running || self.next_start_at.is_some() {
             return;
         }
-        let (min, max, count) = match has_upstream {
-            true => (IMPROVEMENT_BACKOFF_MIN, IMPROVEMENT_BACKOFF_MAX, &mut self.improvement_count),
-            false => (BACKOFF_MIN, BACKOFF_MAX, &mut self.search_count),
+        let (min, max, count) = match self.goal {
+            Goal::Nearer => (NEARER_BACKOFF_MIN, NEARER_BACKOFF_MAX, &mut self.nearer_count),
+            Goal::Better => (IMPROVEMENT_BACKOFF_MIN, IMPROVEMENT_BACKOFF_MAX, &mut self.improvement_count),
+            Goal::Any => (BACKOFF_MIN, BACKOFF_MAX, &mut self.search_count),
         };
         let backoff = min.saturating_mul(1 << (*count).min(16)).min(max);
         *count = count.saturating_add(1);
@@ -221,6 +265,8 @@ impl Search {
     ) -> Option<Accepted> {
         let attempt = self.attempts.remove(&id)?;
         self.stop(actions);
+        let Candidate { address, referrers } = &attempt.candidate;
+        self.entry_seed = self.seed_index(referrers.first().unwrap_or(address)).or(self.entry_seed);
         Some(Accepted {
             address: attempt.candidate.address,
             welcome,
@@ -316,13 +362,14 @@ mod tests {
     #[test]
     fn an_outage_does_not_delay_the_search_for_a_better_upstream() {
         let (mut search, mut rng) = (Search::new(Vec::new(), Rules::default()), StdRng::seed_from_u64(1));
-        let mut next_delay = |has_upstream| {
+        let mut next_delay = |goal| {
+            search.goal = goal;
             search.stop(&mut Vec::new());
-            search.schedule(has_upstream, Duration::ZERO, &mut rng);
+            search.schedule(Duration::ZERO, &mut rng);
             search.next_deadline().unwrap()
         };
-        let delay_after_outage = (0..10).map(|_| next_delay(false)).last().unwrap();
+        let delay_after_outage = (0..10).map(|_| next_delay(Goal::Any)).last().unwrap();
         assert!(delay_after_outage >= BACKOFF_MAX / 4);
-        assert!(next_delay(true) <= IMPROVEMENT_BACKOFF_MIN);
+        assert!(next_delay(Goal::Better) <= IMPROVEMENT_BACKOFF_MIN);
     }
 }

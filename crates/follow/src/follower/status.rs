@@ -45,6 +45,8 @@ pub struct FollowerStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkStatus {
     pub url: String,
+    /// The index of the seed that has led to this upstream.
+    pub entry_seed: Option<usize>,
     /// The HTTP address of the member at the top of the follower's branch.
     pub member_url: Option<String>,
     /// The number of hops from that member.

@@ -27,6 +27,9 @@ impl Core {
         if frame == Frame::ExpiryRulesEnabled {
             return self.expiry_support.handle_enabled(&mut self.node);
         }
+        if let Frame::Zones(announcement) = frame {
+            return self.handle_zones(from, incarnation, announcement, env);
+        }
         // A restarted node may have been removed or restored from a backup, so it delays serving clients
         // until a peer responds (the startup wait). If anti-entropy sessions are enabled, a session ends that
         // wait. Otherwise any frame ends the wait, except for a `NotMember` abort.
@@ -69,7 +72,9 @@ impl Core {
             | Frame::ExpiryRulesEnabled
             | Frame::FleetSummary(_)
             | Frame::Roster(_)
+            | Frame::Zones(_)
             | Frame::History(_) => {}
+            Frame::DownloadClaim(claim) => self.handle_download_claim(from, claim, env),
             Frame::MembershipUpdate(update) => {
                 if self.peers.handle_membership_update(&update, &mut self.node, env) {
                     self.poll_membership_updates(env);

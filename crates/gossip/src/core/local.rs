@@ -19,6 +19,7 @@ use crate::membership::{Membership, MembershipVersion};
 use crate::meta::Meta;
 use crate::rules::Rule;
 use crate::wire::Frame;
+use crate::zones::Zones;
 
 /// The shared state of this node, and the queue of actions for the driver.
 pub(super) struct LocalNode {
@@ -27,6 +28,7 @@ pub(super) struct LocalNode {
     /// The version of `meta.membership`. Anti-entropy results and the members' reports of replication
     /// progress count only if they were made under this version.
     pub(super) membership_version: MembershipVersion,
+    pub(super) zones: Zones,
     pub(super) rng: StdRng,
     pub(super) timers: TimerTable,
     pub(super) counters: SiblingCounters,
@@ -45,6 +47,7 @@ pub(super) struct LocalNode {
 impl LocalNode {
     pub(super) fn new(config: CoreConfig, meta: Meta, rng: StdRng) -> Self {
         let mut node = Self {
+            zones: Zones::new(config.zone.clone()),
             config,
             meta,
             membership_version: MembershipVersion::default(),

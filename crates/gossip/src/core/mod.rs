@@ -46,6 +46,7 @@
 //! | `lifecycle` | routing of requests to join, evict and leave |
 //! | `anti_entropy` | routing between sessions, their scheduler and the other machines |
 //! | `ingest` | filtering and merging the entries that peers send |
+//! | `zones` | exchanging zones and claims, and choosing near peers |
 //! | `status` | the status snapshot and resource usage |
 
 mod anti_entropy;
@@ -69,6 +70,7 @@ mod status;
 mod timers;
 mod type_support;
 mod unreplicated;
+mod zones;
 
 pub use event::{Action, CoreResponse, Event, PendingOp, QuorumBatch, QuorumRead, QuorumWrite, ReplyId};
 pub use eviction::{EvictError, EvictionResult};
@@ -128,6 +130,8 @@ const STARTUP_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The configuration of a `Core`.
 #[derive(Clone, Debug)]
 pub struct CoreConfig {
+    /// This node's zone. See [`crate::zones`].
+    pub zone: Option<String>,
     /// The number of members that receive a rumor in each round, from 1 to 64. Zero disables rumors.
     pub fanout: usize,
     /// The settings of anti-entropy sessions.
@@ -163,6 +167,7 @@ pub struct CoreConfig {
 impl Default for CoreConfig {
     fn default() -> Self {
         Self {
+            zone: None,
             fanout: 4,
             sessions: SessionConfig::default(),
             liveness: LivenessConfig::default(),
@@ -336,7 +341,9 @@ impl Core {
             Event::PartialFrame { peer, bytes } => self.handle_partial_frame(peer, bytes, env),
             Event::Connected { peer, incarnation, address, capabilities } => {
                 self.expiry_support.handle_connected(peer, capabilities, &mut self.node);
+                let is_outbound = address.is_none();
                 self.handle_connected(peer, incarnation, address, env);
+                self.exchange_zones(peer, incarnation, is_outbound, capabilities, env);
                 self.peers.record_capabilities(peer, incarnation, capabilities);
                 self.type_support.handle_connected(peer, capabilities, &mut self.node);
             }

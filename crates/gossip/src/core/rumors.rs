@@ -7,15 +7,17 @@
 use std::time::Duration;
 
 use model::{Entry, Key, NodeId, Patch};
+use rand::seq::SliceRandom;
 use storage::Store;
 
 use super::local::LocalNode;
 use super::patches::PatchSender;
 use super::peers::Peers;
+use super::zones::{is_doubtful, retain_one_per_zone};
 use super::{Env, PendingOp, ingest};
 use crate::repair::RepairScheduler;
 use crate::rules::Rule;
-use crate::rumor::{KEYS_PER_RUMOR_MAX, RumorPush, RumorSpreader};
+use crate::rumor::{KEYS_PER_RUMOR_MAX, Routes, RumorPush, RumorSpreader};
 use crate::wire::{EntryRequest, Frame, Rumor};
 
 /// The largest entry that is sent in a rumor. Larger entries are left to anti-entropy, which can send them in
@@ -109,9 +111,19 @@ impl Rumors {
         if self.next_deadline(node).is_none_or(|deadline| deadline > env.now.mono) {
             return;
         }
-        let live_peers = peers.live_peers(node);
+        let (mut local, mut gateways) = (peers.live_peers(node), Vec::new());
+        if node.zones.own().is_some() {
+            let others: Vec<NodeId>;
+            (gateways, others) = local.iter().partition(|peer| node.zones.of_distant(**peer).is_some());
+            local = others.into();
+            gateways.shuffle(&mut node.rng);
+            gateways.sort_by_cached_key(|peer| is_doubtful(*peer, node, peers, repair));
+            retain_one_per_zone(&mut gateways, 0, &node.zones);
+        }
+        let round_trip = &|peer| peers.liveness().round_trip(peer);
+        let routes = Routes { local: &local, gateways: &gateways, zones: &node.zones, round_trip };
         let (mut keys, mut payloads) = (Vec::new(), Vec::new());
-        for push in self.spreader.poll_round(env.now.mono, &live_peers, &mut node.rng) {
+        for push in self.spreader.poll_routed_round(env.now.mono, routes, &mut node.rng) {
             // In a small cluster all peers get the same keys, so the entries are read only once.
             if push.keys != keys {
                 keys.clone_from(&push.keys);

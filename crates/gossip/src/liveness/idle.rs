@@ -179,7 +179,7 @@ impl Liveness {
 
     /// Returns the time at which probing must resume because a member has been silent for too long. Returns
     /// `None` if probing cannot be suspended at all: the cluster is large, a member is not known to be alive,
-    /// or a probe is pending.
+    /// a probe is pending, or a round trip is unknown.
     fn probe_needed_at(&self) -> Option<Duration> {
         if !self.is_small_cluster() || self.idle.pending_probe.is_some() {
             return None;
@@ -187,7 +187,11 @@ impl Liveness {
         let silence_deadline = |(node, liveness): (&NodeId, &super::MemberLiveness)| {
             let last_seen =
                 self.idle.last_seen.get(node).filter(|_| liveness.state == LivenessState::Alive)?;
-            Some(last_seen.saturating_add(self.config.silence_timeout))
+            Some(
+                last_seen
+                    .saturating_add(self.config.silence_timeout)
+                    .min(self.round_trips.valid_until(*node)?),
+            )
         };
         self.members.iter().map(silence_deadline).collect::<Option<Vec<Duration>>>()?.into_iter().min()
     }

@@ -143,6 +143,35 @@ fn no_false_failures_on_lossy_network() {
 }
 
 #[test]
+fn distant_members_stay_alive_and_a_dead_one_is_detected() {
+    for (node_count, round_trip_ms) in [(2, 600), (3, 600), (3, 1_100), (9, 600), (9, 1_100), (20, 600)] {
+        let mut net = converged_net(node_count, 1);
+        (net.round_trip, net.loss_percent) = (Duration::from_millis(round_trip_ms), 1);
+        net.state_changes.clear();
+        net.run(600 * SECOND);
+        let count = |state, since| {
+            net.state_changes.iter().filter(|change| change.2 == state && change.0 > since).count()
+        };
+        assert_eq!(count(LivenessState::Down, Duration::ZERO), 0, "{node_count} at {round_trip_ms} ms");
+        assert!(count(LivenessState::Suspect, 120 * SECOND) < 10, "{node_count} at {round_trip_ms} ms");
+        net.kill(0);
+        net.run(30 * net.round_trip);
+        assert!(net.all_peers_see(0, LivenessState::Down));
+    }
+}
+
+#[test]
+fn pause_of_a_member_does_not_lengthen_its_round_trip() {
+    let mut net = converged_net(3, 1);
+    net.run(10 * SECOND);
+    net.pause(2, 2 * SECOND);
+    for _ in 0..50 {
+        net.run(SECOND / 10);
+        assert!(net.node(0).round_trip(NodeId(2)) <= SECOND / 100);
+    }
+}
+
+#[test]
 fn recovers_after_partition_heals() {
     for (node_count, first_side_size) in [(2, 1), (3, 1), (5, 2), (7, 3)] {
         for seed in 0..5 {

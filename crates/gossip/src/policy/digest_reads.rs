@@ -36,7 +36,8 @@ pub enum DigestReadProgress {
 }
 
 impl DigestRead {
-    /// Chooses random live peers for a quorum of `required_members`, which includes this node. Returns `None`
+    /// Chooses random live peers, first those of its own zone,
+    /// for a quorum of `required_members`, which includes this node. Returns `None`
     /// if the read must be a full read.
     pub fn start(
         status: &Status,
@@ -52,7 +53,16 @@ impl DigestRead {
             .members
             .iter()
             .filter(|member| member.state == LivenessState::Alive && member.id != status.node);
-        let pending_peers = live_peers.map(|member| member.id).sample(rng, peer_count);
+        let own_zone =
+            status.members.iter().find(|member| member.id == status.node).map(|member| &member.zone);
+        let peers = |in_zone| {
+            live_peers
+                .clone()
+                .filter(move |member| (Some(&member.zone) == own_zone) == in_zone)
+                .map(|member| member.id)
+        };
+        let mut pending_peers = peers(true).sample(rng, peer_count);
+        pending_peers.extend(peers(false).sample(rng, peer_count - pending_peers.len()));
         (pending_peers.len() == peer_count).then_some(Self { membership_version, pending_peers })
     }
 

@@ -28,10 +28,12 @@
 //! | `schedule` | the choice of the next peer |
 //! | `throughput` | the speed and direction of a session |
 //! | `download` | the choice between concurrent downloads |
+//! | `claims` | the same choice between the members of a zone |
 //! | `windows` | how much a session may have in flight |
 //! | `peers` | the backoff, last completed session and last error of each peer |
 //! | `history` | counters and reports of ended sessions |
 
+mod claims;
 mod config;
 mod download;
 mod history;
@@ -47,6 +49,7 @@ use api::{RepairOutcome, RepairPhase, RepairSession};
 use model::NodeId;
 use rand::{Rng, RngExt};
 
+pub use claims::{Claims, DownloadClaim};
 pub use config::SessionConfig;
 use download::{Download, Progress};
 pub use history::{REPORTS_MAX, SessionHistory};
@@ -107,6 +110,8 @@ struct SessionSlot {
     /// The bytes that are missing from a large entry whose first chunks have arrived.
     incomplete_entry_bytes: u64,
     last_sent_at: Duration,
+    /// Whether an open request of the peer has crossed that of this session.
+    was_crossed: bool,
 }
 
 impl SessionSlot {
@@ -114,6 +119,11 @@ impl SessionSlot {
         let (bytes, age) =
             (self.throughput.entry_bytes_received(), now.saturating_sub(self.session.started_at().mono));
         Progress { bytes, bytes_per_second: bytes as f64 / age.as_secs_f64().max(0.001) }
+    }
+
+    fn claim(&self, now: Duration) -> DownloadClaim {
+        let age_ms = now.saturating_sub(self.session.started_at().mono).as_millis() as u64;
+        DownloadClaim { bytes: self.throughput.entry_bytes_received(), age_ms }
     }
 
     /// Returns how many more bytes the session may receive, if it is a trial. A trial may complete its first
@@ -140,6 +150,7 @@ pub struct RepairScheduler {
     governor: Governor,
     peers: PeerRepairStates,
     history: SessionHistory,
+    pub claims: Claims,
 }
 
 // Access to the open sessions.
@@ -156,6 +167,7 @@ impl RepairScheduler {
             governor: Governor::new(governor, now),
             peers: PeerRepairStates::new(now),
             history: SessionHistory::default(),
+            claims: Claims::default(),
         }
     }
 
@@ -209,6 +221,7 @@ impl RepairScheduler {
                 download: None,
                 incomplete_entry_bytes: 0,
                 last_sent_at: now,
+                was_crossed: false,
             },
         );
     }
@@ -304,6 +317,13 @@ impl RepairScheduler {
         self.peers.back_off_until(session.peer(), now + delay.max(DISK_FULL_BACKOFF_MIN));
     }
 
+    /// Keeps values that a neighbour has, and that do not fit on the disk, from crossing between zones again and again.
+    pub fn back_off_from_other_zones(&mut self, now: Duration) {
+        for peer in &self.claims.distant_peers {
+            self.peers.back_off_until(*peer, now + 3 * DISK_FULL_BACKOFF_MIN);
+        }
+    }
+
     /// Resets the backoff of a peer that has restarted.
     pub fn reset_backoff(&mut self, peer: NodeId) {
         self.peers.reset_backoff(peer);
@@ -392,6 +412,11 @@ impl RepairScheduler {
         }
     }
 
+    /// Records that the peer has asked for a session while `id` awaits its response. Returns whether it has done so before.
+    pub fn record_crossing_request(&mut self, id: SessionId) -> bool {
+        self.slots.get_mut(&id).is_some_and(|slot| std::mem::replace(&mut slot.was_crossed, true))
+    }
+
     /// Returns whether another session may be opened.
     pub fn has_free_slot(&self) -> bool {
         self.slots.len() < self.config.open_sessions_max
@@ -400,7 +425,12 @@ impl RepairScheduler {
     /// Returns whether this node declines repairs with `peer` after a failure or a preemption. An explicit
     /// request overrides the backoff.
     pub fn is_backed_off(&self, peer: NodeId, now: Duration) -> bool {
-        self.peers.is_backed_off(peer, now) && !self.requested_peers.contains(&peer)
+        (self.peers.is_backed_off(peer, now) || self.claims.is_yielding(peer, now))
+            && !self.requested_peers.contains(&peer)
+    }
+
+    pub fn has_last_session_failed(&self, peer: NodeId) -> bool {
+        self.peers.has_error(peer)
     }
 
     /// Returns whether this node recently asked a peer to open a session and is still waiting for the
@@ -501,11 +531,22 @@ impl RepairScheduler {
     fn update_download(&mut self, id: SessionId, now: Duration) {
         let rival = self.rival_of(id, now);
         let Some(slot) = self.slots.get_mut(&id) else { return };
+        let claimed = self.claims.rival(slot.session.peer(), now);
+        let state =
+            slot.download.filter(|_| claimed.is_none() || !self.claims.has_lost_tie(slot.claim(now), now));
+        let rival =
+            rival.into_iter().chain(claimed).max_by(|a, b| a.bytes_per_second.total_cmp(&b.bytes_per_second));
         let download = match self.requested_peers.contains(&slot.session.peer()) {
             true => Download::Unlimited,
-            false => Download::advance(slot.download, slot.progress(now), rival),
+            false => Download::advance(state, slot.progress(now), rival),
         };
         slot.download = slot.throughput.is_download().then_some(download);
+    }
+
+    /// Returns the claim to send, if one is due for a session that has just received data.
+    pub fn poll_claim(&mut self, id: SessionId, now: Duration) -> Option<DownloadClaim> {
+        let slot = self.slots.get(&id).filter(|slot| matches!(slot.download, Some(Download::Unlimited)))?;
+        self.claims.poll_renewal(id, slot.session.peer(), now).then(|| slot.claim(now))
     }
 
     /// Queues a session that has more work to do.
@@ -643,6 +684,9 @@ impl RepairScheduler {
         if !is_trial || self.rival_of(id, now).is_some() {
             self.peers.back_off_after_preemption(peer, now);
         }
+        if is_trial && let Some(neighbour) = self.claims.start_yielding(peer, now) {
+            self.schedule_session(neighbour, now);
+        }
         Some(id)
     }
 }
@@ -703,6 +747,7 @@ impl RepairScheduler {
         match session_outcome {
             SessionOutcome::Identical => {
                 self.peers.record_in_sync(peer, now);
+                self.claims.record_in_sync(peer);
                 if let Some(as_of) =
                     session.time_before_both_snapshots().filter(|_| !session.is_peer_behind())
                 {

@@ -181,6 +181,10 @@ impl PeerRepairStates {
         self.peers.get(&peer).is_some_and(|peer| peer.failures_after_open >= 2)
     }
 
+    pub fn has_error(&self, peer: NodeId) -> bool {
+        self.peers.get(&peer).is_some_and(|peer| peer.error.is_some())
+    }
+
     /// Counts a retry with `peer`. Returns the number of consecutive retries before this one.
     pub fn record_retry(&mut self, peer: NodeId) -> u32 {
         let peer = self.peers.entry(peer).or_default();

@@ -12,6 +12,7 @@ pub(crate) const NOW: u64 = 1_700_000_000_000;
 /// up to that time (`holds_until`).
 pub(crate) fn member(id: u64, liveness: Liveness, sync_age_ms: u64) -> MemberView {
     MemberView {
+        zone: None,
         id: NodeId(id),
         name: format!("n{id}"),
         liveness,

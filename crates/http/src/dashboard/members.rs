@@ -90,6 +90,7 @@ fn render_member_row(member: &MemberView, view: &ClusterView, now_ms: u64) -> Ma
                 @if is_local { (member.name) }
                 @else if let Some(http) = &member.http { a href=(dashboard_url(http)) { (member.name) } }
                 @else { (member.name) }
+                @if let Some(zone) = &member.zone { " " small { "zone " (zone) } }
             }
             td {
                 span.state.(class) { (state) }

@@ -133,10 +133,11 @@ pub(crate) fn content_type_header() -> Parameter {
     )
 }
 
-fn replica_count_param(name: &str, description: &str) -> Parameter {
+fn replica_count_param(name: &str, levels: &[&str], description: &str) -> Parameter {
     let integer_schema =
         ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1)).maximum(Some(REPLICA_COUNT_MAX));
-    let schema = AnyOfBuilder::new().item(integer_schema).item(string().enum_values(Some(["quorum", "all"])));
+    let schema =
+        AnyOfBuilder::new().item(integer_schema).item(string().enum_values(Some(levels.iter().copied())));
     query(name, schema, description)
 }
 
@@ -150,14 +151,14 @@ fn timeout_param() -> Parameter {
 
 pub(crate) fn write_options() -> [Parameter; 2] {
     let description = "The number of members that must have the write on disk before the response: a \
-                       number, `quorum` or `all`. The default is 1.";
-    [replica_count_param("w", description), timeout_param()]
+                       number, `quorum`, `all`, or `two-zones` for members in two zones. The default is 1.";
+    [replica_count_param("w", &["quorum", "all", "two-zones"], description), timeout_param()]
 }
 
 pub(crate) fn read_options() -> [Parameter; 2] {
     let description =
         "The number of members that must respond to the read: a number, `quorum` or `all`. The default is 1.";
-    [replica_count_param("r", description), timeout_param()]
+    [replica_count_param("r", &["quorum", "all"], description), timeout_param()]
 }
 
 /// Describes `field` and `element`. `purpose` completes the phrase "the field of a hash ...".

@@ -106,7 +106,7 @@ async fn w_applies_to_whole_batch_and_is_reported_per_operation() {
     assert_eq!(send_with_query("").await.status, 200);
     assert_eq!(api.fake.state.lock().unwrap().last_batch_options, (HowMany::default(), None));
     api.fake.state.lock().unwrap().batch_write_error =
-        Some(ServiceError::TooFewCopies { stored: 2, required: 3 });
+        Some(ServiceError::TooFewCopies { stored: 2, required: 3, counts_zones: false });
     let results = send_with_query("?w=all&timeout=2s").await.json()["results"].clone();
     assert_eq!(
         api.fake.state.lock().unwrap().last_batch_options,

@@ -136,7 +136,11 @@ async fn counts_requests_by_call_and_status() {
     api.call("DELETE", "/v1/kv/a", &[], "").await;
     api.call("TRACE", "/v1/kv/a", &[], "").await;
     api.get("/nowhere").await;
-    api.fake.inject_failure(InjectedFailure::Error(ServiceError::TooFewCopies { stored: 1, required: 2 }));
+    api.fake.inject_failure(InjectedFailure::Error(ServiceError::TooFewCopies {
+        stored: 1,
+        required: 2,
+        counts_zones: false,
+    }));
     api.put("/v1/kv/a?w=2", "1").await;
     api.fake.inject_failure(InjectedFailure::Panic);
     api.put("/v1/kv/a", "1").await;

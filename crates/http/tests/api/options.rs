@@ -85,7 +85,11 @@ async fn failed_precondition_returns_412_with_current_etag() {
 #[tokio::test]
 async fn too_few_copies_reports_copy_count() {
     let api = TestApi::new();
-    api.fake.inject_failure(InjectedFailure::Error(ServiceError::TooFewCopies { stored: 2, required: 3 }));
+    api.fake.inject_failure(InjectedFailure::Error(ServiceError::TooFewCopies {
+        stored: 2,
+        required: 3,
+        counts_zones: false,
+    }));
     let response = api.put("/v1/kv/k?w=3", "v").await;
     let document = response.assert_problem(503, "too-few-copies");
     assert_eq!(response.header("mangrove-copies"), Some("2"));

@@ -225,7 +225,12 @@ async fn maps_every_service_error_to_problem() {
         (ServiceError::ContextTooLarge { limit: 256 }, 409, "context-too-large", None),
         (ServiceError::ClusterTooSmall { required: 4, members: 3 }, 409, "not-so-many-members", None),
         (ServiceError::TooFewMembers { required: 3, live: 2, members: 3 }, 503, "too-few-members", Some("1")),
-        (ServiceError::TooFewCopies { stored: 1, required: 2 }, 503, "too-few-copies", Some("1")),
+        (
+            ServiceError::TooFewCopies { stored: 1, required: 2, counts_zones: false },
+            503,
+            "too-few-copies",
+            Some("1"),
+        ),
         (ServiceError::TooFewResponses { responded: 1, required: 2 }, 503, "too-few-answers", Some("1")),
         (ServiceError::ContextNotReplicated, 503, "not-seen-yet", Some("1")),
         (ServiceError::Timeout { reason: owned("The disk is slow.") }, 503, "timed-out", Some("1")),

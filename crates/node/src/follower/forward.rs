@@ -27,7 +27,7 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(1);
 const ATTEMPTS_MAX: usize = 3;
 
 pub struct SeedForwarder {
-    seeds: Arc<Seeds>,
+    pub(super) seeds: Arc<Seeds>,
     state: Arc<FollowerState>,
     /// Limits the pending requests, so that a seed that hangs does not take the permits of local reads.
     permits: Semaphore,
@@ -145,7 +145,7 @@ impl Forwarder for SeedForwarder {
 
     fn wait_for_replication(&self, expected: Vec<ExpectedState>) -> BoxFuture<'_, bool> {
         tokio::time::timeout(REPLICATION_TIMEOUT, self.wait_for(expected))
-            .map(|result| result.is_ok())
+            .map(|result| result.inspect_err(|_| self.seeds.record_late_write()).is_ok())
             .boxed()
     }
 }

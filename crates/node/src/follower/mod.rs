@@ -6,6 +6,7 @@
 //! | `replication` | the thread that runs the `follow` protocol |
 //! | `dial`, `seed_client` | opening connections to upstreams and seeds |
 //! | `direct_reports` | reporting to the roster without a link |
+//! | `nearness` | finding the near seeds |
 //! | `disk` | the follower's files |
 //! | `state` | the state that requests read |
 //! | `service`, `telemetry` | the requests of clients and operators |
@@ -16,6 +17,7 @@ mod dial;
 mod direct_reports;
 mod disk;
 mod forward;
+mod nearness;
 mod replication;
 mod seed_client;
 mod seeds;
@@ -84,6 +86,10 @@ pub async fn run<S: Service>(
         settings.requests_max,
         MemoryPool::for_reads(&settings),
     );
+    let zone = settings.zone.as_ref().map(ToString::to_string);
+    let survey =
+        nearness::run(Arc::clone(&forwarder.seeds), Arc::clone(&state), zone, settings.relay.is_some());
+    tasks::spawn(draining.clone().run_until_cancelled_owned(survey));
     let service = into_service(FollowerNodeService {
         state: Arc::clone(&state),
         draining: draining.clone(),

@@ -163,6 +163,7 @@ impl Replicator {
     fn step(&mut self, follower: &mut Follower, events: Vec<Event>, state: &LoopState) {
         follower
             .set_certificate_hash(self.certificate.as_ref().and_then(|resolver| resolver.certificate_hash()));
+        follower.set_near_seeds(&self.state.near_seeds.lock());
         let serving = state.served.as_ref().map(|(serving, _)| serving);
         let authorizer = TokenAuthorizer {
             replica: serving.map(|serving| &*serving.replica),

@@ -3,6 +3,7 @@
 //! The follower keeps to one seed, because two members that receive successive writes to a key could keep both
 //! values as siblings. It moves on if that seed fails, or if the seed is *cut off* and another one is not. A seed is
 //! cut off if it cannot reach a majority of the members, so that an eviction would discard the writes that it accepts.
+//! It also moves to a near seed (see `nearness`), at a time when that seed has its earlier writes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,12 +41,14 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 const SEARCH_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long after its start a failed search counts as recent.
 const SEARCH_LIFETIME: Duration = Duration::from_secs(15);
-const CONCURRENT_PROBES_MAX: usize = 32;
+const PAUSE_BEFORE_MOVE: Duration = Duration::from_secs(30);
+pub(super) const CONCURRENT_PROBES_MAX: usize = 32;
 
 pub(super) struct Seeds {
     client: Arc<SeedClient>,
     pub urls: Vec<String>,
     choice: Mutex<SeedChoice>,
+    late_write_at: Mutex<Option<Instant>>,
     /// Covers each large response until its client has received it.
     memory: MemoryPool,
 }
@@ -128,7 +131,7 @@ impl Seeds {
         let seed_count = urls.len().max(1);
         let choice =
             SeedChoice { index: rand::random_range(0..seed_count), seed_count, ..SeedChoice::default() };
-        Arc::new(Self { client, urls, choice: Mutex::new(choice), memory })
+        Arc::new(Self { client, urls, choice: Mutex::new(choice), late_write_at: Mutex::default(), memory })
     }
 
     fn choice(&self) -> MutexGuard<'_, SeedChoice> {
@@ -142,6 +145,30 @@ impl Seeds {
 
     pub fn record_result(&self, index: usize, is_healthy: bool) {
         self.choice().record_result(index, is_healthy);
+    }
+
+    pub fn current(&self) -> usize {
+        self.choice().index
+    }
+
+    /// Moves to another seed, if the follower's earlier writes have had time to get there. `feed_staleness` is set if that
+    /// seed feeds the follower, so that each write waits for it. Returns whether the move affects a client.
+    pub fn try_move(&self, index: usize, feed_staleness: Option<Duration>) -> bool {
+        let (mut choice, late_write_at) = (self.choice(), *self.late_write_at.lock());
+        let may_move = match (choice.last_request_at, feed_staleness) {
+            (None, _) => true,
+            (Some(_), Some(staleness)) => late_write_at.is_none_or(|at| at.elapsed() > staleness),
+            (Some(at), None) => at.elapsed() >= PAUSE_BEFORE_MOVE,
+        };
+        if may_move {
+            (choice.index, choice.waiting_since, choice.search) = (index, None, None);
+        }
+        may_move && choice.last_request_at.is_some()
+    }
+
+    /// Records that a write has not replicated back in time.
+    pub fn record_late_write(&self) {
+        *self.late_write_at.lock() = Some(Instant::now());
     }
 
     /// Returns whether a seed was cut off, and no search has found a better one since.
@@ -215,6 +242,11 @@ impl Seeds {
         Ok(probe.is_cut_off)
     }
 
+    /// Returns whether a seed is a node that is not cut off.
+    pub async fn is_usable(&self, index: usize) -> bool {
+        self.probe(index).await.is_ok_and(|probe| !probe.is_cut_off)
+    }
+
     /// Checks that a seed is a node, and whether it is cut off. Any other web server could appear to acknowledge a
     /// write, and would receive the client's access token.
     async fn probe(&self, index: usize) -> Result<Probe, SendError> {
@@ -237,7 +269,7 @@ impl Seeds {
         Ok(Probe { index, is_cut_off, expires_at: Some(Instant::now() + OLD_SEED_PROBE_INTERVAL) })
     }
 
-    async fn get(&self, index: usize, target: &str) -> Result<ForwardedResponse, SendError> {
+    pub async fn get(&self, index: usize, target: &str) -> Result<ForwardedResponse, SendError> {
         let (method, target) = ("GET".to_owned(), target.to_owned());
         let request = ForwardedRequest { method, target, headers: Vec::new(), body: Bytes::new() };
         match timeout(PROBE_TIMEOUT, self.send(index, &request)).await {

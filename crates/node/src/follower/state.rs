@@ -45,6 +45,8 @@ pub struct FollowerState {
     pub name: String,
     pub http: String,
     pub seeds: Vec<String>,
+    /// The indexes of the near seeds, or none while they are unknown.
+    pub near_seeds: parking_lot::Mutex<Vec<usize>>,
     pub staleness_max: Option<Duration>,
     pub heartbeat_interval: Duration,
     pub value_bytes_max: usize,
@@ -69,6 +71,7 @@ impl FollowerState {
     ) -> Self {
         Self {
             id,
+            near_seeds: parking_lot::Mutex::default(),
             name: settings.name.to_string(),
             http: settings
                 .relay

@@ -73,6 +73,7 @@ pub fn spawn_server<S: Service>(
         ready_when_isolated: settings.ready_isolated,
         client_drain: client_drain.clone(),
         https: tls.is_some(),
+        zone: settings.zone.as_ref().map(ToString::to_string),
         limits: RequestLimits::new(
             settings.requests_max,
             usize::try_from(settings.body_memory_max).unwrap_or(usize::MAX),

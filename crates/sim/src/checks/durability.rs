@@ -458,6 +458,15 @@ impl World {
         };
         let entries = self.durable_entries_on_members(host, &(&members_throughout_request - &removed), key);
         let copies = entries.iter().filter(|entry| self.counts_as_copy(entry, *dot)).count();
+        // With a wrong name, the level promises only two disks.
+        let layout =
+            self.net.config.zones.filter(|zones| *quorum == HowMany::TwoZones && zones.mislabelled.is_none());
+        let copies = layout.map_or(copies, |layout| {
+            let has_copy =
+                |host: &Host| durable_entry(host, key).is_some_and(|entry| self.counts_as_copy(&entry, *dot));
+            let zones = self.hosts.iter().filter(|(_, host)| has_copy(host)).map(|(id, _)| layout.of(*id));
+            copies.min(BTreeSet::from_iter(zones).len())
+        });
         let Some(write) = self.ledger.writes.get(dot) else { return };
         // With `|_| false`, a later write makes this one obsolete only if the later write is at or below the
         // watermark.

@@ -15,6 +15,7 @@ use crate::fault::Fault;
 use crate::host::HostId;
 use crate::network::NetworkConfig;
 use crate::world::{RunStats, SimConfig, World};
+use crate::zones::ZoneLayout;
 
 /// The parameters of a cluster experiment.
 #[derive(Clone, Debug)]
@@ -27,6 +28,8 @@ pub struct ClusterConfig {
     pub loss_permille: u32,
     /// An optional network partition.
     pub partition: Option<Partition>,
+    /// The zones of the nodes, if they have any.
+    pub zones: Option<ZoneLayout>,
     /// The minimum simulated time, including startup.
     pub min_duration: Duration,
     /// The protocol configuration.
@@ -85,6 +88,7 @@ pub fn run(config: &ClusterConfig, progress: &mut dyn FnMut(f64)) -> Result<Clus
     }
     world.run_for(WARMUP)?;
     world.monitor = Some(Box::default());
+    world.stats.bytes_between_zones = 0;
     let started_at = world.now;
     if let Some(partition) = config.partition {
         let group = (1..=config.nodes)
@@ -117,6 +121,7 @@ pub(super) fn build_world(config: &ClusterConfig, network: NetworkConfig) -> Wor
     let network = NetworkConfig {
         loss_permille: config.loss_permille,
         retransmit_timeout: RETRANSMIT_TIMEOUT,
+        zones: config.zones,
         ..network
     };
     World::new(&SimConfig { seed: config.seed, network, core: config.core.clone(), ..SimConfig::default() })

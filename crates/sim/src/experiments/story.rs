@@ -67,6 +67,7 @@ pub fn run_story(seed: u64) -> Result<Story, Violation> {
     // Anti-entropy runs less often than usual, so that the rumors finish before it first runs.
     core.sessions.interval = Duration::from_secs(3);
     let config = ClusterConfig {
+        zones: None,
         nodes: SERVERS,
         writes: 1,
         loss_permille: 0,

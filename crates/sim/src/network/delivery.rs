@@ -144,11 +144,13 @@ impl World {
         let at = (now + delay).max(conn.last_arrival)
             + self.net.transmission_time(conn.dialer, conn.acceptor, bytes.len());
         conn.last_arrival = at;
+        let (from, to, len) = (conn.dialer, conn.acceptor, bytes.len());
         let was_idle = conn.in_flight.is_empty();
         conn.in_flight.push_back((at, bytes));
         if was_idle && conn.stalled_since.is_none() {
             self.event_queue.push(at, SimEvent::Delivery { conn: id });
         }
+        self.count_bytes_between_zones(from, to, len);
         self.schedule_partial_frame_report(id);
     }
 

@@ -46,19 +46,19 @@ fn seeds_reach_their_cases_without_violations() {
         (Case::SyncAbandoned, retimed(plain(5_282, 5), 2)),
         (Case::LastCopyOnEvictedNode, plain(101_430, 5)),
         (Case::ExpiredWriteWhileGcBlocked, plain(423_816, 5)),
-        (Case::HorizonAtLimit, plain(444_467, 5)),
+        (Case::HorizonAtLimit, retimed(plain(444_467, 5), 3)),
         (Case::AddressSuperseded, plain(446_448, 5)),
-        (Case::DownDuringRepair, retimed(plain(508_474, 5), 2)),
-        (Case::DownDuringRepair, retimed(plain(579_277, 5), 3)),
+        (Case::DownDuringRepair, retimed(plain(508_474, 5), 7)),
+        (Case::DownDuringRepair, retimed(plain(579_277, 5), 6)),
         (Case::WriteOfExitedMember, plain(641_861, 5)),
         (Case::OverwrittenValueHidden, plain(899_014, 5)),
         (Case::PeerNotYetMember, typed(1_006_945, 0)),
         (Case::ReplacedAfterPurge, typed(2_053_660, 0)),
-        (Case::FloorAheadOfClock, retimed(typed(2_077_345, 0), 8)),
+        (Case::FloorAheadOfClock, retimed(typed(2_077_345, 0), 35)),
         (Case::BackupLacksRemovedMember, typed(3_093_636, 0)),
         (Case::TtlUpdateAndDeleteRemoved, typed(3_099_362, 0)),
-        (Case::RelaysSwapped, unpadded(typed(9_001_535, 5))),
-        (Case::DotOnlyInToken, plain(68_000_180, 0)),
+        (Case::RelaysSwapped, retimed(unpadded(typed(9_001_535, 5)), 4)),
+        (Case::DotOnlyInToken, retimed(plain(68_000_180, 0), 1)),
     ];
     let (mut failures, mut exemptions) = (Vec::new(), ExemptionCounts::default());
     for (case, plan) in runs {
@@ -69,7 +69,7 @@ fn seeds_reach_their_cases_without_violations() {
         } else if !missed.is_empty() {
             let reaches_case =
                 |seed: &u64| watch(&[case], || run_untraced(&retimed(plan.clone(), *seed))).1.is_empty();
-            let advice = (1..=20)
+            let advice = (1..=100)
                 .find(reaches_case)
                 .map_or("write a script".into(), |seed| format!("retime it with {seed}"));
             failures.push(format!("seed {} does not reach {case:?}; {advice}", plan.config.seed));

@@ -12,6 +12,7 @@ pub fn sample_cluster_view(key_count: u64) -> ClusterView {
     // `last_identical` is the last time at which the member was verified in sync with `a`.
     let member =
         |id, name: &str, liveness, last_identical: Option<UnixMillis>, repair: Option<&str>| MemberView {
+            zone: None,
             id: NodeId(id),
             name: name.into(),
             liveness,

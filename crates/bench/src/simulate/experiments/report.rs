@@ -30,6 +30,11 @@ pub(super) fn format_report(screen: Screen, results: &ExperimentResults) -> Stri
     if results.size_results.iter().any(|size_result| size_result.full_node_report.is_some()) {
         let _ = writeln!(text, "\nFull nodes: rumors, anti-entropy, heartbeats, stores\n");
         text += &full_nodes_table(screen, results);
+        for ClusterSizeResult { nodes, full_node_report, .. } in &results.size_results {
+            if let Some(bytes @ 1..) = full_node_report.map(|report| report.stats.bytes_between_zones) {
+                let _ = writeln!(text, "{nodes} nodes sent {bytes} bytes between zones");
+            }
+        }
     }
     if !results.demers_rows.is_empty() {
         let _ = writeln!(
@@ -221,6 +226,7 @@ pub(super) fn to_json(results: &ExperimentResults) -> Value {
                 "datagrams_per_node_second": full_node_report.datagram_rate, "frames_per_node_second": full_node_report.frame_rate,
                 "bytes_per_node_second": full_node_report.byte_rate, "simulated_ms": millis_json(full_node_report.simulated_time),
                 "steps": full_node_report.stats.steps, "frames": full_node_report.stats.frames, "checks": full_node_report.stats.checks,
+                "bytes_between_zones": full_node_report.stats.bytes_between_zones,
             })
         });
         json!({

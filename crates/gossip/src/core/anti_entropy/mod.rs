@@ -213,6 +213,9 @@ impl Core {
             self.handle_open_response(from, id, opened, env);
         }
         let has_data = body.data_bytes() > 0;
+        if has_data {
+            self.send_claim_if_due(id, env);
+        }
         let Some(actions) = self.with_session(id, env, |session, env| session.handle_frame(body, env)) else {
             return;
         };

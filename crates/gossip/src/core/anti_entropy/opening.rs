@@ -180,7 +180,8 @@ impl Core {
     ///
     /// Two nodes can have only one session with each other. If the peer initiated the existing session, its
     /// new request shows that it has abandoned that session, so this node ends it too. If both nodes have
-    /// sent each other an open request, the request from the smaller ID wins.
+    /// sent each other an open request, the request from the smaller ID wins. A second request of the
+    /// loser shows that its response to the winner was lost.
     fn try_make_session_slot(&mut self, peer: NodeId, env: Env<'_>) -> bool {
         let local_id = self.node.meta.node;
         let existing = self.repair.session_with(peer).map(|session| (session.id(), session.is_opening()));
@@ -190,7 +191,7 @@ impl Core {
                 self.end_session(id, SessionOutcome::Failed(SessionError::Replaced), env);
                 true
             }
-            Some((id, true)) if peer < local_id => {
+            Some((id, true)) if peer < local_id || self.repair.record_crossing_request(id) => {
                 self.end_session(id, SessionOutcome::Busy, env);
                 true
             }

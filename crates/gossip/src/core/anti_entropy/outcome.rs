@@ -74,6 +74,9 @@ impl Core {
             let change = self.leave_state.remove_self_if_handed_over(&session, &mut self.node, &self.gc, env);
             self.handle_optional_membership_change(change, env);
         }
+        if self.repair.claims.has_claimed(id) {
+            self.pass_download_on(env);
+        }
         self.peers.finish_transfer(peer);
         // If the session timed out and the peer's heartbeats have stopped too, close the connection. The peer
         // may still count as alive, but only because that connection is open (`connection_only_since`).
@@ -117,6 +120,9 @@ impl Core {
             SessionOutcome::EntriesUnmerged if counters.disk_full_keys > 0 => {
                 tracing::warn!(peer = %self.node.meta.membership.display_name(peer), keys = counters.disk_full_keys, "repaired in part: the disk has no space for values");
                 self.repair.back_off_for_full_disk(session, env.now.mono);
+                if self.node.zones.is_neighbour(peer) {
+                    self.repair.back_off_from_other_zones(env.now.mono);
+                }
             }
             SessionOutcome::EntriesUnmerged => {
                 tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, received = counters.entries_received, ms = elapsed_ms,

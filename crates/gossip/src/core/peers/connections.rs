@@ -127,6 +127,7 @@ impl Peers {
         env: Env<'_>,
     ) {
         repair.reset_backoff(peer);
+        node.zones.record_incarnation(peer, incarnation);
         let peer_state = self.peer_states.entry(peer).or_default();
         let previous_incarnation = peer_state.incarnation;
         let (up, root) = (peer_state.up, peer_state.reported_root);

@@ -173,6 +173,7 @@ impl Peers {
     ) {
         self.liveness.remove_member(env.now, peer);
         repair.remove_peer(peer);
+        node.zones.remove(peer);
         self.peer_states.remove(&peer);
         self.trim_skews();
         // Forget when this node was last in sync with the peer.

@@ -10,11 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use model::{Hlc, NodeId};
-use rand::seq::IndexedRandom;
 
 use super::QuorumContext;
-use super::coordinator::EXTRA_WRITE_REPLICAS;
 use super::counting::{QuorumRequirement, should_ignore_response};
+use super::targets::{choose_first_targets, network_delay};
 use crate::capabilities::Capabilities;
 use crate::core::local::LocalNode;
 use crate::core::{Action, CoreResponse, QuorumBatch, ReplyId};
@@ -72,14 +71,14 @@ impl BatchCoordinator {
             deadline: now + batch.timeout,
             batch,
         };
-        let Some(peers) = pending.awaited_peers(cx).filter(|_| self.pending.len() < PENDING_BATCHES_MAX)
+        let Some(mut targets) =
+            pending.awaited_peers(cx).filter(|_| self.pending.len() < PENDING_BATCHES_MAX)
         else {
             let response =
                 CoreResponse::Batch(vec![Err(QuorumError::Unavailable); pending.batch.items.key_count()]);
             return cx.node.emit(Action::Respond { reply: pending.batch.reply, response });
         };
-        let count = pending.requirement.progress([], cx.node).required + EXTRA_WRITE_REPLICAS;
-        let targets: Vec<NodeId> = peers.sample(&mut cx.node.rng, count).copied().collect();
+        choose_first_targets(&mut targets, &pending.requirement, /* wants_spares */ true, cx);
         self.last_id += 1;
         pending.send(self.last_id, &targets, cx);
         if let BatchItems::Writes(writes) = &pending.batch.items {
@@ -155,7 +154,13 @@ impl PendingBatch {
     }
 
     fn send(&mut self, request_id: u64, targets: &[NodeId], cx: &mut QuorumContext<'_>) {
-        self.retry_at = self.deadline.min(cx.env.now.mono + self.backoff.next_delay(/* jitter */ 1.0));
+        let bytes = match &self.batch.items {
+            BatchItems::Writes(writes) => writes.iter().map(|(_, entry)| entry.estimated_size()).sum(),
+            BatchItems::Digests(_) => 0,
+        };
+        let delay =
+            self.backoff.next_delay(/* jitter */ 1.0) + network_delay(targets, bytes, &self.requirement, cx);
+        self.retry_at = self.deadline.min(cx.env.now.mono + delay);
         for peer in targets {
             let (items, informed_members, trace) = match self.in_flight.insert(*peer) {
                 true => (self.batch.items.clone(), targets.to_vec(), self.batch.trace),

@@ -11,12 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use model::{ClientContext, Context, Entry, Hlc, HowMany, Key, NodeId, SpanRef};
-use rand::seq::IndexedRandom;
 use storage::Store;
 
 use super::QuorumContext;
 use super::counting::{QuorumProgress, QuorumRequirement, should_ignore_response};
 use super::delivery::Deliveries;
+use super::targets::{choose_first_targets, network_delay};
 use crate::core::local::LocalNode;
 use crate::core::patches::{accepts_patches, fits_frame};
 use crate::core::rumors::ENTRY_BYTES_MAX;
@@ -30,15 +30,13 @@ const RESPONSE_ENTRY_BYTES_MAX: usize = 16 << 10;
 /// The maximum total size of the entries that pending reads hold because the disk has no space for them.
 const UNSTORED_BYTES_MAX: usize = 4 * ENTRY_BYTES_MAX;
 
-/// How long a write waits before its first retry. A retry goes to all members that have not responded. The
-/// delay doubles with each retry.
+/// How long a write waits before its first retry, beyond the round trip. A retry goes to all members that have
+/// not responded. The delay doubles with each retry.
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The initial retry delay of a read. It is shorter because reads are cheap.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(25);
 /// The upper limit of the retry delay.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
-/// The first attempt of a write goes to this many more members than the quorum needs.
-pub(super) const EXTRA_WRITE_REPLICAS: usize = 2;
 /// The maximum number of pending quorum requests. Further requests are rejected.
 pub(in crate::core) const PENDING_REQUESTS_MAX: usize = 4_096;
 /// The maximum number of completed reads that still accept late responses.
@@ -212,23 +210,20 @@ impl QuorumCoordinator {
     }
 
     /// Sends the request to live members that have not responded, and returns those members. The first
-    /// attempt goes to a random subset of them, and retries go to all.
+    /// attempt goes to some of the nearest, and retries go to all.
     fn send_key_requests(&mut self, request_id: u64, cx: &mut QuorumContext<'_>) -> Vec<NodeId> {
         let live = cx.peers.live_peers(cx.node);
-        let required = self.progress(request_id, cx.node).map_or(0, |progress| progress.required);
         let Some(request) = self.pending.get_mut(&request_id) else { return Vec::new() };
         let mut targets: Vec<NodeId> = live.iter().copied().filter(|id| request.is_awaiting(*id)).collect();
-        let first_attempt_size = match request.kind {
-            RequestKind::Write(_) => required + EXTRA_WRITE_REPLICAS,
-            RequestKind::Read(None) => required,
-            // Any member may be the only one that has the writes in the client's context.
-            RequestKind::Read(Some(_)) => usize::MAX,
-        };
-        if request.contacted_count == 0 && targets.len() > first_attempt_size {
-            targets = targets.sample(&mut cx.node.rng, first_attempt_size).copied().collect();
+        // Any member may be the only one that has the writes in the client's context.
+        if request.contacted_count == 0 && !matches!(request.kind, RequestKind::Read(Some(_))) {
+            let is_write = matches!(request.kind, RequestKind::Write(_));
+            choose_first_targets(&mut targets, &request.requirement, is_write, cx);
         }
         request.contacted_count = request.contacted_count.max(targets.len());
-        request.retry_at = cx.env.now.mono + request.retry_delay;
+        let bytes = if let RequestKind::Write(entry) = &request.kind { entry.estimated_size() } else { 0 };
+        request.retry_at =
+            cx.env.now.mono + request.retry_delay + network_delay(&targets, bytes, &request.requirement, cx);
         request.retry_delay = (request.retry_delay * 2).min(RETRY_DELAY_MAX);
         self.schedule(request_id, cx.env.now.mono);
         let Some(PendingRequest { key, trace, kind, deliveries, .. }) = self.pending.get_mut(&request_id)

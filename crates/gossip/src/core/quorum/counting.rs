@@ -52,6 +52,11 @@ impl QuorumRequirement {
         Self { eligible_peers, quorum, is_write, counts_self }
     }
 
+    /// Returns whether the request needs a number of zones, instead of members.
+    pub fn counts_zones(&self) -> bool {
+        self.quorum == HowMany::TwoZones
+    }
+
     pub fn is_eligible(&self, peer: NodeId) -> bool {
         self.eligible_peers.contains(&peer)
     }
@@ -70,8 +75,21 @@ impl QuorumRequirement {
         let may_lose_write = |id| self.is_write && is_rule_enabled && membership.is_leaving(id);
         let eligible_count = self.eligible_peers.iter().filter(|id| is_member(**id)).count();
         let local_contribution = usize::from(self.counts_self && !may_lose_write(node.meta.node));
+        let responders = responders.into_iter().filter(|id| is_member(**id) && !may_lose_write(**id));
+        if self.counts_zones() {
+            let own = node.zones.own().filter(|_| local_contribution > 0);
+            let confirmed =
+                responders.filter(|id| node.zones.is_confirmed(**id)).filter_map(|id| node.zones.of(*id));
+            let others: BTreeSet<&str> = confirmed.filter(|zone| Some(*zone) != own).collect();
+            let local_responses = usize::from(own.is_some());
+            return QuorumProgress {
+                responded: others.len(),
+                required: 2 - local_responses,
+                local_responses,
+            };
+        }
         QuorumProgress {
-            responded: responders.into_iter().filter(|id| is_member(**id) && !may_lose_write(**id)).count(),
+            responded: responders.count(),
             required: self.quorum.of(eligible_count + 1) - local_contribution,
             local_responses: usize::from(!may_lose_write(node.meta.node)),
         }

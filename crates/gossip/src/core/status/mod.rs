@@ -61,6 +61,10 @@ pub struct MemberStatus {
     pub id: NodeId,
     /// The member's name, made unique for display.
     pub name: String,
+    /// The member's last known zone.
+    pub zone: Option<String>,
+    /// Whether the member's last known incarnation has stated `zone` itself.
+    pub is_zone_confirmed: bool,
     /// The member's state according to the failure detector.
     pub state: LivenessState,
     /// Set if the member's heartbeats do not arrive although its connection works. The value is the time at

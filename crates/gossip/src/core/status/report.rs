@@ -163,14 +163,13 @@ impl Core {
         let contact = self.node.meta.membership.contact(id);
         let running_session: Option<&Session> =
             self.repair.session_with(id).filter(|session| !session.is_opening());
+        let (zones, is_local) = (&self.node.zones, id == self.node.meta.node);
         MemberStatus {
             id,
             name,
-            state: if id == self.node.meta.node {
-                LivenessState::Alive
-            } else {
-                self.peers.liveness().state(id)
-            },
+            zone: if is_local { zones.own() } else { zones.of(id) }.map(str::to_owned),
+            is_zone_confirmed: is_local || zones.is_confirmed(id),
+            state: if is_local { LivenessState::Alive } else { self.peers.liveness().state(id) },
             // Set if the member's connection works but its heartbeats do not arrive.
             connection_only_since: self.peers.liveness().connection_only_since(id),
             leaving: self.node.meta.membership.is_leaving(id),

@@ -8,6 +8,7 @@ use super::*;
 pub struct TestNetwork {
     pub now: Duration,
     pub loss_percent: u32,
+    pub round_trip: Duration,
     /// The time, observed member and new state of every state change, on any node.
     pub state_changes: Vec<(Duration, u64, LivenessState)>,
     /// The receiver and sender of every goodbye, the message with which a node announces its shutdown.
@@ -37,6 +38,7 @@ impl TestNetwork {
         let mut net = Self {
             now: Duration::ZERO,
             loss_percent: 0,
+            round_trip: Duration::ZERO,
             state_changes: Vec::new(),
             goodbyes: Vec::new(),
             rejection_counts: BTreeMap::new(),
@@ -143,7 +145,7 @@ impl TestNetwork {
                 self.captured_packets.push(bytes.clone());
             }
             let lost = self.rng.random_range(0..100) < self.loss_percent;
-            let delay = Duration::from_micros(self.rng.random_range(100..5_000));
+            let delay = Duration::from_micros(self.rng.random_range(100..5_000)) + self.round_trip / 2;
             if !lost {
                 self.in_flight.insert((self.now + delay, self.sent_packets), (from, to.0, bytes));
             }

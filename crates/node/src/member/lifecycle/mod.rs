@@ -471,6 +471,7 @@ impl Node {
         // The `forget_*` settings control the garbage collection of tombstones.
         let (gc_enabled, purge_grace) = (settings.forget_deletes, settings.forget_grace);
         CoreConfig {
+            zone: settings.zone.as_ref().map(ToString::to_string),
             fanout,
             sessions,
             governor,

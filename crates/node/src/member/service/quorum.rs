@@ -61,6 +61,14 @@ impl Quorum {
         self.required <= 1
     }
 
+    pub(super) fn too_few_copies(&self, stored: usize) -> ServiceError {
+        ServiceError::TooFewCopies {
+            stored,
+            required: self.required,
+            counts_zones: self.consistency_level == HowMany::TwoZones,
+        }
+    }
+
     pub(super) fn remaining_time(&self) -> Duration {
         self.timeout.saturating_sub(self.started_at.elapsed())
     }
@@ -93,7 +101,9 @@ impl ActiveMember {
         let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
         let required = required_members(&status, consistency_level).map_err(
             |TooFewMembers { required, live, members }| {
-                if required > members {
+                if consistency_level == HowMany::TwoZones {
+                    ServiceError::TooFewZones { is_permanent: required > members }
+                } else if required > members {
                     ServiceError::ClusterTooSmall { required, members }
                 } else {
                     ServiceError::TooFewMembers { required, live, members }
@@ -187,7 +197,7 @@ impl ActiveMember {
                 1
             }
         };
-        Err(ServiceError::TooFewCopies { stored: stored_copies, required: quorum.required })
+        Err(quorum.too_few_copies(stored_copies))
     }
 
     /// Reads a key from a quorum, given the `digest` of this node's entry.

@@ -46,7 +46,7 @@ impl ActiveMember {
             match result {
                 Ok(()) => {}
                 Err(QuorumError::TooFewResponses(stored)) if quorum.remaining_time().is_zero() => {
-                    failures.insert(key, ServiceError::TooFewCopies { stored, required: quorum.required });
+                    failures.insert(key, quorum.too_few_copies(stored));
                 }
                 Err(_) => singles.push((key, entry)),
             }

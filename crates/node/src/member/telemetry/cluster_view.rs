@@ -195,6 +195,7 @@ fn member_view(
     MemberView {
         id: member.id,
         name: member.name.clone(),
+        zone: member.zone.clone(),
         liveness: member.state,
         leaving: member.leaving,
         joined: member.joined_ms.map(UnixMillis),
@@ -227,6 +228,8 @@ mod tests {
         let member = |id: u64| MemberStatus {
             id: NodeId(id),
             name: format!("n{id}"),
+            zone: None,
+            is_zone_confirmed: true,
             state: api::Liveness::Alive,
             connection_only_since: None,
             leaving: false,

@@ -229,6 +229,8 @@ mod tests {
 
     fn member(id: u64, state: LivenessState) -> MemberStatus {
         MemberStatus {
+            zone: None,
+            is_zone_confirmed: true,
             id: NodeId(id),
             name: format!("n{id}"),
             state,
