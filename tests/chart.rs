@@ -94,6 +94,9 @@ fn values_that_cannot_work_are_refused_by_name() {
         ("settings.join=n1", "settings.join cannot be set"),
         ("followers.settings.secret=x", "followers.settings.secret cannot be set"),
         ("settings.memory=true", "move it to followers.settings"),
+        ("zoneFromNode=true,settings.zone=a", "conflicts with settings.zone"),
+        ("zoneFromNode=true,followers.settings.zone=a", "conflicts with followers.settings.zone"),
+        ("zoneFromNode=true,extraEnv[0].name=MANGROVE_ZONE", "conflicts with MANGROVE_ZONE"),
         ("settings.evictAfter=1h", "evictAfter"),
         ("settings.drain_time=20s", "drain_time"),
         ("image.repository=mangrove:local", "move that to image.tag"),
@@ -129,7 +132,7 @@ fn nodes_accept_the_rendered_settings() {
     // Helm reads the size as a float and `off` as a boolean.
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("values.yaml");
-    fs::write(&file, "settings: {value_bytes_max: 2097152, evict_after: off}").unwrap();
+    fs::write(&file, "settings: {value_bytes_max: 2097152, evict_after: off, zone: a}").unwrap();
     let secured =
         "auth.enabled=true,tls.enabled=true,tls.existingSecret=tls,followers.existingTokenSecret=token";
     for (values, pod_ip) in [("ipv6=false", "10.0.0.1"), ("ipv6=true", "fd00::1"), (secured, "10.0.0.1")] {
@@ -150,7 +153,7 @@ fn nodes_accept_the_rendered_settings() {
             command.args(["serve", "--print-config", seed_flag]).envs(literal_variables(&manifest, pod_ip));
             let output = run(&mut command, WAIT_TIMEOUT).expect_code(0);
             assert_eq!(output.stderr, "", "{values}");
-            for variable in ["MANGROVE_VALUE_BYTES_MAX", "MANGROVE_REDIS_DB0_PREFIX"] {
+            for variable in ["MANGROVE_VALUE_BYTES_MAX", "MANGROVE_REDIS_DB0_PREFIX", "MANGROVE_ZONE"] {
                 assert!(output.stdout_text().contains(variable), "{}", output.stdout_text());
             }
         }
@@ -343,6 +346,28 @@ fn redis_port_is_reachable_wherever_it_is_served() {
         let rules = manifest.all("NetworkPolicy")[0]["spec"]["ingress"][1]["ports"].as_array().unwrap();
         let admitted: BTreeSet<&str> = rules.iter().map(|rule| rule["port"].as_str().unwrap()).collect();
         assert_eq!(admitted, [Some("7710"), member, follower].into_iter().flatten().collect(), "{values}");
+    }
+}
+
+#[test]
+#[ignore = "needs Helm; .ci/run chart runs it"]
+fn zone_is_fixed_or_comes_from_the_pod_label() {
+    let fixed = |zone: &str| vec![json!({"name": "MANGROVE_ZONE", "value": zone})];
+    let field = json!({"fieldPath": "metadata.labels['topology.kubernetes.io/zone']"});
+    let from_label = vec![json!({"name": "MANGROVE_ZONE", "valueFrom": {"fieldRef": field}})];
+    for (values, member, follower) in [
+        ("", vec![], vec![]),
+        ("zoneFromNode=null", vec![], vec![]),
+        ("zoneFromNode=true", from_label.clone(), from_label),
+        ("settings.zone=a", fixed("a"), fixed("a")),
+        ("settings.zone=a,followers.settings.zone=b", fixed("a"), fixed("b")),
+        ("followers.settings.zone=b", vec![], fixed("b")),
+    ] {
+        let zones = node_containers(&Manifest::render(values)).map(|container| {
+            let variables = container["env"].as_array().unwrap().iter();
+            variables.filter(|variable| variable["name"] == "MANGROVE_ZONE").cloned().collect::<Vec<_>>()
+        });
+        assert_eq!(zones, [member, follower.clone(), follower], "{values}");
     }
 }
 

@@ -27,6 +27,11 @@ settings:
   followers_max: 16
   # evict_after: 1h
   # engine: fjall
+  # zone: eu-west
+
+# Take the zone of each member and follower from the label topology.kubernetes.io/zone, which Kubernetes 1.35 and later
+# copy from a node to its pods. A pod without the label does not start.
+zoneFromNode: false
 
 # The secret that authenticates the members and encrypts their traffic.
 clusterSecret:
@@ -152,7 +157,7 @@ followers:
   existingTlsSecret: ""
   # Let the followers feed each other, so that their number is not limited by the members' slots.
   relay: true
-  # The followers' settings. They inherit `value_bytes_max` and `redis_*` from the members.
+  # The followers' settings. They inherit `value_bytes_max`, `zone` and `redis_*` from the members.
   settings:
     drain_time: 10s
     # memory: true

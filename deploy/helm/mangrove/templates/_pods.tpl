@@ -64,6 +64,12 @@ securityContext:
   valueFrom:
     fieldRef:
       fieldPath: metadata.name
+{{- if $root.Values.zoneFromNode }}
+- name: MANGROVE_ZONE
+  valueFrom:
+    fieldRef:
+      fieldPath: metadata.labels['topology.kubernetes.io/zone']
+{{- end }}
 - name: MANGROVE_DATA_DIR
   value: /data/node
 - name: MANGROVE_HTTP

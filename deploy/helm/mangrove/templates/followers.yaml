@@ -2,7 +2,7 @@
 {{- define "mangrove.followerPod" -}}
 {{- $root := first . -}}
 {{- $followers := $root.Values.followers -}}
-{{- $settings := mergeOverwrite (pick $root.Values.settings "value_bytes_max") (default dict $followers.settings) -}}
+{{- $settings := mergeOverwrite (pick $root.Values.settings "value_bytes_max" "zone") (default dict $followers.settings) -}}
 metadata:
   {{- include "mangrove.podMetadata" (initial .) | nindent 2 }}
 spec:

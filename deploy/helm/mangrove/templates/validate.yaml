@@ -54,9 +54,22 @@
     {{- end -}}
   {{- end -}}
 {{- end -}}
-{{- range $key := list "memory" "zone" "staleness_max" -}}
+{{- range $key := list "memory" "staleness_max" -}}
   {{- if get $.Values.settings $key -}}
     {{- fail (printf "settings.%s applies only to followers: move it to followers.settings." $key) -}}
+  {{- end -}}
+{{- end -}}
+
+{{- if .Values.zoneFromNode -}}
+  {{- range $path, $settings := dict "settings" .Values.settings "followers.settings" .Values.followers.settings -}}
+    {{- if not (kindIs "invalid" ($settings).zone) -}}
+      {{- fail (printf "zoneFromNode conflicts with %s.zone: remove one of them." $path) -}}
+    {{- end -}}
+  {{- end -}}
+  {{- range concat (default list .Values.extraEnv) (default list .Values.followers.extraEnv) -}}
+    {{- if eq .name "MANGROVE_ZONE" -}}
+      {{- fail "zoneFromNode conflicts with MANGROVE_ZONE in extraEnv: remove one of them." -}}
+    {{- end -}}
   {{- end -}}
 {{- end -}}
 
