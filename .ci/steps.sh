@@ -10,7 +10,7 @@ release_steps=(heavy seeds fuzz optimized)
 # Each released commit has an archive of its data.
 for archive in tests/frozen/*.tar.gz; do release_steps+=("upgrade:$(basename "$archive" .tar.gz)"); done
 if [ -n "${MANGROVE_OLD_PROGRAM:-}" ]; then release_steps=("${release_steps[@]/#upgrade:*/upgrade}"); fi
-release_steps+=(chaos recovery cuts fjall long:{sim,month,storage,power,system} memory:{sled,fjall} msrv kubernetes source:{compose,release})
+release_steps+=(chaos recovery cuts regions fjall long:{sim,month,storage,power,system} memory:{sled,fjall} msrv kubernetes source:{compose,release})
 other_steps=(image search)
 # These steps need only CPU time, so they run at the lowest priority while tests wait. `simulate` comes first, so that
 # `cargo test` gets the build lock before Clippy does.
@@ -55,9 +55,14 @@ step_fmt() { cargo fmt --all --check; }
 
 step_scripts() {
     require shellcheck
-    shellcheck --external-sources --check-sourced .ci/{run,measure-test,release,check-release} deploy/debian/build deploy/bundles/run-nginx
+    shellcheck --external-sources --check-sourced .ci/{run,measure-test,release,check-release} deploy/debian/build deploy/bundles/run-nginx \
+        tests/regions/wan
     require actionlint
     actionlint
+    require_python_packages lints ruff==0.17.8 mypy==2.5.0
+    ruff check --no-cache tests/regions
+    ruff format --no-cache --check tests/regions
+    mypy --strict --cache-dir=/dev/null tests/regions
 }
 
 step_build() { build_tests; }
@@ -177,6 +182,7 @@ fixed_seeds='0 260 2000
 2000 2130 3000 --plain-clients
 3000 3130 4000 --keep-deletes
 0 260 2000 --types
+0 60 1000 --zones
 0 45 300 --types --followers 5
 0 130 1000 --followers 5
 1000 1045 1300 --followers 5 --keep-deletes'
@@ -263,6 +269,15 @@ step_cuts() {
     python3 tests/power_cut.py "$(target_directory)/release/mangrove" --seed "${TEST_SEED:-1}"
 }
 
+step_regions() {
+    if [ "$(id -u)" != 0 ] || [ ! -e /dev/net/tun ] || ! has ip || ! has nsenter || ! tests/regions/wan sandbox true; then
+        unavailable "simulated regions need Linux, root, network namespaces, /dev/net/tun, ip and nsenter"
+    fi
+    require python3
+    cargo build --release --locked
+    python3 tests/regions/check.py "$(target_directory)/release/mangrove"
+}
+
 step_msrv() {
     require_rust "$(workspace_property rust-version)"
     cargo check --workspace --all-targets --locked --target-dir "$(target_directory)/msrv"
@@ -310,9 +325,9 @@ step_search() {
     local mode seed=${SEARCH_SEED:-$(($(date +%s) * 1000000))}
     echo "SEARCH_SEED=$seed"
     build_program release
-    for mode in "" --plain-clients --keep-deletes --followers=5 --types; do
+    for mode in "" --plain-clients --keep-deletes --followers=5 --types --zones; do
         echo "starting at seed $seed${mode:+, with $mode}:"
-        simulate --seeds "$seed..$((seed + 1000000))" --for "$((${SIMULATE_SECONDS:-120} / 5))s" ${mode:+"$mode"}
+        simulate --seeds "$seed..$((seed + 1000000))" --for "$((${SIMULATE_SECONDS:-120} / 6))s" ${mode:+"$mode"}
     done
     export PROPTEST_RNG_SEED=$seed TEST_SEED=$seed
     tools_large
