@@ -13,14 +13,27 @@ use super::{Brake, ForegroundLoad};
 
 /// The share that repair always gets.
 pub(super) const SHARE_MIN: f64 = 0.05;
-/// The share grows in proportion to itself, so it recovers quickly from one slow flush, and cautiously on a busy node.
-const SHARE_DOUBLING_SECS: f64 = 0.5;
-/// The mean number of requests that may wait.
-const WAITING_REQUESTS_MAX: f64 = 2.0;
+/// A node is *busy* from this number of requests per second. Each millisecond of repair then forms a queue.
+const BUSY_RATE: f64 = 2_000.0;
+
+struct Tolerance {
+    /// The mean number of requests that may wait.
+    waiting_requests: f64,
+    /// How much unused waiting time carries over, so that one slow flush throttles nothing.
+    allowance_secs: f64,
+    /// The highest share after requests have waited.
+    share_after_wait: f64,
+    doubling_secs: f64,
+}
+
+const RELAXED: Tolerance =
+    Tolerance { waiting_requests: 2.0, allowance_secs: 0.25, share_after_wait: 0.5, doubling_secs: 0.5 };
+/// A busy node needs long to work off a queue, so each excess of the share shows in the tail latency.
+const BUSY: Tolerance =
+    Tolerance { waiting_requests: 0.5, allowance_secs: 0.02, share_after_wait: 0.1, doubling_secs: 4.0 };
+
 /// The mean time for which a request may wait. This protects a single client, which never forms a queue.
 const MEAN_WAIT_SECS_MAX: f64 = 0.025;
-/// How much unused waiting time carries over, so that one slow flush throttles nothing.
-const WAIT_ALLOWANCE_SECS_MAX: f64 = 0.25;
 /// The time constant with which old requests leave the baseline.
 const BASELINE_SECS: f64 = 5.0;
 /// A window counts toward the baseline if repair has worked for at most this fraction of it.
@@ -39,6 +52,8 @@ pub(super) struct TimeShare {
     share: Option<f64>,
     wait_allowance_secs: f64,
     are_requests_waiting: bool,
+    /// The number of requests in about the last second.
+    request_rate: f64,
     /// The number and the total latency of the requests in the baseline, weighted by their age.
     baseline_requests: f64,
     baseline_latency_secs: f64,
@@ -51,7 +66,7 @@ pub(super) struct TimeShare {
 
 impl TimeShare {
     pub(super) fn new(now: Duration) -> Self {
-        Self { wait_allowance_secs: WAIT_ALLOWANCE_SECS_MAX, window_started_at: now, ..Self::default() }
+        Self { wait_allowance_secs: RELAXED.allowance_secs, window_started_at: now, ..Self::default() }
     }
 
     pub(super) fn share(&self) -> Option<f64> {
@@ -106,17 +121,19 @@ impl TimeShare {
         if !adapts {
             return;
         }
+        self.request_rate = self.request_rate * (-seconds).exp() + requests;
+        let tolerance = if self.request_rate >= BUSY_RATE { BUSY } else { RELAXED };
         let baseline_secs = self.baseline_latency_secs / self.baseline_requests.max(1.0);
-        let tolerated_secs =
-            requests * baseline_secs + (seconds * WAITING_REQUESTS_MAX).min(requests * MEAN_WAIT_SECS_MAX);
+        let tolerated_secs = requests * baseline_secs
+            + (seconds * tolerance.waiting_requests).min(requests * MEAN_WAIT_SECS_MAX);
         let allowance_secs = self.wait_allowance_secs + tolerated_secs - latency_secs;
-        self.wait_allowance_secs = allowance_secs.clamp(0.0, WAIT_ALLOWANCE_SECS_MAX);
+        self.wait_allowance_secs = allowance_secs.clamp(0.0, tolerance.allowance_secs);
         self.are_requests_waiting = allowance_secs < 0.0;
         self.share = match self.are_requests_waiting {
-            true => Some((self.share.unwrap_or(1.0) / 2.0).max(SHARE_MIN)),
+            true => Some((self.share.unwrap_or(1.0) / 2.0).clamp(SHARE_MIN, tolerance.share_after_wait)),
             false => self
                 .share
-                .map(|share| share * (seconds / SHARE_DOUBLING_SECS).exp2())
+                .map(|share| share * (seconds / tolerance.doubling_secs).exp2())
                 .filter(|share| *share < 1.0),
         };
     }

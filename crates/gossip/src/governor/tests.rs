@@ -90,10 +90,19 @@ fn repair_gives_way_only_while_requests_wait() {
             let speed = node.run(seconds, requests_per_second, wait_ms);
             assert!((SHARE_MIN..0.6).contains(&speed), "{speed} at {requests_per_second} requests/s");
         }
-        node.run(3, 0, 0);
+        node.run(4, 0, 0);
         assert_eq!(node.run(1, 0, 0), 1.0);
     }
     assert_eq!(Node::new(0, false).run(5, 5_000, 4), 1.0);
+}
+
+#[test]
+fn busy_node_gives_way_at_the_first_wait() {
+    let mut node = Node { is_repairing: false, ..Node::new(0, true) };
+    node.run(5, 5_000, 0);
+    node.is_repairing = true;
+    let speed = node.run(1, 5_000, 1);
+    assert!(speed < 0.15, "{speed}");
 }
 
 #[test]
