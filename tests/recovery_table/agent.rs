@@ -156,6 +156,10 @@ fn agent_recovers_from_a_sample_of_the_faults() {
 #[test]
 #[ignore = "takes minutes: .ci/run recovery runs it"]
 fn agent_recovers_from_every_fault() {
-    let cases = ALL_FAULTS.map(|fault| [(fault, Moment::WhileRunning), (fault, Moment::AtStart)]);
-    check_all(cases.concat(), check);
+    // Only the files of an engine can get a bad sector. `DiskUnreadable` covers the failed reads of an agent.
+    let faults = ALL_FAULTS.into_iter().filter(|fault| *fault != Fault::BadSector);
+    check_all(
+        faults.flat_map(|fault| [(fault, Moment::WhileRunning), (fault, Moment::AtStart)]).collect(),
+        check,
+    );
 }
