@@ -83,15 +83,22 @@ fn run_campaign(engine: &str, key_count: u64, trials: usize) {
     let (mut shares, mut most_undeleted) = (Vec::new(), 0);
     for (path, offset, block) in blocks.sample(&mut rng, trials) {
         println!("{engine}: byte {offset} of {}", path.display());
-        node.wipe();
-        copy_dir(&original, &node.data_dir);
-        overwrite(&store.join(path), *offset, &vec![0; block.len()]);
+        let damage = |node: &mut Node| {
+            node.wipe();
+            copy_dir(&original, &node.data_dir);
+            overwrite(&store.join(path), *offset, &vec![0; block.len()]);
+        };
+        damage(node);
         if !reports_loss(node, &expected) {
             continue;
         }
         let moved = Some(node.data_dir.join("engine.damaged.1")).filter(|dir| dir.exists());
         let kept = &read_files(moved.as_ref().unwrap_or(&store))[*path];
-        let neighbours = blocks.iter().filter(|other| other.0 == *path && other.1 != *offset);
+        // If sled opens the original, it releases the segments whose pages all have newer versions.
+        let reach = if engine == "sled" && moved.is_none() { 1 << 20 } else { usize::MAX };
+        let neighbours = blocks
+            .iter()
+            .filter(|other| other.0 == *path && other.1 != *offset && other.1.abs_diff(*offset) < reach);
         let changed = neighbours
             .filter(|(_, offset, block)| kept.get(*offset..offset + block.len()) != Some(block))
             .count();
@@ -100,7 +107,19 @@ fn run_campaign(engine: &str, key_count: u64, trials: usize) {
         salvage(moved.as_ref().unwrap_or(&node.data_dir), &export).expect_code(3);
         let saved = read_export(&export);
         fs::remove_file(&export).unwrap();
-        let current = saved.iter().filter(|(key, value)| expected.get(*key) == Some(value)).count();
+        let count_current =
+            |saved: &Values| saved.iter().filter(|(key, value)| expected.get(*key) == Some(value)).count();
+        let current = count_current(&saved);
+        if reach != usize::MAX {
+            damage(node);
+            salvage(&node.data_dir, &export).expect_code(3);
+            assert_eq!(
+                current,
+                count_current(&read_export(&export)),
+                "the start has destroyed current values"
+            );
+            fs::remove_file(&export).unwrap();
+        }
         assert!(current + 400 >= expected.len(), "only {current} of {} keys were saved", expected.len());
         shares.push(100.0 * current as f64 / expected.len() as f64);
         most_undeleted = most_undeleted.max(saved.keys().filter(|key| !expected.contains_key(*key)).count());
