@@ -1,0 +1,10 @@
+export { Client } from "./src/client.js";
+export {
+  AccessDeniedError,
+  ConditionFailedError,
+  MangroveError,
+  OutcomeUnknownError,
+  RejectedError,
+  TooFewCopiesError,
+  UnavailableError,
+} from "./src/errors.js";

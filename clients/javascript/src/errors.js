@@ -1,0 +1,75 @@
+// Defines the errors. The class of an error tells whether a write was stored.
+
+const NOT_STORED = ["not-ready", "overloaded", "too-few-members", "disk-nearly-full", "too-many-hops"];
+
+export class MangroveError extends Error {
+  /**
+   * @param {string} message
+   * @param {{type?: string, status?: number, cause?: unknown}} details
+   */
+  constructor(message, details = {}) {
+    super(message, details);
+    this.name = new.target.name;
+    this.type = details.type;
+    this.status = details.status;
+  }
+}
+export class UnavailableError extends MangroveError {}
+export class CutOffError extends UnavailableError {}
+export class OutcomeUnknownError extends MangroveError {}
+export class TooFewCopiesError extends MangroveError {}
+export class RejectedError extends MangroveError {}
+export class AccessDeniedError extends RejectedError {}
+export class ConditionFailedError extends RejectedError {}
+
+/**
+ * Classifies an error response, which may also come from a proxy.
+ * @param {string} url
+ * @param {Response} response
+ * @param {string} body
+ * @param {boolean} repeatable
+ */
+export function responseError(url, { status, headers }, body, repeatable) {
+  const { type, detail } = parseProblem(body);
+  let Kind = RejectedError;
+  if (status === 503 && headers.get("Mangrove-Majority") === "unreachable") Kind = CutOffError;
+  else if (type === "too-few-copies") Kind = TooFewCopiesError;
+  else if (type === "condition-failed") Kind = ConditionFailedError;
+  else if (status === 401 || status === 403) Kind = AccessDeniedError;
+  // An unknown parameter means that the node is older than this client, and another node may be newer.
+  else if (NOT_STORED.includes(type) || type === "unknown-parameter" || status === 429) Kind = UnavailableError;
+  else if (status >= 500) Kind = repeatable ? UnavailableError : OutcomeUnknownError;
+  return new Kind(`${url} responded with ${status} (${type ?? "unknown"}): ${detail}`, { type, status });
+}
+
+/** @param {string} body */
+function parseProblem(body) {
+  try {
+    const { type, detail } = JSON.parse(body);
+    return { type: type.split("urn:mangrove:problem:")[1], detail };
+  } catch {
+    return { detail: "The response has no problem document." };
+  }
+}
+
+/**
+ * Classifies a broken connection or a malformed response.
+ * @param {string} url
+ * @param {unknown} cause
+ * @param {boolean} repeatable
+ */
+export function connectionError(url, cause, repeatable) {
+  const reason = (cause instanceof Error && cause.cause) || cause;
+  const Kind = repeatable || isConnectFailure(reason) ? UnavailableError : OutcomeUnknownError;
+  return new Kind(`${url} failed: ${reason instanceof AggregateError ? reason.errors : reason}`, { cause });
+}
+
+/**
+ * @param {unknown} error
+ * @returns {boolean}
+ */
+function isConnectFailure(error) {
+  if (error instanceof AggregateError) return error.errors.every(isConnectFailure);
+  const { syscall, code } = Object(error);
+  return syscall === "connect" || syscall === "getaddrinfo" || code === "UND_ERR_CONNECT_TIMEOUT";
+}

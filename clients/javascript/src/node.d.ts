@@ -1,0 +1,28 @@
+// Declares the few parts of Node.js that the source uses, so that checking its types needs no package.
+
+declare var process: { env: Record<string, string | undefined> } | undefined;
+
+declare module "node:fs" {
+  export function readFileSync(path: string): Uint8Array;
+}
+
+declare module "node:https" {
+  export class Agent {
+    constructor(options: { ca: Uint8Array; keepAlive: boolean; timeout: number });
+  }
+  export interface IncomingMessage extends AsyncIterable<Uint8Array> {
+    statusCode: number;
+    headers: Record<string, string>;
+    resume(): void;
+    destroy(): void;
+  }
+  interface ClientRequest {
+    on(event: "error", listener: (error: Error) => void): this;
+    end(body: unknown): void;
+  }
+  export function request(
+    url: string,
+    options: Pick<RequestInit, "method" | "headers" | "signal"> & { agent: Agent },
+    listener: (message: IncomingMessage) => void,
+  ): ClientRequest;
+}

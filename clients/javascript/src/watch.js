@@ -1,0 +1,161 @@
+// Streams the changes below a prefix, across reconnections.
+
+/** @import * as api from "../index.js" */
+/** @import { Route, Transport } from "./transport.js" */
+import { connectionError, UnavailableError } from "./errors.js";
+import { backoff, now, sleep } from "./time.js";
+import { decodeKey, MESSAGE_BYTES_MAX, parseEntry, readChunks, target } from "./wire.js";
+
+// A connection that has lasted this many seconds is reopened without a delay.
+const STABLE_AFTER = 2;
+
+/** @implements {api.Watch} */
+export class Watch {
+  #transport;
+  #target;
+  #initial;
+  #lastId = "";
+  #closed = new AbortController();
+  /** @type {{result: Response, route: Route} | undefined} */
+  #connection;
+
+  /**
+   * @param {Transport} transport
+   * @param {api.Key} prefix
+   * @param {boolean} initial
+   */
+  constructor(transport, prefix, initial) {
+    this.#transport = transport;
+    this.#initial = initial;
+    this.#target = target("/v1/watch", {
+      prefix,
+      values: "text",
+      heartbeat: "1s",
+      initial: initial ? "true" : undefined,
+    });
+  }
+
+  /** @param {number} [timeout] */
+  async connect(timeout) {
+    const headers = { "Last-Event-ID": this.#lastId || undefined };
+    const request = { method: "GET", target: this.#target, headers, read: checkEventStream, repeatable: true };
+    this.#connection = await this.#transport.send(request, this.#closed.signal, timeout);
+    return this.#connection;
+  }
+
+  close() {
+    this.#closed.abort();
+    // The signal does not reach a body that has no reader yet.
+    this.#connection?.result.body?.cancel().catch(() => {});
+  }
+
+  /** @returns {AsyncGenerator<api.WatchEvent, void>} */
+  async *[Symbol.asyncIterator]() {
+    const { signal } = this.#closed;
+    try {
+      for (let failures = 0; !signal.aborted; failures++) {
+        const startedAt = now();
+        try {
+          const hasGap = !this.#connection && !this.#lastId && !this.#initial;
+          const { result, route } = this.#connection ?? (await this.connect());
+          if (hasGap) yield { type: "reset" };
+          yield* this.#read(result, route);
+        } catch (error) {
+          if (signal.aborted) return;
+          if (!(error instanceof UnavailableError)) throw error;
+          yield { type: "disconnected", error };
+        }
+        this.#connection = undefined;
+        if (now() - startedAt > STABLE_AFTER) failures = 0;
+        if (failures) await sleep(backoff(failures), signal);
+      }
+    } finally {
+      this.close();
+    }
+  }
+
+  /**
+   * @param {Response} response
+   * @param {Route} route
+   */
+  async *#read(response, route) {
+    let inSnapshot = false;
+    try {
+      for await (const fields of readMessages(readChunks(response, this.#closed.signal))) {
+        const event = parseEvent(fields);
+        if (event?.type === "reset") inSnapshot = this.#initial;
+        if (event?.type === "synced") inSnapshot = false;
+        // An interrupted snapshot cannot be resumed.
+        this.#lastId = inSnapshot ? "" : (fields.id ?? this.#lastId);
+        if (this.#closed.signal.aborted) return;
+        if (event) yield event;
+        if (route.isFallback && !inSnapshot && !this.#transport.currentRoute().isFallback) {
+          throw new UnavailableError("the watch is moving to a node in the majority");
+        }
+      }
+      throw new UnavailableError(`${route.url} ended the watch`);
+    } catch (error) {
+      if (error instanceof UnavailableError) throw error;
+      route.hasFailed = true;
+      throw connectionError(route.url, error, true);
+    }
+  }
+}
+
+/** @param {Response} response */
+async function checkEventStream(response) {
+  if (response.headers.get("Content-Type")?.startsWith("text/event-stream")) return response;
+  throw new Error("the response is not an event stream");
+}
+
+/**
+ * Yields the fields of each complete server-sent event. A node sends each field on a single line.
+ * @param {AsyncIterable<Uint8Array>} chunks
+ */
+async function* readMessages(chunks) {
+  const decoder = new TextDecoder();
+  /** @type {Record<string, string>} */
+  let fields = {};
+  let pending = "";
+  for await (const chunk of chunks) {
+    const text = decoder.decode(chunk, { stream: true });
+    pending += text;
+    if (pending.length > MESSAGE_BYTES_MAX) throw new Error("an event is too long");
+    if (!text.includes("\n")) continue;
+    const lines = pending.split(/\r?\n/);
+    pending = lines.pop() ?? "";
+    for (const line of lines) {
+      const field = /^(event|id|data)(?:: ?|$)/.exec(line);
+      if (field) fields[field[1]] = line.slice(field[0].length);
+      if (line) continue;
+      yield fields;
+      fields = {};
+    }
+  }
+}
+
+/**
+ * @param {Record<string, string>} fields
+ * @returns {api.WatchEvent | undefined}
+ */
+function parseEvent({ event: type, data }) {
+  switch (type) {
+    case "put": {
+      const entry = parseEntry(JSON.parse(data));
+      return { type, key: entry.key, entry };
+    }
+    case "delete":
+      return { type, key: decodeKey(JSON.parse(data).key) };
+    case "reset":
+      return { type };
+    case "synced":
+    case "heartbeat": {
+      const { staleness_ms, stale } = JSON.parse(data);
+      return { type, staleness: typeof staleness_ms === "number" ? staleness_ms / 1000 : undefined, stale };
+    }
+    case "cut": {
+      const { reason, detail } = JSON.parse(data);
+      throw new UnavailableError(`the node ended the watch: ${detail}`, { type: reason });
+    }
+  }
+}

@@ -1,0 +1,161 @@
+// Converts keys, values and results to and from their form in the HTTP API.
+
+/** @import * as api from "../index.js" */
+import { within } from "./time.js";
+
+// This allows for the largest value, 16 MiB, even if JSON escapes each of its bytes.
+export const MESSAGE_BYTES_MAX = 128 << 20;
+const SILENCE_TIMEOUT = 5;
+const ESCAPED_CHARACTER = /%[CD].%[89AB].|%E.(?:%[89AB].){2}|%F.(?:%[89AB].){3}|%../gi;
+const encoder = new TextEncoder();
+const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
+
+/** @param {number} byte */
+function encodeByte(byte) {
+  const character = String.fromCharCode(byte);
+  return /[\w.~/-]/.test(character) ? character : `%${byte.toString(16).toUpperCase().padStart(2, "0")}`;
+}
+
+/**
+ * @param {api.Key} key
+ * @returns {string}
+ */
+export function encodeKey(key) {
+  if (key instanceof Uint8Array) return Array.from(key, encodeByte).join("");
+  if (typeof key !== "string") throw new TypeError("a key must be a string or a Uint8Array");
+  return key.replace(/./gsu, (character) => {
+    const code = character.charCodeAt(0);
+    return code < 0x80 || (code >= 0xdc80 && code <= 0xdcff) ? encodeByte(code & 0xff) : encodeURIComponent(character);
+  });
+}
+
+/** @param {string} encoded */
+export function decodeKey(encoded) {
+  return encoded.replace(ESCAPED_CHARACTER, (sequence) => {
+    try {
+      return decodeURIComponent(sequence);
+    } catch {
+      return sequence.replace(/%(..)/g, (_, hex) => String.fromCharCode(0xdc00 + Number.parseInt(hex, 16)));
+    }
+  });
+}
+
+/** @typedef {Record<string, api.Key | number | undefined>} Query */
+
+/**
+ * @param {string} path
+ * @param {Query} parameters
+ */
+export function target(path, parameters) {
+  const pairs = Object.entries(parameters).flatMap(([name, value]) =>
+    value === undefined ? [] : `${name}=${typeof value === "number" ? value : encodeKey(value)}`,
+  );
+  return pairs.length ? `${path}?${pairs.join("&")}` : path;
+}
+
+/**
+ * Puts the key in the path, by which balancers route, unless `fetch` or a proxy would normalize it there.
+ * @param {api.Key} key
+ * @param {Query} parameters
+ */
+export function keyTarget(key, parameters = {}) {
+  const encoded = encodeKey(key);
+  const wouldBeNormalized = encoded.split("/").some((segment) => ["", ".", ".."].includes(segment));
+  return wouldBeNormalized ? target("/v1/kv", { key, ...parameters }) : target(`/v1/kv/${encoded}`, parameters);
+}
+
+/** @param {api.Value} value */
+export function encodeValue(value) {
+  if (typeof value === "string") return { body: encoder.encode(value), type: "text/plain; charset=utf-8" };
+  if (value instanceof Uint8Array) return { body: new Uint8Array(value), type: "application/octet-stream" };
+  throw new TypeError("a value must be a string or a Uint8Array");
+}
+
+/** @param {number} [seconds] */
+export const duration = (seconds) => (seconds === undefined ? undefined : `${Math.round(seconds * 1000)}ms`);
+
+/**
+ * @typedef {{key: string, etag: string, siblings: number, content_type: string | null, expires: string | null,
+ *   text?: string, value?: string, context?: string}} Row
+ * @param {Row} row
+ * @param {Uint8Array} value
+ * @returns {api.Entry}
+ */
+export function parseEntry(row, value = parseValue(row)) {
+  return {
+    key: decodeKey(row.key),
+    value,
+    get text() {
+      return decoder.decode(value);
+    },
+    etag: row.etag,
+    contentType: row.content_type ?? "application/octet-stream",
+    expires: row.expires ? new Date(row.expires) : undefined,
+    siblings: row.siblings,
+    context: row.context,
+  };
+}
+
+/** @param {Row} row */
+function parseValue({ text, value }) {
+  if (text !== undefined) return encoder.encode(text);
+  if (value === undefined) throw new Error("an entry has no value");
+  const binary = atob(value);
+  return new Uint8Array(binary.length).map((_, index) => binary.charCodeAt(index));
+}
+
+/**
+ * Yields the body until it ends or the signal is aborted.
+ * @param {Response} response
+ * @param {AbortSignal} [signal]
+ */
+export async function* readChunks(response, signal) {
+  const reader = response.body?.getReader();
+  if (!reader) return;
+  const cancel = () => reader.cancel().catch(() => {});
+  signal?.addEventListener("abort", cancel);
+  try {
+    while (!signal?.aborted) {
+      const { done, value } = await within(SILENCE_TIMEOUT, reader.read());
+      if (done) return;
+      yield value;
+    }
+  } finally {
+    signal?.removeEventListener("abort", cancel);
+    cancel();
+  }
+}
+
+/** @param {Response} response */
+export async function readBody(response) {
+  const chunks = [];
+  let length = 0;
+  for await (const chunk of readChunks(response)) {
+    chunks.push({ chunk, offset: length });
+    length += chunk.length;
+    if (length > MESSAGE_BYTES_MAX) throw new Error("the response is too long");
+  }
+  const body = new Uint8Array(length);
+  for (const { chunk, offset } of chunks) body.set(chunk, offset);
+  return body;
+}
+
+/** @param {Response} response */
+export const readText = async (response) => decoder.decode(await readBody(response));
+
+/**
+ * @param {Response} response
+ * @returns {api.WriteResult}
+ */
+export function parseVersion({ headers }) {
+  if (!headers.has("Mangrove-Siblings")) throw new Error("the response is not from a Mangrove node");
+  return {
+    // A proxy that compresses a response marks its tag as weak.
+    etag: headers.get("ETag")?.replace(/^W\/|"/g, ""),
+    context: headers.get("Mangrove-Context") ?? undefined,
+    siblings: Number(headers.get("Mangrove-Siblings")),
+  };
+}
+
+/** @param {Response} response */
+export const readWriteResult = (response) => readBody(response).then(() => parseVersion(response));
