@@ -1,12 +1,13 @@
 //! Followers, which are read-only replicas that are not members of the cluster.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::{FollowersForgotten, FollowersReset, FollowersView, FollowersWaited, RosterFilter, RosterView};
 use hyper::Method;
 use model::ClusterId;
 
 use crate::endpoint::url_encode;
+use crate::long_poll::{shorter_wait, was_cut};
 use crate::send::PreparedRequest;
 use crate::{Client, Error};
 
@@ -41,7 +42,8 @@ impl Client {
 
     /// Waits up to `timeout`, at most an hour, until the selected followers have all writes that a majority of the members
     /// has now. A timeout is not an error, so check [`FollowersWaited::complete`]. Followers that are too old to report
-    /// their names keep the wait from completing, unless `ignore_unnamed` is set.
+    /// their names keep the wait from completing, unless `ignore_unnamed` is set. If a proxy cuts the wait, it continues in
+    /// shorter steps, each of which also covers the writes since the call.
     ///
     /// # Errors
     /// Same as [`Client::roster`].
@@ -51,11 +53,31 @@ impl Client {
         timeout: Duration,
         ignore_unnamed: bool,
     ) -> Result<FollowersWaited, Error> {
-        let (filter, millis) = (to_query(filter), timeout.as_millis());
-        let target = format!("/v1/followers/wait?{filter}timeout={millis}ms&ignore_unnamed={ignore_unnamed}");
-        self.send(PreparedRequest { long_poll_timeout: timeout, ..PreparedRequest::new(Method::GET, target) })
-            .await?
-            .json()
+        let (filter, called_at, mut wait) = (to_query(filter), Instant::now(), timeout);
+        let remaining = || timeout.saturating_sub(called_at.elapsed());
+        loop {
+            let (millis, started_at, endpoint) = (wait.as_millis(), Instant::now(), self.chooser.current());
+            let target =
+                format!("/v1/followers/wait?{filter}timeout={millis}ms&ignore_unnamed={ignore_unnamed}");
+            let result = self
+                .send(PreparedRequest {
+                    long_poll_timeout: wait,
+                    ..PreparedRequest::new(Method::GET, target)
+                })
+                .await;
+            match result.and_then(|response| response.json::<FollowersWaited>()) {
+                Err(error) if was_cut(&error, started_at, wait) => wait = shorter_wait(started_at.elapsed()),
+                Ok(waited)
+                    if !waited.complete
+                        && started_at.elapsed() >= wait / 2
+                        && wait < timeout
+                        && !remaining().is_zero() => {}
+                result => return result,
+            }
+            // If another endpoint has answered, the cause was not a timeout.
+            let limit = if self.chooser.current() == endpoint { wait } else { timeout };
+            wait = limit.min(remaining()).max(Duration::from_millis(1));
+        }
     }
 
     /// Removes the named followers from the roster unless they are running, and with `all_missing` every missing one.

@@ -156,36 +156,6 @@ impl Client {
         }
     }
 
-    /// Waits for a key to change (a long poll), and then reads it like [`Client::get`].
-    ///
-    /// With an `etag`, this waits until the key has a different value or no value. Without one, it waits
-    /// until the key has a value. Returns `None` if that does not happen within `wait_timeout`, which must be
-    /// from 1 ms to 10 min. If an endpoint fails during the wait, the full timeout starts again at the next
-    /// endpoint.
-    pub async fn get_changed(
-        &self,
-        key: &Key,
-        etag: Option<&str>,
-        wait_timeout: Duration,
-    ) -> Result<Option<Read>, Error> {
-        let target = with_parameter(&key_target(key), &format!("wait={}ms", wait_timeout.as_millis()));
-        let mut request =
-            PreparedRequest { long_poll_timeout: wait_timeout, ..PreparedRequest::new(Method::GET, target) };
-        if let Some(etag) = etag {
-            request = request.header("if-none-match", &format!("\"{etag}\""))?;
-        }
-        match self.send(request).await {
-            Ok(response) if response.status == StatusCode::NOT_MODIFIED => Ok(None),
-            Ok(response) => parse_read(&response).map(Some),
-            Err(error) => {
-                let context = context_if_not_found(error)?;
-                // The key has no value. That is a change only if the caller passed an `etag`, which means
-                // that the key had a value before.
-                Ok(etag.map(|_| Read { value: None, siblings: 0, context }))
-            }
-        }
-    }
-
     /// Reads all siblings of a key. A missing key is not an error: the result then has no siblings.
     pub async fn get_siblings(&self, key: &Key) -> Result<Siblings, Error> {
         self.get_siblings_with(key, &ReadOptions::default()).await
@@ -252,7 +222,7 @@ impl Client {
 }
 
 /// Decodes a successful GET response.
-fn parse_read(response: &BufferedResponse) -> Result<Read, Error> {
+pub(crate) fn parse_read(response: &BufferedResponse) -> Result<Read, Error> {
     Ok(Read {
         value: Some(response.value()?),
         siblings: response.sibling_count()?,

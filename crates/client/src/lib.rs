@@ -8,6 +8,8 @@
 //! - A write moves to the next endpoint only if it was definitely not stored, because a write that is stored
 //!   twice creates two siblings (concurrent values). To avoid sending a write to a hung node, the client
 //!   first probes the endpoints, unless one has responded recently.
+//! - A request for data prefers a node that reaches a majority of the members, and falls back to any node. A request
+//!   about the responding node, such as [`Client::cluster`], has no such preference.
 //!
 //! The programs in `examples/` demonstrate most of the API.
 //!
@@ -25,13 +27,14 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `send` | The `Client` type, with failover, hedging and retries |
+//! | `send` | The `Client` type, with timeouts and retries |
+//! | `chooser` | The choice of an endpoint, with failover and hedging |
 //! | `endpoint` | Endpoint parsing, URL encoding and TLS configuration |
 //! | `http` | The HTTP transport |
 //! | `kv` | Operations on a single key |
 //! | `types` | Counters, hashes, sets and TTL updates |
 //! | `list`, `batch` | Operations on many keys |
-//! | `watch` | Streams of changes |
+//! | `watch`, `long_poll` | Streams of changes, and waiting for one key |
 //! | `history` | The history of keys, and undo |
 //! | `transfer` | Exports and imports |
 //! | `cluster`, `tokens` | Cluster administration and access tokens |
@@ -56,6 +59,7 @@
 #![deny(missing_docs)]
 
 mod batch;
+pub mod chooser;
 mod cluster;
 mod endpoint;
 mod error;
@@ -64,6 +68,7 @@ mod history;
 pub mod http;
 mod kv;
 mod list;
+mod long_poll;
 mod reports;
 mod send;
 mod tokens;
@@ -98,9 +103,10 @@ pub use kv::{
     Written,
 };
 pub use list::{Listing, Page, RangeDeleteOptions, Row};
+pub use long_poll::LongPoll;
 pub use model::{ClusterId, HowMany, Part, Tags};
 pub use send::{Client, ClientOptions};
 pub use tokens::{AccessToken, AccessTokenOptions, NewAccessToken};
 pub use transfer::{ImportOptions, RecoveryOptions};
 pub use types::{Update, UpdateOptions, Updated};
-pub use watch::{Change, WatchEvent, WatchOptions};
+pub use watch::{Change, Notification, SubscribeOptions, WatchEvent, WatchFreshness, WatchOptions};

@@ -5,7 +5,7 @@
 
 use std::ffi::OsString;
 use std::fmt;
-use std::future::{Future, ready};
+use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,22 +13,31 @@ use std::time::{Duration, Instant};
 
 use api::{Ready, WarningType};
 use bytes::{Bytes, BytesMut};
-use futures_util::Stream;
-use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use futures_util::future::BoxFuture;
+use futures_util::{Stream, stream};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, RETRY_AFTER};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::client::legacy::connect::capture_connection;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use crate::chooser::{Attempt, Chooser, Plan, Probe, Verdict};
 use crate::cluster::{has_warning, is_cut_off};
 use crate::endpoint::{self, Endpoint};
 use crate::error::{INTERRUPTED_PREFIX, STOPPED_RESPONDING_PREFIX, with_causes};
 use crate::http::{ConnectionHistory, Http, Response};
+use crate::long_poll::was_cut;
 use crate::{Error, Problem};
 
 /// The default time to wait for a response before a read is also sent to the next endpoint.
 const DEFAULT_HEDGE_DELAY: Duration = Duration::from_secs(2);
+
+const MAJORITY_HEADER: &str = "mangrove-majority";
+const MAJORITY_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// These routes describe or control the responding node, so their requests must reach it even if it is cut off.
+const NODE_ROUTES: [&str; 7] =
+    ["/healthz", "/readyz", "/v1/cluster", "/v1/drills", "/v1/followers", "/v1/repairs", "/v1/tree"];
 
 /// The maximum size of an error response's body, in bytes.
 const ERROR_BODY_BYTES_MAX: usize = 64 * 1024;
@@ -101,24 +110,19 @@ pub struct Client {
     pub(crate) endpoints: Arc<[Endpoint]>,
     /// For each endpoint, whether it has ever returned a successful response.
     endpoint_has_succeeded: Arc<[AtomicBool]>,
-    preferred: Arc<Mutex<PreferredEndpoint>>,
-    hedge_delay: Duration,
-    request_timeout: Duration,
+    pub(crate) chooser: Chooser,
+    /// The longest wait that a proxy is presumed to allow, and the time at which it has cut a longer one.
+    pub(crate) wait_limit: Arc<Mutex<Option<(Duration, Instant)>>>,
+    pub(crate) hedge_delay: Duration,
+    pub(crate) request_timeout: Duration,
     allows_slow_transfers: bool,
     is_import: bool,
-    retry_timeout: Duration,
+    pub(crate) retry_timeout: Duration,
     pub(crate) response_bytes_max: usize,
 }
 
-/// The endpoint that responded most recently. The next request goes to this endpoint first.
-#[derive(Debug, Clone, Copy, Default)]
-struct PreferredEndpoint {
-    index: usize,
-    /// The time of that response, or `None` if no endpoint has responded yet.
-    last_response_at: Option<Instant>,
-}
-
 /// A request that is not yet bound to an endpoint.
+#[derive(Clone)]
 pub(crate) struct PreparedRequest {
     pub method: Method,
     /// The path and query.
@@ -126,15 +130,21 @@ pub(crate) struct PreparedRequest {
     pub headers: HeaderMap,
     pub body: Bytes,
     /// How long the node may hold a long poll open. This time is added to the request timeout and to the
-    /// hedge delay.
+    /// hedge delay. A long poll that a proxy has cut is not repeated, because the caller must shorten it first.
     pub long_poll_timeout: Duration,
+    /// Whether the request may be hedged and retried.
+    pub is_repeatable: bool,
+    pub prefers_majority: bool,
 }
 
 impl PreparedRequest {
     pub fn new(method: Method, target: impl Into<String>) -> Self {
+        let target = target.into();
         PreparedRequest {
+            is_repeatable: method == Method::GET || method == Method::HEAD,
+            prefers_majority: !NODE_ROUTES.iter().any(|route| target.starts_with(route)),
             method,
-            target: target.into(),
+            target,
             headers: HeaderMap::new(),
             body: Bytes::new(),
             long_poll_timeout: Duration::ZERO,
@@ -150,8 +160,22 @@ impl PreparedRequest {
         Ok(self)
     }
 
-    fn is_read(&self) -> bool {
-        self.method == Method::GET || self.method == Method::HEAD
+    /// Decides what an error means for this request and for the endpoint.
+    fn judge<T>(&self, error: Error, started_at: Instant) -> Verdict<Result<T, Error>, Error> {
+        let kind = if self.is_repeatable { RequestKind::Read } else { RequestKind::Write };
+        match &error {
+            _ if was_cut(&error, started_at, self.long_poll_timeout) => Verdict::Answered(Err(error)),
+            _ if can_fail_over(&error, kind) => Verdict::TryNext(error),
+            Error::Problem(problem) => match problem.slug() {
+                // Another endpoint may be a member, or may run a later release.
+                "member-required" if self.prefers_majority => Verdict::TryNext(error),
+                "unknown-parameter" if self.prefers_majority && self.is_repeatable => Verdict::TryNext(error),
+                _ if matches!(problem.status, 401 | 421) => Verdict::Failed(Err(error)),
+                _ => Verdict::Answered(Err(error)),
+            },
+            Error::Unreachable { .. } | Error::Decode { .. } => Verdict::Failed(Err(error)),
+            _ => Verdict::Answered(Err(error)),
+        }
     }
 }
 
@@ -251,8 +275,9 @@ impl Client {
             http: Http::new(tls, options.connect_time_max),
             authorization: options.token.as_deref().map(bearer_header).transpose()?,
             endpoint_has_succeeded: endpoints.iter().map(|_| AtomicBool::new(false)).collect(),
+            chooser: Chooser::new(endpoints.len()),
             endpoints,
-            preferred: Arc::default(),
+            wait_limit: Arc::default(),
             hedge_delay: DEFAULT_HEDGE_DELAY,
             request_timeout: options.request_time_max,
             // The default timeout is an idle timeout, whereas one that the user chose is a deadline.
@@ -275,7 +300,8 @@ impl Client {
         let mut backoff = RETRY_BACKOFF_MIN;
         loop {
             let error = match self.try_endpoints(&request).await {
-                Err(error) if request.is_read() && is_transient(&error) => error,
+                Err(error) if was_cut(&error, started_at, request.long_poll_timeout) => return Err(error),
+                Err(error) if request.is_repeatable && is_transient(&error) => error,
                 result => return result,
             };
             let delay = backoff.mul_f64(rand::random_range(0.5..1.0)).max(retry_after_delay(&error));
@@ -297,46 +323,26 @@ impl Client {
     }
 
     async fn try_endpoints(&self, request: &PreparedRequest) -> Result<BufferedResponse, Error> {
-        if request.is_read() {
-            return self
-                .hedge_and_read(
-                    request.long_poll_timeout,
-                    |endpoint| self.send_unbuffered(endpoint, request, None),
-                    |endpoint, response| self.buffer_response(endpoint, response),
-                )
-                .await;
+        if !request.is_repeatable {
+            self.probe_for_responsive_endpoint(request.prefers_majority).await;
         }
-        self.probe_for_responsive_endpoint().await;
-        let mut best_error = Error::NoEndpoint;
-        for (index, endpoint) in self.endpoints_by_preference() {
-            match self.send_to(endpoint, request).await {
-                Ok(response) => {
-                    self.set_preferred(index);
-                    return Ok(response);
-                }
-                Err(error) if can_fail_over(&error, RequestKind::Write) => {
-                    best_error = more_informative_error(best_error, error)
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        Err(best_error)
+        self.send_through_chooser(
+            request,
+            |attempt| self.send_attempt(attempt, request, None),
+            |attempt, response| self.buffer_response(attempt.index, request, response),
+        )
+        .await
     }
 
-    async fn send_to(
-        &self,
-        endpoint: &Endpoint,
-        request: &PreparedRequest,
-    ) -> Result<BufferedResponse, Error> {
-        self.buffer_response(endpoint, self.send_unbuffered(endpoint, request, None).await?).await
-    }
-
-    /// Reads the whole response body, up to `response_bytes_max`.
+    /// Reads the whole body of a successful response, up to `response_bytes_max`.
     async fn buffer_response(
         &self,
-        endpoint: &Endpoint,
+        index: usize,
+        request: &PreparedRequest,
         response: Response,
     ) -> Result<BufferedResponse, Error> {
+        let endpoint = self.endpoint(index)?;
+        let response = check_status(endpoint, request, response).await?;
         let (status, headers) = (response.status, response.headers.clone());
         let body = read_body(endpoint, response, self.response_bytes_max).await?;
         Ok(BufferedResponse { endpoint: endpoint.as_str().to_owned(), status, headers, body })
@@ -356,22 +362,25 @@ impl Client {
         Self { is_import: true, ..self }
     }
 
-    /// Sends a request to one endpoint, and returns a successful response without reading its body. An error
-    /// response is read completely and converted to an `Error`.
+    /// Sends a request to one endpoint, and returns the response without reading its body.
     ///
     /// `timeout_override` replaces the client's request timeout, and is always applied as an idle timeout.
-    pub(crate) async fn send_unbuffered(
+    async fn send_attempt(
         &self,
-        endpoint: &Endpoint,
+        attempt: Attempt,
         request: &PreparedRequest,
         timeout_override: Option<Duration>,
     ) -> Result<Response, Error> {
+        let endpoint = self.endpoint(attempt.index)?;
         let mut http_request = Request::new(request.body.clone());
         *http_request.method_mut() = request.method.clone();
         *http_request.uri_mut() = endpoint.join(&request.target)?;
         *http_request.headers_mut() = request.headers.clone();
         if let Some(authorization) = &self.authorization {
             http_request.headers_mut().insert(AUTHORIZATION, authorization.clone());
+        }
+        if attempt.requires_majority {
+            http_request.headers_mut().insert(MAJORITY_HEADER, HeaderValue::from_static("required"));
         }
         if self.is_import {
             http_request.headers_mut().insert("mangrove-import", HeaderValue::from_static("true"));
@@ -386,12 +395,7 @@ impl Client {
             self.http.send(http_request, request_timeout).await
         };
         // If this endpoint has succeeded before, a failure is reported as an interruption.
-        let endpoint_and_flag = self
-            .endpoints
-            .iter()
-            .zip(&*self.endpoint_has_succeeded)
-            .find(|(candidate, _)| std::ptr::eq(*candidate, endpoint));
-        let has_succeeded = endpoint_and_flag.map(|(_, has_succeeded)| has_succeeded);
+        let has_succeeded = self.endpoint_has_succeeded.get(attempt.index);
         let response = result.map_err(|error| {
             // The request can also time out while it waits for a connection.
             let history = connection.connection_metadata().as_ref().map(ConnectionHistory::of);
@@ -408,17 +412,29 @@ impl Client {
             }
             Error::Unreachable { endpoint: endpoint.as_str().to_owned(), reason, sent }
         })?;
-        let status = response.status;
-        if status.is_success() || status == StatusCode::NOT_MODIFIED {
-            if let Some(has_succeeded) = has_succeeded {
-                has_succeeded.store(true, Ordering::Relaxed);
-            }
-            return Ok(response);
+        if let Some(has_succeeded) = has_succeeded.filter(|_| is_success(&response)) {
+            has_succeeded.store(true, Ordering::Relaxed);
         }
-        let headers = response.headers.clone();
-        let body = read_body(endpoint, response, ERROR_BODY_BYTES_MAX).await?;
-        Err(error_from_response(endpoint, request, status, &headers, &body))
+        Ok(response)
     }
+}
+
+fn is_success(response: &Response) -> bool {
+    response.status.is_success() || response.status == StatusCode::NOT_MODIFIED
+}
+
+/// Returns a successful response unread, and converts any other response to an `Error`.
+async fn check_status(
+    endpoint: &Endpoint,
+    request: &PreparedRequest,
+    response: Response,
+) -> Result<Response, Error> {
+    if is_success(&response) {
+        return Ok(response);
+    }
+    let (status, headers) = (response.status, response.headers.clone());
+    let body = read_body(endpoint, response, ERROR_BODY_BYTES_MAX).await?;
+    Err(error_from_response(endpoint, request, status, &headers, &body))
 }
 
 /// Builds the `Authorization` header for an access token.
@@ -566,14 +582,14 @@ impl Client {
         &self,
         request: PreparedRequest,
     ) -> Result<(Option<String>, impl Stream<Item = Result<Bytes, Error>> + Send + use<>), Error> {
-        let (endpoint, response) =
+        let (attempt, response) =
             self.open_stream(&request, STREAM_IDLE_TIMEOUT, STREAM_REQUEST_TIMEOUT).await?;
         let as_of =
             response.headers.get("mangrove-as-of").and_then(|time| time.to_str().ok()).map(str::to_owned);
-        Ok((as_of, body_stream(endpoint, response)))
+        Ok((as_of, body_stream(self.endpoint(attempt.index)?.as_str().to_owned(), response)))
     }
 
-    /// Sends a hedged read, and returns the first endpoint that responds together with its unread response.
+    /// Sends a hedged read, and returns the first successful attempt together with its unread response.
     /// An endpoint fails if it does not start to respond within `idle_timeout`. `request_timeout` replaces
     /// the client's request timeout, which would be too short for a stream.
     #[inline(never)]
@@ -582,17 +598,17 @@ impl Client {
         request: &'a PreparedRequest,
         idle_timeout: Duration,
         request_timeout: Duration,
-    ) -> PendingRequest<'a, (String, Response)> {
-        Box::pin(self.hedge(request.long_poll_timeout, move |endpoint| {
-            let attempt =
-                timeout(idle_timeout, self.send_unbuffered(endpoint, request, Some(request_timeout)));
-            async move {
-                let result = attempt
-                    .await
-                    .unwrap_or_else(|_| Err(idle_timeout_error(endpoint.as_str(), idle_timeout)));
-                result.map(|response| (endpoint.as_str().to_owned(), response))
-            }
-        }))
+    ) -> PendingRequest<'a, (Attempt, Response)> {
+        Box::pin(self.send_through_chooser(
+            request,
+            move |attempt| {
+                self.within(idle_timeout, attempt, self.send_attempt(attempt, request, Some(request_timeout)))
+            },
+            move |attempt, response| async move {
+                let checked = check_status(self.endpoint(attempt.index)?, request, response);
+                Ok((attempt, self.within(idle_timeout, attempt, checked).await?))
+            },
+        ))
     }
 }
 
@@ -620,97 +636,91 @@ pub(crate) async fn next_chunk(
     }
 }
 
-// Endpoint selection and hedging. A hung node accepts connections but never responds, so failing over on
-// errors alone is not enough.
+// The client's use of the chooser.
 
 impl Client {
-    /// Returns the endpoints with their indexes, starting with the preferred endpoint.
-    fn endpoints_by_preference(&self) -> impl Iterator<Item = (usize, &Endpoint)> {
-        self.endpoints.iter().enumerate().cycle().skip(self.preferred.lock().index).take(self.endpoints.len())
+    pub(crate) fn endpoint(&self, index: usize) -> Result<&Endpoint, Error> {
+        self.endpoints.get(index).ok_or(Error::NoEndpoint)
     }
 
-    /// Moves on to the next endpoint if the node in use warns that it is cut off or stale. Such a node still answers, so a
-    /// program that waits for changes should call this from time to time.
-    pub async fn leave_stale_node(&self) {
-        if self.endpoints.len() < 2 {
-            return;
-        }
-        let is_stale = |ready: Ready| is_cut_off(&ready) || has_warning(&ready, WarningType::Stale);
-        let response = self.send_without_retry(&PreparedRequest::new(Method::GET, "/readyz")).await;
-        if response.and_then(|response| response.json()).is_ok_and(is_stale) {
-            let mut preferred = self.preferred.lock();
-            *preferred = PreferredEndpoint {
-                index: (preferred.index + 1) % self.endpoints.len(),
-                last_response_at: None,
-            };
-        }
-    }
-
-    /// Records that the endpoint at `index` has just responded.
-    fn set_preferred(&self, index: usize) {
-        *self.preferred.lock() = PreferredEndpoint { index, last_response_at: Some(Instant::now()) };
-    }
-
-    /// Sends a hedged read, and returns the first successful result.
-    ///
-    /// The next endpoint is tried when an attempt fails, or when none has completed within the hedge delay
-    /// plus `long_poll_timeout`. Earlier attempts stay in flight and can still win.
-    async fn hedge<'a, T, F>(
-        &'a self,
-        long_poll_timeout: Duration,
-        send_request: impl Fn(&'a Endpoint) -> F,
+    /// `start` returns the head of a response, and `read` converts it to the result.
+    async fn send_through_chooser<T, S, R>(
+        &self,
+        request: &PreparedRequest,
+        start: impl Fn(Attempt) -> S,
+        read: impl Fn(Attempt, Response) -> R,
     ) -> Result<T, Error>
     where
-        F: Future<Output = Result<T, Error>>,
+        S: Future<Output = Result<Response, Error>>,
+        R: Future<Output = Result<T, Error>>,
     {
-        self.hedge_and_read(long_poll_timeout, send_request, |_, response| ready(Ok(response))).await
-    }
-
-    /// Like `hedge`, but in two steps: `send_request` returns the response head, and `read_response` reads
-    /// the body. Only the first step is hedged. Once a response has started, a slow body does not trigger
-    /// another attempt. The next endpoint is tried only if reading the body fails.
-    async fn hedge_and_read<'a, B, T, F, G>(
-        &'a self,
-        long_poll_timeout: Duration,
-        send_request: impl Fn(&'a Endpoint) -> F,
-        read_response: impl Fn(&'a Endpoint, B) -> G,
-    ) -> Result<T, Error>
-    where
-        F: Future<Output = Result<B, Error>>,
-        G: Future<Output = Result<T, Error>>,
-    {
-        let (mut untried, mut in_flight) = (self.endpoints_by_preference(), FuturesUnordered::new());
-        let mut best_error = Error::NoEndpoint;
-        loop {
-            let next_endpoint = untried.next();
-            let hedge_timeout = match next_endpoint {
-                Some(_) => self.hedge_delay.saturating_add(long_poll_timeout),
-                None => Duration::MAX,
-            };
-            in_flight.extend(next_endpoint.map(|(index, endpoint)| {
-                let attempt = send_request(endpoint);
-                async move { (index, endpoint, attempt.await) }
-            }));
-            let (index, endpoint, head_result) = match timeout(hedge_timeout, in_flight.next()).await {
-                Err(_) => continue,
-                Ok(None) => return Err(best_error),
-                Ok(Some(completed)) => completed,
-            };
-            let result = match head_result {
-                Ok(head) => read_response(endpoint, head).await,
+        let (read, started_at) = (&read, Instant::now());
+        let finish = |attempt: Attempt, response: Result<Response, Error>| async move {
+            let result = match response {
+                Ok(response) if attempt.requires_majority && is_refused_as_cut_off(&response) => {
+                    return Verdict::CutOff;
+                }
+                Ok(response) => read(attempt, response).await,
                 Err(error) => Err(error),
             };
             match result {
-                Ok(response) => {
-                    self.set_preferred(index);
-                    return Ok(response);
-                }
-                Err(error) if can_fail_over(&error, RequestKind::Read) => {
-                    best_error = more_informative_error(best_error, error)
-                }
-                Err(error) => return Err(error),
+                Ok(_) => Verdict::Answered(result),
+                Err(error) => request.judge(error, started_at),
             }
+        };
+        let probe: Probe = &|index| self.probe_majority(index);
+        let plan = Plan {
+            probe: request.prefers_majority.then_some(probe),
+            hedge_delay: request
+                .is_repeatable
+                .then(|| self.hedge_delay.saturating_add(request.long_poll_timeout)),
+            failures_max: usize::MAX,
+        };
+        let result = self.chooser.send(plan, start, finish).await;
+        result.map_err(|errors| errors.into_iter().fold(Error::NoEndpoint, more_informative_error))?
+    }
+
+    async fn within<T>(
+        &self,
+        limit: Duration,
+        attempt: Attempt,
+        step: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let endpoint = self.endpoint(attempt.index)?;
+        timeout(limit, step).await.map_err(|_| idle_timeout_error(endpoint.as_str(), limit))?
+    }
+
+    fn probe_majority(&self, index: usize) -> BoxFuture<'static, bool> {
+        let client = self.clone();
+        Box::pin(async move { client.check_majority(index).await })
+    }
+
+    async fn check_majority(&self, index: usize) -> bool {
+        let (attempt, request) =
+            (Attempt { index, requires_majority: true }, PreparedRequest::new(Method::GET, "/readyz"));
+        let ready = self.within(MAJORITY_PROBE_TIMEOUT.max(self.hedge_delay), attempt, async {
+            let response = self.send_attempt(attempt, &request, None).await?;
+            self.buffer_response(index, &request, response).await?.json::<Ready>()
+        });
+        // An older node ignores the header, and reveals a partition only through its warnings.
+        ready.await.is_ok_and(|ready| !is_cut_off(&ready) && !has_warning(&ready, WarningType::Stale))
+    }
+
+    /// Returns whether the node in use is ready, and is neither stale nor cut off from the majority of the members.
+    pub async fn reaches_majority(&self) -> bool {
+        self.check_majority(self.chooser.current()).await
+    }
+
+    /// Moves to a better endpoint if the node in use is cut off or stale. Requests do that by themselves, except with
+    /// nodes of release 0.2 or earlier.
+    pub async fn leave_stale_node(&self) {
+        if self.endpoints.len() > 1 && !self.reaches_majority().await {
+            self.chooser.search(&|index| self.probe_majority(index)).await;
         }
+    }
+
+    pub(crate) async fn wait_for_majority(&self) {
+        self.chooser.search_until_found(&|index| self.probe_majority(index)).await;
     }
 
     /// Before a write, finds an endpoint that responds and makes it the preferred endpoint. The probe is
@@ -718,30 +728,27 @@ impl Client {
     ///
     /// A write that is sent to a hung node cannot fail over, because the node may still apply it when it
     /// resumes, and the write would then be stored twice.
-    async fn probe_for_responsive_endpoint(&self) {
-        let last_response_at = self.preferred.lock().last_response_at;
-        if self.endpoints.len() < 2
-            || last_response_at.is_some_and(|responded_at| responded_at.elapsed() < self.hedge_delay)
-        {
+    async fn probe_for_responsive_endpoint(&self, prefers_majority: bool) {
+        if self.endpoints.len() < 2 || self.chooser.has_responded_within(self.hedge_delay) {
             return;
         }
-        let request = PreparedRequest::new(Method::GET, "/healthz");
+        let request = &PreparedRequest { prefers_majority, ..PreparedRequest::new(Method::GET, "/healthz") };
+        let start =
+            |attempt| self.within(self.hedge_delay, attempt, self.send_attempt(attempt, request, None));
+        // Reading the body frees the connection. If something is wrong, the write itself will return a more useful error.
+        let read = |attempt: Attempt, response| async move {
+            Ok(self
+                .within(self.hedge_delay, attempt, self.buffer_response(attempt.index, request, response))
+                .await)
+        };
         // If no endpoint responds to the probe, the write is sent anyway, with the normal request timeout.
-        let _ = self
-            .hedge(Duration::ZERO, |endpoint| {
-                let probe = timeout(self.hedge_delay, self.send_to(endpoint, &request));
-                async move {
-                    match probe.await {
-                        Err(_) => Err(idle_timeout_error(endpoint.as_str(), self.hedge_delay)),
-                        Ok(Err(error @ Error::Unreachable { sent: false, .. })) => Err(error),
-                        // Any other result counts as responsive. If something is wrong, the write itself will
-                        // return a more useful error.
-                        Ok(_) => Ok(()),
-                    }
-                }
-            })
-            .await;
+        let _ = self.send_through_chooser(request, start, read).await;
     }
+}
+
+fn is_refused_as_cut_off(response: &Response) -> bool {
+    response.status == StatusCode::SERVICE_UNAVAILABLE
+        && response.headers.get(MAJORITY_HEADER).is_some_and(|value| value == "unreachable")
 }
 
 /// Builds the error for an endpoint that accepted a request but then sent no data.

@@ -2,11 +2,13 @@
 //! another node if necessary.
 
 use std::collections::VecDeque;
+use std::future::{pending, ready};
+use std::pin::Pin;
 use std::time::Duration;
 
 use api::{KeyRepr, WatchInterruption};
 use bytes::Bytes;
-use futures_util::stream::{self, Stream};
+use futures_util::stream::{self, Stream, TryStreamExt};
 use hyper::Method;
 use model::Key;
 use serde::Deserialize;
@@ -18,13 +20,16 @@ use crate::http::Response;
 use crate::send::{PreparedRequest, RequestKind, can_fail_over, next_chunk};
 use crate::{Client, Error};
 
-/// The connection is considered dead if no data arrives for this long. A node sends a heartbeat every 15 s.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
+const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
+/// The connection is considered dead if no data arrives for three heartbeat intervals, and for at least this long.
+const IDLE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+/// How long a watch stays on a node that is cut off after a better node has refused it.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(10);
 /// The timeout for the whole watch, which is a single long request. The watcher reconnects when it expires.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-/// The bounds of the exponential backoff between reconnection attempts.
+/// The bounds of the exponential backoff between reconnection attempts. Each delay is randomly up to twice as long.
 const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(50);
-const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(5);
+const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Only a connection that has lasted this long resets the backoff, because a node may close each watch at once.
 const LASTING_CONNECTION: Duration = Duration::from_secs(1);
 
@@ -38,11 +43,57 @@ pub struct WatchOptions {
     pub after: Option<String>,
 }
 
+/// Options for [`Client::subscribe`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SubscribeOptions {
+    /// Whether events include the values.
+    pub values: bool,
+    /// The same as [`WatchOptions::after`].
+    pub after: Option<String>,
+    /// Whether the node sends a *snapshot* at the start, and whenever changes were missed. A snapshot is a
+    /// [`Change::Reset`], a [`Change::Put`] for each key, and [`Notification::Synced`]. It replaces all earlier events.
+    pub initial: bool,
+    /// The time between two heartbeats, from 100 ms to 5 min. The client leaves a node that is silent for three of them,
+    /// and for at least 5 s. The default is 15 s.
+    pub heartbeat: Option<Duration>,
+}
+
+/// How current the events of a watch are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, Deserialize)]
+pub struct WatchFreshness {
+    /// The events so far include every write that a majority had this long ago, if the node knows that.
+    pub staleness_ms: Option<u64>,
+    /// Whether the node is cut off, or has not synced since its start.
+    pub stale: bool,
+}
+
+/// One item of [`Client::subscribe`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Notification {
+    /// An event that a plain watch has too.
+    Event(WatchEvent),
+    /// The snapshot is complete, or the changes since the last connection have arrived.
+    Synced {
+        /// The event ID, for resuming.
+        id: Option<String>,
+        /// How current the events are.
+        freshness: WatchFreshness,
+    },
+    /// The node is alive. It sends this only with `initial` or `heartbeat`.
+    Heartbeat {
+        /// The event ID, for resuming.
+        id: Option<String>,
+        /// How current the events are.
+        freshness: WatchFreshness,
+    },
+}
+
 /// One event of a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WatchEvent {
     /// The event ID, for resuming with [`WatchOptions::after`]. It is `None` only for
-    /// [`Change::Disconnected`].
+    /// [`Change::Disconnected`] and within a snapshot.
     pub id: Option<String>,
     /// The content of the event.
     pub change: Change,
@@ -73,6 +124,7 @@ pub enum Change {
         ///   restarted.
         /// - `too-old`: the last received event is no longer in the node's change log.
         /// - `too-many`: a burst of changes overflowed the change log.
+        /// - `initial`: the first snapshot follows.
         reason: String,
     },
     /// The connection was lost, and the client is reconnecting, to another node if necessary. The stream
@@ -84,30 +136,32 @@ pub enum Change {
 }
 
 /// The state of a running watch.
-struct Watcher {
+pub(crate) struct Watcher {
     client: Client,
     path_and_query: String,
     last_event_id: Option<String>,
     connection: Option<Connection>,
     /// The events that were received but not yet returned to the caller.
-    pending_events: VecDeque<WatchEvent>,
+    pending_events: VecDeque<Notification>,
     backoff: Duration,
     /// The start of the last connection, until the next attempt.
     connected_at: Option<Instant>,
-    /// Whether the watch has ended with an error that reconnecting cannot fix.
-    is_terminated: bool,
+    idle_timeout: Duration,
+    has_snapshots: bool,
+    is_in_snapshot: bool,
 }
 
 struct Connection {
-    endpoint: String,
+    index: usize,
+    /// Completes when the watch should leave a node that is cut off.
+    end_of_fallback: Pin<Box<dyn Future<Output = ()> + Send + Sync>>,
     response: Response,
     parser: SseParser,
 }
 
 impl Client {
     /// Watches all keys that have the given prefix. The stream reports every write that starts after this
-    /// call returns. To mirror a set of keys, start the watch first and then list the keys, and list them
-    /// again after every [`Change::Reset`].
+    /// call returns. To keep a copy of the keys, use [`Client::mirror`].
     ///
     /// The stream reconnects automatically, and ends only after it yields an error.
     ///
@@ -136,58 +190,91 @@ impl Client {
         prefix: &[u8],
         options: WatchOptions,
     ) -> Result<impl Stream<Item = Result<WatchEvent, Error>> + Send + Unpin + use<>, Error> {
-        let path_and_query = format!("/v1/watch?values={}&prefix={}", options.values, url_encode(prefix));
-        let mut watcher = Watcher {
-            client: self.clone(),
-            path_and_query,
-            last_event_id: options.after,
-            connection: None,
-            pending_events: VecDeque::new(),
-            backoff: RECONNECT_BACKOFF_MIN,
-            connected_at: None,
-            is_terminated: false,
-        };
-        watcher.connect().await?;
-        let events = stream::unfold(watcher, |mut watcher| async {
-            watcher.next_event().await.map(|event| (event, watcher))
-        });
-        Ok(Box::pin(events))
+        let options =
+            SubscribeOptions { values: options.values, after: options.after, ..SubscribeOptions::default() };
+        Ok(self.subscribe(prefix, options).await?.try_filter_map(|notification| {
+            ready(Ok(if let Notification::Event(event) = notification { Some(event) } else { None }))
+        }))
+    }
+
+    /// Like [`Client::watch`], but can also deliver the current values, and tell how fresh the node is.
+    ///
+    /// # Errors
+    /// Returns an error if no endpoint accepts the initial request. The problem is `unknown-parameter` if the nodes are too
+    /// old for `initial` or `heartbeat`.
+    pub async fn subscribe(
+        &self,
+        prefix: &[u8],
+        options: SubscribeOptions,
+    ) -> Result<impl Stream<Item = Result<Notification, Error>> + Send + Unpin + use<>, Error> {
+        let mut watcher = Watcher::new(self, prefix, options);
+        watcher.reconnect().await?;
+        Ok(Box::pin(stream::try_unfold(watcher, |mut watcher| async {
+            while let Err(error) = watcher.reconnect().await {
+                // A node has accepted these parameters before, so one that rejects them is only older.
+                let is_too_old =
+                    matches!(&error, Error::Problem(problem) if problem.slug() == "unknown-parameter");
+                if !is_too_old && !can_fail_over(&error, RequestKind::Read) {
+                    return Err(error);
+                }
+            }
+            Ok(Some((watcher.next().await?, watcher)))
+        })))
     }
 }
 
 impl Watcher {
-    async fn next_event(&mut self) -> Option<Result<WatchEvent, Error>> {
+    pub fn new(client: &Client, prefix: &[u8], options: SubscribeOptions) -> Self {
+        let mut path_and_query = format!("/v1/watch?values={}&prefix={}", options.values, url_encode(prefix));
+        path_and_query.extend(options.initial.then_some("&initial=true"));
+        path_and_query
+            .extend(options.heartbeat.map(|interval| format!("&heartbeat={}ms", interval.as_millis())));
+        let heartbeat = options.heartbeat.unwrap_or(DEFAULT_HEARTBEAT_INTERVAL);
+        Self {
+            client: client.clone(),
+            path_and_query,
+            last_event_id: options.after,
+            connection: None,
+            pending_events: VecDeque::new(),
+            backoff: Duration::ZERO,
+            connected_at: None,
+            idle_timeout: heartbeat.saturating_mul(3).max(IDLE_TIMEOUT_MIN),
+            has_snapshots: options.initial,
+            is_in_snapshot: false,
+        }
+    }
+
+    /// Returns the next notification. After an error, the next call reconnects.
+    pub async fn next(&mut self) -> Result<Notification, Error> {
+        self.reconnect().await?;
         loop {
             if let Some(event) = self.pending_events.pop_front() {
-                return Some(Ok(event));
-            }
-            if self.is_terminated {
-                return None;
-            }
-            if self.connection.is_none() {
-                if self.connected_at.take().is_some_and(|time| time.elapsed() >= LASTING_CONNECTION) {
-                    self.backoff = RECONNECT_BACKOFF_MIN;
-                }
-                sleep(self.backoff).await;
-                self.backoff = (self.backoff * 2).min(RECONNECT_BACKOFF_MAX);
-                match self.connect().await {
-                    Ok(()) => {}
-                    Err(error) if can_fail_over(&error, RequestKind::Read) => continue,
-                    Err(error) => {
-                        self.is_terminated = true;
-                        return Some(Err(error));
-                    }
-                }
+                return Ok(event);
             }
             match self.read_chunk().await {
                 Ok(()) => {}
                 Err(Error::Unreachable { reason, .. }) => self.handle_disconnect(reason),
                 Err(error) => {
-                    self.is_terminated = true;
-                    return Some(Err(error));
+                    // An event is lost, so the watch must not resume after it.
+                    (self.connection, self.last_event_id) = (None, None);
+                    self.pending_events.clear();
+                    return Err(error);
                 }
             }
         }
+    }
+
+    /// Makes one attempt to connect after the backoff, unless there is still something to read.
+    async fn reconnect(&mut self) -> Result<(), Error> {
+        if self.connection.is_some() || !self.pending_events.is_empty() {
+            return Ok(());
+        }
+        if self.connected_at.take().is_some_and(|time| time.elapsed() >= LASTING_CONNECTION) {
+            self.backoff = Duration::ZERO;
+        }
+        sleep(self.backoff.mul_f64(rand::random_range(1.0..2.0))).await;
+        self.backoff = (self.backoff * 2).clamp(RECONNECT_BACKOFF_MIN, RECONNECT_BACKOFF_MAX);
+        self.connect().await
     }
 
     /// Opens the event stream on the first endpoint that responds, resuming after `last_event_id`.
@@ -196,9 +283,19 @@ impl Watcher {
         if let Some(last_event_id) = &self.last_event_id {
             request = request.header("last-event-id", last_event_id)?;
         }
-        let (endpoint, response) = self.client.open_stream(&request, IDLE_TIMEOUT, REQUEST_TIMEOUT).await?;
+        let (attempt, response) =
+            self.client.open_stream(&request, self.idle_timeout, REQUEST_TIMEOUT).await?;
+        let (client, was_refused) = (self.client.clone(), !self.client.chooser.is_falling_back());
+        let end_of_fallback = Box::pin(async move {
+            if attempt.requires_majority || client.endpoints.len() < 2 {
+                pending::<()>().await;
+            } else if was_refused {
+                sleep(REFUSAL_PAUSE).await;
+            }
+            client.wait_for_majority().await;
+        });
         let parser = SseParser::new(self.client.response_bytes_max);
-        self.connection = Some(Connection { endpoint, response, parser });
+        self.connection = Some(Connection { index: attempt.index, end_of_fallback, response, parser });
         self.connected_at = Some(Instant::now());
         Ok(())
     }
@@ -206,8 +303,20 @@ impl Watcher {
     /// Reads the next chunk of the response, and queues the events that it completes.
     async fn read_chunk(&mut self) -> Result<(), Error> {
         let Some(connection) = &mut self.connection else { return Ok(()) };
-        let endpoint = connection.endpoint.clone();
-        let Some(chunk) = next_chunk(&endpoint, &mut connection.response, IDLE_TIMEOUT).await? else {
+        let (endpoint, started_at) =
+            (self.client.endpoint(connection.index)?.as_str().to_owned(), Instant::now());
+        let chunk = tokio::select! {
+            chunk = next_chunk(&endpoint, &mut connection.response, self.idle_timeout) => chunk,
+            () = &mut connection.end_of_fallback, if !self.is_in_snapshot => {
+                self.handle_disconnect("a node reaches the majority again".to_owned());
+                return Ok(());
+            }
+        };
+        // After any failure but silence, the same node is tried first, because only it can resume the watch.
+        if chunk.is_err() && started_at.elapsed() >= self.idle_timeout {
+            self.client.chooser.leave(connection.index);
+        }
+        let Some(chunk) = chunk? else {
             let reason = "the node closed the watch".to_owned();
             return Err(Error::Unreachable { endpoint, reason, sent: true });
         };
@@ -223,8 +332,15 @@ impl Watcher {
     }
 
     fn handle_event(&mut self, event: SseEvent) -> Result<(), String> {
-        if let Some(id) = &event.id {
-            self.last_event_id = Some(id.clone());
+        match event.name.as_str() {
+            "reset" if self.has_snapshots => (self.is_in_snapshot, self.last_event_id) = (true, None),
+            "synced" => self.is_in_snapshot = false,
+            _ => {}
+        }
+        // An incomplete snapshot cannot be resumed.
+        let id = event.id.filter(|_| !self.is_in_snapshot);
+        if id.is_some() {
+            self.last_event_id.clone_from(&id);
         }
         let Some(data) = event.data else { return Ok(()) };
         let change = match event.name.as_str() {
@@ -234,6 +350,14 @@ impl Watcher {
             }
             "delete" => Change::Delete { key: parse_json::<KeyRepr>(&data)?.key },
             "reset" => Change::Reset { reason: parse_json::<WatchInterruption>(&data)?.reason },
+            "synced" => {
+                self.pending_events.push_back(Notification::Synced { id, freshness: parse_json(&data)? });
+                return Ok(());
+            }
+            "heartbeat" => {
+                self.pending_events.push_back(Notification::Heartbeat { id, freshness: parse_json(&data)? });
+                return Ok(());
+            }
             // With a `cut` event, the node announces that it is closing the stream.
             "cut" => {
                 let WatchInterruption::<String> { reason, detail } = parse_json(&data)?;
@@ -243,13 +367,14 @@ impl Watcher {
             // Unknown event types come from a newer node, and are ignored.
             _ => return Ok(()),
         };
-        self.pending_events.push_back(WatchEvent { id: event.id, change });
+        self.pending_events.push_back(Notification::Event(WatchEvent { id, change }));
         Ok(())
     }
 
     fn handle_disconnect(&mut self, reason: String) {
         if self.connection.take().is_some() {
-            self.pending_events.push_back(WatchEvent { id: None, change: Change::Disconnected { reason } });
+            let change = Change::Disconnected { reason };
+            self.pending_events.push_back(Notification::Event(WatchEvent { id: None, change }));
         }
     }
 }
@@ -260,7 +385,7 @@ fn parse_json<T: for<'de> Deserialize<'de>>(data: &str) -> Result<T, String> {
 
 // An incremental parser for server-sent events.
 
-/// A server-sent event. A heartbeat has no `data`.
+/// A server-sent event. A comment has no `data`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct SseEvent {
     /// The event type, or an empty string if the event has none.

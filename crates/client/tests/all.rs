@@ -1,9 +1,11 @@
 //! Combines the integration tests of this crate into one test binary.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
+mod chooser;
 mod client;
 mod frozen;
 mod hanging;
+mod long_poll;
 mod ranges;
 mod slow_links;
 mod support;

@@ -29,6 +29,21 @@ async fn start_canned_server(response: &'static str) -> SocketAddr {
     address
 }
 
+/// Starts a server that passes the probe before a write, and then closes the connection of the write.
+async fn start_server_that_answers_only_reads() -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        let mut request = [0; 4096];
+        while let Ok((mut stream, _)) = listener.accept().await {
+            if stream.read(&mut request).await.is_ok() && request.starts_with(b"GET") {
+                let _written = stream.write_all(b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n").await;
+            }
+        }
+    });
+    address
+}
+
 /// Returns a client that tries each endpoint only once.
 fn client_without_retries(addresses: &[SocketAddr]) -> Client {
     client_with_retries(addresses, Duration::ZERO)
@@ -370,7 +385,8 @@ async fn does_not_resend_write_that_may_have_been_stored() {
     let key = key("k");
     let error = client_without_retries(&[foreign_server, node_b.address]).put(&key, "v").await.unwrap_err();
     assert!(matches!(error, Error::Decode { .. }), "{error}");
-    let error = client_without_retries(&[closing_server, node_b.address]).put(&key, "v").await.unwrap_err();
+    let closing_on_write = start_server_that_answers_only_reads().await;
+    let error = client_without_retries(&[closing_on_write, node_b.address]).put(&key, "v").await.unwrap_err();
     assert!(matches!(error, Error::Unreachable { sent: true, .. }), "{error}");
     let stopped = start_node().await;
     stopped.fake.inject_failure(InjectedFailure::Error(ServiceError::WritesStopped {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use api::reports::{AgentReport, AgentState, ReportReceipt};
 use clap::{Args, ValueHint};
-use client::{Error, HowMany};
+use client::{Error, HowMany, LongPoll};
 use command::error::CliError;
 use command::explain::error_message;
 use command::output::{json_line, print, print_stderr, sanitize};
@@ -31,8 +31,6 @@ use crate::system::remote::Remote;
 
 /// Many proxies close a request after a minute.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(50);
-/// A waiting read that misses its timeout by more than this was cut short, or the client has repeated it at another node.
-const LONG_POLL_TOLERANCE: Duration = Duration::from_secs(1);
 const POLL_PAUSE_MIN: Duration = Duration::from_millis(50);
 const POLL_PAUSE_MAX: Duration = Duration::from_secs(10);
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -216,19 +214,19 @@ impl Driver<'_> {
     async fn watch_index(&self, connector: &Arc<dyn DynConnector>, trusted: &[PublicKey]) -> Infallible {
         let (mut etag, mut backoff, mut was_disrupted) = (None, POLL_PAUSE_MIN, false);
         loop {
-            let (was_waiting, asked_at) = (etag.is_some(), Instant::now());
+            let was_waiting = etag.is_some();
             let result = self.read_changed_index(&mut etag, trusted).await;
             let has_failed = result.is_err();
-            let has_expired = matches!(result, Ok(None)) && etag.is_some();
-            let is_disrupted = has_failed
-                || (has_expired && asked_at.elapsed().abs_diff(LONG_POLL_TIMEOUT) > LONG_POLL_TOLERANCE);
+            let is_disrupted = has_failed || matches!(result, Ok(LongPoll::Interrupted));
             // A member that is stopping may still accept a report, so the next read causes one too.
             if !has_failed && (is_disrupted || was_disrupted) {
                 self.has_reconnected.set(true);
                 self.status_changed.notify_one();
             }
             was_disrupted = is_disrupted;
-            if let Some(index) = result.transpose() {
+            let index =
+                result.map(|poll| if let LongPoll::Changed(index) = poll { Some(index) } else { None });
+            if let Some(index) = index.transpose() {
                 self.update(|agent, now| agent.handle_index(index, now));
                 self.index_changed.notify_one();
             }
@@ -254,39 +252,39 @@ impl Driver<'_> {
         }
     }
 
-    /// Returns `None` if the index has not changed for a while. `etag` is `None` for a read that must not wait, and
-    /// `Some(None)` while there is no index.
+    /// `etag` is `None` for a read that must not wait, and `Some(None)` while there is no index.
     async fn read_changed_index(
         &self,
         etag: &mut Option<Option<String>>,
         trusted: &[PublicKey],
-    ) -> Result<Option<Index>, RequestError> {
+    ) -> Result<LongPoll<Index>, RequestError> {
         let remote = self.remote();
         let read = match etag {
             Some(known) => {
-                match remote
-                    .client
-                    .get_changed(&remote.index_key()?, known.as_deref(), LONG_POLL_TIMEOUT)
-                    .await
+                match remote.client.long_poll(&remote.index_key()?, known.as_deref(), LONG_POLL_TIMEOUT).await
                 {
                     Err(Error::Problem(problem)) if problem.kind.ends_with(":overloaded") => {
                         if !self.has_polled.replace(true) {
                             log("the node has no room for a waiting read, so the agent polls");
                         }
                         *etag = None;
-                        None
+                        LongPoll::Unchanged
                     }
                     result => result?,
                 }
             }
-            None => Some(remote.client.get(&remote.index_key()?).await?),
+            None => LongPoll::Changed(remote.client.get(&remote.index_key()?).await?),
         };
-        let Some(read) = read else {
-            remote.client.leave_stale_node().await;
-            return Ok(None);
+        let read = match read {
+            LongPoll::Changed(read) => read,
+            LongPoll::Interrupted => return Ok(LongPoll::Interrupted),
+            LongPoll::Unchanged => {
+                remote.client.leave_stale_node().await;
+                return Ok(LongPoll::Unchanged);
+            }
         };
         *etag = Some(read.value.as_ref().map(|value| value.etag.clone()));
-        Ok(Some(Index::parse(&remote.bundle, &remote.to_fields(read.value.as_ref())?, trusted)))
+        Ok(LongPoll::Changed(Index::parse(&remote.bundle, &remote.to_fields(read.value.as_ref())?, trusted)))
     }
 
     async fn send(&self, report: &AgentReport) -> Result<ReportReceipt, String> {

@@ -7,6 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use bytes::Bytes;
+use client::chooser::{Attempt, Chooser, Plan, Verdict};
 use client::{Client, ClusterId, HowMany};
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
@@ -23,9 +24,7 @@ pub struct Failover<F> {
     remote: RefCell<Remote>,
     list_members: F,
     /// The cluster, and the clients that may lead to it. The first one has the user's endpoints.
-    candidates: OnceCell<(ClusterId, Vec<Client>)>,
-    /// The index of the candidate in use.
-    current: Cell<usize>,
+    candidates: OnceCell<(ClusterId, Vec<Client>, Chooser)>,
     has_failed: Cell<bool>,
 }
 
@@ -35,13 +34,7 @@ async fn cluster_of(client: &Client) -> Option<ClusterId> {
 
 impl<F: AsyncFn() -> Option<Vec<Member>>> Failover<F> {
     pub fn new(remote: Remote, list_members: F) -> Self {
-        Self {
-            remote: remote.into(),
-            list_members,
-            candidates: OnceCell::new(),
-            current: 0.into(),
-            has_failed: false.into(),
-        }
+        Self { remote: remote.into(), list_members, candidates: OnceCell::new(), has_failed: false.into() }
     }
 
     /// Learns the addresses of the members, which is possible only while an endpoint responds.
@@ -51,22 +44,28 @@ impl<F: AsyncFn() -> Option<Vec<Member>>> Failover<F> {
             let (cluster, needs_tls) = (cluster_of(&given).await?, given.is_secure());
             let others = (self.list_members)().await?.into_iter().flat_map(|member| member.clients);
             let others = others.filter(|client| client.is_secure() || !needs_tls);
-            Some((cluster, [given].into_iter().chain(others).collect::<Vec<_>>()))
+            let clients: Vec<_> = [given].into_iter().chain(others).collect();
+            let chooser = Chooser::new(clients.len());
+            Some((cluster, clients, chooser))
         };
         let _ = self.candidates.get_or_try_init(async || list().await.ok_or(())).await;
     }
 
     async fn move_on(&self) {
         self.discover().await;
-        let Some((cluster, clients)) = self.candidates.get() else { return };
-        for (index, client) in
-            clients.iter().enumerate().cycle().skip(self.current.get() + 1).take(clients.len())
-        {
-            // From this machine, an advertised address may lead to another cluster.
-            if cluster_of(client).await == Some(*cluster) {
-                self.remote.borrow_mut().client = client.clone();
-                return self.current.set(index);
+        let Some((cluster, clients, chooser)) = self.candidates.get() else { return };
+        chooser.leave(chooser.current());
+        // From this machine, an advertised address may lead to another cluster.
+        let verify = |Attempt { index, .. }| async move {
+            match clients.get(index) {
+                Some(client) if cluster_of(client).await == Some(*cluster) => Verdict::Answered(client),
+                _ => Verdict::TryNext(()),
             }
+        };
+        // A member that is cut off refuses a request for a quorum anyway.
+        let plan = Plan { probe: None, hedge_delay: None, failures_max: clients.len() };
+        if let Ok(client) = chooser.send(plan, verify, |_, verdict| std::future::ready(verdict)).await {
+            self.remote.borrow_mut().client = client.clone();
         }
     }
 

@@ -1,5 +1,7 @@
 //! A node whose service is in memory, and what tests ask of it.
 
+pub mod manual;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 

@@ -7,13 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{Problem, Show};
+use client::chooser::{Attempt, Plan, Verdict};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use requests::reads::ReadPlan;
-use service::{
-    ExpectedState, ForwardedRequest, ForwardedResponse, Forwarder, ListRequest, MAJORITY_HEADER,
-    MAJORITY_REQUIRED, ServiceError,
-};
+use service::{ExpectedState, ForwardedRequest, ForwardedResponse, Forwarder, ListRequest, ServiceError};
 use tokio::sync::Semaphore;
 
 use super::seed_client::SeedClient;
@@ -44,81 +42,40 @@ impl SeedForwarder {
         Self { seeds: Seeds::new(client, state.seeds.clone(), memory), state, permits }
     }
 
-    async fn forward_to_seed(
-        &self,
-        mut request: ForwardedRequest,
-    ) -> Result<ForwardedResponse, ServiceError> {
+    async fn forward_to_seed(&self, request: ForwardedRequest) -> Result<ForwardedResponse, ServiceError> {
         let _permit = self.permits.try_acquire().map_err(|_| ServiceError::NotReady {
             reason: "too many forwarded requests are waiting for a seed".into(),
         })?;
-        if self.seeds.urls.len() > 1 {
-            if !self.seeds.is_searching() {
-                request.headers.push((MAJORITY_HEADER.to_owned(), MAJORITY_REQUIRED.into()));
-                if let Some(response) = self.try_seeds(&request, true).await? {
-                    return Ok(response);
-                }
-                request.headers.pop();
+        self.seeds.start_request();
+        let probe = |index| Arc::clone(&self.seeds).probe_for_move(index).boxed();
+        let plan = Plan { probe: Some(&probe), hedge_delay: None, failures_max: ATTEMPTS_MAX };
+        let finish = |Attempt { index, .. }, result| {
+            let verdict = judge(&request, self.seeds.urls.get(index).map_or("", String::as_str), result);
+            if matches!(verdict, Verdict::Failed(_) | Verdict::TryNext(_)) {
+                self.seeds.forget_probe(index);
             }
-            self.seeds.search().await;
-        }
-        // A seed that is cut off is better than none.
-        let response = self.try_seeds(&request, false).await?;
-        response.ok_or_else(|| ServiceError::NotReady { reason: "the seed has refused the request".into() })
+            std::future::ready(verdict)
+        };
+        let result = self.seeds.chooser.send(plan, |attempt| self.send(attempt, &request), finish).await;
+        result.map_err(|failures| ServiceError::NotReady {
+            reason: format!(
+                "this follower cannot reach a seed to forward the request to ({})",
+                failures.join("; ")
+            ),
+        })?
     }
 
-    /// Sends the request to the first seed that is ready. Returns `None`, with nothing stored, if `requires_majority`
-    /// is set and that seed is cut off.
-    async fn try_seeds(
+    /// Returns `None`, with nothing stored, if the attempt requires a majority and the seed is cut off.
+    async fn send(
         &self,
+        Attempt { index, requires_majority }: Attempt,
         request: &ForwardedRequest,
-        requires_majority: bool,
-    ) -> Result<Option<ForwardedResponse>, ServiceError> {
-        let (seeds, mut failures) = (&self.seeds, Vec::new());
-        let is_read = matches!(request.method.as_str(), "GET" | "HEAD");
-        let candidates = seeds.urls.iter().enumerate().cycle().skip(seeds.start_request());
-        for (index, seed) in candidates.take(seeds.urls.len().min(ATTEMPTS_MAX)) {
-            let result = match seeds.verify(index).await {
-                Ok(true) if requires_majority => Ok(None),
-                Ok(_) => {
-                    let result =
-                        seeds.send(index, request).await.and_then(|response| check_route(request, response));
-                    result.map(|response| Some(response).filter(|response| !reports_cut_off(response)))
-                }
-                Err(error) => Err(error),
-            };
-            let is_healthy = |response: &ForwardedResponse| response.status < 500 && response.status != 421;
-            let has_worked = matches!(result, Err(SendError::NoMemory | SendError::TooLarge))
-                || result.as_ref().is_ok_and(|response| response.iter().all(is_healthy));
-            seeds.record_result(index, has_worked);
-            match result {
-                Ok(response) => match response.as_ref().and_then(refusal_detail) {
-                    // The seed has stored nothing, so the request can go to the next seed.
-                    Some(detail) => failures.push(format!("{seed}: {}", detail.trim_end_matches('.'))),
-                    None => return Ok(response),
-                },
-                Err(SendError::Unsent(cause)) => failures.push(format!("{seed}: {cause}")),
-                Err(SendError::NoMemory) if is_read => return Err(ServiceError::Overloaded),
-                Err(SendError::TooLarge) if is_read => {
-                    return Err(ServiceError::ResponseTooLarge { limit_bytes: RESPONSE_BYTES_MAX });
-                }
-                // Only a timeout tells clients that the outcome of a write is unknown.
-                Err(SendError::NoMemory | SendError::TooLarge) => {
-                    let reason = "this follower forwarded the request, but has no memory for the response; a \
-                                  write may have been stored";
-                    return Err(ServiceError::Timeout { reason: reason.into() });
-                }
-                Err(SendError::OutcomeUnknown(cause)) => {
-                    let outcome = if is_read { "" } else { "; a write may have been stored" };
-                    let reason = format!(
-                        "this follower forwarded the request, but received no complete response ({cause}){outcome}"
-                    );
-                    return Err(ServiceError::Timeout { reason });
-                }
-            }
+    ) -> Result<Option<ForwardedResponse>, SendError> {
+        if self.seeds.verify(index).await? && requires_majority {
+            return Ok(None);
         }
-        let reason =
-            format!("this follower cannot reach a seed to forward the request to ({})", failures.join("; "));
-        Err(ServiceError::NotReady { reason })
+        let response = check_route(request, self.seeds.send(index, request, requires_majority).await?)?;
+        Ok(Some(response).filter(|response| !(requires_majority && reports_cut_off(response))))
     }
 
     async fn wait_for(&self, expected: Vec<ExpectedState>) {
@@ -147,6 +104,41 @@ impl Forwarder for SeedForwarder {
         tokio::time::timeout(REPLICATION_TIMEOUT, self.wait_for(expected))
             .map(|result| result.inspect_err(|_| self.seeds.record_late_write()).is_ok())
             .boxed()
+    }
+}
+
+fn judge(
+    request: &ForwardedRequest,
+    seed: &str,
+    result: Result<Option<ForwardedResponse>, SendError>,
+) -> Verdict<Result<ForwardedResponse, ServiceError>, String> {
+    let is_read = matches!(request.method.as_str(), "GET" | "HEAD");
+    match result {
+        Ok(None) => Verdict::CutOff,
+        Ok(Some(response)) => match refusal_detail(&response) {
+            // The seed has stored nothing, so the request can go to the next seed.
+            Some(detail) => Verdict::TryNext(format!("{seed}: {}", detail.trim_end_matches('.'))),
+            None if response.status >= 500 || response.status == 421 => Verdict::Failed(Ok(response)),
+            None => Verdict::Answered(Ok(response)),
+        },
+        Err(SendError::Unsent(cause)) => Verdict::TryNext(format!("{seed}: {cause}")),
+        Err(SendError::NoMemory) if is_read => Verdict::Answered(Err(ServiceError::Overloaded)),
+        Err(SendError::TooLarge) if is_read => {
+            Verdict::Answered(Err(ServiceError::ResponseTooLarge { limit_bytes: RESPONSE_BYTES_MAX }))
+        }
+        // Only a timeout tells clients that the outcome of a write is unknown.
+        Err(SendError::NoMemory | SendError::TooLarge) => {
+            let reason = "this follower forwarded the request, but has no memory for the response; a \
+                          write may have been stored";
+            Verdict::Answered(Err(ServiceError::Timeout { reason: reason.into() }))
+        }
+        Err(SendError::OutcomeUnknown(cause)) => {
+            let outcome = if is_read { "" } else { "; a write may have been stored" };
+            let reason = format!(
+                "this follower forwarded the request, but received no complete response ({cause}){outcome}"
+            );
+            Verdict::Failed(Err(ServiceError::Timeout { reason }))
+        }
     }
 }
 

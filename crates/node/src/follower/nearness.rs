@@ -11,10 +11,11 @@ use rand::seq::IndexedRandom;
 use service::{HOPS_HEADER, ZONE_HEADER};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::seeds::{CONCURRENT_PROBES_MAX, Seeds};
+use super::seeds::Seeds;
 use super::state::FollowerState;
 use crate::host::clock::time_since_boot;
 
+const CONCURRENT_PROBES_MAX: usize = 32;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The mean times after which a seed is measured again, if it was unusable and if it was usable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(20);
@@ -68,7 +69,9 @@ pub(super) async fn run(seeds: Arc<Seeds>, state: Arc<FollowerState>, zone: Opti
             |index: usize| !near.contains(&index) && matches!(measurements.get(index), Some((Some(_), _)));
         *state.near_seeds.lock() =
             near.iter().copied().chain(feeding.filter(|index| !is_far(*index))).collect();
-        if let Some(target) = target.filter(|_| is_far(seeds.current()) && Instant::now() >= next_move_at) {
+        if let Some(target) =
+            target.filter(|_| is_far(seeds.chooser.current()) && Instant::now() >= next_move_at)
+        {
             if seeds.is_usable(target).await {
                 // A new upstream may lack writes that have arrived through the previous one.
                 let link_age = link

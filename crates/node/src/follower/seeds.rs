@@ -1,28 +1,26 @@
-//! Chooses the seed to which a follower forwards requests, and sends them.
+//! Probes the seeds to which a follower forwards requests, and sends those requests.
 //!
-//! The follower keeps to one seed, because two members that receive successive writes to a key could keep both
-//! values as siblings. It moves on if that seed fails, or if the seed is *cut off* and another one is not. A seed is
-//! cut off if it cannot reach a majority of the members, so that an eviction would discard the writes that it accepts.
-//! It also moves to a near seed (see `nearness`), at a time when that seed has its earlier writes.
+//! `client::chooser` chooses the seed. It avoids one that is cut off, because an eviction would discard the writes that
+//! such a seed accepts. The follower also moves to a near seed (see `nearness`), once that seed has its earlier writes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::Problem;
 use bytes::Bytes;
+use client::chooser::Chooser;
 use client::http::HttpError;
-use futures_util::future::{BoxFuture, Shared};
-use futures_util::{FutureExt, StreamExt, stream};
 use hyper::Request;
 use hyper::header::CONTENT_LENGTH;
-use parking_lot::{Mutex, MutexGuard};
-use service::{ForwardedRequest, ForwardedResponse, MAJORITY_HEADER, MAJORITY_UNREACHABLE};
-use tokio::time::{Instant, timeout, timeout_at};
+use parking_lot::Mutex;
+use service::{
+    ForwardedRequest, ForwardedResponse, MAJORITY_HEADER, MAJORITY_REQUIRED, MAJORITY_UNREACHABLE,
+};
+use tokio::time::{Instant, timeout};
 
 use super::dial::root_cause;
 use super::seed_client::SeedClient;
 use crate::host::memory_pool::{MemoryPool, attach_permit};
-use crate::host::tasks;
 
 /// A member may wait this long for a quorum before it responds.
 const RESPONSE_TIMEOUT: Duration = service::TIMEOUT_MAX.saturating_add(Duration::from_secs(5));
@@ -35,19 +33,15 @@ const OLD_SEED_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// After this long without a request, the seed is probed again if there is another one. The seed may have become
 /// silent, and a write that was sent to it could not be repeated elsewhere.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
-/// The minimum time between the starts of two searches for a seed that is not cut off.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
-/// How long requests wait for a search, unless a recent one has failed.
-const SEARCH_WAIT_MAX: Duration = Duration::from_secs(2);
-/// How long after its start a failed search counts as recent.
-const SEARCH_LIFETIME: Duration = Duration::from_secs(15);
 const PAUSE_BEFORE_MOVE: Duration = Duration::from_secs(30);
-pub(super) const CONCURRENT_PROBES_MAX: usize = 32;
 
 pub(super) struct Seeds {
     client: Arc<SeedClient>,
     pub urls: Vec<String>,
-    choice: Mutex<SeedChoice>,
+    pub chooser: Chooser,
+    /// The last probe, unless its seed has failed since.
+    last_probe: Mutex<Option<Probe>>,
+    last_request_at: Mutex<Option<Instant>>,
     late_write_at: Mutex<Option<Instant>>,
     /// Covers each large response until its client has received it.
     memory: MemoryPool,
@@ -81,89 +75,42 @@ struct Probe {
     expires_at: Option<Instant>,
 }
 
-#[derive(Clone)]
-struct Search {
-    started_at: Instant,
-    wait_until: Instant,
-    completion: Shared<BoxFuture<'static, ()>>,
-}
-
-#[derive(Default)]
-struct SeedChoice {
-    index: usize,
-    seed_count: usize,
-    /// The time of the first request since the seed last responded.
-    waiting_since: Option<Instant>,
-    last_request_at: Option<Instant>,
-    /// The last probe, unless its seed has failed since.
-    probe: Option<Probe>,
-    /// The last search, unless it has succeeded. While this is set, requests may go to a seed that is cut off.
-    search: Option<Search>,
-}
-
-impl SeedChoice {
-    /// Returns the seed for a new request. Clients may give up before a request fails, so silence also counts as
-    /// a failure.
-    fn start_request(&mut self, now: Instant) -> usize {
-        if self.waiting_since.is_some_and(|since| now >= since + SILENCE_MAX) {
-            self.record_result(self.index, false);
-        }
-        if self.last_request_at.replace(now).is_some_and(|at| now >= at + IDLE_TIME_MAX)
-            && self.seed_count > 1
-        {
-            self.probe = None;
-        }
-        self.waiting_since.get_or_insert(now);
-        self.index
-    }
-
-    fn record_result(&mut self, index: usize, is_healthy: bool) {
-        self.probe.take_if(|probe| probe.index == index && !is_healthy);
-        if index == self.index {
-            self.index = if is_healthy { index } else { (index + 1) % self.seed_count };
-            self.waiting_since = None;
-        }
-    }
-}
-
 impl Seeds {
     pub fn new(client: Arc<SeedClient>, urls: Vec<String>, memory: MemoryPool) -> Arc<Self> {
-        let seed_count = urls.len().max(1);
-        let choice =
-            SeedChoice { index: rand::random_range(0..seed_count), seed_count, ..SeedChoice::default() };
-        Arc::new(Self { client, urls, choice: Mutex::new(choice), late_write_at: Mutex::default(), memory })
+        let chooser = Chooser::new(urls.len());
+        chooser.move_to(rand::random_range(0..urls.len().max(1)));
+        let (last_probe, last_request_at, late_write_at) = Default::default();
+        Arc::new(Self { client, urls, chooser, last_probe, last_request_at, late_write_at, memory })
     }
 
-    fn choice(&self) -> MutexGuard<'_, SeedChoice> {
-        self.choice.lock()
+    /// Prepares for a new request. Clients may give up before a request fails, so silence also counts as a failure.
+    pub fn start_request(&self) {
+        if let Some(index) = self.chooser.leave_if_silent(SILENCE_MAX) {
+            self.forget_probe(index);
+        }
+        let previous = self.last_request_at.lock().replace(Instant::now());
+        if self.urls.len() > 1 && previous.is_some_and(|at| at.elapsed() >= IDLE_TIME_MAX) {
+            *self.last_probe.lock() = None;
+        }
     }
 
-    /// Returns the index of the seed for a new request.
-    pub fn start_request(&self) -> usize {
-        self.choice().start_request(Instant::now())
-    }
-
-    pub fn record_result(&self, index: usize, is_healthy: bool) {
-        self.choice().record_result(index, is_healthy);
-    }
-
-    pub fn current(&self) -> usize {
-        self.choice().index
+    pub fn forget_probe(&self, index: usize) {
+        self.last_probe.lock().take_if(|probe| probe.index == index);
     }
 
     /// Moves to another seed, if the follower's earlier writes have had time to get there. `feed_staleness` is set if that
     /// seed feeds the follower, so that each write waits for it. Returns whether the move affects a client.
     pub fn try_move(&self, index: usize, feed_staleness: Option<Duration>) -> bool {
-        let (mut choice, late_write_at) = (self.choice(), *self.late_write_at.lock());
-        let may_move = match (choice.last_request_at, feed_staleness) {
+        let (last_request_at, late_write_at) = (*self.last_request_at.lock(), *self.late_write_at.lock());
+        let may_move = match (last_request_at, feed_staleness) {
             (None, _) => true,
             (Some(_), Some(staleness)) => late_write_at.is_none_or(|at| at.elapsed() > staleness),
             (Some(at), None) => at.elapsed() >= PAUSE_BEFORE_MOVE,
         };
         if may_move {
-            (choice.index, choice.waiting_since, choice.search) = (index, None, None);
+            self.chooser.move_to(index);
         }
-        may_move && choice.last_request_at.is_some()
+        may_move && last_request_at.is_some()
     }
 
     /// Records that a write has not replicated back in time.
@@ -171,74 +118,28 @@ impl Seeds {
         *self.late_write_at.lock() = Some(Instant::now());
     }
 
-    /// Returns whether a seed was cut off, and no search has found a better one since.
-    pub fn is_searching(&self) -> bool {
-        self.choice().search.is_some()
-    }
-
-    /// Looks for a seed that is not cut off, and moves to it. The search runs in the background, so that seeds which
-    /// do not respond delay only the first requests of a partition.
-    pub async fn search(self: &Arc<Self>) {
-        let now = Instant::now();
-        let search = {
-            let mut choice = self.choice();
-            let is_current = |search: &Search| {
-                now < search.started_at + SEARCH_INTERVAL
-                    || search.completion.clone().now_or_never().is_none()
-            };
-            let search = match choice.search.take() {
-                Some(search) if is_current(&search) => search,
-                previous => {
-                    let recent = previous.filter(|search| now < search.started_at + SEARCH_LIFETIME);
-                    let wait_until = recent.map_or(now + SEARCH_WAIT_MAX, |search| search.wait_until);
-                    let task = tasks::spawn(Arc::clone(self).move_to_majority(choice.index));
-                    Search { started_at: now, wait_until, completion: task.map(drop).boxed().shared() }
-                }
-            };
-            choice.search.insert(search).clone()
-        };
-        if now < search.wait_until {
-            let _ = timeout_at(search.wait_until, search.completion).await;
-        }
-    }
-
-    async fn move_to_majority(self: Arc<Self>, current: usize) {
-        let probe = |index| {
-            let seeds = Arc::clone(&self);
-            async move { seeds.probe(index).await.ok().filter(|probe| !probe.is_cut_off) }
-        };
-        // The current seed comes first, so that the follower stays with it if the partition has ended.
-        let mut found = timeout(SEARCH_WAIT_MAX / 2, probe(current)).await.ok().flatten();
-        if found.is_none() {
-            let probes = stream::iter(0..self.urls.len()).map(probe).buffer_unordered(CONCURRENT_PROBES_MAX);
-            found = probes.filter_map(std::future::ready).next().await;
-        }
-        let Some(probe) = found else { return };
-        if let Some(seed) = self.urls.get(probe.index).filter(|_| probe.index != current) {
+    /// Like `is_usable`, but for the chooser, which moves to the first seed that passes.
+    pub async fn probe_for_move(self: Arc<Self>, index: usize) -> bool {
+        let Ok(probe @ Probe { is_cut_off: false, .. }) = self.probe(index).await else { return false };
+        if let Some(seed) = self.urls.get(index).filter(|_| index != self.chooser.current()) {
             tracing::info!(
                 seed,
                 "forwarding writes to another seed, which reaches a majority of the members"
             );
         }
-        let mut choice = self.choice();
-        *choice = SeedChoice {
-            index: probe.index,
-            seed_count: choice.seed_count,
-            probe: Some(probe),
-            last_request_at: choice.last_request_at,
-            ..SeedChoice::default()
-        };
+        *self.last_probe.lock() = Some(probe);
+        true
     }
 
     /// Probes a seed unless it has a valid probe, and returns whether the probe has found it cut off.
     pub async fn verify(&self, index: usize) -> Result<bool, SendError> {
         let is_valid =
             |probe: &Probe| probe.index == index && probe.expires_at.is_none_or(|at| Instant::now() < at);
-        if let Some(probe) = self.choice().probe.filter(is_valid) {
+        if let Some(probe) = self.last_probe.lock().filter(is_valid) {
             return Ok(probe.is_cut_off);
         }
         let probe = self.probe(index).await?;
-        self.choice().probe = Some(probe);
+        *self.last_probe.lock() = Some(probe);
         Ok(probe.is_cut_off)
     }
 
@@ -272,7 +173,7 @@ impl Seeds {
     pub async fn get(&self, index: usize, target: &str) -> Result<ForwardedResponse, SendError> {
         let (method, target) = ("GET".to_owned(), target.to_owned());
         let request = ForwardedRequest { method, target, headers: Vec::new(), body: Bytes::new() };
-        match timeout(PROBE_TIMEOUT, self.send(index, &request)).await {
+        match timeout(PROBE_TIMEOUT, self.send(index, &request, false)).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(SendError::Unsent(cause) | SendError::OutcomeUnknown(cause))) => {
                 Err(SendError::Unsent(cause))
@@ -288,12 +189,15 @@ impl Seeds {
         &self,
         index: usize,
         request: &ForwardedRequest,
+        requires_majority: bool,
     ) -> Result<ForwardedResponse, SendError> {
         let seed = self.urls.get(index).ok_or_else(|| SendError::Unsent("there is no seed".into()))?;
         let builder =
             Request::builder().method(request.method.as_str()).uri(format!("{seed}{}", request.target));
         let builder =
             request.headers.iter().fold(builder, |builder, (name, value)| builder.header(name, &value[..]));
+        let builder =
+            if requires_majority { builder.header(MAJORITY_HEADER, MAJORITY_REQUIRED) } else { builder };
         let outgoing =
             builder.body(request.body.clone()).map_err(|error| SendError::Unsent(error.to_string()))?;
         let response = self.client.get().send_with_idle_timeout(outgoing, RESPONSE_TIMEOUT).await;
@@ -341,32 +245,16 @@ fn is_old_seed_cut_off(response: &ForwardedResponse) -> bool {
 mod tests {
     use super::*;
 
-    #[test]
-    fn probes_an_idle_seed_again() {
-        let (probe, start) = (Some(Probe { index: 0, is_cut_off: false, expires_at: None }), Instant::now());
-        let mut choice = SeedChoice { seed_count: 2, probe, ..SeedChoice::default() };
-        for (elapsed, has_probe) in
-            [(Duration::ZERO, true), (IDLE_TIME_MAX / 2, true), (IDLE_TIME_MAX * 2, false)]
+    #[tokio::test(start_paused = true)]
+    async fn probes_an_idle_seed_again() {
+        let client = SeedClient::new(&settings::Settings::default()).unwrap();
+        let seeds = Seeds::new(client, vec![String::new(); 2], MemoryPool::new(1 << 20, 0));
+        *seeds.last_probe.lock() = Some(Probe { index: 0, is_cut_off: false, expires_at: None });
+        for (pause, has_probe) in [(Duration::ZERO, true), (IDLE_TIME_MAX / 2, true), (IDLE_TIME_MAX, false)]
         {
-            assert_eq!((choice.start_request(start + elapsed), choice.probe.is_some()), (0, has_probe));
-            choice.record_result(0, true);
+            tokio::time::advance(pause).await;
+            seeds.start_request();
+            assert_eq!(seeds.last_probe.lock().is_some(), has_probe);
         }
-    }
-
-    #[test]
-    fn keeps_a_seed_until_it_fails_or_stays_silent() {
-        let (mut choice, start) = (SeedChoice { seed_count: 2, ..SeedChoice::default() }, Instant::now());
-        assert_eq!(choice.start_request(start), 0);
-        choice.record_result(0, true);
-        assert_eq!(choice.start_request(start + SILENCE_MAX), 0);
-        assert_eq!(choice.start_request(start + 2 * SILENCE_MAX), 1);
-        choice.record_result(0, false);
-        assert_eq!(
-            choice.start_request(start + 2 * SILENCE_MAX),
-            1,
-            "a late failure of the old seed changes nothing"
-        );
-        choice.record_result(1, false);
-        assert_eq!(choice.start_request(start + 2 * SILENCE_MAX), 0);
     }
 }

@@ -1,0 +1,245 @@
+//! Chooses the endpoint for each request, for the client, for a follower's writes and for a bundle's publisher.
+//!
+//! Requests keep to one endpoint, because two members that receive successive writes to a key could keep both values as
+//! siblings. They move on if that endpoint fails, or if it is *cut off*, which means that it cannot reach a majority of the
+//! members. If no other endpoint reaches one either, they *fall back* to any endpoint. The search for a better one then
+//! continues in the background, so that silent endpoints delay only the first requests of a partition.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, Shared};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+/// The minimum time between the starts of two searches.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+/// How long requests wait for a search, unless a recent one has failed.
+const SEARCH_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How long after its start a failed search counts as recent.
+const SEARCH_LIFETIME: Duration = Duration::from_secs(15);
+/// Each probe of a search has this head start over the next one, so that successive commands find the same endpoint.
+const PROBE_HEAD_START: Duration = Duration::from_millis(400);
+
+/// Finds out, in bounded time, whether the endpoint with this index is ready and reaches a majority.
+pub type Probe<'a> = &'a (dyn Fn(usize) -> BoxFuture<'static, bool> + Sync);
+
+/// How a request may use the endpoints.
+pub struct Plan<'a> {
+    /// This is `None` if an endpoint that is cut off is as good as any other.
+    pub probe: Option<Probe<'a>>,
+    /// The time after which the next endpoint is tried in parallel. This is `None` unless the request is safe to repeat.
+    pub hedge_delay: Option<Duration>,
+    /// The number of failed attempts after which the request fails.
+    pub failures_max: usize,
+}
+
+/// One attempt of a request.
+#[derive(Debug, Clone, Copy)]
+pub struct Attempt {
+    /// The index of the endpoint.
+    pub index: usize,
+    /// Whether the endpoint must refuse the request while it is cut off.
+    pub requires_majority: bool,
+}
+
+/// What an attempt means for its request and its endpoint.
+pub enum Verdict<T, E> {
+    /// The request has this result, and the endpoint stays in use.
+    Answered(T),
+    /// The request has this result, and later requests go to another endpoint.
+    Failed(T),
+    /// The endpoint has failed, and it is safe to send the request to another one.
+    TryNext(E),
+    /// The endpoint has refused an attempt that requires a majority.
+    CutOff,
+}
+
+/// The choice among a list of endpoints. Clones share it.
+#[derive(Debug, Clone)]
+pub struct Chooser {
+    count: usize,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    current: usize,
+    responded_at: Option<Instant>,
+    /// The time of the first request since the current endpoint last responded.
+    waiting_since: Option<Instant>,
+    /// The last search, unless it has succeeded. Requests fall back while this is set.
+    search: Option<Search>,
+}
+
+#[derive(Debug, Clone)]
+struct Search {
+    started_at: Instant,
+    wait_until: Instant,
+    completion: Shared<BoxFuture<'static, ()>>,
+}
+
+impl Chooser {
+    /// Creates a chooser that starts with the first of `count` endpoints.
+    pub fn new(count: usize) -> Self {
+        Self { count: count.max(1), state: Arc::default() }
+    }
+
+    /// Returns the index of the endpoint that the next request tries first.
+    pub fn current(&self) -> usize {
+        self.state.lock().current
+    }
+
+    /// Moves to an endpoint that is presumed to reach a majority.
+    pub fn move_to(&self, index: usize) {
+        *self.state.lock() = State { current: index, responded_at: Some(Instant::now()), ..State::default() };
+    }
+
+    /// Moves on to the next endpoint if the one at `index` is still in use.
+    pub fn leave(&self, index: usize) {
+        let mut state = self.state.lock();
+        if state.current == index {
+            (state.current, state.responded_at, state.waiting_since) = ((index + 1) % self.count, None, None);
+        }
+    }
+
+    /// Moves on if the current endpoint has left all requests unanswered for `limit`, including cancelled ones.
+    /// Returns the index of the endpoint that was left.
+    pub fn leave_if_silent(&self, limit: Duration) -> Option<usize> {
+        let State { current, waiting_since, .. } = *self.state.lock();
+        waiting_since.filter(|since| since.elapsed() >= limit)?;
+        self.leave(current);
+        Some(current)
+    }
+
+    pub(crate) fn has_responded_within(&self, limit: Duration) -> bool {
+        self.state.lock().responded_at.is_some_and(|at| at.elapsed() < limit)
+    }
+
+    pub(crate) fn is_falling_back(&self) -> bool {
+        self.state.lock().search.is_some()
+    }
+
+    fn order_from(&self, first: usize) -> impl Iterator<Item = usize> + use<> {
+        (first..self.count).chain(0..first)
+    }
+
+    /// Tries the endpoints until an attempt has a result. `start` sends the request, and `finish` judges the response. Only
+    /// the first step is hedged, so a slow body causes no further attempt.
+    ///
+    /// # Errors
+    /// Returns the error of each attempt if none has a result.
+    pub async fn send<T, E, S: Future, F: Future<Output = Verdict<T, E>>>(
+        &self,
+        plan: Plan<'_>,
+        start: impl Fn(Attempt) -> S,
+        finish: impl Fn(Attempt, S::Output) -> F,
+    ) -> Result<T, Vec<E>> {
+        let probe = plan.probe.filter(|_| self.count > 1);
+        if let Some(probe) = probe
+            && self.is_falling_back()
+        {
+            self.search(probe).await;
+        }
+        let requires_majority = probe.is_some() && !self.is_falling_back();
+        let mut untried: VecDeque<_> =
+            self.order_from(self.current()).map(|index| Attempt { index, requires_majority }).collect();
+        let (mut in_flight, mut errors) = (FuturesUnordered::new(), Vec::new());
+        while errors.len() < plan.failures_max {
+            if let Some(attempt) = untried.pop_front() {
+                self.state.lock().waiting_since.get_or_insert_with(Instant::now);
+                let previous = self.current();
+                in_flight.push(start(attempt).map(move |response| (attempt, previous, response)));
+            }
+            let delay = plan.hedge_delay.filter(|_| !untried.is_empty()).unwrap_or(Duration::MAX);
+            let Ok(next) = timeout(delay, in_flight.next()).await else { continue };
+            let Some((attempt, previous, response)) = next else { break };
+            match finish(attempt, response).await {
+                Verdict::Answered(result) => {
+                    self.record_response(attempt.index, previous);
+                    return Ok(result);
+                }
+                Verdict::Failed(result) => {
+                    self.leave(attempt.index);
+                    return Ok(result);
+                }
+                Verdict::TryNext(error) => {
+                    self.leave(attempt.index);
+                    errors.push(error);
+                }
+                Verdict::CutOff => {
+                    let Some(probe) = probe.filter(|_| attempt.requires_majority) else { continue };
+                    self.record_response(attempt.index, previous);
+                    if self.current() == attempt.index {
+                        self.search(probe).await;
+                    }
+                    // An endpoint that is cut off is better than none.
+                    untried.push_back(Attempt { requires_majority: false, ..attempt });
+                    let current = self.current();
+                    untried.make_contiguous().sort_by_key(|attempt| attempt.index != current);
+                }
+            }
+        }
+        Err(errors)
+    }
+
+    /// `previous` was the current endpoint when the attempt started. A late response must not undo a move to an endpoint
+    /// that works.
+    fn record_response(&self, index: usize, previous: usize) {
+        let mut state = self.state.lock();
+        if [index, previous].contains(&state.current) || state.responded_at.is_none() {
+            (state.current, state.responded_at, state.waiting_since) = (index, Some(Instant::now()), None);
+        }
+    }
+
+    /// Looks for an endpoint that reaches a majority, and moves to it.
+    pub(crate) async fn search(&self, probe: Probe<'_>) {
+        let now = Instant::now();
+        let is_current = |search: &Search| {
+            now < search.started_at + SEARCH_INTERVAL || search.completion.clone().now_or_never().is_none()
+        };
+        let search = {
+            let mut state = self.state.lock();
+            let search = match state.search.take() {
+                Some(search) if is_current(&search) => search,
+                previous => {
+                    let recent = previous.filter(|search| now < search.started_at + SEARCH_LIFETIME);
+                    let wait_until = recent.map_or(now + SEARCH_WAIT_MAX, |search| search.wait_until);
+                    // The current endpoint comes first, so that it stays in use if the partition has ended.
+                    let probes = self.order_from(state.current).map(|index| (index, probe(index))).collect();
+                    let task = tokio::spawn(self.clone().move_to_first_success(probes));
+                    Search { started_at: now, wait_until, completion: task.map(drop).boxed().shared() }
+                }
+            };
+            state.search.insert(search).clone()
+        };
+        if now < search.wait_until {
+            let _ = timeout_at(search.wait_until, search.completion).await;
+        }
+    }
+
+    async fn move_to_first_success(self, mut probes: VecDeque<(usize, BoxFuture<'static, bool>)>) {
+        let mut in_flight = FuturesUnordered::new();
+        loop {
+            if let Some((index, probe)) = probes.pop_front() {
+                in_flight.push(async move { probe.await.then_some(index) });
+            }
+            match timeout(PROBE_HEAD_START, in_flight.next()).await {
+                Ok(Some(Some(index))) => return self.move_to(index),
+                Ok(None) => return,
+                _ => {}
+            }
+        }
+    }
+
+    /// Keeps searching until requests no longer fall back. A long request uses this to learn when to start again.
+    pub(crate) async fn search_until_found(&self, probe: Probe<'_>) {
+        while self.is_falling_back() {
+            self.search(probe).await;
+            sleep(SEARCH_INTERVAL / 4).await;
+        }
+    }
+}
