@@ -92,6 +92,13 @@ fn follower_uses_the_forward_proxy_and_a_renewed_authority() {
     let follower = start_follower(&mut cluster, &seed, &["--follow-ca", &ca_file], &variables);
     follower.put("before", "v");
     wait_key(follower, "before");
+    let get = |no_proxy: &str| {
+        let mut command = crate::support::mangrove();
+        command.args(["get", "before", "--endpoint", &seed, "--ca", &ca_file]).envs(variables);
+        crate::support::run(command.env("NO_PROXY", no_proxy), WAIT_TIMEOUT)
+    };
+    assert_eq!(get("").expect_code(0).stdout_text(), "v", "a command uses the proxy too");
+    get("store.test").expect_code(1);
 
     cluster.nodes[0].stop();
     renew_certificate(&cluster);

@@ -28,7 +28,7 @@ use tower::timeout::Timeout;
 use tower::util::BoxCloneSyncService;
 use tower::{BoxError, Service, ServiceExt};
 
-use self::proxy::{ProxyConnector, tunnel};
+use self::proxy::{ProxyConnector, connect_either, tunnel};
 pub(crate) use self::stream::ConnectionHistory;
 use self::stream::RecordingStream;
 use super::endpoint;
@@ -111,8 +111,22 @@ impl HttpError {
 }
 
 impl Http {
-    pub(crate) fn new(tls: ClientConfig, connect_timeout: Duration) -> Self {
-        Self::with_transport(tcp_connector(connect_timeout), tls, connect_timeout)
+    fn new(tls: ClientConfig, connect_timeout: Duration) -> Self {
+        Self::with_connector(Self::connector(tcp_connector(connect_timeout), tls, connect_timeout))
+    }
+
+    /// Creates a client that uses the proxy in `HTTPS_PROXY` only for nodes that it cannot reach directly. Many machines have
+    /// that variable for the internet, and do not list their nodes in `NO_PROXY`.
+    pub(crate) fn direct_or_proxied(tls: ClientConfig, connect_timeout: Duration) -> Self {
+        let proxy = ProxyConnector::new(Matcher::from_env(), tcp_connector(connect_timeout));
+        let direct = Self::connector(tcp_connector(connect_timeout), tls.clone(), connect_timeout);
+        let proxied = Self::connector(proxy.clone(), tls, connect_timeout);
+        Self::with_connector(BoxCloneSyncService::new(tower::service_fn(move |server: Uri| {
+            match proxy.proxy_for(&server) {
+                Some(_) => connect_either(direct.clone(), proxied.clone(), server),
+                None => Box::pin(direct.clone().oneshot(server)),
+            }
+        })))
     }
 
     /// Creates a client for nodes. It trusts the CA certificates in `ca_pem`. Without them, it trusts those of
@@ -131,7 +145,7 @@ impl Http {
 
     fn with_proxy(tls: ClientConfig, connect_timeout: Duration) -> Self {
         let connector = ProxyConnector::new(Matcher::from_env(), tcp_connector(connect_timeout));
-        Self::with_transport(connector, tls, connect_timeout)
+        Self::with_connector(Self::connector(connector, tls, connect_timeout))
     }
 
     /// Creates a client that trusts a server only if `is_pinned` accepts the DER encoding of its certificate. It uses
@@ -182,17 +196,24 @@ impl Http {
         let Some(proxy) = Matcher::from_env().intercept(server).filter(|_| is_https) else {
             return Ok(Self::new(tls, connect_timeout));
         };
-        Ok(Self::with_transport(tunnel(&proxy, tcp_connector(connect_timeout))?, tls, connect_timeout))
+        Ok(Self::with_connector(Self::connector(
+            tunnel(&proxy, tcp_connector(connect_timeout))?,
+            tls,
+            connect_timeout,
+        )))
     }
 
-    fn with_transport<C>(transport: C, tls: ClientConfig, connect_timeout: Duration) -> Self
+    fn connector<C>(transport: C, tls: ClientConfig, connect_timeout: Duration) -> Connector
     where
         C: Service<Uri, Response = TokioIo<TcpStream>, Error: Into<BoxError>, Future: Send + 'static>,
         C: Clone + Send + Sync + 'static,
     {
         let builder = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
         let connector = Timeout::new(builder.wrap_connector(transport), connect_timeout);
-        let connector = BoxCloneSyncService::new(connector.map_response(RecordingStream::new));
+        BoxCloneSyncService::new(connector.map_response(RecordingStream::new))
+    }
+
+    fn with_connector(connector: Connector) -> Self {
         let pool = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)

@@ -272,7 +272,7 @@ impl Client {
             None => endpoint::tls_config(options.authorities.as_deref(), uses_https)?,
         };
         Ok(Client {
-            http: Http::new(tls, options.connect_time_max),
+            http: Http::direct_or_proxied(tls, options.connect_time_max),
             authorization: options.token.as_deref().map(bearer_header).transpose()?,
             endpoint_has_succeeded: endpoints.iter().map(|_| AtomicBool::new(false)).collect(),
             chooser: Chooser::new(endpoints.len()),

@@ -3,8 +3,9 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, Either, ready, select};
 use futures_util::{FutureExt, TryFutureExt};
 use hyper::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -14,7 +15,11 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tower::{BoxError, Service, ServiceExt};
 
-use crate::Error;
+use super::{Connector, RecordingStream};
+use crate::{Error, with_causes};
+
+/// How long a direct connection may take before the proxy is tried as well.
+const DIRECT_HEAD_START: Duration = Duration::from_millis(500);
 
 /// Decides for each connection whether it goes through the proxy.
 #[derive(Clone)]
@@ -28,7 +33,7 @@ impl ProxyConnector {
         Self { matcher: Arc::new(matcher), direct }
     }
 
-    fn proxy_for(&self, server: &Uri) -> Option<Intercept> {
+    pub fn proxy_for(&self, server: &Uri) -> Option<Intercept> {
         let host = server.host()?.trim_matches(['[', ']']);
         let is_local =
             host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
@@ -61,6 +66,31 @@ impl Service<Uri> for ProxyConnector {
     }
 }
 
+type Connecting = BoxFuture<'static, Result<RecordingStream, BoxError>>;
+
+/// Returns the first connection that completes its TLS handshake, so a route that leads to another server cannot win.
+pub(super) fn connect_either(direct: Connector, proxied: Connector, server: Uri) -> Connecting {
+    let (mut direct, proxied): (Connecting, Connecting) =
+        (direct.oneshot(server.clone()).boxed(), proxied.oneshot(server).boxed());
+    let describe = |direct: BoxError, proxied: BoxError| -> BoxError {
+        let proxied = with_causes(&*proxied);
+        let cause = proxied.rsplit(": ").next().unwrap_or_default();
+        format!("{}, and the proxy in HTTPS_PROXY failed too ({cause})", with_causes(&*direct)).into()
+    };
+    Box::pin(async move {
+        if let Ok(result) = tokio::time::timeout(DIRECT_HEAD_START, &mut direct).await {
+            direct = ready(result).boxed();
+        }
+        match select(direct, proxied).await {
+            Either::Left((Ok(stream), _)) | Either::Right((Ok(stream), _)) => Ok(stream),
+            Either::Left((Err(direct), proxied)) => {
+                proxied.await.map_err(|proxied| describe(direct, proxied))
+            }
+            Either::Right((Err(proxied), direct)) => direct.await.map_err(|direct| describe(direct, proxied)),
+        }
+    })
+}
+
 pub(super) fn tunnel(proxy: &Intercept, connector: HttpConnector) -> Result<Tunnel<HttpConnector>, Error> {
     check_proxy_scheme(proxy.uri())?;
     let tunnel = Tunnel::new(proxy.uri().clone(), connector);
@@ -87,6 +117,38 @@ fn check_proxy_scheme(proxy: &Uri) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn either_route_suffices_and_a_working_direct_one_avoids_the_proxy() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let server: Uri = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let route = |behaviour: &'static str| {
+            Connector::new(tower::service_fn(move |server: Uri| async move {
+                match behaviour {
+                    "works" => {}
+                    "slow" => tokio::time::sleep(2 * DIRECT_HEAD_START).await,
+                    "hangs" => std::future::pending().await,
+                    "unused" => panic!("the proxy was used"),
+                    error => return Err(BoxError::from(error)),
+                }
+                let stream = std::net::TcpStream::connect(server.authority().unwrap().as_str())?;
+                stream.set_nonblocking(true)?;
+                Ok(RecordingStream::new(TokioIo::new(TcpStream::from_std(stream)?).into()))
+            }))
+        };
+        let connect = |direct, proxied| connect_either(route(direct), route(proxied), server.clone());
+        for (direct, proxied) in [
+            ("works", "unused"),
+            ("slow", "denied"),
+            ("slow", "hangs"),
+            ("hangs", "works"),
+            ("refused", "works"),
+        ] {
+            assert!(connect(direct, proxied).await.is_ok(), "{direct}, {proxied}");
+        }
+        let error = connect("refused", "denied").await.err().unwrap();
+        assert_eq!(error.to_string(), "refused, and the proxy in HTTPS_PROXY failed too (denied)");
+    }
 
     #[test]
     fn proxy_applies_only_to_remote_https_servers_that_are_not_excluded() {
