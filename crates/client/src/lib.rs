@@ -35,6 +35,7 @@
 //! | `types` | Counters, hashes, sets and TTL updates |
 //! | `list`, `batch` | Operations on many keys |
 //! | `watch`, `long_poll` | Streams of changes, and waiting for one key |
+//! | `mirror`, `register` | A live copy of a prefix, and a key that lasts as long as its program |
 //! | `history` | The history of keys, and undo |
 //! | `transfer` | Exports and imports |
 //! | `cluster`, `tokens` | Cluster administration and access tokens |
@@ -69,6 +70,8 @@ pub mod http;
 mod kv;
 mod list;
 mod long_poll;
+mod mirror;
+mod register;
 mod reports;
 mod send;
 mod tokens;
@@ -104,7 +107,9 @@ pub use kv::{
 };
 pub use list::{Listing, Page, RangeDeleteOptions, Row};
 pub use long_poll::LongPoll;
+pub use mirror::Mirror;
 pub use model::{ClusterId, HowMany, Part, Tags};
+pub use register::Registration;
 pub use send::{Client, ClientOptions};
 pub use tokens::{AccessToken, AccessTokenOptions, NewAccessToken};
 pub use transfer::{ImportOptions, RecoveryOptions};

@@ -1,0 +1,166 @@
+//! A *mirror* is a copy in memory of the keys with a prefix, which a background task keeps current.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use model::Key;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use crate::send::{RequestKind, can_fail_over};
+use crate::watch::Watcher;
+use crate::{Change, Client, Error, Notification, SubscribeOptions, WatchFreshness};
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A live copy of the keys with a prefix. It keeps its values while no node is reachable, and replaces them all at once
+/// after a reload. Clones share the copy, and dropping the last one closes the connection.
+#[derive(Debug, Clone)]
+pub struct Mirror {
+    state: watch::Receiver<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    values: Arc<BTreeMap<Key, Bytes>>,
+    /// The values of a snapshot that is still arriving.
+    staged: Option<BTreeMap<Key, Bytes>>,
+    /// The last known staleness, and the time at which it arrived.
+    staleness: Option<(Duration, Instant)>,
+    is_fresh: bool,
+    last_error: Option<Error>,
+}
+
+impl Client {
+    /// Loads the keys with this prefix, and keeps them current. Of several siblings, a mirror has the one that
+    /// [`Client::get`] returns.
+    ///
+    /// # Errors
+    /// Fails like a read if no endpoint accepts the watch, or if loading makes no progress for `request_time_max`. The
+    /// problem is `unknown-parameter` if the nodes are too old for mirrors.
+    pub async fn mirror(&self, prefix: impl AsRef<[u8]>) -> Result<Mirror, Error> {
+        let options = SubscribeOptions {
+            values: true,
+            after: None,
+            initial: true,
+            heartbeat: Some(HEARTBEAT_INTERVAL),
+        };
+        let mut watcher = Watcher::new(self, prefix.as_ref(), options);
+        let (sender, state) = watch::channel(self.load(&mut watcher).await?);
+        tokio::spawn(async move {
+            loop {
+                tokio::select! {
+                    next = watcher.next() => sender.send_if_modified(|state| state.apply(next)),
+                    () = sender.closed() => return,
+                };
+            }
+        });
+        Ok(Mirror { state })
+    }
+
+    async fn load(&self, watcher: &mut Watcher) -> Result<State, Error> {
+        let (mut state, mut most_keys, mut progress_at) = (State::default(), 0, Instant::now());
+        while let Ok(next) =
+            timeout(self.request_timeout.saturating_sub(progress_at.elapsed()), watcher.next()).await
+        {
+            let may_retry = progress_at.elapsed() < self.retry_timeout;
+            match next {
+                Err(error) if !may_retry || !can_fail_over(&error, RequestKind::Read) => return Err(error),
+                Ok(Notification::Synced { .. }) => {
+                    state.apply(next);
+                    return Ok(state);
+                }
+                _ => state.apply(next),
+            };
+            if let Some(staged) = state.staged.as_ref().filter(|staged| staged.len() > most_keys) {
+                (most_keys, progress_at) = (staged.len(), Instant::now());
+            }
+        }
+        let endpoint = self.endpoint(self.chooser.current())?.as_str().to_owned();
+        let reason = format!("loading the mirror made no progress for {:?}", self.request_timeout);
+        Err(state.last_error.unwrap_or(Error::Unreachable { endpoint, reason, sent: true }))
+    }
+}
+
+impl State {
+    /// Returns whether the visible values have changed.
+    fn apply(&mut self, next: Result<Notification, Error>) -> bool {
+        match next {
+            Ok(Notification::Event(event)) => match event.change {
+                Change::Put { listed, value } => return self.set(listed.key, value),
+                Change::Delete { key } => return self.set(key, None),
+                Change::Reset { .. } => (self.staged, self.is_fresh) = (Some(BTreeMap::new()), false),
+                Change::Disconnected { .. } => self.is_fresh = false,
+            },
+            Ok(Notification::Heartbeat { freshness, .. }) => self.set_freshness(&freshness),
+            Ok(Notification::Synced { freshness, .. }) => {
+                self.set_freshness(&freshness);
+                if let Some(staged) = self.staged.take().filter(|staged| *staged != *self.values) {
+                    self.values = Arc::new(staged);
+                    return true;
+                }
+            }
+            Err(error) => (self.last_error, self.is_fresh) = (Some(error), false),
+        }
+        false
+    }
+
+    fn set(&mut self, key: Key, value: Option<Bytes>) -> bool {
+        let values = match &mut self.staged {
+            Some(staged) => staged,
+            None if self.values.get(&key) == value.as_ref() => return false,
+            None => Arc::make_mut(&mut self.values),
+        };
+        match value {
+            Some(value) => values.insert(key, value),
+            None => values.remove(&key),
+        };
+        self.staged.is_none()
+    }
+
+    fn set_freshness(&mut self, freshness: &WatchFreshness) {
+        (self.is_fresh, self.last_error) = (!freshness.stale, None);
+        if let Some(millis) = freshness.staleness_ms {
+            self.staleness = Some((Duration::from_millis(millis), Instant::now()));
+        }
+    }
+}
+
+impl Mirror {
+    /// Returns the value of a key. The key includes the prefix.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Option<Bytes> {
+        let key = Key::new(key.as_ref().to_vec()).ok()?;
+        self.state.borrow().values.get(&key).cloned()
+    }
+
+    /// Returns all values. Later changes do not affect the result.
+    pub fn snapshot(&self) -> Arc<BTreeMap<Key, Bytes>> {
+        Arc::clone(&self.state.borrow().values)
+    }
+
+    /// The mirror has every write that a majority of the members had this long ago. The age is a few seconds in a healthy
+    /// cluster, although changes arrive much sooner. It is `None` until a node has known it.
+    pub fn age(&self) -> Option<Duration> {
+        self.state.borrow().staleness.map(|(staleness, at)| staleness.saturating_add(at.elapsed()))
+    }
+
+    /// Returns whether the mirror is disconnected or reloading, or its node is cut off or has not synced since its start.
+    pub fn is_stale(&self) -> bool {
+        // The channel is closed if the runtime of the background task has shut down.
+        self.state.has_changed().is_err() || !self.state.borrow().is_fresh
+    }
+
+    /// Returns why the mirror cannot reconnect, such as a revoked token. The mirror keeps trying after any error.
+    pub fn last_error(&self) -> Option<Error> {
+        self.state.borrow().last_error.clone()
+    }
+
+    /// Waits until the values have changed since the previous call. A renewal of the same value is not a change.
+    pub async fn changed(&mut self) {
+        if self.state.changed().await.is_err() {
+            std::future::pending().await
+        }
+    }
+}
