@@ -93,7 +93,8 @@ impl CredentialReloader {
             }
             transport.set_keys(keys);
             // This message means that the credentials were reloaded. The docs tell operators to wait for it.
-            source.log_credentials_in_use(credentials, "what proves members was read anew");
+            // Scripts that rotate a secret wait for the last two words.
+            source.log_credentials_in_use(credentials, "the cluster credentials were read anew");
             Ok(())
         };
         if source.can_change() {
