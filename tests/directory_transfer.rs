@@ -186,3 +186,23 @@ fn transfers_warn_about_git_and_mistyped_prefixes() {
         assert!(stderr.contains(expected), "{stderr}");
     }
 }
+
+#[test]
+fn export_deletes_only_visible_files_without_a_key_and_only_if_confirmed() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
+    let (api, dir) = (cluster.api(0), cluster.temp_dir().join(".copy"));
+    let export =
+        |flags: &[&str]| run_cli(api, &[&["export", "--dir", dir.to_str().unwrap()], flags].concat());
+    api.put("web/a", "1");
+    api.put("db/b", "2");
+    export(&["--delete"]).expect_code(0);
+    fs::create_dir(dir.join(".git")).unwrap();
+    fs::write(dir.join(".git/HEAD"), "mine").unwrap();
+    symlink(".git", dir.join("link")).unwrap();
+    api.delete("db/b");
+    export(&[]).expect_code(0);
+    assert_fails(export(&["--delete"]), 2, "1 file without a key");
+    assert_eq!(parse_json(&export(&["--delete", "--yes", "--json"]).expect_code(0))["deleted"], 1);
+    assert_eq!(Vec::from_iter(read_files(&dir).into_keys()), [".git/HEAD", "web/a"]);
+    assert!(dir.join("link").exists() && !dir.join("db").exists());
+}

@@ -3,7 +3,9 @@
 use std::fs;
 use std::process::Command;
 
-use crate::support::{Cluster, CommandOutput, FAST_REPAIR, Node, WAIT_TIMEOUT, mangrove, run, wait_until};
+use crate::support::{
+    Cluster, CommandOutput, FAST_REPAIR, Node, WAIT_TIMEOUT, mangrove, parse_json, run, run_cli, wait_until,
+};
 use test_support::authority::TestAuthority;
 
 /// Runs a command with the given environment variables and no default endpoint.
@@ -96,4 +98,62 @@ fn fails_over_from_hung_endpoint_without_duplicating_writes() {
     cluster.wait_everywhere("k", Some("new"));
     cluster.wait_equal_roots();
     assert_eq!(first.api().siblings("k").values.len(), 1);
+}
+
+/// Starts three members that have the key `flags/a`, and returns them with their endpoints.
+fn start_three_members() -> (Cluster, String) {
+    let cluster = Cluster::start(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
+    cluster.api(0).put("flags/a", "first");
+    cluster.wait_everywhere("flags/a", Some("first"));
+    let endpoints = Vec::from_iter(cluster.nodes.iter().map(Node::url)).join(",");
+    (cluster, endpoints)
+}
+
+fn isolate_first_member(cluster: &Cluster) {
+    cluster.api(0).isolate("10m");
+    cluster.nodes[0].wait_view("its peers are down", |view| view.all_peers_are("down"));
+}
+
+#[test]
+fn data_commands_prefer_the_majority_and_node_commands_do_not() {
+    let (mut cluster, endpoints) = start_three_members();
+    let variables = [("MANGROVE_ENDPOINTS", endpoints)];
+    let command = |arguments: &[&str]| {
+        run_cli_with_env(&[arguments, &["--next-after=30s"]].concat(), &variables).expect_code(0)
+    };
+    isolate_first_member(&cluster);
+    // A command falls back if its search takes over two seconds.
+    wait_until("a write and a read reach the majority", WAIT_TIMEOUT, || {
+        let _ = run_cli_with_env(&["put", "flags/b", "v"], &variables);
+        cluster.api(1).get_text("flags/b").ok_or("the majority lacks the write")?;
+        cluster.api(1).put("flags/a", "second");
+        let listing = command(&["list", "--prefix", "flags/a", "--values"]).stdout_text();
+        if listing.contains("second") && !listing.contains("flags/b") { Ok(()) } else { Err(listing) }
+    });
+    let members = parse_json(&command(&["members", "--json"])).to_string();
+    assert_eq!(members.matches(r#""liveness":"down""#).count(), 2, "{members}");
+
+    cluster.nodes[1].kill9();
+    cluster.nodes[2].kill9();
+    command(&["put", "flags/a", "alone"]);
+    assert_eq!(command(&["get", "flags/a"]).stdout_text(), "alone");
+    let copy = tempfile::tempdir().unwrap();
+    fs::write(copy.path().join("other"), "").unwrap();
+    let export = command(&["export", "--dir", copy.path().to_str().unwrap(), "--delete", "--yes"]);
+    assert!(export.stderr.contains("no file was deleted") && copy.path().join("other").exists());
+}
+
+#[test]
+fn health_shows_the_warnings_of_a_ready_node() {
+    let mut cluster = Cluster::start(1, &["--followers-max=1"]);
+    let follower = cluster.add_follower("f1", &[0], &[]);
+    cluster.nodes[follower].start_and_wait();
+    cluster.nodes[0].kill9();
+    wait_until("the command warns", WAIT_TIMEOUT, || {
+        let output = run_cli(cluster.api(follower), &["health"]);
+        let has_warned = output.stdout_text() == "ready\n" && output.stderr.contains("warning: ");
+        has_warned.then_some(()).ok_or(output.stderr)
+    });
+    let health = parse_json(&run_cli(cluster.api(follower), &["health", "--json"]).expect_code(0));
+    assert!(health["warnings"][0]["type"].is_string(), "{health}");
 }

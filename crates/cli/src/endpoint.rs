@@ -164,19 +164,23 @@ impl EndpointArgs {
         .await
     }
 
-    /// Returns a client for the first endpoint that passes `check`.
+    /// Returns a client for the first endpoint that passes `check`, and prefers one that reaches a majority.
     async fn connect_to_first(
         &self,
         check: impl AsyncFn(&RemoteClient) -> Result<(), CliError>,
     ) -> Result<RemoteClient, CliError> {
         let mut last_error = CliError::Refused("no --endpoint was given".to_owned());
+        let mut fallback = None;
         for remote in self.connect_each()? {
             match self.with_failover_timeout(check(&remote)).await {
-                Ok(()) => return Ok(remote),
+                Ok(()) if self.endpoint.len() < 2 || remote.client.reaches_majority().await => {
+                    return Ok(remote);
+                }
+                Ok(()) => fallback = fallback.or(Some(remote)),
                 Err(error) => last_error = error,
             }
         }
-        Err(last_error)
+        fallback.ok_or(last_error)
     }
 
     /// Returns a client for the first endpoint whose node is a cluster member, and that node's view of the
@@ -383,9 +387,14 @@ impl RemoteClient {
 
     /// Returns an error with the node's reason if the node is not ready.
     pub(crate) async fn ensure_ready(&self) -> Result<(), CliError> {
-        let readiness = self.client.ready().await?;
+        self.warnings_if_ready().await.map(drop)
+    }
+
+    /// Like `ensure_ready`, but returns the node's warnings.
+    pub(crate) async fn warnings_if_ready(&self) -> Result<Vec<client::Warning>, CliError> {
+        let (readiness, warnings) = self.client.ready_with_warnings().await?;
         if readiness.ready {
-            return Ok(());
+            return Ok(warnings);
         }
         let reason = readiness.reason.unwrap_or_else(|| "no reason given".to_owned());
         Err(CliError::Failed(format!("the node is not ready: {}", sanitize(&reason))))

@@ -3,6 +3,7 @@
 //!
 //! An export file preserves each key's siblings and causal history.
 
+mod prune;
 mod retention;
 mod source;
 
@@ -48,6 +49,15 @@ pub(crate) struct ExportArgs {
     /// the layout that import --dir reads. Exits with 3 if keys were skipped because they are not valid paths
     #[arg(long)]
     dir: bool,
+
+    /// With --dir, also delete the files that have no key, except hidden ones. Shows how many, and asks for
+    /// confirmation. Nothing is deleted if the node is cut off or stale
+    #[arg(long, requires = "dir", conflicts_with_all = ["keep", "verify"])]
+    delete: bool,
+
+    /// Skip the confirmation prompt
+    #[arg(long, requires = "delete")]
+    yes: bool,
 
     /// Treat FILE as a directory of exports: add one that is named after the time in UTC, and then delete all but
     /// the newest COUNT. Other files are left alone. Nothing is deleted if the new export may be incomplete
@@ -101,7 +111,7 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
     }
     let prefix = keys::parse_prefix(&arguments.prefix)?;
     if arguments.dir {
-        return export_to_directory(&arguments.file, &prefix, arguments.json, &arguments.endpoints).await;
+        return export_to_directory(&arguments, &prefix).await;
     }
     let path = match arguments.keep {
         Some(_) => retention::new_export_path(&arguments.file).await?,
@@ -479,21 +489,25 @@ struct DirectoryExportSummary {
     #[serde(rename = "with_siblings")]
     keys_with_siblings: u64,
     skipped: Vec<SkippedPathView>,
+    /// The number of files that `--delete` has removed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deleted: Option<u64>,
 }
 
 /// Writes each value under `prefix` to its own file, in the layout that `import --dir` reads.
-async fn export_to_directory(
-    directory: &Path,
-    prefix: &[u8],
-    json: bool,
-    endpoints: &EndpointArgs,
-) -> Result<(), CliError> {
+async fn export_to_directory(arguments: &ExportArgs, prefix: &[u8]) -> Result<(), CliError> {
+    let (directory, json) = (arguments.file.as_path(), arguments.json);
     let write_error =
         |error: io::Error| CliError::Refused(format!("{} is not writable: {error}", directory.display()));
     if directory == Path::new("-") {
         return Err(CliError::Refused("--dir cannot write to stdout (-): specify a directory".to_owned()));
     }
-    let remote = endpoints.connect()?;
+    let (remote, warning) = if arguments.delete {
+        let Source { remote, view, doubt } = source::choose(&arguments.endpoints).await?;
+        (remote, doubt.map(|doubt| doubt.describe(&view.node.name)))
+    } else {
+        (arguments.endpoints.connect()?, None)
+    };
     fs::create_dir_all(directory).map_err(write_error)?;
     let mut writer = DirectoryWriter { directory, written_inodes: HashSet::new() };
     let (mut summary, mut skipped, mut progress) =
@@ -533,6 +547,12 @@ async fn export_to_directory(
             "warning: a path cannot start with a slash; did you mean --prefix {prefix}/?"
         ));
     }
+    if let Some(warning) = warning {
+        output::print_stderr(&format!("warning: {warning}, so no file was deleted"));
+    } else if arguments.delete {
+        let is_exported = |file: &Metadata| writer.written_inodes.contains(&inode_id(file));
+        summary.deleted = Some(prune::delete_other_files(directory, is_exported, arguments.yes)?);
+    }
     summary.skipped = skipped.iter().map(SkippedPath::to_view).collect();
     if json {
         output::print_json(&summary)?;
@@ -554,6 +574,9 @@ impl DirectoryExportSummary {
             output::sanitize(&directory.to_string_lossy())
         );
         let mut text = format!("{}\n", screen.paint(Colour::Green, &line));
+        if let Some(count @ 1..) = self.deleted {
+            text.push_str(&format!("deleted {} without a key\n", pluralize(count, "file", "files")));
+        }
         if self.keys_with_siblings > 0 {
             let count_and_verb = pluralize(self.keys_with_siblings, "key has", "keys have");
             text.push_str(&format!("{count_and_verb} siblings; only the latest was written\n"));

@@ -11,6 +11,8 @@ use super::error::CliError;
 use super::output;
 
 /// Check whether a node is ready. Exits with 0 if it is, and with 1 otherwise
+///
+/// The warnings of a ready node go to stderr, and do not change the exit code.
 #[derive(Debug, Args)]
 pub(crate) struct HealthArgs {
     /// How long to wait for a response
@@ -30,15 +32,20 @@ struct HealthView {
     ready: bool,
     /// The reason why the node is not ready.
     reason: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<client::Warning>,
 }
 
 pub(crate) async fn run(arguments: HealthArgs) -> Result<(), CliError> {
-    let readiness = arguments.endpoints.connect_with_timeout(arguments.timeout)?.ensure_ready().await;
+    let readiness = arguments.endpoints.connect_with_timeout(arguments.timeout)?.warnings_if_ready().await;
     if arguments.json {
         let reason = readiness.as_ref().err().and_then(CliError::message);
-        output::print_json(&HealthView { ready: readiness.is_ok(), reason })?;
-        return readiness;
+        let warnings = readiness.as_ref().cloned().unwrap_or_default();
+        output::print_json(&HealthView { ready: readiness.is_ok(), reason, warnings })?;
+        return readiness.map(drop);
     }
-    readiness?;
+    for warning in readiness? {
+        output::print_stderr(&output::sanitize(&format!("warning: {}: {}", warning.kind, warning.detail)));
+    }
     output::print("ready\n")
 }

@@ -23,6 +23,10 @@ pub(crate) struct ListArgs {
     #[arg(value_name = "PREFIX", default_value = "", value_parser = NonOptionParser, allow_hyphen_values = true)]
     prefix: OsString,
 
+    /// The same as the argument PREFIX
+    #[arg(long = "prefix", value_name = "PREFIX", conflicts_with = "prefix")]
+    prefix_option: Option<OsString>,
+
     /// Start at this key (inclusive)
     #[arg(long, value_name = "KEY")]
     start: Option<OsString>,
@@ -118,7 +122,7 @@ impl ListArgs {
         let decode = |argument: &Option<OsString>| argument.as_deref().map(keys::parse_prefix).transpose();
         Ok(Listing {
             range: KeyRange {
-                prefix: keys::parse_prefix(&self.prefix)?,
+                prefix: keys::parse_prefix(self.prefix_option.as_ref().unwrap_or(&self.prefix))?,
                 start: decode(&self.start)?,
                 end: decode(&self.end)?,
             },

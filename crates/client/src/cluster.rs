@@ -6,7 +6,6 @@ use std::time::Duration;
 use api::{Drills, Health, Leave, Ready, RepairBegun, Repairs, TreeRange, WarningType};
 use hyper::Method;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 use crate::send::{BufferedResponse, PreparedRequest};
 use crate::{Client, Error};
@@ -76,13 +75,20 @@ impl Client {
     /// With several endpoints, `ready` is `true` if any endpoint is ready. If none is, `reason` comes from
     /// the last endpoint that responded.
     pub async fn ready(&self) -> Result<Readiness, Error> {
+        Ok(self.ready_with_warnings().await?.0)
+    }
+
+    /// Like [`Client::ready`], but also returns the warnings of a node that is ready.
+    pub async fn ready_with_warnings(&self) -> Result<(Readiness, Vec<Warning>), Error> {
         match self.send_without_retry(&PreparedRequest::new(Method::GET, "/readyz")).await {
             Ok(response) => {
-                let Ready::<IgnoredAny> { ready, .. } = response.json()?;
-                Ok(Readiness { ready, reason: None })
+                let Ready::<serde_json::Value> { ready, warnings } = response.json()?;
+                // A warning in an unknown format must not fail the check.
+                let warnings = warnings.into_iter().flat_map(serde_json::from_value).collect();
+                Ok((Readiness { ready, reason: None }, warnings))
             }
             Err(Error::Problem(problem)) if problem.status == 503 => {
-                Ok(Readiness { ready: false, reason: Some(problem.detail) })
+                Ok((Readiness { ready: false, reason: Some(problem.detail) }, Vec::new()))
             }
             Err(error) => Err(error),
         }

@@ -123,7 +123,7 @@ fn replace_http_advice(detail: &str) -> String {
 }
 
 /// Returns the innermost cause in an error chain, which is the one that the user can act on.
-fn root_cause(reason: &str) -> &str {
+pub fn root_cause(reason: &str) -> &str {
     // The HTTP and TLS libraries report a closed connection as a parser error.
     let is_closed = ["end of file", "EOF", "close_notify"].iter().any(|phrase| reason.contains(phrase));
     if is_closed { "the connection was closed" } else { reason.rsplit(": ").next().unwrap_or(reason) }
