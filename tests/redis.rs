@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use crate::support::{Cluster, FAST_REPAIR, RedisClient, WAIT_TIMEOUT, run_cli, wait_until};
 
 /// Gives each node a Redis port, and returns the addresses. The nodes must not be running.
-fn add_redis_ports(cluster: &mut Cluster) -> Vec<SocketAddr> {
+pub fn add_redis_ports(cluster: &mut Cluster) -> Vec<SocketAddr> {
     let addresses: Vec<SocketAddr> = cluster.nodes.iter().map(|_| cluster.ports.next_address()).collect();
     for (node, address) in cluster.nodes.iter_mut().zip(&addresses) {
         node.flags.extend(["--redis".to_owned(), address.to_string()]);
@@ -248,6 +248,15 @@ fn flushing_the_whole_store_needs_a_setting() {
     cluster.nodes[0].flags.push("--redis-flush-all".to_owned());
     cluster.nodes[0].start_and_wait();
     RedisClient::connect(address).expect(&[("FLUSHALL", "OK"), ("DBSIZE", "0")]);
+}
+
+#[test]
+fn refusals_that_libraries_mishandle_are_avoided_or_logged() {
+    let (cluster, addresses) = start_cluster(1, &[]);
+    let mut client = RedisClient::connect(addresses[0]);
+    assert_eq!(client.call("ZSCAN tags 0 MATCH * COUNT 1000"), client.call("SSCAN tags 0"));
+    assert!(client.call("EVAL return 0").contains("unknown script"));
+    cluster.nodes[0].wait_log("unknown script", 1);
 }
 
 #[test]

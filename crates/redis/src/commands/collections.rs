@@ -6,7 +6,7 @@ use bytes::Bytes;
 use model::{Action, Condition, Contents, KEY_BYTES_MAX, Key, Operation, Outcome, ValueType};
 
 use super::arguments::{Arguments, ScanOptions};
-use super::{Translated, on_key, read, reply_with_number, scan_reply};
+use super::{Command, Translated, on_key, read, reply_with_number, scan_reply};
 use crate::error::CommandError;
 use crate::reply::Reply;
 
@@ -146,4 +146,9 @@ pub(super) fn sscan(arguments: Arguments) -> Translated {
     read_set(key, move |elements| {
         scan_reply(0, to_bulks(elements.into_iter().filter(|name| pattern.matches(name))))
     })
+}
+
+/// No key is a sorted set, so the scan is empty. After an error here, phpredis 5 would match replies to the wrong commands.
+pub(super) fn zscan(arguments: Arguments) -> Translated {
+    parse_scan(arguments).map(|_| Command::Reply(scan_reply(0, Vec::new())))
 }

@@ -1,6 +1,8 @@
 //! Runs the few Lua scripts that equal one operation on one key. There is no interpreter: a script is recognized by its
 //! SHA-1 hash, as in `EVALSHA`, and all others are refused.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use bytes::Bytes;
 use model::hex::hex;
 use model::{Action, Condition, Contents, Key, NewTtl, Operation};
@@ -14,12 +16,15 @@ use crate::reply::Reply;
 type Script = fn(Key, Arguments) -> Translated;
 
 /// The tests in `tests/redis/programs` run the libraries that send these scripts.
-const SCRIPTS: [(&str, Script); 4] = [
+const SCRIPTS: [(&str, Script); 6] = [
     // Laravel's `RedisStore::add` sends this one.
     ("a08c9c69b7c07ae2485190873b90d128a23e502d", add_with_ttl),
     // django-redis's `incr` sends these two, depending on `ignore_key_check`.
     ("f4a7da3e5d8ea3b46642af08427151cae0190400", increment_existing),
     ("4d15273b16b10c15e1d9202cbe93c959ab7d250b", increment),
+    // django-valkey has its own versions of both.
+    ("b426fc5bcc55c2068d6e45630e7def738066beab", increment_existing),
+    ("359043a2c1e6db97d69d4e7d10d305fce10224e2", increment),
     // The fixed window of the Python package limits, which Flask-Limiter uses, sends this one.
     ("628bd136a573a06b346879695681af12ccef300f", increment_with_ttl),
 ];
@@ -54,10 +59,21 @@ fn hash_of(text: &[u8]) -> Bytes {
     hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, text).as_ref()).into()
 }
 
+fn look_up(hash: &[u8]) -> Option<Script> {
+    SCRIPTS.iter().find(|(known, _)| known.as_bytes().eq_ignore_ascii_case(hash)).map(|(_, script)| *script)
+}
+
 /// The error is not `NOSCRIPT`, because loading the script cannot help, and phpredis ignores that prefix.
 fn find(hash: &[u8]) -> Result<Script, CommandError> {
-    let known = SCRIPTS.iter().find(|(known, _)| known.as_bytes().eq_ignore_ascii_case(hash));
-    known.map(|(_, script)| *script).ok_or_else(|| {
+    static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+    look_up(hash).ok_or_else(|| {
+        if !HAS_WARNED.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                hash = ?excerpt(hash),
+                "a Redis client has sent an unknown script; some libraries hide the refusal, and fall back to commands that \
+                 are not atomic. Further scripts are not logged"
+            );
+        }
         CommandError::refused(format!(
             "unknown script {}. Mangrove runs no scripts except those that docs/redis.md lists, because a script \
              cannot be atomic across members. Use MULTI for commands on one key, and a store with a leader for locks.",
@@ -87,6 +103,6 @@ pub(super) fn script(mut arguments: Arguments) -> Translated {
         let hash = hash_of(&arguments.bytes()?);
         return find(&hash).map(|_| Command::Reply(Reply::Bulk(hash)));
     }
-    let replies = arguments.remaining.map(|hash| Reply::Integer(find(&hash).is_ok().into()));
+    let replies = arguments.remaining.map(|hash| Reply::Integer(look_up(&hash).is_some().into()));
     Ok(Command::Reply(Reply::Array(replies.collect())))
 }

@@ -117,6 +117,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     spec("sismember", 3, &[ReadOnly], ONE_KEY, collections::sismember),
     spec("scard", 2, &[ReadOnly], ONE_KEY, collections::scard),
     spec("sscan", -3, &[ReadOnly], ONE_KEY, collections::sscan),
+    spec("zscan", -3, &[ReadOnly], ONE_KEY, collections::zscan),
     spec("eval", -3, &[Write, Script], NO_KEYS, scripts::eval),
     spec("evalsha", -3, &[Write, Script], NO_KEYS, scripts::evalsha),
     spec("script", -2, &[], NO_KEYS, scripts::script),

@@ -21,7 +21,7 @@ const DATA_COMMANDS: &[(&str, &str)] = &[
     ),
     (
         "zadd zrem zscore zrange zrevrange zrangebyscore zrevrangebyscore zrank zcard zcount zincrby zremrangebyscore \
-         zremrangebyrank zpopmin zpopmax bzpopmin bzpopmax zscan geoadd geosearch",
+         zremrangebyrank zpopmin zpopmax bzpopmin bzpopmax geoadd geosearch",
         "Mangrove has no sorted sets. Put the score into the key, and list the keys in order over HTTP",
     ),
     (
