@@ -1,8 +1,10 @@
 //! The store's interface to the change log, a bounded in-memory list of recently changed keys. Watch requests
 //! read from that log.
 
+use model::Key;
+
 use super::txn::WriteTxn;
-use super::{Seq, Store};
+use super::{Seq, Store, StoreState};
 use crate::store::change_log::ChangedKeys;
 
 impl Store {
@@ -28,6 +30,21 @@ impl Store {
     /// fast and must not call the store.
     pub fn on_change(&self, callback: Box<dyn Fn() + Send + Sync>) {
         self.change_log.set_change_callback(callback);
+    }
+
+    /// Appends keys that have changed for readers without a write. Each key gets its own sequence number, as a write does,
+    /// because readers of the log track their position by it. The write lock only keeps these numbers in order.
+    pub(super) fn append_unwritten_changes<'a>(
+        &self,
+        _write_lock: &StoreState,
+        keys: impl ExactSizeIterator<Item = &'a Key>,
+    ) {
+        let count = keys.len() as u64;
+        if count > 0 {
+            let base_seq = self.assign_seqs(count).0 - count;
+            self.change_log
+                .append(keys.zip(1..).map(|(key, offset)| (Seq(base_seq + offset), key.as_bytes())));
+        }
     }
 
     /// Appends the keys that a transaction changed to the change log. `last_seq` is the sequence number of

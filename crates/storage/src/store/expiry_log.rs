@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use model::{Entry, Hlc, Key, Kind};
 use parking_lot::Mutex;
 
-use super::{Seq, record};
+use super::record;
 use crate::engine::Space;
 use crate::store::txn::{decode_index_row, encode_index_row};
 use crate::store::{Store, StoreError};
@@ -149,19 +149,7 @@ impl Store {
         }
         let needs_rescan = notifier.revisits.lock().rescan_at.take_if(|time| *time <= now).is_some();
         let start = if needs_rescan { Some(Hlc::ZERO) } else { logged_up_to.next() };
-        let mut from = start.map(|start| Bound::Included(encode_index_row(start, &[])));
-        while let Some(start) = from.take() {
-            let rows = self.read_index_rows(
-                Space::Expiry,
-                start.as_ref().map(|row| &**row),
-                now,
-                EXPIRED_KEYS_PER_LOCK,
-            )?;
-            let decode_key = |row: &[u8]| Some(record::decode_engine_key(decode_index_row(row)?.1).ok()?.1);
-            let keys: Vec<Key> = rows.iter().filter_map(|row| decode_key(row)).collect();
-            self.append_expired_keys(&keys, logged_up_to, now, |_| true)?;
-            from = rows.into_iter().next_back().map(Bound::Excluded);
-        }
+        self.append_expired_rows(start, logged_up_to, now, |_| true)?;
         notifier.logged_up_to.store(now.as_u64(), Ordering::SeqCst);
         let Some(after_now) = now.next() else { return Ok(None) };
         let rows = self.read_index_rows(
@@ -176,9 +164,32 @@ impl Store {
         Ok(next_expiry)
     }
 
+    /// Calls `append_expired_keys` for the selected keys whose index rows have a time from `start` to `now`.
+    pub(super) fn append_expired_rows(
+        &self,
+        start: Option<Hlc>,
+        since: Hlc,
+        now: Hlc,
+        is_selected: impl Fn(&Key) -> bool,
+    ) -> Result<(), StoreError> {
+        let mut from = start.map(|start| Bound::Included(encode_index_row(start, &[])));
+        while let Some(start) = from.take() {
+            let rows = self.read_index_rows(
+                Space::Expiry,
+                start.as_ref().map(|row| &**row),
+                now,
+                EXPIRED_KEYS_PER_LOCK,
+            )?;
+            let decode_key = |row: &[u8]| Some(record::decode_engine_key(decode_index_row(row)?.1).ok()?.1);
+            let keys: Vec<Key> = rows.iter().filter_map(|row| decode_key(row)).filter(&is_selected).collect();
+            self.append_expired_keys(&keys, since, now, |_| true)?;
+            from = rows.into_iter().next_back().map(Bound::Excluded);
+        }
+        Ok(())
+    }
+
     /// Appends those of the keys that have a value which expired after `since` and up to `now`, and schedules their
-    /// later expiries. Each key gets its own sequence number, as a write does, because readers of the log track their
-    /// position by sequence number.
+    /// later expiries.
     fn append_expired_keys(
         &self,
         keys: &[Key],
@@ -200,14 +211,9 @@ impl Store {
                 self.expiry_notifier.revisits.lock().schedule(key.clone(), time);
             }
         }
-        if expired.is_empty() {
-            return Ok(());
+        if !expired.is_empty() {
+            self.append_unwritten_changes(&*self.lock_if_open()?, expired.into_iter());
         }
-        // The lock only keeps the sequence numbers in order. Nothing is written to the engine.
-        let _write_lock = self.lock_if_open()?;
-        let base_seq = self.assign_seqs(expired.len() as u64).0 - expired.len() as u64;
-        self.change_log
-            .append(expired.iter().zip(1..).map(|(key, offset)| (Seq(base_seq + offset), key.as_bytes())));
         Ok(())
     }
 }

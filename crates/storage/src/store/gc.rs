@@ -195,7 +195,9 @@ impl Store {
             // The change log, which feeds watches, reports an expiry as soon as the local clock reaches the expiry
             // time. If the log has already reported the expiry of all siblings, it must not report their removal too.
             let ttls = loaded.entry.ttls(gc_bounds.expiry_rules.adoption());
-            let already_in_change_log = ttls.iter().all(|ttl| ttl.expiry.time() == Some(*time))
+            let is_visible = self.retain_for_readers(key, &loaded.entry, gc_bounds);
+            let already_in_change_log = !is_visible
+                && ttls.iter().all(|ttl| ttl.expiry.time() == Some(*time))
                 && self.expiry_notifier.is_in_change_log(*time);
             let previous = if already_in_change_log { previous.without_siblings() } else { *previous };
             if !gc_bounds.collect_expired(&mut loaded.entry) {

@@ -43,7 +43,7 @@ pub struct ListingQuery {
     pub delimiter: Vec<u8>,
     /// Whether to return the entries with the keys. Listing only keys is much cheaper.
     pub include_entries: bool,
-    /// The current time. Keys whose values have all expired at this time are omitted.
+    /// The current time. Keys whose values have all expired at their [`Store::read_time`] are omitted.
     pub now: Hlc,
     /// Whether to list the cluster's reserved keys instead of user keys. Reserved keys store internal data,
     /// such as access tokens.
@@ -174,7 +174,7 @@ impl Store {
     /// expired or their records are missing.
     fn key_index_may_need_filtering(&self, now: Hlc) -> Result<bool, StoreError> {
         // If the store stopped in the middle of a write, an index row may exist without its record.
-        if self.stop_reason().is_some() {
+        if self.stop_reason().is_some() || self.is_expiry_delayed(&[], now) {
             return Ok(true);
         }
         // A key stays in the key index until its expired values are removed. The expiry index shows whether
@@ -190,17 +190,20 @@ impl Store {
         reserve: &mut dyn FnMut(usize) -> bool,
     ) -> Result<Option<Entry>, StoreError> {
         let engine_key = record::engine_key(key.token().0, key.as_bytes());
-        let Some(entry) = self.get_unfiltered(key, &engine_key, reserve)?.filter(Entry::is_live) else {
+        let (time, mut read) = (self.read_time(key, now), || self.get_unfiltered(key, &engine_key, reserve));
+        let entry = if time < now { self.retained_or(key, read)? } else { read()? };
+        let Some(entry) = entry.filter(Entry::is_live) else {
             self.remove_stale_index_key(key);
             return Ok(None);
         };
-        Ok((entry.value_count_at(now, self.gc_bounds().expiry_rules.adoption()) > 0).then_some(entry))
+        Ok((entry.value_count_at(time, self.gc_bounds().expiry_rules.adoption()) > 0).then_some(entry))
     }
 
-    /// Reads the next `limit` keys in listing order, from both the stored index and the deferred keys.
+    /// Reads the next `limit` keys in listing order, from the stored index, the deferred keys and the retained keys.
     fn read_key_index(&self, cursor: &ListCursor<'_>, limit: usize) -> Result<Vec<Key>, StoreError> {
         let (from, to) = (cursor.from.as_ref().map(Vec::as_slice), cursor.to.as_ref().map(Vec::as_slice));
-        let deferred = self.deferred_index_keys.range(from, to, cursor.query.reverse, limit);
+        let mut in_memory = self.retained_keys((from, to), cursor.query.now);
+        in_memory.extend(self.deferred_index_keys.range(from, to, cursor.query.reverse, limit));
         let mut keys = Vec::with_capacity(limit);
         let mut first_error = None;
         let mut collect = |index_key: &[u8]| {
@@ -225,8 +228,9 @@ impl Store {
         if let Some(error) = first_error {
             return Err(self.stop_for_damage(&format!("a key index row is damaged: {error}")));
         }
-        if !deferred.is_empty() {
-            keys.extend(deferred);
+        in_memory.extend(self.retained_keys((from, to), cursor.query.now));
+        if !in_memory.is_empty() {
+            keys.extend(in_memory);
             keys.sort_by(|a, b| if cursor.query.reverse { b.cmp(a) } else { a.cmp(b) });
             keys.dedup();
             keys.truncate(limit);

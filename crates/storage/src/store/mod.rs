@@ -36,11 +36,13 @@
 //! | `bulk`, `list` | bulk reads of entries, and listings of live keys |
 //! | `key_index`, `key_buffer` | deferred writes to the key index, and its repair after a crash |
 //! | `gc`, `gc_bounds` | garbage collection of tombstones and expired values |
+//! | `catalogue` | the delay of expiry for the readers of chosen keys |
 //! | `budget` | the limit on data accepted from other members when the disk is nearly full |
 //! | `reclaim` | the scheduling of compactions |
 
 mod budget;
 mod bulk;
+mod catalogue;
 pub(crate) mod change_log;
 mod changes;
 mod clean_stop;
@@ -207,6 +209,7 @@ pub struct Store {
     churn: ChurnCounters,
     peer_data_budget: budget::PeerBudget,
     expiry_notifier: ExpiryNotifier,
+    catalogue: OnceLock<catalogue::Catalogue>,
     deferred_index_keys: DeferredIndexKeys,
     /// Changes only under the write lock. It has its own lock, so that readers do not wait for the disk.
     conflicts: Mutex<conflicts::ConflictCounts>,
@@ -248,7 +251,8 @@ impl Store {
     }
 
     /// Like [`Store::get`], but calls `reserve` with the size of the record before it allocates memory for a large
-    /// one. It may call `reserve` again with the same size.
+    /// one. It may call `reserve` again with the same size. It is meant for clients, so it also finds a retained
+    /// entry of the catalogue.
     ///
     /// # Errors
     /// Also returns [`StoreError::MemoryRefused`] if `reserve` returns false.
@@ -258,11 +262,10 @@ impl Store {
         reserve: &mut dyn FnMut(usize) -> bool,
     ) -> Result<Option<Entry>, StoreError> {
         let engine_key = record::engine_key(key.token().0, key.as_bytes());
-        if self.is_known_absent(&engine_key) {
-            Ok(None)
-        } else {
-            self.get_unfiltered(key, &engine_key, reserve)
-        }
+        self.retained_or(key, || match self.is_known_absent(&engine_key) {
+            true => Ok(None),
+            false => self.get_unfiltered(key, &engine_key, reserve),
+        })
     }
 
     /// Like [`Store::get_reserving`], for a key that is expected to exist. It avoids the lock of the token filter.
@@ -312,7 +315,12 @@ impl Store {
         let loaded = self.reload_if_stale(key, token, &engine_key, write_count_at_prefetch, prefetched)?;
         let previous = PreviousRecord::new(&loaded, &engine_key, &state.gc_cursor);
         let before_edit = BeforeEdit::of(&loaded);
-        let unchanged = |entry| UpdateOutcome { entry, seq: self.last_assigned_seq(), changed: false };
+        let unchanged = |entry| {
+            // The delete of a retained entry finds nothing to write.
+            let dropped = self.drop_retained(std::iter::once(key.as_bytes()));
+            self.append_unwritten_changes(&state, dropped.iter());
+            UpdateOutcome { entry, seq: self.last_assigned_seq(), changed: false }
+        };
         let Some(new_entry) = compute_new_entry(loaded.entry).map_err(UpdateError::Rejected)? else {
             return Ok(unchanged(self.read_record(key, &engine_key)?.entry));
         };

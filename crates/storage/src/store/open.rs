@@ -149,6 +149,7 @@ impl Store {
             gc_bounds: AtomicGcBounds::new(gc_bounds),
             deferred_index_keys: Default::default(),
             expiry_notifier: Default::default(),
+            catalogue: Default::default(),
             change_log: Default::default(),
             replication_log: Default::default(),
             edit_log: Default::default(),

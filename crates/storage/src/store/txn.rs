@@ -375,6 +375,10 @@ impl Store {
         };
         self.append_to_change_log(&txn, write_count, seq);
         self.append_to_replication_log(&txn, write_count, seq);
+        if !txn.is_gc {
+            let dropped = self.drop_retained(txn.changes.iter().map(|change| change.key));
+            self.append_unwritten_changes(state, dropped.iter());
+        }
         txn.expiries.iter().for_each(|(key, expiry)| self.expiry_notifier.handle_write(key, *expiry));
         // Advance any resize of the Merkle tree that is in progress. If this step fails, the store stops, but
         // the write has already been applied. Callers that wait for the write to become durable receive the
