@@ -26,6 +26,7 @@ const ROUTE_CHECKS: &[(&str, Check)] = &[
     ("`DELETE /v1/kv?prefix=`", keys::delete_range),
     ("`POST /v1/batch`", keys::batch),
     ("`GET /v1/watch?prefix=`", keys::watch),
+    ("`GET /v1/discovery/prometheus?prefix=`", keys::discovery),
     ("`GET /v1/kv/{key}?wait=30s`", keys::wait),
     ("`GET /`", cluster::dashboard),
     ("`GET /v1/cluster`", cluster::view),

@@ -220,3 +220,29 @@ pub fn wait(cluster: &mut Cluster) {
     let etag = header(&first, "etag");
     request_get(api1, "/v1/kv/wait/a?wait=50ms", &[("if-none-match", &etag)], 304);
 }
+
+pub fn discovery(cluster: &mut Cluster) {
+    let api = cluster.api(0);
+    let discover = || api.fetch("/v1/discovery/prometheus?prefix=targets/").unwrap().json();
+    assert_eq!(discover(), serde_json::json!([]));
+    api.put(
+        "targets/web/a",
+        r#"{"address":"https://[::1]:8443/x","app.version":2,"tags":[],"__address__":"\"x"}"#,
+    );
+    api.put("targets/web/b", "\u{feff}10.0.0.6:80\r\n");
+    for (number, junk) in
+        ["", "on", "{", "{}", "8080", ":80", "a:99999", "ftp://a:1", "http://u:p@a:1"].into_iter().enumerate()
+    {
+        api.put(&format!("targets/junk/{number}"), junk);
+    }
+    let expected = serde_json::json!([
+        {"targets": ["[::1]:8443"], "labels": {
+            "__scheme__": "https", "__meta_mangrove_key": "targets/web/a", "__meta_mangrove_service": "web",
+            "__meta_mangrove_field_app_version": "2", "__meta_mangrove_field___address__": "\"x",
+        }},
+        {"targets": ["10.0.0.6:80"], "labels": {"__meta_mangrove_key": "targets/web/b", "__meta_mangrove_service": "web"}},
+    ]);
+    assert_eq!(discover(), expected);
+    (0..300).for_each(|number| drop(api.put(&format!("targets/many/{number}"), "a:1")));
+    assert_eq!(discover().as_array().unwrap().len(), 302);
+}

@@ -78,7 +78,7 @@ impl WatchClient {
                 Some(("event", name)) => event.name = name.to_owned(),
                 Some(("id", id)) => event.id = Some(id.to_owned()),
                 Some(("data", data)) => event.data = serde_json::from_str(data).unwrap(),
-                Some(("", _)) => {}
+                Some(("" | "retry", _)) => {}
                 None if line.is_empty() => {
                     self.last_event_id = event.id.clone().or(self.last_event_id.take());
                     return Some(event);

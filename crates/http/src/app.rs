@@ -16,7 +16,7 @@ use crate::access::{self, AuditLog, AuthRequirement};
 use crate::body::{BodyLimits, RequestBody};
 use crate::metrics::RequestMetrics;
 use crate::middleware::{AllowedHosts, AuthFailureLog};
-use crate::options::{AS_OF, timestamp_header};
+use crate::options::{AS_OF, STALE, timestamp_header};
 use crate::problem::{Problem, overloaded};
 use crate::routes::build_routes;
 
@@ -151,12 +151,12 @@ impl<S: Service> App<S> {
     /// Samples the time for `Mangrove-As-Of`. Call this before the read, because a later time could cover a
     /// write that the read missed.
     pub fn as_of(&self) -> AsOf {
-        AsOf(timestamp_header(self.service.majority_sync_time_ms()))
+        AsOf { time: timestamp_header(self.service.majority_sync_time_ms()), is_stale: false }
     }
 
     /// Like `as_of`, but only on a follower. A member sends the header only for an export and the read of a single key.
     pub fn follower_as_of(&self) -> AsOf {
-        if self.service.is_follower() { self.as_of() } else { AsOf(None) }
+        if self.service.is_follower() { self.as_of() } else { AsOf::default() }
     }
 
     /// Acquires a permit for one streamed listing.
@@ -165,14 +165,28 @@ impl<S: Service> App<S> {
     }
 }
 
-/// The value of `Mangrove-As-Of`, if it is known. The response reflects every write that a majority of the
-/// members had at that time.
-pub(crate) struct AsOf(pub Option<HeaderValue>);
+/// The headers that tell how current a read is.
+#[derive(Default)]
+pub(crate) struct AsOf {
+    /// The response reflects every write that a majority of the members had at this time.
+    time: Option<HeaderValue>,
+    is_stale: bool,
+}
 
 impl AsOf {
+    /// Marks the response as stale if the node delays the expiry of any key under `prefix`.
+    pub fn for_prefix<S: Service>(self, app: &App<S>, prefix: &[u8]) -> Self {
+        Self { is_stale: self.is_stale || app.service.is_catalogue_stale(prefix), ..self }
+    }
+
+    pub fn headers(self) -> impl Iterator<Item = (header::HeaderName, HeaderValue)> {
+        let stale = self.is_stale.then(|| (STALE, HeaderValue::from_static("true")));
+        self.time.map(|time| (AS_OF, time)).into_iter().chain(stale)
+    }
+
     pub fn add_to(self, mut response: Response) -> Response {
-        if let Some(time) = self.0 {
-            response.headers_mut().insert(AS_OF, time);
+        for (name, value) in self.headers() {
+            response.headers_mut().insert(name, value);
         }
         response
     }

@@ -69,7 +69,10 @@ pub(crate) async fn run_batch<S: Service>(
     let client_ip = body.client_ip;
     let charge_budget =
         |response| reserve_response_memory(response, client_ip, &app.options.limits.response_memory);
-    let as_of = app.follower_as_of();
+    let as_of = operations.iter().fold(app.follower_as_of(), |as_of, operation| match operation {
+        service::BatchOperation::Get(key, _) => as_of.for_prefix(&app, key.as_bytes()),
+        _ => as_of,
+    });
     let request =
         BatchRequest { operations, w: write_replicas, timeout, trace: trace_span, ..BatchRequest::default() };
     match (app.service.batch(&access, request).await, forwarding) {
@@ -388,7 +391,7 @@ pub(crate) mod spec {
             .response(
                 StatusCode::OK,
                 "One result per operation.",
-                &[FOLLOWER_AS_OF],
+                &[FOLLOWER_AS_OF, STALE],
                 [json::<ResultsView>(), ndjson::<ResultView, ResultView>()],
             )
             .problems(&[

@@ -188,11 +188,14 @@ pub(crate) fn check_cluster<S: Service>(app: &App<S>, headers: &HeaderMap) -> Re
     Err(ServiceError::NotReady { reason }.into())
 }
 
-/// Rejects a forwarded request if this node is cut off from the majority, and the follower prefers another seed in
-/// that case.
-pub(crate) fn check_majority<S: Service>(app: &App<S>, headers: &HeaderMap) -> Result<(), Problem> {
-    if headers.get(MAJORITY).is_none_or(|value| value != MAJORITY_REQUIRED) || app.service.reaches_majority()
-    {
+/// Returns whether the client prefers another node to one that is cut off from the majority.
+pub(crate) fn requires_majority(headers: &HeaderMap) -> bool {
+    headers.get(MAJORITY).is_some_and(|value| value == MAJORITY_REQUIRED)
+}
+
+/// Rejects a request that requires a majority if this node is cut off.
+pub(crate) fn check_majority<S: Service>(app: &App<S>, is_required: bool) -> Result<(), Problem> {
+    if !is_required || app.service.reaches_majority() {
         return Ok(());
     }
     let reason = "this node cannot reach a majority of the members".to_owned();
@@ -202,7 +205,7 @@ pub(crate) fn check_majority<S: Service>(app: &App<S>, headers: &HeaderMap) -> R
 /// Adds the headers by which a follower chooses among its seeds.
 pub(crate) fn describe_seed<S: Service>(problem: Problem, app: &App<S>) -> Problem {
     let mut problem = with_majority_header(problem, app.service.reaches_majority());
-    if app.service.forwarder().is_some() {
+    if app.service.is_follower() {
         problem = problem.with_header(HOPS, HeaderValue::from(1));
     }
     match app.options.zone.as_ref().and_then(|zone| HeaderValue::from_str(zone).ok()) {

@@ -24,12 +24,12 @@ use service::{
 
 use crate::accept::{self, with_vary_accept};
 use crate::access::AuthRequirement;
-use crate::app::{App, AsOf, json_response};
+use crate::app::{App, json_response};
 use crate::body::{BodyGuard, empty_body_without_length};
 use crate::forward::Forwarding;
 use crate::middleware::AdmittedRequest;
 use crate::options::{
-    self, AS_OF, CONTEXT, EXPIRES, SIBLINGS, parse_duration, parse_etags, read_precondition_failed,
+    self, CONTEXT, EXPIRES, SIBLINGS, parse_duration, parse_etags, read_precondition_failed,
 };
 use crate::problem::{Problem, ProblemKind, bad_ttl, key_not_found};
 use crate::target::{self, Query};
@@ -186,12 +186,12 @@ async fn get_immediately<S: Service>(
     options: ReadOptions,
     parts: &Parts,
 ) -> Result<Response, Problem> {
-    let as_of = app.as_of();
+    let as_of = app.as_of().for_prefix(app, key.as_bytes());
     match (read_key(app, access, &key, options, &parts.headers).await, as_of) {
         (Ok(response), as_of) => Ok(as_of.add_to(response)),
         // A 404 gets the header too, because the absence of a value is just as up to date.
-        (Err(problem), AsOf(Some(as_of))) if problem.kind == ProblemKind::KeyNotFound => {
-            Err(problem.with_header(AS_OF, as_of))
+        (Err(problem), as_of) if problem.kind == ProblemKind::KeyNotFound => {
+            Err(as_of.headers().fold(problem, |problem, (name, value)| problem.with_header(name, value)))
         }
         (Err(problem), _) if problem.kind == ProblemKind::MemberRequired => {
             Box::pin(Forwarding::new(app, parts).ok_or(problem)?.forward_key(key, Bytes::new())).await
@@ -245,11 +245,16 @@ async fn long_poll<S: Service>(
     options: ReadOptions,
     parts: &Parts,
 ) -> Result<Response, Problem> {
+    let limits = watch::ContactLimits::new(app, &access, &parts.headers);
     let mut poll = LongPoll::start(app, &access, &key, wait_timeout, &parts.headers).await?;
     loop {
         let result = get_immediately(app, &access, key.clone(), options.clone(), parts).await;
-        if poll.should_respond(&result) || !poll.wait_for_change().await {
+        if poll.should_respond(&result) {
             return result;
+        }
+        tokio::select! {
+            has_changed = poll.wait_for_change() => if !has_changed { return result },
+            problem = limits.exceeded(app) => return Err(problem),
         }
         // The access token may have been revoked while the client waited.
         access = app.authorize(AuthRequirement::KeyAccess, parts).await?;
@@ -492,7 +497,7 @@ pub(crate) mod spec {
     }
 
     fn read_operation(id: &str, summary: &str, description: &str) -> OperationSpec {
-        let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, TYPE, AS_OF];
+        let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, TYPE, AS_OF, STALE];
         OperationSpec::new(id, summary, description)
             .tag(tag::KEYS)
             .parameters([params::key_in_path()])
@@ -520,7 +525,7 @@ pub(crate) mod spec {
     fn get() -> OperationSpec {
         let description = "Returns the latest sibling. With `siblings=true`, returns all siblings as JSON \
                            or, depending on `Accept`, as a multipart body.";
-        let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, TYPE, AS_OF];
+        let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, TYPE, AS_OF, STALE];
         // A generated client uses the first media type that it supports. No such client supports `*/*`, so
         // `application/octet-stream` comes first.
         let bodies = [
@@ -540,7 +545,7 @@ pub(crate) mod spec {
     }
 
     fn head() -> OperationSpec {
-        let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, TYPE, AS_OF];
+        let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, TYPE, AS_OF, STALE];
         read_operation("head", "Read a value's version", "Like GET, but without the value.").response(
             StatusCode::OK,
             "The key has a value.",

@@ -24,6 +24,7 @@ mod body;
 mod budget;
 mod cluster;
 mod dashboard;
+mod discovery;
 mod followers;
 mod forward;
 mod forwarded_redis;

@@ -62,13 +62,19 @@ pub(crate) async fn list<S: Service>(
         return kv::get(State(app), key_request, request).await;
     }
     let (parts, _) = request.into_parts();
-    let as_of = app.follower_as_of();
-    Ok(as_of.add_to(with_vary_accept(list_range(&app, &parts, &access).await?)))
-}
-
-async fn list_range<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Result<Response, Problem> {
     let mut query = Query::parse(parts.uri.query(), &LIST_PARAMETERS)?;
     let range = parse_range(&mut query)?;
+    let as_of = app.follower_as_of().for_prefix(&app, &range.prefix);
+    Ok(as_of.add_to(with_vary_accept(list_range(&app, &parts, &access, range, query).await?)))
+}
+
+async fn list_range<S: Service>(
+    app: &App<S>,
+    parts: &Parts,
+    access: &Access,
+    range: KeyRange,
+    mut query: Query,
+) -> Result<Response, Problem> {
     access.check_prefix(Permission::Read, &range.prefix)?;
     if query.take_bool("count")? {
         if let Some(other) = query.first_unused_name() {
@@ -128,15 +134,7 @@ fn parse_list_options(range: KeyRange, mut query: Query) -> Result<ListOptions, 
     let reverse = query.take_bool("reverse")?;
     let delimiter = check_key_length("delimiter", query.take("delimiter"))?.unwrap_or_default();
     let keys_only = query.take_bool("keys")?;
-    let (with_values, as_text) = match query.take("values").as_deref() {
-        None | Some(b"false") => (false, false),
-        Some(b"true") => (true, false),
-        Some(b"text") => (true, true),
-        Some(_) => {
-            let detail = "'values' must be true (base64), text (plain text if the value is UTF-8) or false.";
-            return Err(Problem::new(ProblemKind::BadParameter, detail));
-        }
-    };
+    let (with_values, as_text) = parse_values(&mut query)?;
     let show = match (keys_only, with_values) {
         // The default, `Heads`, returns each key with its metadata but without its value.
         (false, false) => Show::Heads,
@@ -149,6 +147,19 @@ fn parse_list_options(range: KeyRange, mut query: Query) -> Result<ListOptions, 
         }
     };
     Ok(ListOptions { request: ListRequest { range, reverse, delimiter, show, limit: 1 }, as_text })
+}
+
+/// Consumes `values`. Returns whether to include values, and whether as text.
+pub(crate) fn parse_values(query: &mut Query) -> Result<(bool, bool), Problem> {
+    Ok(match query.take("values").as_deref() {
+        None | Some(b"false") => (false, false),
+        Some(b"true") => (true, false),
+        Some(b"text") => (true, true),
+        Some(_) => {
+            let detail = "'values' must be true (base64), text (plain text if the value is UTF-8) or false.";
+            return Err(Problem::new(ProblemKind::BadParameter, detail));
+        }
+    })
 }
 
 pub(crate) fn check_key_length(name: &str, bytes: Option<Vec<u8>>) -> Result<Option<Vec<u8>>, Problem> {
@@ -469,7 +480,7 @@ pub(crate) fn to_content(value: Option<&Bytes>, as_text: bool) -> Content {
     }
 }
 
-fn to_row_view(row: ListRow, as_text: bool) -> RowView {
+pub(crate) fn to_row_view(row: ListRow, as_text: bool) -> RowView {
     match row {
         // The JSON schema calls a common prefix a "folder", and a key without metadata a "name".
         ListRow::CommonPrefix(prefix) => RowView::Folder(FolderView { prefix }),
@@ -510,7 +521,7 @@ pub(crate) mod spec {
             .response(
                 StatusCode::OK,
                 "A page, a count, or a stream of rows.",
-                &[FOLLOWER_AS_OF],
+                &[FOLLOWER_AS_OF, STALE],
                 [json::<ListView>(), ndjson::<RowView, LastLine>()],
             )
             .problems(&[COMMON_PROBLEMS, &[BadLimit]])

@@ -132,7 +132,7 @@ async fn admit_and_run<S: Service>(
         app.options.allowed_hosts.check(&parts)?;
     }
     crate::forward::check_cluster(app, &parts.headers)?;
-    crate::forward::check_majority(app, &parts.headers)?;
+    crate::forward::check_majority(app, crate::forward::requires_majority(&parts.headers))?;
     let _permit = match route.auth {
         AuthRequirement::Probe => None,
         AuthRequirement::SignIn => Some(try_acquire_permit(&app.sign_in_permits)?),

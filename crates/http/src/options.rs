@@ -211,6 +211,8 @@ pub(crate) const TYPE: HeaderName = HeaderName::from_static("mangrove-type");
 /// `Mangrove-Expires`: the expiry time of the returned value, if it has one.
 pub(crate) const EXPIRES: HeaderName = HeaderName::from_static("mangrove-expires");
 
+/// `Mangrove-Stale`: the response may contain catalogue values whose expiry the node delays.
+pub(crate) const STALE: HeaderName = HeaderName::from_static("mangrove-stale");
 /// `Mangrove-As-Of`: the response reflects every write that a majority of members had at this time.
 pub(crate) const AS_OF: HeaderName = HeaderName::from_static("mangrove-as-of");
 

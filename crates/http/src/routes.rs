@@ -20,8 +20,8 @@ use crate::middleware::handle_request;
 use crate::problem::{Problem, ProblemKind};
 use crate::target::has_any_param;
 use crate::{
-    access_tokens, batch, cluster, dashboard, followers, history, kv, list, openapi, reports, roster,
-    transfer, tree, update, watch,
+    access_tokens, batch, cluster, dashboard, discovery, followers, history, kv, list, openapi, reports,
+    roster, transfer, tree, update, watch,
 };
 
 /// Defines `ROUTES` and `with_handlers`. Each row has a method, a path, an `AuthRequirement`, a `RequestKind`
@@ -65,6 +65,7 @@ routes! {
     DELETE "/v1/kv"                KeyAccess      DeleteRange list::delete::<S>;
     POST   "/v1/batch"             KeyAccess      Batch       batch::run_batch::<S>;
     GET    "/v1/watch"             KeyAccess      Watch       watch::watch::<S>;
+    GET    "/v1/discovery/prometheus" KeyAccess   List        discovery::prometheus::<S>;
     GET    "/v1/cluster"           AnyAccessToken Cluster     cluster::cluster::<S>;
     // `agreement` reports when each pair of members was last in sync.
     GET    "/v1/cluster/agreement" AnyAccessToken Cluster     cluster::agreement::<S>;

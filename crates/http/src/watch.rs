@@ -1,38 +1,43 @@
 //! Change notifications: `/v1/watch` streams server-sent events, and a GET with `wait` long-polls one key.
 
 use std::convert::Infallible;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{KeyRepr, WatchInterruption};
+use api::{KeyRepr, WarningType, WatchInterruption};
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
-use futures_util::StreamExt;
-use model::{KEY_BYTES_MAX, Key};
+use futures_util::stream::unfold;
+use futures_util::{Stream, StreamExt};
+use model::Key;
 use serde::Serialize;
 use service::{
-    Access, ChangeStream, DisconnectReason, EventEncoder, EventId, Permission, ResetReason, Service,
-    TIMEOUT_MIN, WatchEvent, WatchRequest,
+    Access, ChangeStream, DisconnectReason, EventEncoder, EventId, EventStream, ListItem, ListRow,
+    Permission, Readiness, ResetReason, Service, ServiceError, TIMEOUT_MIN, WatchEvent, WatchRequest,
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::accept::{accepts_explicitly, with_vary_accept};
 use crate::app::App;
-use crate::list;
 use crate::middleware::AdmittedRequest;
 use crate::options::{parse_duration, single_header};
 use crate::problem::{Problem, ProblemKind};
 use crate::target::Query;
+use crate::{forward, list};
 
 /// The maximum `wait` of a long poll.
 pub const LONG_POLL_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 /// The maximum `timeout` of a watch.
 const WATCH_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
+const HEARTBEAT_INTERVALS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(300);
+const CONTACT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 const EVENT_STREAM_TYPE: &str = "text/event-stream";
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
@@ -46,27 +51,86 @@ pub(crate) async fn watch<S: Service>(
     request: Request,
 ) -> Result<Response, Problem> {
     let (parts, _) = request.into_parts();
-    let mut query = Query::parse(parts.uri.query(), &["prefix", "values", "timeout", "last_event_id"])?;
-    let prefix = query.take("prefix").unwrap_or_default();
-    if prefix.len() > KEY_BYTES_MAX {
-        let detail = format!("'prefix' is limited to {KEY_BYTES_MAX} bytes, like a key. Use a shorter one.");
-        return Err(Problem::new(ProblemKind::BadParameter, detail));
-    }
+    let mut query = Query::parse(
+        parts.uri.query(),
+        &["prefix", "values", "initial", "heartbeat", "timeout", "last_event_id"],
+    )?;
+    let prefix = list::check_key_length("prefix", query.take("prefix"))?.unwrap_or_default();
     access.check_prefix(Permission::Read, &prefix)?;
-    let include_values = query.take_bool("values")?;
-    let resume_after = parse_last_event_id(&parts, query.take("last_event_id"))?;
+    let as_of = app.follower_as_of().for_prefix(&app, &prefix);
+    let (include_values, as_text) = list::parse_values(&mut query)?;
+    let request = WatchRequest {
+        prefix,
+        include_values,
+        resume_after: parse_last_event_id(&parts, query.take("last_event_id"))?,
+        sends_snapshots: query.take_bool("initial")?,
+        heartbeat_interval: parse_heartbeat_interval(query.take("heartbeat"))?,
+    };
     let timeout = parse_watch_timeout(query.take("timeout"))?;
-    let as_of = app.follower_as_of();
-    let events = app
-        .service
-        .watch(&access, WatchRequest { prefix, include_values, resume_after }, SSE_ENCODER)
-        .await?;
-    let events = events.map(Ok::<_, Infallible>);
+    let limits = ContactLimits::new(&app, &access, &parts.headers);
+    let events =
+        app.service.watch(&access, request, if as_text { TEXT_SSE_ENCODER } else { SSE_ENCODER }).await?;
+    let events = cut_on(events, async move { limits.exceeded(&app).await }).map(Ok::<_, Infallible>);
     let body = match timeout {
         None => Body::from_stream(events),
         Some(timeout) => Body::from_stream(events.take_until(Box::pin(sleep(timeout)))),
     };
     Ok(as_of.add_to(with_vary_accept(event_stream_response(body))))
+}
+
+/// Ends `events` with a disconnect event once `problem` occurs.
+fn cut_on(events: EventStream, problem: impl Future<Output = Problem>) -> impl Stream<Item = Bytes> {
+    unfold(events.take_until(Box::pin(problem)), |mut events| async {
+        let chunk = match events.next().await {
+            Some(chunk) => chunk,
+            None => retry_event(DisconnectReason::NotReady, &events.take_result()?.detail),
+        };
+        Some((chunk, events))
+    })
+}
+
+/// The contact with other members that a watch or a long poll needs for as long as it is open.
+pub(crate) struct ContactLimits {
+    access: Access,
+    requires_majority: bool,
+    /// A load balancer moves only new requests away from an isolated node, so the node ends the older ones.
+    ends_when_isolated: bool,
+}
+
+impl ContactLimits {
+    pub fn new<S: Service>(app: &App<S>, access: &Access, headers: &HeaderMap) -> Self {
+        let ends_when_isolated = !app.options.ready_when_isolated && !is_isolated(app, access);
+        Self {
+            access: access.clone(),
+            requires_majority: forward::requires_majority(headers),
+            ends_when_isolated,
+        }
+    }
+
+    pub async fn exceeded<S: Service>(&self, app: &App<S>) -> Problem {
+        if !self.requires_majority && !self.ends_when_isolated {
+            return std::future::pending().await;
+        }
+        loop {
+            sleep(CONTACT_CHECK_INTERVAL).await;
+            if let Err(problem) = forward::check_majority(app, self.requires_majority) {
+                return problem;
+            }
+            if self.ends_when_isolated && is_isolated(app, &self.access) {
+                return ServiceError::NotReady {
+                    reason: "this node is isolated from the other members".into(),
+                }
+                .into();
+            }
+        }
+    }
+}
+
+fn is_isolated<S: Service>(app: &App<S>, access: &Access) -> bool {
+    // The first check is much cheaper, and decides on a healthy node.
+    !app.service.reaches_majority()
+        && matches!(app.service.readiness(access), Readiness::Ready(warnings)
+            if warnings.iter().any(|warning| warning.kind == WarningType::Isolated.name()))
 }
 
 fn event_stream_response(events: Body) -> Response {
@@ -115,27 +179,31 @@ fn parse_last_event_id(parts: &Parts, parameter: Option<Vec<u8>>) -> Result<Opti
 }
 
 fn parse_watch_timeout(param: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> {
-    let Some(bytes) = param else { return Ok(None) };
-    let timeout = parse_duration(&String::from_utf8_lossy(&bytes)).ok();
-    let timeout = timeout.filter(|timeout| (TIMEOUT_MIN..=WATCH_TIMEOUT_MAX).contains(timeout));
-    timeout.map(Some).ok_or_else(|| {
-        let detail =
-            "'timeout' must be a duration with a unit, from 1ms to 24h. Omit it to watch indefinitely.";
-        Problem::new(ProblemKind::BadParameter, detail)
-    })
+    let detail = "'timeout' must be a duration with a unit, from 1ms to 24h. Omit it to watch indefinitely.";
+    parse_duration_within(param, TIMEOUT_MIN..=WATCH_TIMEOUT_MAX, detail)
+}
+
+fn parse_heartbeat_interval(param: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> {
+    let detail = "'heartbeat' must be a duration with a unit, from 100ms to 5m. Omit it for 15s.";
+    parse_duration_within(param, HEARTBEAT_INTERVALS, detail)
 }
 
 /// Parses the `wait` parameter of a GET.
 pub(crate) fn parse_long_poll_timeout(param: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> {
+    let detail = "'wait' must be a duration with a unit, from 1ms to 10m. Use wait=30s, for example, and repeat \
+                  the request when it returns.";
+    parse_duration_within(param, TIMEOUT_MIN..=LONG_POLL_TIMEOUT_MAX, detail)
+}
+
+fn parse_duration_within(
+    param: Option<Vec<u8>>,
+    range: RangeInclusive<Duration>,
+    detail: &'static str,
+) -> Result<Option<Duration>, Problem> {
     let Some(bytes) = param else { return Ok(None) };
-    let timeout = parse_duration(&String::from_utf8_lossy(&bytes)).ok();
-    let timeout = timeout.filter(|timeout| (TIMEOUT_MIN..=LONG_POLL_TIMEOUT_MAX).contains(timeout));
-    timeout.map(Some).ok_or_else(|| {
-        let detail =
-            "'wait' must be a duration with a unit, from 1ms to 10m. Use wait=30s, for example, and repeat \
-             the request when it returns.";
-        Problem::new(ProblemKind::BadParameter, detail)
-    })
+    let duration =
+        parse_duration(&String::from_utf8_lossy(&bytes)).ok().filter(|duration| range.contains(duration));
+    duration.map(Some).ok_or_else(|| Problem::new(ProblemKind::BadParameter, detail))
 }
 
 /// The state of a GET that waits until the key differs from the client's version.
@@ -195,19 +263,39 @@ impl LongPoll {
 /// Encodes watch events as server-sent events.
 const SSE_ENCODER: EventEncoder = EventEncoder { name: "server-sent events", encode: encode_watch_event };
 
+/// Like `SSE_ENCODER`, but sends values as text if they are UTF-8.
+const TEXT_SSE_ENCODER: EventEncoder =
+    EventEncoder { name: "server-sent events with text", encode: |event| encode_in_format(event, true) };
+
 fn encode_watch_event(event: &WatchEvent<'_>) -> Bytes {
+    encode_in_format(event, false)
+}
+
+fn encode_in_format(event: &WatchEvent<'_>, as_text: bool) -> Bytes {
+    let put = |id, key: &Key, item: &ListItem| {
+        encode_event("put", id, &list::to_row_view(ListRow::Key(key.clone(), Some(item.clone())), as_text))
+    };
     match *event {
-        WatchEvent::Put { id, key, ref item } => {
-            encode_event("put", Some(id), &list::to_key_view(key.clone(), item.clone()))
+        WatchEvent::Put { id, key, ref item } => put(Some(id), key, item),
+        WatchEvent::SnapshotItem { key, ref item } => put(None, key, item),
+        WatchEvent::SnapshotStart { reason } => {
+            let detail =
+                format!("{} The current values follow, up to the event 'synced'.", reset_cause(reason));
+            // The empty ID clears the client's last one, so that a reconnect starts the snapshot again.
+            [b"id: \n", &encode_event("reset", None, &WatchInterruption { reason, detail })[..]]
+                .concat()
+                .into()
         }
+        WatchEvent::Synced { id, freshness } => encode_event("synced", Some(id), &freshness),
+        WatchEvent::Freshness { id, freshness } => encode_event("heartbeat", id, &freshness),
         WatchEvent::Delete { id, key } | WatchEvent::Expire { id, key } => {
             encode_event("delete", Some(id), &KeyRepr { key: key.clone() })
         }
-        WatchEvent::Reset { id, reason } => encode_event(
-            "reset",
-            Some(id),
-            &WatchInterruption { reason, detail: reset_detail(reason).to_owned() },
-        ),
+        WatchEvent::Reset { id, reason } => {
+            let detail =
+                format!("{} List the keys again, then continue with this watch.", reset_cause(reason));
+            encode_event("reset", Some(id), &WatchInterruption { reason, detail })
+        }
         // Clients ignore the comment line `: beat`. The `id` line updates their last event ID.
         WatchEvent::Heartbeat { id } => format!(": beat\nid: {id}\n\n").into(),
         WatchEvent::Disconnect { reason, detail } => {
@@ -217,20 +305,14 @@ fn encode_watch_event(event: &WatchEvent<'_>) -> Bytes {
     }
 }
 
-fn reset_detail(reason: ResetReason) -> &'static str {
+fn reset_cause(reason: ResetReason) -> &'static str {
     match reason {
+        ResetReason::Initial => "The watch has started.",
         ResetReason::OtherIncarnation => {
-            "The last event came from another node, or from before this node restarted. List the keys \
-             again, then continue with this watch."
+            "The last event came from another node, or from before this node restarted."
         }
-        ResetReason::TooOld => {
-            "The last event is older than this node's change log. List the keys again, then continue with \
-             this watch."
-        }
-        ResetReason::TooMany => {
-            "Too many keys changed for this node to report them individually. List the keys again, then \
-             continue with this watch."
-        }
+        ResetReason::TooOld => "The last event is older than this node's change log.",
+        ResetReason::TooMany => "Too many keys changed for this node to report them individually.",
     }
 }
 
@@ -264,18 +346,25 @@ pub(crate) mod spec {
                            state. `reset` means that changes may be missing, so the client must list the \
                            keys again. `cut` means that the node is ending the watch, and gives the reason. \
                            Changes are reported whether they came from a client, another member or a \
-                           repair.";
+                           repair. With `initial`, each `reset` is followed by the current values and `synced`. \
+                           `synced` and `heartbeat` tell how current the events are.";
         OperationSpec::new("watch", "Watch for changes", description)
             .tag(tag::BULK)
             .parameters([params::prefix_param()])
             .parameters(params::watch_params())
-            .response(StatusCode::OK, "Events, as they happen.", &[FOLLOWER_AS_OF], [event_stream_body()])
+            .response(
+                StatusCode::OK,
+                "Events, as they happen.",
+                &[FOLLOWER_AS_OF, STALE],
+                [event_stream_body()],
+            )
             .problems(&[COMMON_PROBLEMS, &[BadHeader]])
     }
 
     /// Describes a single event of the stream.
     fn event_stream_body() -> BodySpec {
-        let event_names = params::string().enum_values(Some(["put", "delete", "reset", "cut"]));
+        let event_names =
+            params::string().enum_values(Some(["put", "delete", "reset", "cut", "synced", "heartbeat"]));
         let event = strict_object()
             .property("event", event_names)
             .property("id", params::string())

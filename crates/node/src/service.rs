@@ -11,7 +11,6 @@ use api::{
     Drills, FollowersReset, FollowersView, Imported, KeyRange, Leave, Recovered, RepairBegun, Repairs,
     TreeRange,
 };
-use follow::frames::STALE_AFTER;
 use model::{ClusterId, Key, NodeId, SpanRef, TraceParent};
 use service::{
     AccessToken, AccessTokenRequest, AdminService, BatchRequest, BatchResponse, ChangeStream, ClusterView,
@@ -143,6 +142,16 @@ impl DataService for NodeService {
         }
     }
 
+    fn is_catalogue_stale(&self, prefix: &[u8]) -> bool {
+        let supervisor = match self {
+            Self::Member(member) => &member.node_state.supervisor,
+            Self::Follower(follower) => &follower.state.supervisor,
+        };
+        // Every read asks, so a node without a catalogue avoids the locks.
+        !supervisor.settings.catalogue_prefix.is_empty()
+            && self.replica().is_some_and(|replica| replica.is_catalogue_stale(prefix))
+    }
+
     fn limits(&self) -> Limits {
         match self {
             Self::Member(member) => Limits { value_bytes_max: member.node_state.limits.value_bytes_max },
@@ -259,7 +268,7 @@ impl FollowerService for NodeService {
     fn reaches_majority(&self) -> bool {
         match self {
             Self::Member(member) => member.node_state.reaches_majority(),
-            Self::Follower(follower) => follower.state.staleness().is_some_and(|age| age < STALE_AFTER),
+            Self::Follower(follower) => follower.state.contact().reaches_majority,
         }
     }
 

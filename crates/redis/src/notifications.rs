@@ -27,12 +27,16 @@ const END_TAG: u8 = 4;
 
 fn encode_event(event: &WatchEvent<'_>) -> Bytes {
     let (tag, key) = match event {
-        WatchEvent::Put { key, .. } => (SET_TAG, key.as_bytes()),
+        WatchEvent::Put { key, .. } | WatchEvent::SnapshotItem { key, .. } => (SET_TAG, key.as_bytes()),
         WatchEvent::Delete { key, .. } => (DELETE_TAG, key.as_bytes()),
         WatchEvent::Expire { key, .. } => (EXPIRE_TAG, key.as_bytes()),
-        WatchEvent::Heartbeat { .. } => (HEARTBEAT_TAG, &[][..]),
+        WatchEvent::Heartbeat { .. } | WatchEvent::Freshness { .. } | WatchEvent::Synced { .. } => {
+            (HEARTBEAT_TAG, &[][..])
+        }
         // The protocol has no other way to report missed changes than to close the connection.
-        WatchEvent::Reset { .. } | WatchEvent::Disconnect { .. } => (END_TAG, &[][..]),
+        WatchEvent::Reset { .. } | WatchEvent::SnapshotStart { .. } | WatchEvent::Disconnect { .. } => {
+            (END_TAG, &[][..])
+        }
     };
     let mut bytes = vec![tag];
     bytes.put_u16(key.len() as u16);
@@ -165,7 +169,7 @@ impl Subscription {
         if prefix.len() > KEY_BYTES_MAX {
             return Err(CommandError::new(format!("a key may have at most {KEY_BYTES_MAX} bytes")));
         }
-        let request = WatchRequest { prefix, include_values: false, resume_after: None };
+        let request = WatchRequest { prefix, ..WatchRequest::default() };
         Ok(Self { pattern, databases, events: service.watch(access, request, ENCODER).await? })
     }
 

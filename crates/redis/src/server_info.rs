@@ -99,7 +99,11 @@ pub(crate) async fn info<S: Service>(
                 "aof_rewrite_in_progress:0".into(),
             ],
             "Stats" => statistics_lines(metrics),
-            "Replication" => vec!["role:master".into(), "connected_slaves:0".into()],
+            "Replication" => vec![
+                "role:master".into(),
+                "connected_slaves:0".into(),
+                format!("mangrove_catalogue_stale:{}", u8::from(server.service.is_catalogue_stale(&[]))),
+            ],
             "Errorstats" => {
                 let errors = metrics.errors().filter(|(_, count)| *count > 0);
                 errors.map(|(prefix, count)| format!("errorstat_{prefix}:count={count}")).collect()

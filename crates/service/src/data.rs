@@ -163,6 +163,10 @@ pub trait DataService {
     /// milliseconds, or `None` if no such time is known. Implementations must keep this call cheap.
     fn majority_sync_time_ms(&self) -> Option<u64>;
 
+    /// Returns whether the node delays the expiry of any catalogue key under `prefix`, because it may have missed renewals.
+    /// Implementations must keep this call cheap.
+    fn is_catalogue_stale(&self, prefix: &[u8]) -> bool;
+
     /// Returns the configured limits. They do not change while the node runs.
     fn limits(&self) -> Limits;
 }

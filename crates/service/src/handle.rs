@@ -249,6 +249,10 @@ impl<S: Service> ServiceHandle<S> {
         self.service.majority_sync_time_ms()
     }
 
+    pub fn is_catalogue_stale(&self, prefix: &[u8]) -> bool {
+        self.service.is_catalogue_stale(prefix)
+    }
+
     pub fn limits(&self) -> Limits {
         self.service.limits()
     }

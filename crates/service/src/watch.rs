@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
@@ -12,7 +13,7 @@ use thiserror::Error;
 use crate::{ListItem, SiblingData};
 
 /// A request to watch the keys under a prefix.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WatchRequest {
     /// The key prefix, of 0 to 1,024 bytes.
     pub prefix: Vec<u8>,
@@ -20,6 +21,19 @@ pub struct WatchRequest {
     pub include_values: bool,
     /// The last event that the client has seen. If it is `None`, the watch reports only future changes.
     pub resume_after: Option<EventId>,
+    /// Whether the watch sends a *snapshot*, the current value of every key, whenever it cannot continue from an event.
+    pub sends_snapshots: bool,
+    /// The time between heartbeats, if the client has chosen one.
+    pub heartbeat_interval: Option<Duration>,
+}
+
+/// How current the events are that a watch has sent so far.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub struct WatchFreshness {
+    /// They include every write that a majority of the members had this long ago.
+    pub staleness_ms: Option<u64>,
+    /// Whether the node is cut off, has not synced since it started, or delays the expiry of watched keys.
+    pub stale: bool,
 }
 
 /// The encoded events of a watch. Each item contains one or more complete events.
@@ -42,6 +56,14 @@ pub enum WatchEvent<'a> {
     Reset { id: EventId, reason: ResetReason },
     /// Keeps the connection alive and advances the client's position.
     Heartbeat { id: EventId },
+    /// Replaces `Heartbeat` for a client that has asked for snapshots or an interval.
+    Freshness { id: Option<EventId>, freshness: WatchFreshness },
+    /// A snapshot follows. The client cannot resume until it has received `Synced`.
+    SnapshotStart { reason: ResetReason },
+    /// One key of a snapshot.
+    SnapshotItem { key: &'a Key, item: ListItem },
+    /// The snapshot is complete, or a resumed watch has caught up without one.
+    Synced { id: EventId, freshness: WatchFreshness },
     /// The node is closing the watch, and may not have reported all earlier changes. This event has no ID, so
     /// the client resumes from the previous event.
     Disconnect { reason: DisconnectReason, detail: &'a str },
@@ -117,6 +139,8 @@ impl FromStr for EventId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ResetReason {
+    /// The client has received no event yet.
+    Initial,
     /// The client's last event came from another node, or from a previous incarnation of this node. The
     /// JSON value is part of the API, and says "life" for incarnation.
     #[serde(rename = "other-life")]

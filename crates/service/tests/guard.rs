@@ -62,7 +62,7 @@ fn put_request(name: &str) -> PutRequest {
 }
 
 fn watch_request(prefix: &str) -> WatchRequest {
-    WatchRequest { prefix: prefix.into(), include_values: true, resume_after: None }
+    WatchRequest { prefix: prefix.into(), include_values: true, ..WatchRequest::default() }
 }
 
 fn import_request(names: &[&str]) -> ImportRequest {

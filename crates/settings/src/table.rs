@@ -222,6 +222,17 @@ define_settings! {
             default: true,
         }
 
+        catalogue_prefix: Vec<Vec<u8>> {
+            summary: "Keep the last known values under these prefixes while this node may have missed their renewals",
+            details: "A member or follower that is cut off or has just started does not let these values expire, \
+                and marks its responses as stale. Use it for service catalogues, and never for sessions.",
+            syntax: KEY_PREFIXES,
+            expected: "up to 64 percent-encoded prefixes without spaces or wildcards, like services/,traefik/, or *",
+            default: Vec::new(),
+            default_help: "no keys",
+            example: "services/",
+        }
+
         require_data: bool {
             summary: "Refuse to start with an empty data directory",
             details: "Turn it on after the first start if the data is on a volume that may be mounted late. \

@@ -131,6 +131,7 @@ fn sample_file_lists_every_setting_at_its_default() {
     assert_eq!(settings.engine.take(), Some(EngineKind::Sled));
     assert_eq!(settings.redis_db0_prefix.take().as_deref(), Some("redis/0/"));
     assert_eq!(std::mem::take(&mut settings.history_prefix), [b"flags/"]);
+    assert_eq!(std::mem::take(&mut settings.catalogue_prefix), [b"services/"]);
     // The node rejects new values when the free disk space is below `disk_kept_free`.
     assert_eq!(settings.disk_kept_free.take(), Some(256 << 20));
     assert_eq!(settings.otlp_endpoint.take().as_deref(), Some("http://127.0.0.1:4318"));

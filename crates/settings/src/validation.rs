@@ -45,6 +45,12 @@ pub(super) fn validate(
         return validate_ports(settings);
     }
     validate_rejoin(settings, describe_source)?;
+    if !settings.catalogue_prefix.is_empty() && !settings.forget_deletes {
+        return Err(SettingsError(format!(
+            "{} needs forget_deletes, or every start would briefly show all values that have ever expired: turn forget_deletes on",
+            describe_source("catalogue_prefix")
+        )));
+    }
     if settings.gossip.ip().is_unspecified() && settings.advertise.is_none() {
         return Err(SettingsError(format!(
             "{} is {}, which other nodes cannot connect to: add --advertise HOST:{} with the host name or \

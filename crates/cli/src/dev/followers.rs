@@ -18,9 +18,10 @@ const FOLLOWERS_PER_RELAY: u16 = 8;
 const FOLLOWER_FLAGS: [&str; 4] = ["--follow-heartbeat", "--memory", "--staleness-max", "--zone"];
 
 /// The flags that both members and followers get. All flags that are in neither list go to the members.
-const SHARED_FLAGS: [&str; 16] = [
+const SHARED_FLAGS: [&str; 17] = [
     "--body-memory-max",
     "--cache-memory",
+    "--catalogue-prefix",
     "--connections-each-max",
     "--connections-idle-max",
     "--connections-max",

@@ -111,6 +111,8 @@ table! {
             "Redis commands that failed because of the node, and not because of their client. A failed PING does not count.";
         REDIS_PIPELINE_DURATION Histogram "mangrove_redis_pipeline_duration_seconds" []
             "Time to run the Redis commands that arrived together, including the wait for the disk.";
+        CATALOGUE_STALE Gauge "mangrove_catalogue_stale" []
+            "1 while the values under catalogue_prefix do not expire, because this node may have missed their renewals.";
         WATCHES Gauge "mangrove_watches" [] "Open watches and long polls.";
         WATCHES_MAX Gauge "mangrove_watches_max" [] "The limit on open watches and long polls.";
         WATCH_QUEUED_BYTES Gauge "mangrove_watch_waiting_bytes" []

@@ -53,6 +53,12 @@ pub(crate) const FOLLOWER_AS_OF: HeaderSpec = (
      if no such time is known.",
 );
 
+pub(crate) const STALE: HeaderSpec = (
+    "Mangrove-Stale",
+    "`true` if the request covers keys under `catalogue_prefix`, and the node keeps their last known values because it may \
+     have missed renewals.",
+);
+
 /// Returns an object schema that forbids additional properties.
 pub(crate) fn strict_object() -> ObjectBuilder {
     ObjectBuilder::new()

@@ -133,6 +133,7 @@ mod tests {
             crate::list::spec::operations(),
             crate::batch::spec::operations(),
             crate::watch::spec::operations(),
+            crate::discovery::spec::operations(),
             crate::transfer::spec::operations(),
             crate::history::spec::operations(),
             crate::cluster::spec::operations(),

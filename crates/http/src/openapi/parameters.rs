@@ -272,7 +272,6 @@ pub(crate) fn prefix_param() -> Parameter {
 pub(crate) fn list_params() -> [Parameter; 6] {
     let integer_schema =
         ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1)).maximum(Some(LIST_LIMIT_MAX as u64));
-    let values_schema = AnyOfBuilder::new().item(boolean()).item(string().enum_values(Some(["text"])));
     [
         query(
             "limit",
@@ -293,7 +292,7 @@ pub(crate) fn list_params() -> [Parameter; 6] {
         ),
         query(
             "values",
-            values_schema,
+            values_schema(),
             "Include values: `true` for base64, or `text` for plain text if the value is UTF-8.",
         ),
         query(
@@ -321,10 +320,24 @@ pub(crate) fn range_delete_params() -> [Parameter; 4] {
 }
 
 /// Describes the parameters of a watch, apart from its prefix.
-pub(crate) fn watch_params() -> [Parameter; 4] {
+fn values_schema() -> AnyOfBuilder {
+    AnyOfBuilder::new().item(boolean()).item(string().enum_values(Some(["text"])))
+}
+
+pub(crate) fn watch_params() -> [Parameter; 6] {
     let event_id_schema = || string().pattern(Some("^[0-9a-f]{16}-[0-9]{1,19}$"));
     [
-        query("values", boolean(), "Include base64-encoded values in events."),
+        query(
+            "values",
+            values_schema(),
+            "Include values in events: `true` for base64, or `text` for plain text if the value is UTF-8.",
+        ),
+        query("initial", boolean(), "Send the current values first, and again after every `reset`."),
+        query(
+            "heartbeat",
+            duration_schema(),
+            "Send a `heartbeat` event at this interval, from 100 ms to 5 min.",
+        ),
         query(
             "timeout",
             duration_schema(),

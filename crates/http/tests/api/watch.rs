@@ -30,6 +30,7 @@ async fn watch_returns_event_stream() {
         prefix: prefix.into(),
         include_values,
         resume_after,
+        ..WatchRequest::default()
     };
     assert_eq!(
         api.fake.state.lock().unwrap().watch_requests,

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::dial::Dialer;
 use super::disk::FollowerDisk;
-use super::state::{FollowerState, Published, Serving, clock_error_ms};
+use super::state::{FollowerState, Serving, clock_error_ms};
 use crate::host::clock::{time_since_boot, wall_ms};
 use crate::host::disk::disk_space::MEASURE_INTERVAL;
 use crate::host::disk::watchdog::DiskOperation;
@@ -109,7 +109,10 @@ impl Replicator {
             self.log_new_warnings(&mut state);
             self.report_warnings(&mut follower, &mut state);
             let delay = follower.next_deadline().map(|deadline| deadline.saturating_sub(time_since_boot()));
-            timeout = Some(delay.unwrap_or(Duration::MAX).min(disk_delay));
+            // The next `publish` after this delay ends the watches.
+            let staleness_delay =
+                self.state.staleness_max.and_then(|max| max.checked_sub(self.state.staleness()?));
+            timeout = [delay, staleness_delay, Some(disk_delay)].into_iter().flatten().min();
         }
         if self.shutdown.is_cancelled() {
             self.execute(follower.announce_stop());
@@ -133,7 +136,7 @@ impl Replicator {
     fn wait_for_room(&mut self, error: &FatalError) -> bool {
         tracing::error!(%error, "the store cannot be opened; this follower tries again once the disk accepts writes");
         let status = FollowerStatus { store_error: Some(error.to_string()), ..FollowerStatus::default() };
-        self.state.published.send_replace(Published { serving: None, status: Some(status) });
+        self.state.published.send_modify(|published| published.update(None, status));
         while self.connections.next_events(Some(CHECK_INTERVAL)).is_some() {
             if self.disk.has_room() {
                 return true;
@@ -218,12 +221,19 @@ impl Replicator {
         self.state
             .reports_reach_member
             .send_if_modified(|current| std::mem::replace(current, reaches_member) != reaches_member);
-        self.state.published.send_replace(Published { serving, status: Some(status) });
+        if let Some((Serving { progress, .. }, is_serving)) = &state.served {
+            let is_fresh = !self.state.exceeds_staleness_max(progress.staleness(time_since_boot()));
+            is_serving.send_if_modified(|current| std::mem::replace(current, is_fresh) != is_fresh);
+        }
+        // Closing a replaced store can take long, so it must not happen under the lock.
+        let _previous = self.state.serving();
+        self.state.published.send_modify(|published| published.update(serving, status));
         Ok(())
     }
 
     fn start_serving(&self, progress: ServedReplica) -> Result<(Serving, watch::Sender<bool>), FatalError> {
         let (is_serving, serving) = watch::channel(true);
+        let state = Arc::downgrade(&self.state);
         let parts = ReplicaParts {
             cluster: progress.lineage.cluster,
             digest_key: progress.digest_key.clone(),
@@ -232,6 +242,7 @@ impl Replicator {
             open_started_ms: wall_ms(),
             serving,
             expiry_clock: Arc::default(),
+            contact: Box::new(move || state.upgrade().map(|state| state.contact()).unwrap_or_default()),
         };
         let replica = Replica::start(parts, &self.state.supervisor, &self.state.metrics, &self.draining)?;
         Ok((Serving { replica, progress }, is_serving))

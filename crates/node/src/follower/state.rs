@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use follow::frames::STALE_AFTER;
 use follow::{FollowerStatus, ServedReplica};
 use model::NodeId;
 use service::ServiceError;
@@ -13,10 +14,15 @@ use tokio::sync::watch;
 use crate::host::clock::{time_since_boot, wall_ms};
 use crate::host::traces::Tracer;
 use crate::replica::metrics::MetricsCollector;
-use crate::replica::{Replica, Supervisor};
+use crate::replica::{Contact, Replica, Supervisor};
 
 /// The member's time is only an estimate, so a smaller difference is ignored.
 const CLOCK_ERROR_MS_MIN: u64 = 10_000;
+
+/// A follower counts as cut off once a fresher staleness bound is overdue by this much.
+const SYNC_DELAY_MAX: Duration = Duration::from_secs(4);
+/// A smaller improvement of the staleness bound may be only noise.
+const SYNC_STEP_MIN: Duration = Duration::from_millis(500);
 
 /// Returns how far this machine's clock is ahead of the member's, if they clearly differ.
 pub(super) fn clock_error_ms(status: &FollowerStatus) -> Option<i64> {
@@ -38,6 +44,22 @@ pub struct Published {
     pub serving: Option<Serving>,
     /// `None` while the store is being opened.
     pub status: Option<FollowerStatus>,
+    /// The time since boot at which the staleness bound last improved, and that bound.
+    last_sync: Option<(Duration, Duration)>,
+}
+
+impl Published {
+    pub fn update(&mut self, serving: Option<Serving>, status: FollowerStatus) {
+        let now = time_since_boot();
+        if let Some(staleness) = serving.as_ref().and_then(|serving| serving.progress.staleness(now))
+            && self
+                .last_sync
+                .is_none_or(|(at, bound)| staleness + SYNC_STEP_MIN <= bound + now.saturating_sub(at))
+        {
+            self.last_sync = Some((now, staleness));
+        }
+        (self.serving, self.status) = (serving, Some(status));
+    }
 }
 
 pub struct FollowerState {
@@ -103,8 +125,21 @@ impl FollowerState {
         self.published.borrow().serving.as_ref()?.progress.staleness(time_since_boot())
     }
 
+    /// The normal staleness depends on the cluster, so a cut shows sooner in that the bound stops improving.
+    pub fn contact(&self) -> Contact {
+        let staleness = self.staleness();
+        let is_syncing = (self.published.borrow().last_sync)
+            .is_some_and(|(at, _)| time_since_boot() < at + self.heartbeat_interval + SYNC_DELAY_MAX);
+        let reaches_majority = is_syncing && staleness.is_some_and(|staleness| staleness < STALE_AFTER);
+        Contact { reaches_majority, staleness, has_lost_data: false }
+    }
+
     pub fn is_too_stale(&self) -> bool {
-        self.staleness_max.is_some_and(|max| self.staleness().is_none_or(|staleness| staleness > max))
+        self.exceeds_staleness_max(self.staleness())
+    }
+
+    pub fn exceeds_staleness_max(&self, staleness: Option<Duration>) -> bool {
+        self.staleness_max.is_some_and(|max| staleness.is_none_or(|staleness| staleness > max))
     }
 
     /// Returns the replica, or an error if the follower does not serve reads now.

@@ -23,6 +23,7 @@ const ALIASES: &[(&str, &str)] = &[
     ("node::driver::telemetry::traces", "node::host::traces"),
     ("node::driver::upstream::roster", "node::member::state::roster"),
     ("node::logging", "node::host::logging"),
+    ("node::replica::watches::reader", "node::replica::watches::dispatcher"),
     ("storage::commit_log", "storage::buffer::commit_log"),
     ("storage::crash_cleanup", "storage::engine::crash_cleanup"),
     ("storage::fjall", "storage::engine::fjall"),

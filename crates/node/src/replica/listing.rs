@@ -1,10 +1,12 @@
 //! Lists, scans and counts ranges of keys.
 
+use std::collections::BTreeSet;
+use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
 use api::{KeyRange, Show};
 use gossip::clock::ExpiryClockReading;
-use model::{Hlc, Key, Value};
+use model::{Entry, Hlc, Key, Value};
 use service::{ConflictPage, ListItem, ListPage, ListRequest, ListRow, MemoryPermit, ScanPage, ServiceError};
 use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow, StoreError};
 
@@ -39,12 +41,13 @@ pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<
         now,
         ..to_listing_query(range)
     };
-    let visibility = replica.visibility_at(now_for_expiry);
+    let reader = Arc::clone(&replica);
     let to_list_row = move |row| match row {
         ListingRow::CommonPrefix(prefix) => Some(ListRow::CommonPrefix(prefix)),
         ListingRow::Key(key, None) => Some(ListRow::Key(key, None)),
         ListingRow::Key(key, Some(entry)) => {
-            Some(ListRow::Key(key, Some(to_list_item(visibility.values(&entry), now_for_expiry, show)?)))
+            let values = reader.visibility_at(reader.read_time(&key, now_for_expiry)).values(&entry);
+            Some(ListRow::Key(key, Some(to_list_item(values, now_for_expiry, show)?)))
         }
     };
     read_page(replica, query, limit, LIST_BYTES_MAX, move |page, memory| ListPage {
@@ -68,7 +71,10 @@ pub(crate) async fn scan(
     let mut memory = None;
     replica.read_memory.reserve_read(&mut memory, SCAN_PAGE_BYTES / 2).await?;
     let page = run_blocking(&replica, move |replica| {
-        let visibility = replica.visibility();
+        let now = replica.now_for_expiry();
+        let retained_keys =
+            || replica.store.retained_keys((Unbounded, Unbounded), Hlc::end_of_millisecond(now.now_ms));
+        let mut retained = BTreeSet::from_iter(retained_keys());
         let page = replica.store.read_range(None, first_token, u64::MAX, SCAN_PAGE_BYTES, SCAN_PAGE_ROWS)?;
         let cursor_of = |key: &Key| key.token().0 >> SCAN_CURSOR_SHIFT;
         // More keys may share the last key's cursor, so the next page starts with it, unless that makes no progress.
@@ -79,11 +85,18 @@ pub(crate) async fn scan(
                 && !key.is_reserved()
                 && next_cursor.is_none_or(|next| cursor_of(key) < next)
         };
-        let rows = page.rows.into_iter().filter(|(key, _)| is_listed(key));
-        let keys = rows.filter_map(|(key, stored)| {
-            Some((key, visibility.values(&stored.entry).pop()?.contents.value_type()))
-        });
-        Ok(ScanPage { keys: keys.collect(), next_cursor: next_cursor.unwrap_or(0), memory })
+        let describe = |key: Key, entry: &Entry| {
+            let winner = replica.visibility_at(replica.read_time(&key, now)).values(entry).pop()?;
+            Some((key, winner.contents.value_type()))
+        };
+        retained.extend(retained_keys());
+        let rows = page.rows.into_iter().filter(|(key, _)| is_listed(key) && !retained.contains(key));
+        let mut keys: Vec<_> = rows.filter_map(|(key, stored)| describe(key, &stored.entry)).collect();
+        for key in retained.into_iter().filter(|key| cursor_of(key) >= cursor && is_listed(key)) {
+            let entry = replica.store.get_reserving(&key, &mut |_| true)?;
+            keys.extend(entry.and_then(|entry| describe(key, &entry)));
+        }
+        Ok(ScanPage { keys, next_cursor: next_cursor.unwrap_or(0), memory })
     });
     page.await?.map_err(|error| to_service_error(&error))
 }
@@ -171,11 +184,11 @@ pub(crate) async fn read_page<T: Send + 'static>(
     query: ListingQuery,
     limit: usize,
     bytes_max: usize,
-    convert: impl FnOnce(ListingPage, MemoryPermit) -> T + Copy + Send + 'static,
+    convert: impl FnOnce(ListingPage, MemoryPermit) -> T + Clone + Send + 'static,
 ) -> Result<T, ServiceError> {
     let (mut memory, mut reserved_bytes) = (None, 0);
     loop {
-        let (query, mut task_memory) = (query.clone(), memory.take());
+        let (query, convert, mut task_memory) = (query.clone(), convert.clone(), memory.take());
         let read = move |replica: &Replica| {
             let mut reserve = |bytes| replica.read_memory.try_reserve_read(&mut task_memory, bytes);
             let page = replica.store.list_reserving(&query, limit, bytes_max, &mut reserve)?;

@@ -141,6 +141,10 @@ impl MetricsCollector {
         );
         encoder
             .write_optional(&metric::CONFLICTED_KEYS, replica.map(|replica| replica.store.conflict_count()));
+        encoder.write_value(
+            &metric::CATALOGUE_STALE,
+            replica.is_some_and(|replica| replica.is_catalogue_stale(&[])),
+        );
         let watch_stats = replica.map(|replica| replica.watches.stats()).unwrap_or_default();
         encoder.write_value(&metric::WATCHES, watch_stats.open);
         encoder.write_value(&metric::WATCHES_MAX, watch_stats.max);

@@ -6,6 +6,7 @@
 
 pub mod access_tokens;
 pub mod batch;
+mod catalogue;
 mod compaction;
 pub mod errors;
 pub mod export;
@@ -20,6 +21,7 @@ pub mod watches;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use command::exit::FatalError;
 use gossip::clock::{ExpiryClockReading, Now};
@@ -47,6 +49,19 @@ use crate::host::memory_pool::MemoryPool;
 /// The correction of a fast clock changes only in steps of at least this size.
 const CLOCK_LEAD_STEP_MS: u64 = 500;
 
+/// What a node knows about its contact with a majority of the members.
+#[derive(Clone, Copy, Default)]
+pub struct Contact {
+    pub reaches_majority: bool,
+    /// The node has received every write that a majority had this long ago.
+    pub staleness: Option<Duration>,
+    /// Whether damage may have taken some of those writes.
+    pub has_lost_data: bool,
+}
+
+/// Returns the current contact, quickly and without blocking.
+pub type ContactSource = Box<dyn Fn() -> Contact + Send + Sync>;
+
 /// What a member or a follower supplies to create a [`Replica`].
 pub struct ReplicaParts {
     pub cluster: ClusterId,
@@ -58,6 +73,7 @@ pub struct ReplicaParts {
     pub open_started_ms: u64,
     pub serving: watch::Receiver<bool>,
     pub expiry_clock: Arc<SharedExpiryClock>,
+    pub contact: ContactSource,
 }
 
 /// An open store, and the state that its readers share.
@@ -94,6 +110,7 @@ pub struct Replica {
     pub monotonic_clock: MonotonicClock,
     /// The protocol's safety rules, which tests can disable individually.
     pub rules: Rules,
+    contact: ContactSource,
 }
 
 /// The result of the local part of a GET.
@@ -114,8 +131,16 @@ impl Replica {
         metrics: &MetricsCollector,
         draining: &CancellationToken,
     ) -> Result<Arc<Self>, FatalError> {
-        let ReplicaParts { cluster, digest_key, store, run_id, open_started_ms, serving, expiry_clock } =
-            parts;
+        let ReplicaParts {
+            cluster,
+            digest_key,
+            store,
+            run_id,
+            open_started_ms,
+            serving,
+            expiry_clock,
+            contact,
+        } = parts;
         let Supervisor { settings, watchdog, .. } = &**supervisor;
         metrics.observe_flushes(&store, watchdog.tracker(DiskOperation::Flush));
         let watches_max = connection_limits::from_settings(settings).watches;
@@ -138,7 +163,9 @@ impl Replica {
             clock_lead_ms: AtomicU64::new(0),
             monotonic_clock: MonotonicClock::start(),
             rules: Rules::default(),
+            contact,
         });
+        catalogue::spawn_clock(&replica, draining.clone());
         watches::spawn_dispatcher(&replica, settings.is_follower(), draining.clone());
         Ok(replica)
     }
@@ -157,6 +184,10 @@ impl Replica {
         }
     }
 
+    pub fn contact(&self) -> Contact {
+        (self.contact)()
+    }
+
     pub fn is_serving(&self) -> bool {
         *self.serving.borrow()
     }
@@ -169,6 +200,19 @@ impl Replica {
     /// corrected time.
     pub fn now_for_expiry(&self) -> ExpiryClockReading {
         self.expiry_clock.read(self.store.gc_bounds().horizon, self.now(), self.rules)
+    }
+
+    /// Returns the time up to which a reader sees the values of `key` expire. It is earlier than `now` in a stale catalogue.
+    pub fn read_time(&self, key: &Key, now: ExpiryClockReading) -> ExpiryClockReading {
+        ExpiryClockReading {
+            now_ms: self.store.read_time(key, Hlc::end_of_millisecond(now.now_ms)).millis(),
+            ..now
+        }
+    }
+
+    /// Returns whether the expiry of any catalogue key under `prefix` is delayed.
+    pub fn is_catalogue_stale(&self, prefix: &[u8]) -> bool {
+        self.store.is_expiry_delayed(prefix, Hlc::end_of_millisecond(self.now_for_expiry().now_ms))
     }
 
     /// Returns which values clients see at `time`. Reads use the rules by which the store removes expired data.
@@ -259,7 +303,7 @@ impl Replica {
         let client_context = context_token.map(|text| self.decode_context_token(key, text)).transpose()?;
         let mut memory = None;
         let entry = self.read_entry_reserving(key, &mut memory).await?;
-        let coordinator = self.read_coordinator(self.now_for_expiry());
+        let coordinator = self.read_coordinator(self.read_time(key, self.now_for_expiry()));
         let plan = coordinator.plan(entry.as_ref(), client_context.as_ref(), watermark, required_members);
         Ok(LocalRead { entry, client_context, plan, memory })
     }
@@ -305,6 +349,7 @@ mod tests {
             open_started_ms: 0,
             serving: watch::channel(true).1,
             expiry_clock: Arc::default(),
+            contact: Box::new(Contact::default),
         };
         let (supervisor, metrics) =
             (Supervisor::new(&Default::default()), MetricsCollector::new(None, None, None));

@@ -10,7 +10,7 @@ use super::errors::operation_error;
 pub(crate) async fn read(replica: &Replica, request: &UpdateRequest) -> Result<PendingUpdate, ServiceError> {
     let mut memory = None;
     let entry = replica.read_entry_reserving(&request.key, &mut memory).await?.unwrap_or_default();
-    let visibility = replica.visibility();
+    let visibility = replica.visibility_at(replica.read_time(&request.key, replica.now_for_expiry()));
     let read = |operation| {
         operations::read(&entry, operation, visibility).map_err(|error| operation_error(error, &[]))
     };

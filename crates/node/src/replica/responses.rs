@@ -12,8 +12,8 @@ use super::Replica;
 
 /// Returns the unexpired siblings of an entry, latest first. The order is that of their dots (write IDs,
 /// which start with a timestamp).
-pub(crate) fn visible_sibling_data(entry: &Entry, replica: &Replica) -> Vec<SiblingData> {
-    let time = replica.now_for_expiry();
+pub(crate) fn visible_sibling_data(key: &Key, entry: &Entry, replica: &Replica) -> Vec<SiblingData> {
+    let time = replica.read_time(key, replica.now_for_expiry());
     replica
         .visibility_at(time)
         .values(entry)
@@ -52,7 +52,7 @@ impl Replica {
         part: Option<&Part>,
         membership_hash: u64,
     ) -> Result<GetResponse, ServiceError> {
-        let time = self.now_for_expiry();
+        let time = self.read_time(key, self.now_for_expiry());
         let mut outcome = self.read_coordinator(time).select(entry, selection);
         if let Some((part, winner)) = part.and_then(|part| Some((part, outcome.siblings.drain(..).next()?))) {
             outcome.siblings.extend(narrow_to_part(winner, part)?);

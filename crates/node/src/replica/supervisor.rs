@@ -27,7 +27,7 @@ use crate::host::disk::files::NodeFiles;
 use crate::host::disk::watchdog::{DiskOperation, Watchdog};
 
 pub struct Supervisor {
-    pub(super) settings: Settings,
+    pub settings: Settings,
     pub watchdog: Arc<Watchdog>,
     pub disk_space: DiskSpace,
     pub tree_read_permits: Arc<Semaphore>,

@@ -383,6 +383,10 @@ impl DataService for FakeService {
         Some(BASE_TIME_MS)
     }
 
+    fn is_catalogue_stale(&self, _: &[u8]) -> bool {
+        false
+    }
+
     fn limits(&self) -> Limits {
         Limits { value_bytes_max: VALUE_BYTES_MAX }
     }

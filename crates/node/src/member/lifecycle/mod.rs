@@ -335,6 +335,7 @@ impl Node {
         let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let (status_tx, status_rx) = watch::channel(initial_status(&meta));
         let (serving_tx, serving) = watch::channel(false);
+        let node_state = Arc::downgrade(&self.node_state);
         let parts = ReplicaParts {
             cluster: meta.cluster,
             digest_key: meta.digest_key.clone(),
@@ -343,6 +344,7 @@ impl Node {
             open_started_ms,
             serving,
             expiry_clock: Arc::clone(&clock.expiry),
+            contact: Box::new(move || node_state.upgrade().map(|state| state.contact()).unwrap_or_default()),
         };
         let NodeState { supervisor, metrics, .. } = &*self.node_state;
         let replica = Replica::start(parts, supervisor, metrics, stop_signals.draining)?;

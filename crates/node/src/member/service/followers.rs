@@ -13,6 +13,7 @@ use service::{FollowFeatures, FollowerAcceptor, RosterService, ServiceError, Wri
 use super::MemberService;
 use super::roster::MemberRoster;
 use crate::member::state::NodeState;
+use crate::replica::Contact;
 use crate::upstream::views;
 
 impl MemberService {
@@ -68,6 +69,17 @@ impl MemberService {
 }
 
 impl NodeState {
+    pub fn contact(&self) -> Contact {
+        let Some(member) = self.member() else { return Contact::default() };
+        let now = member.monotonic_clock.now();
+        let as_of = member.status.borrow().majority_data_as_of(now);
+        Contact {
+            reaches_majority: self.reaches_majority(),
+            staleness: as_of.map(|as_of| now.mono.saturating_sub(as_of.mono)),
+            has_lost_data: self.damage.loss.exists(),
+        }
+    }
+
     pub fn reaches_majority(&self) -> bool {
         let Some(member) = self.member() else { return false };
         let (now, status) = (member.monotonic_clock.now().mono, member.status.borrow());

@@ -3,7 +3,10 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `reader` | each client's event stream, and the dispatcher task that feeds all streams |
+//! | `reader` | each client's event stream |
+//! | `dispatcher` | the task that feeds all streams |
+//! | `render` | the events for the current state of keys |
+//! | `freshness` | how current a stream's events are |
 //! | `queue` | the bounded event queue of one subscriber |
 //! | `expiry` | the task that adds expired keys to the change log, because an expiry involves no write |
 //!
@@ -13,11 +16,15 @@
 //! coalesced, and a write never waits for a client.
 //!
 //! If a subscriber's queue overflows, or there is no memory for an event, the subscriber's stream reads the log
-//! itself, at the client's pace. If the log drops changes that the client has not received yet, the client is disconnected.
+//! itself, at the client's pace. If the log drops changes that the client has not received yet, the client is disconnected,
+//! or gets a new snapshot if it has asked for snapshots.
 
+mod dispatcher;
 mod expiry;
+mod freshness;
 mod queue;
 mod reader;
+mod render;
 mod wakeup;
 
 use std::collections::{BTreeMap, HashSet};
@@ -34,7 +41,7 @@ use service::{DisconnectReason, EventEncoder, EventId, ResetReason, WatchEvent};
 use storage::{Seq, Store};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-pub use super::watches::reader::spawn_dispatcher;
+pub use self::dispatcher::spawn_dispatcher;
 
 /// The maximum number of changes that the dispatcher scans in one batch.
 const CHANGE_BATCH_MAX: usize = 8_192;
@@ -75,7 +82,7 @@ struct Subscriber {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Interest {
     /// An event for each change under the prefix.
-    Events(EventFormat),
+    Events { format: EventFormat, sends_snapshots: bool },
     /// A wakeup whenever one specific key changes, as a long-polling read needs. The key is registered as a
     /// prefix, which also matches longer keys. To exclude those, a changed key's length must equal `key_len`.
     KeyChange { key_len: usize },
@@ -99,7 +106,7 @@ impl Subscriber {
     /// empty bytes.
     fn encode(&self, event: &WatchEvent<'_>) -> Bytes {
         match self.interest {
-            Interest::Events(format) => format.encode(event),
+            Interest::Events { format, .. } => format.encode(event),
             Interest::KeyChange { .. } => Bytes::new(),
         }
     }
@@ -223,11 +230,11 @@ impl Watches {
                 WatchEvent::Reset { id: self.event_id(registry.delivered_seq), reason: ResetReason::TooMany };
             // A full queue drops the reset event, and its subscriber then tries to replay the log from the
             // sequence number passed to `push`. The log no longer contains `Seq(1)`, so the replay fails and
-            // the subscriber is disconnected instead of silently missing changes.
-            registry
-                .subscribers
-                .iter()
-                .for_each(|subscriber| subscriber.queue.push(Seq(1), &subscriber.encode(&reset)));
+            // the subscriber is disconnected instead of silently missing changes. The same failure starts a snapshot.
+            registry.subscribers.iter().for_each(|subscriber| match subscriber.interest {
+                Interest::Events { sends_snapshots: true, .. } => subscriber.queue.overflow(Seq(1)),
+                _ => subscriber.queue.push(Seq(1), &subscriber.encode(&reset)),
+            });
             return Some((Vec::new(), registry.delivered_seq));
         };
         let end_seq = changes.last_seq()?;
@@ -240,8 +247,8 @@ impl Watches {
             let (mut formats, mut needs_wakeup) = (Vec::new(), false);
             for subscriber in registry.subscribers.matching(key_bytes) {
                 match subscriber.interest {
-                    Interest::Events(format) if formats.contains(&format) => {}
-                    Interest::Events(format) => formats.push(format),
+                    Interest::Events { format, .. } if formats.contains(&format) => {}
+                    Interest::Events { format, .. } => formats.push(format),
                     Interest::KeyChange { key_len } => needs_wakeup |= key_len == key_bytes.len(),
                 }
             }
@@ -276,7 +283,7 @@ impl Watches {
                 match subscriber.interest {
                     Interest::KeyChange { key_len } if key_len == key.len() => subscriber.queue.wake_reader(),
                     Interest::KeyChange { .. } => {}
-                    Interest::Events(format) => {
+                    Interest::Events { format, .. } => {
                         match change.events.iter().find(|(event_format, _)| *event_format == format) {
                             Some((_, Some(event))) => subscriber.queue.push(change.seq, event),
                             Some((_, None)) => subscriber.queue.overflow(change.seq),

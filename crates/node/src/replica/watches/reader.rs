@@ -1,41 +1,51 @@
-//! The event stream of each watch, and the dispatcher task that feeds all streams.
+//! The event stream of each watch.
 //!
 //! Each watch has a *reader*, which normally receives its events from the dispatcher through a queue. After a
 //! reconnect or a queue overflow, the reader reads the store's change log directly until it has caught up.
+//!
+//! For a snapshot, the reader notes the end of the log, lists the keys page by page, and then replays the log from there. It
+//! reads each value when it sends it, so it holds only one page of keys.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use api::{KeyRange, Show};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::unfold;
 use model::{Key, RESERVED_PREFIX};
 use parking_lot::MutexGuard;
 use service::{
-    ChangeStream, DisconnectReason, EventEncoder, EventId, EventStream, MemoryPermit, ResetReason,
-    ServiceError, SiblingData, WatchEvent, WatchRequest,
+    ChangeStream, DisconnectReason, EventEncoder, EventId, EventStream, ListRequest, ListRow, ResetReason,
+    ServiceError, WatchEvent, WatchRequest,
 };
-use storage::{Seq, StoreError};
+use storage::{ChangedKeys, Seq, StoreError};
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio::time::{Instant, timeout_at};
 
+use super::freshness::FreshnessTracker;
 use super::queue::QueueItem;
-use super::{
-    EventFormat, Interest, Registry, RenderedChange, Subscription, WatchedChange, Watches, expiry, wakeup,
-};
-use crate::host::memory_pool::attach_permit;
-use crate::host::tasks;
-use crate::replica::Replica;
-use crate::replica::responses::visible_sibling_data;
+use super::render::{UnsentKey, render_backlog};
+use super::{EventFormat, Interest, Registry, Subscription, Watches};
+use crate::replica::{Replica, listing};
 
-/// How often an idle stream sends a heartbeat, so that both sides can detect a dead connection.
+/// How often a stream sends a heartbeat by default, so that both sides can detect a dead connection.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// The maximum number of changes that a reader fetches from the log in one batch.
 const REPLAY_BATCH_MAX: usize = 1_024;
 /// The approximate size of a chunk of replayed events.
 const CHUNK_BYTES_MAX: usize = 256 << 10;
+/// The pages and chunks of a snapshot are small, because all clients of a failed node ask for one at the same time.
+const SNAPSHOT_PAGE_KEYS: usize = 64;
+const SNAPSHOT_CHUNK_BYTES_MAX: usize = 16 << 10;
+
+/// The part of a snapshot that has not been sent yet.
+struct Snapshot {
+    page: VecDeque<UnsentKey>,
+    /// The start of the next page, if there is one.
+    next: Option<Vec<u8>>,
+}
 
 /// The state of one watch stream. It replays the change log from the client's last event, at the client's
 /// pace, and then subscribes to the dispatcher.
@@ -50,7 +60,14 @@ struct WatchReader {
     /// All changes up to this sequence number have been sent or are in `backlog`.
     position: Seq,
     /// Changed keys that were read from the log but have not been sent yet.
-    backlog: VecDeque<(Seq, Key)>,
+    backlog: VecDeque<UnsentKey>,
+    sends_snapshots: bool,
+    snapshot: Option<Snapshot>,
+    /// Whether the client has yet to get its first `Synced` event.
+    owes_synced: bool,
+    heartbeat_interval: Option<Duration>,
+    heartbeat_at: Instant,
+    freshness: FreshnessTracker,
     subscription: Option<Subscription>,
     /// Whether this reader has ever subscribed to the dispatcher. This shows why the reader is replaying the
     /// log: true means that its client was too slow, and false means that its client is resuming after a
@@ -76,6 +93,12 @@ pub fn watch(
         pending_chunk: None,
         position: Seq(0),
         backlog: VecDeque::new(),
+        sends_snapshots: request.sends_snapshots,
+        snapshot: None,
+        owes_synced: request.sends_snapshots,
+        heartbeat_interval: request.heartbeat_interval,
+        heartbeat_at: Instant::now() + request.heartbeat_interval.unwrap_or(HEARTBEAT_INTERVAL),
+        freshness: FreshnessTracker::new(replica),
         subscription: None,
         was_subscribed: false,
         finished: false,
@@ -128,33 +151,106 @@ impl WatchReader {
             if self.finished {
                 return None;
             }
-            if !self.backlog.is_empty() {
-                return Some(self.replay_backlog().await);
-            }
-            if let Some(subscription) = &self.subscription {
-                match timeout(HEARTBEAT_INTERVAL, subscription.queue.recv()).await {
+            let is_heartbeat_due = Instant::now() >= self.heartbeat_at;
+            let must_wait = self.backlog.is_empty() && !is_heartbeat_due && !self.owes_synced;
+            if let Some(subscription) = self.subscription.as_ref().filter(|_| must_wait) {
+                match timeout_at(self.heartbeat_at, subscription.queue.recv()).await {
                     Ok(QueueItem::Events(events)) => return Some(events),
                     Ok(QueueItem::Overflowed(position)) => {
                         (self.position, self.subscription) = (position, None)
                     }
                     Ok(QueueItem::Closed(final_event)) => return Some(self.finish(final_event)),
-                    Err(_) => self.pending_chunk = self.heartbeat_if_idle(),
+                    Err(_) => {}
                 }
                 continue;
             }
-            let Some(replica) = self.replica.upgrade() else { return Some(self.disconnect_not_serving()) };
-            self.read_change_log(&replica);
+            let Some(replica) = self.replica.upgrade().filter(|replica| replica.is_serving()) else {
+                return Some(self.disconnect_not_serving());
+            };
+            if let Some(snapshot) = self.snapshot.take() {
+                self.pending_chunk = self.continue_snapshot(&replica, snapshot).await;
+            } else if is_heartbeat_due {
+                self.pending_chunk = self.periodic_heartbeat(&replica);
+            } else if !self.backlog.is_empty() {
+                let mut backlog = std::mem::take(&mut self.backlog);
+                self.pending_chunk = Some(self.send_keys(&replica, &mut backlog, CHUNK_BYTES_MAX).await);
+                self.backlog = backlog;
+            } else if self.subscription.is_some() {
+                return Some(self.synced(&replica, self.position));
+            } else {
+                self.read_change_log(&replica);
+            }
         }
     }
 
-    /// Returns a heartbeat with the current position, if the queue is empty.
-    ///
-    /// The position must be read before the queue is checked. An empty queue then proves that all events up
-    /// to that position have been sent.
-    fn heartbeat_if_idle(&self) -> Option<Bytes> {
-        let subscription = self.subscription.as_ref()?;
+    /// Returns the sequence number up to which all changes have been sent, if that is known.
+    fn sent_seq(&self) -> Option<Seq> {
+        if let Some((seq, _)) = self.backlog.front() {
+            return seq.map(|seq| Seq(seq.0.saturating_sub(1)));
+        }
+        let Some(subscription) = &self.subscription else { return Some(self.position) };
+        // The position must be read before the queue is checked. An empty queue then proves that all events up to that
+        // position have been sent.
         let delivered = self.watches.lock().delivered_seq.max(subscription.start_seq);
-        subscription.queue.is_empty().then(|| self.heartbeat(delivered))
+        subscription.queue.is_empty().then_some(delivered)
+    }
+
+    fn periodic_heartbeat(&mut self, replica: &Replica) -> Option<Bytes> {
+        self.heartbeat_at = Instant::now() + self.heartbeat_interval.unwrap_or(HEARTBEAT_INTERVAL);
+        let sent_seq = self.sent_seq();
+        // A client that has asked for neither may not expect another kind of event.
+        if !self.sends_snapshots && self.heartbeat_interval.is_none() {
+            return sent_seq.map(|seq| self.heartbeat(seq));
+        }
+        let freshness = self.freshness.report(replica, &self.prefix, sent_seq);
+        let id = sent_seq.map(|seq| self.watches.event_id(seq));
+        Some(self.format.encode(&WatchEvent::Freshness { id, freshness }))
+    }
+
+    fn synced(&mut self, replica: &Replica, sent_seq: Seq) -> Bytes {
+        self.owes_synced = false;
+        let freshness = self.freshness.report(replica, &self.prefix, Some(sent_seq));
+        self.format.encode(&WatchEvent::Synced { id: self.watches.event_id(sent_seq), freshness })
+    }
+
+    fn start_snapshot(&mut self, replica: &Replica, reason: ResetReason) {
+        self.freshness = FreshnessTracker::new(replica);
+        self.position = replica.store.last_change_seq();
+        self.snapshot = Some(Snapshot { page: VecDeque::new(), next: Some(self.prefix.clone()) });
+        self.pending_chunk = Some(self.format.encode(&WatchEvent::SnapshotStart { reason }));
+    }
+
+    /// Does the next step of a snapshot, and returns its chunk if it has one.
+    async fn continue_snapshot(&mut self, replica: &Arc<Replica>, mut snapshot: Snapshot) -> Option<Bytes> {
+        // Reading the log as it grows keeps the writes to other keys from pushing a slow client's position out of it.
+        while self.backlog.len() < REPLAY_BATCH_MAX
+            && let Some(changes) = replica.store.changes_after(self.position, REPLAY_BATCH_MAX, false)
+            && let Some(end_seq) = changes.last_seq()
+        {
+            self.extend_backlog(&changes, end_seq);
+        }
+        if snapshot.page.is_empty() {
+            let Some(start) = snapshot.next else { return Some(self.synced(replica, self.sent_seq()?)) };
+            let range = KeyRange { prefix: self.prefix.clone(), start: Some(start), end: None };
+            let request = ListRequest {
+                range,
+                reverse: false,
+                delimiter: Vec::new(),
+                show: Show::Keys,
+                limit: SNAPSHOT_PAGE_KEYS,
+            };
+            let page = match listing::list(Arc::clone(replica), request).await {
+                Ok(page) => page,
+                Err(ServiceError::Overloaded) => return Some(self.disconnect_overloaded()),
+                Err(_) => return Some(self.disconnect_not_serving()),
+            };
+            let to_unsent = |(ListRow::Key(key, _) | ListRow::CommonPrefix(key))| (None, key);
+            snapshot.page = page.rows.into_iter().map(to_unsent).collect();
+            snapshot.next = page.next_page_key.map(|key| key.as_bytes().to_vec());
+        }
+        let chunk = self.send_keys(replica, &mut snapshot.page, SNAPSHOT_CHUNK_BYTES_MAX).await;
+        self.snapshot = Some(snapshot);
+        (!chunk.is_empty()).then_some(chunk)
     }
 
     fn heartbeat(&self, position: Seq) -> Bytes {
@@ -162,8 +258,11 @@ impl WatchReader {
     }
 
     /// Subscribes at the dispatcher's current position, skipping earlier changes. If `reason` is given, the
-    /// client receives a reset event with that reason.
+    /// client receives a reset event with that reason. A watch with snapshots starts one instead.
     fn subscribe_from_now(&mut self, replica: &Replica, reason: Option<ResetReason>) {
+        if self.sends_snapshots {
+            return self.start_snapshot(replica, reason.unwrap_or(ResetReason::Initial));
+        }
         let watches = Arc::clone(&self.watches);
         let registry = watches.lock_for_subscribing(&replica.store);
         let id = watches.event_id(registry.scanned_seq);
@@ -173,7 +272,8 @@ impl WatchReader {
     }
 
     fn subscribe(&mut self, replica: &Replica, mut registry: MutexGuard<'_, Registry>) {
-        let subscription = self.watches.subscribe(&mut registry, &self.prefix, Interest::Events(self.format));
+        let interest = Interest::Events { format: self.format, sends_snapshots: self.sends_snapshots };
+        let subscription = self.watches.subscribe(&mut registry, &self.prefix, interest);
         let closed = registry.closed;
         drop(registry);
         (self.subscription, self.was_subscribed) = (Some(subscription), true);
@@ -206,46 +306,59 @@ impl WatchReader {
         } else {
             drop(registry);
         }
+        self.extend_backlog(&changes, end_seq);
+    }
+
+    /// Adds the watched keys among the changes up to `end_seq` to `backlog`, and moves the position there.
+    fn extend_backlog(&mut self, changes: &ChangedKeys, end_seq: Seq) {
         self.position = end_seq;
         // Only the latest change of each key is sent, so iterate from the newest change.
-        let mut seen_keys = HashSet::new();
+        let (mut seen_keys, mut watched) = (HashSet::new(), Vec::new());
         for (seq, key_bytes) in changes.iter().rev().filter(|(seq, _)| *seq <= end_seq) {
             if key_bytes.starts_with(&self.prefix)
                 && !key_bytes.starts_with(RESERVED_PREFIX)
                 && seen_keys.insert(key_bytes)
                 && let Ok(key) = Key::new(key_bytes.to_vec())
             {
-                self.backlog.push_front((seq, key));
+                watched.push((Some(seq), key));
             }
         }
+        self.backlog.retain(|(_, key)| !seen_keys.contains(key.as_bytes()));
+        self.backlog.extend(watched.into_iter().rev());
     }
 
     /// Handles a position that the change log no longer contains. A resuming client gets a reset event, and a
-    /// slow client is disconnected.
+    /// slow client is disconnected unless it accepts a snapshot.
     fn handle_truncated_log(&mut self, replica: &Replica) {
         if !self.was_subscribed {
             return self.subscribe_from_now(replica, Some(ResetReason::TooOld));
+        }
+        if self.sends_snapshots {
+            return self.start_snapshot(replica, ResetReason::TooMany);
         }
         let detail = "This connection fell too far behind, and the node no longer has the changes that it missed. Reconnect, and \
                       read faster or watch fewer keys.";
         self.pending_chunk = Some(self.disconnect(DisconnectReason::TooSlow, detail));
     }
 
-    async fn replay_backlog(&mut self) -> Bytes {
-        let Some(replica) = self.replica.upgrade() else { return self.disconnect_not_serving() };
+    /// Removes the first of `keys`, and returns their events.
+    async fn send_keys(
+        &mut self,
+        replica: &Replica,
+        keys: &mut VecDeque<UnsentKey>,
+        bytes_max: usize,
+    ) -> Bytes {
         let mut memory = None;
         loop {
-            let changed = self.backlog.make_contiguous();
-            match render_backlog(&replica, changed, self.format, CHUNK_BYTES_MAX, memory.take()).await {
+            match render_backlog(replica, keys.make_contiguous(), self.format, bytes_max, memory.take()).await
+            {
                 Ok((chunk, count)) => {
-                    self.backlog.drain(..count.min(self.backlog.len()));
+                    keys.drain(..count.min(keys.len()));
                     return chunk;
                 }
                 Err(StoreError::MemoryRefused { bytes }) => {
                     if self.watches.memory.pool.reserve_read(&mut memory, bytes).await.is_err() {
-                        let detail =
-                            "This node has no memory for more events. Reconnect, or watch another node.";
-                        return self.disconnect(DisconnectReason::Overloaded, detail);
+                        return self.disconnect_overloaded();
                     }
                 }
                 Err(error) => {
@@ -254,6 +367,11 @@ impl WatchReader {
                 }
             }
         }
+    }
+
+    fn disconnect_overloaded(&mut self) -> Bytes {
+        let detail = "This node has no memory for more events. Reconnect, or watch another node.";
+        self.disconnect(DisconnectReason::Overloaded, detail)
     }
 
     fn disconnect_not_serving(&mut self) -> Bytes {
@@ -272,193 +390,4 @@ impl WatchReader {
         self.subscription = None;
         final_event
     }
-}
-
-// The dispatcher task.
-
-/// The minimum time between two batches. An isolated change is dispatched immediately.
-const DISPATCH_DELAY_MIN: Duration = Duration::from_millis(2);
-/// The next batch is delayed by this much for each watched change in the current batch, so that batches grow
-/// under load. Larger batches deliver several events per wakeup, and waking a reader costs about half as much
-/// as a write.
-const DISPATCH_DELAY_PER_CHANGE: Duration = Duration::from_micros(200);
-const DISPATCH_DELAY_MAX: Duration = Duration::from_millis(400);
-/// The number of keys after which the dispatcher yields to other tasks.
-const READS_PER_YIELD: usize = 32;
-/// With `--durability interval`, how long changes accumulate before the dispatcher requests a flush. Events
-/// are delivered only once their values are durable.
-const FLUSH_DELAY: Duration = Duration::from_millis(50);
-/// Once the rendered events exceed this total size, the dispatcher delivers them without waiting for the rest
-/// of the batch. Only events that include values count towards the size.
-const DISPATCH_BYTES_MAX: usize = 8 << 20;
-
-/// The message for clients whose watches are disconnected. It omits the cause, which may contain keys that
-/// the client is not allowed to see.
-const NOT_SERVING_DETAIL: &str = "This node is not serving clients; see its /readyz for the reason. List the keys on another node, then watch that node.";
-
-/// Closes all watches when the dispatcher exits, even by a panic.
-struct CloseOnDrop(Arc<Watches>);
-
-impl Drop for CloseOnDrop {
-    fn drop(&mut self) {
-        self.0.close("This node is stopping. List the keys on another node, then watch that node.");
-    }
-}
-
-/// Spawns the dispatcher, and the task that notifies watches of expired values. Both run until the node shuts
-/// down (`draining` is cancelled) or the replica is dropped.
-pub fn spawn_dispatcher(replica: &Arc<Replica>, is_follower: bool, draining: CancellationToken) {
-    let notify = Arc::clone(&replica.watches.dispatcher_wakeup);
-    let through_pipe = is_follower.then(|| wakeup::through_pipe(Arc::clone(&notify)).ok()).flatten();
-    replica.store.on_change(through_pipe.unwrap_or_else(|| Box::new(move || notify.notify_one())));
-    let close_guard = CloseOnDrop(Arc::clone(&replica.watches));
-    expiry::spawn_expiry_task(replica, draining.clone());
-    tasks::spawn(run_dispatcher(Arc::downgrade(replica), close_guard, draining));
-}
-
-async fn run_dispatcher(replica: Weak<Replica>, close_guard: CloseOnDrop, draining: CancellationToken) {
-    let watches = &close_guard.0;
-    let Some(mut serving) = replica.upgrade().map(|replica| replica.serving.clone()) else { return };
-    let mut next_dispatch_at = Instant::now();
-    loop {
-        let changed = async {
-            watches.dispatcher_wakeup.notified().await;
-            if Instant::now() < next_dispatch_at {
-                sleep_until(next_dispatch_at).await;
-            }
-        };
-        tokio::select! {
-            () = draining.cancelled() => return,
-            result = serving.changed() => {
-                if result.is_err() {
-                    return;
-                }
-                serving.mark_unchanged();
-                // The other branch may have taken a wakeup before it was cancelled.
-                watches.dispatcher_wakeup.notify_one();
-                if replica.upgrade().is_none_or(|replica| !replica.is_serving()) {
-                    watches.disconnect_all(NOT_SERVING_DETAIL);
-                }
-            }
-            () = changed => {
-                let started_at = Instant::now();
-                let Some(replica) = replica.upgrade() else { return };
-                match dispatch_batch(&replica).await {
-                    Ok(None) => {}
-                    Ok(Some(change_count)) => {
-                        let delay = DISPATCH_DELAY_PER_CHANGE.saturating_mul(u32::try_from(change_count).unwrap_or(u32::MAX));
-                        next_dispatch_at = started_at + delay.clamp(DISPATCH_DELAY_MIN, DISPATCH_DELAY_MAX);
-                        watches.wake_on_unscanned_change(&replica.store);
-                    }
-                    Err(error) => {
-                        tracing::warn!(%error, "disconnecting all watches: the changed keys cannot be read");
-                        watches.disconnect_all(NOT_SERVING_DETAIL);
-                    }
-                }
-            }
-        }
-    }
-}
-
-/// Dispatches the next batch of changes. Returns how many of them match a watch, or `None` if there were no
-/// new changes.
-async fn dispatch_batch(replica: &Replica) -> Result<Option<usize>, StoreError> {
-    let Some((changes, end_seq)) = replica.watches.scan_changes(&replica.store) else { return Ok(None) };
-    let count = changes.len();
-    if replica.acknowledges_before_flush && !changes.is_empty() {
-        sleep(FLUSH_DELAY).await;
-    }
-    let (mut events, mut value_event_bytes) = (Vec::with_capacity(changes.len()), 0);
-    for (index, WatchedChange { seq, key, formats }) in changes.into_iter().enumerate() {
-        if index % READS_PER_YIELD == READS_PER_YIELD - 1 {
-            tokio::task::yield_now().await;
-        }
-        let state = if formats.is_empty() {
-            ChangedKey::default()
-        } else {
-            ChangedKey::read(replica, &key, |_| true).await?
-        };
-        let id = replica.watches.event_id(seq);
-        let mut rendered = Vec::with_capacity(formats.len());
-        for format in formats {
-            let event = state.encode(id, &key, format);
-            value_event_bytes += if format.with_values { event.len() } else { 0 };
-            rendered.push((format, replica.watches.memory.try_keep(event)));
-        }
-        events.push(RenderedChange { seq, key, events: rendered });
-        if value_event_bytes > DISPATCH_BYTES_MAX {
-            deliver_when_durable(replica, &std::mem::take(&mut events), seq).await?;
-            value_event_bytes = 0;
-        }
-    }
-    deliver_when_durable(replica, &events, end_seq).await?;
-    Ok(Some(count))
-}
-
-/// Waits until the values in `events` are durable, and then delivers the events.
-async fn deliver_when_durable(
-    replica: &Replica,
-    events: &[RenderedChange],
-    end_seq: Seq,
-) -> Result<(), StoreError> {
-    if !events.is_empty() {
-        replica.wait_all_durable().await?;
-    }
-    replica.watches.deliver(events, end_seq);
-    Ok(())
-}
-
-/// The state of a key after a change.
-#[derive(Default)]
-struct ChangedKey {
-    /// The unexpired values, newest first.
-    siblings: Vec<SiblingData>,
-    has_expired: bool,
-}
-
-impl ChangedKey {
-    async fn read(
-        replica: &Replica,
-        key: &Key,
-        reserve: impl FnMut(usize) -> bool,
-    ) -> Result<Self, StoreError> {
-        let entry = replica.try_read_entry(key, reserve).await?.unwrap_or_default();
-        let siblings = visible_sibling_data(&entry, replica);
-        let has_expired = siblings.is_empty() && entry.is_live();
-        Ok(Self { siblings, has_expired })
-    }
-
-    fn encode(&self, id: EventId, key: &Key, format: EventFormat) -> Bytes {
-        format.encode(&match self.has_expired {
-            true => WatchEvent::Expire { id, key },
-            false => WatchEvent::from_change(id, key, &self.siblings, format.with_values),
-        })
-    }
-}
-
-/// Renders events for the first keys of `changed`, up to about `bytes_max`, and waits until their values are
-/// durable. Returns the chunk and the number of keys in it. The chunk ends early if `memory` cannot grow.
-async fn render_backlog(
-    replica: &Replica,
-    changed: &[(Seq, Key)],
-    format: EventFormat,
-    bytes_max: usize,
-    mut memory: MemoryPermit,
-) -> Result<(Bytes, usize), StoreError> {
-    let (mut chunk, mut count) = (Vec::new(), 0);
-    for (seq, key) in changed {
-        let reserve = |bytes| replica.watches.memory.pool.try_reserve_read(&mut memory, chunk.len() + bytes);
-        let state = match ChangedKey::read(replica, key, reserve).await {
-            Err(StoreError::MemoryRefused { .. }) if count > 0 => break,
-            state => state?,
-        };
-        chunk.extend_from_slice(&state.encode(replica.watches.event_id(*seq), key, format));
-        count += 1;
-        if chunk.len() >= bytes_max {
-            break;
-        }
-    }
-    let chunk = attach_permit(chunk.into(), memory);
-    replica.wait_all_durable().await?;
-    Ok((chunk, count))
 }

@@ -1,0 +1,55 @@
+//! Tracks how current the events of one watch are.
+//!
+//! The node's staleness does not hold for a client that is behind. A watch therefore samples it together with the end of the
+//! change log, and reports a sample only once it has sent everything up to there.
+
+use std::time::Duration;
+
+use follow::frames::to_millis;
+use service::WatchFreshness;
+use storage::Seq;
+
+use crate::host::clock::time_since_boot;
+use crate::replica::Replica;
+
+#[derive(Clone, Copy)]
+struct Sample {
+    taken_at: Duration,
+    staleness: Option<Duration>,
+    seq: Seq,
+}
+
+impl Sample {
+    fn take(replica: &Replica) -> Self {
+        let (taken_at, contact) = (time_since_boot(), replica.contact());
+        let staleness = contact.staleness.filter(|_| !contact.has_lost_data);
+        Self { taken_at, staleness, seq: replica.store.last_change_seq() }
+    }
+}
+
+pub(super) struct FreshnessTracker {
+    confirmed: Option<Sample>,
+    pending: Sample,
+}
+
+impl FreshnessTracker {
+    pub fn new(replica: &Replica) -> Self {
+        Self { confirmed: None, pending: Sample::take(replica) }
+    }
+
+    /// Returns the freshness of a watch that has sent all changes up to `sent_seq`, if that is known.
+    pub fn report(&mut self, replica: &Replica, prefix: &[u8], sent_seq: Option<Seq>) -> WatchFreshness {
+        let (latest, is_sent) = (Sample::take(replica), |sample: &Sample| Some(sample.seq) <= sent_seq);
+        if let Some(sent) = [latest, self.pending].into_iter().find(is_sent) {
+            (self.confirmed, self.pending) = (Some(sent), latest);
+        }
+        let staleness_now =
+            |sample: Sample| Some(sample.staleness? + latest.taken_at.saturating_sub(sample.taken_at));
+        WatchFreshness {
+            staleness_ms: self.confirmed.and_then(staleness_now).map(to_millis),
+            stale: latest.staleness.is_none()
+                || !replica.contact().reaches_majority
+                || replica.is_catalogue_stale(prefix),
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Tests of `--catalogue-prefix`: a node that may have missed renewals keeps the last known services.
+
+use std::time::Duration;
+
+use crate::redis::{add_follower, add_redis_ports};
+use crate::support::{Api, Cluster, FAST_REPAIR, RedisClient, WAIT_TIMEOUT, WatchClient, wait_until};
+
+const CATALOGUE: &str = "--catalogue-prefix=services/";
+const SERVICES: [&str; 2] = ["services/dead", "services/live"];
+
+#[track_caller]
+fn wait_for(description: &str, condition: impl Fn() -> bool) {
+    // The expiry horizon advances in steps of several seconds.
+    wait_until(description, WAIT_TIMEOUT + Duration::from_secs(40), || {
+        condition().then_some(()).ok_or(String::new())
+    });
+}
+
+fn is_stale(api: Api) -> bool {
+    api.fetch("/v1/kv?prefix=services/").unwrap().header("mangrove-stale") == Some("true")
+}
+
+fn register(cluster: &Cluster) {
+    wait_for("all catalogues are current", || !cluster.apis().into_iter().any(is_stale));
+    for key in [SERVICES[0], SERVICES[1], "session"] {
+        cluster.api(1).put(&format!("{key}?ttl=15s"), "a:1");
+    }
+    cluster.wait_equal_roots();
+}
+
+/// Renews one service, and waits until the majority has removed the old values from its disks. A node that returns after
+/// that removes them too, before it receives the renewal.
+fn renew_and_outlive_ttl(api: Api) {
+    api.put("services/live?ttl=1h", "a:2");
+    wait_for("the expired values are collected", || api.metric("mangrove_keys") < 2.0);
+    assert_eq!(api.list_keys(""), ["services/live"]);
+}
+
+fn assert_listed_until_current(apis: &[Api]) {
+    wait_for("the dead service is gone", || {
+        let lists: Vec<_> = apis.iter().map(|api| api.list_keys("services/")).collect();
+        assert!(lists.iter().all(|list| list.contains(&"services/live".to_owned())), "{lists:?}");
+        lists.iter().all(|list| list.len() == 1) && !apis.iter().copied().any(is_stale)
+    });
+}
+
+#[test]
+fn cut_off_member_and_its_follower_keep_services_but_not_sessions() {
+    let flags = [CATALOGUE, "--allow-drills", "--followers-max=1", "--transport-delay=50ms"];
+    let mut cluster = Cluster::new(3, &[FAST_REPAIR, &flags].concat());
+    let member_redis = add_redis_ports(&mut cluster)[0];
+    cluster.start_all();
+    let follower_redis = add_follower(&mut cluster, &[0], &[CATALOGUE]);
+    cluster.nodes[3].start_and_wait();
+    register(&cluster);
+    let apis = [cluster.api(0), cluster.api(3)];
+    apis[0].isolate("10m");
+    wait_for("both notice the cut", || apis.into_iter().all(is_stale));
+    let watches = apis.map(|api| WatchClient::open(api, "prefix=services/", None));
+    renew_and_outlive_ttl(cluster.api(1));
+    for (api, redis) in apis.into_iter().zip([member_redis, follower_redis]) {
+        assert_eq!(api.list_keys(""), SERVICES);
+        let (service, session) = (api.get("services/live"), api.get("session"));
+        assert_eq!((service.text().as_str(), service.header("mangrove-stale")), ("a:1", Some("true")));
+        assert_eq!((session.status, session.header("mangrove-stale")), (404, None));
+        assert!(api.metric("mangrove_catalogue_stale") > 0.0);
+        let mut snapshot = WatchClient::open(api, "initial=true", None);
+        assert_eq!(snapshot.read_until("put services/live").len(), 3);
+        assert_eq!(snapshot.next_event().unwrap().data["stale"], true);
+        let mut redis = RedisClient::connect(redis);
+        for (command, expected) in [
+            ("GET services/live", "a:1"),
+            ("KEYS *", "live"),
+            ("SCAN 0", "live"),
+            ("INFO", "catalogue_stale:1"),
+        ] {
+            assert!(redis.call(command).contains(expected), "{command}");
+        }
+    }
+    apis[0].isolate("1s");
+    assert_listed_until_current(&apis);
+    for mut watch in watches {
+        let events = watch.read_until("delete services/dead");
+        assert!(!events.contains(&"delete services/live".to_owned()), "{events:?}");
+    }
+    cluster.wait_equal_roots();
+}
+
+#[test]
+fn restarted_member_keeps_services_until_it_has_synced() {
+    let mut cluster = Cluster::start(3, &[FAST_REPAIR, &[CATALOGUE, "--transport-delay=50ms"]].concat());
+    register(&cluster);
+    cluster.nodes[0].stop();
+    renew_and_outlive_ttl(cluster.api(1));
+    cluster.nodes[0].start_and_wait();
+    assert_listed_until_current(&[cluster.api(0)]);
+}

@@ -1,0 +1,138 @@
+//! Tests of watches that keep a copy current: snapshots, freshness, and the limits on staleness.
+
+use std::collections::BTreeMap;
+
+use hyper::Method;
+
+use crate::support::{Api, Cluster, FAST_REPAIR, WAIT_TIMEOUT, WatchClient, WatchEvent, wait_until};
+
+const QUERY: &str = "prefix=k/&initial=true&values=text";
+
+/// Applies events to `copy` up to the one with this summary, and returns the reasons of the resets among them.
+fn apply_until(watch: &mut WatchClient, copy: &mut BTreeMap<String, String>, summary: &str) -> Vec<String> {
+    let mut resets = Vec::new();
+    loop {
+        let event = watch.next_event().unwrap();
+        let field = |name| event.data[name].as_str().unwrap().to_owned();
+        match event.name.as_str() {
+            "put" => drop(copy.insert(field("key"), field("text"))),
+            "delete" => drop(copy.remove(&field("key"))),
+            "reset" => {
+                assert_eq!(event.id.as_deref(), Some(""));
+                copy.clear();
+                resets.push(field("reason"));
+            }
+            name => assert!(["synced", "heartbeat"].contains(&name), "{event:?}"),
+        }
+        if event.summary() == summary {
+            return resets;
+        }
+    }
+}
+
+fn put_many(api: Api, keys: impl Iterator<Item = String>, value: &str) {
+    for keys in keys.collect::<Vec<_>>().chunks(200) {
+        let lines: Vec<_> =
+            keys.iter().map(|key| format!(r#"{{"op":"put","key":"{key}","text":"{value}"}}"#)).collect();
+        let response = api
+            .send(Method::POST, "/v1/batch", &[("content-type", "application/x-ndjson")], lines.join("\n"))
+            .unwrap();
+        assert_eq!(response.status, 200, "{}", response.text());
+    }
+}
+
+/// Returns a watch whose snapshot is under way, and is too large for the sockets' buffers.
+fn start_large_snapshot(api: Api, copy: &mut BTreeMap<String, String>) -> WatchClient {
+    put_many(api, (100..500).map(|number| format!("k/{number}")), &"v".repeat(20_000));
+    let mut watch = WatchClient::open(api, QUERY, None);
+    assert_eq!(apply_until(&mut watch, copy, "put k/101"), ["initial"]);
+    watch
+}
+
+#[test]
+fn writes_during_a_snapshot_leave_no_gap() {
+    let (cluster, mut copy) = (Cluster::start(1, &[]), BTreeMap::new());
+    let api = cluster.api(0);
+    let mut watch = start_large_snapshot(api, &mut copy);
+    for (deleted, changed) in [("k/100", "k/101"), ("k/498", "k/499")] {
+        api.delete(deleted);
+        api.put(changed, "new\nline");
+    }
+    api.put("k/0", "before the listed keys");
+    assert!(apply_until(&mut watch, &mut copy, "put k/0").is_empty());
+    assert!(copy.keys().eq(&api.list_keys("k/")));
+    assert_eq!([&copy["k/101"], &copy["k/499"]], ["new\nline"; 2]);
+}
+
+#[test]
+fn client_that_falls_out_of_the_change_log_gets_a_new_snapshot() {
+    let (cluster, mut copy) = (Cluster::start(1, &[]), BTreeMap::new());
+    let api = cluster.api(0);
+    let mut watch = start_large_snapshot(api, &mut copy);
+    api.delete("k/100");
+    put_many(api, (0..18_000).map(|number| format!("other/{:01000}", number % 200)), "");
+    apply_until(&mut watch, &mut copy, "synced -");
+    assert_eq!(apply_until(&mut watch, &mut copy, "synced -"), ["too-old"]);
+    assert!(copy.keys().eq(&api.list_keys("k/")));
+}
+
+#[test]
+fn reconnect_gets_a_snapshot_only_if_it_cannot_resume() {
+    let (mut cluster, mut copy) = (Cluster::start(1, &[]), BTreeMap::new());
+    let api = cluster.api(0);
+    api.put("k/1", "v");
+    let mut watch = WatchClient::open(api, QUERY, None);
+    apply_until(&mut watch, &mut copy, "synced -");
+    api.put("k/2", "v");
+    api.delete("k/1");
+    let reconnect = || WatchClient::open(api, QUERY, watch.last_event_id.as_deref());
+    assert!(apply_until(&mut reconnect(), &mut copy.clone(), "delete k/1").is_empty());
+    assert!(apply_until(&mut reconnect(), &mut copy.clone(), "synced -").is_empty());
+    cluster.nodes[0].stop();
+    cluster.nodes[0].start_and_wait();
+    assert_eq!(apply_until(&mut reconnect(), &mut copy, "synced -"), ["other-life"]);
+    assert!(copy.keys().eq(["k/2"]));
+}
+
+fn wait_event(watch: &mut WatchClient, condition: impl Fn(&WatchEvent) -> bool) {
+    wait_until("an event arrives", WAIT_TIMEOUT, || {
+        let event = watch.next_event().unwrap();
+        if condition(&event) { Ok(()) } else { Err(format!("{event:?}")) }
+    });
+}
+
+#[test]
+fn cut_shows_in_heartbeats_and_ends_the_watches_that_have_a_limit() {
+    let mut cluster = Cluster::start(2, &[FAST_REPAIR, &["--followers-max=1"]].concat());
+    cluster.add_follower("f1", &[0], &["--staleness-max=8s"]);
+    cluster.nodes[2].start_and_wait();
+    let api = cluster.api(0);
+    let (mut unlimited, mut limited) =
+        (WatchClient::open(api, "heartbeat=500ms", None), WatchClient::open(cluster.api(2), "", None));
+    wait_event(&mut unlimited, |event| event.data["stale"] == false && event.data["staleness_ms"].is_u64());
+    let [watch, long_poll] = ["/v1/watch", "/v1/kv/k?wait=5m"].map(|target| {
+        std::thread::spawn(move || {
+            api.send(Method::GET, target, &[("mangrove-majority", "required")], "").unwrap()
+        })
+    });
+    wait_until("all are open", WAIT_TIMEOUT, || {
+        (api.metric("mangrove_watches") > 2.0).then_some(()).ok_or(String::new())
+    });
+    cluster.nodes[1].kill9();
+    assert!(watch.join().unwrap().text().contains("event: cut"));
+    assert_eq!(long_poll.join().unwrap().header("mangrove-majority"), Some("unreachable"));
+    wait_event(&mut unlimited, |event| {
+        event.data["stale"] == true && event.data["staleness_ms"].as_u64() > Some(5_000)
+    });
+    assert_eq!(limited.next_event().unwrap().name, "cut");
+}
+
+#[test]
+fn node_that_leaves_its_balancer_ends_earlier_watches_but_serves_new_ones() {
+    let mut cluster = Cluster::start(2, &[FAST_REPAIR, &["--ready-isolated=off"]].concat());
+    let mut watch = WatchClient::open(cluster.api(0), "heartbeat=1s", None);
+    cluster.nodes[1].kill9();
+    assert!((0..120).any(|_| watch.next_event().unwrap().name == "cut"));
+    let mut watch = WatchClient::open(cluster.api(0), "heartbeat=1s", None);
+    assert!((0..2).all(|_| watch.next_event().unwrap().name == "heartbeat"));
+}
