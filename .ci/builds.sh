@@ -36,6 +36,15 @@ build_program() {
     program=$(target_directory)/$1/mangrove
 }
 
+# Usage: install_clients DIRECTORY. Builds both packages, and installs them there. Python then imports from there.
+install_clients() {
+    quietly python3 -m build --outdir "$1/dist" clients/python
+    quietly python3 -m pip install --no-compile --target "$1/python" "$1"/dist/*.whl
+    export PYTHONPATH=$1/python
+    quietly npm pack --offline --no-update-notifier --pack-destination "$1/dist" ./clients/javascript
+    quietly npm install --offline --no-update-notifier --no-audit --prefix "$1" "$1"/dist/*.tgz
+}
+
 # Usage: build_image_from_source DIRECTORY TAG. Builds the image in the same way as users do.
 build_image_from_source() {
     require_base_images debian:bookworm-slim rust:1-slim-bookworm

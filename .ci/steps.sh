@@ -5,7 +5,7 @@ source .ci/tests.sh
 
 # Each tier also includes the steps of the tiers above it.
 quick_steps=(fmt scripts build tiers test clippy)
-default_steps=(deny advisories package large api redis migration nginx metrics chart browser containers simulate doc)
+default_steps=(deny advisories package clients large api redis migration nginx metrics chart browser containers simulate doc)
 release_steps=(heavy seeds fuzz optimized)
 # Each released commit has an archive of its data.
 for archive in tests/frozen/*.tar.gz; do release_steps+=("upgrade:$(basename "$archive" .tar.gz)"); done
@@ -23,6 +23,7 @@ test_patterns() {
     case $1 in
     large | heavy) marked "$1" ;;
     search) marked large && marked heavy ;;
+    clients) system docs::clients_page_ ;;
     api) system openapi:: ;;
     redis) system redis::{programs,tools,differential}:: ;;
     migration) system docs::migration:: ;;
@@ -81,6 +82,30 @@ step_large() { add_to_pool; }
 
 tools_heavy() { tools_large; }
 step_heavy() { run_own_tests; }
+
+tools_clients() {
+    [ "$(uname)" = Linux ] || unavailable "the tests of the clients need Linux"
+    require node npm biome tsc openssl curl nginx
+    require_python_packages clients -r clients/tests/requirements.txt
+}
+step_clients() {
+    local app=$scratch/app
+    ruff check --no-cache clients
+    ruff format --no-cache --check clients
+    mypy --strict --cache-dir=/dev/null clients/python/mangrove clients/tests
+    (cd clients && biome ci --colors=off --error-on-warnings)
+    tsc --project clients/javascript
+    cp -r clients/tests "$app"
+    install_clients "$app"
+    build_program debug
+    (
+        cd "$app"
+        tsc --strict --skipDefaultLibCheck --target es2022 --module nodenext usage.mts
+        PATH=${program%/*}:$PATH pytest --quiet --numprocesses 4 --dist worksteal --timeout 120 --basetemp "$scratch/pytest"
+    )
+    # The manual's examples run in a temporary directory, and Node.js finds the package in its parent.
+    TMPDIR=$app run_own_tests
+}
 
 tools_api() { require_python_packages schemathesis schemathesis==4.32.5; }
 step_api() { add_to_pool "SCHEMATHESIS=$(command -v schemathesis)"; }

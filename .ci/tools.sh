@@ -26,7 +26,7 @@ quietly() {
 # The results of some tools depend on their version, so CI installs the pinned one even if the machine has another.
 is_installed() {
     case ${CI:-}:$1 in
-    true:actionlint | true:helm | true:shellcheck) [ -x "$cache/bin/$1" ] || { ! has micromamba && has "$1"; } ;;
+    true:actionlint | true:biome | true:helm | true:shellcheck | true:tsc) [ -x "$cache/bin/$1" ] || { ! has micromamba && has "$1"; } ;;
     true:cargo-deb) [ -x "$cache/bin/$1" ] ;;
     *) has "$1" ;;
     esac
@@ -44,6 +44,7 @@ require() {
 install_tool() {
     case $1 in
     actionlint) install_from_conda "$1" actionlint=1.7 ;;
+    biome) install_from_conda "$1" biome=2.4 ;;
     c++) install_from_debian g++ ;;
     cargo-deb) install_from_source --no-default-features cargo-deb@3.8.0 ;;
     cargo-deny) install_cargo_tool "$1" 0.20.2 ;;
@@ -51,11 +52,12 @@ install_tool() {
     cargo-nextest) install_cargo_tool "$1" 0.9.148 ;;
     chromedriver) install_from_debian chromium-driver ;;
     consul) install_from_conda "$1" consul=1.7 ;;
-    debootstrap | docker-compose | strace) install_from_debian "$1" ;;
+    debootstrap | docker-compose | openssl | strace) install_from_debian "$1" ;;
     etcd | etcdctl) install_from_conda "$1" etcd=3.4 ;;
     haproxy) install_haproxy ;;
     helm) install_from_conda "$1" kubernetes-helm=4.2 ;;
     nginx) update_debian_index && extract_from_debian nginx usr/sbin/nginx ;;
+    node | npm) create_conda_environment node nodejs=26 && ln -sf "$cache"/conda/node/bin/{node,npm} "$cache/bin/" ;;
     objdump) install_from_debian binutils ;;
     prometheus-redis-exporter) update_debian_index && extract_from_debian "$1" "usr/bin/$1" ;;
     promtool) install_promtool ;;
@@ -63,6 +65,8 @@ install_tool() {
     redis-cli) install_from_debian redis-tools ;;
     redis-server) install_from_conda "$1" redis-server=8.8 ;;
     shellcheck) install_from_conda "$1" shellcheck=0.11 || install_from_debian shellcheck ;;
+    # The package's own launcher works only in an activated environment.
+    tsc) create_conda_environment tsc typescript=5.9 && ln -sf "$cache/conda/tsc/lib/node_modules/typescript/bin/tsc" "$cache/bin/" ;;
     valkey-cli | valkey-server) install_from_conda "$1" valkey-server=9.1 ;;
     xz) install_from_debian xz-utils ;;
     *) return 1 ;;

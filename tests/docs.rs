@@ -14,7 +14,6 @@ mod terminal;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use crate::support::{Cluster, PortBlock};
 use console::{RunMode, parse_blocks};
@@ -65,11 +64,8 @@ fn backup_page_runs_as_written() {
 
 /// The Rust snippets of this page are checked in `docs/examples.rs`.
 #[test]
+#[ignore = "needs the Python and JavaScript packages: .ci/run clients runs it"]
 fn clients_page_runs_as_written() {
-    if !Command::new("python3").arg("--version").output().is_ok_and(|output| output.status.success()) {
-        println!("SKIPPED: python3 is not installed");
-        return;
-    }
     run_page_on_cluster("docs/clients.md");
 }
 

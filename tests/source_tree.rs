@@ -73,7 +73,7 @@ fn no_file_mentions_a_path_on_a_developer_machine() {
     let prefixes = [["/wo", "rk/"], ["/ro", "ot/"], ["/tmp/", "t-"], ["/tmp/", "plan"], ["/Use", "rs/"]]
         .map(|parts| parts.concat());
     let roots = ".cargo .ci .config .dockerignore .github .gitignore ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md Cargo.toml \
-                 README.md SECURITY.md benches clippy-no-io.toml clippy.toml crates deny.toml deploy docs justfile tests";
+                 README.md SECURITY.md benches clients clippy-no-io.toml clippy.toml crates deny.toml deploy docs justfile tests";
     let mut matches = Vec::new();
     for (path, text) in read_text_files(&roots.split(' ').collect::<Vec<_>>()) {
         let lines = text.lines().filter(|line| prefixes.iter().any(|prefix| line.contains(prefix)));

@@ -1,0 +1,184 @@
+"""Provides real nodes, nginx, a TCP balancer that can fail like a machine, and a scripted HTTP server."""
+
+import itertools
+import os
+import queue
+import select
+import socket
+import subprocess
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import mangrove
+
+Connect = Callable[..., mangrove.Client]
+WAIT_TIMEOUT = 40
+CERTIFICATE_COMMAND = (
+    "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN={0} "
+    "-keyout {0}.key -out {0}.crt"
+)
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + WAIT_TIMEOUT
+    while not condition():
+        assert time.monotonic() < deadline, "the condition was not met in time"
+        time.sleep(0.05)
+
+
+def text(client: mangrove.Client, key: str) -> str | None:
+    entry = client.get(key)
+    return entry.text if entry else None
+
+
+def reserve_port(cleanup: ExitStack) -> int:
+    """Returns a port that refuses connections. Linux lets a server bind it, but assigns it to no other socket."""
+    holder = cleanup.enter_context(socket.socket())
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind(("127.0.0.1", 0))
+    return int(holder.getsockname()[1])
+
+
+def spawn(cleanup: ExitStack, command: list[str], directory: Path) -> "subprocess.Popen[bytes]":
+    process = cleanup.enter_context(subprocess.Popen(command, cwd=directory))
+    cleanup.callback(process.kill)
+    return process
+
+
+class Cluster:
+    """Runs the `mangrove` on the PATH, with HTTPS and access tokens if it is `secure`."""
+
+    def __init__(self, cleanup: ExitStack, directory: Path, size: int, secure: bool = False) -> None:
+        self.directory = directory
+        self.ports = [reserve_port(cleanup) for _ in range(size)]
+        self.urls = [f"{'https' if secure else 'http'}://127.0.0.1:{port}" for port in self.ports]
+        self.environment = {"MANGROVE_ENDPOINTS": ",".join(self.urls)}
+        peers = [f"127.0.0.1:{reserve_port(cleanup)}" for _ in range(size)]
+        flags = f"--allow-drills --join {','.join(peers)} --found=together" if size > 1 else ""
+        if secure:
+            self.run(CERTIFICATE_COMMAND.format("ca"))
+            self.run(
+                CERTIFICATE_COMMAND.format("node") + " -CA ca.crt -CAkey ca.key "
+                "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE"
+            )
+            self.run("mangrove secret new secret")
+            self.environment["MANGROVE_TOKEN"] = self.run("mangrove token operator secret")
+            self.environment["MANGROVE_CA"] = str(directory / "ca.crt")
+            flags += " --secret-file secret --require-token --http-cert node.crt --http-key node.key"
+        self.nodes = []
+        for i, port in enumerate(self.ports):
+            command = f"mangrove serve --name n{i} --data-dir n{i} --http 127.0.0.1:{port} --gossip {peers[i]} {flags}"
+            self.nodes.append(spawn(cleanup, command.split(), directory))
+        token, ca = self.environment.get("MANGROVE_TOKEN"), self.environment.get("MANGROVE_CA")
+        self.clients = [mangrove.Client(url, token=token, ca=ca) for url in self.urls]
+        wait_until(self.is_ready)
+
+    def is_ready(self) -> bool:
+        with suppress(mangrove.MangroveError):
+            return all(client.put("ready", "", w=len(self.nodes)) for client in self.clients)
+        return False
+
+    def run(self, command: str) -> str:
+        environment = os.environ | self.environment
+        return subprocess.check_output(command.split(), cwd=self.directory, env=environment, text=True).strip()
+
+
+def start_nginx(cleanup: ExitStack, directory: Path, ports: list[int]) -> str:
+    """Starts an HTTP balancer that sends each request to the next of `ports`, and returns its URL."""
+    address = f"127.0.0.1:{reserve_port(cleanup)}"
+    servers = "".join(f"server 127.0.0.1:{port};" for port in ports)
+    paths = "".join(f"{name}_temp_path {name};" for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+    (directory / "nginx.conf").write_text(f"""
+        daemon off; master_process off; pid nginx.pid; events {{}}
+        http {{
+            access_log off; {paths}
+            proxy_http_version 1.1; proxy_set_header Host $http_host;
+            upstream nodes {{ {servers} }}
+            server {{ listen {address}; location / {{ proxy_pass http://nodes; }} }}
+        }}""")
+    spawn(cleanup, ["nginx", "-e", "stderr", "-p", str(directory), "-c", "nginx.conf"], directory)
+    return f"http://{address}"
+
+
+class Balancer:
+    """Forwards each connection to the next of `ports`. While it is off, it neither accepts nor forwards."""
+
+    def __init__(self, cleanup: ExitStack, *ports: int) -> None:
+        self.cleanup = cleanup
+        self.ports = itertools.cycle(ports)
+        self.listener = cleanup.enter_context(socket.create_server(("127.0.0.1", 0)))
+        self.url = f"http://127.0.0.1:{self.listener.getsockname()[1]}"
+        self.on = threading.Event()
+        self.on.set()
+        threading.Thread(target=self.accept, daemon=True).start()
+
+    def turn_off(self) -> None:
+        self.on.clear()
+        # Linux drops connection attempts once the backlog is full.
+        self.listener.listen(0)
+        with suppress(TimeoutError):
+            while True:
+                self.cleanup.enter_context(socket.create_connection(self.listener.getsockname(), timeout=0.2))
+
+    def turn_on(self) -> None:
+        self.listener.listen()
+        self.on.set()
+
+    def accept(self) -> None:
+        with suppress(OSError):
+            while self.on.wait():
+                threading.Thread(
+                    target=self.forward, args=(self.listener.accept()[0], next(self.ports)), daemon=True
+                ).start()
+
+    def forward(self, client: socket.socket, port: int) -> None:
+        with suppress(OSError), client, socket.create_connection(("127.0.0.1", port)) as node:
+            while True:
+                source = select.select([client, node], [], [])[0][0]
+                data = source.recv(1 << 16)
+                self.on.wait()
+                if not data:
+                    return
+                (node if source is client else client).sendall(data)
+
+
+class Mock:
+    """Passes probes. To any other request it sends the queued parts up to a None, and then closes the connection."""
+
+    def __init__(self, cleanup: ExitStack) -> None:
+        self.parts: queue.SimpleQueue[str | None] = queue.SimpleQueue()
+        self.requests: list[BaseHTTPRequestHandler] = []
+        mock = self
+
+        class Handler(BaseHTTPRequestHandler):
+            def do_GET(self) -> None:
+                if self.path.endswith("/readyz"):
+                    self.wfile.write(response(200).encode())
+                    return
+                self.rfile.read(int(self.headers.get("Content-Length", 0)))
+                mock.requests.append(self)
+                while (part := mock.parts.get()) is not None:
+                    self.wfile.write(part.encode())
+
+            do_PUT = do_PATCH = do_DELETE = do_GET
+
+        server = cleanup.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Handler))
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+        cleanup.callback(server.shutdown)
+        self.url = f"http://127.0.0.1:{server.server_port}"
+
+    def send(self, *parts: str | None) -> None:
+        for part in parts:
+            self.parts.put(part)
+
+
+def response(status: int, body: str = "", headers: str = "") -> str:
+    return f"HTTP/1.1 {status} Mock\r\nConnection: close\r\nContent-Length: {len(body)}\r\n{headers}\r\n{body}"
+
+
+def problem(status: int, name: str) -> str:
+    return response(status, f'{{"type":"urn:mangrove:problem:{name}","detail":"Mock."}}')

@@ -1,0 +1,121 @@
+"""Tests the choice of an endpoint while real nodes fail."""
+
+import math
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+import urllib3
+
+import mangrove
+from servers import Balancer, Cluster, Connect, reserve_port, start_nginx, text, wait_until
+
+
+def cut_off_first_node(cluster: Cluster) -> None:
+    cluster.run("mangrove drill isolate --node n0 --for 5m")
+    url, headers = f"{cluster.urls[0]}/readyz", {"Mangrove-Majority": "required"}
+    wait_until(lambda: urllib3.request("GET", url, headers=headers, retries=False, timeout=30).status == 503)
+
+
+@pytest.mark.parametrize("earlier_writes", [0, 1])
+def test_write_avoids_machine_that_is_off(
+    connect: Connect, node: Cluster, cleanup: ExitStack, key: str, earlier_writes: int
+) -> None:
+    machine = Balancer(cleanup, *node.ports)
+    kv = connect(endpoints=[machine.url, f"127.0.0.1:{reserve_port(cleanup)}", *node.urls])
+    if earlier_writes:
+        kv.increment(key)
+    machine.turn_off()
+    time.sleep(1)
+    assert kv.increment(key) == earlier_writes + 1
+    # A client that waited for the first machine each time would exceed the test's time limit.
+    for _ in range(100):
+        kv.get(key)
+
+
+def test_no_reachable_node_is_a_typed_error(connect: Connect, cleanup: ExitStack) -> None:
+    kv = connect(endpoints=f"127.0.0.1:{reserve_port(cleanup)}", timeout=0.3)
+    with pytest.raises(mangrove.UnavailableError):
+        kv.put("a", "")
+    with pytest.raises(mangrove.UnavailableError):
+        kv.mirror("a", timeout=0.3)
+
+
+def test_registration_outlives_its_machine(connect: Connect, node: Cluster, cleanup: ExitStack, key: str) -> None:
+    machine = Balancer(cleanup, *node.ports)
+    with connect(endpoints=[machine.url, *node.urls]).register(key, "here", ttl=9):
+        machine.turn_off()
+        deadline = time.monotonic() + 10
+        while time.monotonic() < deadline:
+            assert text(node.clients[0], key) == "here"
+            time.sleep(0.1)
+    assert node.clients[0].get(key) is None
+
+
+def test_mirror_keeps_its_values_offline(connect: Connect, node: Cluster, cleanup: ExitStack, key: str) -> None:
+    machine = Balancer(cleanup, *node.ports)
+    node.clients[0].put(key, "on")
+    with connect(endpoints=machine.url).mirror(key) as mirror:
+        wait_until(lambda: not mirror.stale and mirror.age < math.inf)
+        machine.turn_off()
+        node.clients[0].delete(key)
+        wait_until(lambda: mirror.stale and mirror.age > 6 and isinstance(mirror.error, mangrove.UnavailableError))
+        assert mirror.snapshot() == {key: "on"}
+        machine.turn_on()
+        wait_until(lambda: not mirror.stale)
+        assert mirror.snapshot() == {} and mirror.error is None
+
+
+def test_mirror_and_watch_leave_killed_node(connect: Connect, cleanup: ExitStack, tmp_path: Path) -> None:
+    cluster = Cluster(cleanup, tmp_path, 3)
+    kv = connect(endpoints=cluster.urls)
+    kv.put("f/old", "", w="all")
+    with kv.mirror("f/") as mirror, kv.watch("f/") as watch:
+        cluster.nodes[0].kill()
+        cluster.clients[1].delete("f/old")
+        cluster.clients[1].put("f/new", "")
+        wait_until(lambda: mirror.snapshot() == {"f/new": ""})
+        assert any(event.type == "reset" for event in watch)
+
+
+def test_requests_prefer_the_majority_and_fall_back(connect: Connect, cleanup: ExitStack, tmp_path: Path) -> None:
+    cluster = Cluster(cleanup, tmp_path, 3)
+    cut_off_first_node(cluster)
+    connect(endpoints=cluster.urls).put("side", "majority", w=2)
+    balancer = Balancer(cleanup, cluster.ports[0], cluster.ports[0], cluster.ports[1])
+    for url in balancer.url, start_nginx(cleanup, tmp_path, cluster.ports):
+        kv = connect(endpoints=url)
+        assert {text(kv, "side") for _ in range(6)} == {"majority"}
+        with kv.mirror("side") as mirror:
+            assert mirror.get("side") == "majority"
+
+    uplink = Balancer(cleanup, cluster.ports[1])
+    uplink.turn_off()
+    kv = connect(endpoints=[uplink.url, cluster.urls[0]])
+    kv.put("side", "minority")
+    # A client that waited for the uplink each time would exceed the test's time limit.
+    assert {text(kv, "side") for _ in range(100)} == {"minority"}
+    uplink.turn_on()
+    wait_until(lambda: text(kv, "side") == "majority")
+
+
+def test_mirror_prefers_the_majority_and_falls_back(connect: Connect, cleanup: ExitStack, tmp_path: Path) -> None:
+    cluster = Cluster(cleanup, tmp_path, 3)
+    uplink = Balancer(cleanup, cluster.ports[1])
+    uplink.turn_off()
+    with (
+        connect(endpoints=cluster.urls).mirror("side") as connected,
+        connect(endpoints=[cluster.urls[0], uplink.url]).mirror("side") as isolated,
+    ):
+        cut_off_first_node(cluster)
+        cluster.clients[0].put("side", "minority")
+        cluster.clients[1].put("side", "majority")
+        wait_until(lambda: connected.get("side") == "majority" and not connected.stale)
+        wait_until(lambda: isolated.get("side") == "minority" and isolated.stale and not isolated.error)
+        # The mirror must still be in its fallback after it has had time to leave its first connection.
+        time.sleep(3)
+        cluster.clients[0].put("side", "fallback")
+        wait_until(lambda: isolated.get("side") == "fallback")
+        uplink.turn_on()
+        wait_until(lambda: isolated.get("side") == "majority" and not isolated.stale)

@@ -1,0 +1,155 @@
+"""Tests each operation against a healthy node."""
+
+import json
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+import urllib3
+
+import mangrove
+from mangrove import Client
+from servers import CERTIFICATE_COMMAND, Cluster, Connect, text, wait_until
+
+AWKWARD_KEYS = [
+    *b". .. a/../b ./a /a a/ a//b % %2e%2e %41 a+b ../+ ?&=#; a\\b __proto__".split(),
+    *[b"a b", b"\0\r\n", b"\xff\xfe", b"\xe2\x82", b"\xed\xb2\x80", b"\xc0\xaf", b"\xc3\xc3\xa9", "\ufeffé💀".encode()],
+]
+
+
+def test_awkward_keys_survive_every_operation(connect: Connect, cleanup: ExitStack, tmp_path: Path) -> None:
+    node = Cluster(cleanup, tmp_path, 1)
+    kv = connect(endpoints=node.urls)
+    kv.delete("ready")
+    expected = {key.decode(errors="surrogateescape"): key for key in sorted(AWKWARD_KEYS)}
+    for key in AWKWARD_KEYS:
+        kv.put(key, key)
+        assert urllib3.request("GET", f"{node.urls[0]}/v1/kv?key=%{key.hex('%')}").data == key
+    assert [(entry.key, entry.value) for entry in kv.list()] == list(expected.items())
+    for name, key in expected.items():
+        assert (entry := kv.get(name)) and (entry.key, entry.value) == (name, key)
+        assert next(iter(kv.list(name))).key == name
+    with kv.mirror("", binary=True) as mirror:
+        assert mirror.snapshot() == expected
+        for name in expected:
+            kv.delete(name)
+        wait_until(lambda: mirror.snapshot() == {})
+
+
+def test_values_are_unchanged(kv: Client, key: str) -> None:
+    values = [b"", bytes(range(256)) * 4096, "\ufeff\u2028\r\n\ndata: é💀".encode() * 20000]
+    expected = {f"{key}/{i}": value for i, value in enumerate(values)}
+    for name, value in expected.items():
+        kv.put(name, value)
+        assert (entry := kv.get(name)) and entry.value == value
+    assert [entry.value for entry in kv.list(key)] == values
+    with kv.mirror(key, binary=True) as binary, kv.mirror(key) as texts:
+        assert binary.snapshot() == expected
+        assert texts.snapshot() == {name: value.decode(errors="replace") for name, value in expected.items()}
+
+
+def test_entry_has_its_metadata(kv: Client, key: str) -> None:
+    assert kv.get(key) is None
+    written = kv.put(key, "é", ttl=3600, content_type="text/x-flag", w="all")
+    for entry in kv.get(key, r="quorum", context=written.context), *kv.list(key), *kv.siblings(key).entries:
+        assert entry and (entry.text, entry.etag, entry.content_type) == ("é", written.etag, "text/x-flag")
+        assert entry.expires and 3500 < entry.expires.timestamp() - time.time() < 3700
+
+
+def test_listing_follows_pages(kv: Client, node: Cluster, key: str) -> None:
+    operations = [{"op": "put", "key": f"{key}/%25%2B%FF{i:04}", "text": ""} for i in range(1100)]
+    urllib3.request("POST", f"{node.urls[0]}/v1/batch", json={"operations": operations}, timeout=30)
+    assert [entry.key for entry in kv.list(key)] == [f"{key}/%+\udcff{i:04}" for i in range(1100)]
+
+
+def test_conditions_protect_a_value(kv: Client, key: str) -> None:
+    first = kv.put(key, "1", if_none_match="*")
+    with pytest.raises(mangrove.ConditionFailedError):
+        kv.put(key, "2", if_none_match="*")
+    second = kv.put(key, "2", if_match=first.etag)
+    for outdated in first.etag, "", ():
+        with pytest.raises(mangrove.ConditionFailedError):
+            kv.delete(key, if_match=outdated)
+    kv.delete(key, if_match=second.etag)
+    assert kv.get(key) is None
+
+
+def test_siblings_can_be_merged(kv: Client, key: str) -> None:
+    assert kv.siblings(key).entries == []
+    context = kv.put(key, "old").context
+    assert [kv.put(key, value, context=context).siblings for value in "ab"] == [1, 2]
+    read = kv.siblings(key)
+    assert [entry.text for entry in read.entries] == ["b", "a"]
+    assert kv.put(key, "ab", context=read.context, if_match=[entry.etag for entry in read.entries]).siblings == 1
+
+
+def test_counter_keeps_64_bits(kv: Client, key: str) -> None:
+    assert (kv.increment(key), kv.increment(key, -3, ttl=3600)) == (1, -2)
+    assert (entry := kv.get(key)) and entry.expires and json.loads(entry.text) == -2
+    kv.put(key, str(2**63 - 2))
+    assert kv.increment(key) == 2**63 - 1
+    with pytest.raises(mangrove.RejectedError) as caught:
+        kv.increment(key)
+    assert (caught.value.type, caught.value.status) == ("counter-overflow", 409)
+
+
+def test_bad_input_is_refused(kv: Client, connect: Connect, key: str) -> None:
+    with pytest.raises(mangrove.RejectedError, match="key-empty"):
+        kv.delete("")
+    with pytest.raises(mangrove.RejectedError, match="bad-ttl"):
+        kv.register(key, "", ttl=0)
+    with pytest.raises(ValueError, match="Content-Type"):
+        kv.put(key, "", content_type="a\nb")
+    for endpoints in "", "7710", "ftp://127.0.0.1:1", "http://user:hidden@127.0.0.1:1":
+        with pytest.raises(ValueError, match="endpoint") as caught:
+            connect(endpoints=endpoints)
+        assert "hidden" not in str(caught.value)
+
+
+def test_watch_reports_changes_from_its_return_until_it_is_closed(kv: Client, key: str) -> None:
+    kv.put(f"{key}/old", "")
+    with kv.watch(key) as watch:
+        changes = (event for event in watch if event.type in ("put", "delete", "reset"))
+        kv.put(key, "new")
+        assert (entry := next(changes).entry) and (entry.key, entry.text) == (key, "new")
+        kv.delete(key)
+        assert (event := next(changes)).type == "delete" and event.key == key
+    assert list(changes) == []
+
+
+def test_registration_is_renewed_until_it_is_closed(kv: Client, key: str) -> None:
+    with kv.register(key, "here", ttl=6):
+        assert (entry := kv.get(key)) and entry.expires
+        kv.delete(key)
+        wait_until(lambda: text(kv, key) == "here")
+    time.sleep(2.5)
+    assert kv.get(key) is None
+
+
+def test_https_and_tokens(
+    connect: Connect, cleanup: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = Cluster(cleanup, tmp_path, 1, secure=True)
+    node.run(CERTIFICATE_COMMAND.format("other"))
+    token = node.run("mangrove token new app --read app/ --write app/")
+    for name, value in (node.environment | {"MANGROVE_TOKEN": token}).items():
+        monkeypatch.setenv(name, value)
+    wrong_name = node.urls[0].replace("127.0.0.1", "localhost")
+    for options in {"ca": ""}, {"ca": str(tmp_path / "other.crt")}, {"endpoints": wrong_name}:
+        with pytest.raises(mangrove.UnavailableError, match="certificate"):
+            connect(timeout=4, **options).put("app/a", "")
+    with pytest.raises(mangrove.AccessDeniedError, match="unauthorized"):
+        connect(token="").put("app/a", "")
+    kv = connect()
+    with pytest.raises(mangrove.AccessDeniedError, match="forbidden"):
+        kv.put("other/a", "")
+    kv.put("app/a", "0")
+    assert (kv.increment("app/a"), text(kv, "app/a"), kv.delete("app/b").siblings) == (1, "1", 0)
+    with pytest.raises(mangrove.AccessDeniedError):
+        kv.mirror("other/")
+    with kv.mirror("app/") as mirror, kv.register("app/me", "", ttl=3) as registration:
+        node.run("mangrove token revoke app")
+        wait_until(lambda: isinstance(mirror.error, mangrove.AccessDeniedError))
+        wait_until(lambda: isinstance(registration.error, mangrove.AccessDeniedError))
+        assert mirror.stale and mirror.get("app/a") == "1"

@@ -1,0 +1,113 @@
+"""Tests responses that a real node cannot be made to send on demand."""
+
+import json
+import math
+import time
+
+import pytest
+
+import mangrove
+from servers import Connect, Mock, problem, response, wait_until
+
+STORED = response(204, headers="Mangrove-Siblings: 0\r\nMangrove-Context: seen\r\n")
+STREAM = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Type: text/event-stream\r\n\r\n"
+RESET = 'event: reset\nid:\ndata: {"reason":"initial"}\n\n'
+AMBIGUOUS = [
+    "",
+    response(502, "<html>"),
+    response(503, "null"),
+    response(200, "<html>"),
+    response(200, "12345")[:-2],
+    problem(500, "internal"),
+    problem(503, "timed-out"),
+    problem(503, "writes-stopped"),
+]
+
+
+def put(key: str) -> str:
+    return f"event: put\ndata: {json.dumps({'key': key, 'text': 'v', 'etag': 'e', 'siblings': 1})}\n\n"
+
+
+def synced(id: str, staleness_ms: int | None = 0) -> str:
+    return f"event: synced\nid: {id}\ndata: {json.dumps({'staleness_ms': staleness_ms, 'stale': False})}\n\n"
+
+
+def test_write_that_may_be_stored_is_not_repeated(connect: Connect, mock: Mock) -> None:
+    kv = connect(endpoints=mock.url)
+    for reply in AMBIGUOUS:
+        mock.send(*[reply, None] * 3)
+        with pytest.raises(mangrove.OutcomeUnknownError):
+            kv.increment("a")
+        with pytest.raises(mangrove.OutcomeUnknownError):
+            kv.put("a", "")
+        with pytest.raises(mangrove.OutcomeUnknownError):
+            kv.delete("a")
+    mock.send(problem(503, "too-few-copies"), None)
+    with pytest.raises(mangrove.TooFewCopiesError):
+        kv.put("a", "")
+    with pytest.raises(mangrove.OutcomeUnknownError):
+        connect(endpoints=mock.url, timeout=4).increment("unanswered")
+    assert len(mock.requests) == 3 * len(AMBIGUOUS) + 2
+
+
+def test_unstored_write_and_any_read_are_repeated(connect: Connect, mock: Mock) -> None:
+    kv = connect(endpoints=mock.url)
+    for status, name in (503, "not-ready"), (503, "overloaded"), (503, "too-few-members"), (507, "disk-nearly-full"):
+        mock.send(problem(status, name), None, response(200, "7"), None)
+        assert kv.increment("a") == 7
+    for reply in AMBIGUOUS:
+        mock.send(reply, None, problem(404, "key-not-found"), None)
+        assert kv.get("a") is None
+
+
+def test_proxy_response_is_neither_a_missing_key_nor_followed(connect: Connect, mock: Mock) -> None:
+    kv = connect(endpoints=f"{mock.url}/store/")
+    for status in 404, 307, 401:
+        mock.send(*[response(status, "<html>", "Location: /other\r\n"), None] * 2)
+        with pytest.raises(mangrove.RejectedError):
+            kv.get("a/b")
+        with pytest.raises(mangrove.RejectedError):
+            kv.put("a/b", "v")
+    assert [request.path for request in mock.requests] == ["/store/v1/kv/a/b"] * 6
+
+
+def test_mirror_never_shows_or_resumes_a_partial_snapshot(connect: Connect, mock: Mock) -> None:
+    mock.send(STREAM, RESET, put("old"), "event: future\ndata: ?\n\n", synced("1"))
+    with connect(endpoints=mock.url).mirror("") as mirror:
+        mock.send("id: 2\n" + put("truncated")[:-1], None)
+        mock.send(STREAM, RESET, put("partial"), ": beat\nid: 3\n\n", None)
+        mock.send(STREAM, "event: put\ndata: {\n\n", None)
+        mock.send(STREAM, RESET, put("abandoned"))
+        wait_until(lambda: len(mock.requests) == 4)
+        assert [request.headers["Last-Event-ID"] for request in mock.requests] == [None, "1", None, None]
+        assert mirror.stale and mirror.snapshot() == {"old": "v"}
+        mock.send(*(RESET + put("new") + synced("4")).replace("\n", "\r\n"))
+        wait_until(lambda: not mirror.stale)
+        assert mirror.snapshot() == {"new": "v"}
+        mock.send(None, STREAM, put("missed"), synced("5"))
+        wait_until(lambda: mirror.snapshot() == {"new": "v", "missed": "v"})
+
+
+def test_age_counts_from_the_last_known_staleness(connect: Connect, mock: Mock) -> None:
+    mock.send(problem(400, "unknown-parameter"), None, STREAM, RESET, synced("1", None))
+    with connect(endpoints=mock.url).mirror("") as mirror:
+        assert mirror.age == math.inf
+        mock.send(synced("2", 500_000), synced("3", None), put("done"))
+        wait_until(lambda: mirror.get("done"))
+        assert 500 < mirror.age < 600
+
+
+def test_mirror_that_does_not_load_fails(connect: Connect, mock: Mock) -> None:
+    mock.send(STREAM, RESET, put("partial"))
+    with pytest.raises(mangrove.UnavailableError):
+        connect(endpoints=mock.url).mirror("", timeout=0.5)
+
+
+def test_registration_repeats_a_renewal_and_deletes_with_its_context(connect: Connect, mock: Mock) -> None:
+    mock.send(response(502), None, STORED, None, STORED, None)
+    # A third of this TTL would overflow a JavaScript timer.
+    with connect(endpoints=mock.url).register("a", "", ttl=10**8) as registration:
+        time.sleep(0.1)
+        registration.close()
+    requests = [(request.command, request.headers["Mangrove-Context"]) for request in mock.requests]
+    assert requests == [("PUT", None), ("PUT", None), ("DELETE", "seen")]
