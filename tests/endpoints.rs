@@ -4,7 +4,8 @@ use std::fs;
 use std::process::Command;
 
 use crate::support::{
-    Cluster, CommandOutput, FAST_REPAIR, Node, WAIT_TIMEOUT, mangrove, parse_json, run, run_cli, wait_until,
+    ChildGuard, Cluster, CommandOutput, FAST_REPAIR, Node, WAIT_TIMEOUT, mangrove, parse_json, run, run_cli,
+    wait_until,
 };
 use test_support::authority::TestAuthority;
 
@@ -156,4 +157,29 @@ fn health_shows_the_warnings_of_a_ready_node() {
     });
     let health = parse_json(&run_cli(cluster.api(follower), &["health", "--json"]).expect_code(0));
     assert!(health["warnings"][0]["type"].is_string(), "{health}");
+}
+
+#[test]
+fn watch_with_snapshots_moves_to_the_majority_and_back_from_a_fallback() {
+    let (mut cluster, endpoints) = start_three_members();
+    let (path, mut command) = (cluster.temp_dir().join("events"), mangrove());
+    command.args(["watch", "--prefix=flags/", "--initial", "--text", "--json", "--endpoint", &endpoints]);
+    let _watch = ChildGuard(command.stdout(fs::File::create(&path).unwrap()).spawn().unwrap());
+    let wait_for = |value: &str, is_stale: bool| {
+        wait_until(format!("the watch has {value}"), WAIT_TIMEOUT, || {
+            let text = fs::read_to_string(&path).unwrap();
+            let last = |field| text.rsplit(field).next().unwrap();
+            let matches = last("\"text\":\"").starts_with(value)
+                && last("\"stale\":").starts_with(&is_stale.to_string());
+            matches.then_some(()).ok_or(text)
+        });
+    };
+    wait_for("first", false);
+    isolate_first_member(&cluster);
+    cluster.api(1).put("flags/a", "second");
+    wait_for("second", false);
+    cluster.nodes[1..].iter_mut().for_each(Node::kill9);
+    wait_for("first", true);
+    cluster.nodes[1..].iter_mut().for_each(Node::start);
+    wait_for("second", false);
 }
