@@ -144,7 +144,6 @@ fn publishers_on_both_sides_of_a_partition_converge() {
 }
 
 #[test]
-#[ignore = "large: waits for an isolation warning and for the end of a waiting read"]
 fn agent_leaves_an_isolated_member() {
     let cluster = Cluster::start(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
     let endpoints = format!("{},{}", cluster.nodes[2].url(), cluster.nodes[0].url());
@@ -299,7 +298,6 @@ fn failed_agent_reports_again_to_a_restarted_member() {
 }
 
 #[test]
-#[ignore = "large: waits for the end of a waiting read"]
 fn agent_reports_again_after_moving_to_another_endpoint() {
     let mut cluster = Cluster::start(3, FAST_REPAIR);
     let _agents = [1, 2].map(|member| {
