@@ -123,14 +123,14 @@ def place(layout: str) -> list[Node]:
 
 
 class Rig:
-    """Three linked regions and their processes. A sandbox can have only one rig."""
+    """Linked regions and their processes. A sandbox can have only one rig."""
 
-    def __init__(self, program: Path, round_trip_ms: int, log_directory: Path | None) -> None:
+    def __init__(self, program: Path, round_trip_ms: int, log_directory: Path | None, regions: int) -> None:
         self.program = str(program.resolve())
         self.round_trip_ms = round_trip_ms
         self.log_directory = (log_directory or Path("/run/wan")).resolve()
         self.processes: dict[Node, subprocess.Popen[bytes]] = {}
-        wan("up", len(REGIONS))
+        wan("up", regions)
         self.restore_links()
         self.log_directory.mkdir(parents=True, exist_ok=True)
         os.chdir("/run/wan")
@@ -243,11 +243,14 @@ def argument_parser(description: str | None, names: Iterable[str]) -> argparse.A
     parser.add_argument("names", metavar="NAME", nargs="*", default=[], help=f"{', '.join(names)} (default: all)")
     parser.add_argument("--round-trip-ms", metavar="MS", type=int, default=200, help="between regions (default: 200)")
     parser.add_argument("--keep-logs", metavar="DIR", type=Path, help="append the nodes' logs to files in DIR/NAME")
+    parser.add_argument("--jobs", metavar="N", type=int, default=1, help="run N names at once (default: 1)")
     parser.add_argument("--sandboxed", help=argparse.SUPPRESS)
     return parser
 
 
-def run_in_sandboxes(options: argparse.Namespace, names: Sequence[str], run: Callable[[str, Rig], bool]) -> NoReturn:
+def run_in_sandboxes(
+    options: argparse.Namespace, names: Sequence[str], run: Callable[[str, Rig], bool], regions: int = len(REGIONS)
+) -> NoReturn:
     """Executes the script again in a new sandbox for each selected name, where this function calls `run`.
 
     The exit code is 2 after any exception, and otherwise 1 if `run` has returned False.
@@ -255,12 +258,15 @@ def run_in_sandboxes(options: argparse.Namespace, names: Sequence[str], run: Cal
     name = options.sandboxed
     try:
         if name:
-            rig = Rig(options.program, options.round_trip_ms, options.keep_logs and options.keep_logs / name)
+            rig = Rig(options.program, options.round_trip_ms, options.keep_logs and options.keep_logs / name, regions)
             sys.exit(0 if run(name, rig) else 1)
         require(set(options.names) <= set(names), f"the valid names are {', '.join(names)}")
         wan("sandbox", "true")
         command = [str(WAN), "sandbox", sys.executable, "-u", *sys.argv]
-        codes = {subprocess.call([*command, f"--sandboxed={each}"]) for each in options.names or names}
+        with ThreadPoolExecutor(options.jobs) as pool:
+            codes = set(
+                pool.map(subprocess.call, ([*command, f"--sandboxed={each}"] for each in options.names or names))
+            )
         sys.exit(max(codes) if codes <= {0, 1} else 2)
     except RigError as error:
         print(f"ERROR {name or 'usage'}: {error}", file=sys.stderr)
