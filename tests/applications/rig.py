@@ -1,0 +1,1 @@
+../regions/rig.py
