@@ -10,8 +10,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 use crate::endpoint::key_target;
-use crate::send::PreparedRequest;
-use crate::{Client, Error, PutOptions};
+use crate::send::{BufferedResponse, PreparedRequest};
+use crate::{Client, DeleteOptions, Error, PutOptions};
 
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The bounds of the timeout for a renewal at one endpoint, which is otherwise the time between two renewals.
@@ -26,7 +26,8 @@ pub struct Registration {
     key: Key,
     /// The renewals stop when this is dropped.
     last_error: watch::Receiver<Option<Error>>,
-    renewals: JoinHandle<()>,
+    /// The task returns the context token of the last successful renewal.
+    renewals: JoinHandle<Option<String>>,
 }
 
 impl Client {
@@ -45,9 +46,9 @@ impl Client {
             PreparedRequest { body: value.into(), ..options.apply_to(repeatable(Method::PUT, key))? };
         let (interval, started_at) = (ttl / 3, Instant::now());
         let client = self.clone().next_after(self.hedge_delay.min(interval / 2));
-        client.send(request.clone()).await?.etag()?;
+        let context = written_context(client.send(request.clone()).await?)?;
         let (sender, last_error) = watch::channel(None);
-        let renewals = tokio::spawn(renew(client.clone(), request, interval, started_at, sender));
+        let renewals = tokio::spawn(renew(client.clone(), request, interval, started_at, context, sender));
         Ok(Registration { client, key: key.clone(), last_error, renewals })
     }
 }
@@ -57,24 +58,34 @@ fn repeatable(method: Method, key: &Key) -> PreparedRequest {
     PreparedRequest { is_repeatable: true, ..PreparedRequest::new(method, key_target(key)) }
 }
 
+fn written_context(response: BufferedResponse) -> Result<Option<String>, Error> {
+    response.etag()?;
+    Ok(response.headers.get("mangrove-context").and_then(|token| token.to_str().ok()).map(str::to_owned))
+}
+
 async fn renew(
     mut client: Client,
     request: PreparedRequest,
     interval: Duration,
     mut started_at: Instant,
+    mut context: Option<String>,
     last_error: watch::Sender<Option<Error>>,
-) {
+) -> Option<String> {
     client.request_timeout = interval.clamp(ATTEMPT_TIMEOUT_MIN, ATTEMPT_TIMEOUT_MAX);
     let mut pause = interval;
     while timeout(pause.saturating_sub(started_at.elapsed()), last_error.closed()).await.is_err() {
         started_at = Instant::now();
-        let result = client.send_without_retry(&request).await.and_then(|response| response.etag());
-        pause = match result {
-            Ok(_) => interval,
+        let result = client.send_without_retry(&request).await.and_then(written_context);
+        pause = match &result {
+            Ok(written) => {
+                context.clone_from(written);
+                interval
+            }
             Err(_) => interval.min(RETRY_PAUSE_MAX).mul_f64(rand::random_range(0.5..1.0)),
         };
         last_error.send_replace(result.err());
     }
+    context
 }
 
 impl Registration {
@@ -90,7 +101,15 @@ impl Registration {
     pub async fn close(self) -> Result<(), Error> {
         drop(self.last_error);
         // A renewal in flight could otherwise arrive after the delete.
-        let _ = self.renewals.await;
-        self.client.send(repeatable(Method::DELETE, &self.key)).await.map(drop)
+        let context = self.renewals.await.ok().flatten();
+        // The context token covers the last renewal even on a node that has not received it yet.
+        let options = DeleteOptions { context, ..DeleteOptions::default() };
+        let delete = repeatable(Method::DELETE, &self.key);
+        let response = self.client.send(options.apply_to(delete.clone())?).await?;
+        // A renewal whose response was lost may have left a value that the token does not cover.
+        if response.headers.get("mangrove-siblings").is_some_and(|count| count != "0") {
+            self.client.send(delete).await?;
+        }
+        Ok(())
     }
 }
