@@ -28,8 +28,12 @@ def put(key: str) -> str:
     return f"event: put\ndata: {json.dumps({'key': key, 'text': 'v', 'etag': 'e', 'siblings': 1})}\n\n"
 
 
-def synced(id: str, staleness_ms: int | None = 0) -> str:
-    return f"event: synced\nid: {id}\ndata: {json.dumps({'staleness_ms': staleness_ms, 'stale': False})}\n\n"
+def synced(id: str, staleness_ms: int | None = 0, **fields: object) -> str:
+    return f"id: {id}\n" + heartbeat(staleness_ms, **fields).replace("heartbeat", "synced")
+
+
+def heartbeat(staleness_ms: int | None, **fields: object) -> str:
+    return f"event: heartbeat\ndata: {json.dumps({'staleness_ms': staleness_ms, 'stale': False, **fields})}\n\n"
 
 
 def test_write_that_may_be_stored_is_not_repeated(connect: Connect, mock: Mock) -> None:
@@ -95,6 +99,17 @@ def test_age_counts_from_the_last_known_staleness(connect: Connect, mock: Mock) 
         mock.send(synced("2", 500_000), synced("3", None), put("done"))
         wait_until(lambda: mirror.get("done"))
         assert 500 < mirror.age < 600
+
+
+def test_staleness_includes_the_time_in_buffers(connect: Connect, mock: Mock) -> None:
+    mock.send(STREAM, *[heartbeat(7000, elapsed_ms=elapsed) for elapsed in (0, 0, 900_000, 900_000)], None)
+    mock.send(STREAM, heartbeat(7000, elapsed_ms=0))
+    with connect(endpoints=mock.url).watch("") as watch:
+        delays = (event.staleness - 7 for event in watch if event.type == "heartbeat" and event.staleness)
+        # The third event comes from a fast clock, and the fifth from a new connection.
+        for delay_min in 0.29, 0.59, 0, 0.29, 0:
+            time.sleep(0.3)
+            assert delay_min <= next(delays) < 100
 
 
 def test_mirror_that_does_not_load_fails(connect: Connect, mock: Mock) -> None:

@@ -98,9 +98,10 @@ export class Transport {
       const current = this.currentRoute();
       for await (const route of this.#candidates(current, wait, errors)) {
         try {
+          const sentAt = now();
           const result = await this.#attempt(route, request, wait);
           this.#adopt(route, current);
-          return { result, route };
+          return { result, route, sentAt };
         } catch (error) {
           if (!(error instanceof UnavailableError)) {
             this.#adopt(route, current);

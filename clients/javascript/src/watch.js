@@ -8,6 +8,32 @@ import { decodeKey, MESSAGE_BYTES_MAX, parseEntry, readChunks, target } from "./
 
 // A connection that has lasted this many seconds is reopened without a delay.
 const STABLE_AFTER = 2;
+// The node's clock is assumed to be slower than the client's by at most this fraction.
+const CLOCK_DRIFT_MAX = 0.001;
+
+/** Bounds the time that the events of one connection spend in transit and in buffers. */
+class StreamClock {
+  // This is the earliest time at which the node can have opened the stream. It advances slowly to absorb drift.
+  #origin;
+  #updatedAt;
+
+  /** @param {number} requestedAt */
+  constructor(requestedAt) {
+    this.#origin = requestedAt;
+    this.#updatedAt = requestedAt;
+  }
+
+  /**
+   * Returns the delay of an event that the node sent `elapsed` seconds after it opened the stream.
+   * @param {number} elapsed
+   */
+  delay(elapsed) {
+    const time = now();
+    this.#origin = Math.min(this.#origin + (time - this.#updatedAt) * CLOCK_DRIFT_MAX, time - elapsed);
+    this.#updatedAt = time;
+    return time - elapsed - this.#origin;
+  }
+}
 
 /** @implements {api.Watch} */
 export class Watch {
@@ -16,7 +42,7 @@ export class Watch {
   #initial;
   #lastId = "";
   #closed = new AbortController();
-  /** @type {{result: Response, route: Route} | undefined} */
+  /** @type {{result: Response, route: Route, sentAt: number} | undefined} */
   #connection;
 
   /**
@@ -57,9 +83,9 @@ export class Watch {
         const startedAt = now();
         try {
           const hasGap = !this.#connection && !this.#lastId && !this.#initial;
-          const { result, route } = this.#connection ?? (await this.connect());
+          const { result, route, sentAt } = this.#connection ?? (await this.connect());
           if (hasGap) yield { type: "reset" };
-          yield* this.#read(result, route);
+          yield* this.#read(result, route, new StreamClock(sentAt));
         } catch (error) {
           if (signal.aborted) return;
           if (!(error instanceof UnavailableError)) throw error;
@@ -77,12 +103,13 @@ export class Watch {
   /**
    * @param {Response} response
    * @param {Route} route
+   * @param {StreamClock} clock
    */
-  async *#read(response, route) {
+  async *#read(response, route, clock) {
     let inSnapshot = false;
     try {
       for await (const fields of readMessages(readChunks(response, this.#closed.signal))) {
-        const event = parseEvent(fields);
+        const event = parseEvent(fields, clock);
         if (event?.type === "reset") inSnapshot = this.#initial;
         if (event?.type === "synced") inSnapshot = false;
         // An interrupted snapshot cannot be resumed.
@@ -136,9 +163,10 @@ async function* readMessages(chunks) {
 
 /**
  * @param {Record<string, string>} fields
+ * @param {StreamClock} clock
  * @returns {api.WatchEvent | undefined}
  */
-function parseEvent({ event: type, data }) {
+function parseEvent({ event: type, data }, clock) {
   switch (type) {
     case "put": {
       const entry = parseEntry(JSON.parse(data));
@@ -150,8 +178,9 @@ function parseEvent({ event: type, data }) {
       return { type };
     case "synced":
     case "heartbeat": {
-      const { staleness_ms, stale } = JSON.parse(data);
-      return { type, staleness: typeof staleness_ms === "number" ? staleness_ms / 1000 : undefined, stale };
+      const { staleness_ms, stale, elapsed_ms } = JSON.parse(data);
+      const delay = typeof elapsed_ms === "number" ? clock.delay(elapsed_ms / 1000) : 0;
+      return { type, staleness: typeof staleness_ms === "number" ? staleness_ms / 1000 + delay : undefined, stale };
     }
     case "cut": {
       const { reason, detail } = JSON.parse(data);

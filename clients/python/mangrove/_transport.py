@@ -54,6 +54,8 @@ class Request(Generic[T]):
     # A repeatable request may be sent again even if a node may have executed it.
     repeatable: bool = True
     attempt_timeout: float = ATTEMPT_TIMEOUT
+    # The transport sets this to the start of the last attempt.
+    sent_at: float = -math.inf
 
 
 def backoff(failures: int) -> float:
@@ -202,7 +204,7 @@ class Transport:
         # urllib3 also applies the connect timeout while it sends the body.
         upload = len(request.body or b"") / UPLOAD_BYTES_PER_SECOND_MIN
         timeout = urllib3.Timeout(connect=wait + upload, read=(wait if request.repeatable else self.timeout) + upload)
-        response = None
+        response, request.sent_at = None, time.monotonic()
         try:
             response = self._pool.urlopen(
                 request.method,

@@ -18,6 +18,8 @@ from ._wire import CHUNK_BYTES, MESSAGE_BYTES_MAX, Entry, decode_key, parse_entr
 
 # A connection that has lasted this many seconds is reopened without a delay.
 STABLE_AFTER = 2.0
+# The node's clock is assumed to be slower than the client's by at most this fraction.
+CLOCK_DRIFT_MAX = 0.001
 
 
 @dataclass(frozen=True)
@@ -34,6 +36,23 @@ class Event:
     staleness: float | None = None
     stale: bool = False
     error: MangroveError | None = None
+
+
+class StreamClock:
+    """Bounds the time that the events of one connection spend in transit and in buffers.
+
+    The origin is the earliest time at which the node can have opened the stream. It advances slowly to absorb drift.
+    """
+
+    def __init__(self, requested_at: float) -> None:
+        self._origin = self._updated_at = requested_at
+
+    def delay(self, elapsed: float) -> float:
+        """Returns the delay of an event that the node sent `elapsed` seconds after it opened the stream."""
+        now = time.monotonic()
+        self._origin = min(self._origin + (now - self._updated_at) * CLOCK_DRIFT_MAX, now - elapsed)
+        self._updated_at = now
+        return now - elapsed - self._origin
 
 
 class Watch(Iterator[Event]):
@@ -70,6 +89,7 @@ class Watch(Iterator[Event]):
     def _connect(self, timeout: float | None = None) -> Route:
         request = Request("GET", self._target, check_event_stream, {"Last-Event-ID": self._last_id})
         self._response, route = self._transport.send(request, self._closed, timeout)
+        self._clock = StreamClock(request.sent_at)
         return route
 
     def _disconnect(self) -> None:
@@ -99,7 +119,7 @@ class Watch(Iterator[Event]):
         in_snapshot = False
         try:
             for fields in read_messages(self._response):
-                event = parse_event(fields)
+                event = parse_event(fields, self._clock)
                 if event and event.type in ("reset", "synced"):
                     in_snapshot = self._initial and event.type == "reset"
                 # An interrupted snapshot cannot be resumed.
@@ -147,7 +167,7 @@ def read_messages(response: BaseHTTPResponse) -> Iterator[dict[str, str]]:
                 fields = {}
 
 
-def parse_event(fields: dict[str, str]) -> Event | None:
+def parse_event(fields: dict[str, str], clock: StreamClock) -> Event | None:
     match fields.get("event"):
         case "put":
             entry = parse_entry(json.loads(fields["data"]))
@@ -158,7 +178,8 @@ def parse_event(fields: dict[str, str]) -> Event | None:
             return Event("reset")
         case "synced" | "heartbeat" as name:
             data = json.loads(fields["data"])
-            staleness = None if data["staleness_ms"] is None else data["staleness_ms"] / 1000
+            delay = 0 if data.get("elapsed_ms") is None else clock.delay(data["elapsed_ms"] / 1000)
+            staleness = None if data["staleness_ms"] is None else data["staleness_ms"] / 1000 + delay
             return Event(name, staleness=staleness, stale=data["stale"])
         case "cut":
             data = json.loads(fields["data"])

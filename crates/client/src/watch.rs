@@ -32,6 +32,8 @@ const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(50);
 const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Only a connection that has lasted this long resets the backoff, because a node may close each watch at once.
 const LASTING_CONNECTION: Duration = Duration::from_secs(1);
+/// The node's clock is assumed to be slower than the client's by at most this fraction.
+const CLOCK_DRIFT_MAX: f64 = 0.001;
 
 /// Options for a watch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -61,7 +63,8 @@ pub struct SubscribeOptions {
 /// How current the events of a watch are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, Deserialize)]
 pub struct WatchFreshness {
-    /// The events so far include every write that a majority had this long ago, if the node knows that.
+    /// The events so far include every write that a majority had this long ago, if the node knows that. This includes
+    /// the time that the event has spent in transit and in buffers.
     pub staleness_ms: Option<u64>,
     /// Whether the node is cut off, or has not synced since its start.
     pub stale: bool,
@@ -141,8 +144,10 @@ pub(crate) struct Watcher {
     path_and_query: String,
     last_event_id: Option<String>,
     connection: Option<Connection>,
-    /// The events that were received but not yet returned to the caller.
-    pending_events: VecDeque<Notification>,
+    /// The events that were received but not yet returned to the caller, each with its `elapsed_ms` if it has one.
+    pending_events: VecDeque<(Notification, Option<u64>)>,
+    /// The clock of the last connection, from which all pending events have come.
+    clock: StreamClock,
     backoff: Duration,
     /// The start of the last connection, until the next attempt.
     connected_at: Option<Instant>,
@@ -157,6 +162,36 @@ struct Connection {
     end_of_fallback: Pin<Box<dyn Future<Output = ()> + Send + Sync>>,
     response: Response,
     parser: SseParser,
+}
+
+/// The data of a `synced` or `heartbeat` event.
+#[derive(Deserialize)]
+struct FreshnessReport {
+    #[serde(flatten)]
+    freshness: WatchFreshness,
+    /// The time since the node opened the stream.
+    elapsed_ms: Option<u64>,
+}
+
+/// Bounds the time that the events of one connection spend in transit and in buffers.
+struct StreamClock {
+    /// The earliest time at which the node can have opened the stream. It advances slowly to absorb clock drift.
+    origin: Instant,
+    updated_at: Instant,
+}
+
+impl StreamClock {
+    fn new(requested_at: Instant) -> Self {
+        Self { origin: requested_at, updated_at: requested_at }
+    }
+
+    /// Returns the delay of an event that the node sent `elapsed` after it opened the stream.
+    fn delay(&mut self, elapsed: Duration, now: Instant) -> Duration {
+        let Some(latest_origin) = now.checked_sub(elapsed) else { return Duration::ZERO };
+        self.origin = latest_origin.min(self.origin + (now - self.updated_at).mul_f64(CLOCK_DRIFT_MAX));
+        self.updated_at = now;
+        latest_origin - self.origin
+    }
 }
 
 impl Client {
@@ -236,6 +271,7 @@ impl Watcher {
             last_event_id: options.after,
             connection: None,
             pending_events: VecDeque::new(),
+            clock: StreamClock::new(Instant::now()),
             backoff: Duration::ZERO,
             connected_at: None,
             idle_timeout: heartbeat.saturating_mul(3).max(IDLE_TIMEOUT_MIN),
@@ -248,7 +284,16 @@ impl Watcher {
     pub async fn next(&mut self) -> Result<Notification, Error> {
         self.reconnect().await?;
         loop {
-            if let Some(event) = self.pending_events.pop_front() {
+            if let Some((mut event, elapsed_ms)) = self.pending_events.pop_front() {
+                if let Notification::Synced { freshness, .. } | Notification::Heartbeat { freshness, .. } =
+                    &mut event
+                    && let Some(elapsed_ms) = elapsed_ms
+                {
+                    let delay = self.clock.delay(Duration::from_millis(elapsed_ms), Instant::now());
+                    let delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
+                    freshness.staleness_ms =
+                        freshness.staleness_ms.map(|millis| millis.saturating_add(delay_ms));
+                }
                 return Ok(event);
             }
             match self.read_chunk().await {
@@ -283,6 +328,7 @@ impl Watcher {
         if let Some(last_event_id) = &self.last_event_id {
             request = request.header("last-event-id", last_event_id)?;
         }
+        self.clock = StreamClock::new(Instant::now());
         let (attempt, response) =
             self.client.open_stream(&request, self.idle_timeout, REQUEST_TIMEOUT).await?;
         let (client, was_refused) = (self.client.clone(), !self.client.chooser.is_falling_back());
@@ -351,11 +397,13 @@ impl Watcher {
             "delete" => Change::Delete { key: parse_json::<KeyRepr>(&data)?.key },
             "reset" => Change::Reset { reason: parse_json::<WatchInterruption>(&data)?.reason },
             "synced" => {
-                self.pending_events.push_back(Notification::Synced { id, freshness: parse_json(&data)? });
+                let FreshnessReport { freshness, elapsed_ms } = parse_json(&data)?;
+                self.pending_events.push_back((Notification::Synced { id, freshness }, elapsed_ms));
                 return Ok(());
             }
             "heartbeat" => {
-                self.pending_events.push_back(Notification::Heartbeat { id, freshness: parse_json(&data)? });
+                let FreshnessReport { freshness, elapsed_ms } = parse_json(&data)?;
+                self.pending_events.push_back((Notification::Heartbeat { id, freshness }, elapsed_ms));
                 return Ok(());
             }
             // With a `cut` event, the node announces that it is closing the stream.
@@ -367,14 +415,14 @@ impl Watcher {
             // Unknown event types come from a newer node, and are ignored.
             _ => return Ok(()),
         };
-        self.pending_events.push_back(Notification::Event(WatchEvent { id, change }));
+        self.pending_events.push_back((Notification::Event(WatchEvent { id, change }), None));
         Ok(())
     }
 
     fn handle_disconnect(&mut self, reason: String) {
         if self.connection.take().is_some() {
             let change = Change::Disconnected { reason };
-            self.pending_events.push_back(Notification::Event(WatchEvent { id: None, change }));
+            self.pending_events.push_back((Notification::Event(WatchEvent { id: None, change }), None));
         }
     }
 }
@@ -488,6 +536,16 @@ mod tests {
                 .flat_map(|chunk| parser.feed(chunk).unwrap())
                 .collect();
             assert_eq!(parsed, expected, "chunk size {chunk_len}");
+        }
+    }
+
+    #[test]
+    fn clock_drift_neither_counts_as_delay_nor_hides_one() {
+        for node_minute in [59_970, 60_030].map(Duration::from_millis) {
+            let (start, minute) = (Instant::now(), Duration::from_secs(60));
+            let mut clock = StreamClock::new(start);
+            assert!((1..1_000).all(|i| clock.delay(node_minute * i, start + minute * i).is_zero()));
+            assert_eq!(clock.delay(node_minute * 1_000, start + minute * 1_001).as_secs(), 59);
         }
     }
 

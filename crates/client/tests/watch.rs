@@ -1,6 +1,6 @@
 //! Tests how a watch reconnects and resumes, against a server with scripted responses.
 
-use client::{Change, Client, Error, WatchOptions};
+use client::{Change, Client, Error, Notification, SubscribeOptions, WatchOptions};
 use futures_util::StreamExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
@@ -105,4 +105,19 @@ async fn backs_off_from_a_node_that_closes_each_watch_at_once() {
     let events = Client::new([&address]).unwrap().watch(b"", WatchOptions::default()).await.unwrap();
     assert_eq!(events.take(5).count().await, 5);
     assert!(started_at.elapsed().as_millis() >= 50 + 100 + 200 + 400);
+}
+
+#[tokio::test]
+async fn staleness_includes_the_time_that_an_event_waits_for_its_reader() {
+    let heartbeat = "event: heartbeat\ndata: {\"staleness_ms\":7000,\"stale\":false,\"elapsed_ms\":0}\n\n";
+    let (address, _requests) =
+        start_scripted_server(vec![[SSE_RESPONSE_HEAD, heartbeat, heartbeat].concat()]).await;
+    let client = Client::new([&address]).unwrap();
+    let mut events = client.subscribe(b"", SubscribeOptions::default()).await.unwrap();
+    for staleness_min in [7_290, 7_590] {
+        tokio::time::sleep(std::time::Duration::from_millis(300)).await;
+        let event = events.next().await.unwrap().unwrap();
+        let Notification::Heartbeat { freshness, .. } = event else { panic!("{event:?}") };
+        assert!(freshness.staleness_ms > Some(staleness_min), "{freshness:?}");
+    }
 }
