@@ -119,3 +119,17 @@ def test_mirror_prefers_the_majority_and_falls_back(connect: Connect, cleanup: E
         wait_until(lambda: isolated.get("side") == "fallback")
         uplink.turn_on()
         wait_until(lambda: isolated.get("side") == "majority" and not isolated.stale)
+
+
+def test_deleted_key_does_not_return_from_a_cut_off_node(connect: Connect, cleanup: ExitStack, tmp_path: Path) -> None:
+    cluster = Cluster(cleanup, tmp_path, 3)
+    cluster.clients[1].put("f/deleted", "", w="all")
+    cut_off_first_node(cluster)
+    cluster.clients[1].delete("f/deleted", w=2)
+    deleted_at = time.monotonic()
+    with connect(endpoints=cluster.urls).mirror("f/") as mirror:
+        wait_until(lambda: time.monotonic() - mirror.age > deleted_at)
+        for node in cluster.nodes[1:]:
+            node.kill()
+        wait_until(lambda: cluster.clients[0].increment("f/live") and mirror.get("f/live"))
+        assert mirror.stale and list(mirror.snapshot()) == ["f/live"]

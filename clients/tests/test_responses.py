@@ -24,8 +24,12 @@ AMBIGUOUS = [
 ]
 
 
-def put(key: str) -> str:
-    return f"event: put\ndata: {json.dumps({'key': key, 'text': 'v', 'etag': 'e', 'siblings': 1})}\n\n"
+def put(key: str, text: str = "v") -> str:
+    return f"event: put\ndata: {json.dumps({'key': key, 'text': text, 'etag': 'e', 'siblings': 1})}\n\n"
+
+
+def delete(key: str) -> str:
+    return f"event: delete\ndata: {json.dumps({'key': key})}\n\n"
 
 
 def synced(id: str, staleness_ms: int | None = 0, **fields: object) -> str:
@@ -90,6 +94,31 @@ def test_mirror_never_shows_or_resumes_a_partial_snapshot(connect: Connect, mock
         assert mirror.snapshot() == {"new": "v"}
         mock.send(None, STREAM, put("missed"), synced("5"))
         wait_until(lambda: mirror.snapshot() == {"new": "v", "missed": "v"})
+
+
+@pytest.mark.parametrize("staleness_ms", [None, 900_000])
+def test_mirror_shows_only_the_changes_of_a_stale_node(connect: Connect, mock: Mock, staleness_ms: int | None) -> None:
+    mock.send(STREAM, RESET, put("recent"), put("shared"), synced("1", 500_000))
+    with connect(endpoints=mock.url).mirror("", binary=True) as mirror:
+        behind = synced("2", staleness_ms, stale=True)
+        mock.send(None, STREAM, RESET, put("deleted"), put("shared"), put("live"), behind, put("live", "w"))
+        mock.send(None, STREAM, delete("shared"), behind)
+        mock.send(put("deleted"), delete("recent"), heartbeat(staleness_ms, stale=True), put("done"))
+        wait_until(lambda: mirror.get("done"))
+        assert mock.requests[-1].headers["Last-Event-ID"] == "2"
+        assert mirror.snapshot() == {"recent": b"v", "live": b"w", "done": b"v"}
+        assert mirror.stale and mirror.error is None and 500 < mirror.age < 900
+        # The snapshot takes over once its node is either fresh or ahead of the mirror.
+        mock.send(heartbeat(staleness_ms) if staleness_ms else heartbeat(0, stale=True))
+        wait_until(lambda: mirror.snapshot() == {"deleted": b"v", "live": b"w", "done": b"v"})
+
+
+def test_mirror_loads_from_a_stale_node_and_then_prefers_any_known_age(connect: Connect, mock: Mock) -> None:
+    mock.send(STREAM, RESET, put("a"), synced("1", None, stale=True))
+    with connect(endpoints=mock.url).mirror("") as mirror:
+        assert mirror.snapshot() == {"a": "v"}
+        mock.send(RESET, put("b"), synced("2", 900_000, stale=True))
+        wait_until(lambda: mirror.snapshot() == {"b": "v"})
 
 
 def test_age_counts_from_the_last_known_staleness(connect: Connect, mock: Mock) -> None:

@@ -1,4 +1,7 @@
 // Keeps a copy of a prefix in memory.
+//
+// A snapshot is staged until it replaces the visible values. If it comes from a stale node, it stays staged while it
+// may be older than those values, because it could bring deleted keys back.
 
 /** @import * as api from "../index.js" */
 /** @import { Watch } from "./watch.js" */
@@ -17,6 +20,7 @@ export class Mirror {
   #values = new Map();
   #completeAt = -Infinity;
   #stale = true;
+  #isLoaded = false;
   #closed = new AbortController();
   /** @type {api.MangroveError | undefined} */
   error;
@@ -60,26 +64,37 @@ export class Mirror {
 
   /** @param {() => void} onLoaded */
   async #apply(onLoaded) {
-    // During a reload, `values` is a new map that readers do not see yet.
+    // While a snapshot is staged, `values` is a map that readers do not see.
     let values = this.#values;
+    let inSnapshot = false;
     for await (const event of this.#watch) {
-      if (event.type === "put") {
-        values.set(event.key, this.#decode(event.entry));
-      } else if (event.type === "delete") {
-        values.delete(event.key);
+      if (event.type === "put" || event.type === "delete") {
+        const value = event.type === "put" ? this.#decode(event.entry) : undefined;
+        // Writes at a stale node stay visible, but an event that only repeats the node's old state does not.
+        if (values !== this.#values && !inSnapshot && !isEqual(values.get(event.key), value)) {
+          update(this.#values, event.key, value);
+        }
+        update(values, event.key, value);
       } else if (event.type === "reset") {
         values = new Map();
+        inSnapshot = true;
         this.#stale = true;
       } else if (event.type === "disconnected") {
-        values = this.#values;
         this.#stale = true;
         this.error = event.error;
-      } else if (event.type === "synced" || values === this.#values) {
-        this.#values = values;
-        if (event.staleness !== undefined) this.#completeAt = now() - event.staleness;
+      } else if (event.type === "synced" || !inSnapshot) {
+        inSnapshot = false;
+        const completeAt = event.staleness === undefined ? this.#completeAt : now() - event.staleness;
+        if (values === this.#values || !this.#isLoaded || !event.stale || completeAt > this.#completeAt) {
+          this.#values = values;
+          this.#completeAt = completeAt;
+        }
         this.#stale = event.stale;
         this.error = undefined;
-        if (event.type === "synced") onLoaded();
+        if (event.type === "synced") {
+          this.#isLoaded = true;
+          onLoaded();
+        }
       }
     }
   }
@@ -125,4 +140,24 @@ export class Mirror {
   forEach(callback, thisArgument) {
     for (const [key, value] of this) callback.call(thisArgument, value, key, this);
   }
+}
+
+/**
+ * @template V
+ * @param {Map<string, V>} values
+ * @param {string} key
+ * @param {V | undefined} value
+ */
+function update(values, key, value) {
+  if (value === undefined) values.delete(key);
+  else values.set(key, value);
+}
+
+/**
+ * @param {unknown} a
+ * @param {unknown} b
+ */
+function isEqual(a, b) {
+  if (!(a instanceof Uint8Array && b instanceof Uint8Array)) return a === b;
+  return a.length === b.length && a.every((byte, i) => byte === b[i]);
 }

@@ -1,4 +1,8 @@
-"""Keeps a copy of a prefix in memory."""
+"""Keeps a copy of a prefix in memory.
+
+A snapshot is staged until it replaces the visible values. If it comes from a stale node, it stays staged while it may
+be older than those values, because it could bring deleted keys back.
+"""
 
 import math
 import os
@@ -10,7 +14,7 @@ from typing import Any, TypeVar
 
 from ._errors import MangroveError, UnavailableError
 from ._transport import Transport
-from ._watch import Watch
+from ._watch import Event, Watch
 from ._wire import Entry
 
 V = TypeVar("V")
@@ -29,6 +33,7 @@ class Mirror(Mapping[str, V]):
         self._transport, self._prefix, self._decode = transport, prefix, decode
         self._values: dict[str, V] = {}
         self._complete_at = -math.inf
+        self._loaded = threading.Event()
         self._threads: dict[int, threading.Thread] = {}
         self.error: MangroveError | None = None
         self._start(Watch(transport, prefix, initial=True, timeout=timeout))
@@ -94,7 +99,7 @@ class Mirror(Mapping[str, V]):
         thread = threading.Thread(target=self._run, name="mangrove-mirror", daemon=True)
         # `setdefault` is atomic, so each process starts one thread.
         if self._threads.setdefault(os.getpid(), thread) is thread:
-            self._watch, self._stale, self._loaded = watch, True, threading.Event()
+            self._watch, self._stale = watch, True
             _open_mirrors[id(self)] = self
             thread.start()
 
@@ -110,24 +115,39 @@ class Mirror(Mapping[str, V]):
                 time.sleep(random.uniform(1, 2))
 
     def _apply(self, watch: Watch) -> None:
-        # During a reload, `values` is a new dictionary that readers do not see yet.
-        values = self._values
+        # While a snapshot is staged, `values` is a dictionary that readers do not see.
+        values, in_snapshot = self._values, False
         for event in watch:
-            if event.entry:
-                values[event.key] = self._decode(event.entry)
-            elif event.type == "delete":
-                values.pop(event.key, None)
+            if event.type in ("put", "delete"):
+                value = self._decode(event.entry) if event.entry else None
+                # Writes at a stale node stay visible, but an event that only repeats the node's old state does not.
+                if values is not self._values and not in_snapshot and values.get(event.key) != value:
+                    _update(self._values, event.key, value)
+                _update(values, event.key, value)
             elif event.type == "reset":
-                values, self._stale = {}, True
+                values, in_snapshot, self._stale = {}, True, True
             elif event.type == "disconnected":
-                values, self._stale, self.error = self._values, True, event.error
-            elif event.type == "synced" or values is self._values:
-                self._values = values
-                if event.staleness is not None:
-                    self._complete_at = time.monotonic() - event.staleness
-                self.error, self._stale = None, event.stale
-                if event.type == "synced":
-                    self._loaded.set()
+                self._stale, self.error = True, event.error
+            elif event.type == "synced" or not in_snapshot:
+                in_snapshot = False
+                self._apply_freshness(event, values)
+
+    def _apply_freshness(self, event: Event, values: dict[str, V]) -> None:
+        complete_at = self._complete_at if event.staleness is None else time.monotonic() - event.staleness
+        is_first = not self._loaded.is_set()
+        if values is self._values or is_first or not event.stale or complete_at > self._complete_at:
+            self._values, self._complete_at = values, complete_at
+        self.error, self._stale = None, event.stale
+        # `set` takes a lock, which a later fork could copy while it is held.
+        if is_first and event.type == "synced":
+            self._loaded.set()
+
+
+def _update(values: dict[str, V], key: str, value: V | None) -> None:
+    if value is None:
+        values.pop(key, None)
+    else:
+        values[key] = value
 
 
 def _resume_mirrors() -> None:

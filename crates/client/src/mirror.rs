@@ -1,4 +1,7 @@
 //! A *mirror* is a copy in memory of the keys with a prefix, which a background task keeps current.
+//!
+//! A snapshot is *staged* until it replaces the visible values. If it comes from a stale node, it stays staged while it may be
+//! older than those values, because it could bring deleted keys back.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,8 +28,9 @@ pub struct Mirror {
 #[derive(Debug, Default)]
 struct State {
     values: Arc<BTreeMap<Key, Bytes>>,
-    /// The values of a snapshot that is still arriving.
     staged: Option<BTreeMap<Key, Bytes>>,
+    is_in_snapshot: bool,
+    is_loaded: bool,
     /// The last known staleness, and the time at which it arrived.
     staleness: Option<(Duration, Instant)>,
     is_fresh: bool,
@@ -91,16 +95,14 @@ impl State {
             Ok(Notification::Event(event)) => match event.change {
                 Change::Put { listed, value } => return self.set(listed.key, value),
                 Change::Delete { key } => return self.set(key, None),
-                Change::Reset { .. } => (self.staged, self.is_fresh) = (Some(BTreeMap::new()), false),
+                Change::Reset { .. } => {
+                    (self.staged, self.is_in_snapshot, self.is_fresh) = (Some(BTreeMap::new()), true, false);
+                }
                 Change::Disconnected { .. } => self.is_fresh = false,
             },
-            Ok(Notification::Heartbeat { freshness, .. }) => self.set_freshness(&freshness),
-            Ok(Notification::Synced { freshness, .. }) => {
-                self.set_freshness(&freshness);
-                if let Some(staged) = self.staged.take().filter(|staged| *staged != *self.values) {
-                    self.values = Arc::new(staged);
-                    return true;
-                }
+            Ok(Notification::Heartbeat { .. }) if self.is_in_snapshot => {}
+            Ok(Notification::Heartbeat { freshness, .. } | Notification::Synced { freshness, .. }) => {
+                return self.apply_freshness(freshness);
             }
             Err(error) => (self.last_error, self.is_fresh) = (Some(error), false),
         }
@@ -108,23 +110,45 @@ impl State {
     }
 
     fn set(&mut self, key: Key, value: Option<Bytes>) -> bool {
-        let values = match &mut self.staged {
-            Some(staged) => staged,
-            None if self.values.get(&key) == value.as_ref() => return false,
-            None => Arc::make_mut(&mut self.values),
-        };
-        match value {
-            Some(value) => values.insert(key, value),
-            None => values.remove(&key),
-        };
-        self.staged.is_none()
+        if let Some(staged) = &mut self.staged {
+            let previous = replace(staged, key.clone(), value.clone());
+            // Writes at a stale node stay visible, but an event that only repeats the node's old state does not.
+            if self.is_in_snapshot || previous == value {
+                return false;
+            }
+        }
+        let is_change = self.values.get(&key) != value.as_ref();
+        if is_change {
+            replace(Arc::make_mut(&mut self.values), key, value);
+        }
+        is_change
     }
 
-    fn set_freshness(&mut self, freshness: &WatchFreshness) {
-        (self.is_fresh, self.last_error) = (!freshness.stale, None);
-        if let Some(millis) = freshness.staleness_ms {
-            self.staleness = Some((Duration::from_millis(millis), Instant::now()));
+    fn apply_freshness(&mut self, freshness: WatchFreshness) -> bool {
+        (self.is_in_snapshot, self.is_fresh, self.last_error) = (false, !freshness.stale, None);
+        let staleness = freshness.staleness_ms.map(Duration::from_millis);
+        let is_newer = staleness.is_some_and(|staleness| self.age().is_none_or(|age| staleness < age));
+        if self.staged.is_some() && self.is_loaded && freshness.stale && !is_newer {
+            return false;
         }
+        self.is_loaded = true;
+        if let Some(staleness) = staleness {
+            self.staleness = Some((staleness, Instant::now()));
+        }
+        let Some(staged) = self.staged.take().filter(|staged| *staged != *self.values) else { return false };
+        self.values = Arc::new(staged);
+        true
+    }
+
+    fn age(&self) -> Option<Duration> {
+        self.staleness.map(|(staleness, at)| staleness.saturating_add(at.elapsed()))
+    }
+}
+
+fn replace(values: &mut BTreeMap<Key, Bytes>, key: Key, value: Option<Bytes>) -> Option<Bytes> {
+    match value {
+        Some(value) => values.insert(key, value),
+        None => values.remove(&key),
     }
 }
 
@@ -143,7 +167,7 @@ impl Mirror {
     /// The mirror has every write that a majority of the members had this long ago. The age is a few seconds in a healthy
     /// cluster, although changes arrive much sooner. It is `None` until a node has known it.
     pub fn age(&self) -> Option<Duration> {
-        self.state.borrow().staleness.map(|(staleness, at)| staleness.saturating_add(at.elapsed()))
+        self.state.borrow().age()
     }
 
     /// Returns whether the mirror is disconnected or reloading, or its node is cut off or has not synced since its start.

@@ -15,6 +15,14 @@ fn put(key: &str) -> String {
     format!("event: put\ndata: {{\"key\":\"{key}\",{fields}}}\n\n")
 }
 
+fn delete(key: &str) -> String {
+    format!("event: delete\ndata: {{\"key\":\"{key}\"}}\n\n")
+}
+
+fn report(event: &str, staleness_ms: &str, stale: bool) -> String {
+    format!("event: {event}\nid: m-1\ndata: {{\"staleness_ms\":{staleness_ms},\"stale\":{stale}}}\n\n")
+}
+
 fn keys(mirror: &Mirror) -> Vec<String> {
     mirror.snapshot().keys().map(ToString::to_string).collect()
 }
@@ -71,4 +79,44 @@ async fn loading_fails_if_it_is_refused_or_makes_no_progress() {
     let options = ClientOptions { request_time_max: Duration::from_millis(200), ..ClientOptions::default() };
     let error = Client::with([server.address()], options).unwrap().mirror("").await.unwrap_err();
     assert!(error.to_string().contains("no progress"), "{error}");
+}
+
+#[tokio::test]
+async fn shows_only_the_changes_of_a_stale_node_until_it_catches_up() {
+    for (staleness_ms, caught_up) in
+        [("null", report("heartbeat", "0", true)), ("5000000", report("heartbeat", "5000000", false))]
+    {
+        let server = ManualServer::start().await;
+        let client = Client::new([server.address()]).unwrap();
+        let snapshot = [RESET, &put("recent"), &put("shared"), SYNCED].concat();
+        let mirror = join!(client.mirror(""), server.respond(200, &snapshot)).0.unwrap();
+
+        let behind = report("synced", staleness_ms, true);
+        server.respond(200, &[RESET, &put("deleted"), &put("shared"), &behind, &put("live")].concat()).await;
+        let mut watch = server.respond(200, &(delete("shared") + &behind)).await;
+        assert!(watch.request.contains("last-event-id: m-1"));
+        watch
+            .send(
+                &[put("deleted"), delete("recent"), report("heartbeat", staleness_ms, true), put("done")]
+                    .concat(),
+            )
+            .await;
+        wait_until(|| mirror.get("done").is_some()).await;
+        assert_eq!(keys(&mirror), ["done", "live", "recent"]);
+        assert!(mirror.is_stale() && (900..5_000).contains(&mirror.age().unwrap().as_secs()));
+
+        watch.send(&caught_up).await;
+        wait_until(|| keys(&mirror) == ["deleted", "done", "live"]).await;
+    }
+}
+
+#[tokio::test]
+async fn loads_from_a_stale_node_and_then_prefers_any_known_age() {
+    let server = ManualServer::start().await;
+    let client = Client::new([server.address()]).unwrap();
+    let snapshot = [RESET, &put("a"), &report("synced", "null", true)].concat();
+    let mirror = join!(client.mirror(""), server.respond(200, &snapshot)).0.unwrap();
+    assert_eq!(keys(&mirror), ["a"]);
+    server.respond(200, &[RESET, &put("b"), &report("synced", "5000000", true)].concat()).await;
+    wait_until(|| keys(&mirror) == ["b"]).await;
 }
