@@ -101,7 +101,7 @@ export class Client {
   list(prefix?: Key): AsyncGenerator<Entry, void>;
   /** Streams all later changes. With `initial`, the current values come first, and again after each `reset`. */
   watch(prefix?: Key, options?: { initial?: boolean }): Promise<Watch>;
-  /** Loads a prefix within `timeout`, by default 30, and keeps it current until the mirror is closed. */
+  /** Loads a prefix, and keeps it current. Loading fails after `timeout`, by default 30, without progress. */
   mirror<Binary extends boolean = false>(
     prefix: Key,
     options?: { binary?: Binary; timeout?: number },

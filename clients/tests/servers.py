@@ -175,6 +175,16 @@ class Mock:
         for part in parts:
             self.parts.put(part)
 
+    def send_slowly(self, *parts: str) -> None:
+        """Queues ten parts per second in the background."""
+
+        def run() -> None:
+            for part in parts:
+                self.send(part)
+                time.sleep(0.1)
+
+        threading.Thread(target=run, daemon=True).start()
+
 
 def response(status: int, body: str = "", headers: str = "") -> str:
     return f"HTTP/1.1 {status} Mock\r\nConnection: close\r\nContent-Length: {len(body)}\r\n{headers}\r\n{body}"

@@ -147,6 +147,20 @@ def test_mirror_that_does_not_load_fails(connect: Connect, mock: Mock) -> None:
         connect(endpoints=mock.url).mirror("", timeout=0.5)
 
 
+def test_mirror_loads_past_its_timeout_while_keys_arrive(connect: Connect, mock: Mock) -> None:
+    kv = connect(endpoints=mock.url)
+    mock.send_slowly(STREAM, RESET, *[put(str(i)) for i in range(60)], synced("1"))
+    with kv.mirror("", timeout=4) as mirror:
+        assert len(mirror.snapshot()) == 60
+
+
+def test_mirror_whose_snapshot_keeps_starting_over_fails(connect: Connect, mock: Mock) -> None:
+    kv = connect(endpoints=mock.url)
+    mock.send_slowly(STREAM, *[RESET + put("a")] * 300, synced("1"))
+    with pytest.raises(mangrove.UnavailableError):
+        kv.mirror("", timeout=1)
+
+
 def test_registration_repeats_a_renewal_and_deletes_with_its_context(connect: Connect, mock: Mock) -> None:
     mock.send(response(502), None, STORED, None, STORED, None)
     # A third of this TTL would overflow a JavaScript timer.

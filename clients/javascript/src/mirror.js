@@ -6,7 +6,7 @@
 /** @import * as api from "../index.js" */
 /** @import { Watch } from "./watch.js" */
 import { UnavailableError } from "./errors.js";
-import { now, sleep, within } from "./time.js";
+import { now, sleep } from "./time.js";
 
 /**
  * @template V
@@ -20,7 +20,9 @@ export class Mirror {
   #values = new Map();
   #completeAt = -Infinity;
   #stale = true;
-  #isLoaded = false;
+  #loaded = new AbortController();
+  #mostKeys = 0;
+  #progressAt = now();
   #closed = new AbortController();
   /** @type {api.MangroveError | undefined} */
   error;
@@ -37,22 +39,20 @@ export class Mirror {
 
   /** @param {number} timeout */
   async load(timeout) {
-    const deadline = now() + timeout;
     await this.#watch.connect(timeout);
-    try {
-      await within(deadline - now(), new Promise((resolve) => this.#run(() => resolve(undefined))));
-      return this;
-    } catch {
-      this.close();
-      throw this.error ?? new UnavailableError(`the mirror was not loaded within ${timeout} s`);
-    }
+    this.#run();
+    do {
+      await sleep(this.#progressAt + timeout - now(), this.#loaded.signal);
+      if (this.#loaded.signal.aborted) return this;
+    } while (now() < this.#progressAt + timeout);
+    this.close();
+    throw this.error ?? new UnavailableError(`loading the mirror made no progress for ${timeout} s`);
   }
 
-  /** @param {() => void} onLoaded */
-  async #run(onLoaded) {
+  async #run() {
     while (!this.#closed.signal.aborted) {
       try {
-        await this.#apply(onLoaded);
+        await this.#apply();
       } catch (error) {
         this.#stale = true;
         this.error = /** @type {api.MangroveError} */ (error);
@@ -62,8 +62,7 @@ export class Mirror {
     }
   }
 
-  /** @param {() => void} onLoaded */
-  async #apply(onLoaded) {
+  async #apply() {
     // While a snapshot is staged, `values` is a map that readers do not see.
     let values = this.#values;
     let inSnapshot = false;
@@ -75,6 +74,11 @@ export class Mirror {
           update(this.#values, event.key, value);
         }
         update(values, event.key, value);
+        // A snapshot that keeps starting over makes no progress.
+        if (values.size > this.#mostKeys) {
+          this.#mostKeys = values.size;
+          this.#progressAt = now();
+        }
       } else if (event.type === "reset") {
         values = new Map();
         inSnapshot = true;
@@ -85,16 +89,13 @@ export class Mirror {
       } else if (event.type === "synced" || !inSnapshot) {
         inSnapshot = false;
         const completeAt = event.staleness === undefined ? this.#completeAt : now() - event.staleness;
-        if (values === this.#values || !this.#isLoaded || !event.stale || completeAt > this.#completeAt) {
+        if (values === this.#values || !this.#loaded.signal.aborted || !event.stale || completeAt > this.#completeAt) {
           this.#values = values;
           this.#completeAt = completeAt;
         }
         this.#stale = event.stale;
         this.error = undefined;
-        if (event.type === "synced") {
-          this.#isLoaded = true;
-          onLoaded();
-        }
+        if (event.type === "synced") this.#loaded.abort();
       }
     }
   }

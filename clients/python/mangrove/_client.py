@@ -134,7 +134,7 @@ class Client:
     @overload
     def mirror(self, prefix: str | bytes, *, binary: Literal[True], timeout: float = 30) -> Mirror[bytes]: ...
     def mirror(self, prefix: str | bytes, *, binary: bool = False, timeout: float = 30) -> Mirror[Any]:
-        """Loads a prefix within `timeout`, and keeps it current until the mirror is closed."""
+        """Loads a prefix, and keeps it current until it is closed. Loading fails after `timeout` without progress."""
         return Mirror(self._transport, prefix, lambda entry: entry.value if binary else entry.text, timeout)
 
     def register(self, key: str | bytes, value: str | bytes, ttl: float = 30) -> Registration:

@@ -29,7 +29,7 @@ class Mirror(Mapping[str, V]):
     """
 
     def __init__(self, transport: Transport, prefix: str | bytes, decode: Callable[[Entry], V], timeout: float) -> None:
-        deadline = time.monotonic() + timeout
+        self._most_keys, self._progress_at = 0, time.monotonic()
         self._transport, self._prefix, self._decode = transport, prefix, decode
         self._values: dict[str, V] = {}
         self._complete_at = -math.inf
@@ -38,8 +38,9 @@ class Mirror(Mapping[str, V]):
         self.error: MangroveError | None = None
         self._start(Watch(transport, prefix, initial=True, timeout=timeout))
         try:
-            if not self._loaded.wait(deadline - time.monotonic()):
-                raise self.error or UnavailableError(f"the mirror was not loaded within {timeout} s")
+            while not self._loaded.wait(self._progress_at + timeout - time.monotonic()):
+                if time.monotonic() >= self._progress_at + timeout:
+                    raise self.error or UnavailableError(f"loading the mirror made no progress for {timeout} s")
         except BaseException:
             self.close()
             raise
@@ -124,6 +125,9 @@ class Mirror(Mapping[str, V]):
                 if values is not self._values and not in_snapshot and values.get(event.key) != value:
                     _update(self._values, event.key, value)
                 _update(values, event.key, value)
+                # A snapshot that keeps starting over makes no progress.
+                if len(values) > self._most_keys:
+                    self._most_keys, self._progress_at = len(values), time.monotonic()
             elif event.type == "reset":
                 values, in_snapshot, self._stale = {}, True, True
             elif event.type == "disconnected":
