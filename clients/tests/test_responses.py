@@ -2,6 +2,7 @@
 
 import json
 import math
+import subprocess
 import time
 
 import pytest
@@ -25,7 +26,8 @@ AMBIGUOUS = [
 
 
 def put(key: str, text: str = "v") -> str:
-    return f"event: put\ndata: {json.dumps({'key': key, 'text': text, 'etag': 'e', 'siblings': 1})}\n\n"
+    data = {"key": key, "text": text, "size": len(text), "etag": "e", "dot": "1.0@01", "siblings": 1}
+    return f"event: put\ndata: {json.dumps(data)}\n\n"
 
 
 def delete(key: str) -> str:
@@ -119,6 +121,28 @@ def test_mirror_loads_from_a_stale_node_and_then_prefers_any_known_age(connect: 
         assert mirror.snapshot() == {"a": "v"}
         mock.send(RESET, put("b"), synced("2", 900_000, stale=True))
         wait_until(lambda: mirror.snapshot() == {"b": "v"})
+
+
+def test_changes_within_a_snapshot_are_delivered_and_staged(connect: Connect, mock: Mock) -> None:
+    kv = connect(endpoints=mock.url)
+    mock.send(*[STREAM, RESET, put("a"), put("b"), delete("b"), delete("z"), put("a", "w"), synced("1"), None] * 2)
+    with kv.watch("", initial=True) as watch:
+        events = iter(watch)
+        assert [next(events).type for _ in range(7)] == ["reset", "put", "put", "delete", "delete", "put", "synced"]
+    with kv.mirror("") as mirror:
+        mock.send(STREAM, RESET, put("a"), delete("a"), None)
+        wait_until(lambda: len(mock.requests) >= 4)
+        assert mirror.snapshot() == {"a": "w"}
+
+
+def test_command_prints_the_changes_within_a_snapshot(mock: Mock) -> None:
+    mock.send(STREAM, RESET, put("a"), delete("a"), synced("1"), None)
+    # A malformed event ends the command.
+    mock.send(STREAM, "event: put\ndata: {\n\n", None)
+    command = ["mangrove", "watch", "--initial", "--json", "--endpoint", mock.url]
+    rows = map(json.loads, subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout.splitlines()[:4])
+    expected = [("reset", None), ("put", None), ("delete", None), ("synced", "1")]
+    assert [(row["event"], row.get("id")) for row in rows] == expected
 
 
 def test_age_counts_from_the_last_known_staleness(connect: Connect, mock: Mock) -> None:

@@ -28,6 +28,8 @@ const HEARTBEAT_WITH_INITIAL: Duration = Duration::from_secs(2);
 /// With --initial, it prints a snapshot instead, and also at the start: a reset line, a put for each key, and a
 /// synced line. A snapshot replaces all earlier output. A synced or heartbeat line says whether the node is fresh or
 /// stale, and by how many milliseconds it may lag behind the majority.
+///
+/// A snapshot also contains the puts and deletes that happen while it loads.
 #[derive(Debug, Args)]
 pub(crate) struct WatchArgs {
     /// Watch only keys with this prefix, percent-encoded like keys

@@ -54,6 +54,7 @@ pub struct SubscribeOptions {
     pub after: Option<String>,
     /// Whether the node sends a *snapshot* at the start, and whenever changes were missed. A snapshot is a
     /// [`Change::Reset`], a [`Change::Put`] for each key, and [`Notification::Synced`]. It replaces all earlier events.
+    /// It also contains the puts and deletes that happen while it loads.
     pub initial: bool,
     /// The time between two heartbeats, from 100 ms to 5 min. The client leaves a node that is silent for three of them,
     /// and for at least 5 s. The default is 15 s.

@@ -120,3 +120,14 @@ async fn loads_from_a_stale_node_and_then_prefers_any_known_age() {
     server.respond(200, &[RESET, &put("b"), &report("synced", "5000000", true)].concat()).await;
     wait_until(|| keys(&mirror) == ["b"]).await;
 }
+
+#[tokio::test]
+async fn stages_the_deletes_within_a_snapshot() {
+    let server = ManualServer::start().await;
+    let client = Client::new([server.address()]).unwrap();
+    let snapshot = [RESET, &put("b"), &put("c"), &delete("b"), &delete("z"), &put("a"), SYNCED].concat();
+    let mirror = join!(client.mirror(""), server.respond(200, &snapshot)).0.unwrap();
+    server.respond(200, &[RESET, &put("a"), &delete("a")].concat()).await;
+    assert!(!server.accept().await.request.contains("last-event-id"));
+    assert_eq!(keys(&mirror), ["a", "c"]);
+}
