@@ -147,17 +147,18 @@ class Balancer:
 
 
 class Mock:
-    """Passes probes. To any other request it sends the queued parts up to a None, and then closes the connection."""
+    """Sends `readiness` to probes. Any other request gets the queued parts up to a None, which ends the connection."""
 
     def __init__(self, cleanup: ExitStack) -> None:
         self.parts: queue.SimpleQueue[str | None] = queue.SimpleQueue()
         self.requests: list[BaseHTTPRequestHandler] = []
+        self.readiness = response(200)
         mock = self
 
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
                 if self.path.endswith("/readyz"):
-                    self.wfile.write(response(200).encode())
+                    self.wfile.write(mock.readiness.encode())
                     return
                 self.rfile.read(int(self.headers.get("Content-Length", 0)))
                 mock.requests.append(self)

@@ -165,6 +165,20 @@ def test_staleness_includes_the_time_in_buffers(connect: Connect, mock: Mock) ->
             assert delay_min <= next(delays) < 100
 
 
+def test_watch_stays_on_a_node_that_recovers_until_it_is_stale_again(connect: Connect, mock: Mock) -> None:
+    mock.readiness = problem(503, "not-ready")
+    mock.send(mock.readiness, None, STREAM)
+    with connect(endpoints=mock.url).watch("") as watch:
+        assert mock.requests[-1].headers["Mangrove-Majority"] is None
+        mock.readiness, events = response(200), iter(watch)
+        for stale in [True] * 2 + [False] * 16:
+            mock.send(heartbeat(0, stale=stale))
+            assert next(events).type == "heartbeat"
+            time.sleep(0.5)
+        mock.send_slowly(*[heartbeat(0, stale=True)] * 300)
+        assert "moving" in str(next(event.error for event in events if event.type == "disconnected"))
+
+
 def test_mirror_that_does_not_load_fails(connect: Connect, mock: Mock) -> None:
     mock.send(STREAM, RESET, put("partial"))
     with pytest.raises(mangrove.UnavailableError):

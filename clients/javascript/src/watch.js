@@ -8,6 +8,9 @@ import { decodeKey, MESSAGE_BYTES_MAX, parseEntry, readChunks, target } from "./
 
 // A connection that has lasted this many seconds is reopened without a delay.
 const STABLE_AFTER = 2;
+// A stale node gets this many seconds to recover once a majority is reachable. Right after a partition, the majority
+// lacks that node's writes.
+const RECOVERY_GRACE = 5;
 // The node's clock is assumed to be slower than the client's by at most this fraction.
 const CLOCK_DRIFT_MAX = 0.001;
 
@@ -107,6 +110,8 @@ export class Watch {
    */
   async *#read(response, route, clock) {
     let inSnapshot = false;
+    let isStale = true;
+    let neededAt = now();
     try {
       for await (const fields of readMessages(readChunks(response, this.#closed.signal))) {
         const event = parseEvent(fields, clock);
@@ -116,7 +121,10 @@ export class Watch {
         this.#lastId = inSnapshot ? "" : (fields.id ?? this.#lastId);
         if (this.#closed.signal.aborted) return;
         if (event) yield event;
-        if (route.isFallback && !inSnapshot && !this.#transport.currentRoute().isFallback) {
+        if (event && "stale" in event) isStale = event.stale;
+        if (!route.isFallback || this.#transport.currentRoute().isFallback) {
+          neededAt = now();
+        } else if (isStale && !inSnapshot && now() - neededAt > RECOVERY_GRACE) {
           throw new UnavailableError("the watch is moving to a node in the majority");
         }
       }

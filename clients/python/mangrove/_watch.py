@@ -18,6 +18,9 @@ from ._wire import CHUNK_BYTES, MESSAGE_BYTES_MAX, Entry, decode_key, parse_entr
 
 # A connection that has lasted this many seconds is reopened without a delay.
 STABLE_AFTER = 2.0
+# A stale node gets this many seconds to recover once a majority is reachable. Right after a partition, the majority
+# lacks that node's writes.
+RECOVERY_GRACE = 5.0
 # The node's clock is assumed to be slower than the client's by at most this fraction.
 CLOCK_DRIFT_MAX = 0.001
 
@@ -116,7 +119,7 @@ class Watch(Iterator[Event]):
             route, failures = None, failures + 1
 
     def _read(self, route: Route) -> Iterator[Event]:
-        in_snapshot = False
+        in_snapshot, is_stale, needed_at = False, True, time.monotonic()
         try:
             for fields in read_messages(self._response):
                 event = parse_event(fields, self._clock)
@@ -128,7 +131,11 @@ class Watch(Iterator[Event]):
                     return
                 if event:
                     yield event
-                if route.is_fallback and not in_snapshot and not self._transport.current_route().is_fallback:
+                if event and event.type in ("synced", "heartbeat"):
+                    is_stale = event.stale
+                if not route.is_fallback or self._transport.current_route().is_fallback:
+                    needed_at = time.monotonic()
+                elif is_stale and not in_snapshot and time.monotonic() - needed_at > RECOVERY_GRACE:
                     raise UnavailableError("the watch is moving to a node in the majority")
             raise UnavailableError(f"{route.url} ended the watch")
         except RESPONSE_FAILURES as cause:

@@ -25,6 +25,8 @@ const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 const IDLE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// How long a watch stays on a node that is cut off after a better node has refused it.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(10);
+/// How long a stale node gets to recover once a majority is reachable. Right after a partition, the majority lacks its writes.
+const RECOVERY_GRACE: Duration = Duration::from_secs(5);
 /// The timeout for the whole watch, which is a single long request. The watcher reconnects when it expires.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// The bounds of the exponential backoff between reconnection attempts. Each delay is randomly up to twice as long.
@@ -161,6 +163,9 @@ struct Connection {
     index: usize,
     /// Completes when the watch should leave a node that is cut off.
     end_of_fallback: Pin<Box<dyn Future<Output = ()> + Send + Sync>>,
+    has_fallback_ended: bool,
+    /// Whether the node has last reported that it is not stale.
+    is_fresh: bool,
     response: Response,
     parser: SseParser,
 }
@@ -340,9 +345,17 @@ impl Watcher {
                 sleep(REFUSAL_PAUSE).await;
             }
             client.wait_for_majority().await;
+            sleep(RECOVERY_GRACE).await;
         });
         let parser = SseParser::new(self.client.response_bytes_max);
-        self.connection = Some(Connection { index: attempt.index, end_of_fallback, response, parser });
+        self.connection = Some(Connection {
+            index: attempt.index,
+            end_of_fallback,
+            has_fallback_ended: false,
+            is_fresh: false,
+            response,
+            parser,
+        });
         self.connected_at = Some(Instant::now());
         Ok(())
     }
@@ -350,12 +363,16 @@ impl Watcher {
     /// Reads the next chunk of the response, and queues the events that it completes.
     async fn read_chunk(&mut self) -> Result<(), Error> {
         let Some(connection) = &mut self.connection else { return Ok(()) };
+        if connection.has_fallback_ended && !connection.is_fresh && !self.is_in_snapshot {
+            self.handle_disconnect("a node reaches the majority again".to_owned());
+            return Ok(());
+        }
         let (endpoint, started_at) =
             (self.client.endpoint(connection.index)?.as_str().to_owned(), Instant::now());
         let chunk = tokio::select! {
             chunk = next_chunk(&endpoint, &mut connection.response, self.idle_timeout) => chunk,
-            () = &mut connection.end_of_fallback, if !self.is_in_snapshot => {
-                self.handle_disconnect("a node reaches the majority again".to_owned());
+            () = &mut connection.end_of_fallback, if !connection.has_fallback_ended => {
+                connection.has_fallback_ended = true;
                 return Ok(());
             }
         };
@@ -397,14 +414,16 @@ impl Watcher {
             }
             "delete" => Change::Delete { key: parse_json::<KeyRepr>(&data)?.key },
             "reset" => Change::Reset { reason: parse_json::<WatchInterruption>(&data)?.reason },
-            "synced" => {
+            name @ ("synced" | "heartbeat") => {
                 let FreshnessReport { freshness, elapsed_ms } = parse_json(&data)?;
-                self.pending_events.push_back((Notification::Synced { id, freshness }, elapsed_ms));
-                return Ok(());
-            }
-            "heartbeat" => {
-                let FreshnessReport { freshness, elapsed_ms } = parse_json(&data)?;
-                self.pending_events.push_back((Notification::Heartbeat { id, freshness }, elapsed_ms));
+                if let Some(connection) = &mut self.connection {
+                    connection.is_fresh = !freshness.stale;
+                }
+                let notification = match name {
+                    "synced" => Notification::Synced { id, freshness },
+                    _ => Notification::Heartbeat { id, freshness },
+                };
+                self.pending_events.push_back((notification, elapsed_ms));
                 return Ok(());
             }
             // With a `cut` event, the node announces that it is closing the stream.

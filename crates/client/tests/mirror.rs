@@ -131,3 +131,41 @@ async fn stages_the_deletes_within_a_snapshot() {
     assert!(!server.accept().await.request.contains("last-event-id"));
     assert_eq!(keys(&mirror), ["a", "c"]);
 }
+
+#[tokio::test]
+async fn stays_on_a_node_that_recovers_until_it_is_stale_again() {
+    let server = ManualServer::start().await;
+    let client = Client::new([server.address(), crate::support::unused_address().to_string()]).unwrap();
+    let fall_back = async {
+        loop {
+            let mut exchange = server.accept().await;
+            if !exchange.request.contains("mangrove-majority") {
+                break exchange.respond(200, &[RESET, &report("synced", "0", true)].concat()).await;
+            }
+            let head = "HTTP/1.1 503 Status\r\nconnection: close\r\nmangrove-majority: unreachable\r\n\r\n";
+            exchange.send(&[head, &problem("not-ready")].concat()).await;
+        }
+    };
+    let (_mirror, mut watch) = join!(client.mirror(""), fall_back);
+    let mut send_heartbeats = async |count, stale| {
+        for _ in 0..count {
+            watch.send(&report("heartbeat", "0", stale)).await;
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+    };
+    tokio::select! {
+        probe = server.respond(200, r#"{"ready":true}"#) => assert!(probe.request.starts_with("GET /readyz")),
+        () = send_heartbeats(100, true) => panic!("the client has not searched for a majority"),
+    }
+    tokio::select! {
+        exchange = server.accept() => panic!("the mirror has moved: {}", exchange.request),
+        () = async { send_heartbeats(1, true).await; send_heartbeats(14, false).await } => {}
+    }
+    // Only a write to a connection that the mirror has closed fails.
+    let leave = async {
+        while watch.try_send(&report("heartbeat", "0", true)).await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    assert!(join!(server.accept(), leave).0.request.contains("mangrove-majority: required"));
+}
