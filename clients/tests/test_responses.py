@@ -4,6 +4,7 @@ import json
 import math
 import subprocess
 import time
+from contextlib import ExitStack
 
 import pytest
 
@@ -177,6 +178,16 @@ def test_watch_stays_on_a_node_that_recovers_until_it_is_stale_again(connect: Co
             time.sleep(0.5)
         mock.send_slowly(*[heartbeat(0, stale=True)] * 300)
         assert "moving" in str(next(event.error for event in events if event.type == "disconnected"))
+
+
+def test_broken_watch_moves_on_without_a_probe(connect: Connect, mock: Mock, cleanup: ExitStack) -> None:
+    other = Mock(cleanup)
+    mock.readiness = other.readiness = response(502)
+    mock.send(STREAM.replace("Connection: close", "Content-Length: 9999"), RESET, synced("1"))
+    other.send(STREAM, RESET, put("moved"), synced("2"))
+    with connect(endpoints=[mock.url, other.url]).mirror("") as mirror:
+        mock.send(None, None)
+        wait_until(lambda: mirror.get("moved"))
 
 
 def test_mirror_that_does_not_load_fails(connect: Connect, mock: Mock) -> None:

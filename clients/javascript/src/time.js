@@ -31,6 +31,8 @@ export function sleep(seconds, signal) {
   });
 }
 
+export class TimeoutError extends Error {}
+
 /**
  * @template T
  * @param {number} seconds
@@ -39,7 +41,7 @@ export function sleep(seconds, signal) {
  */
 export function within(seconds, promise) {
   return new Promise((resolve, reject) => {
-    const timer = startTimer(seconds, () => reject(new Error(`nothing arrived for ${seconds.toFixed(1)} s`)));
+    const timer = startTimer(seconds, () => reject(new TimeoutError(`nothing arrived for ${seconds.toFixed(1)} s`)));
     promise.then(resolve, reject).finally(() => clearTimeout(timer));
   });
 }

@@ -3,6 +3,7 @@
 // A route is an endpoint together with the decision whether its node must reach a majority. A fallback is a route
 // without that requirement. A probe is a request for `/readyz`, which shows whether a route works and risks no write.
 // A repeatable request may be sent again even if a node may have executed it.
+// If its connection fails without a timeout, an eager request tries the next endpoint before any probe.
 
 /** @import * as api from "../index.js" */
 import {
@@ -21,7 +22,8 @@ import { readBody, readText } from "./wire.js";
 /**
  * @template T
  * @typedef {{method: string, target: string, read: (response: Response) => Promise<T>, repeatable: boolean,
- *   headers?: Record<string, string | undefined>, body?: Uint8Array<ArrayBuffer>, attemptTimeout?: number}} Request
+ *   headers?: Record<string, string | undefined>, body?: Uint8Array<ArrayBuffer>, attemptTimeout?: number,
+ *   isEager?: boolean}} Request
  */
 
 // All times are in seconds.
@@ -96,7 +98,7 @@ export class Transport {
         Math.max(request.attemptTimeout ?? ATTEMPT_TIMEOUT, (now() - startedAt) / 2),
       );
       const current = this.currentRoute();
-      for await (const route of this.#candidates(current, wait, errors)) {
+      for await (const route of this.#candidates(current, wait, errors, request.isEager)) {
         try {
           const sentAt = now();
           const result = await this.#attempt(route, request, wait);
@@ -145,8 +147,14 @@ export class Transport {
    * @param {number} wait
    * @param {Errors} errors
    */
-  async *#candidates(current, wait, errors) {
-    if (!current.hasFailed) yield current;
+  async *#candidates(current, wait, errors, isEager = false) {
+    if (!current.hasFailed) {
+      const triedAt = now();
+      yield current;
+      if (isEager && current.hasFailed && !current.isFallback && now() - triedAt < wait / 2) {
+        yield { url: this.#urls[(this.#urls.indexOf(current.url) + 1) % this.#urls.length], respondedAt: -Infinity };
+      }
+    }
     yield* this.#probeAll(wait, errors);
   }
 

@@ -3,7 +3,7 @@
 /** @import * as api from "../index.js" */
 /** @import { Route, Transport } from "./transport.js" */
 import { connectionError, UnavailableError } from "./errors.js";
-import { backoff, now, sleep } from "./time.js";
+import { backoff, now, sleep, TimeoutError } from "./time.js";
 import { decodeKey, MESSAGE_BYTES_MAX, parseEntry, readChunks, target } from "./wire.js";
 
 // A connection that has lasted this many seconds is reopened without a delay.
@@ -67,7 +67,14 @@ export class Watch {
   /** @param {number} [timeout] */
   async connect(timeout) {
     const headers = { "Last-Event-ID": this.#lastId || undefined };
-    const request = { method: "GET", target: this.#target, headers, read: checkEventStream, repeatable: true };
+    const request = {
+      method: "GET",
+      target: this.#target,
+      headers,
+      read: checkEventStream,
+      repeatable: true,
+      isEager: true,
+    };
     this.#connection = await this.#transport.send(request, this.#closed.signal, timeout);
     return this.#connection;
   }
@@ -131,7 +138,8 @@ export class Watch {
       throw new UnavailableError(`${route.url} ended the watch`);
     } catch (error) {
       if (error instanceof UnavailableError) throw error;
-      route.hasFailed = true;
+      // After any failure but silence, the same node is tried first, because only it can resume the watch.
+      route.hasFailed ||= error instanceof TimeoutError;
       throw connectionError(route.url, error, true);
     }
   }

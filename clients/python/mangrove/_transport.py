@@ -54,6 +54,8 @@ class Request(Generic[T]):
     # A repeatable request may be sent again even if a node may have executed it.
     repeatable: bool = True
     attempt_timeout: float = ATTEMPT_TIMEOUT
+    # If its connection fails without a timeout, an eager request tries the next endpoint before any probe.
+    is_eager: bool = False
     # The transport sets this to the start of the last attempt.
     sent_at: float = -math.inf
 
@@ -112,7 +114,7 @@ class Transport:
             # Later rounds wait longer, in case the nodes are slow rather than dead.
             wait = min(self.timeout, max(request.attempt_timeout, (time.monotonic() - started_at) / 2))
             current = self.current_route()
-            for route in self._candidates(current, wait, errors):
+            for route in self._candidates(current, request.is_eager, wait, errors):
                 try:
                     result = self._attempt(route, request, wait)
                 except UnavailableError as error:
@@ -145,9 +147,14 @@ class Transport:
         if self._route is previous or self._route.has_failed:
             self._route = route
 
-    def _candidates(self, current: Route, wait: float, errors: dict[str, MangroveError]) -> Iterator[Route]:
+    def _candidates(
+        self, current: Route, is_eager: bool, wait: float, errors: dict[str, MangroveError]
+    ) -> Iterator[Route]:
         if not current.has_failed:
+            tried_at = time.monotonic()
             yield current
+            if is_eager and current.has_failed and not current.is_fallback and time.monotonic() - tried_at < wait / 2:
+                yield Route(self._urls[(self._urls.index(current.url) + 1) % len(self._urls)])
         yield from self._probe_all(wait, errors)
 
     def _probe_all(self, wait: float, errors: dict[str, MangroveError]) -> Iterator[Route]:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from urllib3 import BaseHTTPResponse
+from urllib3.exceptions import ReadTimeoutError
 
 from ._errors import MangroveError, UnavailableError
 from ._transport import RESPONSE_FAILURES, Request, Route, Transport, backoff
@@ -90,7 +91,7 @@ class Watch(Iterator[Event]):
         self.close()
 
     def _connect(self, timeout: float | None = None) -> Route:
-        request = Request("GET", self._target, check_event_stream, {"Last-Event-ID": self._last_id})
+        request = Request("GET", self._target, check_event_stream, {"Last-Event-ID": self._last_id}, is_eager=True)
         self._response, route = self._transport.send(request, self._closed, timeout)
         self._clock = StreamClock(request.sent_at)
         return route
@@ -140,7 +141,8 @@ class Watch(Iterator[Event]):
             raise UnavailableError(f"{route.url} ended the watch")
         except RESPONSE_FAILURES as cause:
             if not self._closed.is_set():
-                route.has_failed = True
+                # After any failure but silence, the same node is tried first, because only it can resume the watch.
+                route.has_failed |= isinstance(cause, ReadTimeoutError)
                 raise UnavailableError(f"the watch at {route.url} failed: {cause!r}") from cause
         finally:
             self._disconnect()
