@@ -76,6 +76,7 @@ pub struct WatchFreshness {
 /// One item of [`Client::subscribe`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
+#[allow(clippy::large_enum_variant, reason = "the largest variant is also the most frequent one")]
 pub enum Notification {
     /// An event that a plain watch has too.
     Event(WatchEvent),
