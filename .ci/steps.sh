@@ -5,12 +5,12 @@ source .ci/tests.sh
 
 # Each tier also includes the steps of the tiers above it.
 quick_steps=(fmt scripts build tiers test clippy)
-default_steps=(deny advisories package clients large api redis migration nginx metrics chart browser containers simulate doc)
+default_steps=(deny advisories package clients recipes large api redis migration nginx metrics chart browser containers simulate doc)
 release_steps=(heavy seeds fuzz optimized)
 # Each released commit has an archive of its data.
 for archive in tests/frozen/*.tar.gz; do release_steps+=("upgrade:$(basename "$archive" .tar.gz)"); done
 if [ -n "${MANGROVE_OLD_PROGRAM:-}" ]; then release_steps=("${release_steps[@]/#upgrade:*/upgrade}"); fi
-release_steps+=(chaos recovery cuts regions fjall long:{sim,month,storage,power,system} memory:{sled,fjall} msrv kubernetes source:{compose,release})
+release_steps+=(chaos recovery cuts regions applications:{faults,crowd} fjall long:{sim,month,storage,power,system} memory:{sled,fjall} msrv kubernetes source:{compose,release})
 other_steps=(image search)
 # These steps need only CPU time, so they run at the lowest priority while tests wait. `simulate` comes first, so that
 # `cargo test` gets the build lock before Clippy does.
@@ -105,6 +105,27 @@ step_clients() {
     )
     # The manual's examples run in a temporary directory, and Node.js finds the package in its parent.
     TMPDIR=$app run_own_tests
+}
+
+require_application_tools() {
+    require node npm openssl
+    require_python_packages applications -r clients/tests/requirements.txt -r tests/applications/requirements.txt
+    export PYTHONDONTWRITEBYTECODE=1
+}
+
+tools_recipes() {
+    tests/regions/wan sandbox ip link show lo >/dev/null || unavailable "the recipes need Linux, root, network namespaces and ip"
+    require biome curl nginx prometheus promtool traefik
+    require_application_tools
+}
+step_recipes() {
+    ruff check --no-cache tests/applications
+    ruff format --no-cache --check tests/applications
+    MYPYPATH=clients/python mypy --strict --cache-dir=/dev/null tests/applications
+    biome ci --colors=off --error-on-warnings --config-path=clients tests/applications
+    install_clients "$scratch/recipes"
+    build_program debug
+    tests/regions/wan sandbox python3 tests/applications/recipes.py "$program"
 }
 
 tools_api() { require_python_packages schemathesis schemathesis==4.32.5; }
@@ -294,13 +315,31 @@ step_cuts() {
     python3 tests/power_cut.py "$(target_directory)/release/mangrove" --seed "${TEST_SEED:-1}"
 }
 
-step_regions() {
+tools_regions() {
     if [ "$(id -u)" != 0 ] || [ ! -e /dev/net/tun ] || ! has ip || ! has nsenter || ! tests/regions/wan sandbox true; then
         unavailable "simulated regions need Linux, root, network namespaces, /dev/net/tun, ip and nsenter"
     fi
     require python3
+}
+step_regions() {
     cargo build --release --locked
     python3 tests/regions/check.py "$(target_directory)/release/mangrove"
+}
+
+tools_applications() { require_application_tools; }
+step_applications() {
+    local script=crowd.py
+    if [ "$1" = faults ]; then
+        script=check.py
+        tools_regions
+        require traefik
+    else
+        require_docker
+    fi
+    install_clients "$scratch/$1"
+    cargo build --release --locked -p mangrove-client --example application
+    build_program release
+    python3 "tests/applications/$script" "$program"
 }
 
 step_msrv() {

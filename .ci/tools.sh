@@ -59,12 +59,13 @@ install_tool() {
     nginx) update_debian_index && extract_from_debian nginx usr/sbin/nginx ;;
     node | npm) create_conda_environment node nodejs=26 && ln -sf "$cache"/conda/node/bin/{node,npm} "$cache/bin/" ;;
     objdump) install_from_debian binutils ;;
-    prometheus-redis-exporter) update_debian_index && extract_from_debian "$1" "usr/bin/$1" ;;
+    prometheus | prometheus-redis-exporter) update_debian_index && extract_from_debian "$1" "usr/bin/$1" ;;
     promtool) install_promtool ;;
     pzstd) install_from_debian zstd ;;
     redis-cli) install_from_debian redis-tools ;;
     redis-server) install_from_conda "$1" redis-server=8.8 ;;
     shellcheck) install_from_conda "$1" shellcheck=0.11 || install_from_debian shellcheck ;;
+    traefik) install_from_conda "$1" traefik=3.7 ;;
     # The package's own launcher works only in an activated environment.
     tsc) create_conda_environment tsc typescript=5.9 && ln -sf "$cache/conda/tsc/lib/node_modules/typescript/bin/tsc" "$cache/bin/" ;;
     valkey-cli | valkey-server) install_from_conda "$1" valkey-server=9.1 ;;
