@@ -38,7 +38,7 @@ test_patterns() {
     long:month) echo ::month_long_outage_ ;;
     long:storage) printf '%s\n' ::survives_300_kills_ ::open_survives_every_amount_ ;;
     long:power) echo ::power_cuts_over_busy_hour_ ;;
-    long:system) system bench::deletes_scenario_ file_damage:: restored::restored_keys_ ;;
+    long:system) system bench::deletes_scenario_ file_damage:: history::later_deletes_ restored::restored_keys_ ;;
     esac
 }
 

@@ -39,7 +39,10 @@ const ROUTE_CHECKS: &[(&str, Check)] = &[
     ("`GET /v1/reports/{name}`, `PUT /v1/reports/{name}/{agent}`", cluster::reports),
     ("`GET /v1/tree/{digits}`", cluster::tree),
     ("`GET /v1/export?prefix=`, `POST /v1/import`", cluster::export_import),
-    ("`GET /v1/history`, `POST /v1/history/purge`, `POST /v1/undo`", cluster::history),
+    (
+        "`GET /v1/history`, `GET /v1/history/values`, `POST /v1/history/purge`, `POST /v1/history/restore`, `POST /v1/undo`",
+        cluster::history,
+    ),
     ("`POST /v1/recover`", cluster::recover),
     ("`GET`, `POST /v1/tokens`, `DELETE /v1/tokens/{name}`", cluster::access_tokens),
     ("`GET /metrics`", cluster::metrics),

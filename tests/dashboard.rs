@@ -486,13 +486,14 @@ fn key_page_shows_diffs_and_undoes_a_change() {
     browser.wait_text(".change del", "- limit = 10");
     browser.wait_text(".change ins", "+ limit = <b>0");
     browser.click(".change:last-of-type summary");
-    browser.click(".change:last-of-type button");
-    browser.wait_text(".change:last-of-type output", "changed later, and left alone: 1");
     check_layout_and_screenshot(&browser, "key-history");
     browser.click(".change summary");
     browser.click(".change button");
     browser.wait_text(".change strong", "undo");
     cluster.wait_everywhere("flags/ui", Some(good));
+    browser.click(".change:last-of-type summary");
+    browser.click(".change:last-of-type button");
+    cluster.wait_everywhere("flags/ui", None);
     browser.open(api, "/dashboard/key?key=other");
     browser.wait_text("#history", "--history-prefix");
     cluster.nodes[1].stop();

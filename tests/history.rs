@@ -272,7 +272,7 @@ fn text_shows_a_late_difference_and_that_an_undo_deletes() {
     api.put("flags/a", "€".repeat(200) + "off");
     let preview =
         run_cli(api, &["undo", &newest_id(api, "key=flags/a"), "--dry-run"]).expect_code(0).stdout_text();
-    assert!(preview.starts_with("delete   flags/a\n"), "{preview}");
+    assert_eq!(preview, "delete   flags/a\n1 key would be deleted\n");
     api.put("flags/a", "€".repeat(200) + "on");
     let text = run_cli(api, &["history", "flags/a"]).expect_code(0).stdout_text();
     assert!(text.contains("€off\n  + ...€") && text.contains("€on\n") && !text.contains("\\x"), "{text}");
@@ -330,8 +330,7 @@ fn every_way_to_write_is_recorded_and_listed_at_any_member() {
     assert!(column(changes, "/from").iter().all(|address| address.starts_with("127.0.0.1:")), "{changes}");
     let text = run_cli(api, &["history", "flags/dark"]).expect_code(0).stdout_text();
     assert!(text.contains("\n  - batch\n  + redis\n") && !text.contains('\x1b'), "{text}");
-    // The key has the value of its first write again, but through later writes.
-    assert_eq!(undo(api, column(changes, "/id")[7], 3), [0, 0, 1]);
+    assert_eq!(undo(api, column(changes, "/id")[5], 3), [0, 0, 1]);
     assert_fails(run_cli(api, &["history", "other"]), 1, "--history-prefix");
     assert!(!files_contain(&cluster.nodes[0], "unrecorded"));
     assert_eq!(undo(api, &delete(cluster.api(2), "flags/"), 0), [1, 0, 0]);
@@ -584,4 +583,265 @@ fn changes_name_their_token_and_only_admins_see_them() {
             response.text()
         );
     }
+}
+
+#[test]
+fn equal_writes_are_not_recorded_and_do_not_block_an_undo() {
+    let cluster = Cluster::start(2, RECORD);
+    let api = cluster.api(0);
+    for (index, value) in [(0, "good"), (0, "bad"), (0, "bad"), (1, "bad")] {
+        cluster.api(index).put("flags/a?w=all", value);
+    }
+    let changes = &cli(api, "history flags/a", 0)["changes"];
+    assert_eq!(column(changes, "/new/0/text"), ["bad", "good"]);
+    assert_eq!(undo(api, column(changes, "/id")[0], 0), [1, 0, 0]);
+    assert_eq!(api.siblings("flags/a").values, ["good".to_owned()].into());
+    api.delete("flags/a");
+    api.delete("flags/a");
+    assert_eq!(undo(api, &newest_id(api, "key=flags/a"), 0), [1, 0, 0]);
+}
+
+#[test]
+fn changes_are_undone_one_after_another() {
+    let cluster = Cluster::start(1, RECORD);
+    let api = cluster.api(0);
+    api.put("flags/a", "good");
+    api.put("flags/a", "bad");
+    api.delete("flags/a");
+    api.put("flags/a", "worse");
+    let page = api.fetch("/dashboard/key?key=flags/a").unwrap();
+    assert_eq!(
+        ["Undo this change", "Go back to before"].map(|text| page.text().matches(text).count()),
+        [1, 3]
+    );
+    let listing = cli(api, "history flags/a", 0);
+    let ids = column(&listing["changes"], "/id");
+    let advice = run_cli(api, &["undo", ids[2], "--yes"]).expect_code(3).stderr;
+    assert!(advice.contains(&format!("undo --key KEY --to {}", ids[2])), "{advice}");
+    ids[..3].iter().for_each(|id| assert_eq!(undo(api, id, 0), [1, 0, 0]));
+    assert_eq!(api.get_text("flags/a"), Some("good".into()));
+}
+
+#[test]
+fn any_recorded_value_is_read_whole_and_restored() {
+    let cluster = Cluster::start(2, RECORD);
+    let (first, second) = (cluster.api(0), cluster.api(1));
+    let values = ["good", "bad", "worse"].map(|end| "é".repeat(450_000) + end);
+    let ids = values.clone().map(|value| {
+        first.put("flags/a?w=all&timeout=20s", value);
+        newest_id(first, "key=flags/a")
+    });
+    let read = |key: &str, side: &str, id: &str| run_cli(second, &["history", key, side, id]);
+    assert!(read("flags/a", "--before", &ids[1]).expect_code(0).stdout_text() == values[0]);
+    assert!(read("flags/a", "--after", &ids[1]).expect_code(0).stdout_text() == values[1]);
+    assert_fails(read("flags/a", "--before", &ids[0]), 1, "no value");
+    assert_fails(read("flags/b", "--before", &ids[0]), 1, "did not affect this key");
+    first.put("flags/ab", "stays");
+    assert_eq!(restore(second, &format!("--key flags/a --to {}", ids[1]), 0), [1, 0, 0]);
+    assert!(first.get_text("flags/a").as_ref() == Some(&values[0]));
+
+    first.put("app/unrecorded", "saved");
+    let id = delete(first, "app/");
+    first.put("app/unrecorded", "later");
+    assert_eq!(read("app/unrecorded", "--before", &id).expect_code(0).stdout_text(), "saved");
+    assert_eq!(restore(second, &format!("--key app/unrecorded --to {id} --force"), 3), [1, 0, 0]);
+    assert_eq!(first.siblings("app/unrecorded").values, ["saved".to_owned()].into());
+}
+
+/// Returns the numbers of restored, deleted and unchanged keys.
+#[track_caller]
+fn restore(api: Api, options: &str, code: i32) -> [u64; 3] {
+    let result = cli(api, &format!("undo {options} --yes"), code);
+    ["restored", "deleted", "unchanged"].map(|name| result[name].as_u64().unwrap())
+}
+
+#[test]
+fn prefix_returns_to_a_time_with_a_preview_and_repeatably() {
+    let mut cluster = Cluster::new(2, RECORD);
+    let mut redis = start_with_redis(&mut cluster, 0);
+    cluster.start_all();
+    let (first, second) = (cluster.api(0), cluster.api(1));
+    fill(first, "flags/many/", 600);
+    cluster.wait_equal_roots();
+    redis.expect(&[("HSET flags/h a 1", "1"), ("INCRBY flags/n 5", "5"), ("SET flags/a good", "OK")]);
+    cluster.wait_equal_roots();
+    let time = column(&cli(first, "history flags/a", 0)["changes"], "/time")[0].to_owned();
+    second.put("flags/a?w=all", "bad");
+    redis.expect(&[
+        ("SET flags/a worse", "OK"),
+        ("HSET flags/h a 2 b 2", "1"),
+        ("INCR flags/n", "6"),
+        ("SET flags/new v", "OK"),
+        ("SET other v", "OK"),
+    ]);
+    delete(second, "flags/many/");
+    let preview = run_cli(first, &["undo", "--prefix=flags/", "--to", &time]).expect_code(2).stderr;
+    assert!(
+        ["restore  flags/a", "delete   flags/new", "604 keys"].iter().all(|text| preview.contains(text)),
+        "{preview}"
+    );
+    assert_eq!(first.get_text("flags/a"), Some("worse".into()));
+    let options = format!("--prefix flags/ --to {time}");
+    assert_eq!([second, first].map(|api| restore(api, &options, 0)), [[603, 1, 0], [0, 0, 604]]);
+    assert_eq!(
+        ["flags/a", "flags/h?field=a", "flags/n", "other"].map(|key| first.get_text(key).unwrap()),
+        ["good", "1", "5", "v"]
+    );
+    assert_eq!((first.get_text("flags/h?field=b"), first.list_keys("flags/").len()), (None, 603));
+    for time in ["yesterday", "2026-01-01T00:00:00", "2999-01-01T00:00:00Z"] {
+        assert_fails(run_cli(first, &["undo", "--prefix=flags/", "--to", time]), 1, "neither a past time");
+    }
+    assert_fails(run_cli(first, &["undo", "--prefix=", "--to", &time]), 2, "--all");
+}
+
+#[test]
+fn going_back_across_a_gap_needs_force() {
+    let mut cluster = Cluster::start(1, RECORD);
+    let api = cluster.api(0);
+    api.put("flags/a", "good");
+    api.put("flags/a", "bad");
+    let id = newest_id(api, "key=flags/a");
+    let expect_refusal = |prefix: &str, reason: &str| {
+        assert_fails(run_cli(api, &["undo", "--prefix", prefix, "--to", &id, "--yes"]), 1, reason)
+    };
+    expect_refusal("f", "does not record all");
+    cli(api, "delete --prefix flags/ --yes --no-undo", 0);
+    expect_refusal("flags/", "without saving");
+    cluster.nodes[0].kill9();
+    cluster.start_all();
+    expect_refusal("flags/", "it crashed");
+    assert_eq!(restore(api, &format!("--prefix flags/ --to {id} --force"), 3), [1, 0, 0]);
+    api.put("flags/a", "bad");
+    assert_eq!(
+        restore(api, &format!("--prefix flags/ --to {}", newest_id(api, "key=flags/a")), 0),
+        [1, 0, 0]
+    );
+    assert_eq!(api.get_text("flags/a"), Some("good".into()));
+}
+
+#[test]
+fn undo_respects_deletes_that_leave_no_tombstone() {
+    let mut cluster = Cluster::new(2, FAST_REPAIR);
+    cluster.nodes[0].start_and_wait();
+    let (mut redis, first, second) = (start_with_redis(&mut cluster, 1), cluster.api(0), cluster.api(1));
+    second.delete("app/kept");
+    fill(first, "app/batch/", 1_100);
+    for key in ["kept", "http", "redis", "user/1"] {
+        first.put(&format!("app/{key}"), "v");
+    }
+    cluster.wait_equal_roots();
+    redis.expect(&[("SADD app/set kept revoked", "2")]);
+    cluster.wait_equal_roots();
+    let id = delete(first, "app/");
+    cluster.wait_equal_roots();
+    second.delete("app/http");
+    redis.expect(&[("DEL app/redis", "0"), ("SREM app/set revoked", "0")]);
+    let deletes: Vec<_> =
+        (0..1_100).map(|n| json!({"op": "delete", "key": format!("app/batch/{n:04}")})).collect();
+    for operations in deletes.chunks(500) {
+        send(second, Method::POST, "/v1/batch", &json!({ "operations": operations }).to_string());
+    }
+    // The second of these merely repeats the mistake.
+    for prefix in ["app/user/", "app/"] {
+        cli(second, &format!("delete --prefix {prefix} --yes"), 0);
+    }
+    cluster.nodes[1].stop();
+    cluster.start_all();
+    let result = cli(first, &format!("undo {id} --yes"), 3);
+    assert_eq!(first.list_keys("app/"), ["app/kept", "app/set"]);
+    assert_eq!((&result["problems"], first.get_text("app/set?element=revoked")), (&json!([]), None));
+}
+
+#[test]
+fn undo_says_when_it_cannot_know_of_later_deletes() {
+    let mut cluster = Cluster::start(2, FAST_REPAIR);
+    let api = cluster.api(0);
+    api.put("app/1", "v");
+    let id = delete(api, "app/");
+    cluster.nodes[1].kill9();
+    cluster.start_all();
+    for option in ["--dry-run", "--yes"] {
+        let doubt = run_cli(api, &["undo", &id, option]).expect_code(3).stderr;
+        assert!(doubt.contains("n2 has an incomplete record of its deletes"), "{doubt}");
+    }
+    assert_eq!(undo(api, &delete(api, "app/"), 0), [1, 0, 0]);
+}
+
+#[test]
+fn undo_keeps_later_fields_elements_and_increments() {
+    let mut cluster = Cluster::new(1, RECORD);
+    let (mut redis, api) = (start_with_redis(&mut cluster, 0), cluster.api(0));
+    for (key, [setup, change, later], (query, expected)) in [
+        ("flags/h", ["HSET flags/h a 1", "HSET flags/h b 2", "HSET flags/h c 3"], ("HLEN flags/h", "2")),
+        ("flags/s", ["SADD flags/s a b", "SREM flags/s a", "SADD flags/s c"], ("SCARD flags/s", "3")),
+        ("flags/n", ["INCRBY flags/n 5", "INCRBY flags/n 100", "INCR flags/n"], ("INCRBY flags/n 0", "6")),
+    ] {
+        redis.call(setup);
+        redis.call(change);
+        let id = newest_id(api, &format!("key={key}"));
+        redis.call(later);
+        assert_eq!([undo(api, &id, 0), undo(api, &id, 0)], [[1, 0, 0], [0, 1, 0]], "{change}");
+        redis.expect(&[(query, expected)]);
+    }
+    let id = delete(api, "flags/");
+    redis.expect(&[("HSET flags/h a later", "1"), ("SADD flags/s d", "1"), ("INCR flags/n", "1")]);
+    assert_eq!([undo(api, &id, 3), undo(api, &id, 3)], [[3, 0, 1], [0, 2, 1]]);
+    redis.expect(&[("SCARD flags/s", "4")]);
+    assert_eq!(
+        ["flags/h?field=a", "flags/h?field=c", "flags/n"].map(|key| api.get_text(key).unwrap()),
+        ["later", "3", "7"]
+    );
+}
+
+#[test]
+fn forced_undo_leaves_the_other_components_to_a_member_that_is_down() {
+    let mut cluster = Cluster::start(2, &["--history-prefix=*", "--rumors=off", "--anti-entropy=off"]);
+    let (first, second) = (cluster.api(0), cluster.api(1));
+    for (target, value) in [
+        ("h?field=limit", "old"),
+        ("h?field=typo", "v"),
+        ("s?element=kept", ""),
+        ("s?element=removed", ""),
+        ("s?element=typo", ""),
+    ] {
+        first.put(&format!("{target}&w=all"), value);
+    }
+    let ids = ["key=h", "key=s"].map(|query| newest_id(first, query));
+    second.put("h?field=limit", "new");
+    second.delete("s?element=removed");
+    cluster.nodes[1].kill9();
+    cluster.nodes[0].wait_view("n2 is down", |view| view.all_peers_are("down"));
+    ids.iter().for_each(|id| assert_eq!(undo(first, &format!("{id} --force"), 3), [1, 0, 0]));
+    cluster.start_all();
+    assert_eq!(
+        ["h?field=limit", "h?field=typo", "s?element=removed"]
+            .map(|target| first.get_text(&format!("{target}&r=all"))),
+        [Some("new".into()), None, None]
+    );
+}
+
+#[test]
+#[ignore = "takes seven minutes: .ci/run long:system"]
+fn later_deletes_outlast_their_tombstones() {
+    let cluster =
+        Cluster::start(1, &["--history-prefix=app/expired", "--forget-grace=6m", "--repair-interval=200ms"]);
+    let api = cluster.api(0);
+    for key in ["app/kept", "app/deleted", "app/expired", "app/twice"] {
+        api.put(key, "old");
+    }
+    let older = delete(api, "app/");
+    api.put("app/twice", "new");
+    let newer = delete(api, "app/");
+    api.put("app/expired?ttl=1s", "new");
+    api.put("app/deleted", "new");
+    api.delete("app/deleted");
+    wait_until("the tombstones are purged", std::time::Duration::from_secs(1_200), || {
+        std::thread::sleep(std::time::Duration::from_secs(5));
+        api.put("marker", "");
+        let waiting = ["watermark", "grace"]
+            .map(|stage| api.metric(&format!(r#"mangrove_tombstones_waiting{{for="{stage}"}}"#)));
+        (waiting == [0.0; 2]).then_some(()).ok_or(format!("{waiting:?}"))
+    });
+    assert_eq!([undo(api, &older, 3), undo(api, &newer, 0)], [[1, 0, 3], [1, 0, 0]]);
+    assert_eq!(api.get_text("app/twice"), Some("new".into()));
 }

@@ -272,6 +272,14 @@ pub fn history(cluster: &mut Cluster) {
     };
     assert_eq!(post("/v1/undo", &json!({"id": listing["changes"][0]["id"]}), 200)["restored"], 1);
     cluster.wait_everywhere("undone/a", Some("v"));
+    let id = listing["changes"][0]["id"].as_str().unwrap();
+    let recorded = get_json(cluster.api(1), &format!("/v1/history/values?id={id}&key=undone/a"));
+    assert_eq!(recorded["values"][0]["text"], "v");
+    post("/v1/history/restore", &json!({"prefix": "undone/", "to": id}), 409);
+    assert_eq!(
+        post("/v1/history/restore", &json!({"key": "undone/a", "to": id, "force": true}), 200)["unchanged"],
+        1
+    );
     assert_eq!(post("/v1/history/purge", &json!({"prefix": "undone/"}), 200)["purged"], 1);
     post("/v1/undo", &json!({"id": "n1-0"}), 404);
     post("/v1/history/purge", &json!({}), 400);

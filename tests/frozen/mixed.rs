@@ -409,7 +409,31 @@ fn history_names_an_earlier_member_and_survives_going_back() {
         cluster.start_all();
         assert_eq!(column(&cli(new, "history a/1", 3)["members"], "/gaps/0/cause")[0], "interrupted");
     }
-    assert_eq!(undo(new, &id, 0), [1, 0, 0]);
+    assert_eq!(undo(new, &id, 3), [1, 0, 0], "the earlier member cannot report its deletes");
+}
+
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn undo_works_beside_an_earlier_member_with_history() {
+    use crate::history::{cli, column, delete, undo};
+    let old_binary = old_binary();
+    if !has_flag(&old_binary, "--history-prefix") {
+        return;
+    }
+    let mut cluster = Cluster::start(1, &["--history-prefix=*"]);
+    let joiner = cluster.add_node("n2", &["--history-prefix=*"]);
+    joiner.start_with(command_with_binary(&old_binary, joiner));
+    cluster.start_all();
+    let (new, old) = (cluster.api(0), cluster.api(1));
+    for (writer, other) in [(new, old), (old, new)] {
+        writer.put("a/1?w=all", "good");
+        writer.put("a/1?w=all", "bad");
+        assert_eq!(undo(other, column(&cli(other, "history a/1", 0)["changes"], "/id")[0], 0), [1, 0, 0]);
+        let id = delete(writer, "a/");
+        let doubt = run_cli(other, &["undo", &id, "--yes"]).stderr;
+        assert!(doubt.is_empty() || doubt.contains("n2 runs an earlier version"), "{doubt}");
+        cluster.wait_everywhere("a/1", Some("good"));
+    }
 }
 
 #[test]

@@ -32,6 +32,8 @@ def is_valid(case):
 @schemathesis.hook
 def filter_case(ctx, case):
     # Schemathesis cannot validate a custom format, and takes the valid empty prefix for a violation of it.
+    if case.path == "/v1/history/restore" and isinstance(case.body, dict):
+        return is_valid(case) or "" not in (case.body.get("prefix"), case.body.get("key"))
     return is_valid(case) or case.path != "/v1/history/purge" or case.body != {"prefix": ""}
 
 

@@ -77,13 +77,18 @@ fn check(case @ (fault, moment): (Fault, Moment), shim: &Path) {
 
     set_fault(false);
     wait_until(format!("{case:?}: the member records again"), WAIT_TIMEOUT, || {
-        api.put("after/1", "v");
+        api.put("after/1", jiff::Timestamp::now().to_string());
         let listing = api.fetch("/v1/history?key=after/1")?.json();
         column(&listing["changes"], "/action").first().map(drop).ok_or(listing.to_string())
     });
     assert_eq!(undo(api, &delete(api, "after/"), 0), [1, 0, 0], "{case:?}");
     let is_damaged = fault == Fault::FlippedBit;
-    assert_eq!(undo(api, &old_id, if is_damaged { 3 } else { 0 })[0], u64::from(!is_damaged), "{case:?}");
+    let lacks_removals = api.metric(r#"mangrove_history_lost_records_total{log="removals"}"#) > 0.0;
+    assert_eq!(
+        undo(api, &old_id, if is_damaged || lacks_removals { 3 } else { 0 })[0],
+        u64::from(!is_damaged),
+        "{case:?}"
+    );
     let listing = parse_json(&run_cli(api, &["history", "old/1", "--json"]));
     assert_eq!(column(&listing["changes"], "/action").contains(&"write"), !is_damaged, "{case:?}");
 }

@@ -176,7 +176,8 @@ pub struct Undone {
 
 impl Undone {
     /// Adds the result of a later request, and takes its `next`.
-    pub fn add(&mut self, later: Self) {
+    pub fn add(&mut self, mut later: Self) {
+        later.problems.retain(|problem| !self.problems.contains(problem));
         self.restored = self.restored.saturating_add(later.restored);
         self.unchanged = self.unchanged.saturating_add(later.unchanged);
         self.newer = self.newer.saturating_add(later.newer);
@@ -190,6 +191,81 @@ impl Undone {
             list.truncate(UNDO_KEYS_MAX);
         }
     }
+}
+
+/// A request to return keys to their state at an earlier time.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RestoreRequest {
+    /// The prefix of the keys, up to 1,024 bytes.
+    pub prefix: Vec<u8>,
+    /// Whether `prefix` is a whole key.
+    pub is_key: bool,
+    /// A time (RFC 3339), or the ID of a change, which stands for the moment before it.
+    pub to: String,
+    /// Whether to report the outcome without storing anything.
+    pub dry_run: bool,
+    /// Whether to proceed although the history since that time is incomplete.
+    pub force: bool,
+    /// The `next` of the previous response.
+    pub start: Option<String>,
+}
+
+/// The result of returning keys to an earlier time, or of its dry run.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct Restored {
+    /// The number of keys that got their earlier values.
+    pub restored: u64,
+    /// The number of keys that were deleted, because they had no value then, or because it has expired.
+    pub deleted: u64,
+    /// The number of keys that were changed since, but already had their earlier state again.
+    pub unchanged: u64,
+    /// Up to 20 of the restored keys, percent-encoded.
+    pub restored_keys: Vec<String>,
+    /// Up to 20 of the deleted keys, percent-encoded.
+    pub deleted_keys: Vec<String>,
+    /// One sentence for each reason why keys may not have their earlier state.
+    pub problems: Vec<String>,
+    /// The `start` for the next request, or null if all keys were processed.
+    pub next: Option<String>,
+}
+
+impl Restored {
+    /// Adds the result of a later request, and takes its `next`.
+    pub fn add(&mut self, mut later: Self) {
+        self.restored = self.restored.saturating_add(later.restored);
+        self.deleted = self.deleted.saturating_add(later.deleted);
+        self.unchanged = self.unchanged.saturating_add(later.unchanged);
+        self.next = later.next;
+        later.problems.retain(|problem| !self.problems.contains(problem));
+        for (list, more) in [
+            (&mut self.restored_keys, later.restored_keys),
+            (&mut self.deleted_keys, later.deleted_keys),
+            (&mut self.problems, later.problems),
+        ] {
+            list.extend(more);
+            list.truncate(UNDO_KEYS_MAX);
+        }
+    }
+}
+
+/// The whole values of a key on one side of a change.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct RecordedValues {
+    /// The values, newest first. Empty if the key had none.
+    pub values: Vec<RecordedValue>,
+}
+
+/// Selects the values of a key on one side of a change.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ValuesQuery {
+    /// The ID of a write to the key, or of a range delete that has saved it.
+    pub id: String,
+    /// The key.
+    pub key: Key,
+    /// Whether to select the values after the change, instead of those before it.
+    pub after: bool,
 }
 
 /// The result of a purge that every member has completed.

@@ -161,6 +161,14 @@ async fn delete_by_prefix(
         preview.undo = estimate.undo.unwrap_or(UndoOffer { unsaved: total, ..UndoOffer::default() });
         warn_about_unsaved(&preview, "would not be", arguments);
     }
+    // The request keeps the undo of an earlier delete from restoring these keys. With nothing to delete, it may fail.
+    if total == 0 && arguments.yes && !arguments.dry_run {
+        let result = delete_range(remote, range, options, total).await;
+        if let Some(message) = result.as_ref().err().and_then(CliError::message) {
+            output::print_stderr(&format!("warning: no member has confirmed this delete: {message}"));
+        }
+        return print_result(&result.unwrap_or(preview), arguments);
+    }
     if arguments.dry_run || total == 0 {
         return print_result(&PrefixDeleteReport { keys: total, ..preview }, arguments);
     }

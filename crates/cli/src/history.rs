@@ -1,13 +1,16 @@
 //! `mangrove history`: lists or purges the changes that the members have recorded.
 
 use std::ffi::OsString;
+use std::io::IsTerminal;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use api::format::format_bytes;
 use api::history::PAGE_MAX;
 use clap::{Args, Subcommand};
-use client::{Error, HistoryQuery, HistoryView, MemberHistory, RecordedChange, RecordedValue};
+use client::{
+    Client, Error, HistoryQuery, HistoryView, MemberHistory, RecordedChange, RecordedValue, ValuesQuery,
+};
 use command::explain::{explain_read_error, explain_write_error};
 
 use super::endpoint::EndpointArgs;
@@ -52,7 +55,15 @@ pub(crate) struct HistoryArgs {
     #[arg(long, value_name = "NUMBER", default_value = "100")]
     limit: NonZeroUsize,
 
-    /// Print the result as JSON, with up to 32 KiB of each value
+    /// Print the whole value that the key had before this change. With --json, print all of its siblings
+    #[arg(long, value_name = "ID", requires = "key", conflicts_with_all = ["after", "prefix", "range_deletes", "since", "limit"])]
+    before: Option<String>,
+
+    /// Print the whole value that the key had after this change
+    #[arg(long, value_name = "ID", requires = "key", conflicts_with_all = ["prefix", "range_deletes", "since", "limit"])]
+    after: Option<String>,
+
+    /// Print the result as JSON. A list of changes has up to 32 KiB of each value
     #[arg(long)]
     json: bool,
 
@@ -90,17 +101,26 @@ struct PurgeArgs {
 
 /// Converts an error with `explain`, unless it comes from an older member.
 pub(super) fn explain_with(explain: fn(Error) -> CliError) -> impl Fn(Error) -> CliError {
-    move |error| match error {
+    move |error| {
+        match error {
         Error::Problem(problem) if problem.slug() == "no-such-route" => CliError::Failed(
-            "the node runs a version without history: upgrade it, or use another member".to_owned(),
+            "the node runs a version without history, or without this use of it: upgrade it, or use another member".to_owned(),
         ),
         error => explain(error),
+    }
     }
 }
 
 pub(crate) async fn run(arguments: HistoryArgs) -> Result<(), CliError> {
     if let Some(HistoryCommand::Purge(arguments)) = arguments.command {
         return purge(arguments).await;
+    }
+    if let Some((key, id)) =
+        arguments.key.as_ref().zip(arguments.before.as_ref().or(arguments.after.as_ref()))
+    {
+        let query =
+            ValuesQuery { id: id.clone(), key: keys::parse_key(key)?, after: arguments.after.is_some() };
+        return print_value(&arguments.endpoints.connect()?.client, &query, arguments.json).await;
     }
     let mut query = match &arguments.key {
         Some(key) => HistoryQuery::key(&keys::parse_key(key)?),
@@ -134,7 +154,28 @@ pub(crate) async fn run(arguments: HistoryArgs) -> Result<(), CliError> {
     check_complete(view)
 }
 
+async fn print_value(client: &Client, query: &ValuesQuery, is_json: bool) -> Result<(), CliError> {
+    let recorded = client.recorded_values(query).await.map_err(explain_with(explain_read_error))?;
+    if is_json {
+        return output::print_json(&recorded);
+    }
+    let [newest, others @ ..] = &recorded.values[..] else {
+        return Err(CliError::Failed("the key had no value then".to_owned()));
+    };
+    if !others.is_empty() {
+        output::print_stderr("warning: this is the newest of several siblings; --json prints them all");
+    }
+    if !std::io::stdout().is_terminal() {
+        return output::print(newest.bytes());
+    }
+    output::print(
+        newest.bytes().split(|byte| *byte == b'\n').map(|line| escape(line) + "\n").collect::<String>(),
+    )
+}
+
 fn check_complete(mut view: HistoryView) -> Result<(), CliError> {
+    let last_gap = view.members.iter().flat_map(|member| &member.gaps).map(|gap| &gap.until).max();
+    view.problems.extend(last_gap.map(|end| format!("The last gap ends at {end}; --since can exclude it.")));
     view.problems.extend(view.next.map(|_| {
         "There are older changes; raise --limit to see them, or select --range-deletes.".to_owned()
     }));

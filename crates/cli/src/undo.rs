@@ -1,26 +1,45 @@
 //! `mangrove undo`: returns the keys of a recorded change to their earlier state.
 
+use std::ffi::OsString;
+
 use clap::Args;
-use client::{Client, HistoryQuery, RecordedChange, UndoRequest, Undone};
+use client::{Client, HistoryQuery, RecordedChange, RestoreRequest, Restored, UndoRequest, Undone};
 use command::explain::{explain_read_error, explain_write_error};
 
 use super::endpoint::EndpointArgs;
 use super::error::CliError;
 use super::history::explain_with;
+use super::keys;
 use super::output::{self, pluralize, sanitize};
 
 const LOOKUP_PAGES_MAX: usize = 3;
 
-/// Undo a range delete or a recorded write
+/// Undo a range delete or a recorded write, or return recorded keys to an earlier time
 ///
-/// A key that was written later stays as it is, and repeating an undo changes nothing. A later delete is noticed only
-/// while its tombstone exists, for about ten minutes. If the cluster requires tokens, this needs an admin token. The exit
-/// code is 3 if some keys were skipped, or may be missing.
+/// With an ID, whatever was changed or deleted later stays as it is. With --to, all later changes are reversed. It is
+/// safe to repeat the command with the same ID or time. If the cluster requires tokens, this needs an admin token. The
+/// exit code is 3 if some keys were skipped, or if records may be missing.
 #[derive(Debug, Args)]
 pub(crate) struct UndoArgs {
     /// The ID that mangrove delete or mangrove history has printed
-    #[arg(value_name = "ID")]
-    id: String,
+    #[arg(value_name = "ID", required_unless_present = "to", conflicts_with_all = ["to", "prefix", "key", "all"])]
+    id: Option<String>,
+
+    /// Return to this time, such as 2026-12-31T09:00:00Z, or to the moment before the change with this ID
+    #[arg(long, value_name = "TIME", requires = "selection")]
+    to: Option<String>,
+
+    /// With --to, select the keys with this prefix, percent-encoded like keys
+    #[arg(long, value_name = "PREFIX", group = "selection")]
+    prefix: Option<OsString>,
+
+    /// With --to, select this key
+    #[arg(long, value_name = "KEY", group = "selection")]
+    key: Option<OsString>,
+
+    /// Allow an empty --prefix, which selects every key
+    #[arg(long)]
+    all: bool,
 
     /// Print what would be restored, without restoring it
     #[arg(long)]
@@ -31,7 +50,7 @@ pub(crate) struct UndoArgs {
     yes: bool,
 
     /// Proceed although members are down. A later write that only they have becomes an older sibling, or is lost if it
-    /// has changed a restored field of a hash or a counter
+    /// has changed a restored field of a hash. With --to, also proceed across gaps in the history
     #[arg(long)]
     force: bool,
 
@@ -45,78 +64,134 @@ pub(crate) struct UndoArgs {
 
 pub(crate) async fn run(arguments: UndoArgs) -> Result<(), CliError> {
     let client = arguments.endpoints.connect()?.client;
-    let request =
-        |dry_run| UndoRequest { id: arguments.id.clone(), dry_run, force: arguments.force, start: None };
-    if arguments.dry_run || !arguments.yes {
-        let preview = client.undo(&request(true)).await.map_err(explain_with(explain_read_error))?;
-        if arguments.dry_run || preview.restored == 0 {
-            return report(&client, &preview, &arguments).await;
+    let execute = async |dry_run| match &arguments.id {
+        Some(id) => {
+            undo(&client, UndoRequest { id: id.clone(), dry_run, force: arguments.force, start: None }).await
         }
-        output::print_stderr(
-            (list_keys(&client, &preview, &arguments.id).await + &sanitize(&preview.problems.join(" ")))
-                .trim_end(),
-        );
-        let prompt =
-            format!("This restores the earlier state of {}", pluralize(preview.restored, "key", "keys"));
+        None => restore(&client, &arguments, dry_run).await,
+    };
+    if arguments.dry_run || !arguments.yes {
+        let preview = execute(true).await?;
+        let count = preview.keys.restored + preview.keys.deleted;
+        if arguments.dry_run || count == 0 {
+            return preview.print(&arguments);
+        }
+        output::print_stderr((preview.list_keys() + &sanitize(&preview.keys.problems.join(" "))).trim_end());
+        let prompt = format!("This restores the earlier state of {}", pluralize(count, "key", "keys"));
         output::confirm(false, /* require_yes_without_terminal */ true, &prompt)?;
     }
-    report(
-        &client,
-        &client.undo(&request(false)).await.map_err(explain_with(explain_write_error))?,
-        &arguments,
-    )
-    .await
+    execute(false).await?.print(&arguments)
+}
+
+/// The outcome of either form of the command.
+struct Report {
+    keys: Restored,
+    /// The response to the undo of an ID.
+    undone: Option<Undone>,
+}
+
+fn explain(dry_run: bool) -> impl Fn(client::Error) -> CliError {
+    explain_with(if dry_run { explain_read_error } else { explain_write_error })
+}
+
+async fn restore(client: &Client, arguments: &UndoArgs, dry_run: bool) -> Result<Report, CliError> {
+    let prefix = match &arguments.key {
+        Some(key) => keys::parse_key(key)?.as_bytes().to_vec(),
+        None => keys::parse_prefix(&arguments.prefix.clone().unwrap_or_default())?,
+    };
+    if prefix.is_empty() && !arguments.all {
+        return Err(CliError::Refused(
+            "an empty --prefix matches every key: pass --all if you intend that".to_owned(),
+        ));
+    }
+    let (is_key, to) = (arguments.key.is_some(), arguments.to.clone().unwrap_or_default());
+    let request = RestoreRequest { prefix, is_key, to, dry_run, force: arguments.force, start: None };
+    Ok(Report { keys: client.restore_keys(&request).await.map_err(explain(dry_run))?, undone: None })
+}
+
+async fn undo(client: &Client, request: UndoRequest) -> Result<Report, CliError> {
+    let undone = client.undo(&request).await.map_err(explain(request.dry_run))?;
+    let Undone { restored, restored_keys, unchanged, problems, .. } = undone.clone();
+    let rest = Restored { unchanged, problems, ..Restored::default() };
+    let keys = match deletes_key(client, &undone, &request).await {
+        Some(true) => Restored { deleted: restored, deleted_keys: restored_keys, ..rest },
+        _ => Restored { restored, restored_keys, ..rest },
+    };
+    Ok(Report { keys, undone: Some(undone) })
 }
 
 /// Returns whether the undo of a single write leaves its key without a value, or `None` for any other undo.
-async fn deletes_key(client: &Client, undone: &Undone, id: &str) -> Option<bool> {
+async fn deletes_key(client: &Client, undone: &Undone, request: &UndoRequest) -> Option<bool> {
     let [key] = &undone.restored_keys[..] else { return None };
-    // A change that can be undone is among the newest of its key.
     let mut query = HistoryQuery {
         prefix: model::prefix_from_percent(key).ok()?,
         is_key: true,
         ..HistoryQuery::default()
     };
+    let mut current = None;
     for _ in 0..LOOKUP_PAGES_MAX {
         let page = client.history(&query).await.ok()?;
-        if let Some(change) = page.changes.iter().find(|change| change.id == id) {
-            let is_past =
-                |time: &str| humantime::parse_rfc3339(time).is_ok_and(|time| time.elapsed().is_ok());
-            let has_no_value = change.old.iter().all(|value| value.expires.as_deref().is_some_and(is_past));
-            return (change.action != RecordedChange::RANGE_DELETE).then_some(has_no_value);
+        for change in page.changes.iter().filter(|change| change.action != RecordedChange::RANGE_DELETE) {
+            let current = current.get_or_insert_with(|| change.new.clone());
+            if change.id == request.id {
+                let is_past =
+                    |time: &str| humantime::parse_rfc3339(time).is_ok_and(|time| time.elapsed().is_ok());
+                let had_no_value =
+                    change.old.iter().all(|value| value.expires.as_deref().is_some_and(is_past));
+                // Later fields, elements and increments keep the key alive.
+                return Some(had_no_value && (current.is_empty() || *current == change.new));
+            }
         }
         query.start = Some(page.next?);
     }
     None
 }
 
-async fn list_keys(client: &Client, undone: &Undone, id: &str) -> String {
-    let verb = if deletes_key(client, undone, id).await == Some(true) { "delete " } else { "restore" };
-    let mut text = String::new();
-    for (label, keys, count) in
-        [(verb, &undone.restored_keys, undone.restored), ("skip   ", &undone.newer_keys, undone.newer)]
-    {
-        text.extend(keys.iter().map(|key| format!("{label}  {}\n", sanitize(key))));
-        if let more @ 1.. = count.saturating_sub(keys.len() as u64) {
-            text += &format!("{label}  ... and {more} more\n");
+impl Report {
+    fn list_keys(&self) -> String {
+        let Restored { restored, restored_keys, deleted, deleted_keys, .. } = &self.keys;
+        let skipped = self.undone.iter().map(|undone| ("skip   ", &undone.newer_keys, &undone.newer));
+        let mut text = String::new();
+        for (label, keys, count) in [("restore", restored_keys, restored), ("delete ", deleted_keys, deleted)]
+            .into_iter()
+            .chain(skipped)
+        {
+            text.extend(keys.iter().map(|key| format!("{label}  {}\n", sanitize(key))));
+            if let more @ 1.. = count.saturating_sub(keys.len() as u64) {
+                text += &format!("{label}  ... and {more} more\n");
+            }
         }
+        text
     }
-    text
-}
 
-async fn report(client: &Client, undone: &Undone, arguments: &UndoArgs) -> Result<(), CliError> {
-    if arguments.json {
-        output::print_json(undone)?;
-    } else {
-        let verb = if arguments.dry_run { "would be restored" } else { "restored" };
-        let unchanged = (undone.unchanged > 0).then(|| format!("; {} needed no change", undone.unchanged));
-        let keys = pluralize(undone.restored, "key", "keys");
-        let list = list_keys(client, undone, &arguments.id).await;
-        output::print(format!("{list}{keys} {verb}{}\n", unchanged.unwrap_or_default()))?;
+    fn summarize(&self, is_dry_run: bool) -> String {
+        let Restored { restored, deleted, unchanged, .. } = self.keys;
+        let mood = if is_dry_run { "would be " } else { "" };
+        let clause = |count, verb| format!("{} {mood}{verb}", pluralize(count, "key", "keys"));
+        let clauses = [
+            (restored > 0 || deleted == 0).then(|| clause(restored, "restored")),
+            (deleted > 0).then(|| clause(deleted, "deleted")),
+            (unchanged > 0).then(|| format!("{unchanged} needed no change")),
+        ];
+        clauses.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }
-    let newer = (undone.newer > 0).then(|| {
-        format!("the undo skips {} changed later.", pluralize(undone.newer, "key that was", "keys that were"))
-    });
-    let problems: Vec<String> = newer.into_iter().chain(undone.problems.iter().cloned()).collect();
-    if problems.is_empty() { Ok(()) } else { Err(CliError::Partial(sanitize(&problems.join(" ")))) }
+
+    fn print(self, arguments: &UndoArgs) -> Result<(), CliError> {
+        match &self.undone {
+            _ if !arguments.json => {
+                output::print(format!("{}{}\n", self.list_keys(), self.summarize(arguments.dry_run)))?
+            }
+            Some(undone) => output::print_json(undone)?,
+            None => output::print_json(&self.keys)?,
+        }
+        let skipped = self.undone.filter(|undone| undone.newer > 0).zip(arguments.id.as_ref()).map(|(undone, id)| {
+            format!(
+                "the undo skips {} changed later, in whole or in part. `mangrove history KEY --before {id}` prints an \
+                 earlier value, and `mangrove undo --key KEY --to {id}` restores it.",
+                pluralize(undone.newer, "key that was", "keys that were")
+            )
+        });
+        let problems: Vec<String> = skipped.into_iter().chain(self.keys.problems).collect();
+        if problems.is_empty() { Ok(()) } else { Err(CliError::Partial(sanitize(&problems.join(" ")))) }
+    }
 }

@@ -1,6 +1,9 @@
 //! The history of keys, and undoing changes. These calls need an admin token and a member.
 
-use api::history::{HistoryQuery, HistoryView, Purged, UndoRequest, Undone};
+use api::history::{
+    HistoryQuery, HistoryView, Purged, RecordedValues, RestoreRequest, Restored, UndoRequest, Undone,
+    ValuesQuery,
+};
 use hyper::Method;
 use serde_json::json;
 
@@ -43,6 +46,44 @@ impl Client {
             }
             request.start.clone_from(&total.next);
         }
+    }
+
+    /// Returns recorded keys to their state at an earlier time, with as many requests as that takes. Unlike an undo, this
+    /// replaces later changes. Check [`Restored::problems`].
+    ///
+    /// # Errors
+    /// Returns the problem `history-incomplete` if changes may be missing, unless the request is forced. After an error
+    /// some keys may already be restored, and it is safe to call this again.
+    pub async fn restore_keys(&self, request: &RestoreRequest) -> Result<Restored, Error> {
+        let (mut start, mut total) = (request.start.clone(), Restored::default());
+        loop {
+            let fields = [
+                (
+                    if request.is_key { "key" } else { "prefix" },
+                    json!(model::prefix_to_percent(&request.prefix)),
+                ),
+                ("to", json!(request.to)),
+                ("dry_run", json!(request.dry_run)),
+                ("force", json!(request.force)),
+                ("start", json!(start)),
+            ];
+            let body: serde_json::Value = fields.into_iter().filter(|(_, value)| !value.is_null()).collect();
+            total.add(self.post_json("/v1/history/restore", &body).await?);
+            if total.next.is_none() || total.next == start {
+                return Ok(total);
+            }
+            start.clone_from(&total.next);
+        }
+    }
+
+    /// Returns the whole values that a key had before or after a change.
+    ///
+    /// # Errors
+    /// Returns the problem `no-such-change`, `change-expired` or `history-unavailable`.
+    pub async fn recorded_values(&self, query: &ValuesQuery) -> Result<RecordedValues, Error> {
+        let (id, key) = (url_encode(query.id.as_bytes()), url_encode(query.key.as_bytes()));
+        let target = format!("/v1/history/values?id={id}&key={key}&after={}", query.after);
+        self.send(PreparedRequest::new(Method::GET, target)).await?.json()
     }
 
     /// Removes the recorded and saved values of the keys with a prefix from every member. An empty prefix selects all keys.

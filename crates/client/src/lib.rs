@@ -81,7 +81,8 @@ mod watch;
 
 pub use api::history::{
     HistoryGap, HistoryQuery, HistoryView, MemberHistory, Purged, RangeDeleteOutcome, RecordedChange,
-    RecordedValue, UndoMode, UndoOffer, UndoRequest, Undone,
+    RecordedValue, RecordedValues, RestoreRequest, Restored, UndoMode, UndoOffer, UndoRequest, Undone,
+    ValuesQuery,
 };
 pub use api::reports::{AgentReport, AgentState, ReportEntry, ReportReceipt, ReportsView};
 pub use api::{

@@ -8,9 +8,11 @@
 mod id;
 mod log;
 pub mod record;
+pub mod removals;
 mod scan;
 pub mod search;
 mod segments;
+pub mod states;
 
 pub use id::ChangeId;
 pub use log::{Log, LogConfig, LogStats, STALL_TIMEOUT};

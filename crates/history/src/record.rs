@@ -13,6 +13,8 @@ use model::{Dot, Entry, compact};
 use serde::{Deserialize, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::removals::{RangeRemoval, Removal};
+
 /// The last byte is the version of the format.
 pub const MAGIC: [u8; 8] = *b"MGVHIST\x01";
 /// A record has room for two values of the maximum size.
@@ -55,6 +57,9 @@ pub enum Body<'a> {
         from_us: u64,
         until_us: u64,
     },
+    /// Only the log of removals has this variant and the next, because earlier versions read them as damage.
+    Removal(Removal),
+    RangeRemoval(#[serde(borrow)] RangeRemoval<&'a [u8]>),
 }
 
 /// What precedes a checkpoint if no record is missing.

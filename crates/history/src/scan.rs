@@ -3,6 +3,8 @@
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
 
+use serde::{Deserialize, Serialize};
+
 use crate::Log;
 use crate::record::{Body, Link, Record, read_frame, read_segment};
 
@@ -30,7 +32,7 @@ pub enum GapCause {
     OtherPrefixes,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Position {
     segment: u64,
     offset: u64,

@@ -26,11 +26,11 @@ pub struct Filter {
 }
 
 impl Filter {
-    fn matches(&self, key: &[u8]) -> bool {
+    pub(crate) fn matches(&self, key: &[u8]) -> bool {
         if self.is_key { key == self.prefix } else { key.starts_with(&self.prefix) }
     }
 
-    fn overlaps(&self, prefix: &[u8]) -> bool {
+    pub(crate) fn overlaps(&self, prefix: &[u8]) -> bool {
         self.prefix.starts_with(prefix) || self.matches(prefix)
     }
 
@@ -95,6 +95,8 @@ pub struct Parts {
     pub unsaved_keys: u64,
     /// Whether a gap may have contained further pages.
     pub has_gap: bool,
+    /// The prefix of a range delete, or `None` for a write.
+    pub prefix: Option<Vec<u8>>,
 }
 
 /// A key's entries on both sides of a change.
@@ -119,13 +121,14 @@ impl Transition {
         xxh3_64(self.key.as_bytes())
     }
 
-    /// Counts another delete as a part of this change, and returns true, unless it has removed a write that is unknown here.
-    pub fn include(&mut self, other: &KeyDelete) -> bool {
-        let is_covered = other.seen.iter().all(|dot| self.before.context().covers(*dot));
-        if is_covered {
-            self.after.record_write(other.last_dot, Expiry::NEVER);
-        }
-        is_covered
+    /// Returns whether another delete has removed only writes that preceded this change.
+    pub fn covers(&self, other: &KeyDelete) -> bool {
+        other.seen.iter().all(|dot| self.before.context().covers(*dot))
+    }
+
+    /// Counts a delete that this change covers as a part of it.
+    pub fn include(&mut self, other: &KeyDelete) {
+        self.after.record_write(other.last_dot, Expiry::NEVER);
     }
 }
 
@@ -218,6 +221,7 @@ impl Log {
                 }
                 Body::Page(page) if page.started_us == id.time_us && page.member == id.member => {
                     found.is_found = true;
+                    found.prefix.get_or_insert_with(|| page.prefix.to_vec());
                     match page.stage {
                         Stage::Saved { keys } => {
                             found.unsaved_keys +=

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use history::record::{Body, Cause, Client, Link, MAGIC, Page, Record, Stage, Write, push_entry};
+use history::removals::{RangeRemoval, Removal, Target};
 use history::search::Filter;
 use history::{ChangeId, GapCause, Log, LogConfig};
 use model::{ClusterId, Dot, Entry, Expiry, Hlc, Sibling, WriterId};
@@ -267,6 +268,14 @@ fn formats_are_frozen() {
     let mut frame = Vec::new();
     Record { time_us: 9, body: Body::RolledBack { from_us: 5, until_us: 7 } }.encode_into(&mut frame);
     golden.check_encoding("rolled back", &frame);
+    let (mut frames, stamp) = (Vec::new(), model::Hlc::from_u64(5));
+    let range = RangeRemoval { prefix: &b"a/"[..], start: Some(b"a/1"), end: None, saved_as: Some(7), stamp };
+    let removals = [Target::Key, Target::Name(3), Target::Expiry]
+        .map(|target| Body::Removal(Removal { key: 2, target, had_effect: true, stamp }));
+    for body in removals.into_iter().chain([Body::RangeRemoval(range)]) {
+        Record { time_us: 9, body }.encode_into(&mut frames);
+    }
+    golden.check_encoding("removals", &frames);
     golden.finish();
     assert_eq!(fuzz_file(&segment), bodies.len());
     assert_eq!([9, 8].map(|byte| ChangeId::parse(&text, ClusterId([byte; 16]))), [Some(id()), None]);

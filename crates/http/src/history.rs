@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use api::history::{HistoryQuery, PAGE_MAX, UndoRequest};
+use api::history::{HistoryQuery, PAGE_MAX, RestoreRequest, UndoRequest, ValuesQuery};
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
@@ -64,6 +64,48 @@ pub(crate) async fn undo<S: Service>(
     json_response(&app.service.undo(&access, request).await?)
 }
 
+pub(crate) async fn restore<S: Service>(
+    _: NoQuery,
+    State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
+    JsonBody(body): JsonBody,
+) -> Result<Response, Problem> {
+    let mut fields = JsonFields::parse(&body, &["key", "prefix", "to", "dry_run", "force", "start"])?;
+    let (name, text) = match (fields.take_optional_string("key")?, fields.take_optional_string("prefix")?) {
+        (Some(key), None) => ("key", key),
+        (None, Some(prefix)) => ("prefix", prefix),
+        _ => return Err(bad_field("The body needs either 'key' or 'prefix'.".to_owned())),
+    };
+    let request = RestoreRequest {
+        prefix: model::prefix_from_percent(&text)
+            .map_err(|error| bad_field(format!("'{name}' is invalid: {error}.")))?,
+        is_key: name == "key",
+        to: fields.take_string("to", "2026-12-31T09:00:00Z")?,
+        dry_run: fields.take_bool("dry_run")?,
+        force: fields.take_bool("force")?,
+        start: fields.take_optional_string("start")?,
+    };
+    json_response(&app.service.restore(&access, request).await?)
+}
+
+pub(crate) async fn values<S: Service>(
+    State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
+    uri: Uri,
+) -> Result<Response, Problem> {
+    let mut query = Query::parse(uri.query(), &["id", "key", "after"])?;
+    let (id, key) = query
+        .take("id")
+        .zip(query.take("key"))
+        .ok_or_else(|| Problem::new(ProblemKind::BadParameter, "The request needs both 'id' and 'key'."))?;
+    let request = ValuesQuery {
+        id: String::from_utf8_lossy(&id).into_owned(),
+        key: key_from_bytes(key)?,
+        after: query.take_bool("after")?,
+    };
+    json_response(&app.service.recorded_values(&access, request).await?)
+}
+
 pub(crate) async fn purge<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -78,8 +120,8 @@ pub(crate) async fn purge<S: Service>(
 
 #[cfg(test)]
 pub(crate) mod spec {
-    use api::history::{HistoryView, PAGE_MAX, Purged, Undone};
-    use utoipa::openapi::schema::{ObjectBuilder, Type};
+    use api::history::{HistoryView, PAGE_MAX, Purged, RecordedValues, Restored, Undone};
+    use utoipa::openapi::schema::{ObjectBuilder, OneOfBuilder, Schema, Type};
     use utoipa::openapi::{Required, SchemaFormat};
 
     use crate::openapi::builder::params::{boolean, duration_schema, query, string};
@@ -89,6 +131,8 @@ pub(crate) mod spec {
         vec![
             Endpoint("/v1/history", Get, list()),
             Endpoint("/v1/history/purge", Post, purge()),
+            Endpoint("/v1/history/restore", Post, restore()),
+            Endpoint("/v1/history/values", Get, values()),
             Endpoint("/v1/undo", Post, undo()),
         ]
     }
@@ -148,6 +192,50 @@ pub(crate) mod spec {
                 STATUS_PROBLEMS,
                 JSON_BODY_PROBLEMS,
                 &[NotReady, MemberRequired, NoSuchChange, ChangeExpired, HistoryUnavailable],
+            ])
+    }
+
+    fn restore() -> OperationSpec {
+        let description = "Gives each selected key that has changed since `to` the values that it had then. If `next` \
+                           is not null, repeat the request with that value as `start`.";
+        let body_with = |name: &str| {
+            strict_object()
+                .property(name, params::percent_encoded_key_schema().min_length(None))
+                .required(name)
+                .property("to", string().max_length(Some(128)))
+                .required("to")
+                .property("dry_run", boolean())
+                .property("force", boolean())
+                .property("start", params::percent_encoded_key_schema())
+        };
+        let body =
+            Schema::OneOf(OneOfBuilder::new().item(body_with("prefix")).item(body_with("key")).build());
+        OperationSpec::new("restoreKeys", "Return keys to an earlier time", description)
+            .tag(tag::HISTORY)
+            .request_body(
+                "`to` is a time (RFC 3339), or the ID of a change for the moment before it. `force` proceeds although \
+                 the history is incomplete.",
+                [json_with_schema(body)],
+            )
+            .json_response::<Restored>("What the request did, or would do in a dry run.")
+            .problems(&[STATUS_PROBLEMS, JSON_BODY_PROBLEMS, &[NotReady, MemberRequired, NoSuchChange, HistoryIncomplete, HistoryUnavailable]])
+    }
+
+    fn values() -> OperationSpec {
+        let description = "Returns the whole values that a key had before a write or a range delete.";
+        let mut id = query("id", string(), "The ID of the change.");
+        id.required = Required::True;
+        OperationSpec::new("getRecordedValues", "Read recorded values", description)
+            .tag(tag::HISTORY)
+            .parameters([
+                id,
+                params::key_in_query(Required::True),
+                query("after", boolean(), "Selects the values after the change instead."),
+            ])
+            .json_response::<RecordedValues>("The values.")
+            .problems(&[
+                COMMON_PROBLEMS,
+                &[KeyEmpty, KeyTooLong, MemberRequired, NoSuchChange, ChangeExpired, HistoryUnavailable],
             ])
     }
 

@@ -134,6 +134,7 @@ impl From<ServiceError> for Problem {
             ServiceError::History { kind, detail } => match kind {
                 HistoryFailure::UnknownId => Problem::new(Kind::NoSuchChange, detail),
                 HistoryFailure::ExpiredId => Problem::new(Kind::ChangeExpired, detail),
+                HistoryFailure::Incomplete => Problem::new(Kind::HistoryIncomplete, detail),
                 HistoryFailure::MemberUnavailable => Problem::new(Kind::HistoryUnavailable, detail),
             },
             ServiceError::BadTtl { reason } => bad_ttl(&reason),
@@ -644,6 +645,9 @@ kinds! {
     /// requests.
     MemberRequired CONFLICT "member-required" "Only a member can do this" NOT_STORED
         "Send the request to the node named in `detail`.";
+    /// Changes may be missing from the history since the time to which keys should return.
+    HistoryIncomplete CONFLICT "history-incomplete" "The history is incomplete" NOT_STORED
+        "Choose a later time or a longer prefix, or repeat the request with `force`.";
     /// The request would remove the last member of the cluster.
     LastMember CONFLICT "last-member" "The last member cannot be removed" NOT_STORED
         "Let another node join first.";

@@ -99,6 +99,8 @@ routes! {
     POST   "/v1/recover"           Admin          Import      transfer::recover::<S>;
     GET    "/v1/history"           Admin          Cluster     history::list::<S>;
     POST   "/v1/history/purge"     Admin          Cluster     history::purge::<S>;
+    POST   "/v1/history/restore"   Admin          Import      history::restore::<S>;
+    GET    "/v1/history/values"    Admin          Cluster     history::values::<S>;
     POST   "/v1/undo"              Admin          Import      history::undo::<S>;
     GET    "/metrics"              AnyAccessToken Probe       metrics::all_metrics::<S>;
     GET    "/healthz"              Probe          Probe       cluster::health;

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::history::{HistoryQuery, HistoryView, Purged, RangeDeleteOutcome, UndoOffer, UndoRequest, Undone};
+use api::history::{
+    HistoryQuery, HistoryView, Purged, RangeDeleteOutcome, RecordedValues, RestoreRequest, Restored,
+    UndoOffer, UndoRequest, Undone, ValuesQuery,
+};
 use api::reports::{AgentReport, ReportReceipt, ReportsView};
 use api::{
     Drills, FollowersForgotten, FollowersReset, FollowersView, FollowersWaited, Imported, KeyRange, Leave,
@@ -390,6 +393,20 @@ impl<S: Service> ServiceHandle<S> {
     pub async fn undo(&self, access: &Access, request: UndoRequest) -> Result<Undone, ServiceError> {
         access.check_admin()?;
         self.service.history()?.undo(request, access.author()).await
+    }
+
+    pub async fn restore(&self, access: &Access, request: RestoreRequest) -> Result<Restored, ServiceError> {
+        access.check_admin()?;
+        self.service.history()?.restore(request, access.author()).await
+    }
+
+    pub async fn recorded_values(
+        &self,
+        access: &Access,
+        query: ValuesQuery,
+    ) -> Result<RecordedValues, ServiceError> {
+        access.check_admin()?;
+        self.service.history()?.recorded_values(query).await
     }
 
     pub async fn purge_history(&self, access: &Access, prefix: Vec<u8>) -> Result<Purged, ServiceError> {

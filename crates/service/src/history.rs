@@ -5,7 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::KeyRange;
-use api::history::{HistoryQuery, HistoryView, Purged, UndoMode, UndoOffer, UndoRequest, Undone};
+use api::history::{
+    HistoryQuery, HistoryView, Purged, RecordedValues, RestoreRequest, Restored, UndoMode, UndoOffer,
+    UndoRequest, Undone, ValuesQuery,
+};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +39,8 @@ pub struct RangeDeleteRequest {
 pub enum HistoryFailure {
     UnknownId,
     ExpiredId,
+    /// Changes may be missing from the period that a restore would reverse.
+    Incomplete,
     /// A member could not take part. The others may have done their share.
     MemberUnavailable,
 }
@@ -48,6 +53,11 @@ pub trait HistoryService: Send + Sync {
 
     /// Works for a few seconds, and returns the position at which to continue.
     fn undo(&self, request: UndoRequest, author: Author) -> HistoryFuture<'_, Undone>;
+
+    /// Returns keys to an earlier time. Like an undo, it may need several calls.
+    fn restore(&self, request: RestoreRequest, author: Author) -> HistoryFuture<'_, Restored>;
+
+    fn recorded_values(&self, query: ValuesQuery) -> HistoryFuture<'_, RecordedValues>;
 
     fn purge(&self, prefix: Vec<u8>, author: Author) -> HistoryFuture<'_, Purged>;
 

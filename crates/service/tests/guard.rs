@@ -32,6 +32,8 @@ const ADMIN_OPERATIONS: &[&str] = &[
     "import",
     "list_changes",
     "undo",
+    "restore",
+    "recorded_values",
     "purge_history",
     "tree_range",
     "compare",
@@ -109,6 +111,14 @@ async fn call(handle: &Handle, access: &Access, operation: &str, name: &str) -> 
         "estimate_undo" => handle.estimate_undo(access, range, 9).await.map(drop),
         "list_changes" => handle.list_changes(access, Default::default(), Duration::ZERO).await.map(drop),
         "undo" => handle.undo(access, Default::default()).await.map(drop),
+        "restore" => handle.restore(access, Default::default()).await.map(drop),
+        "recorded_values" => {
+            let key = model::Key::new(b"key".to_vec()).unwrap();
+            handle
+                .recorded_values(access, api::history::ValuesQuery { id: String::new(), key, after: false })
+                .await
+                .map(drop)
+        }
         "purge_history" => handle.purge_history(access, name.into()).await.map(drop),
         "count_deletable" => handle.count_deletable(access, range).await.map(drop),
         "list_access_tokens" => handle.list_access_tokens(access).await.map(drop),

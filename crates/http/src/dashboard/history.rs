@@ -34,14 +34,16 @@ pub(super) async fn section<S: Service>(
         section #history {
             h2 { "History" }
             @match result {
-                Ok(view) => (render_view(&view, key)),
+                Ok(view) => (render_view(&view, key, start.is_none())),
                 Err(error) => p.quiet { (Problem::from(error).detail) },
             }
         }
     }
 }
 
-fn render_view(view: &HistoryView, key: &Key) -> Markup {
+fn render_view(view: &HistoryView, key: &Key, is_first_page: bool) -> Markup {
+    let last_write =
+        view.changes.iter().position(|change| is_first_page && change.action != RecordedChange::RANGE_DELETE);
     html! {
         @if view.members.iter().all(|member| member.state == MemberHistory::NOT_RECORDING) {
             p.quiet { "Writes to this key are not recorded. To record them, start the members with " code { "--history-prefix" } "." }
@@ -50,14 +52,14 @@ fn render_view(view: &HistoryView, key: &Key) -> Markup {
         } @else if view.changes.is_empty() {
             p.quiet { "No change of this key is recorded." }
         }
-        @for change in &view.changes { (render_change(change)) }
+        @for (index, change) in view.changes.iter().enumerate() { (render_change(change, last_write == Some(index))) }
         @if let Some(next) = view.next {
             p.more { a href={ "/dashboard/key?key=" (key.to_percent()) "&start=" (next) "#history" } { "Older changes" } }
         }
     }
 }
 
-fn render_change(change: &RecordedChange) -> Markup {
+fn render_change(change: &RecordedChange, is_last_write: bool) -> Markup {
     let is_range = change.action == RecordedChange::RANGE_DELETE;
     let keys = pluralize(change.keys, "key", "keys");
     html! {
@@ -70,7 +72,16 @@ fn render_change(change: &RecordedChange) -> Markup {
                 " " span.quiet { time { (change.time) } ", " code { (change.id) } }
             }
             @if !is_range { (render_diff(&describe(&change.old), &describe(&change.new))) }
-            @if change.unsaved < change.keys {
+            @if !is_range && !is_last_write {
+                details data-script hidden {
+                    summary { "Go back to before this change" }
+                    form data-undo=(change.id) data-restores=(change.key) {
+                        p { "This reverses this change and all later changes of the key." }
+                        button { "Go back" }
+                        output role="status" {}
+                    }
+                }
+            } @else if change.unsaved < change.keys {
                 details data-script hidden {
                     summary { "Undo this change" }
                     form data-undo=(change.id) {

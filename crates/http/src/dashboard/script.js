@@ -94,17 +94,19 @@ async function submitWrite(form) {
   }
 }
 
-// Undoes a change. A large range delete needs several requests.
+// Undoes a change, or returns a key to its state before it. A large range delete needs several requests.
 async function submitUndo(form) {
   const [output, headers, problems] = [form.querySelector("output"), { "Content-Type": "application/json" }, []];
+  const { undo: id, restores: key } = form.dataset;
+  const [path, request] = key ? ["/v1/history/restore", { key, to: id }] : ["/v1/undo", { id }];
   let start, restored = 0, newer = 0;
   output.textContent = "Working\u2026";
   try {
     do {
-      const response = await fetch("/v1/undo", { method: "POST", headers, body: JSON.stringify({ id: form.dataset.undo, start }) });
+      const response = await fetch(path, { method: "POST", headers, body: JSON.stringify({ ...request, start }) });
       const result = await response.json();
       problems.push(...(result.problems ?? [result.detail]));
-      restored += result.restored ?? 0;
+      restored += (result.restored ?? 0) + (result.deleted ?? 0);
       newer += result.newer ?? 0;
       start = result.next;
     } while (start);

@@ -298,8 +298,8 @@ table! {
     }
     "Can changes be undone?" {
         HISTORY_BYTES Gauge "mangrove_history_bytes" ["log"]
-            "The size of a member's history files. The log is writes, for the keys under history_prefix, or \
-             deletes, for the values that range deletes have saved.";
+            "The size of a member's history files. The log is writes, for the keys under history_prefix, \
+             deletes, for the values that range deletes have saved, or removals, for the deletes that an undo respects.";
         HISTORY_RECORDS Counter "mangrove_history_records_total" ["log"]
             "Records written to the history. A write has one, and each page of a range delete two.";
         HISTORY_LOST Counter "mangrove_history_lost_records_total" ["log"]

@@ -89,6 +89,8 @@ async fn access_token_prefixes_apply_to_every_route() {
         ("GET", "/v1/kv/etc", 403),
         ("GET", "/v1/history?key=app/web/1", 403),
         ("POST", "/v1/undo", 403),
+        ("POST", "/v1/history/restore", 403),
+        ("GET", "/v1/history/values", 403),
         ("POST", "/v1/history/purge", 403),
         ("HEAD", "/v1/kv/etc", 403),
         ("GET", "/v1/kv/etc?wait=1s", 403),

@@ -76,13 +76,24 @@ impl EntryEditor<'_> {
 
     /// Adds `amount` to this run's contribution for the current day.
     fn contribute(&self, entry: &mut Entry, amount: i128, ttl: Ttl) -> Result<(), OperationError> {
-        let (counter, dot) = (Counter::from_siblings(entry.siblings()), self.next_dot(entry)?);
-        // An imported total may come from a cluster whose clocks were ahead. It must not hide this increment.
-        let day_end = self.end_of_day(dot.hlc.max(counter.cutoff()));
         let writer = match self.is_enabled(Rule::ContributionPerIncarnation) {
             true => self.incarnation,
             false => WriterId(self.snapshot.node_writer),
         };
+        self.contribute_as(writer, entry, amount, ttl)
+    }
+
+    /// No other member may contribute as `writer`.
+    pub(crate) fn contribute_as(
+        &self,
+        writer: WriterId,
+        entry: &mut Entry,
+        amount: i128,
+        ttl: Ttl,
+    ) -> Result<(), OperationError> {
+        let (counter, dot) = (Counter::from_siblings(entry.siblings()), self.next_dot(entry)?);
+        // An imported total may come from a cluster whose clocks were ahead. It must not hide this increment.
+        let day_end = self.end_of_day(dot.hlc.max(counter.cutoff()));
         let own =
             counter.contributions().map(|(own, _)| *own).filter(|own| own.slot() == (writer, day_end)).last();
         let own = own.unwrap_or(Contribution { writer, day_end, first: dot.hlc, last: dot.hlc, total: 0 });

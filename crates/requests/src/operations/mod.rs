@@ -146,7 +146,7 @@ impl EntryEditor<'_> {
     }
 
     /// Performs an action, and returns [`Outcome::number`].
-    fn run(
+    pub(crate) fn run(
         &self,
         entry: &mut Entry,
         current: Option<&Value>,
@@ -269,7 +269,7 @@ impl EntryEditor<'_> {
     }
 
     /// Removes what a write to a component must not build on or expose: expired siblings, and those of other types.
-    fn prepare(&self, entry: &mut Entry, value_type: ValueType) -> Result<(), OperationError> {
+    pub(crate) fn prepare(&self, entry: &mut Entry, value_type: ValueType) -> Result<(), OperationError> {
         let expired = self.store_ttls_and_find_expired(entry);
         if self.is_enabled(Rule::WriteRemovesExpiredSiblings) {
             entry.remove_siblings(|sibling| expired.contains(&sibling.dot()));

@@ -40,7 +40,7 @@ impl EntryEditor<'_> {
     ///
     /// A value that follows a delete has no TTL as of that delete, so it adopts no earlier update. It does adopt the TTL
     /// that another member gives the same new value.
-    pub(super) fn inherited_ttl(
+    pub(crate) fn inherited_ttl(
         &self,
         entry: &Entry,
         current: Option<&Value>,
@@ -66,7 +66,7 @@ impl EntryEditor<'_> {
 
     /// Sets the TTL of all unexpired siblings except reset markers. The expired ones stay, because this node's clock
     /// may be fast.
-    pub(super) fn update_ttl(&self, entry: &mut Entry, ttl: Ttl) -> Result<(), OperationError> {
+    pub(crate) fn update_ttl(&self, entry: &mut Entry, ttl: Ttl) -> Result<(), OperationError> {
         let (replaces_up_to, expired) = (latest_ttl_update(entry), self.store_ttls_and_find_expired(entry));
         let is_updated =
             |sibling: &Sibling| sibling.kind() != Kind::ResetMarker && !expired.contains(&sibling.dot());

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use api::history::{
-    HistoryQuery, HistoryView, Purged, RecordedChange, RecordedValue, UndoOffer, UndoRequest, Undone,
+    HistoryQuery, HistoryView, Purged, RecordedChange, RecordedValue, RecordedValues, RestoreRequest,
+    Restored, UndoOffer, UndoRequest, Undone, ValuesQuery,
 };
 use api::{Content, KeyRange};
 use service::{Author, HistoryFuture, HistoryService};
@@ -24,6 +25,14 @@ impl HistoryService for FakeService {
 
     fn undo(&self, _: UndoRequest, _: Author) -> HistoryFuture<'_, Undone> {
         Box::pin(async { Ok(Undone::default()) })
+    }
+
+    fn restore(&self, _: RestoreRequest, _: Author) -> HistoryFuture<'_, Restored> {
+        Box::pin(async { Ok(Restored::default()) })
+    }
+
+    fn recorded_values(&self, _: ValuesQuery) -> HistoryFuture<'_, RecordedValues> {
+        Box::pin(async { Ok(RecordedValues::default()) })
     }
 
     fn purge(&self, _: Vec<u8>, _: Author) -> HistoryFuture<'_, Purged> {

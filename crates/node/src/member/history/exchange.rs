@@ -32,6 +32,8 @@ pub enum AskError {
     Unreachable,
     #[error("runs a version without history")]
     Outdated,
+    #[error("runs an earlier version")]
+    UnknownTask,
     #[error("failed: {0}")]
     Failed(String),
 }

@@ -1,4 +1,5 @@
-//! A member's two logs of changes: the writes under its `history_prefix`, and the keys that its range deletes have saved.
+//! A member's three logs of changes: the writes under its `history_prefix`, the keys that its range deletes have saved,
+//! and the removals that an undo must respect.
 //!
 //! `service::history` answers the requests that read them.
 
@@ -34,6 +35,7 @@ const CLOCK_STEP_US: u64 = 1_000_000;
 pub struct ChangeHistory {
     pub writes: Arc<Log>,
     pub deletes: Arc<Log>,
+    pub removals: Arc<Log>,
     pub prefixes: Vec<Vec<u8>>,
     pub exchange: Exchange,
     running_deletes: parking_lot::Mutex<Vec<Weak<ChangeId>>>,
@@ -80,7 +82,19 @@ impl ChangeHistory {
         if is_new_member {
             let _ = std::fs::create_dir_all(&deletes_dir);
         }
+        // Removals must outlast the records of the changes before them, which can stay for a part of their time longer.
+        let offered_for = match prefixes.is_empty() {
+            true => settings.undo_retention,
+            false => settings.undo_retention.max(settings.history_retention),
+        };
         Ok(Arc::new(Self {
+            removals: start(
+                "removals",
+                settings.undo_bytes_max / 4,
+                offered_for + offered_for / 8,
+                String::new(),
+                link,
+            )?,
             writes: start("writes", settings.history_bytes_max, settings.history_retention, encoded, link)?,
             // Saved keys are durable before they are deleted, so a crash leaves no gap in this log.
             deletes: start(
@@ -106,6 +120,12 @@ impl ChangeHistory {
         self.last_time_us
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)))
             .map_or(now, next)
+    }
+
+    pub fn append_removal(&self, body: Body<'_>) {
+        if self.removals.config.bytes_max > 0 {
+            self.removals.append(&Record { time_us: self.next_time_us(), body });
+        }
     }
 
     /// Counts a range delete as running until the result is dropped.
@@ -147,9 +167,14 @@ impl ChangeHistory {
     /// whether files were removed.
     pub fn fit_into(&self, spare_bytes: i64) -> bool {
         let (writes, deletes) = (self.writes.stats().bytes, self.deletes.stats().bytes);
-        let total = (writes + deletes).saturating_add_signed(spare_bytes);
+        let removals = self.removals.stats().bytes;
+        let available = (writes + deletes + removals).saturating_add_signed(spare_bytes);
+        let for_removals = available / 8;
+        let total = available - removals.min(for_removals);
         let for_writes = total.saturating_sub(deletes).min(total / 2);
-        self.writes.limit_to(for_writes) | self.deletes.limit_to(total - writes.min(for_writes))
+        self.removals.limit_to(for_removals)
+            | self.writes.limit_to(for_writes)
+            | self.deletes.limit_to(total - writes.min(for_writes))
     }
 
     /// Records a clean stop. No write may be in flight.
@@ -160,18 +185,25 @@ impl ChangeHistory {
                 self.deletes.append(&Record { time_us: self.next_time_us(), body: Body::Stop { seal: 0 } });
             }
             self.deletes.close();
-            if !self.prefixes.is_empty() {
-                let body = Body::Stop { seal: read_seal(&self.files) };
-                self.writes.append(&Record { time_us: self.next_time_us(), body });
+            for (log, is_on) in [
+                (&self.writes, !self.prefixes.is_empty()),
+                (&self.removals, self.removals.config.bytes_max > 0),
+            ] {
+                if is_on {
+                    log.append(&Record {
+                        time_us: self.next_time_us(),
+                        body: Body::Stop { seal: read_seal(&self.files) },
+                    });
+                }
+                log.close();
             }
-            self.writes.close();
         };
         let _ = timeout(STALL_TIMEOUT, spawn_blocking(close)).await;
     }
 
     pub fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
         let series = |value: fn(LogStats) -> u64| {
-            [&self.writes, &self.deletes].map(|log| ([log.config.name], value(log.stats())))
+            [&self.writes, &self.deletes, &self.removals].map(|log| ([log.config.name], value(log.stats())))
         };
         encoder.write_series(&metric::HISTORY_BYTES, series(|stats| stats.bytes));
         encoder.write_series(&metric::HISTORY_RECORDS, series(|stats| stats.written));

@@ -39,7 +39,10 @@ impl RollbackDetector {
         }
         let until_us = self.started_us.max(on_peers.millis() * 1_000);
         let body = Body::RolledBack { from_us: known.millis() * 1_000, until_us };
-        for log in [&history.writes, &history.deletes].into_iter().filter(|log| log.config.bytes_max > 0) {
+        for log in [&history.writes, &history.deletes, &history.removals]
+            .into_iter()
+            .filter(|log| log.config.bytes_max > 0)
+        {
             log.append(&Record { time_us: history.next_time_us(), body });
         }
     }

@@ -9,7 +9,7 @@ use requests::{OperationsOutcome, WriteRejection, should_issue_context_token};
 use service::{KeyState, PendingUpdate, ServiceError, UpdateRequest, UpdateResponse};
 use storage::UpdateOutcome;
 
-use super::write::coordinate;
+use super::write::{coordinate, record_removals};
 use super::{MemberService, ServingMember};
 use crate::member::state::ActiveMember;
 use crate::replica::errors::operation_error;
@@ -50,6 +50,7 @@ impl MemberService {
         let (outcomes, updated) = coordinate(serving_member, key, |coordinator| {
             let OperationsOutcome { updated, outcomes } =
                 coordinator.run_operations(key, operations, &options.conditions)?;
+            record_removals(serving_member, key, operations, &outcomes, &updated);
             Ok((outcomes, updated))
         })
         .await?;
@@ -88,6 +89,10 @@ impl MemberService {
                 }
                 Ok(Some(entry))
             })?;
+            for (request, response) in requests.iter().zip(&responses) {
+                let Ok(UpdateResponse { outcomes, .. }) = response else { continue };
+                record_removals(serving_member, key, &request.operations, outcomes, &updated);
+            }
             Ok((responses, updated))
         })
         .await

@@ -6,13 +6,18 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use api::history::UndoMode;
 use gossip::clock::ReservationRequired;
-use gossip::core::Event;
-use model::{Entry, Key, Preconditions};
+use gossip::core::{Event, TimeSource};
+use history::ChangeId;
+use history::record::Body;
+use history::removals::{RangeRemoval, Target, fingerprint};
+use model::{Action, Condition, Entry, Hlc, Key, Operation, Outcome, Preconditions, ValueType};
 use requests::{WriteCoordinator, WriteOp, WriteRejection};
-use service::{PutRequest, ServiceError, WriteOptions};
+use service::{PutRequest, RangeDeleteRequest, ServiceError, WriteOptions};
 use storage::{StoreError, UpdateError, UpdateOutcome};
 
+use super::range_delete::parse_id;
 use super::{MemberService, ServingMember};
 use crate::member::state::ActiveMember;
 use crate::replica::errors::{to_service_error, write_limit_error};
@@ -51,6 +56,12 @@ impl MemberService {
 }
 
 impl ActiveMember {
+    /// Returns the stamp for a removal that has no dot of its own.
+    fn removal_stamp(&self, observed: Hlc) -> Hlc {
+        TimeSource::tick_after(&*self.clock, observed, self.monotonic_clock.now().wall_ms)
+            .unwrap_or_else(|required| required.min_reservation)
+    }
+
     /// Converts a store error to a service error. If the store has stopped accepting writes, also notifies
     /// the protocol thread.
     pub(crate) fn handle_write_error(&self, error: &StoreError) -> ServiceError {
@@ -76,9 +87,66 @@ pub(crate) async fn apply_write(
         .transpose()?;
     coordinate(serving_member, key, |coordinator| {
         let outcome = coordinator.write(key, op, client_context.as_ref(), conditions)?;
+        if matches!(op, WriteOp::Delete) {
+            serving_member.recorder.record_removal(key, Target::Key, !outcome.created, outcome.dot.hlc);
+        }
         Ok((outcome.created, outcome.updated))
     })
     .await
+}
+
+/// Records what the successful operations of an update have asked to remove, even if it was absent.
+pub(super) fn record_removals<E>(
+    serving: &ServingMember,
+    key: &Key,
+    operations: &[Operation],
+    outcomes: &[Result<Outcome, E>],
+    updated: &UpdateOutcome,
+) {
+    for (operation, outcome) in operations.iter().zip(outcomes) {
+        let Ok(Outcome { number, .. }) = outcome else { continue };
+        let record = |target| {
+            if *number > 0 || operation.condition == Condition::Always {
+                let latest = updated.entry.context().max_timestamp();
+                let stamp = if updated.changed { latest } else { serving.member.removal_stamp(latest) };
+                serving.recorder.record_removal(key, target, *number > 0, stamp);
+            }
+        };
+        match &operation.action {
+            Action::Delete => record(Target::Key),
+            // A whole hash or set excludes all other names.
+            Action::Replace { contents, .. } if contents.value_type() != ValueType::String => {
+                record(Target::Key)
+            }
+            Action::RemoveFields(names) | Action::RemoveElements(names) => {
+                names.iter().for_each(|name| record(Target::Name(fingerprint(name))));
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Records a request to delete a range, even if the range is empty. The record names the delete's ID, so this assigns one.
+pub(super) fn record_range_removal(
+    service: &MemberService,
+    request: &mut RangeDeleteRequest,
+) -> Result<(), ServiceError> {
+    let (member, history) = (service.member_for_read()?, &service.node_state.changes);
+    // A refused request removes nothing.
+    member.resolve_quorum(request.options.w, None, None)?;
+    let saved_as = match &request.undo {
+        UndoMode::Off => None,
+        UndoMode::Continue(text) => Some(parse_id(text, member.replica.cluster)?.time_us),
+        UndoMode::On => {
+            let id = ChangeId { member: service.node_state.name.clone(), time_us: history.next_time_us() };
+            request.undo = UndoMode::Continue(id.to_text(member.replica.cluster));
+            Some(id.time_us)
+        }
+    };
+    let (range, stamp) = (&request.range, member.removal_stamp(Hlc::ZERO));
+    let (prefix, start, end) = (&range.prefix[..], range.start.as_deref(), range.end.as_deref());
+    history.append_removal(Body::RangeRemoval(RangeRemoval { prefix, start, end, saved_as, stamp }));
+    Ok(())
 }
 
 /// Lends a write coordinator to `write`.

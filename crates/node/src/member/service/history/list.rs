@@ -149,7 +149,26 @@ fn read_page(
         }
         page.changes.push((time_us, change));
     }
+    describe_coverage(&mut page, history, query, &filter, since_us, gaps);
+    Ok(page)
+}
 
+/// Returns the reasons why this member may lack writes that `filter` selects.
+pub(super) fn find_problems(history: &ChangeHistory, filter: &Filter) -> io::Result<Vec<String>> {
+    let (mut page, gaps) = (MemberPage::default(), history.writes.find_changes(filter)?.gaps);
+    let query = HistoryQuery { is_key: filter.is_key, ..HistoryQuery::default() };
+    describe_coverage(&mut page, history, &query, filter, Some(filter.times_us.start), gaps);
+    Ok(page.problems)
+}
+
+fn describe_coverage(
+    page: &mut MemberPage,
+    history: &ChangeHistory,
+    query: &HistoryQuery,
+    filter: &Filter,
+    since_us: Option<u64>,
+    mut gaps: Vec<Gap>,
+) {
     let config = &main_log(history, query).config;
     let missing_setting = match query.range_deletes {
         true => (config.bytes_max == 0).then_some("saves no range deletes (--undo-bytes-max)"),
@@ -169,7 +188,6 @@ fn read_page(
         page.member.gaps.push(gap);
         page.problems.push(problem);
     }
-    Ok(page)
 }
 
 fn describe_gap(gap: Gap) -> (HistoryGap, String) {
@@ -193,7 +211,8 @@ fn read_change(log: &Log, found: Match, mut id: ChangeId, cluster: ClusterId) ->
     let (mut buffer, mut old, mut new) = (Vec::new(), Vec::new(), Vec::new());
     let (client, key, action) = match log.read(found.position, &mut buffer)? {
         Body::Write(write) => {
-            (old, new) = (render_values(write.before, id.time_us)?, render_values(write.after, id.time_us)?);
+            let render = |entry| render_values(entry, id.time_us, SHOWN_BYTES_MAX);
+            (old, new) = (render(write.before)?, render(write.after)?);
             let action = match write.cause {
                 Cause::Request if new.is_empty() => "delete",
                 Cause::Request => "write",
@@ -224,10 +243,14 @@ fn read_change(log: &Log, found: Match, mut id: ChangeId, cluster: ClusterId) ->
 }
 
 /// Returns the values that an encoded entry had at a time.
-fn render_values(entry: &[u8], time_us: u64) -> io::Result<Vec<RecordedValue>> {
+pub(super) fn render_values(
+    entry: &[u8],
+    time_us: u64,
+    shown_bytes_max: usize,
+) -> io::Result<Vec<RecordedValue>> {
     let visibility = Visibility { now_ms: time_us / 1_000, adoption: TtlAdoption::default() };
     let values = visibility.values(&compact::decode(entry).map_err(io::Error::other)?);
-    let bytes_max = SHOWN_BYTES_MAX / values.len().max(1);
+    let bytes_max = shown_bytes_max / values.len().max(1);
     let render_value = |value: model::Value| {
         let (bytes, content_type) = render(value.contents);
         let shown = bytes.get(..bytes_max).unwrap_or(&bytes);

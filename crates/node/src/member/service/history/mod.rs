@@ -1,17 +1,25 @@
 //! Implements `HistoryService`. Each member has only the changes that it has coordinated, so the member that receives a
 //! request gives a *task* to every member, including itself, and combines the answers.
 
+mod later;
 mod list;
+mod restore;
+mod step;
 mod undo;
+mod values;
 
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::time::Duration;
 
 use api::KeyRange;
-use api::history::{HistoryQuery, HistoryView, Purged, UndoOffer, UndoRequest, Undone};
+use api::history::{
+    HistoryQuery, HistoryView, Purged, RecordedValues, RestoreRequest, Restored, UndoOffer, UndoRequest,
+    Undone, ValuesQuery,
+};
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::{FutureExt, StreamExt, stream};
+use history::removals::RemovalQuery;
 use model::{NodeId, prefix_to_percent};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -32,7 +40,7 @@ pub(super) const CONCURRENT_TASKS_MAX: usize = 4;
 
 type TaskResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// The JSON of a task and of its answer is a wire format. A later version may add only optional fields.
+/// The JSON of a task and of its answer is a wire format. A later version may add only tasks and optional fields.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Task {
@@ -40,6 +48,10 @@ enum Task {
     Undo { request: UndoRequest, author: Author, start: undo::Progress },
     Purge { prefix: Vec<u8> },
     FindDeletes { fingerprints: BTreeSet<u64> },
+    FindRemovals { query: RemovalQuery, age_us: u64 },
+    FindFirstChanges(restore::Selection),
+    FindEntry { id: String, key: Vec<u8> },
+    ReadEntry(values::Chunk),
 }
 
 struct Answer<T> {
@@ -107,6 +119,12 @@ impl MemberService {
                     .with_files(move |history| history.deletes.find_deletes(&fingerprints));
                 to_value(search.await?)?
             }
+            Task::FindRemovals { query, age_us } => {
+                to_value(later::find_locally(self, query, age_us).await?)?
+            }
+            Task::FindFirstChanges(selection) => to_value(restore::find_locally(self, selection).await?)?,
+            Task::FindEntry { id, key } => to_value(values::find_locally(self, &id, key).await?)?,
+            Task::ReadEntry(chunk) => to_value(values::read_locally(self, chunk).await?)?,
         })
     }
 
@@ -120,6 +138,16 @@ impl MemberService {
         let _permit = timeout(PERMIT_TIMEOUT, self.history_permits.acquire())
             .await
             .map_err(|_| ServiceError::Overloaded)?;
+        Ok(self.ask_within_task(member, time_limit, task_for).await)
+    }
+
+    /// Like `ask_members`, but takes no permit. Tasks are limited already, and their requests may hold all permits.
+    async fn ask_within_task<T: DeserializeOwned>(
+        &self,
+        member: &ActiveMember,
+        time_limit: Duration,
+        task_for: impl Fn(NodeId) -> Option<Task>,
+    ) -> Vec<Answer<T>> {
         let tasks: Vec<_> = (member.status.borrow().members.iter())
             .filter_map(|other| {
                 Some((other.id, other.name.clone(), serde_json::to_vec(&task_for(other.id)?).ok()?))
@@ -137,9 +165,12 @@ impl MemberService {
                             .await?
                     }
                 };
-                serde_json::from_slice(&json)
-                    .unwrap_or_else(|error| Err(error.to_string()))
-                    .map_err(AskError::Failed)
+                serde_json::from_slice(&json).unwrap_or_else(|error| Err(error.to_string())).map_err(
+                    |error| match error.starts_with("unknown variant") {
+                        true => AskError::UnknownTask,
+                        false => AskError::Failed(error),
+                    },
+                )
             };
             Answer {
                 id,
@@ -149,7 +180,7 @@ impl MemberService {
         };
         let mut answers = join_all(tasks.into_iter().map(ask)).await;
         answers.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(answers)
+        answers
     }
 
     async fn purge_everywhere(&self, prefix: Vec<u8>, author: Author) -> Result<Purged, ServiceError> {
@@ -183,6 +214,14 @@ impl HistoryService for MemberService {
         undo::undo(self, request, author).boxed()
     }
 
+    fn restore(&self, request: RestoreRequest, author: Author) -> HistoryFuture<'_, Restored> {
+        restore::restore(self, request, author).boxed()
+    }
+
+    fn recorded_values(&self, query: ValuesQuery) -> HistoryFuture<'_, RecordedValues> {
+        values::recorded_values(self, query).boxed()
+    }
+
     fn purge(&self, prefix: Vec<u8>, author: Author) -> HistoryFuture<'_, Purged> {
         self.purge_everywhere(prefix, author).boxed()
     }
@@ -207,6 +246,10 @@ mod tests {
             r#"{"undo":{"request":{"id":"i","dry_run":true,"force":false},"author":{"name":"ci","address":"10.0.0.7:1"},"start":{"after_us":5,"keys_left":2}}}"#,
             r#"{"purge":{"prefix":[97]}}"#,
             r#"{"find_deletes":{"fingerprints":[7]}}"#,
+            r#"{"find_removals":{"query":{"change_us":5,"prefix":[97],"fingerprints":[7]},"age_us":2}}"#,
+            r#"{"find_first_changes":{"prefix":[97],"is_key":false,"since_us":5,"start":[]}}"#,
+            r#"{"find_entry":{"id":"i","key":[97]}}"#,
+            r#"{"read_entry":{"location":{"is_page":true,"position":{"segment":1,"offset":8,"time_us":5}},"key":[97],"is_after":false,"offset":0,"length":9}}"#,
         ] {
             assert_round_trip::<Task>(task);
         }

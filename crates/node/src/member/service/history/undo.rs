@@ -2,46 +2,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::num::NonZeroU16;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use std::vec::IntoIter;
 
 use api::history::{UndoRequest, Undone};
-use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
-use gossip::liveness::LivenessState;
-use gossip::quorum::entry_digest;
 use history::record::{Body, Cause, Record};
-use history::search::{KeyDelete, Parts, Transition};
+use history::search::{Parts, Transition};
 use history::{ChangeId, Log};
-use model::{Entry, HowMany, NodeId, Preconditions};
-use requests::WriteRejection;
-use requests::operations::OperationError;
-use requests::undo::{UndoStatus, classify, restore};
+use model::NodeId;
+use requests::undo::Effect;
 use serde::{Deserialize, Serialize};
 use service::{Author, HistoryFailure, ServiceError, WriteOptions};
 
+use super::later::{KeyUndo, LaterRemovals, compare_range_deletes};
+use super::step::{self, FIRST_STEP_BYTES, Prediction, Reversal, TIME_BUDGET, down_members};
 use super::{Answer, MemberService, TASK_TIMEOUT, Task, TaskResult, audit_fields, failure, removed_since};
 use crate::member::history::ChangeHistory;
 use crate::member::history::exchange::AskError;
-use crate::member::service::admission::MultiKeyWrite;
-use crate::member::service::quorum::{DEFAULT_TIMEOUT, Quorum, ReadResult};
+use crate::member::service::quorum::DEFAULT_TIMEOUT;
 use crate::member::service::quorum_batches::next_step_size;
 use crate::member::service::range_delete::parse_id;
-use crate::member::service::write::coordinate;
 use crate::member::state::ActiveMember;
 
-/// A member starts no further step after this time.
-const TIME_BUDGET: Duration = Duration::from_secs(3);
-/// The time for the reads of a step, and for the replication of its writes.
-const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
-/// A step reads, restores and replicates some keys. The first one suits a link of 64 kbit/s.
-const FIRST_STEP_BYTES: usize = 32 << 10;
 const STEP_BYTES_MAX: usize = 4 << 20;
-/// The maximum number of keys that are read at a time because the members disagree on them.
-const CONCURRENT_READS_MAX: usize = 32;
-/// The number of keys whose fingerprints fit into a question to another member.
-const KEYS_PER_QUESTION: usize = 1_024;
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct MemberUndone {
@@ -72,16 +56,6 @@ fn parse_cursor(text: &str) -> Option<BTreeMap<NodeId, Progress>> {
         ))
     };
     text.split('.').map(parse_item).collect()
-}
-
-fn down_members(member: &ActiveMember) -> Vec<String> {
-    let status = member.status.borrow();
-    status
-        .members
-        .iter()
-        .filter(|other| other.state == LivenessState::Down)
-        .map(|other| other.name.clone())
-        .collect()
 }
 
 pub(super) async fn undo(
@@ -194,6 +168,7 @@ pub(super) async fn undo_locally(
     let (history, name) = (&service.node_state.changes, service.node_state.name.clone());
     let member = service.node_state.member().ok_or("it is starting")?;
     let id = ChangeId::parse(&request.id, member.replica.cluster).ok_or("the ID is invalid")?;
+    let change_us = id.time_us;
     let (log, found) =
         history.with_files(move |history| find_parts(history, &id, &name, start.after_us)).await?;
     let mut answer = MemberUndone { is_found: found.is_found, ..MemberUndone::default() };
@@ -208,12 +183,8 @@ pub(super) async fn undo_locally(
                 .then(|| "may have lost some of the deleted keys, because a file is damaged or gone".into()),
         );
     }
-    let member_count = member.status.borrow().members.len();
-    let live_count = u16::try_from(member_count.saturating_sub(down_members(&member).len()))
-        .ok()
-        .and_then(NonZeroU16::new);
-    let w = live_count.filter(|_| request.force).map_or(HowMany::All, HowMany::Members);
-    let options = WriteOptions { w, author, timeout: Some(QUORUM_TIMEOUT), ..WriteOptions::default() };
+    let options = step::write_options(&member, author, request.force);
+    let mut later = LaterRemovals::new(change_us, found.prefix.clone());
     let mut reader = PartReader { log: Arc::clone(&log), found, open: None, position: start };
     let (started_at, mut step_bytes, mut failed_parts) = (Instant::now(), FIRST_STEP_BYTES, BTreeSet::new());
     while reader.open.is_some() || !reader.found.parts.is_empty() {
@@ -225,7 +196,7 @@ pub(super) async fn undo_locally(
             break;
         }
         let Step { keys, finished_parts } = reader.read_step(history, step_bytes, !is_overdue).await?;
-        let undo = undo_step(service, keys, &options, request.dry_run, &mut failed_parts);
+        let undo = undo_step(service, keys, &mut later, &options, request.dry_run, &mut failed_parts);
         let (undone, sent_bytes) = match service.abort_on_disk_hang(undo).await {
             // The step was too large, and the next task starts with a small one.
             Err(ServiceError::TooFewResponses { .. }) if can_stop => break,
@@ -237,7 +208,7 @@ pub(super) async fn undo_locally(
         // A step must not fill the link for so long that the requests of other clients time out.
         step_bytes = next_step_size(bytes, step_started_at.elapsed(), DEFAULT_TIMEOUT)
             .clamp(FIRST_STEP_BYTES, STEP_BYTES_MAX);
-        // The mark keeps a second undo from restoring a key whose later delete has been garbage-collected.
+        // The mark keeps a second undo from reversing a later change that has the same result as this one.
         for PartInfo { time_us, is_undone } in finished_parts {
             if !request.dry_run && !is_undone && !failed_parts.contains(&time_us) {
                 service.abort_on_disk_hang(flush_store(&member)).await?;
@@ -249,6 +220,9 @@ pub(super) async fn undo_locally(
         }
         let has_more = reader.open.is_some() || reader.found.has_more || !reader.found.parts.is_empty();
         answer.next = has_more.then_some(reader.position);
+    }
+    if later.is_of_range_delete() && answer.undone.restored > 0 {
+        answer.undone.problems.extend(later.problems());
     }
     history.with_files(move |_| Ok(log.flush())).await?;
     Ok(answer)
@@ -277,7 +251,7 @@ struct PartReader {
 
 #[derive(Default)]
 struct Step {
-    keys: Vec<KeyStatus>,
+    keys: Vec<KeyUndo>,
     finished_parts: Vec<PartInfo>,
 }
 
@@ -294,12 +268,7 @@ impl PartReader {
             if let Some((part, transitions)) = &mut self.open {
                 if let Some(transition) = transitions.next() {
                     bytes += transition.key.as_bytes().len() + transition.before.estimated_size();
-                    step.keys.push(KeyStatus {
-                        part: *part,
-                        transition,
-                        status: UndoStatus::Unchanged,
-                        fingerprint: None,
-                    });
+                    step.keys.push(KeyUndo::new(transition, part.time_us, part.is_undone));
                 }
                 self.position = Progress { after_us: part.time_us - 1, keys_left: transitions.len() };
                 if self.position.keys_left == 0 {
@@ -325,36 +294,42 @@ impl PartReader {
 /// Also returns about how many bytes each member was sent.
 async fn undo_step(
     service: &MemberService,
-    mut keys: Vec<KeyStatus>,
+    mut keys: Vec<KeyUndo>,
+    later: &mut LaterRemovals,
     options: &WriteOptions,
     is_dry_run: bool,
     failed_parts: &mut BTreeSet<u64>,
 ) -> Result<(Undone, usize), ServiceError> {
     let member = service.member_for_read()?;
-    read_statuses(service, &member, &mut keys, options.w).await?;
-    for keys in keys.chunks_mut(KEYS_PER_QUESTION) {
-        if include_concurrent_deletes(service, &member, keys).await? {
-            read_statuses(service, &member, keys, options.w).await?;
-        }
+    later.inform(service, &member, &mut keys).await?;
+    let mut predictions = step::predict(service, &member, &keys, options.w).await?;
+    let doubtful = (keys.iter_mut().zip(&predictions))
+        .filter_map(|(key, prediction)| later.needs_pages(key, *prediction).then_some(key))
+        .collect();
+    if compare_range_deletes(service, &member, doubtful).await? {
+        predictions = step::predict(service, &member, &keys, options.w).await?;
     }
-    let digest_bytes: usize =
-        keys.iter().map(|key| key.transition.key.as_bytes().len() + size_of::<u128>()).sum();
+    let digest_bytes: usize = keys.iter().map(|key| key.key().as_bytes().len() + size_of::<u128>()).sum();
     let (mut write, mut total) =
         (service.admit_change(options, Cause::Undo)?.for_many_keys(), Undone::default());
-    for KeyStatus { part, transition, status, .. } in keys {
-        let (key, mut undone) = (transition.key.to_percent(), Undone::default());
-        let outcome = match status {
-            UndoStatus::Restorable if part.is_undone => Ok(UndoStatus::Superseded),
-            UndoStatus::Restorable if !is_dry_run => restore_key(service, &mut write, transition).await?,
-            status => Ok(status),
+    for (reversal, Prediction { effect, .. }) in keys.into_iter().zip(predictions) {
+        let (key, mut undone) = (reversal.key().to_percent(), Undone::default());
+        let outcome = match effect.writes && !is_dry_run {
+            true => step::apply(service, &mut write, &reversal).await?,
+            false => Ok(effect),
         };
         match outcome {
-            Ok(UndoStatus::Restorable) => (undone.restored, undone.restored_keys) = (1, vec![key]),
-            Ok(UndoStatus::Superseded) => (undone.newer, undone.newer_keys) = (1, vec![key]),
-            Ok(UndoStatus::Unchanged) => undone.unchanged = 1,
+            Ok(Effect { writes, skips }) => {
+                (undone.restored, undone.newer, undone.unchanged) =
+                    (writes.into(), skips.into(), (!writes && !skips).into());
+                undone.restored_keys.extend(writes.then(|| key.clone()));
+                undone.newer_keys.extend(skips.then_some(key));
+            }
             Err(error) => undone.problems.push(format!("cannot restore {key}: {error}")),
         }
-        failed_parts.extend((!undone.problems.is_empty()).then_some(part.time_us));
+        // A skipped write can be undone once the later ones are.
+        let is_postponed = undone.newer > undone.restored && !later.is_of_range_delete();
+        failed_parts.extend((is_postponed || !undone.problems.is_empty()).then_some(reversal.part_us));
         total.add(undone);
         tokio::task::coop::consume_budget().await;
     }
@@ -363,118 +338,4 @@ async fn undo_step(
     // The wait lets the client read the result at any member. If it fails, repair delivers the keys.
     write.replicate(&service.replication_permits).await;
     Ok((total, sent_bytes))
-}
-
-/// Classifies the keys by their entries on `members`, because a later write may not have reached this member yet.
-async fn read_statuses(
-    service: &MemberService,
-    member: &ActiveMember,
-    keys: &mut [KeyStatus],
-    members: HowMany,
-) -> Result<(), ServiceError> {
-    let mut digests = Vec::with_capacity(keys.len());
-    for status in &mut *keys {
-        let key = status.transition.key.clone();
-        let stored = member.replica.read_entry(&key).await?;
-        let digest = entry_digest(&key, stored.as_ref(), &member.replica.digest_key);
-        digests.push((key, digest));
-        status.update(stored, member);
-    }
-    let quorum = member.resolve_quorum(members, Some(QUORUM_TIMEOUT), None)?;
-    let confirmed = member.confirm_digests(quorum, digests, &service.replication_permits).await;
-    let unconfirmed = keys.iter_mut().zip(confirmed).filter(|(_, is_confirmed)| !is_confirmed);
-    let reads: Vec<_> = unconfirmed.map(|(status, _)| status.read(member, quorum).boxed()).collect();
-    stream::iter(reads).buffer_unordered(CONCURRENT_READS_MAX).try_collect().await
-}
-
-struct KeyStatus {
-    part: PartInfo,
-    transition: Transition,
-    status: UndoStatus,
-    /// This is set if the change has deleted the key, and so has another one.
-    fingerprint: Option<u64>,
-}
-
-impl KeyStatus {
-    async fn read(&mut self, member: &ActiveMember, quorum: Quorum) -> Result<(), ServiceError> {
-        let key = &self.transition.key;
-        let stored = match member.quorum_read_via_protocol(quorum, key.clone(), None).await? {
-            ReadResult::Merged(entry) => entry,
-            ReadResult::Unchanged | ReadResult::Stored => member.replica.read_entry(key).await?,
-        };
-        self.update(stored, member);
-        Ok(())
-    }
-
-    fn update(&mut self, stored: Option<Entry>, member: &ActiveMember) {
-        let Transition { before, after, .. } = &self.transition;
-        let (stored, visibility) = (stored.unwrap_or_default(), member.replica.visibility());
-        self.status = classify(&stored, before, after, visibility);
-        let was_deleted_again =
-            self.status == UndoStatus::Superseded && visibility.count(&stored) + visibility.count(after) == 0;
-        self.fingerprint = (was_deleted_again && !self.part.is_undone).then(|| self.transition.fingerprint());
-    }
-}
-
-/// A range delete of the same writes at another member is no later change. But its tombstone looks like that of a
-/// rewritten key, so only that member's records can tell. Returns whether there was such a delete.
-async fn include_concurrent_deletes(
-    service: &MemberService,
-    member: &ActiveMember,
-    keys: &mut [KeyStatus],
-) -> Result<bool, ServiceError> {
-    let fingerprints: BTreeSet<u64> = keys.iter().filter_map(|key| key.fingerprint).collect();
-    if fingerprints.is_empty() {
-        return Ok(false);
-    }
-    let (local, down) = (service.node_state.node, down_members(member));
-    let task_for = |node| (node != local).then(|| Task::FindDeletes { fingerprints: fingerprints.clone() });
-    let mut is_found = false;
-    for Answer { name, result, .. } in
-        service.ask_members::<BTreeMap<u64, KeyDelete>>(member, QUORUM_TIMEOUT, task_for).await?
-    {
-        let deletes = match result {
-            Ok(deletes) => deletes,
-            Err(error) if matches!(error, AskError::Outdated) || down.contains(&name) => continue,
-            Err(error) => return Err(failure(HistoryFailure::MemberUnavailable, format!("{name} {error}"))),
-        };
-        for key in &mut *keys {
-            let delete = key.fingerprint.and_then(|hash| deletes.get(&hash));
-            is_found |= delete.is_some_and(|delete| key.transition.include(delete));
-        }
-    }
-    Ok(is_found)
-}
-
-/// Classifies the key again under the store's write lock, and restores it if it may. The inner error affects only this key.
-async fn restore_key(
-    service: &MemberService,
-    write: &mut MultiKeyWrite,
-    Transition { key, before, after }: Transition,
-) -> Result<Result<UndoStatus, OperationError>, ServiceError> {
-    service.node_state.supervisor.disk_space.admit_write(key.as_bytes().len() + before.estimated_size())?;
-    let applied = coordinate(&write.serving, &key, |coordinator| {
-        let mut outcome = Ok(UndoStatus::Unchanged);
-        let updated = coordinator.edit(&key, &Preconditions::default(), |stored, editor| {
-            outcome = Ok(classify(&stored, &before, &after, editor.visibility()));
-            if outcome != Ok(UndoStatus::Restorable) {
-                return Ok(None);
-            }
-            restore(stored, &before, editor).or_else(|error| {
-                outcome = Err(error);
-                match error {
-                    OperationError::NeedsReservation(required) => {
-                        Err(WriteRejection::NeedsReservation(required))
-                    }
-                    _ => Ok(None),
-                }
-            })
-        })?;
-        Ok((outcome, updated))
-    });
-    let (outcome, updated) = applied.await?;
-    if updated.changed {
-        write.record(key, updated);
-    }
-    Ok(outcome)
 }

@@ -1,0 +1,145 @@
+//! The reads and writes that an undo and a restore share. A *step* reads, edits and replicates some keys.
+
+use std::num::NonZeroU16;
+use std::time::Duration;
+
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use gossip::liveness::LivenessState;
+use gossip::quorum::entry_digest;
+use model::{Entry, HowMany, Key, Preconditions};
+use requests::WriteRejection;
+use requests::coordinator::Visibility;
+use requests::operations::OperationError;
+use requests::undo::{Effect, Plan};
+use service::{Author, ServiceError, WriteOptions};
+
+use super::MemberService;
+use crate::member::service::admission::MultiKeyWrite;
+use crate::member::service::quorum::{Quorum, ReadResult};
+use crate::member::service::write::coordinate;
+use crate::member::state::ActiveMember;
+
+/// A member starts no further step after this time.
+pub(super) const TIME_BUDGET: Duration = Duration::from_secs(3);
+/// The time for the reads of a step, and for the replication of its writes.
+pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
+/// The first step suits a link of 64 kbit/s.
+pub(super) const FIRST_STEP_BYTES: usize = 32 << 10;
+/// The maximum number of keys that are read at a time because the members disagree on them.
+const CONCURRENT_READS_MAX: usize = 32;
+
+pub(super) fn down_members(member: &ActiveMember) -> Vec<String> {
+    let status = member.status.borrow();
+    status
+        .members
+        .iter()
+        .filter(|other| other.state == LivenessState::Down)
+        .map(|other| other.name.clone())
+        .collect()
+}
+
+/// Requires all members, or all live ones if the request is forced.
+pub(super) fn write_options(member: &ActiveMember, author: Author, is_forced: bool) -> WriteOptions {
+    let member_count = member.status.borrow().members.len();
+    let live_count =
+        u16::try_from(member_count.saturating_sub(down_members(member).len())).ok().and_then(NonZeroU16::new);
+    let w = live_count.filter(|_| is_forced).map_or(HowMany::All, HowMany::Members);
+    WriteOptions { w, author, timeout: Some(QUORUM_TIMEOUT), ..WriteOptions::default() }
+}
+
+/// A key that is to return to an earlier state.
+pub(super) trait Reversal: Sync {
+    fn key(&self) -> &Key;
+    fn earlier_entry(&self) -> &Entry;
+    fn plan(&self, stored: &Entry, visibility: Visibility) -> Plan;
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Prediction {
+    pub effect: Effect,
+    /// Whether the key has no value now.
+    pub is_absent: bool,
+}
+
+impl Prediction {
+    fn new(reversal: &impl Reversal, stored: Option<Entry>, member: &ActiveMember) -> Self {
+        let (stored, visibility) = (stored.unwrap_or_default(), member.replica.visibility());
+        Self {
+            effect: reversal.plan(&stored, visibility).effect(),
+            is_absent: visibility.count(&stored) == 0,
+        }
+    }
+}
+
+/// Predicts the effects from the entries on `members`, because a later write may not have reached this member yet.
+pub(super) async fn predict<R: Reversal>(
+    service: &MemberService,
+    member: &ActiveMember,
+    reversals: &[R],
+    members: HowMany,
+) -> Result<Vec<Prediction>, ServiceError> {
+    let (mut digests, mut predictions) = (Vec::new(), Vec::new());
+    for reversal in reversals {
+        let key = reversal.key();
+        let stored = member.replica.read_entry(key).await?;
+        digests.push((key.clone(), entry_digest(key, stored.as_ref(), &member.replica.digest_key)));
+        predictions.push(Prediction::new(reversal, stored, member));
+    }
+    let quorum = member.resolve_quorum(members, Some(QUORUM_TIMEOUT), None)?;
+    let confirmed = member.confirm_digests(quorum, digests, &service.replication_permits).await;
+    let mut reads = Vec::new();
+    for ((reversal, prediction), is_confirmed) in reversals.iter().zip(&mut predictions).zip(confirmed) {
+        if !is_confirmed {
+            reads.push(predict_from_quorum(member, quorum, reversal, prediction).boxed());
+        }
+    }
+    stream::iter(reads).buffer_unordered(CONCURRENT_READS_MAX).try_collect::<()>().await?;
+    Ok(predictions)
+}
+
+async fn predict_from_quorum(
+    member: &ActiveMember,
+    quorum: Quorum,
+    reversal: &impl Reversal,
+    prediction: &mut Prediction,
+) -> Result<(), ServiceError> {
+    let stored = match member.quorum_read_via_protocol(quorum, reversal.key().clone(), None).await? {
+        ReadResult::Merged(entry) => entry,
+        ReadResult::Unchanged | ReadResult::Stored => member.replica.read_entry(reversal.key()).await?,
+    };
+    *prediction = Prediction::new(reversal, stored, member);
+    Ok(())
+}
+
+/// Plans again under the store's write lock, and applies that plan. The inner error affects only this key.
+pub(super) async fn apply(
+    service: &MemberService,
+    write: &mut MultiKeyWrite,
+    reversal: &impl Reversal,
+) -> Result<Result<Effect, OperationError>, ServiceError> {
+    let key = reversal.key();
+    let bytes = key.as_bytes().len() + reversal.earlier_entry().estimated_size();
+    service.node_state.supervisor.disk_space.admit_write(bytes)?;
+    let applied = coordinate(&write.serving, key, |coordinator| {
+        let mut outcome = Ok(Effect::default());
+        let updated = coordinator.edit(key, &Preconditions::default(), |stored, editor| {
+            let plan = reversal.plan(&stored, editor.visibility());
+            outcome = Ok(plan.effect());
+            plan.apply(stored, editor).or_else(|error| {
+                outcome = Err(error);
+                match error {
+                    OperationError::NeedsReservation(required) => {
+                        Err(WriteRejection::NeedsReservation(required))
+                    }
+                    _ => Ok(None),
+                }
+            })
+        })?;
+        Ok((outcome, updated))
+    });
+    let (outcome, updated) = applied.await?;
+    if updated.changed {
+        write.record(key.clone(), updated);
+    }
+    Ok(outcome)
+}
