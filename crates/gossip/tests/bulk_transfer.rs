@@ -184,3 +184,21 @@ fn requested_repair_continues_after_a_partial_session_without_automatic_sessions
     assert_eq!(outcomes, [RepairOutcome::More, RepairOutcome::Identical]);
     cluster.assert_converged();
 }
+
+#[test]
+fn repair_that_is_requested_during_a_session_gets_its_own_report() {
+    let mut cluster = TestCluster::new(2, 7, rumors_only());
+    cluster.connect(id(1), id(2));
+    cluster.run_for(Duration::from_secs(6));
+    cluster.impersonated = Some(id(1));
+    for _ in 0..2 {
+        cluster.handle_event(id(2), Event::RepairRequest { peer: id(1) });
+        cluster.run_for(Duration::from_millis(100));
+    }
+    cluster.impersonated = None;
+    for (from, frame) in std::mem::take(&mut cluster.intercepted) {
+        cluster.inject_frame(from, id(1), frame);
+    }
+    cluster.run_for(Duration::from_secs(10));
+    assert_eq!(finished_repairs(&cluster).len(), 2);
+}

@@ -778,7 +778,8 @@ impl RepairScheduler {
         let was_requested = session.is_initiator() && self.requested_peers.contains(&peer);
         if matches!(session_outcome, SessionOutcome::Partial) {
             self.retry(peer, now);
-        } else if was_requested {
+        } else if was_requested && !self.schedule.is_requested(peer) {
+            // A session that was already running does not answer the request.
             self.requested_peers.remove(&peer);
         }
         if was_requested || !found_no_difference {

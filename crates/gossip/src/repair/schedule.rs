@@ -114,6 +114,11 @@ impl Schedule {
         self.requested.insert(peer, at);
     }
 
+    /// Returns whether a requested session with `peer` has yet to start.
+    pub fn is_requested(&self, peer: NodeId) -> bool {
+        self.requested.contains_key(&peer)
+    }
+
     pub fn cancel_request(&mut self, peer: NodeId) {
         self.requested.remove(&peer);
     }
