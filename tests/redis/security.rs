@@ -47,7 +47,7 @@ fn tokens_limit_commands_to_their_prefixes() {
         "SCAN 0",
         "DBSIZE",
         "FLUSHALL",
-        "PSUBSCRIBE __keyspace*",
+        "PSUBSCRIBE __keyspace@0__:*",
     ] {
         client.expect(&[(command, "NOPERM*")]);
     }
@@ -75,7 +75,10 @@ fn tokens_limit_commands_to_their_prefixes() {
     subscriber.expect(&[
         (&format!("AUTH {}", token.trim()), "OK"),
         ("PSUBSCRIBE __keyspace@1__:b*", "[psubscribe*"),
+        ("PSUBSCRIBE __keyspace*:c*", "[psubscribe*"),
     ]);
+    admin.expect(&[("SET c-unreadable 1", "OK"), ("SET redis/1/c 1", "OK")]);
+    assert_eq!(subscriber.read_text(), "[pmessage, __keyspace*:c*, __keyspace@1__:c, set]");
     run_as_operator(&["token", "revoke", "app"]);
     client.expect(&[("GET a", "NOAUTH*")]);
     assert_eq!(subscriber.read(), None);

@@ -5,6 +5,7 @@ use std::task::{Context, Poll};
 
 use bytes::{Buf, BufMut, Bytes};
 use futures_util::StreamExt;
+use futures_util::stream::select_all;
 use model::{KEY_BYTES_MAX, parse_integer};
 use service::{Access, EventEncoder, EventStream, Service, ServiceHandle, WatchEvent, WatchRequest};
 
@@ -27,16 +28,17 @@ const END_TAG: u8 = 4;
 
 fn encode_event(event: &WatchEvent<'_>) -> Bytes {
     let (tag, key) = match event {
-        WatchEvent::Put { key, .. } | WatchEvent::SnapshotItem { key, .. } => (SET_TAG, key.as_bytes()),
+        WatchEvent::Put { key, .. } => (SET_TAG, key.as_bytes()),
         WatchEvent::Delete { key, .. } => (DELETE_TAG, key.as_bytes()),
         WatchEvent::Expire { key, .. } => (EXPIRE_TAG, key.as_bytes()),
         WatchEvent::Heartbeat { .. } | WatchEvent::Freshness { .. } | WatchEvent::Synced { .. } => {
             (HEARTBEAT_TAG, &[][..])
         }
         // The protocol has no other way to report missed changes than to close the connection.
-        WatchEvent::Reset { .. } | WatchEvent::SnapshotStart { .. } | WatchEvent::Disconnect { .. } => {
-            (END_TAG, &[][..])
-        }
+        WatchEvent::Reset { .. }
+        | WatchEvent::SnapshotStart { .. }
+        | WatchEvent::SnapshotItem { .. }
+        | WatchEvent::Disconnect { .. } => (END_TAG, &[][..]),
     };
     let mut bytes = vec![tag];
     bytes.put_u16(key.len() as u16);
@@ -157,20 +159,28 @@ impl Subscription {
         let literal = pattern.as_ref().map_or_else(|| name.to_vec(), Pattern::literal_prefix);
         let may_match_any_database =
             pattern.is_some() && CHANNEL_START.iter().zip(&literal).all(|(expected, byte)| expected == byte);
-        let (prefix, databases) = match parse_channel(&literal, selected) {
-            Some((database, key_name)) => (database.prefix(key_name), vec![database]),
-            None if may_match_any_database => (selected.common_prefix(), selected.all().rev().collect()),
+        let (prefixes, databases) = match parse_channel(&literal, selected) {
+            Some((database, key_name)) => (vec![database.prefix(key_name)], vec![database]),
+            // Traefik sends such a pattern, and must not need a token that reads everything.
+            None if may_match_any_database => {
+                (access.readable_prefixes(&selected.common_prefix())?, selected.all().rev().collect())
+            }
             None => {
                 return Err(CommandError::new(
                     "only keyspace notifications are supported, because there is no PUBLISH; use a channel like __keyspace@0__:KEY",
                 ));
             }
         };
-        if prefix.len() > KEY_BYTES_MAX {
-            return Err(CommandError::new(format!("a key may have at most {KEY_BYTES_MAX} bytes")));
+        let mut streams = Vec::new();
+        for prefix in prefixes {
+            if prefix.len() > KEY_BYTES_MAX {
+                return Err(CommandError::new(format!("a key may have at most {KEY_BYTES_MAX} bytes")));
+            }
+            streams.push(
+                service.watch(access, WatchRequest { prefix, ..WatchRequest::default() }, ENCODER).await?,
+            );
         }
-        let request = WatchRequest { prefix, ..WatchRequest::default() };
-        Ok(Self { pattern, databases, events: service.watch(access, request, ENCODER).await? })
+        Ok(Self { pattern, databases, events: select_all(streams).boxed() })
     }
 
     /// Returns the message for a change of `key`, if the subscription matches it. Database 0 can contain the keys of all
