@@ -95,3 +95,13 @@ fn restarted_member_keeps_services_until_it_has_synced() {
     cluster.nodes[0].start_and_wait();
     assert_listed_until_current(&[cluster.api(0)]);
 }
+
+#[test]
+fn follower_of_a_slow_relay_becomes_current() {
+    let mut cluster = Cluster::start(1, &["--followers-max=1"]);
+    cluster.add_relay("r1", &[0], &["--follow-heartbeat=6s"]);
+    cluster.add_follower("f1", &[1], &[CATALOGUE, "--follow-heartbeat=200ms"]);
+    cluster.nodes[1].start_and_wait();
+    cluster.nodes[2].start_and_wait();
+    wait_for("the catalogue is current", || !is_stale(cluster.api(2)));
+}

@@ -46,6 +46,8 @@ pub struct Published {
     pub status: Option<FollowerStatus>,
     /// The time since boot at which the staleness bound last improved, and that bound.
     last_sync: Option<(Duration, Duration)>,
+    /// The times between the latest improvements.
+    sync_gaps: [Duration; 8],
 }
 
 impl Published {
@@ -56,9 +58,22 @@ impl Published {
                 .last_sync
                 .is_none_or(|(at, bound)| staleness + SYNC_STEP_MIN <= bound + now.saturating_sub(at))
         {
+            self.sync_gaps.rotate_right(1);
+            self.sync_gaps[0] = self.last_sync.map_or(Duration::ZERO, |(at, _)| now.saturating_sub(at));
             self.last_sync = Some((now, staleness));
         }
         (self.serving, self.status) = (serving, Some(status));
+    }
+
+    /// Returns whether the bound keeps improving at its usual pace, which the slowest node above this follower sets.
+    fn is_syncing(&self, heartbeat_interval: Duration) -> bool {
+        let mut gaps = self.sync_gaps;
+        gaps.sort_unstable();
+        // The longest gap may have been a cut.
+        let [.., usual_gap, _] = gaps;
+        self.last_sync.is_some_and(|(at, _)| {
+            time_since_boot() < at + usual_gap.max(heartbeat_interval) + SYNC_DELAY_MAX
+        })
     }
 }
 
@@ -128,8 +143,7 @@ impl FollowerState {
     /// The normal staleness depends on the cluster, so a cut shows sooner in that the bound stops improving.
     pub fn contact(&self) -> Contact {
         let staleness = self.staleness();
-        let is_syncing = (self.published.borrow().last_sync)
-            .is_some_and(|(at, _)| time_since_boot() < at + self.heartbeat_interval + SYNC_DELAY_MAX);
+        let is_syncing = self.published.borrow().is_syncing(self.heartbeat_interval);
         let reaches_majority = is_syncing && staleness.is_some_and(|staleness| staleness < STALE_AFTER);
         Contact { reaches_majority, staleness, has_lost_data: false }
     }
