@@ -95,7 +95,7 @@ prop_compose! {
         now in prop::sample::select(vec![0_u64, 10, 50, 99]),
     ) -> ListingQuery {
         let (delimiter, now) = (delimiter.to_vec(), Hlc::new(now, 0));
-        ListingQuery { prefix, start, end, reverse, delimiter, include_entries: entries, now, list_reserved_keys: false }
+        ListingQuery { prefix, start, end, reverse, delimiter, include_entries: entries, now, ..ListingQuery::default() }
     }
 }
 

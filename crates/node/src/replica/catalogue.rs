@@ -94,6 +94,10 @@ pub(super) fn spawn_clock(replica: &Arc<Replica>, draining: CancellationToken) {
             let [time, now] = [time_ms, now_ms].map(Hlc::end_of_millisecond);
             // The store reports its own failure, which also ends the watches.
             let _ = tokio::task::spawn_blocking(move || replica.store.set_catalogue_time(time, now)).await;
+            if !was_running {
+                // Reporting the expiries of a long cut takes time, which must not count as a suspension.
+                clock.updated_at = time_since_boot();
+            }
         }
     }));
 }

@@ -139,6 +139,7 @@ impl<'a> Exporter<'a> {
             prefix: self.prefix.clone(),
             start,
             include_entries: true,
+            skip_retained: true,
             ..ListingQuery::default()
         };
         let page = self.store.list(&query, CHUNK_ROWS, CHUNK_BYTES)?;

@@ -72,8 +72,7 @@ pub(crate) async fn scan(
     replica.read_memory.reserve_read(&mut memory, SCAN_PAGE_BYTES / 2).await?;
     let page = run_blocking(&replica, move |replica| {
         let now = replica.now_for_expiry();
-        let retained_keys =
-            || replica.store.retained_keys((Unbounded, Unbounded), Hlc::end_of_millisecond(now.now_ms));
+        let retained_keys = || replica.store.retained_keys((Unbounded, Unbounded), false, usize::MAX);
         let mut retained = BTreeSet::from_iter(retained_keys());
         let page = replica.store.read_range(None, first_token, u64::MAX, SCAN_PAGE_BYTES, SCAN_PAGE_ROWS)?;
         let cursor_of = |key: &Key| key.token().0 >> SCAN_CURSOR_SHIFT;

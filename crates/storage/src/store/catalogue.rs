@@ -5,7 +5,7 @@
 //!
 //! Garbage collection must not wait for that time, because the roots depend on it, and a returning node learns the cluster's
 //! horizon before it receives the renewals. The entries that it collects too early for readers are therefore *retained* in
-//! memory, until the catalogue time catches up or the key is written. Writes, peers and exports never see them.
+//! memory, until the catalogue time catches up or the key is written. They are never merged, sent to peers or exported.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
@@ -27,21 +27,27 @@ pub(super) struct Catalogue {
 
 #[derive(Default)]
 struct Retained {
-    /// Each entry has the horizon at which it was collected.
-    entries: BTreeMap<Key, (Entry, Hlc)>,
+    entries: BTreeMap<Box<[u8]>, RetainedEntry>,
     bytes: usize,
 }
 
+struct RetainedEntry {
+    key: Key,
+    entry: Entry,
+    /// The horizon at which the entry was collected.
+    horizon: Hlc,
+}
+
 impl Retained {
-    fn remove(&mut self, key: &Key) -> bool {
-        let Some((entry, _)) = self.entries.remove(key) else { return false };
-        self.bytes -= retained_size(key, &entry);
-        true
+    fn remove(&mut self, key: &[u8]) -> Option<Key> {
+        let RetainedEntry { key, entry, .. } = self.entries.remove(key)?;
+        self.bytes -= retained_size(&key, &entry);
+        Some(key)
     }
 }
 
 fn retained_size(key: &Key, entry: &Entry) -> usize {
-    size_of::<(Key, Entry, Hlc)>() + key.as_bytes().len() + entry.estimated_size()
+    size_of::<RetainedEntry>() + 2 * key.as_bytes().len() + entry.estimated_size()
 }
 
 impl Catalogue {
@@ -92,12 +98,12 @@ impl Store {
             self.append_expired_rows(Some(Hlc::ZERO), earlier, later, |key| catalogue.contains(key))?;
         }
         let mut retained = catalogue.retained.lock();
-        let affected: Vec<(Key, bool)> = (retained.entries.iter())
-            .filter(|(_, (_, horizon))| affects_readers || *horizon <= time)
-            .map(|(key, (_, horizon))| (key.clone(), *horizon <= time))
+        let affected: Vec<(Key, bool)> = (retained.entries.values())
+            .filter(|entry| affects_readers || entry.horizon <= time)
+            .map(|entry| (entry.key.clone(), entry.horizon <= time))
             .collect();
         for (key, _) in affected.iter().filter(|(_, is_due)| *is_due) {
-            retained.remove(key);
+            retained.remove(key.as_bytes());
         }
         drop(retained);
         if !affected.is_empty() {
@@ -106,15 +112,31 @@ impl Store {
         Ok(())
     }
 
-    /// Returns the retained keys within `range` that a reader at `now` must consider. A key can move between them and the
-    /// engine at any time, so a reader calls this both before and after it reads the engine.
+    /// Returns the first or last `limit` retained keys within `range`. A key can move between them and the engine at any
+    /// time, so a reader calls this both before and after it reads the engine.
     #[must_use]
-    pub fn retained_keys(&self, range: (Bound<&[u8]>, Bound<&[u8]>), now: Hlc) -> Vec<Key> {
-        let Some(catalogue) = self.catalogue.get().filter(|catalogue| catalogue.time() < now) else {
-            return Vec::new();
+    pub fn retained_keys(
+        &self,
+        range: (Bound<&[u8]>, Bound<&[u8]>),
+        reverse: bool,
+        limit: usize,
+    ) -> Vec<Key> {
+        let Some(catalogue) = self.catalogue.get() else { return Vec::new() };
+        let entries = &catalogue.retained.lock().entries;
+        // `BTreeMap::range` panics if the bounds cross, so it gets only one of them.
+        let rows: &mut dyn Iterator<Item = _> = match reverse {
+            false => &mut entries.range::<[u8], _>((range.0, Bound::Unbounded)),
+            true => &mut entries.range::<[u8], _>((Bound::Unbounded, range.1)).rev(),
         };
-        let is_in_range = |key: &&Key| RangeBounds::<[u8]>::contains(&range, key.as_bytes());
-        catalogue.retained.lock().entries.keys().filter(is_in_range).cloned().collect()
+        let keys = rows.map(|(_, retained)| &retained.key);
+        keys.take_while(|key| RangeBounds::<[u8]>::contains(&range, key.as_bytes()))
+            .take(limit)
+            .cloned()
+            .collect()
+    }
+
+    pub(super) fn has_retained_entries(&self) -> bool {
+        self.catalogue.get().is_some_and(|catalogue| !catalogue.retained.lock().entries.is_empty())
     }
 
     /// Returns the retained entry of `key`, or else the result of `read`.
@@ -124,7 +146,8 @@ impl Store {
         read: impl FnOnce() -> Result<Option<Entry>, StoreError>,
     ) -> Result<Option<Entry>, StoreError> {
         let Some(catalogue) = self.catalogue_of(key) else { return read() };
-        let retained = || catalogue.retained.lock().entries.get(key).map(|(entry, _)| entry.clone());
+        let retained =
+            || catalogue.retained.lock().entries.get(key.as_bytes()).map(|retained| retained.entry.clone());
         match retained() {
             Some(entry) => Ok(Some(entry)),
             None => read().map(|stored| retained().or(stored)),
@@ -139,8 +162,9 @@ impl Store {
             return false;
         }
         let bytes = retained.bytes + retained_size(key, entry);
-        if bytes <= RETAINED_BYTES_MAX && !retained.entries.contains_key(key) {
-            retained.entries.insert(key.clone(), (entry.clone(), bounds.horizon));
+        if bytes <= RETAINED_BYTES_MAX && !retained.entries.contains_key(key.as_bytes()) {
+            let copy = RetainedEntry { key: key.clone(), entry: entry.clone(), horizon: bounds.horizon };
+            retained.entries.insert(key.as_bytes().into(), copy);
             retained.bytes = bytes;
         }
         true
@@ -148,11 +172,9 @@ impl Store {
 
     /// Drops the retained entries of written keys, and returns the keys that had one.
     pub(super) fn drop_retained<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) -> Vec<Key> {
-        let retained = self.catalogue.get().map(|catalogue| catalogue.retained.lock());
-        let Some(mut retained) = retained.filter(|retained| !retained.entries.is_empty()) else {
-            return Vec::new();
-        };
-        keys.filter_map(|key| Key::new(key.to_vec()).ok()).filter(|key| retained.remove(key)).collect()
+        let Some(catalogue) = self.catalogue.get() else { return Vec::new() };
+        let mut retained = catalogue.retained.lock();
+        keys.filter_map(|key| retained.remove(key)).collect()
     }
 }
 
@@ -222,7 +244,10 @@ mod tests {
         assert!(store.get_reserving(&key("c/a"), &mut |_| true).unwrap().is_some());
         // Peers and exports see an empty store.
         assert_eq!((store.counts().keys, store.get(&key("c/a")).unwrap()), (0, None));
-        assert_eq!(list(&store, Hlc::ZERO), []);
+        let list_with = |query| store.list(&query, 1, 1 << 20).unwrap().rows;
+        assert_eq!(list_with(ListingQuery { skip_retained: true, ..ListingQuery::default() }), []);
+        let before_c = ListingQuery { end: Some(b"c/c".to_vec()), reverse: true, ..ListingQuery::default() };
+        assert_eq!(list_with(before_c), [ListingRow::Key(key("c/b"), None)]);
 
         put(&store, "c/a", 200);
         let seq = store.last_change_seq();

@@ -48,6 +48,8 @@ pub struct ListingQuery {
     /// Whether to list the cluster's reserved keys instead of user keys. Reserved keys store internal data,
     /// such as access tokens.
     pub list_reserved_keys: bool,
+    /// Whether to ignore the retained entries of the catalogue, which are not part of the root.
+    pub skip_retained: bool,
 }
 
 /// One row of a listing.
@@ -140,7 +142,7 @@ impl Store {
                 let mut reserve_record =
                     |record_bytes: usize| reserve(record_bytes.saturating_add(held_bytes));
                 let entry =
-                    match needs_entries.then(|| self.unexpired_entry(&key, query.now, &mut reserve_record)) {
+                    match needs_entries.then(|| self.unexpired_entry(&key, query, &mut reserve_record)) {
                         Some(Err(StoreError::MemoryRefused { bytes })) => {
                             return Err(refusal(&page, bytes.saturating_add(held_bytes)));
                         }
@@ -174,7 +176,7 @@ impl Store {
     /// expired or their records are missing.
     fn key_index_may_need_filtering(&self, now: Hlc) -> Result<bool, StoreError> {
         // If the store stopped in the middle of a write, an index row may exist without its record.
-        if self.stop_reason().is_some() || self.is_expiry_delayed(&[], now) {
+        if self.stop_reason().is_some() || self.has_retained_entries() {
             return Ok(true);
         }
         // A key stays in the key index until its expired values are removed. The expiry index shows whether
@@ -186,12 +188,13 @@ impl Store {
     fn unexpired_entry(
         &self,
         key: &Key,
-        now: Hlc,
+        query: &ListingQuery,
         reserve: &mut dyn FnMut(usize) -> bool,
     ) -> Result<Option<Entry>, StoreError> {
         let engine_key = record::engine_key(key.token().0, key.as_bytes());
-        let (time, mut read) = (self.read_time(key, now), || self.get_unfiltered(key, &engine_key, reserve));
-        let entry = if time < now { self.retained_or(key, read)? } else { read()? };
+        let (time, mut read) =
+            (self.read_time(key, query.now), || self.get_unfiltered(key, &engine_key, reserve));
+        let entry = if query.skip_retained { read()? } else { self.retained_or(key, read)? };
         let Some(entry) = entry.filter(Entry::is_live) else {
             self.remove_stale_index_key(key);
             return Ok(None);
@@ -202,7 +205,9 @@ impl Store {
     /// Reads the next `limit` keys in listing order, from the stored index, the deferred keys and the retained keys.
     fn read_key_index(&self, cursor: &ListCursor<'_>, limit: usize) -> Result<Vec<Key>, StoreError> {
         let (from, to) = (cursor.from.as_ref().map(Vec::as_slice), cursor.to.as_ref().map(Vec::as_slice));
-        let mut in_memory = self.retained_keys((from, to), cursor.query.now);
+        let retained_limit = if cursor.query.skip_retained { 0 } else { limit };
+        let retained_keys = || self.retained_keys((from, to), cursor.query.reverse, retained_limit);
+        let mut in_memory = retained_keys();
         in_memory.extend(self.deferred_index_keys.range(from, to, cursor.query.reverse, limit));
         let mut keys = Vec::with_capacity(limit);
         let mut first_error = None;
@@ -228,7 +233,7 @@ impl Store {
         if let Some(error) = first_error {
             return Err(self.stop_for_damage(&format!("a key index row is damaged: {error}")));
         }
-        in_memory.extend(self.retained_keys((from, to), cursor.query.now));
+        in_memory.extend(retained_keys());
         if !in_memory.is_empty() {
             keys.extend(in_memory);
             keys.sort_by(|a, b| if cursor.query.reverse { b.cmp(a) } else { a.cmp(b) });
