@@ -22,6 +22,8 @@ const PAGE_KEYS: usize = 256;
 /// A larger value is not parsed.
 const VALUE_BYTES_MAX: usize = 16 << 10;
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
+/// This bounds the work for a prefix that mostly holds other data.
+const READ_BYTES_MAX: usize = 16 << 20;
 const LABEL_PREFIX: &str = "__meta_mangrove_";
 
 /// One instance of a service.
@@ -47,6 +49,7 @@ pub(crate) async fn prometheus<S: Service>(
     let budget = &app.options.limits.response_memory;
     let mut reservation = budget.empty_reservation(None);
     let (mut body, mut start) = (b"[".to_vec(), Some(prefix.clone()));
+    let mut read_bytes = 0;
     while start.is_some() {
         let range = KeyRange { prefix: prefix.clone(), start, end: None };
         let request = ListRequest {
@@ -59,14 +62,16 @@ pub(crate) async fn prometheus<S: Service>(
         let page = app.service.list(&access, request).await?;
         for row in &page.rows {
             let ListRow::Key(key, Some(item)) = row else { continue };
+            read_bytes += key.as_bytes().len() + item.value.as_ref().map_or(0, |value| value.len());
             let Some(group) = item.value.as_ref().and_then(|value| to_target_group(key, value)) else {
                 continue;
             };
             body.extend((body.len() > 1).then_some(b','));
             serde_json::to_writer(&mut body, &group).map_err(|error| Problem::internal(error.to_string()))?;
         }
-        if body.len() > RESPONSE_BYTES_MAX {
-            let detail = "The targets under this prefix exceed 16 MiB. Use several longer prefixes.";
+        if body.len() > RESPONSE_BYTES_MAX || read_bytes > READ_BYTES_MAX {
+            let detail =
+                "The values or targets under this prefix exceed 16 MiB. Use several longer prefixes.";
             return Err(Problem::new(ProblemKind::BadParameter, detail));
         }
         budget.grow(&mut reservation, body.len())?;
