@@ -59,7 +59,7 @@ fn writes_during_a_snapshot_leave_no_gap() {
         api.put(changed, "new\nline");
     }
     api.put("k/0", "before the listed keys");
-    assert!(apply_until(&mut watch, &mut copy, "put k/0").is_empty());
+    assert!(apply_until(&mut watch, &mut copy, "synced -").is_empty());
     assert!(copy.keys().eq(&api.list_keys("k/")));
     assert_eq!([&copy["k/101"], &copy["k/499"]], ["new\nline"; 2]);
 }

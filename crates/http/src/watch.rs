@@ -277,7 +277,10 @@ fn encode_in_format(event: &WatchEvent<'_>, as_text: bool) -> Bytes {
     };
     match *event {
         WatchEvent::Put { id, key, ref item } => put(Some(id), key, item),
-        WatchEvent::SnapshotItem { key, ref item } => put(None, key, item),
+        WatchEvent::SnapshotItem { key, item: Some(ref item) } => put(None, key, item),
+        WatchEvent::SnapshotItem { key, item: None } => {
+            encode_event("delete", None, &KeyRepr { key: key.clone() })
+        }
         WatchEvent::SnapshotStart { reason } => {
             let detail =
                 format!("{} The current values follow, up to the event 'synced'.", reset_cause(reason));

@@ -34,6 +34,8 @@ pub struct WatchFreshness {
     pub staleness_ms: Option<u64>,
     /// Whether the node is cut off, has not synced since it started, or delays the expiry of watched keys.
     pub stale: bool,
+    /// The time since the watch opened, from which a client can tell how long the event has waited in buffers.
+    pub elapsed_ms: u64,
 }
 
 /// The encoded events of a watch. Each item contains one or more complete events.
@@ -60,8 +62,8 @@ pub enum WatchEvent<'a> {
     Freshness { id: Option<EventId>, freshness: WatchFreshness },
     /// A snapshot follows. The client cannot resume until it has received `Synced`.
     SnapshotStart { reason: ResetReason },
-    /// One key of a snapshot.
-    SnapshotItem { key: &'a Key, item: ListItem },
+    /// One key of a snapshot. It has no item if it has lost its value during the snapshot.
+    SnapshotItem { key: &'a Key, item: Option<ListItem> },
     /// The snapshot is complete, or a resumed watch has caught up without one.
     Synced { id: EventId, freshness: WatchFreshness },
     /// The node is closing the watch, and may not have reported all earlier changes. This event has no ID, so

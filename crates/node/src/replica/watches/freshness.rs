@@ -28,13 +28,14 @@ impl Sample {
 }
 
 pub(super) struct FreshnessTracker {
+    opened_at: Duration,
     confirmed: Option<Sample>,
     pending: Sample,
 }
 
 impl FreshnessTracker {
     pub fn new(replica: &Replica) -> Self {
-        Self { confirmed: None, pending: Sample::take(replica) }
+        Self { opened_at: time_since_boot(), confirmed: None, pending: Sample::take(replica) }
     }
 
     /// Returns the freshness of a watch that has sent all changes up to `sent_seq`, if that is known.
@@ -47,6 +48,7 @@ impl FreshnessTracker {
             |sample: Sample| Some(sample.staleness? + latest.taken_at.saturating_sub(sample.taken_at));
         WatchFreshness {
             staleness_ms: self.confirmed.and_then(staleness_now).map(to_millis),
+            elapsed_ms: to_millis(latest.taken_at.saturating_sub(self.opened_at)),
             stale: latest.staleness.is_none()
                 || !replica.contact().reaches_majority
                 || replica.is_catalogue_stale(prefix),

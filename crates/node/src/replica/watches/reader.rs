@@ -39,12 +39,16 @@ const CHUNK_BYTES_MAX: usize = 256 << 10;
 /// The pages and chunks of a snapshot are small, because all clients of a failed node ask for one at the same time.
 const SNAPSHOT_PAGE_KEYS: usize = 64;
 const SNAPSHOT_CHUNK_BYTES_MAX: usize = 16 << 10;
+/// A snapshot ends with the keys that changed meanwhile, or it could lack both a deleted key and its replacement. It does so
+/// only this many times, because the changes may never pause.
+const SNAPSHOT_ROUNDS_MAX: u8 = 4;
 
 /// The part of a snapshot that has not been sent yet.
 struct Snapshot {
     page: VecDeque<UnsentKey>,
     /// The start of the next page, if there is one.
     next: Option<Vec<u8>>,
+    rounds_left: u8,
 }
 
 /// The state of one watch stream. It replays the change log from the client's last event, at the client's
@@ -202,7 +206,8 @@ impl WatchReader {
         if !self.sends_snapshots && self.heartbeat_interval.is_none() {
             return sent_seq.map(|seq| self.heartbeat(seq));
         }
-        let freshness = self.freshness.report(replica, &self.prefix, sent_seq);
+        let mut freshness = self.freshness.report(replica, &self.prefix, sent_seq);
+        freshness.stale |= self.owes_synced;
         let id = sent_seq.map(|seq| self.watches.event_id(seq));
         Some(self.format.encode(&WatchEvent::Freshness { id, freshness }))
     }
@@ -214,9 +219,12 @@ impl WatchReader {
     }
 
     fn start_snapshot(&mut self, replica: &Replica, reason: ResetReason) {
-        self.freshness = FreshnessTracker::new(replica);
         self.position = replica.store.last_change_seq();
-        self.snapshot = Some(Snapshot { page: VecDeque::new(), next: Some(self.prefix.clone()) });
+        self.snapshot = Some(Snapshot {
+            page: VecDeque::new(),
+            next: Some(self.prefix.clone()),
+            rounds_left: SNAPSHOT_ROUNDS_MAX,
+        });
         self.pending_chunk = Some(self.format.encode(&WatchEvent::SnapshotStart { reason }));
     }
 
@@ -228,6 +236,10 @@ impl WatchReader {
             && let Some(end_seq) = changes.last_seq()
         {
             self.extend_backlog(&changes, end_seq);
+        }
+        if snapshot.page.is_empty() && snapshot.next.is_none() && snapshot.rounds_left > 0 {
+            snapshot.rounds_left -= 1;
+            snapshot.page = self.backlog.drain(..).map(|(_, key)| (None, key)).collect();
         }
         if snapshot.page.is_empty() {
             let Some(start) = snapshot.next else { return Some(self.synced(replica, self.sent_seq()?)) };

@@ -33,10 +33,9 @@ impl ChangedKey {
         Ok(Self { siblings, has_expired })
     }
 
-    /// Encodes the key for a snapshot, unless it has lost its value since it was listed.
-    fn encode_for_snapshot(&self, key: &Key, format: EventFormat) -> Option<Bytes> {
-        let item = ListItem::from_winner(self.siblings.first()?, self.siblings.len(), format.with_values);
-        Some(format.encode(&WatchEvent::SnapshotItem { key, item }))
+    fn encode_for_snapshot(&self, key: &Key, format: EventFormat) -> Bytes {
+        let to_item = |winner| ListItem::from_winner(winner, self.siblings.len(), format.with_values);
+        format.encode(&WatchEvent::SnapshotItem { key, item: self.siblings.first().map(to_item) })
     }
 
     pub fn encode(&self, id: EventId, key: &Key, format: EventFormat) -> Bytes {
@@ -65,7 +64,7 @@ pub(super) async fn render_backlog(
         };
         chunk.extend_from_slice(&match seq {
             Some(seq) => state.encode(replica.watches.event_id(*seq), key, format),
-            None => state.encode_for_snapshot(key, format).unwrap_or_default(),
+            None => state.encode_for_snapshot(key, format),
         });
         count += 1;
         if chunk.len() >= bytes_max {
