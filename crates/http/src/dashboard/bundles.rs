@@ -1,9 +1,13 @@
-//! The page that lists the agents of bundles. All text in a row comes from an agent, and is untrusted.
+//! The page that lists the bundles and their agents. All text in a row comes from an agent, and is untrusted.
 
-use api::reports::{AgentState, ReportEntry, ReportsView};
+use std::collections::BTreeMap;
+
+use api::reports::{AgentState, ReportEntry, ReportsView, index_key, is_name};
+use api::{HashView, KeyRange, Show};
 use axum::http::request::Parts;
 use maud::{Markup, html};
-use service::{Access, ReportCounts, ReportsRequest, Service};
+use model::Key;
+use service::{Access, ListRequest, ListRow, ReadOptions, ReportCounts, ReportsRequest, Service};
 
 use super::PageResult;
 use super::format::{duration, format_count, percent_encode};
@@ -11,6 +15,42 @@ use crate::app::App;
 use crate::target::Query;
 
 const AGENTS_PER_PAGE: usize = 200;
+const BUNDLES_MAX: usize = 100;
+const PREFIX: &str = "bundles/";
+
+/// The newest revisions in an index, according to the names of its fields.
+struct Revisions {
+    finished: Option<String>,
+    unfinished: Option<String>,
+}
+
+/// Returns the names of the first bundles that the client may read.
+async fn list_names<S: Service>(app: &App<S>, access: &Access) -> Vec<String> {
+    let range = KeyRange { prefix: PREFIX.into(), start: None, end: None };
+    let request =
+        ListRequest { range, reverse: false, delimiter: b"/".to_vec(), show: Show::Keys, limit: BUNDLES_MAX };
+    let mut folders = Vec::from_iter(access.readable_prefixes(PREFIX.as_bytes()).unwrap_or_default());
+    for row in app.service.list(access, request).await.unwrap_or_default().rows {
+        if let ListRow::CommonPrefix(folder) = row {
+            folders.push(folder.as_bytes().to_vec());
+        }
+    }
+    let names = folders
+        .iter()
+        .filter_map(|folder| str::from_utf8(folder).ok()?.strip_prefix(PREFIX)?.split('/').next());
+    names.filter(|name| is_name(name)).take(BUNDLES_MAX).map(str::to_owned).collect()
+}
+
+async fn read_revisions<S: Service>(app: &App<S>, access: &Access, bundle: &str) -> Option<Revisions> {
+    let index =
+        app.service.get(access, Key::new(index_key(bundle)).ok()?, ReadOptions::default()).await.ok()??;
+    let HashView { fields } = serde_json::from_slice(&index.winner()?.value).ok()?;
+    let records = || fields.keys().filter(|name| is_name(name)).filter_map(|name| name.split_once('.'));
+    let finished = records().filter(|(_, threshold)| *threshold == "ffffffff").max();
+    let unfinished = records().filter(|record| record.1 != "00000000" && Some(*record) > finished).max();
+    let [finished, unfinished] = [finished, unfinished].map(|record| record.map(|(id, _)| id.to_owned()));
+    Some(Revisions { finished, unfinished })
+}
 
 pub(super) async fn page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
     let mut query = Query::parse(parts.uri.query(), &["name", "state", "start"])?;
@@ -22,14 +62,22 @@ pub(super) async fn page<S: Service>(app: &App<S>, parts: &Parts, access: &Acces
         (!request.bundle.is_empty()).then(|| app.service.list_reports(access, &request)).transpose()?;
     let mut counts = app.service.count_reports(access)?;
     counts.retain(|bundle, _| agents.is_none() || *bundle == request.bundle);
+    let names = if agents.is_some() { vec![request.bundle.clone()] } else { list_names(app, access).await };
+    let mut revisions = BTreeMap::new();
+    for name in names {
+        if let Some(found) = read_revisions(app, access, &name).await {
+            counts.entry(name.clone()).or_default();
+            revisions.insert(name, found);
+        }
+    }
     let main = html! {
         section #bundles {
             h1 { "Bundles" }
             p.quiet {
-                "This page shows the agents that report to this member. "
+                "This page shows up to 100 bundles, and the agents that report to this member. "
                 code { "mangrove bundle status" } " combines the reports of all members."
             }
-            (render_counts(&counts))
+            (render_counts(&counts, &revisions))
             @if let Some(agents) = &agents { (render_agents(agents, &request)) }
         }
     };
@@ -44,11 +92,16 @@ fn url(bundle: &str, state: Option<AgentState>) -> String {
     )
 }
 
-fn render_counts(counts: &ReportCounts) -> Markup {
+fn render_counts(counts: &ReportCounts, revisions: &BTreeMap<String, Revisions>) -> Markup {
     html! {
-        @if counts.is_empty() { p { "No agent has reported to this member." } }
+        @if counts.is_empty() { p { "There is no bundle to show." } }
         @for (bundle, states) in counts {
             h2 { a href=(url(bundle, None)) { (bundle) } }
+            @if let Some(Revisions { finished, unfinished }) = revisions.get(bundle) {
+                @if let Some(id) = finished { p { "Revision " code { (id) } } }
+                @if let Some(id) = unfinished { p { "Unfinished rollout of " code { (id) } } }
+            }
+            @if states.is_empty() { p.quiet { "No agent has reported to this member." } }
             dl {
                 @for (state, count) in states.iter().filter(|(_, count)| **count > 0) {
                     div { dt { (state.name()) } dd { a href=(url(bundle, Some(*state))) { (format_count(*count)) } } }
