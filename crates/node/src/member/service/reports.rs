@@ -49,8 +49,14 @@ impl StoredReport {
         self.received_at.elapsed().as_millis() as u64
     }
 
+    /// Returns the state in which the agent is counted.
     fn state(&self) -> AgentState {
-        self.report.state_at(self.age_ms())
+        let AgentReport { installed, target, error, .. } = &self.report;
+        match self.report.state_at(self.age_ms()) {
+            // A single run reports a stop even if it fails, so that no rollout waits for it.
+            AgentState::Stopped if error.is_some() && installed != target => AgentState::Failed,
+            state => state,
+        }
     }
 
     fn to_entry(&self) -> ReportEntry {
