@@ -1,11 +1,13 @@
 //! Tests `mangrove bundle` with real agents.
 
 mod bad_input;
+mod going_back;
 mod kills;
 mod nginx;
 mod security;
 pub mod setup;
 mod stages;
+mod untidy;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -45,6 +47,8 @@ fn publishes_compares_lists_and_rolls_back() {
     let list = parse_json(&run_bundle(api, "list", &["--json"]).expect_code(0));
     assert_eq!([&list[0]["state"], &list[3]["message"]], ["current", "first $(exit)"]);
     assert_eq!(list[0]["id"], result["revision"]);
+    let page = api.fetch("/dashboard/bundles").unwrap().text();
+    assert!(page.contains(result["revision"].as_str().unwrap()), "{page}");
     let metrics = api.fetch("/metrics").unwrap().text();
     assert!(metrics.contains("mangrove_bundle_agents{bundle=\"web\",state=\"healthy\"} 1\n"), "{metrics}");
     assert!(api.fetch("/dashboard/bundles?name=web&state=healthy").unwrap().text().contains("shop-0"));
@@ -336,4 +340,12 @@ fn list_without_a_name_shows_every_bundle() {
         Vec::from_iter(text.lines().filter_map(|line| line.split_whitespace().next())),
         ["bundle", "broken", "web"]
     );
+}
+
+#[test]
+fn dashboard_shows_a_bundle_without_agents() {
+    let cluster = Cluster::start(1, &[]);
+    let result = parse_json(&publish(cluster.api(0), "one", &["--json"]).expect_code(0));
+    let page = cluster.api(0).fetch("/dashboard/bundles").unwrap().text();
+    assert!(page.contains(">web<") && page.contains(result["revision"].as_str().unwrap()), "{page}");
 }

@@ -46,7 +46,10 @@ fn bad_source_gets_one_sentence_and_publishes_nothing() {
         (|dir| UnixListener::bind(dir.join("socket")).map(drop), "\"socket\" is not a regular file"),
         (|dir| fs::write(dir.join("a\nb"), ""), "control character"),
         (|dir| File::create(dir.join("big"))?.set_len(300 << 20), "\"big\" exceeds the limit of 256 MiB"),
-        (|dir| fs::write(dir.join("big"), random_bytes(1, 8 << 20)), "limit of 8 MiB"),
+        (
+            |dir| fs::write(dir.join("big"), random_bytes(1, 8 << 20)),
+            "8 MiB after compression, and its largest file is \"big\"",
+        ),
     ];
     fs::write(cluster.temp_dir().join("outside"), "").unwrap();
     for (spoil, expected) in cases {
@@ -61,7 +64,7 @@ fn bad_source_gets_one_sentence_and_publishes_nothing() {
 fn source_skips_ignored_files_and_follows_inner_links() {
     let (cluster, source) = (Cluster::start(1, &[]), write_source("one"));
     let path = |name| source.path().join(name);
-    let patterns: Vec<u8> = "\u{feff}*.bak\r\n.#*\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let patterns: Vec<u8> = "\u{feff}*.bak\r.#*\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
     fs::write(path(".bundleignore"), patterns).unwrap();
     fs::create_dir(path(".git")).unwrap();
     fs::write(path(".git/HEAD"), "").unwrap();

@@ -111,6 +111,22 @@ fn agent_reports_through_a_follower_with_a_token_that_cannot_write() {
 }
 
 #[test]
+fn refused_report_makes_the_agent_read_its_token_again() {
+    let (cluster, secret) = start_with_access_tokens(1);
+    let (operator, file) = (operator_token(&secret), cluster.temp_dir().join("token"));
+    let cli = |line: &str| run_cli_with_token(&operator, cluster.api(0), &Vec::from_iter(line.split(' ')));
+    fs::write(&file, cli("token new old --read=bundles/web/").expect_code(0).stdout).unwrap();
+    let mut agent = Agent::new(cluster.temp_dir(), "shop", &cluster.nodes[0].url());
+    agent.flags.push(format!("--token-file={}", file.display()));
+    agent.start();
+    agent.wait_log("cannot send reports");
+    fs::write(&file, cli("token new new --read=bundles/web/ --report").expect_code(0).stdout).unwrap();
+    wait_until("the agent has reported", WAIT_TIMEOUT, || {
+        cli("bundle status web").stdout_text().contains("1 waiting").then_some(()).ok_or_else(|| agent.log())
+    });
+}
+
+#[test]
 fn names_and_messages_never_reach_a_shell() {
     let (cluster, source) = (Cluster::start(1, &[]), write_source("one"));
     let (api, text) = (cluster.api(0), r#"$(cd $HOST; touch ran)'$(cd $HOST; touch ran)'"x""#);

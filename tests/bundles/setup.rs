@@ -141,8 +141,17 @@ impl Agent {
     }
 
     pub fn start(&mut self) {
+        self.spawn(&mut self.command());
+    }
+
+    /// Starts the agent of another version.
+    pub fn start_program(&mut self, program: &str) {
+        self.spawn(Command::new(program).args(self.command().get_args()).envs(self.variables.clone()));
+    }
+
+    fn spawn(&mut self, command: &mut Command) {
         let log = File::create(self.path("log")).unwrap();
-        self.process = Some(ChildGuard(self.command().stderr(log).spawn().unwrap()));
+        self.process = Some(ChildGuard(command.stderr(log).spawn().unwrap()));
     }
 
     pub fn kill(&mut self) {

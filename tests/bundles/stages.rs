@@ -69,10 +69,15 @@ fn bad_revision_reaches_only_the_first_stage_and_is_reverted() {
 fn gate_tolerates_failures_and_excuses_a_clean_stop() {
     let (cluster, agents) = start_fleet(1);
     let pid = agents[2].process.as_ref().unwrap().0.id();
-    let gate = format!("--gate=kill {pid}; touch '{}'", agents[1].path("outage").display());
+    let gate = format!(
+        "--gate=kill {pid}; until '{}' bundle status web --endpoint {} | grep '1 stopped'; do sleep 0.2; done; touch '{}'",
+        env!("CARGO_BIN_EXE_mangrove"),
+        cluster.nodes[0].url(),
+        agents[1].path("outage").display()
+    );
     let output =
         publish(cluster.api(0), "two", &["--stages=1", "--bake=1s", "--tolerate=1", &gate]).expect_code(0);
-    assert!(output.stderr.contains("2 of 4 healthy, 1 failed"), "{}", output.stderr);
+    assert!(output.stderr.contains("2 of 3 healthy, 1 failed"), "{}", output.stderr);
 }
 
 #[test]
@@ -244,4 +249,14 @@ fn revert_and_rollback_avoid_a_member_whose_disk_has_filled_up() {
     assert_reverts_after(&cluster, &fill, "--w=quorum");
     publish(cluster.api(0), "three", &[]).expect_code(0);
     run_bundle(cluster.api(2), "rollback", &[]).expect_code(0);
+}
+
+#[test]
+fn rollout_names_a_dead_agent_and_continues_without_it() {
+    let (cluster, agents) = start_fleet(1);
+    let gate = format!("--gate=kill -s KILL {}", agents[1].process.as_ref().unwrap().0.id());
+    let errors =
+        publish(cluster.api(0), "two", &["--stages=1,2", "--bake=500ms", &gate]).expect_code(0).stderr;
+    assert!(errors.contains(&format!("did not respond, such as {}", agents[1].flags[1])), "{errors}");
+    assert_eq!(count_loads(&agents, "two"), 3);
 }

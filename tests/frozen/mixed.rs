@@ -4,6 +4,7 @@ use std::process::Command;
 
 use jiff::Timestamp;
 
+use crate::bundles::setup::{Agent, wait_count, write_source};
 use crate::followers::roster::wait_roster;
 use crate::patches;
 use crate::support::{Api, Cluster, FAST_REPAIR, Node, RedisClient, WAIT_TIMEOUT, run, run_cli, wait_until};
@@ -494,4 +495,49 @@ fn members_with_zones_converge_with_an_earlier_version() {
     assert_eq!(cluster.api(1).try_put("key?w=two-zones&timeout=1s", "v").unwrap().status, 503);
     cluster.nodes[3].start_and_wait();
     cluster.wait_in_sync(Timestamp::now());
+}
+
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn agents_and_publishers_of_both_versions_work_together() {
+    let programs = [old_binary(), env!("CARGO_BIN_EXE_mangrove").to_owned()];
+    if !run(Command::new(&programs[0]).args(["bundle", "--help"]), WAIT_TIMEOUT).status.success() {
+        return;
+    }
+    let cluster = Cluster::start(1, &[]);
+    let url = cluster.nodes[0].url();
+    let bundle = |program: &str, version: &str, line: &str| {
+        let (source, mut command) = (write_source(version), Command::new(program));
+        if version == "private" {
+            std::fs::write(source.path().join(".bundleprivate"), "version\n").unwrap();
+        }
+        command.arg("bundle").args(line.split(' ')).args(["--endpoint", &url]);
+        run(command.current_dir(source.path()), 4 * WAIT_TIMEOUT)
+    };
+    let mut agents = ["a", "b"].map(|name| Agent::new(cluster.temp_dir(), name, &url));
+    bundle(&programs[0], "one", "publish web .").expect_code(0);
+    // The second round swaps the versions, so each is the canary once, and opens the directory of the other.
+    for round in 0..2 {
+        let loads = agents.each_ref().map(Agent::loads);
+        for (agent, program) in agents.iter_mut().zip(programs.iter().cycle().skip(round)) {
+            agent.start_program(program);
+        }
+        wait_count(cluster.api(0), "current", 2);
+        assert!(
+            round == 0 || agents.each_ref().map(Agent::loads) == loads,
+            "a change of version needs no reload"
+        );
+        for (publisher, other) in programs.iter().zip(programs.iter().rev()) {
+            let staged = "publish web . --stages=1,2 --bake=500ms";
+            assert!(bundle(publisher, "bad-health", staged).expect_code(1).stderr.contains("was reverted"));
+            wait_count(cluster.api(0), "current", 2);
+            bundle(publisher, "private", staged).expect_code(0);
+            agents.iter().for_each(|agent| assert_eq!(agent.loads().pop().unwrap(), "private"));
+            bundle(other, "private", "diff web .").expect_code(0);
+            bundle(other, "one", "rollback web --wait").expect_code(0);
+            agents.iter().for_each(|agent| agent.assert_files("one"));
+        }
+        agents.iter_mut().for_each(Agent::stop);
+    }
+    assert_eq!(agents.iter().filter(|agent| agent.loads().contains(&"bad-health".into())).count(), 1);
 }

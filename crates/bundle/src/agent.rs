@@ -4,9 +4,13 @@
 //! A revision is *pending* from just before the switch until it has been healthy for its bake time, and then becomes the
 //! *good* revision. If a pending revision fails, the agent restores the good one. If the good one fails, the agent only
 //! reports that, because the outage of a database must not roll back the fleet.
+//!
+//! An agent without a good revision has nothing to restore. If its target fails, it installs the last good revision of the
+//! index as a *substitute*, and then tries the target again.
 
 mod reporter;
 mod state;
+mod target;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,6 +19,7 @@ use api::reports::{AgentReport, AgentState, ERROR_BYTES_MAX};
 
 pub use self::reporter::{Reporter, Status};
 pub use self::state::SavedState;
+use self::target::TargetSelector;
 use crate::archive::Content;
 use crate::index::Index;
 use crate::publisher::RequestError;
@@ -27,12 +32,18 @@ const INTERRUPTIONS_MAX: u8 = 2;
 const RELOAD_DELAY: Duration = Duration::from_secs(1);
 /// A record can arrive before its parts, so this many failed downloads are not yet reported. They take about 25 s.
 const QUIET_DOWNLOADS_MAX: u32 = 8;
+/// Without a good revision, a reload would only restart an application that may still be starting. The agent therefore
+/// keeps checking its health for this long, and for twice as long after each further reload.
+const PATIENCE_MIN: Duration = Duration::from_secs(60);
+const PATIENCE_MAX: Duration = Duration::from_secs(16 * 60);
 
 #[derive(Debug, Clone, Copy)]
 pub struct AgentOptions {
     pub position: u32,
     pub has_health_check: bool,
     pub health_interval: Duration,
+    /// Failed health checks do not count for this long after a reload or the agent's start, until one succeeds.
+    pub start_period: Duration,
     pub verify_interval: Duration,
     /// Whether the first successful health check ends every bake time.
     pub skips_bake: bool,
@@ -119,6 +130,8 @@ struct Health {
     failures_in_a_row: u32,
     /// The reason why the last check failed, if it did.
     problem: Option<String>,
+    /// When and why the checks had failed too often, if the agent has no good revision to restore.
+    failure: Option<(Duration, String)>,
     check_at: Duration,
 }
 
@@ -127,6 +140,7 @@ pub struct Agent {
     state: SavedState,
     /// Whether the disk has `state`, or `None` until it has been loaded.
     is_saved: Option<bool>,
+    selector: TargetSelector,
     target: Option<Record>,
     /// The name of the newest record.
     seen: Option<String>,
@@ -141,6 +155,11 @@ pub struct Agent {
     withdrawn: Option<Content>,
     /// The revision to go back to while `running` is `None`.
     fallback: Option<Revision>,
+    /// The substitute, until it is good or the next installation begins.
+    substitute: Option<Revision>,
+    /// The end of the start period.
+    starting_until: Duration,
+    patience: Duration,
     /// The task of the last action.
     task: Task,
     /// The next step of an installation or a restoration.
@@ -161,6 +180,7 @@ impl Agent {
             options,
             state: SavedState::default(),
             is_saved: None,
+            selector: TargetSelector::new(options.position),
             target: None,
             seen: None,
             has_tried_index: false,
@@ -170,6 +190,9 @@ impl Agent {
             bake: Duration::ZERO,
             withdrawn: None,
             fallback: None,
+            substitute: None,
+            starting_until: options.start_period,
+            patience: PATIENCE_MIN,
             task: Task::Load,
             job: None,
             retries: BTreeMap::new(),
@@ -186,17 +209,29 @@ impl Agent {
         self.has_tried_index = true;
         self.is_offline = index.as_ref().is_err_and(|error| error.is_transient);
         let Ok(index) = index.map_err(|error| self.index_problem = Some(error.reason)) else { return };
-        let (target, seen) =
-            (index.target(self.options.position).cloned(), index.records.first().map(Record::field));
-        if target.as_ref().map(|record| record.revision) != self.target_revision() {
-            self.retries.remove(&Task::Install);
-        }
+        let seen = index.records.first().map(Record::field);
         // Each stage needs new evidence from the agents of the earlier stages, which may have died since (R15).
         if seen != self.seen && self.health.period.is_some() {
             self.health.period = Some((now, now));
             self.health.check_at = self.health.check_at.min(now + self.bake);
         }
-        (self.target, self.seen, self.index_problem) = (target, seen, index.problem);
+        (self.seen, self.index_problem) = (seen, index.problem.clone());
+        self.selector.index = index;
+        self.select_target();
+    }
+
+    /// Notes that a member has stored this report.
+    pub fn handle_delivery(&mut self, report: &AgentReport) {
+        self.selector.handle_delivery(report);
+        self.select_target();
+    }
+
+    fn select_target(&mut self) {
+        let target = self.selector.select(&self.state).cloned();
+        if target.as_ref().map(|record| record.revision) != self.target_revision() {
+            self.retries.remove(&Task::Install);
+        }
+        self.target = target;
     }
 
     /// Notes that the current action hangs and cannot be cancelled.
@@ -247,10 +282,17 @@ impl Agent {
             retry(Task::Save, self.is_saved == Some(false)),
             self.running.map(|_| (Task::Verify, self.verify_at)),
             self.running.map(|_| (Task::Health, self.health.check_at)),
-            retry(Task::Install, self.is_saved.is_some() && self.wanted().is_some())
-                .map(|(task, due_at)| (task, due_at.max(self.install_at))),
+            retry(
+                Task::Install,
+                self.is_saved.is_some() && self.wanted().is_some() && !self.is_testing_substitute(),
+            )
+            .map(|(task, due_at)| (task, due_at.max(self.install_at))),
         ];
         tasks.into_iter().flatten()
+    }
+
+    fn is_testing_substitute(&self) -> bool {
+        self.running.is_some() && self.running == self.substitute && self.retries.contains_key(&Task::Install)
     }
 
     pub fn next_deadline(&self) -> Option<Duration> {
@@ -339,6 +381,10 @@ impl Agent {
                 self.fall_back_to(self.running);
             }
             (Task::Install, Some((_, Step::Reload)), Outcome::Failed(_, reason)) => self.give_up(reason, now),
+            // A repair runs the check only for its effects, such as a `chmod`.
+            (Task::Restore, Some((revision, Step::Check)), _) if self.substitute != Some(revision) => {
+                self.job = Some((revision, Step::Switch));
+            }
             (task, job, Outcome::Failed(fault, reason)) => {
                 if matches!(job, Some((_, Step::MarkPending))) {
                     self.is_saved = Some(false);
@@ -346,6 +392,11 @@ impl Agent {
                 // The failure of an earlier target must not delay the current one.
                 if task != Task::Install || job.map(|(revision, _)| revision) == self.target_revision() {
                     self.retry_later(task, fault, reason, now);
+                    if task == Task::Install
+                        && (fault == Fault::Invalid || matches!(job, Some((_, Step::Check))))
+                    {
+                        self.choose_substitute();
+                    }
                 }
             }
             (_, Some((revision, step)), Outcome::Done) => {
@@ -363,6 +414,7 @@ impl Agent {
     fn handle_loaded(&mut self, state: SavedState) {
         self.retries.remove(&Task::Load);
         (self.running, self.state, self.is_saved) = (state.good, state, Some(true));
+        self.select_target();
         if self.state.pending {
             self.fall_back_to(self.state.good);
             if self.state.attempts >= INTERRUPTIONS_MAX && self.state.good.is_some() {
@@ -375,13 +427,17 @@ impl Agent {
     fn finish_step(&mut self, revision: Revision, step: Step, now: Duration) -> Option<Step> {
         let has_good_files = self.state.is_good(revision.content);
         match step {
-            Step::Prepare if self.task == Task::Restore => Some(Step::Switch),
+            Step::Prepare if self.task == Task::Restore && (self.repair.is_some() || !has_good_files) => {
+                Some(Step::Check)
+            }
+            Step::Prepare | Step::Check if self.task == Task::Restore => Some(Step::Switch),
             // A broken check must not keep a revert from replacing a pending revision.
             Step::Prepare if has_good_files => Some(Step::MarkPending),
             Step::Prepare => Some(Step::Check),
             Step::Check => Some(Step::MarkPending),
             Step::MarkPending => {
-                (self.state, self.repair) = (self.state.with_pending(revision), None);
+                (self.state, self.repair, self.substitute) = (self.state.with_pending(revision), None, None);
+                self.select_target();
                 self.handle_saved();
                 self.fall_back_to(self.state.good);
                 Some(Step::Switch)
@@ -391,6 +447,10 @@ impl Agent {
                 (self.running, self.fallback) = (Some(revision), None);
                 self.retries.remove(&Task::Restore);
                 self.install_at = now + RELOAD_DELAY;
+                self.starting_until = now + self.options.start_period;
+                if self.substitute == Some(revision) {
+                    (self.state.pending, self.bake) = (true, Duration::ZERO);
+                }
                 self.health.check_at = if self.options.has_health_check { now + RELOAD_DELAY } else { now };
                 self.verify_at = now + self.options.verify_interval;
                 if self.task == Task::Install && self.state.withdraw(self.withdrawn, revision.content) {
@@ -412,8 +472,9 @@ impl Agent {
             check_at = check_at.min(since + self.bake);
         } else if let Some(running) = self.running.filter(|_| self.state.pending) {
             self.state.accept(running);
-            self.is_saved = Some(false);
+            (self.is_saved, self.substitute, self.patience) = (Some(false), None, PATIENCE_MIN);
         }
+        self.starting_until = now;
         self.health = Health { period: Some((since, now)), check_at, ..Health::default() };
         if self.wanted().is_none() {
             self.retries.remove(&Task::Install);
@@ -421,26 +482,47 @@ impl Agent {
     }
 
     fn handle_unhealthy(&mut self, reason: String, now: Duration) {
-        self.health.failures_in_a_row = self.health.failures_in_a_row.saturating_add(1);
+        self.health.failures_in_a_row =
+            self.health.failures_in_a_row.saturating_add((now >= self.starting_until).into());
         self.health.check_at = now + self.options.health_interval;
         self.health.problem = Some(reason.clone());
         if self.health.failures_in_a_row < HEALTH_FAILURES_MAX {
             return;
         }
-        if self.state.pending {
-            return self.give_up(reason, now);
-        }
         self.health.period = None;
+        if self.state.good.is_none() {
+            let (since, _) = self.health.failure.get_or_insert((now, reason.clone()));
+            if now < *since + self.patience {
+                return;
+            }
+            self.patience = (2 * self.patience).min(PATIENCE_MAX);
+        }
+        if self.state.pending {
+            self.give_up(reason, now);
+        }
     }
 
-    /// Abandons the pending revision. Without a good one, its files stay and the agent tries it again.
+    /// Abandons the pending revision. Without a good one, the agent tries it again later.
     fn give_up(&mut self, reason: String, now: Duration) {
         self.fall_back_to(self.state.good);
         if self.state.good.is_some() {
             self.state.reject(reason);
             self.is_saved = Some(false);
-        } else if self.target_revision().map(|target| target.id) == self.state.highest {
+        } else if self.substitute.is_none()
+            && self.target_revision().map(|target| target.id) == self.state.highest
+        {
             self.retry_later(Task::Install, Fault::Local, reason, now);
+            self.choose_substitute();
+        }
+    }
+
+    /// A revert or rollback has no substitute, because it holds even if the application stays unhealthy (R16).
+    fn choose_substitute(&mut self) {
+        if self.state.good.or(self.running).or(self.fallback).is_none() {
+            let target = self.target.as_ref().filter(|target| target.withdraws.is_none());
+            self.substitute =
+                target.and_then(|target| self.selector.index.last_good(target)).map(|record| record.revision);
+            self.fall_back_to(self.substitute);
         }
     }
 
@@ -470,6 +552,14 @@ impl Agent {
         (retry.fault == Fault::Unavailable && !retry.is_quiet).then(|| retry.reason.clone())
     }
 
+    /// Returns a problem if the agent is *ahead*: it ignores its target, because it runs a higher revision (R8).
+    fn ahead_problem(&self) -> Option<String> {
+        let (running, target) = self.running.zip(self.target_revision())?;
+        (running.id > target.id && running.content.hash != target.content.hash).then(|| {
+format!("the node lacks the installed revision {}, so it is stale, was restored, or belongs to another cluster", running.id)
+})
+    }
+
     fn failure(&self) -> Option<String> {
         let is_failure = |(task, retry): &(&Task, &Retry)| match task {
             Task::Install => retry.fault != Fault::Unavailable,
@@ -481,7 +571,9 @@ impl Agent {
             Task::Restore => format!("cannot restore the last good revision: {}", retry.reason),
             _ => retry.reason.clone(),
         });
-        self.stall.clone().or(retry).or(self.rejection().cloned())
+        let health =
+            self.health.failure.clone().filter(|_| self.wanted().is_none()).map(|(_, reason)| reason);
+        self.stall.clone().or(retry).or(self.rejection().cloned()).or(health)
     }
 
     /// Returns `None` until the agent knows its state. A process that is refused the directory must not report at all.
@@ -499,7 +591,7 @@ impl Agent {
                 AgentState::Blocked,
                 self.index_problem.clone().or_else(|| Some("the index is missing".to_owned())),
             )
-        } else if let Some(problem) = self.download_problem() {
+        } else if let Some(problem) = self.download_problem().or(self.ahead_problem()) {
             (AgentState::Blocked, Some(problem))
         } else if self.wanted().is_some()
             || self.is_saved == Some(false)
@@ -533,7 +625,15 @@ impl Agent {
 
     /// Returns the result of a single synchronisation, or `None` while it continues. No action may be due.
     pub fn result(&self) -> Option<Result<(), String>> {
-        let intact = self.index_problem.clone().filter(|_| !self.is_offline).map_or(Ok(()), Err);
+        if self.is_testing_substitute() && self.health.failure.is_none() {
+            return None;
+        }
+        let intact = self
+            .index_problem
+            .clone()
+            .or(self.ahead_problem())
+            .filter(|_| !self.is_offline)
+            .map_or(Ok(()), Err);
         if let Some(failure) = self.failure().or(self.download_problem()).filter(|_| self.has_tried_index) {
             // While offline, a revision that was given up earlier does not keep the good one from being used.
             let has_no_target = self.target.is_none() && self.retries.is_empty();

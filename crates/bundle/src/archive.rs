@@ -4,7 +4,7 @@
 //! the files and not the archive, so it does not depend on a library, and it also verifies an unpacked directory.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 
 use blake3::{Hash, Hasher};
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,9 @@ pub const UNPACKED_BYTES_MAX: u64 = 256 << 20;
 /// The maximum number of files, and that of directories.
 pub const FILES_MAX: usize = 10_000;
 const PATH_BYTES_MAX: usize = 512;
+/// This file of a revision lists its *private* files, which only the agent's user may read, with one path on each line.
+/// As an ordinary file, it is covered by the hash and the signature, and agents of every version accept it.
+pub const PRIVATE_LIST: &str = ".bundleprivate";
 const COMPRESSION_LEVEL: i32 = 9;
 /// The decoder needs a buffer of two to the power of this.
 const WINDOW_LOG: u32 = 21;
@@ -91,25 +94,79 @@ impl FileChecker {
     }
 }
 
+/// Reads the paths in a [`PRIVATE_LIST`].
+pub fn read_private_list(reader: impl Read) -> io::Result<BTreeSet<String>> {
+    let mut bytes = Vec::new();
+    reader.take((FILES_MAX * (PATH_BYTES_MAX + 2)) as u64).read_to_end(&mut bytes)?;
+    let text = String::from_utf8_lossy(&bytes);
+    Ok(text.lines().filter(|line| !line.is_empty()).take(FILES_MAX).map(str::to_owned).collect())
+}
+
+/// A buffer that fails as soon as an archive is too large.
+struct BoundedBuffer(Vec<u8>);
+
+impl Write for BoundedBuffer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.0.len() + bytes.len() > PARTS_MAX * PART_BYTES {
+            return Err(io::Error::new(
+                io::ErrorKind::FileTooLarge,
+                "it exceeds the limit of 8 MiB after compression",
+            ));
+        }
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+struct HashingReader<'a, R>(R, &'a mut Hasher);
+
+impl<R: Read> Read for HashingReader<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.0.read(buffer)?;
+        self.1.update(buffer.split_at(count).0);
+        Ok(count)
+    }
+}
+
+/// Builds an archive without holding a file in memory.
+pub struct Packer {
+    checker: FileChecker,
+    builder: tar::Builder<zstd::Encoder<'static, BoundedBuffer>>,
+}
+
+impl Packer {
+    pub fn new() -> io::Result<Self> {
+        let mut encoder = zstd::Encoder::new(BoundedBuffer(Vec::new()), COMPRESSION_LEVEL)?;
+        encoder.window_log(WINDOW_LOG)?;
+        Ok(Self { checker: FileChecker::default(), builder: tar::Builder::new(encoder) })
+    }
+
+    /// `reader` must yield exactly `size` bytes.
+    pub fn add(&mut self, path: &str, is_executable: bool, size: u64, reader: impl Read) -> io::Result<()> {
+        let reader = HashingReader(reader, self.checker.add(path, is_executable, size)?);
+        let mut header = Header::new_gnu();
+        header.set_size(size);
+        header.set_mode(if is_executable { 0o755 } else { 0o644 });
+        self.builder.append_data(&mut header, path, reader)
+    }
+
+    pub fn finish(self) -> io::Result<Archive> {
+        let BoundedBuffer(bytes) = self.builder.into_inner()?.finish()?;
+        let (hash, parts) = (self.checker.finish()?, bytes.len().div_ceil(PART_BYTES));
+        Ok(Archive { content: Content { hash, bytes: self.checker.bytes, parts }, bytes })
+    }
+}
+
 impl Archive {
     pub fn pack(files: &Files) -> io::Result<Self> {
-        let (mut checker, mut encoder) =
-            (FileChecker::default(), zstd::Encoder::new(Vec::new(), COMPRESSION_LEVEL)?);
-        encoder.window_log(WINDOW_LOG)?;
-        let mut builder = tar::Builder::new(encoder);
+        let mut packer = Packer::new()?;
         for (path, File { bytes, is_executable }) in files {
-            checker.add(path, *is_executable, bytes.len() as u64)?.update(bytes);
-            let mut header = Header::new_gnu();
-            header.set_size(bytes.len() as u64);
-            header.set_mode(if *is_executable { 0o755 } else { 0o644 });
-            builder.append_data(&mut header, path, bytes.as_slice())?;
+            packer.add(path, *is_executable, bytes.len() as u64, bytes.as_slice())?;
         }
-        let bytes = builder.into_inner()?.finish()?;
-        let parts = bytes.len().div_ceil(PART_BYTES);
-        if parts > PARTS_MAX {
-            return Err(io::Error::other("it exceeds the limit of 8 MiB after compression"));
-        }
-        Ok(Self { content: Content { hash: checker.finish()?, bytes: checker.bytes, parts }, bytes })
+        packer.finish()
     }
 
     /// Checks the whole archive against its `content`, without holding a file in memory.

@@ -1,6 +1,7 @@
 //! `mangrove bundle`, and what its subcommands share.
 
 mod diff;
+mod forget;
 mod keys;
 mod list;
 mod publish;
@@ -82,6 +83,8 @@ enum BundleCommand<C: Connector> {
     Diff(InvocationArgs<diff::DiffArgs, C>),
     /// Publish the files of an earlier revision again, for all agents at once
     Rollback(InvocationArgs<publish::RollbackArgs, C>),
+    /// Count an agent whose server is gone as stopped, so that no rollout waits for it
+    Forget(InvocationArgs<forget::ForgetArgs, C>),
     /// Create a key for signing revisions, and print its public key
     Keygen(keys::KeygenArgs),
 }
@@ -130,6 +133,7 @@ enum Task {
     List { bundle: Option<String>, json: bool, client: Client },
     Diff(Invocation<diff::DiffArgs>),
     Rollback(Invocation<publish::RollbackArgs>),
+    Forget(Invocation<forget::ForgetArgs>),
 }
 
 pub async fn run(arguments: BundleArgs<impl Connector>) -> Result<(), CliError> {
@@ -142,6 +146,7 @@ pub async fn run(arguments: BundleArgs<impl Connector>) -> Result<(), CliError> 
         }
         BundleCommand::Diff(arguments) => Task::Diff(arguments.into()),
         BundleCommand::Rollback(arguments) => Task::Rollback(arguments.into()),
+        BundleCommand::Forget(arguments) => Task::Forget(arguments.into()),
         BundleCommand::Keygen(arguments) => return keys::generate(&arguments),
     };
     run_task(task).await
@@ -158,6 +163,7 @@ fn run_task(task: Task) -> LocalBoxFuture<'static, Result<(), CliError>> {
             Task::List { bundle, json, client } => list::run(client, bundle, json).await,
             Task::Diff(invocation) => diff::run(&invocation).await.map_err(CliError::into_inconclusive),
             Task::Rollback(invocation) => publish::rollback(&invocation).await,
+            Task::Forget(invocation) => forget::run(&invocation).await,
         }
     })
 }

@@ -1,13 +1,19 @@
 //! Merges the reports of all members into one for each agent.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use api::reports::{AgentState, ReportEntry, SPREAD_PER_AGENT};
+use api::reports::{AgentReport, AgentState, ReportEntry, SPREAD_PER_AGENT};
 use serde::Serialize;
 
 use crate::record::RevisionId;
+
+/// Returns whether an agent is *ready* to test a revision: it is healthy, or there is no revision for it yet.
+pub fn is_ready(report: &AgentReport) -> bool {
+    report.state != AgentState::Stopped
+        && (report.healthy_ms.is_some() || report.state == AgentState::Waiting)
+}
 
 /// A member whose reports could not be read.
 #[derive(Debug, Clone, Serialize)]
@@ -21,8 +27,9 @@ pub struct Unanswered {
 #[derive(Debug, Clone, Default)]
 pub struct Fleet {
     pub agents: BTreeMap<String, ReportEntry>,
-    /// The names that several running agents share. `agents` has the one in the most urgent state.
-    pub duplicated: BTreeSet<String>,
+    /// The names that several running agents share, each with the newest record that two of them have seen. `agents` has
+    /// the one in the most urgent state.
+    pub duplicated: BTreeMap<String, Option<String>>,
     pub unanswered: Vec<Unanswered>,
 }
 
@@ -38,7 +45,8 @@ impl Fleet {
             let Some(newest) = runs.pop() else { continue };
             runs.retain(|entry| entry.runs_beside(&newest));
             if !runs.is_empty() && newest.state() != AgentState::Stopped {
-                fleet.duplicated.insert(name.clone());
+                let seen = runs.iter().map(|entry| (&entry.report.seen).min(&newest.report.seen)).max();
+                fleet.duplicated.insert(name.clone(), seen.cloned().flatten());
             }
             let chosen = [newest].into_iter().chain(runs).min_by_key(ReportEntry::state);
             fleet.agents.extend(chosen.map(|entry| (name, entry)));

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use api::reports::index_key;
 use bytes::Bytes;
 
-use crate::record::{Record, RevisionId};
+use crate::archive::Content;
+use crate::record::{Record, Revision, RevisionId};
 use crate::signature::PublicKey;
 
 /// The untrusted fields of an index, by name.
@@ -52,7 +53,7 @@ impl Index {
         self.records.first().map(|record| record.revision.id)
     }
 
-    /// Returns the *target* of an agent, which is the highest revision that covers it.
+    /// Returns the highest revision that covers a position.
     pub fn target(&self, position: u32) -> Option<&Record> {
         self.records.iter().find(|record| position < record.threshold)
     }
@@ -72,15 +73,52 @@ impl Index {
         self.records.chunk_by(|a, b| a.revision.id == b.revision.id).filter_map(<[Record]>::first)
     }
 
-    pub fn has_failed(&self, id: RevisionId) -> bool {
-        self.records.iter().any(|record| record.fixes == Some(id))
+    /// Returns the records of the revisions above `id`, the oldest first.
+    fn above(&self, id: RevisionId) -> impl Iterator<Item = &Record> {
+        self.records.iter().rev().filter(move |record| record.revision.id > id)
     }
 
-    /// Returns the revision that a rollback restores by default.
+    /// Returns whether most agents had failed to install a revision. They may recover while it is current, so the last
+    /// publisher that saw it decides.
+    pub fn has_failed(&self, id: RevisionId) -> bool {
+        let successor = self.above(id).find(|record| record.is_final()).map(|record| record.revision.id);
+        let witnesses =
+            self.above(id).filter(|record| successor.is_none_or(|last| record.revision.id <= last));
+        witnesses.filter(|record| !record.is_rollback()).last().is_some_and(|record| record.fixes == Some(id))
+    }
+
+    fn is_withdrawn(&self, Revision { id, content }: Revision) -> bool {
+        self.above(id).any(|record| {
+            record.is_rollback()
+                && record.withdraws.is_some_and(|withdrawn| withdrawn.hash == content.hash)
+                && record.revision.content.hash != content.hash
+        })
+    }
+
+    /// Returns the *last good* revision before a record: the highest finished one that has neither failed nor been rolled
+    /// back. If the record is final, revisions with its files do not count. Every way of going back uses this (R17).
+    pub fn last_good(&self, before: &Record) -> Option<&Record> {
+        self.alternatives(before).find(|record| !self.is_withdrawn(record.revision))
+    }
+
+    fn alternatives<'a>(&'a self, before: &Record) -> impl Iterator<Item = &'a Record> + use<'a> {
+        let (Revision { id, content }, is_final) = (before.revision, before.is_final());
+        self.finished().filter(move |Record { revision, .. }| {
+            revision.id < id
+                && !(is_final && revision.content.hash == content.hash)
+                && !self.has_failed(revision.id)
+        })
+    }
+
+    /// Returns the revision that a rollback restores by default. A second rollback undoes the first.
     pub fn previous(&self) -> Option<&Record> {
         let newest = self.target(0)?;
-        self.finished()
-            .filter(|record| !self.has_failed(record.revision.id))
-            .find(|record| !newest.is_final() || record.revision.content.hash != newest.revision.content.hash)
+        if newest.is_rollback() { self.alternatives(newest).next() } else { self.last_good(newest) }
+    }
+
+    /// Returns the files that a rollback to `restored` takes back. A repeated rollback takes back the same ones.
+    pub fn withdrawn_by(&self, restored: Content) -> Option<Content> {
+        let Record { revision, withdraws, .. } = self.target(0)?;
+        withdraws.filter(|_| revision.content.hash == restored.hash).or(Some(revision.content))
     }
 }

@@ -1,5 +1,5 @@
 //! Puts a directory of files on every server. `docs/bundles.md` is the manual, and `docs/internals/bundles.md` explains
-//! the rules R1 to R15 that the comments cite.
+//! the rules R1 to R20 that the comments cite.
 //!
 //! A *bundle* is a named directory, and a *revision* is an immutable copy of it. The *publisher* uploads a revision and
 //! runs its rollout, and an *agent* installs it on one machine. Both are ordinary clients of the HTTP API.

@@ -3,21 +3,24 @@
 //! Its steps are sequential, so the state machine is written as `async` functions. They use no runtime: every request,
 //! pause and reading of a clock goes through [`Environment`], and the seeded tests poll them one step at a time.
 
+mod census;
 mod confirmation;
 mod gate;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use api::reports::{AgentState, ReportEntry, index_key};
+use api::reports::index_key;
 use bytes::Bytes;
 
+use self::census::Census;
 use self::confirmation::Confirmation;
+use self::gate::Gate;
 pub use self::gate::{AgentProblem, Amount};
-use self::gate::{Gate, KnownAgents};
 use crate::archive::{Archive, Content, PART_BYTES, VerifiedArchive};
 use crate::fleet::Fleet;
 use crate::index::{Fields, Index, field_id};
-use crate::record::{EVERYONE, FORMAT, Record, Revision, RevisionId, position};
+use crate::record::{EVERYONE, FORMAT, Record, Revision, RevisionId};
 use crate::signature::{PublicKey, SigningKey};
 
 /// Beyond half of the fields that a hash may have, only publishes that prune are allowed, so a rollback always fits.
@@ -26,11 +29,13 @@ const FIELDS_MAX: usize = 512;
 const INVALID_LEAD_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
 /// Restarts of agents extend the time limit of a gate by up to this factor.
 const GATE_EXTENSION_MAX: u32 = 4;
+/// How often a stage replaces agents that have left. A revision that shuts its servers down must not reach them all.
+const REPLACEMENTS_MAX: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A revert outlasts a request to a member that hangs, even if the plan has a shorter timeout.
 const REVERT_TIMEOUT_MIN: Duration = Duration::from_secs(60);
-/// The bounds of the wait for agents to respond to the first record. A restarted member does not know whom to expect.
+/// The bounds of the wait for agents to answer a census. A restarted member does not know whom to expect.
 const CENSUS_TIME_MIN: Duration = Duration::from_secs(1);
 const CENSUS_TIME_MAX: Duration = Duration::from_secs(10);
 /// Without a census, this is how long agents that a restarted member has forgotten get to report.
@@ -124,6 +129,8 @@ pub struct Rollout {
     pub failed_agents: Vec<AgentProblem>,
     /// Whether the revision is the target of all agents, even after an error.
     pub is_current: bool,
+    /// The last good revision, if this one is current after an error.
+    pub last_good: Option<RevisionId>,
     /// The revision whose files were published again after the error.
     pub reverted_to: Option<RevisionId>,
     /// The agents that have not confirmed the revert.
@@ -140,6 +147,11 @@ impl From<String> for Halt {
     fn from(reason: String) -> Self {
         Self::Failed(reason, Vec::new())
     }
+}
+
+/// Returns a command that restores a revision, and is safe to repeat.
+pub fn rollback_command(bundle: &str, id: RevisionId) -> String {
+    format!("mangrove bundle rollback {bundle} --to {id}")
 }
 
 /// Reads and verifies the archive of a revision.
@@ -171,7 +183,7 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
         let revision = Revision { id: self.choose_id().await?, content: archive.content };
         let fleet = if is_staged || plan.waits { self.read_all_reports().await? } else { Fleet::default() };
         self.upload(revision.id, archive).await?;
-        let mut record = Record {
+        let record = Record {
             format: FORMAT,
             bundle: plan.bundle.clone(),
             revision,
@@ -187,24 +199,27 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
                 .filter(|_| plan.withdraws.is_none()),
             is_signed: plan.key.is_some(),
         };
-        let (known, fleet) = if is_staged {
-            self.take_census(&record).await?
+        let (mut gate, mut census) = (Gate::new(record, plan.tolerate), Census::default());
+        if is_staged {
+            census = self.take_census(&mut gate, &census).await?;
+            census.obstacle.take().map_or(Ok(()), Err)?;
+            gate.record.fixes = census.common_failure;
         } else {
-            (self.positions(fleet.running()), fleet)
-        };
+            gate.admit(fleet.running().map(|entry| &entry.agent));
+        }
         self.check_interrupt()?;
-        let mut result = self.run_stages(&mut record, &known).await;
+        let mut result = self.run_stages(&mut gate, census).await;
         let (is_finished, mut reverted_to) = (result.is_ok(), None);
         match &mut result {
-            Ok(()) => result = self.finish(&record, &known).await,
-            Err(Halt::Failed(reason, _)) if is_staged => match self.revert(&record, &fleet).await {
+            Ok(()) => result = self.finish(&mut gate).await,
+            Err(Halt::Failed(reason, _)) if is_staged => match self.revert(&gate.record).await {
                 Ok(id) => reverted_to = Some(id),
                 Err(cause) => *reason += &format!("; the rollout was not reverted: {cause}"),
             },
             Err(_) => {}
         }
         let unreverted_agents =
-            if reverted_to.is_some() { self.confirm_revert(&record, &known).await } else { Vec::new() };
+            if reverted_to.is_some() { self.confirm_revert(&gate).await } else { Vec::new() };
         let is_current = is_finished && !matches!(result, Err(Halt::Superseded(_)));
         let (error, failed_agents) = match result {
             Ok(()) => (None, Vec::new()),
@@ -213,7 +228,9 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
                 (Some(format!("another publisher has replaced this revision with {id}")), Vec::new())
             }
         };
-        Ok(Rollout { revision, error, failed_agents, is_current, reverted_to, unreverted_agents })
+        let index = if is_current && error.is_some() { self.read_index().await.ok() } else { None };
+        let last_good = index.and_then(|index| Some(index.last_good(&gate.record)?.revision.id));
+        Ok(Rollout { revision, error, failed_agents, is_current, last_good, reverted_to, unreverted_agents })
     }
 
     async fn read_index(&self) -> Result<Index, RequestError> {
@@ -224,9 +241,12 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
         let (plan, fields) = (self.plan, self.store.read_index().await?);
         let index = Index::parse(&plan.bundle, &fields, &plan.trusted);
         if let Some(record) = index.unfinished().filter(|_| !plan.replaces_unfinished) {
+            let command =
+                index.last_good(record).map(|good| rollback_command(&plan.bundle, good.revision.id));
             return Err(format!(
-                "the rollout of {} is unfinished: wait for it, roll it back, or pass --replace",
-                record.revision.id
+                "the rollout of {} is unfinished: wait for it, or pass --replace{}",
+                record.revision.id,
+                command.map(|command| format!(", or run {command}")).unwrap_or_default()
             ));
         }
         if plan.key.is_none()
@@ -332,65 +352,86 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
         }
     }
 
-    fn positions<'e>(&self, agents: impl Iterator<Item = &'e ReportEntry>) -> KnownAgents {
-        agents.map(|entry| (position(&self.plan.bundle, &entry.agent), entry.agent.clone())).collect()
-    }
-
-    /// Writes a record that covers nobody, and returns the agents that respond to it and are healthy or new, and all reports.
-    async fn take_census(&self, record: &Record) -> Result<(KnownAgents, Fleet), String> {
+    /// Writes the gate's record, which must cover no further agent, and waits for the answers (R20).
+    async fn take_census(&self, gate: &mut Gate, previous: &Census) -> Result<Census, String> {
         self.environment.show_progress("waiting for the agents to respond");
-        self.announce(record).await?;
-        let (started_at, field) = (self.environment.now(), Some(record.field()));
-        let is_known = |ReportEntry { report, .. }: &&ReportEntry| {
-            report.seen >= field && (report.healthy_ms.is_some() || report.state == AgentState::Waiting)
-        };
+        self.announce(&gate.record).await?;
+        let (started_at, is_first) = (self.environment.now(), gate.record.threshold == 0);
         loop {
             let elapsed = self.environment.now() - started_at;
-            let fleet = self.retry(record.revision.id, async || self.read_all_reports().await).await?;
-            let known = self.positions(fleet.running().filter(is_known));
-            let is_complete = !known.is_empty() && known.len() == fleet.running().count();
-            if elapsed >= fleet.spread() + if is_complete { CENSUS_TIME_MIN } else { CENSUS_TIME_MAX } {
-                if let Some(name) = fleet.duplicated.first() {
-                    self.environment
-                        .show_progress(&format!("several agents are named {name}, and count as one"));
+            let fleet = self.retry(gate.record.revision.id, async || self.read_all_reports().await).await?;
+            gate.handle_reports(&fleet);
+            let census = Census::new(&fleet, gate, previous);
+            if matches!(gate.result(false), Some(Err(_))) {
+                return Ok(census);
+            }
+            let is_complete =
+                census.is_complete(fleet.running().map(|entry| &entry.agent).filter(|_| is_first));
+            let wait = match (is_first, is_complete) {
+                (true, true) => fleet.spread() + CENSUS_TIME_MIN,
+                (false, true) => Duration::ZERO,
+                // A short outage of the reports must not revert a rollout.
+                (false, false) if census.check_health().is_err() => {
+                    fleet.spread() + CENSUS_TIME_MAX.max(self.plan.timeout)
                 }
-                // A stage also covers the unknown agents whose positions lie between those of the known ones.
-                let (healthy, total) =
-                    (known.len(), fleet.running().filter(|entry| entry.report.seen >= field).count());
-                if 2 * healthy < total {
-                    return Err(format!(
-                        "only {healthy} of {total} agents are healthy, so a stage would reach too many that it cannot test: roll back, or publish without --stages"
-                    ));
-                }
-                let problem =
-                    "no healthy agent has responded, so no stage could be tested: see mangrove bundle status";
-                return if known.is_empty() { Err(problem.into()) } else { Ok((known, fleet)) };
+                (_, false) => fleet.spread() + CENSUS_TIME_MAX,
+            };
+            if elapsed >= wait {
+                census.check_health()?;
+                census.describe_absent().inspect(|text| self.environment.show_progress(text));
+                return Ok(census);
             }
             self.environment.sleep(POLL_INTERVAL + fleet.spread() / 10).await;
         }
     }
 
-    /// Passes every gate, and then writes the final record.
-    async fn run_stages(&self, record: &mut Record, known: &KnownAgents) -> Result<(), Halt> {
-        let thresholds = gate::thresholds(known, &self.plan.stages);
-        for (threshold, number) in thresholds.iter().zip(1..) {
-            let stage = format!("stage {number} of {}", thresholds.len() + 1);
-            record.threshold = *threshold;
-            self.announce(record).await?;
-            let mut gate = Gate::new(record, known, self.plan.tolerate);
-            self.wait_at_gate(&mut gate, &stage).await?;
-            let verdict = self.environment.run_gate_command(record.revision.id).await;
-            verdict.map_err(|reason| format!("{stage} failed: {reason}"))?;
-            // An agent may have failed while the command ran.
-            self.wait_at_gate(&mut gate, &stage).await?;
-            check_newest(&self.retry(record.revision.id, async || self.read_index().await).await?, record)?;
+    /// Passes every stage, and then writes the final record.
+    async fn run_stages(&self, gate: &mut Gate, mut census: Census) -> Result<(), Halt> {
+        let (id, total) = (gate.record.revision.id, census.candidates.len());
+        let sizes =
+            BTreeSet::from_iter(self.plan.stages.iter().map(|stage| stage.of(total).min(total).max(1)));
+        for (size, number) in sizes.iter().zip(1..) {
+            let stage = format!("stage {number} of {}", sizes.len() + 1);
+            for replacements in 0.. {
+                census.obstacle.take().map_or(Ok(()), Err)?;
+                // Each stage adds an agent if there is one (R13).
+                let count = size.saturating_sub(gate.observed().count()).max(1);
+                let added = || census.candidates.iter().take(count);
+                gate.advance(added().next_back().map_or(gate.record.threshold, |(position, _)| position + 1));
+                gate.admit(added().map(|(_, name)| name));
+                let can_replace = replacements < REPLACEMENTS_MAX && count < census.candidates.len();
+                let has_passed = self.run_stage(gate, &stage, can_replace).await?;
+                gate.record.threshold = (gate.record.threshold + 1).min(EVERYONE - 1);
+                census = self.take_census(gate, &census).await?;
+                if let Some(Err(agents)) = gate.result(false) {
+                    return Err(Halt::Failed(format!("{stage} failed"), agents));
+                }
+                check_newest(&self.retry(id, async || self.read_index().await).await?, &gate.record)?;
+                if has_passed {
+                    break;
+                }
+                self.environment.show_progress(&format!("{stage}: replacing the agents that have left"));
+            }
         }
-        record.threshold = EVERYONE;
-        Ok(self.announce(record).await?)
+        gate.advance(EVERYONE);
+        gate.admit(&census.answered);
+        Ok(self.announce(&gate.record).await?)
     }
 
-    async fn wait_at_gate(&self, gate: &mut Gate<'_>, stage: &str) -> Result<(), Halt> {
-        let (record, mut spread) = (gate.record, Duration::ZERO);
+    /// Returns `false` if the stage must be repeated with further agents.
+    async fn run_stage(&self, gate: &mut Gate, stage: &str, can_replace: bool) -> Result<bool, Halt> {
+        self.announce(&gate.record).await?;
+        if !self.wait_at_gate(gate, stage, can_replace).await? {
+            return Ok(false);
+        }
+        let verdict = self.environment.run_gate_command(gate.record.revision.id).await;
+        verdict.map_err(|reason| format!("{stage} failed: {reason}"))?;
+        // An agent may have failed while the command ran.
+        self.wait_at_gate(gate, stage, can_replace).await
+    }
+
+    async fn wait_at_gate(&self, gate: &mut Gate, stage: &str, can_replace: bool) -> Result<bool, Halt> {
+        let (record, mut spread) = (gate.record.clone(), Duration::ZERO);
         let (started_at, has_census) = (self.environment.now(), !self.plan.stages.is_empty());
         let time_limit = Duration::from_millis(record.bake_ms.into()) + self.plan.timeout;
         let mut deadline = started_at + time_limit;
@@ -401,7 +442,7 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
             let fleet = self.environment.read_reports().await.unwrap_or_default();
             spread = spread.max(fleet.spread());
             if !has_census {
-                gate.admit(&fleet);
+                gate.admit(fleet.running().map(|entry| &entry.agent));
             }
             gate.handle_reports(&fleet);
             // An agent that restarts begins its bake time again.
@@ -410,10 +451,13 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
                     .clamp(deadline, started_at + GATE_EXTENSION_MAX * time_limit);
             }
             self.environment.show_progress(&format!("{stage}: {}", gate.progress()));
-            if let Some(result) = gate.result(asked_at >= deadline + spread)
-                && (has_census || result.is_err() || asked_at >= started_at + WAIT_TIME_MIN + spread)
-            {
-                return result.map_err(|agents| Halt::Failed(format!("{stage} failed"), agents));
+            match gate.result(asked_at >= deadline + spread) {
+                Some(Err(agents)) => return Err(Halt::Failed(format!("{stage} failed"), agents)),
+                _ if can_replace && gate.needs_replacements() => return Ok(false),
+                Some(Ok(())) if has_census || asked_at >= started_at + WAIT_TIME_MIN + spread => {
+                    return Ok(true);
+                }
+                _ => {}
             }
             // Once a higher revision is finished, this one has nothing left to observe or to revert.
             if let Ok(index) = self.read_index().await
@@ -426,25 +470,25 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
     }
 
     /// Runs after the final record, when a failure only affects the result.
-    async fn finish(&self, record: &Record, known: &KnownAgents) -> Result<(), Halt> {
+    async fn finish(&self, gate: &mut Gate) -> Result<(), Halt> {
+        let record = &gate.record;
         let index = self.retry(record.revision.id, async || self.read_index().await).await?;
         check_newest(&index, record)?;
         self.prune(&index, record.revision.id).await;
-        match known.is_empty() {
+        match gate.observed().count() == 0 {
             true if self.plan.waits => {
                 Err("no agent has reported, so there is none to wait for".to_owned().into())
             }
             true => Ok(()),
             false => {
                 let stage = if self.plan.stages.is_empty() { "the rollout" } else { "the last stage" };
-                self.wait_at_gate(&mut Gate::new(record, known, self.plan.tolerate), stage).await
+                self.wait_at_gate(gate, stage, false).await.map(drop)
             }
         }
     }
 
-    /// Publishes the files of the highest finished revision below the failed one, and returns that revision's ID (R9). If
-    /// most agents had failed to install it `before` the rollout, it takes the last one that has not failed (R17).
-    async fn revert(&self, failed: &Record, before: &Fleet) -> Result<RevisionId, String> {
+    /// Publishes the files of the last good revision, and returns its ID (R9, R17).
+    async fn revert(&self, failed: &Record) -> Result<RevisionId, String> {
         self.environment.show_progress("reverting");
         self.store.require_only_majority();
         let id = RevisionId { is_revert: true, ..failed.revision.id };
@@ -453,12 +497,10 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
         if let Some(newer) = index.finished().find(|record| record.revision.id > id) {
             return Err(format!("another publisher has replaced it with {}", newer.revision.id));
         }
-        let mut earlier =
-            index.finished().map(|record| record.revision).filter(|other| other.id < failed.revision.id);
-        let highest = earlier.next().ok_or("there is no earlier revision")?;
-        let failure = before.common_failure().filter(|(id, _)| *id == highest.id);
-        let is_usable = |id| failure.is_some_and(|(_, running)| id == running || !index.has_failed(id));
-        let source = earlier.find(|other| is_usable(other.id)).unwrap_or(highest);
+        // Even if the write of the final record was begun, the revision counts as unfinished.
+        let good = index.last_good(&Record { threshold: 0, ..failed.clone() });
+        let highest = index.finished().find(|other| other.revision.id < failed.revision.id);
+        let source = good.or(highest).ok_or("there is no earlier revision")?.revision;
         let archive = self.retry(id, async || download(self.store, source).await).await?;
         let (revision, withdraws) = (Revision { id, ..source }, Some(failed.revision.content));
         self.upload(revision.id, archive.archive()).await?;
@@ -478,9 +520,9 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
         Ok(source.id)
     }
 
-    /// Waits until the agents have left the `failed` revision, and returns those that have not done so by the deadline.
-    async fn confirm_revert(&self, failed: &Record, known: &KnownAgents) -> Vec<AgentProblem> {
-        let (mut confirmation, started_at) = (Confirmation::new(failed, known), self.environment.now());
+    /// Waits until the agents have left the failed revision, and returns those that have not done so by the deadline.
+    async fn confirm_revert(&self, gate: &Gate) -> Vec<AgentProblem> {
+        let (mut confirmation, started_at) = (Confirmation::new(gate), self.environment.now());
         loop {
             let elapsed = self.environment.now() - started_at;
             let fleet = self.environment.read_reports().await.unwrap_or_default();
@@ -502,16 +544,29 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
         let mut finished = index.finished().map(|record| record.revision.id).filter(|id| *id <= own);
         // With fewer revisions, nothing is deleted. One publish with a wrong key would otherwise erase all the others.
         let cutoff = finished.nth(self.plan.kept_revisions.saturating_sub(1));
-        let Some(cutoff) = cutoff.filter(|_| self.store.uses_quorum()) else { return };
         // Reverts repeat the same files, and must not displace the revision that a rollback needs.
-        let mut revisions = index.finished().map(|record| record.revision);
-        let hash = revisions.find(|revision| revision.id <= own).map(|revision| revision.content.hash);
-        let previous =
-            revisions.find(|revision| Some(revision.content.hash) != hash && !index.has_failed(revision.id));
-        let spared =
-            previous.map(|revision| revision.id).filter(|id| *id < cutoff && self.plan.kept_revisions > 1);
-        let is_old = |field: &&Bytes| field_id(field).is_none_or(|id| id < cutoff && Some(id) != spared);
+        let good =
+            index.finished().find(|record| record.revision.id <= own).and_then(|own| index.last_good(own));
+        let spared = good
+            .map(|record| record.revision.id)
+            .filter(|id| Some(*id) < cutoff && self.plan.kept_revisions > 1);
+        // Only the last record of an earlier revision is still of use.
+        let stages = index
+            .records
+            .chunk_by(|a, b| a.revision.id == b.revision.id)
+            .flat_map(|records| records.iter().skip(1));
+        let stages = BTreeSet::from_iter(
+            stages.filter(|record| record.revision.id < own).map(|record| Bytes::from(record.field())),
+        );
+        let is_old = |field: &&Bytes| {
+            let id = field_id(field);
+            stages.contains(*field) || (id < cutoff && (id.is_none() || id != spared))
+        };
         let fields: Vec<Bytes> = index.fields.iter().filter(is_old).cloned().collect();
+        if !self.store.uses_quorum() || (cutoff.is_none() && fields.is_empty()) {
+            return;
+        }
+        let cutoff = cutoff.unwrap_or(RevisionId { time_ms: 0, random: 0, is_revert: false });
         if let Err(error) = self.store.prune(&fields, cutoff, spared).await {
             self.environment
                 .show_progress(&format!("the old revisions stay until the next publish: {}", error.reason));

@@ -80,7 +80,7 @@ pub struct Record {
     /// The files that a revert or a rollback takes back. Agents do not return to them if this revision is unhealthy (R16).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withdraws: Option<Content>,
-    /// The revision that most agents had failed to install when this one was published. A rollback skips it.
+    /// The revision that most agents had failed to install when this one was published. It is not good.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "api::text::optional")]
     pub fixes: Option<RevisionId>,
     /// Whether the record was read with a signature, which may not have been verified.
@@ -96,6 +96,10 @@ impl Record {
 
     pub fn is_final(&self) -> bool {
         self.threshold == EVERYONE
+    }
+
+    pub fn is_rollback(&self) -> bool {
+        self.withdraws.is_some() && !self.revision.id.is_revert
     }
 
     /// Returns a line of JSON. With a key, a second line has the signature of the first.

@@ -2,9 +2,11 @@
 //!
 //! Three members and three followers exchange single keys in a random order. Members are partitioned, lose a disk, or
 //! are all restored from a backup. Publishers have skewed clocks, and stall or die between any two requests. Agents crash
-//! around any action, change endpoints, and have failing disks. Reports are lost. A bad revision fails its check or reload, becomes
+//! around any action, change endpoints, and have failing disks. Hosts join, leave, reboot and share names.
+//! Reports are lost. A bad revision fails its check or reload, becomes
 //! unhealthy, or silences its host. The model omits tombstone collection, and refills a lost disk at once.
 
+mod fleet_changes;
 mod host;
 mod scenarios;
 mod session;
@@ -13,13 +15,14 @@ mod world;
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::{Context, Waker};
 
+use bundle::index::Index;
 use bundle::record::RevisionId;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 
 use self::host::Host;
 use self::session::{Request, Session};
-use self::world::{Kind, SKEW_MS, Sabotage, World};
+use self::world::{BUNDLE, Kind, SKEW_MS, Sabotage, World};
 
 struct Run<'a> {
     world: &'a World,
@@ -60,6 +63,26 @@ impl Run<'_> {
         }
     }
 
+    fn change_fleet(&mut self) {
+        let (world, index) = (self.world, self.world.pick(self.hosts.len()));
+        match world.pick(8) {
+            0 | 1 if self.hosts.len() > 3 => self.hosts.remove(index).stop(world),
+            2 if self.hosts.len() > 3 => drop(self.hosts.remove(index)),
+            event @ 3..=5 => {
+                let mut host = Host::new(world);
+                if event == 3 {
+                    host.name.clone_from(&self.hosts[index].name);
+                }
+                host.boot(world);
+                self.hosts.push(host);
+            }
+            _ => {
+                self.hosts[index].stop(world);
+                self.hosts[index].boot(world);
+            }
+        }
+    }
+
     fn start_random(&mut self, allows_single_member: bool) {
         let kind = |count| Kind::ALL[self.world.pick(count)];
         let request = [
@@ -92,6 +115,9 @@ fn simulate(seed: u64, sabotage: Option<Sabotage>) -> World {
         if world.fault(0.01) {
             world.isolated.set(Some(world.pick(6)).filter(|member| *member < 3));
         }
+        if seed.is_multiple_of(3) && world.fault(0.03) {
+            run.change_fleet();
+        }
         if fault == "disk" && world.fault(0.02) {
             world.lose_disk();
         }
@@ -115,7 +141,14 @@ fn simulate(seed: u64, sabotage: Option<Sabotage>) -> World {
     run.hosts.iter().for_each(|host| host.check_current(&world, matches!(fault, "disk" | "restore")));
 
     world.skip_ms(3 * SKEW_MS);
-    run.start([Request::Plain, Request::Staged][world.pick(2)](Kind::Last), true);
+    // Stages are refused while agents share a name or are ahead.
+    let index = Index::parse(BUNDLE, &world.read(0, None), &[]);
+    let names = BTreeSet::from_iter(run.hosts.iter().map(|host| &host.name));
+    let allows_stages = names.len() == run.hosts.len() && !run.hosts.iter().any(|host| host.is_ahead(&index));
+    run.start(
+        [Request::Plain, Request::Staged][world.pick(1 + usize::from(allows_stages))](Kind::Last),
+        true,
+    );
     while !run.publishers.is_empty() {
         world.converge();
         run.step();
@@ -140,7 +173,15 @@ fn check_seeds(count: u64) {
         world.events.take().into_iter().for_each(|event| *events.entry(event).or_default() += 1);
     }
     println!("{events:?}");
-    for event in ["staged success", "plain success", "revert", "superseded", "restoration", "silenced host"] {
+    for event in [
+        "staged success",
+        "plain success",
+        "revert",
+        "superseded",
+        "restoration",
+        "silenced host",
+        "replacement",
+    ] {
         assert!(events.contains_key(event), "no run had a {event}");
     }
 }
@@ -160,14 +201,15 @@ fn rollouts_survive_faults_with_many_seeds() {
 #[test]
 fn simulation_detects_each_broken_rule() {
     for (sabotage, first_seed, violation) in [
-        (Sabotage::PartsWithoutQuorum, 54, "the current revision is missing or incomplete"),
-        (Sabotage::PruneUnlistedParts, 420, "the current revision is missing or incomplete"),
-        (Sabotage::ReadsWithoutQuorum, 111, "a publish loses to one that had already finished"),
-        (Sabotage::NoClock, 6, "an agent ignores a new revision"),
+        (Sabotage::PartsWithoutQuorum, 72, "the current revision is missing or incomplete"),
+        (Sabotage::PruneUnlistedParts, 600, "the current revision is missing or incomplete"),
+        (Sabotage::ReadsWithoutQuorum, 114, "a publish loses to one that had already finished"),
+        (Sabotage::NoClock, 11, "an agent ignores a new revision"),
         (Sabotage::ForgetHighest, 11, "an agent returns to a superseded revision"),
         (Sabotage::HideUnfinished, 97, "a revert undoes a publish that reported success"),
         (Sabotage::ForgetPending, 7, "an agent vouches for files that are not loaded"),
         (Sabotage::OverstateHealth, 19, "a bad revision passes a gate"),
+        (Sabotage::AssumeDelivery, 829, "an agent that nobody observes gets an unfinished revision"),
         (Sabotage::IgnoreCheck, 8, "a revision that fails its check is loaded"),
     ] {
         let fails = |seed: &u64| simulate(*seed, Some(sabotage)).violations.take().contains(violation);

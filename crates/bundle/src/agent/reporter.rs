@@ -1,4 +1,4 @@
-//! Decides when an agent sends its report. An installation never waits for a report.
+//! Decides when an agent sends its report. A finished revision never waits for a report.
 
 use std::time::Duration;
 
@@ -102,6 +102,7 @@ impl Reporter {
         }
         let has_failed = matches!(report.state, AgentState::Failed | AgentState::Unhealthy);
         let state = if has_failed { report.state } else { AgentState::Stopped };
+        report.error.take_if(|_| !has_failed);
         AgentReport { run: self.run, uptime_ms: now.as_millis() as u64 + 1, state, ..report }
     }
 }

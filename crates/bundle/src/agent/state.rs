@@ -59,6 +59,7 @@ impl SavedState {
 
     pub(super) fn accept(&mut self, revision: Revision) {
         (self.pending, self.good) = (false, Some(revision));
+        self.highest = self.highest.max(Some(revision.id));
         self.rejected.retain(|rejected| rejected.hash != revision.content.hash);
     }
 

@@ -11,9 +11,9 @@ use serde::Serialize;
 use similar::TextDiff;
 
 use super::{Invocation, find_revision, unusable};
-use crate::archive::{File, Files};
+use crate::archive::{File, Files, PRIVATE_LIST, read_private_list};
 use crate::publisher::download;
-use crate::system::source;
+use crate::system::source::{Source, SourceOptions};
 
 const TEXT_BYTES_MAX: usize = 4 << 20;
 /// After this time, the diff of a file is completed without being minimal.
@@ -28,6 +28,13 @@ pub(super) struct DiffArgs {
     /// Revision to compare with, or the start of its ID [default: the current one]
     #[arg(long, value_name = "ID")]
     revision: Option<String>,
+
+    /// Also show the contents of private files
+    #[arg(long)]
+    show_private: bool,
+
+    #[command(flatten)]
+    source: SourceOptions,
 }
 
 #[derive(Serialize)]
@@ -36,8 +43,9 @@ struct Change<'a> {
     change: &'static str,
     /// The new executable bit, if it has changed.
     executable: Option<bool>,
-    /// A unified diff, unless the file is binary or large.
+    /// A unified diff, unless the file is binary, large or private.
     diff: Option<String>,
+    private: bool,
 }
 
 fn text(file: Option<&File>) -> Option<&str> {
@@ -45,7 +53,7 @@ fn text(file: Option<&File>) -> Option<&str> {
     str::from_utf8(bytes).ok().filter(|text| text.len() <= TEXT_BYTES_MAX && !text.contains('\0'))
 }
 
-fn compare<'a>(path: &'a str, old: Option<&File>, new: Option<&File>) -> Option<Change<'a>> {
+fn compare<'a>(path: &'a str, old: Option<&File>, new: Option<&File>, private: bool) -> Option<Change<'a>> {
     let change = match (old, new) {
         _ if old == new => return None,
         (None, _) => "added",
@@ -54,7 +62,7 @@ fn compare<'a>(path: &'a str, old: Option<&File>, new: Option<&File>) -> Option<
     };
     let name =
         |side: &str, file: Option<&File>| file.map_or("/dev/null".to_owned(), |_| format!("{side}/{path}"));
-    let diff = text(old).zip(text(new)).map(|(old_text, new_text)| {
+    let diff = text(old).zip(text(new)).filter(|_| !private).map(|(old_text, new_text)| {
         let diff = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(old_text, new_text);
         diff.unified_diff().header(&name("a", old), &name("b", new)).to_string()
     });
@@ -64,13 +72,16 @@ fn compare<'a>(path: &'a str, old: Option<&File>, new: Option<&File>) -> Option<
         change,
         executable: new.map(|file| file.is_executable).filter(|bit| *bit != was_executable),
         diff,
+        private,
     })
 }
 
-fn render(Change { path, change, executable, diff }: &Change<'_>, screen: Screen) -> String {
+fn render(Change { path, change, executable, diff, private }: &Change<'_>, screen: Screen) -> String {
     let mode = executable.map_or("", |bit| if bit { ", now executable" } else { ", no longer executable" });
-    let mut text = screen.paint(Colour::Bold, &format!("{change} {path}{mode}")) + "\n";
-    for line in diff.as_deref().unwrap_or("(binary or large file)").split_terminator('\n') {
+    let mut text = screen.paint(Colour::Bold, &format!("{change} {}{mode}", escape(path.as_bytes()))) + "\n";
+    let placeholder =
+        if *private { "(private file; --show-private shows it)" } else { "(binary or large file)" };
+    for line in diff.as_deref().unwrap_or(placeholder).split_terminator('\n') {
         let line = line.split('\t').map(|part| escape(part.as_bytes())).collect::<Vec<_>>().join("\t");
         text += &match line.chars().next() {
             Some('+') => screen.paint(Colour::Green, &line),
@@ -83,8 +94,9 @@ fn render(Change { path, change, executable, diff }: &Change<'_>, screen: Screen
 }
 
 pub(super) async fn run(invocation: &Invocation<DiffArgs>) -> Result<(), CliError> {
-    let DiffArgs { dir, revision } = &invocation.arguments;
-    let new = source::read(dir).map_err(|error| unusable(dir, error))?;
+    let DiffArgs { dir, revision, show_private, source } = &invocation.arguments;
+    let source = Source::open(dir, *source).map_err(|error| unusable(dir, error))?;
+    let new = source.to_files().map_err(|error| unusable(dir, error))?;
     let (remote, index) = invocation.inspect().await?;
     let record = revision
         .as_ref()
@@ -98,9 +110,17 @@ pub(super) async fn run(invocation: &Invocation<DiffArgs>) -> Result<(), CliErro
             .map_err(|error| CliError::Failed(error.to_string()))?,
         None => Files::new(),
     };
+    let mut private = source.restricted;
+    for list in [&old, &new].into_iter().filter_map(|files| files.get(PRIVATE_LIST)) {
+        private.extend(read_private_list(list.bytes.as_slice()).map_err(|error| unusable(dir, error))?);
+    }
     let paths: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
-    let changes: Vec<Change<'_>> =
-        paths.into_iter().filter_map(|path| compare(path, old.get(path), new.get(path))).collect();
+    let changes: Vec<Change<'_>> = paths
+        .into_iter()
+        .filter_map(|path| {
+            compare(path, old.get(path), new.get(path), !show_private && private.contains(path))
+        })
+        .collect();
     if invocation.json {
         print_json(&changes)?;
     } else {

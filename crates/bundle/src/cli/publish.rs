@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use clap::{Args, ValueHint, value_parser};
 use client::HowMany;
 use command::error::{CliError, EXIT_INTERRUPTED};
-use command::output::{print, print_json, print_stderr, sanitize};
+use command::output::{confirm, print, print_json, print_stderr, sanitize};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{
@@ -18,14 +18,16 @@ use super::{
 use crate::archive::Archive;
 use crate::fleet::Fleet;
 use crate::index::Index;
-use crate::publisher::{AgentProblem, Amount, Environment, Plan, Publisher, Rollout, Store, download};
+use crate::publisher::{
+    AgentProblem, Amount, Environment, Plan, Publisher, Rollout, Store, download, rollback_command,
+};
 use crate::record::RevisionId;
 use crate::signature::SigningKey;
 use crate::system::failover::Failover;
 use crate::system::hook::HookCommand;
 use crate::system::members::read_fleet;
 use crate::system::remote::Remote;
-use crate::system::source;
+use crate::system::source::{Source, SourceOptions};
 
 const STAGES_MAX: usize = 16;
 /// The number of agents that a message lists, and the number in the one-line `error` of the JSON output.
@@ -62,14 +64,21 @@ pub(super) struct PublishArgs {
     replace: bool,
 
     #[command(flatten)]
+    source: SourceOptions,
+
+    #[command(flatten)]
     rollout: RolloutArgs,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct RollbackArgs {
-    /// Revision to restore, or the start of its ID [default: the last finished one before the newest change]
+    /// Revision to restore, or the start of its ID [default: the last good one before the newest change]
     #[arg(long, value_name = "ID")]
     to: Option<String>,
+
+    /// Do not ask for confirmation if the newest change is already a rollback or a revert
+    #[arg(long, short)]
+    yes: bool,
 
     #[command(flatten)]
     rollout: RolloutArgs,
@@ -159,7 +168,7 @@ impl RolloutArgs {
 }
 
 pub(super) async fn publish(invocation: &Invocation<PublishArgs>) -> Result<(), CliError> {
-    let PublishArgs { dir, stages, bake, gate, replace, rollout } = &invocation.arguments;
+    let PublishArgs { dir, stages, bake, gate, replace, source, rollout } = &invocation.arguments;
     let remote = invocation.connect(rollout.w)?;
     if stages.len() > STAGES_MAX || stages.iter().any(|stage| stage.of(usize::MAX) == 0) {
         return Err(CliError::Refused(format!("--stages takes up to {STAGES_MAX} amounts above zero")));
@@ -167,8 +176,9 @@ pub(super) async fn publish(invocation: &Invocation<PublishArgs>) -> Result<(), 
     if !stages.is_empty() && !remote.uses_quorum() {
         return Err(CliError::Refused("--stages needs --w quorum or --w all".to_owned()));
     }
-    let archive =
-        source::read(dir).and_then(|files| Archive::pack(&files)).map_err(|error| unusable(dir, error))?;
+    let source = Source::open(dir, *source).map_err(|error| unusable(dir, error))?;
+    let archive = source.pack().map_err(|error| unusable(dir, error))?;
+    source.warnings().for_each(|warning| print_stderr(&sanitize(&warning)));
     let bake = bake.or(stages.first().map(|_| STAGED_BAKE_DEFAULT)).unwrap_or_default();
     let fixes =
         if stages.is_empty() && !rollout.wait { find_failed_revision(invocation).await } else { None };
@@ -190,7 +200,7 @@ async fn find_failed_revision(invocation: &Invocation<impl Args>) -> Option<Revi
 }
 
 pub(super) async fn rollback(invocation: &Invocation<RollbackArgs>) -> Result<(), CliError> {
-    let RollbackArgs { to, rollout } = &invocation.arguments;
+    let RollbackArgs { to, yes, rollout } = &invocation.arguments;
     let (remote, mut plan) = (invocation.connect(rollout.w)?, rollout.to_plan(&invocation.bundle)?);
     let index = Index::parse(&plan.bundle, &remote.read_index().await?, &plan.trusted);
     let source = match (to, &index.problem) {
@@ -200,11 +210,26 @@ pub(super) async fn rollback(invocation: &Invocation<RollbackArgs>) -> Result<()
             return Err(CliError::Failed(format!("{problem}; choose a revision with --to")));
         }
         (None, None) => index.previous().ok_or_else(|| {
-            CliError::Failed(format!("the bundle {} has no earlier revision with other files", plan.bundle))
+            CliError::Failed(format!(
+                "the bundle {} has no earlier revision with other files that is good",
+                plan.bundle
+            ))
         })?,
     };
+    if let Some(newest) = index.target(0).filter(|newest| to.is_none() && newest.withdraws.is_some()) {
+        let effect = if newest.withdraws.is_some_and(|files| files.hash == source.revision.content.hash) {
+            "restores the files that were just taken back"
+        } else {
+            "goes back further"
+        };
+        print_stderr(&format!(
+            "warning: the bundle has already gone back, so this rollback {effect}. To keep the current files, run {}",
+            rollback_command(&plan.bundle, newest.revision.id)
+        ));
+        confirm(*yes, false, &format!("All agents will get the files of {}", source.revision.id))?;
+    }
     print_stderr(&format!("restoring the files of {}", source.revision.id));
-    plan.withdraws = index.target(0).map(|record| record.revision.content);
+    plan.withdraws = index.withdrawn_by(source.revision.content);
     if rollout.message.is_none() {
         plan.message = format!("roll back to {}", source.revision.id);
     }
@@ -266,7 +291,8 @@ fn list_agents(agents: &[AgentProblem]) -> String {
 }
 
 fn print_result(plan: &Plan, rollout: Rollout, json: bool) -> Result<(), CliError> {
-    let Rollout { revision, error, failed_agents, is_current, reverted_to, unreverted_agents } = rollout;
+    let Rollout { revision, error, failed_agents, is_current, last_good, reverted_to, unreverted_agents } =
+        rollout;
     let (id, reverted_to) = (revision.id.to_string(), reverted_to.map(|id| id.to_string()));
     let causes = Vec::from_iter(failed_agents.iter().take(INLINE_AGENTS_MAX).map(describe_agent)).join("; ");
     let summary =
@@ -280,10 +306,14 @@ fn print_result(plan: &Plan, rollout: Rollout, json: bool) -> Result<(), CliErro
         (false, Some(_)) => Ok(()),
     };
     let Some(error) = error else { return printed };
-    let outcome = match reverted_to {
-        Some(id) => format!("was reverted to {id}"),
-        None if is_current => format!("stays current: undo it with mangrove bundle rollback {}", plan.bundle),
-        None => "may still be on agents".to_owned(),
+    let outcome = match (reverted_to, last_good) {
+        (Some(id), _) => format!("was reverted to {id}"),
+        _ if !is_current => "may still be on agents".to_owned(),
+        _ if plan.withdraws.is_some() => {
+            "stays current, so the rollback holds and need not be repeated".to_owned()
+        }
+        (_, Some(id)) => format!("stays current: undo it with {}", rollback_command(&plan.bundle, id)),
+        (_, None) => "stays current".to_owned(),
     };
     let mut text = sanitize(&format!("{error}; the revision {id} {outcome}")) + &list_agents(&failed_agents);
     if !unreverted_agents.is_empty() {

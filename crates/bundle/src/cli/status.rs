@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::Invocation;
 use crate::fleet::Unanswered;
 use crate::index::Index;
-use crate::record::position;
+use crate::record::{Record, position};
 use crate::system::members::{read_fleet, recently_started};
 
 const ROWS_MAX: usize = 50;
@@ -56,13 +56,15 @@ fn to_view<'a>(
     duplicated: bool,
 ) -> AgentView<'a> {
     let ReportEntry { agent, age_ms, report } = entry;
-    let target = match index {
+    // An agent that has seen the newest record knows best whether a stage or a revert applies to it.
+    let target = match index.filter(|index| index.records.first().map(Record::field) != report.seen) {
         Some(index) => index.target(position(bundle, agent)).map(|record| record.revision.id.to_string()),
         None => report.target.clone(),
     };
     let state = match entry.state() {
         AgentState::Healthy if report.installed == target => "current",
         AgentState::Healthy if report.installed > target => "ahead",
+        AgentState::Blocked if target.is_some() && report.installed > target => "ahead",
         AgentState::Waiting if target.is_none() => "waiting",
         AgentState::Healthy | AgentState::Waiting | AgentState::Installing | AgentState::Unknown => "behind",
         state => state.name(),
@@ -84,7 +86,7 @@ pub(super) async fn run(invocation: &Invocation<StatusArgs>) -> Result<(), CliEr
     let agents = fleet
         .agents
         .iter()
-        .map(|(name, entry)| to_view(bundle, index, entry, fleet.duplicated.contains(name)));
+        .map(|(name, entry)| to_view(bundle, index, entry, fleet.duplicated.contains_key(name)));
     let mut agents: Vec<AgentView<'_>> = agents.collect();
     agents.sort_by_key(|agent| STATES.iter().position(|state| *state == agent.state));
     let view = StatusView {
@@ -118,6 +120,11 @@ fn render(view: &StatusView<'_>, lists_all: bool) -> String {
         "agents: {}\n",
         if counts.is_empty() { "none has reported".to_owned() } else { counts.join(", ") }
     );
+    let is_outdated =
+        |agent: &&AgentView<'_>| agent.state == "stopped" && agent.installed < view.revision.as_deref();
+    if let count @ 1.. = view.agents.iter().filter(is_outdated).count() {
+        text += &format!("stopped with an old revision: {}; --all lists them\n", format_count(count as u64));
+    }
     for Unanswered { member, reason, .. } in view.unanswered {
         text += &(sanitize(&format!("the reports of {member} are missing: {reason}")) + "\n");
     }

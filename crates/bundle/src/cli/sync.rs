@@ -61,6 +61,10 @@ pub(super) struct SyncArgs {
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     health_interval: Duration,
 
+    /// Time that the application may need to start. After a reload, failed health checks do not count for this long, or until one succeeds
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    start_period: Option<Duration>,
+
     /// Time between two verifications of the installed files. The agent repairs any change
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration)]
     verify_interval: Duration,
@@ -81,6 +85,7 @@ pub(super) struct SyncArgs {
 /// The state that the loops share.
 struct Driver<'a> {
     arguments: &'a SyncArgs,
+    connector: Arc<dyn DynConnector>,
     name: String,
     json: bool,
     started_at: Instant,
@@ -107,11 +112,13 @@ pub(super) async fn run(invocation: &Invocation<SyncArgs>) -> Result<(), CliErro
         position: position(&invocation.bundle, &name),
         has_health_check: arguments.health.as_ref().is_some_and(|script| !script.is_empty()),
         health_interval: arguments.health_interval,
+        start_period: arguments.start_period.unwrap_or_default(),
         verify_interval: arguments.verify_interval,
         skips_bake: arguments.once,
     });
     let driver = Driver {
         arguments,
+        connector: invocation.connector.clone(),
         name,
         json: invocation.json,
         started_at: Instant::now(),
@@ -127,7 +134,7 @@ pub(super) async fn run(invocation: &Invocation<SyncArgs>) -> Result<(), CliErro
     let mut executor = Executor::new(&driver)?;
     let result = tokio::select! {
         result = driver.execute_actions(&mut executor) => result,
-        never = driver.watch_index(&invocation.connector, &trusted) => match never {},
+        never = driver.watch_index(&trusted) => match never {},
         never = driver.send_reports(&mut reporter) => match never {},
         () = signals.next() => if arguments.once { Err(CliError::Failed("interrupted".into())) } else { Ok(()) },
     };
@@ -137,10 +144,12 @@ pub(super) async fn run(invocation: &Invocation<SyncArgs>) -> Result<(), CliErro
     }
     let status = driver.agent.borrow().status();
     if let Some(status) = status {
+        let failure = status.report.error.clone().filter(|_| status.report.state == AgentState::Blocked);
         let mut report = reporter.farewell(status, driver.now());
         // The report keeps its error, but later rollouts must not wait for this agent.
         if arguments.once {
             report.state = AgentState::Stopped;
+            report.error = report.error.or(failure);
         }
         let _ = timeout(FAREWELL_TIMEOUT, driver.send(&report)).await;
     }
@@ -211,7 +220,7 @@ impl Driver<'_> {
         }
     }
 
-    async fn watch_index(&self, connector: &Arc<dyn DynConnector>, trusted: &[PublicKey]) -> Infallible {
+    async fn watch_index(&self, trusted: &[PublicKey]) -> Infallible {
         let (mut etag, mut backoff, mut was_disrupted) = (None, POLL_PAUSE_MIN, false);
         loop {
             let was_waiting = etag.is_some();
@@ -241,14 +250,17 @@ impl Driver<'_> {
             sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
             if has_failed {
                 etag = None;
-                // The file with the token or with the CA certificates may have been renewed.
-                let connector = connector.clone();
-                if let Ok(Ok(client)) =
-                    tokio::task::spawn_blocking(move || connector.client(client_options())).await
-                {
-                    self.remote.borrow_mut().client = client;
-                }
+                self.renew_client().await;
             }
+        }
+    }
+
+    /// Reads the files with the token and the CA certificates again, because they may have been replaced.
+    async fn renew_client(&self) {
+        let connector = self.connector.clone();
+        if let Ok(Ok(client)) = tokio::task::spawn_blocking(move || connector.client(client_options())).await
+        {
+            self.remote.borrow_mut().client = client;
         }
     }
 
@@ -289,7 +301,11 @@ impl Driver<'_> {
 
     async fn send(&self, report: &AgentReport) -> Result<ReportReceipt, String> {
         let Remote { client, bundle, .. } = self.remote();
-        client.put_report(&bundle, &self.name, report).await.map_err(|error| match error {
+        let result = client.put_report(&bundle, &self.name, report).await;
+        if matches!(&result, Err(Error::Problem(problem)) if matches!(problem.status, 401 | 403)) {
+            self.renew_client().await;
+        }
+        result.map_err(|error| match error {
             Error::Problem(problem) if problem.status == 404 => {
                 "a node runs a version without reports".to_owned()
             }
@@ -315,6 +331,10 @@ impl Driver<'_> {
                 log(&format!("cannot send reports: {reason}"));
             }
             is_failing = result.is_err();
+            if result.is_ok() {
+                self.update(|agent, _| agent.handle_delivery(&report));
+                self.index_changed.notify_one();
+            }
             reporter.handle_receipt(result.ok(), self.now());
         }
     }

@@ -4,39 +4,44 @@ use std::collections::BTreeMap;
 
 use api::reports::AgentState;
 
-use super::gate::{AgentProblem, KnownAgents};
+use super::gate::{AgentProblem, Gate};
 use crate::fleet::Fleet;
-use crate::record::{Record, RevisionId, position};
+use crate::record::{Record, RevisionId};
 
 const SILENT: &str = "it has not reported since the revert";
 
 pub(super) struct Confirmation<'a> {
     /// The last record of the failed revision.
     failed: &'a Record,
-    /// For each agent that the record covers, the reason why it may still have that revision.
+    /// For each agent that the rollout has reached, the reason why it may still have that revision.
     problems: BTreeMap<String, Option<String>>,
 }
 
 impl<'a> Confirmation<'a> {
-    pub fn new(failed: &'a Record, known: &KnownAgents) -> Self {
-        let covered = known.iter().filter(|(position, _)| *position < failed.threshold);
-        Self { failed, problems: covered.map(|(_, name)| (name.clone(), Some(SILENT.into()))).collect() }
+    pub fn new(gate: &'a Gate) -> Self {
+        Self {
+            failed: &gate.record,
+            problems: gate.observed().map(|name| (name.clone(), Some(SILENT.into()))).collect(),
+        }
     }
 
     pub fn handle_reports(&mut self, fleet: &Fleet) {
-        let Record { bundle, revision, threshold, .. } = self.failed;
+        let revision = self.failed.revision;
         let [failed, revert] =
             [false, true].map(|is_revert| Some(RevisionId { is_revert, ..revision.id }.to_string()));
         for (name, entry) in &fleet.agents {
             let report = &entry.report;
-            // A stage also reaches the agents that no gate observes.
-            if report.seen < failed || position(bundle, name) >= *threshold {
+            let is_reached =
+                self.problems.contains_key(name) || report.target == failed || report.installed == failed;
+            if report.seen < failed || !is_reached {
                 continue;
             }
             let has_other_files = report.installed.is_some() && report.installed != failed;
             let problem = match report.state {
                 _ if report.installed >= revert => None,
                 AgentState::Stopped => (!has_other_files).then_some("it has stopped"),
+                // The revert does not apply, because the agent has never switched (R19).
+                _ if report.seen >= revert && report.target < failed && has_other_files => None,
                 _ if report.target < revert => Some(SILENT),
                 // The agent has refused the revert, and runs its own good revision (R17).
                 AgentState::Failed if has_other_files => None,

@@ -1,14 +1,14 @@
-//! Plans the stages of a rollout, and decides at the *gate* after each one whether the rollout may continue.
+//! Decides at the *gate* after each stage whether the rollout may continue.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;
 
-use api::reports::AgentState;
+use api::reports::{AgentReport, AgentState};
 use serde::Serialize;
 
-use crate::fleet::Fleet;
-use crate::record::Record;
+use crate::fleet::{Fleet, is_ready};
+use crate::record::{Record, position};
 
 /// An agent that a failed rollout names.
 #[derive(Debug, Clone, Serialize)]
@@ -48,58 +48,89 @@ impl FromStr for Amount {
     }
 }
 
-/// The agents that a rollout observes, each with its position.
-pub(super) type KnownAgents = BTreeSet<(u32, String)>;
-
-/// Returns ascending thresholds, each of which covers at least one more known agent (R13).
-pub(super) fn thresholds(known: &KnownAgents, stages: &[Amount]) -> BTreeSet<u32> {
-    let last_agent = |stage: &Amount| known.iter().take(stage.of(known.len()).max(1)).next_back();
-    stages.iter().filter_map(last_agent).map(|(position, _)| position + 1).collect()
-}
-
 #[derive(Debug, PartialEq)]
 enum Verdict {
     Failed(String),
     /// The text completes a sentence about the agent if this is still its verdict at the deadline.
     Undecided(String),
     Healthy,
+    /// The agent has left the rollout without a failure.
     Excused,
 }
 
-pub(super) struct Gate<'a> {
-    pub record: &'a Record,
+fn silent() -> Verdict {
+    Verdict::Undecided("is silent".into())
+}
+
+fn has_failed(report: &AgentReport, id: &Option<String>) -> bool {
+    match report.state {
+        AgentState::Failed => report.target == *id,
+        AgentState::Unhealthy => report.installed == *id,
+        // This is how a single run fails.
+        AgentState::Stopped => report.target == *id && report.installed != *id && report.error.is_some(),
+        _ => false,
+    }
+}
+
+/// One gate serves all stages of a rollout, so it keeps observing the agents of the earlier ones.
+pub(super) struct Gate {
+    /// The last record that the publisher has tried to write.
+    pub record: Record,
+    /// The record before the current stage.
+    census: Record,
     /// The verdicts outlast the reports, which a member forgets when it restarts.
     verdicts: BTreeMap<String, Verdict>,
     tolerate: Amount,
 }
 
-impl<'a> Gate<'a> {
-    pub fn new(record: &'a Record, known: &KnownAgents, tolerate: Amount) -> Self {
-        let covered = known.iter().filter(|(position, _)| *position < record.threshold);
-        let verdicts: BTreeMap<_, _> =
-            covered.map(|(_, name)| (name.clone(), Verdict::Undecided("is silent".into()))).collect();
-        Self { record, tolerate, verdicts }
+impl Gate {
+    pub fn new(record: Record, tolerate: Amount) -> Self {
+        Self { census: record.clone(), record, tolerate, verdicts: BTreeMap::new() }
     }
 
-    /// Also observes the running agents that were not known. The record must cover all.
-    pub fn admit(&mut self, fleet: &Fleet) {
-        for entry in fleet.running() {
-            self.verdicts
-                .entry(entry.agent.clone())
-                .or_insert_with(|| Verdict::Undecided("is silent".into()));
+    /// Begins a stage, which needs new evidence from every agent (R15).
+    pub fn advance(&mut self, threshold: u32) {
+        self.census = self.record.clone();
+        self.record.threshold = threshold;
+        self.verdicts = self.observed().map(|name| (name.clone(), silent())).collect();
+    }
+
+    pub fn admit<'a>(&mut self, names: impl IntoIterator<Item = &'a String>) {
+        for name in names {
+            self.verdicts.entry(name.clone()).or_insert_with(silent);
         }
+    }
+
+    /// Returns the agents that may have the revision, and have not left.
+    pub fn observed(&self) -> impl Iterator<Item = &String> {
+        self.verdicts.iter().filter(|(_, verdict)| **verdict != Verdict::Excused).map(|(name, _)| name)
+    }
+
+    /// Returns whether more agents have left this stage than may fail in it.
+    pub fn needs_replacements(&self) -> bool {
+        let (remaining, total) = (self.observed().count(), self.verdicts.len());
+        remaining == 0 || total - remaining > self.tolerate.of(total)
     }
 
     pub fn handle_reports(&mut self, fleet: &Fleet) {
         let (id, field) = (Some(self.record.revision.id.to_string()), Some(self.record.field()));
-        for (name, verdict) in
-            self.verdicts.iter_mut().filter(|(_, verdict)| !matches!(verdict, Verdict::Failed(_)))
-        {
-            let Some(report) = fleet.agents.get(name).map(|entry| &entry.report) else { continue };
-            let failed = || Verdict::Failed(report.error.clone().unwrap_or_default());
+        let (census, added) = (Some(self.census.field()), self.census.threshold..self.record.threshold);
+        for (name, entry) in &fleet.agents {
+            let report = &entry.report;
+            // An answer to the census may be late, and an older agent takes a revision without one (R18).
+            let takes_part = (report.target == id && report.state != AgentState::Stopped)
+                || (report.seen == census
+                    && is_ready(report)
+                    && added.contains(&position(&self.record.bundle, name)));
+            if has_failed(report, &id) || (takes_part && !self.record.is_final()) {
+                self.admit([name]);
+            }
+            let Some(verdict) = self.verdicts.get_mut(name) else { continue };
             *verdict = match report.state {
-                AgentState::Failed if report.target == id => failed(),
-                AgentState::Unhealthy if report.installed == id => failed(),
+                _ if matches!(verdict, Verdict::Failed(_)) => continue,
+                _ if has_failed(report, &id) => Verdict::Failed(report.error.clone().unwrap_or_default()),
+                // The agent has restarted since the census. With a failing disk, it cannot tell whether it had begun.
+                _ if report.seen >= field && report.target < id && is_ready(report) => Verdict::Excused,
                 _ if report.seen >= field
                     && report.installed == id
                     && report.healthy_ms >= Some(self.record.bake_ms.into()) =>

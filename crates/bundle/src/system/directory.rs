@@ -3,6 +3,7 @@
 //! ```text
 //! mangrove-bundle                            marks the directory as an agent's
 //! state                                      a checksum and JSON, replaced atomically
+//! reserve                                    space for going back on a full disk
 //! archives/HASH                              allows a repair without the cluster
 //! versions/HASH.RANDOM/                      complete and flushed before it gets this name
 //! current/..data -> ../versions/HASH.RANDOM  the switch is one rename
@@ -12,20 +13,24 @@
 //! `current` is a real directory whose links are replaced at each switch, because a program that watches it would not
 //! notice a change of `current` itself.
 
+mod reserve;
+mod version;
+
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use files::sync;
 use serde::{Deserialize, Serialize};
-use walkdir::WalkDir;
 
+use self::version::Manifest;
 use crate::agent::SavedState;
-use crate::archive::{Archive, Content, FILES_MAX, FileChecker, VerifiedArchive};
+use crate::archive::{Archive, Content, VerifiedArchive};
 
 const MARKER: &str = "mangrove-bundle";
 pub const DATA_LINK: &str = "..data";
@@ -33,6 +38,17 @@ const STATE_BYTES_RESERVED: usize = 8_192;
 const STATE_FORMAT: u32 = 1;
 /// The number of versions that stay besides the current, the good and the new one.
 const SPARE_VERSIONS: usize = 1;
+
+static PROGRESS: AtomicUsize = AtomicUsize::new(0);
+
+/// Returns a number that changes with each file that this process handles. It tells a slow disk from one that hangs.
+pub fn progress() -> usize {
+    PROGRESS.load(Ordering::Relaxed)
+}
+
+fn note_progress() {
+    PROGRESS.fetch_add(1, Ordering::Relaxed);
+}
 
 #[derive(Serialize, Deserialize)]
 struct StateFile {
@@ -46,6 +62,7 @@ pub struct Directory {
     bundle: String,
     /// Holds the lock.
     handle: Mutex<File>,
+    warn: fn(&str),
 }
 
 /// Returns whether an error of `open` or `load` needs the operator, so that a retry is pointless.
@@ -64,7 +81,7 @@ pub fn is_refusal(error: &io::Error) -> bool {
 }
 
 fn mark(root: &Path) -> io::Result<()> {
-    create_file(&root.join(MARKER), false)?;
+    files::create_new(&root.join(MARKER), 0o644)?;
     sync(root)
 }
 
@@ -86,8 +103,8 @@ fn lock(root: &Path) -> io::Result<File> {
 }
 
 impl Directory {
-    pub fn open(root: &Path, bundle: &str) -> io::Result<Self> {
-        Ok(Self { root: root.to_owned(), bundle: bundle.to_owned(), handle: lock(root)?.into() })
+    pub fn open(root: &Path, bundle: &str, warn: fn(&str)) -> io::Result<Self> {
+        Ok(Self { root: root.to_owned(), bundle: bundle.to_owned(), handle: lock(root)?.into(), warn })
     }
 
     /// Takes the directory again if someone has removed, replaced or emptied it, and returns whether that was necessary.
@@ -141,23 +158,46 @@ impl Directory {
         let (path, temporary) = (self.root.join("state"), self.root.join("state.new"));
         remove(&temporary)?;
         let contents = format!("{}\n{json}", blake3::hash(json.as_bytes()));
-        let name = files::replace(&path, &temporary, 0o644, |file| file.write_all(contents.as_bytes()))?;
+        reserve::retry(&self.root, || {
+            files::replace(&path, &temporary, 0o644, |file| file.write_all(contents.as_bytes()))?.sync()
+        })
+        .map_err(naming("state".as_ref()))?;
         // This reserves room for the next state, so that a revert works on a disk that has filled up since.
         let _ = fs::write(temporary, [b' '; STATE_BYTES_RESERVED]);
-        name.sync()
+        Ok(())
     }
 
     /// Returns an intact version with this content, if that needs no download.
     pub fn find(&self, content: Content, good: Option<Content>) -> io::Result<Option<PathBuf>> {
         let versions = self.root.join("versions");
         let mut paths = names(&versions)?.into_iter().map(|name| versions.join(name));
-        if let Some(path) = paths.find(|path| holds(path, content) && verify_version(path, content).is_ok()) {
+        if let Some(path) =
+            paths.find(|path| holds(path, content) && self.verify_version(path, content).is_ok())
+        {
             // An earlier run may have ended just after it named the version.
             return sync(&versions).map(|()| Some(path));
         }
-        let bytes = fs::read(self.root.join("archives").join(stem(content)));
-        let archive = bytes.and_then(|bytes| Archive { content, bytes }.verify());
-        archive.ok().map(|archive| self.unpack(&archive, good)).transpose()
+        self.read_archive(content).map(|archive| self.unpack(&archive, good)).transpose()
+    }
+
+    fn read_archive(&self, content: Content) -> Option<VerifiedArchive> {
+        let bytes = fs::read(self.root.join("archives").join(stem(content))).ok()?;
+        Archive { content, bytes }.verify().ok()
+    }
+
+    /// Returns the top-level names of the content if the version is intact.
+    fn verify_version(&self, path: &Path, content: Content) -> io::Result<BTreeSet<OsString>> {
+        match self.read_archive(content).map(|archive| Manifest::new(&archive)).transpose()? {
+            Some(manifest) => manifest.verify(path).map(|()| manifest.top_level_names()),
+            None => version::verify_hash(path, content).and_then(|()| names(path)),
+        }
+    }
+
+    /// Removes something that is not in the way. It may hold files of another user.
+    fn discard(&self, path: &Path) {
+        if let Err(error) = remove(path) {
+            (self.warn)(&format!("cannot remove {error}"));
+        }
     }
 
     /// Writes a new version, and returns its path.
@@ -169,13 +209,14 @@ impl Directory {
         self.remove_old_versions(*content, good)?;
         [&versions, &archives].into_iter().try_for_each(|path| create_directory(path))?;
         // A partial version must not keep a disk full.
-        write_version(archive, &temporary).inspect_err(|_| drop(remove(&temporary)))?;
+        version::write(archive, &temporary).inspect_err(|_| drop(remove(&temporary)))?;
         let path = versions.join(format!("{}.{:08x}", stem(*content), rand::random::<u32>()));
         fs::rename(temporary, &path)?;
         sync(&versions)?;
         // The copy is optional and is verified before use, so it needs no flush.
         let copy = archives.join(stem(*content));
-        if fs::write(&copy, bytes).is_err() {
+        remove(&copy)?;
+        if files::create_new(&copy, 0o600).and_then(|mut file| file.write_all(bytes)).is_err() {
             remove(&copy)?;
         }
         Ok(path)
@@ -196,7 +237,7 @@ impl Directory {
             path.file_name() != current.file_name() && !good.is_some_and(|good| holds(path, good))
         });
         old.sort_by_cached_key(|path| path.metadata().and_then(|metadata| metadata.modified()).ok());
-        old.iter().rev().skip(SPARE_VERSIONS).try_for_each(|path| remove(path))?;
+        old.iter().rev().skip(SPARE_VERSIONS).for_each(|path| self.discard(path));
         let mut kept = names(&versions)?;
         kept.extend(good.into_iter().chain([new]).map(|content| stem(content).into()));
         let is_unused =
@@ -204,14 +245,21 @@ impl Directory {
         names(&archives)?.iter().filter(is_unused).try_for_each(|name| remove(&archives.join(name)))
     }
 
-    /// Makes a version current. This writes no file, so a restoration works on a full disk.
+    /// Makes a version current.
     pub fn switch(&self, version: &Path) -> io::Result<()> {
+        let _ = reserve::refill(&self.root);
+        version::touch(version);
+        reserve::retry(&self.root, || self.replace_links(version))
+    }
+
+    fn replace_links(&self, version: &Path) -> io::Result<()> {
         let (current, temporary) = (self.root.join("current"), self.root.join("link.new"));
         let replace_link = |link: PathBuf, target: PathBuf| {
+            note_progress();
             if link.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
                 remove(&link)?;
             }
-            symlink(target, &temporary).and_then(|()| fs::rename(&temporary, link))
+            symlink(target, &temporary).and_then(|()| fs::rename(&temporary, &link)).map_err(naming(&link))
         };
         let new_names = names(version)?;
         if new_names.is_empty() {
@@ -227,18 +275,26 @@ impl Directory {
             .iter()
             .try_for_each(|name| replace_link(current.join(name), Path::new(DATA_LINK).join(name)))?;
         for name in names(&current)?.difference(&new_names).filter(|name| *name != DATA_LINK) {
-            remove(&current.join(name))?;
+            if is_own_link(&current, name) {
+                remove(&current.join(name))?;
+            } else {
+                self.discard(&current.join(name));
+            }
         }
         sync(&current)
     }
 
-    /// Checks that `current` shows this content.
+    /// Checks that `current` shows this content, and tries to remove additions.
     pub fn verify(&self, content: Content) -> io::Result<()> {
         let current = self.root.join("current");
-        verify_version(&current.join(DATA_LINK), content)?;
-        let expected = names(&current.join(DATA_LINK))?;
-        if let Some(name) = names(&current)?.difference(&expected).find(|name| *name != DATA_LINK) {
-            return Err(io::Error::other(format!("{name:?} was added")));
+        let link = fs::read_link(current.join(DATA_LINK)).map_err(naming(DATA_LINK.as_ref()))?;
+        // Nothing may be removed from a directory that is not the agent's.
+        if link.parent() != Some("../versions".as_ref()) {
+            return Err(io::Error::other(format!("the link {DATA_LINK:?} was replaced")));
+        }
+        let expected = self.verify_version(&current.join(link), content)?;
+        for name in names(&current)?.difference(&expected).filter(|name| *name != DATA_LINK) {
+            let _ = remove(&current.join(name));
         }
         match expected.iter().find(|name| !is_own_link(&current, name)) {
             Some(name) => Err(io::Error::other(format!("the link {name:?} was replaced or removed"))),
@@ -254,37 +310,9 @@ pub fn is_version_of(current: &Path, version: &Path) -> bool {
         && version.parent() == Some(&current.with_file_name("versions"))
 }
 
-fn write_version(archive: &VerifiedArchive, root: &Path) -> io::Result<()> {
-    archive.unpack(|path, is_executable, reader| {
-        let path = root.join(path);
-        create_directory(path.parent().unwrap_or(root))?;
-        io::copy(reader, &mut create_file(&path, is_executable)?).map(drop)
-    })?;
-    // Flushing at the end lets the file system commit the files together.
-    WalkDir::new(root).contents_first(true).into_iter().try_for_each(|entry| sync(entry?.path()))?;
-    // A file system that changes names or modes would otherwise cause a repair at every verification.
-    verify_version(root, archive.archive().content)
-}
-
-fn verify_version(root: &Path, content: Content) -> io::Result<()> {
-    let changed = || io::Error::other("a file was changed or damaged");
-    let (mut paths, mut checker) = (BTreeSet::new(), FileChecker::default());
-    for entry in WalkDir::new(root).min_depth(1) {
-        let entry = entry?;
-        if entry.file_type().is_file() && paths.len() < FILES_MAX {
-            paths.insert(
-                entry.path().strip_prefix(root).ok().and_then(Path::to_str).ok_or_else(changed)?.to_owned(),
-            );
-        } else if !entry.file_type().is_dir() {
-            return Err(changed());
-        }
-    }
-    for path in paths {
-        let mut file = File::open(root.join(&path))?;
-        let metadata = file.metadata()?;
-        io::copy(&mut file, checker.add(&path, metadata.mode() & 0o100 != 0, metadata.len())?)?;
-    }
-    if checker.finish()? == content.hash { Ok(()) } else { Err(changed()) }
+/// Returns a function that adds a path to an error.
+fn naming(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{path:?}: {error}"))
 }
 
 /// Returns the part of a hash that names files. It is short, so that a link to a version fits into its inode.
@@ -297,6 +325,7 @@ fn holds(version: &Path, content: Content) -> bool {
 }
 
 fn is_own_link(current: &Path, name: &OsString) -> bool {
+    note_progress();
     fs::read_link(current.join(name)).is_ok_and(|target| target == Path::new(DATA_LINK).join(name))
 }
 
@@ -312,14 +341,12 @@ fn create_directory(path: &Path) -> io::Result<()> {
     if path.is_dir() { Ok(()) } else { DirBuilder::new().recursive(true).mode(0o755).create(path) }
 }
 
-fn create_file(path: &Path, is_executable: bool) -> io::Result<File> {
-    files::create_new(path, if is_executable { 0o755 } else { 0o644 })
-}
-
 fn remove(path: &Path) -> io::Result<()> {
+    note_progress();
     match path.symlink_metadata() {
         Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(path),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         _ => fs::remove_file(path),
     }
+    .map_err(naming(path))
 }

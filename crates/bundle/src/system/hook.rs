@@ -42,7 +42,8 @@ impl HookCommand<'_> {
             Ok(Err(error)) => format!("cannot be run: {error}"),
             Err(_) => format!("timed out after {:?}", self.timeout),
         };
-        let output = String::from_utf8_lossy(&output).split_whitespace().collect::<Vec<_>>().join(" ");
+        let output = anstream::adapter::strip_str(&String::from_utf8_lossy(&output)).to_string();
+        let output = output.split_whitespace().collect::<Vec<_>>().join(" ");
         let separator = if output.is_empty() { "" } else { ": " };
         Err(sanitize(&format!("the {} {problem}{separator}{output}", self.label)))
     }

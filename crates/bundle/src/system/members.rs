@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use api::reports::{REPORT_INTERVAL, ReportEntry, is_name};
+use api::reports::{AgentReport, AgentState, REPORT_INTERVAL, ReportEntry, is_name};
 use client::{Client, Error};
 use command::explain::error_message;
 use futures_util::future::join_all;
@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use crate::fleet::{Fleet, Unanswered};
 
+const UNKNOWN_ADDRESS: &str = "its address is unknown; pass it with --endpoint";
 const PAGES_MAX: usize = 100;
 /// How long to wait for a member that the cluster considers to be down. It may only be cut off from the other members.
 const DOWN_MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,7 +25,7 @@ pub struct Member {
 impl Member {
     /// Returns each report with the time at which it was read.
     async fn read_reports(&self, bundle: &str) -> Result<Vec<(Instant, ReportEntry)>, String> {
-        let mut result = Err("its address is unknown; pass it with --endpoint".to_owned());
+        let mut result = Err(UNKNOWN_ADDRESS.to_owned());
         for client in &self.clients {
             result = self.read_pages(client, bundle).await;
             if result.is_ok() {
@@ -32,6 +33,27 @@ impl Member {
             }
         }
         result
+    }
+
+    /// Reports a clean stop on behalf of an agent, and returns whether this member knew it.
+    pub async fn mark_stopped(&self, bundle: &str, agent: &str) -> Result<bool, String> {
+        let mut problem = UNKNOWN_ADDRESS.to_owned();
+        for client in &self.clients {
+            let Ok(mut entries) = self.read_pages(client, bundle).await.map_err(|reason| problem = reason)
+            else {
+                continue;
+            };
+            entries.retain(|(_, entry)| entry.agent == agent);
+            for (_, entry) in &entries {
+                let report = AgentReport { state: AgentState::Stopped, error: None, ..entry.report.clone() };
+                client
+                    .put_report(bundle, agent, &report)
+                    .await
+                    .map_err(|error| error_message(error, false))?;
+            }
+            return Ok(!entries.is_empty());
+        }
+        Err(problem)
     }
 
     async fn read_uptime(&self) -> Option<Duration> {

@@ -3,23 +3,49 @@
 //! A Kubernetes ConfigMap and an agent's `current` are *versioned directories*: the link `..data` leads to the files, and
 //! each visible name is a link through it. Only the visible names are published.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::fs;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use clap::Args;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use walkdir::WalkDir;
 
 use super::directory::{DATA_LINK, is_version_of};
-use crate::archive::{FILES_MAX, File, FileChecker, Files};
+use crate::archive::{Archive, FILES_MAX, File, FileChecker, Files, PRIVATE_LIST, Packer, read_private_list};
 use crate::signature::SigningKey;
 
 const IGNORE_FILE: &str = ".bundleignore";
 /// A larger file is not tested for being a signing key.
-const KEY_BYTES_MAX: usize = 1_024;
+const KEY_BYTES_MAX: u64 = 1_024;
+const NAMED_PATHS_MAX: usize = 10;
+
+#[derive(Debug, Clone, Copy, Args)]
+pub struct SourceOptions {
+    /// Also copy what links outside the directory lead to
+    #[arg(long)]
+    follow_links: bool,
+
+    /// Let only the agent's user read the files that other users cannot read here
+    #[arg(long)]
+    keep_private: bool,
+}
+
+#[derive(Default)]
+pub struct Source {
+    root: PathBuf,
+    /// The executable bit and the size of each file. A link counts as the file or directory that it leads to.
+    files: BTreeMap<String, (bool, u64)>,
+    /// The target of each link `..data`.
+    versions: BTreeMap<PathBuf, PathBuf>,
+    empty_directories: BTreeSet<PathBuf>,
+    /// The files that other users cannot read here.
+    pub restricted: BTreeSet<String>,
+    private: BTreeSet<String>,
+}
 
 fn file_error(path: &Path, problem: impl Display) -> io::Error {
     io::Error::other(format!("{path:?} {problem}"))
@@ -29,8 +55,8 @@ fn unreadable(path: &Path, cause: impl Display) -> io::Error {
     file_error(path, format_args!("cannot be read: {cause}"))
 }
 
-fn read_ignore_file(root: &Path) -> io::Result<Gitignore> {
-    let (mut builder, path) = (GitignoreBuilder::new(root), root.join(IGNORE_FILE));
+fn read_ignore_file(root: &Path, name: &str) -> io::Result<Gitignore> {
+    let (mut builder, path) = (GitignoreBuilder::new(root), root.join(name));
     if path.exists() && !path.is_file() {
         return Err(file_error(&path, "is not a regular file"));
     }
@@ -39,7 +65,7 @@ fn read_ignore_file(root: &Path) -> io::Result<Gitignore> {
         Err(_) if path.symlink_metadata().is_err() => String::new(),
         Err(error) => return Err(unreadable(&path, error)),
     };
-    for line in text.lines().chain([".git", &format!("/{IGNORE_FILE}")]) {
+    for line in text.split(['\r', '\n']).chain([".git", &format!("/{IGNORE_FILE}")]) {
         builder.add_line(None, line).map_err(|error| unreadable(&path, error))?;
     }
     builder.build().map_err(|error| unreadable(&path, error))
@@ -69,13 +95,10 @@ fn resolve_version(root: &Path, link: &Path) -> io::Result<PathBuf> {
     Ok(version)
 }
 
-/// Returns the metadata of each file. A link counts as the file or directory that it leads to. `versions` receives the
-/// target of each link `..data`.
-fn list(
-    root: &Path,
-    versions: &mut BTreeMap<PathBuf, PathBuf>,
-) -> io::Result<BTreeMap<String, fs::Metadata>> {
-    let (ignored, mut files) = (read_ignore_file(root)?, BTreeMap::new());
+fn list(root: &Path, follows_links: bool) -> io::Result<Source> {
+    let mut source = Source { root: root.to_owned(), ..Source::default() };
+    let Source { files, versions, empty_directories, restricted, .. } = &mut source;
+    let (ignored, mut closed_directories) = (read_ignore_file(root, IGNORE_FILE)?, BTreeSet::new());
     let is_ignored =
         |path: &Path| path != root && (is_internal(path) || ignored.matched(path, path.is_dir()).is_ignore());
     let entries =
@@ -97,51 +120,159 @@ fn list(
         let data_link = entry.path().join(DATA_LINK);
         if number > 2 * FILES_MAX {
             return Err(io::Error::other("it exceeds the limit of 10,000 files or directories"));
-        } else if entry.path_is_symlink() && !is_inside(entry.path().canonicalize()?) {
-            return Err(file_error(path, "is a link that leaves the directory"));
-        } else if entry.file_type().is_file() {
-            files.insert(
-                path.to_str().ok_or_else(|| file_error(path, "is not UTF-8"))?.to_owned(),
-                entry.metadata()?,
-            );
-        } else if !entry.file_type().is_dir() {
+        } else if entry.path_is_symlink() && !follows_links && !is_inside(entry.path().canonicalize()?) {
+            return Err(file_error(
+                path,
+                "is a link that leaves the directory: pass --follow-links to copy its target",
+            ));
+        }
+        let metadata = entry.metadata()?;
+        empty_directories.remove(path.parent().unwrap_or(path));
+        if metadata.is_file() {
+            let name = path.to_str().ok_or_else(|| file_error(path, "is not UTF-8"))?;
+            files.insert(name.to_owned(), (metadata.mode() & 0o100 != 0, metadata.len()));
+            if metadata.mode() & 0o004 == 0
+                || path.ancestors().any(|parent| closed_directories.contains(parent))
+            {
+                restricted.insert(name.to_owned());
+            }
+        } else if !metadata.is_dir() {
             return Err(file_error(path, "is not a regular file"));
-        } else if data_link.is_symlink() {
-            versions.insert(data_link.clone(), resolve_version(root, &data_link)?);
+        } else {
+            empty_directories.insert(path.to_owned());
+            closed_directories.extend((number > 0 && metadata.mode() & 0o001 == 0).then(|| path.to_owned()));
+            if data_link.is_symlink() {
+                versions.insert(data_link.clone(), resolve_version(root, &data_link)?);
+            }
         }
     }
-    Ok(files)
+    Ok(source)
 }
 
-fn is_signing_key(bytes: &[u8]) -> bool {
-    bytes.len() <= KEY_BYTES_MAX
-        && model::text::decode_text(bytes.to_vec()).is_ok_and(|text| SigningKey::parse(&text).is_some())
+fn is_signing_key(bytes: Vec<u8>) -> bool {
+    model::text::decode_text(bytes).is_ok_and(|text| SigningKey::parse(&text).is_some())
 }
 
-pub fn read(directory: &Path) -> io::Result<Files> {
-    let (root, mut files, mut checker) = (directory.canonicalize()?, Files::new(), FileChecker::default());
-    if !root.is_dir() {
-        return Err(io::Error::other("it is not a directory"));
+fn warning(problem: &str, mut paths: impl Iterator<Item = impl std::fmt::Debug>) -> Option<String> {
+    let mut names = Vec::from_iter(paths.by_ref().take(NAMED_PATHS_MAX).map(|path| format!("{path:?}")));
+    if let omitted @ 1.. = paths.count() {
+        names.push(format!("and {omitted} more"));
     }
-    let mut versions = BTreeMap::new();
-    for (path, metadata) in list(&root, &mut versions)? {
-        let (mut bytes, is_executable) = (Vec::new(), metadata.mode() & 0o100 != 0);
-        checker.add(&path, is_executable, metadata.len())?;
-        let size = fs::File::open(root.join(&path))
-            .and_then(|file| file.take(metadata.len() + 1).read_to_end(&mut bytes));
-        if size.map_err(|error| unreadable(path.as_ref(), error))? as u64 != metadata.len() {
-            return Err(changed(path.as_ref()));
+    (!names.is_empty()).then(|| format!("warning: {problem}: {}", names.join(", ")))
+}
+
+impl Source {
+    /// Lists the directory, and checks the limits that do not depend on the contents.
+    pub fn open(directory: &Path, options: SourceOptions) -> io::Result<Self> {
+        let (root, mut checker) = (directory.canonicalize()?, FileChecker::default());
+        if !root.is_dir() {
+            return Err(io::Error::other("it is not a directory"));
         }
-        if is_signing_key(&bytes) {
-            let problem = format!("is a secret signing key: move it, or list it in {IGNORE_FILE}");
-            return Err(file_error(path.as_ref(), problem));
+        let mut source = list(&root, options.follow_links)?;
+        source.restricted.remove(PRIVATE_LIST);
+        source.files.remove(PRIVATE_LIST);
+        // The list applies even if a pattern such as `.*` excludes it.
+        if root.join(PRIVATE_LIST).is_file() {
+            let paths = fs::File::open(root.join(PRIVATE_LIST)).and_then(read_private_list);
+            source.private = paths.map_err(|error| unreadable(PRIVATE_LIST.as_ref(), error))?;
         }
-        files.insert(path, File { bytes, is_executable });
+        if let Some(path) = source.private.iter().find(|path| !source.files.contains_key(*path)) {
+            return Err(file_error(
+                path.as_ref(),
+                format_args!("is in {PRIVATE_LIST}, but is not a published file"),
+            ));
+        }
+        if options.keep_private {
+            source.private.extend(source.restricted.clone());
+        }
+        if !source.private.is_empty() {
+            source.files.insert(PRIVATE_LIST.to_owned(), (false, source.private_list().len() as u64));
+        }
+        for (path, (is_executable, size)) in &source.files {
+            checker.add(path, *is_executable, *size)?;
+        }
+        checker.finish().map(|_| source)
     }
-    for (link, version) in versions {
-        if link.canonicalize().ok() != Some(version) {
-            return Err(changed(&link));
-        }
+
+    fn private_list(&self) -> String {
+        self.private.iter().flat_map(|path| [path.as_str(), "\n"]).collect()
     }
-    checker.finish().map(|_| files)
+
+    /// Describes what the servers will get differently than the user may expect.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        let git = read_ignore_file(&self.root, ".gitignore").unwrap_or_else(|_| Gitignore::empty());
+        let public =
+            || self.files.keys().filter(|path| *path != PRIVATE_LIST && !self.private.contains(*path));
+        let warnings = [
+            warning(
+                "without --keep-private, all users of the servers may read these private files",
+                self.restricted.difference(&self.private),
+            ),
+            warning(
+                "these files are published, because only .gitignore lists them, and not .bundleignore",
+                public().filter(|path| git.matched_path_or_any_parents(path, false).is_ignore()),
+            ),
+            warning(
+                "these files exclude nothing, because they are not at the top level",
+                public().filter(|path| Path::new(path).ends_with(IGNORE_FILE)),
+            ),
+            warning(
+                "these directories are left out until they have a file, such as .keep",
+                self.empty_directories.iter(),
+            ),
+        ];
+        warnings.into_iter().flatten()
+    }
+
+    fn for_each_file(
+        &self,
+        mut visit: impl FnMut(&str, bool, u64, &mut dyn Read) -> io::Result<()>,
+    ) -> io::Result<()> {
+        for (path, &(is_executable, size)) in &self.files {
+            if path == PRIVATE_LIST {
+                visit(path, is_executable, size, &mut self.private_list().as_bytes())?;
+                continue;
+            }
+            let describe = |error: io::Error| match error.raw_os_error() {
+                Some(_) => unreadable(path.as_ref(), error),
+                None => error,
+            };
+            let (mut file, mut start) =
+                (fs::File::open(self.root.join(path)).map_err(describe)?.take(size + 1), Vec::new());
+            file.by_ref().take(KEY_BYTES_MAX).read_to_end(&mut start).map_err(describe)?;
+            if size <= KEY_BYTES_MAX && is_signing_key(start.clone()) {
+                let problem = format!("is a secret signing key: move it, or list it in {IGNORE_FILE}");
+                return Err(file_error(path.as_ref(), problem));
+            }
+            visit(path, is_executable, size, &mut start.as_slice().chain(&mut file)).map_err(describe)?;
+            if file.limit() != 1 {
+                return Err(changed(path.as_ref()));
+            }
+        }
+        let switched =
+            self.versions.iter().find(|(link, version)| link.canonicalize().ok().as_ref() != Some(*version));
+        switched.map_or(Ok(()), |(link, _)| Err(changed(link)))
+    }
+
+    pub fn pack(&self) -> io::Result<Archive> {
+        let mut packer = Packer::new()?;
+        let result = self
+            .for_each_file(|path, is_executable, size, reader| packer.add(path, is_executable, size, reader));
+        let largest = self.files.iter().max_by_key(|(_, (_, size))| size);
+        result.and_then(|()| packer.finish()).map_err(|error| match (error.kind(), largest) {
+            (io::ErrorKind::FileTooLarge, Some((path, _))) => {
+                io::Error::other(format!("{error}, and its largest file is {path:?}"))
+            }
+            _ => error,
+        })
+    }
+
+    pub fn to_files(&self) -> io::Result<Files> {
+        let mut files = Files::new();
+        self.for_each_file(|path, is_executable, _, reader| {
+            let file = files.entry(path.to_owned()).or_insert(File { bytes: Vec::new(), is_executable });
+            reader.read_to_end(&mut file.bytes).map(drop)
+        })?;
+        Ok(files)
+    }
 }

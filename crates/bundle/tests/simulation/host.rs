@@ -5,7 +5,7 @@ use std::time::Duration;
 use api::reports::ReportReceipt;
 use bundle::agent::{Action, Agent, AgentOptions, Fault, Hook, Outcome, Reporter, SavedState};
 use bundle::index::{Fields, Index};
-use bundle::record::{Revision, RevisionId, position};
+use bundle::record::{EVERYONE, Revision, RevisionId, position};
 
 use super::world::{BAKE_MS, BUNDLE, Kind, Sabotage, World};
 
@@ -22,7 +22,9 @@ struct Process {
 
 #[derive(Default)]
 pub struct Host {
-    name: String,
+    pub name: String,
+    /// Distinguishes the hosts that share a name.
+    number: usize,
     process: Option<Process>,
     state: SavedState,
     unpacked: Vec<Kind>,
@@ -39,25 +41,34 @@ pub struct Host {
 
 impl Host {
     pub fn new(world: &World) -> Self {
-        Self { name: format!("host-{}", world.pick(1 << 30)), ..Self::default() }
+        let number = world.pick(1 << 30);
+        Self { name: format!("host-{number}"), number, ..Self::default() }
     }
 
-    fn start(&self, world: &World) -> Process {
+    pub fn boot(&mut self, world: &World) {
         let agent = Agent::new(AgentOptions {
             position: position(BUNDLE, &self.name),
             has_health_check: true,
             health_interval: Duration::from_secs(1),
+            start_period: Duration::ZERO,
             verify_interval: Duration::from_secs(300),
             skips_bake: false,
         });
         let (reporter, follower) = (Reporter::new(world.pick(1 << 31) as u32), 3 + world.pick(3));
-        Process { agent, reporter, started_at: world.now.get(), follower, fields: None, outcome: None }
+        self.process = Some(Process {
+            agent,
+            reporter,
+            started_at: world.now.get(),
+            follower,
+            fields: None,
+            outcome: None,
+        });
     }
 
     pub fn step(&mut self, world: &World) {
         let is_busy = self.linked != self.loaded;
         if world.fault(if is_busy { 0.1 } else { 0.005 }) || (self.process.is_none() && world.is_calm.get()) {
-            self.process = Some(self.start(world));
+            self.boot(world);
         }
         let Some(mut process) = self.process.take() else { return };
         if world.fault(0.01) {
@@ -80,14 +91,18 @@ impl Host {
         self.process = Some(process);
     }
 
-    /// Stops the agent cleanly. It starts again at its next step.
+    /// Stops the agent cleanly. Without faults, it starts again at its next step.
     pub fn stop(&mut self, world: &World) {
-        let Process { agent, reporter, started_at, follower, .. } = self.process.take().unwrap();
+        let Some(Process { agent, reporter, started_at, follower, .. }) = self.process.take() else { return };
+        let Some(status) = agent.status() else { return };
         if let Some(state) = agent.state_after_stop() {
             self.state = state;
         }
-        let report = reporter.farewell(agent.status().unwrap(), world.now.get() - started_at);
-        world.reports.borrow_mut().insert((follower - 3, self.name.clone()), (world.now.get(), report));
+        let report = reporter.farewell(status, world.now.get() - started_at);
+        world
+            .reports
+            .borrow_mut()
+            .insert((follower - 3, self.name.clone(), self.number), (world.now.get(), report));
     }
 
     fn report(&self, process: &mut Process, world: &World, now: Duration) {
@@ -102,12 +117,20 @@ impl Host {
             report.healthy_ms = report.healthy_ms.map(|_| u64::MAX);
         }
         let receipt = (!world.fault(0.2)).then(|| {
-            world
-                .reports
-                .borrow_mut()
-                .insert((process.follower - 3, self.name.clone()), (world.now.get(), report));
+            if let Some((id, _)) = report.seen.as_ref().and_then(|seen| seen.split_once('.'))
+                && report.target.as_deref() != Some(id)
+            {
+                world.answers.borrow_mut().insert((self.number, id.to_owned()));
+            }
+            world.reports.borrow_mut().insert(
+                (process.follower - 3, self.name.clone(), self.number),
+                (world.now.get(), report.clone()),
+            );
             ReportReceipt { spread_ms: 10 }
         });
+        if receipt.is_some() || world.has(Sabotage::AssumeDelivery) {
+            process.agent.handle_delivery(&report);
+        }
         process.reporter.handle_receipt(receipt, now);
     }
 
@@ -147,8 +170,14 @@ impl Host {
             }
             Action::Switch => {
                 let (Revision { id, content }, is_good) = self.prepared.unwrap();
+                let is_finished = world.announced.borrow()[&id.to_string()].1.contains(&EVERYONE);
                 world.require(
-                    is_good || Some(id) >= self.highest_switch,
+                    is_finished || world.answers.borrow().contains(&(self.number, id.to_string())),
+                    "an agent that nobody observes gets an unfinished revision",
+                );
+                let is_substitute = is_finished && self.state.good.is_none() && self.state.highest > Some(id);
+                world.require(
+                    is_good || is_substitute || Some(id) >= self.highest_switch,
                     "an agent returns to a superseded revision",
                 );
                 world.note(if is_good { "restoration" } else { "installation" });
@@ -178,10 +207,22 @@ impl Host {
         outcome(!uses_disk || !world.fault(0.01))
     }
 
+    fn target(&self, index: &Index) -> Option<Revision> {
+        let mut covering =
+            index.records.iter().filter(|record| position(BUNDLE, &self.name) < record.threshold);
+        covering
+            .find(|record| record.is_final() || Some(record.revision.id) == self.state.highest)
+            .map(|record| record.revision)
+    }
+
+    pub fn is_ahead(&self, index: &Index) -> bool {
+        self.state.good.map(|good| good.id) > self.target(index).map(|target| target.id)
+    }
+
     /// Checks the host after the faults have ended.
     pub fn check_current(&self, world: &World, has_lost_writes: bool) {
         let index = Index::parse(BUNDLE, &world.read(0, None), &[]);
-        let target = index.target(position(BUNDLE, &self.name)).map(|record| record.revision);
+        let target = self.target(&index);
         let Some(Revision { id, content }) = target.filter(|target| world.has_parts(0, *target)) else {
             return world.require(false, "the current revision is missing or incomplete");
         };

@@ -8,14 +8,14 @@ use super::session::{Request, Session};
 use super::world::{Kind, World};
 
 impl<'a> Run<'a> {
-    fn with_revision(world: &'a World) -> Self {
+    pub(super) fn with_revision(world: &'a World) -> Self {
         let mut run =
             Self { world, hosts: (0..5).map(|_| Host::new(world)).collect(), publishers: Vec::new() };
         run.publish(Request::Plain(Kind::A));
         run
     }
 
-    fn count(&self, kind: Kind) -> usize {
+    pub(super) fn count(&self, kind: Kind) -> usize {
         self.hosts.iter().filter(|host| host.loaded == Some(kind)).count()
     }
 
@@ -23,7 +23,7 @@ impl<'a> Run<'a> {
         self.world.outage_until.set(self.world.now.get() + Duration::from_secs(20));
     }
 
-    fn advance(&mut self, steps: usize) {
+    pub(super) fn advance(&mut self, steps: usize) {
         for _ in 0..steps {
             self.world.converge();
             self.step();
@@ -33,7 +33,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn finish(&mut self) {
+    pub(super) fn finish(&mut self) {
         while !self.publishers.is_empty() {
             self.advance(1);
         }
@@ -42,13 +42,13 @@ impl<'a> Run<'a> {
         assert_eq!(self.world.violations.take(), [].into());
     }
 
-    fn publish(&mut self, request: Request) {
+    pub(super) fn publish(&mut self, request: Request) {
         self.start(request, true);
         self.finish();
     }
 
     /// Starts a rollout of `B`, and returns the index of the first host that loads it.
-    fn reach_canary(&mut self) -> usize {
+    pub(super) fn reach_canary(&mut self) -> usize {
         self.start(Request::Staged(Kind::B), true);
         let canary = (0..100).find_map(|_| {
             self.advance(1);
@@ -57,14 +57,14 @@ impl<'a> Run<'a> {
         canary.unwrap()
     }
 
-    /// Returns the number of stages that `B` has entered.
-    fn stages(&self) -> usize {
+    /// Returns the number of stages that `B` has entered. A census raises the threshold by one.
+    pub(super) fn stages(&self) -> usize {
         self.world
             .announced
             .borrow()
             .values()
             .filter(|(kind, _)| *kind == Kind::B)
-            .map(|(_, stages)| stages.len())
+            .map(|(_, stages)| stages.iter().filter(|threshold| !stages.contains(&(**threshold - 1))).count())
             .sum()
     }
 }
@@ -117,13 +117,14 @@ fn gate_sees_a_failure_during_its_command() {
 fn gate_waits_for_its_only_agent_to_restart() {
     let world = World::new(1, None);
     let mut run = Run::with_revision(&world);
+    run.hosts.drain(1..).for_each(|mut host| host.stop(&world));
     let canary = run.reach_canary();
     let mut host = run.hosts.remove(canary);
     host.stop(&world);
     run.advance(6);
     run.hosts.push(host);
     run.finish();
-    assert_eq!(run.count(Kind::B), 5);
+    assert_eq!(run.count(Kind::B), 1);
 }
 
 #[test]
@@ -169,6 +170,7 @@ fn gate_outlasts_some_clean_restarts_but_not_endless_ones() {
     for (restarts, expected) in [(3, Kind::B), (20, Kind::A)] {
         let world = World::new(1, None);
         let mut run = Run::with_revision(&world);
+        run.hosts.drain(1..).for_each(|mut host| host.stop(&world));
         let canary = run.reach_canary();
         run.advance(8);
         for _ in 0..restarts {
@@ -176,6 +178,6 @@ fn gate_outlasts_some_clean_restarts_but_not_endless_ones() {
             run.advance(20);
         }
         run.finish();
-        assert_eq!(run.count(expected), 5, "{restarts} restarts");
+        assert_eq!(run.count(expected), 1, "{restarts} restarts");
     }
 }

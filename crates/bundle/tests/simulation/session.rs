@@ -8,7 +8,7 @@ use bundle::archive::Content;
 use bundle::fleet::Fleet;
 use bundle::index::{Fields, Index};
 use bundle::publisher::{Amount, Environment, Plan, Publisher, RequestError, Store, download};
-use bundle::record::{Record, RevisionId};
+use bundle::record::{EVERYONE, Record, RevisionId};
 use bytes::Bytes;
 
 use super::world::{BAKE_MS, BUNDLE, Key, Kind, SKEW_MS, Sabotage, World};
@@ -40,7 +40,7 @@ impl Session<'_> {
     async fn plan_rollback(&self) -> Option<(Kind, Option<Content>)> {
         let index = Index::parse(BUNDLE, &self.read_index().await.ok()?, &[]);
         let archive = download(self, index.previous()?.revision).await.ok()?;
-        Some((Kind::of(archive.archive().content), index.target(0).map(|record| record.revision.content)))
+        Some((Kind::of(archive.archive().content), index.withdrawn_by(archive.archive().content)))
     }
 
     pub async fn run(self, request: Request) {
@@ -150,7 +150,10 @@ impl Store for Session<'_> {
             let (kind, stages) =
                 announced.entry(revision.id.to_string()).or_insert((Kind::of(revision.content), [].into()));
             stages.insert(threshold);
-            self.world.require(!kind.is_bad() || stages.len() == 1, "a bad revision passes a gate");
+            self.world.require(
+                !kind.is_bad() || threshold != EVERYONE || stages.len() == 1,
+                "a bad revision passes a gate",
+            );
         }
         let source = message.strip_prefix("revert to ").map(|id| (id.parse().unwrap(), revision.id));
         self.world.reverts.borrow_mut().extend(source);
@@ -185,8 +188,8 @@ impl Environment for Session<'_> {
             return Err("unavailable".into());
         }
         let reports = self.world.reports.borrow();
-        let reachable = reports.iter().filter(|((member, _), _)| Some(*member) != self.world.isolated.get());
-        let entries = reachable.map(|((_, agent), (received_at, report))| ReportEntry {
+        let reachable = reports.iter().filter(|((member, ..), _)| Some(*member) != self.world.isolated.get());
+        let entries = reachable.map(|((_, agent, _), (received_at, report))| ReportEntry {
             agent: agent.clone(),
             age_ms: (self.now() - *received_at).as_millis() as u64,
             report: report.clone(),
@@ -194,7 +197,11 @@ impl Environment for Session<'_> {
         Ok(Fleet::merge(entries.collect(), Vec::new()))
     }
 
-    async fn run_gate_command(&self, _: RevisionId) -> Result<(), String> {
+    async fn run_gate_command(&self, id: RevisionId) -> Result<(), String> {
+        self.world.require(
+            !self.world.announced.borrow()[&id.to_string()].0.is_bad(),
+            "a bad revision passes a gate",
+        );
         self.sleep(self.world.gate_until.get().saturating_sub(self.now())).await;
         Ok(())
     }
@@ -214,5 +221,9 @@ impl Environment for Session<'_> {
         self.world.is_interrupted.get() || self.world.fault(0.002)
     }
 
-    fn show_progress(&self, _: &str) {}
+    fn show_progress(&self, text: &str) {
+        if text.contains("replacing") {
+            self.world.note("replacement");
+        }
+    }
 }

@@ -37,6 +37,8 @@ pub enum Sabotage {
     ForgetPending,
     /// R15.
     OverstateHealth,
+    /// R18.
+    AssumeDelivery,
     IgnoreCheck,
 }
 
@@ -88,6 +90,8 @@ impl Kind {
     }
 }
 
+/// The member, and the name and the number of a host.
+type ReportKey = (usize, String, usize);
 /// A part, or `None` for the index.
 pub type Key = Option<(RevisionId, usize)>;
 /// For each key, the numbers of the writes that a node has seen, and whether each has been deleted.
@@ -112,9 +116,11 @@ pub struct World {
     pub writes: RefCell<Vec<(Bytes, Bytes)>>,
     pub isolated: Cell<Option<usize>>,
     /// The last report of each agent at each member, with the time of its arrival.
-    pub reports: RefCell<BTreeMap<(usize, String), (Duration, AgentReport)>>,
-    /// The files of each announced ID, and the thresholds of its stages.
+    pub reports: RefCell<BTreeMap<ReportKey, (Duration, AgentReport)>>,
+    /// The files of each announced ID, and the thresholds of its records after the first.
     pub announced: RefCell<BTreeMap<String, (Kind, BTreeSet<u32>)>>,
+    /// The hosts that have answered a census, by number, each with the ID of the revision.
+    pub answers: RefCell<BTreeSet<(usize, String)>>,
     pub successes: RefCell<Vec<RevisionId>>,
     /// The source and the ID of each revert.
     pub reverts: RefCell<Vec<(RevisionId, RevisionId)>>,
@@ -214,7 +220,7 @@ impl World {
     pub fn lose_disk(&self) {
         let member = self.pick(3);
         self.nodes.borrow_mut()[member].clear();
-        self.reports.borrow_mut().retain(|(holder, _), _| *holder != member);
+        self.reports.borrow_mut().retain(|(holder, ..), _| *holder != member);
         self.refill(member);
     }
 

@@ -15,7 +15,7 @@ use crate::archive::{Archive, Content};
 use crate::cli::unusable;
 use crate::publisher::Store;
 use crate::record::{Revision, RevisionId};
-use crate::system::directory::{Directory, is_permanent, is_refusal};
+use crate::system::directory::{Directory, is_permanent, is_refusal, progress};
 use crate::system::hook::HookCommand;
 
 pub(super) struct Executor<'a> {
@@ -54,7 +54,8 @@ impl<'a> Executor<'a> {
             Action::Prepare { revision, good } => self.prepare(revision, good.map(|good| good.content)).await,
             Action::Switch => self.in_directory(move |directory| directory.switch(&prepared)).await.map(done),
             Action::Verify(revision) => {
-                self.in_directory(move |directory| directory.verify(revision.content)).await.map(done)
+                let result = self.in_directory(move |directory| directory.verify(revision.content)).await;
+                result.inspect_err(|error| log(&format!("repairing the files: {error}"))).map(done)
             }
         };
         let describe = |error: io::Error| format!("{}: {error}", self.root.display());
@@ -80,8 +81,12 @@ impl<'a> Executor<'a> {
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let (mut task, limit) = (spawn_blocking(work), self.driver.arguments.timeout);
-        if let Ok(result) = timeout(limit, &mut task).await {
-            return result?;
+        let mut last_progress = None;
+        while last_progress != Some(progress()) {
+            last_progress = Some(progress());
+            if let Ok(result) = timeout(limit, &mut task).await {
+                return result?;
+            }
         }
         let reason = format!("the disk hangs: an operation has taken over {limit:?}");
         self.driver.update(|agent, _| agent.handle_stall(reason.clone()));
@@ -103,7 +108,7 @@ impl<'a> Executor<'a> {
     async fn load(&mut self) -> io::Result<Outcome> {
         if self.directory.is_none() {
             let (root, bundle) = (self.root.clone(), self.driver.remote().bundle);
-            self.directory = Some(self.block(move || Directory::open(&root, &bundle)).await?.into());
+            self.directory = Some(self.block(move || Directory::open(&root, &bundle, log)).await?.into());
         }
         let state = self.in_directory(Directory::load).await?;
         if state.is_none() {

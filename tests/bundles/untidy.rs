@@ -1,0 +1,147 @@
+//! Tests sources and applications that have caches, private keys, links and many files.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
+use std::path::Path;
+use std::process::Command;
+
+use super::setup::{Agent, publish, run_bundle, write_source};
+use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, run};
+
+fn start() -> (Cluster, Agent) {
+    let cluster = Cluster::start(1, &[]);
+    let agent = Agent::new(cluster.temp_dir(), "shop", &cluster.nodes[0].url());
+    (cluster, agent)
+}
+
+fn set_mode(path: &Path, mode: u32) {
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+}
+
+fn mode(path: &Path) -> u32 {
+    path.metadata().unwrap().mode() & 0o777
+}
+
+fn write(path: &Path, text: &str) {
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, text).unwrap();
+}
+
+fn run_once_under(wrapper: &[&str], agent: &Agent) -> CommandOutput {
+    let (inner, mut command) = (agent.command(), Command::new("env"));
+    command.args(wrapper).arg(inner.get_program()).args(inner.get_args()).arg("--once");
+    run(command.envs(agent.variables.clone()), 4 * WAIT_TIMEOUT)
+}
+
+#[test]
+fn additions_and_unsafe_modes_are_undone_without_a_reload() {
+    let (cluster, agent) = start();
+    publish(cluster.api(0), "one", &[]).expect_code(0);
+    agent.run_once().expect_code(0);
+    let path = |name| agent.path("web/current").join(name);
+    let original = mode(&path("version"));
+    for name in ["bin/__pycache__/run.pyc", "cache", "..data/cache"] {
+        write(&path(name), "");
+    }
+    set_mode(&path("version"), 0o666);
+    set_mode(&path("one.conf"), 0);
+    agent.run_once().expect_code(0);
+    agent.assert_files("one");
+    assert_eq!(agent.loads(), ["one"]);
+    assert_eq!(["version", "one.conf"].map(|name| mode(&path(name))), [original; 2]);
+}
+
+#[test]
+fn repair_names_the_file_and_repeats_the_check_whose_colours_are_dropped() {
+    let (cluster, mut agent) = start();
+    agent.flags.retain(|flag| !flag.starts_with("--check"));
+    agent.flags.push(r"--check=printf '\033[31mred\033[0m '; chmod 640 one.conf".into());
+    publish(cluster.api(0), "one", &[]).expect_code(0);
+    agent.run_once().expect_code(0);
+    write(&agent.path("web/current/bin/run"), "edited");
+    assert!(agent.run_once().expect_code(0).stderr.contains("\"bin/run\" was changed"));
+    assert_eq!(mode(&agent.path("web/current/one.conf")), 0o640);
+    publish(cluster.api(0), "two", &[]).expect_code(0);
+    assert!(agent.run_once().expect_code(1).stderr.contains("): red chmod"));
+}
+
+#[test]
+fn old_version_that_cannot_be_removed_blocks_nothing() {
+    let (cluster, agent) = start();
+    publish(cluster.api(0), "one", &[]).expect_code(0);
+    agent.run_once().expect_code(0);
+    write(&agent.path("web/current/bin/cache/file"), "");
+    let (cache, mut log) = (agent.path("web/current/bin/cache").canonicalize().unwrap(), String::new());
+    set_mode(&cache, 0o555);
+    let is_root = chown(&cache, Some(0), None).is_ok();
+    let wrapper: &[&str] =
+        if is_root { &["setpriv", "--inh-caps=-all", "--bounding-set=-dac_override"] } else { &[] };
+    for version in ["two", "three", "four"] {
+        publish(cluster.api(0), version, &[]).expect_code(0);
+        log += &run_once_under(wrapper, &agent).expect_code(0).stderr;
+    }
+    set_mode(&cache, 0o755);
+    assert!(log.contains("cannot remove"), "{log}");
+    assert_eq!(agent.loads(), ["one", "two", "three", "four"]);
+}
+
+#[test]
+fn private_file_causes_a_warning_or_stays_private_and_is_not_shown() {
+    let ((cluster, agent), source) = (start(), write_source("one"));
+    let (api, dir, key) = (cluster.api(0), source.path().to_str().unwrap(), source.path().join("tls.key"));
+    let diff =
+        |flags: &[&str]| run_bundle(api, "diff", &[&[dir], flags].concat()).expect_code(1).stdout_text();
+    write(&key, "password");
+    set_mode(&key, 0o600);
+    assert!(!(diff(&[]) + &diff(&["--json"])).contains("password"));
+    assert!(diff(&["--show-private"]).contains("password"));
+    assert!(run_bundle(api, "publish", &[dir]).expect_code(0).stderr.contains("tls.key"));
+    agent.run_once().expect_code(0);
+    assert_eq!(run_bundle(api, "publish", &[dir, "--keep-private"]).expect_code(0).stderr, "");
+    agent.run_once().expect_code(0);
+    assert_eq!(mode(&agent.path("web/current/tls.key")), 0o600);
+    assert!(
+        fs::read_dir(agent.path("web/archives")).unwrap().all(|entry| mode(&entry.unwrap().path()) == 0o600)
+    );
+    run_bundle(api, "diff", &[dir, "--keep-private"]).expect_code(0);
+    fs::remove_file(key).unwrap();
+    write(&source.path().join("a\u{202e}b"), "");
+    let text = diff(&[]);
+    assert!(!text.contains("password") && !text.contains('\u{202e}'), "{text}");
+    write(&source.path().join(".bundleprivate"), "*.key");
+    assert!(run_bundle(api, "publish", &[dir]).expect_code(2).stderr.contains("is not a published file"));
+}
+
+#[test]
+fn one_option_follows_outer_links_and_warnings_name_the_surprises() {
+    let ((cluster, agent), source) = (start(), write_source("one"));
+    let (dir, path) = (source.path().to_str().unwrap(), |name| source.path().join(name));
+    write(&cluster.temp_dir().join("module"), "outside");
+    symlink(cluster.temp_dir().join("module"), path("module")).unwrap();
+    fs::create_dir(path("conf.d")).unwrap();
+    for name in [".gitignore", ".env", "bin/.bundleignore"] {
+        write(&path(name), ".env");
+    }
+    assert!(run_bundle(cluster.api(0), "publish", &[dir]).expect_code(2).stderr.contains("--follow-links"));
+    let warnings = run_bundle(cluster.api(0), "publish", &[dir, "--follow-links"]).expect_code(0).stderr;
+    for name in ["conf.d", ".env", "bin/.bundleignore"] {
+        assert!(warnings.contains(&format!(": {name:?}\n")), "{warnings}");
+    }
+    agent.run_once().expect_code(0);
+    assert_eq!(fs::read_to_string(agent.path("web/current/module")).unwrap(), "outside");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn many_files_take_few_flushes() {
+    let tracer = ["strace", "-f", "--seccomp-bpf", "-e", "trace=fsync,fdatasync,syncfs"];
+    if !run(Command::new("env").args(tracer).arg("true"), WAIT_TIMEOUT).status.success() {
+        return println!("SKIPPED: strace does not work here");
+    }
+    let ((cluster, mut agent), source) = (start(), write_source("one"));
+    (0..1_000).for_each(|number| write(&source.path().join(format!("pages/{number}")), ""));
+    run_bundle(cluster.api(0), "publish", &[source.path().to_str().unwrap()]).expect_code(0);
+    agent.flags.push("--timeout=10m".into());
+    let trace = run_once_under(&tracer, &agent).expect_code(0).stderr;
+    assert!(trace.contains("syncfs(") && trace.matches("sync(").count() < 10, "{trace}");
+}
