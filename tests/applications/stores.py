@@ -58,7 +58,7 @@ class Mangrove:
             self.start(member)
         self.operator = Operator(rig.program, f"{MEMBERS[1].ip}:7710")
         self.operator.wait_for("/readyz")
-        self.traefik_token: str | None = self.operator.create_token("traefik", "--read")
+        self.traefik_token: str | None = self.operator.create_token("traefik", "--read=traefik")
         self.token = self.operator.create_token("shop", "--read=flags/", f"--read={SERVICES}", f"--write={SERVICES}")
         if has_follower:
             Path("follow.token").write_text(self.operator.create_token("follower", "--follow"))
