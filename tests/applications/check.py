@@ -90,6 +90,8 @@ def unreachable(test: Deployment) -> None:
     )
     test.always("mirrors keep their values", test.near, lambda view: view.flags.values == ["old", "on"])
     test.always("mirrors keep the catalogue", test.near, lists(test.applications))
+    # Traefik sends nothing on its subscription, so it does not notice that the node restarted during the cut.
+    test.observers = [*test.near, *test.far_side]
     expect_recovery(test)
 
 
