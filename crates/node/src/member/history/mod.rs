@@ -177,8 +177,9 @@ impl ChangeHistory {
             | self.deletes.limit_to(total - writes.min(for_writes))
     }
 
-    /// Records a clean stop. No write may be in flight.
-    pub async fn close(self: Arc<Self>) {
+    /// Records a clean stop. No write may be in flight. A start that has failed before the store was open leaves a gap
+    /// among the removals instead, so that a restart loop adds no files.
+    pub async fn close(self: Arc<Self>, has_store: bool) {
         let close = move || {
             // Only a further record reveals that the last ones were lost.
             if self.deletes.stats().lost > 0 {
@@ -187,7 +188,7 @@ impl ChangeHistory {
             self.deletes.close();
             for (log, is_on) in [
                 (&self.writes, !self.prefixes.is_empty()),
-                (&self.removals, self.removals.config.bytes_max > 0),
+                (&self.removals, has_store && self.removals.config.bytes_max > 0),
             ] {
                 if is_on {
                     log.append(&Record {

@@ -212,7 +212,7 @@ pub async fn run<S: Service>(
     let _ = server.await;
     tokio::join!(roster.save(), node.transport.shutdown(DRAIN_TIMEOUT), traces::shutdown_exporter(exporter));
     let result = close_store(&node.node_state, result).await;
-    Arc::clone(&node.node_state.changes).close().await;
+    Arc::clone(&node.node_state.changes).close(node.node_state.member().is_some()).await;
     if let Some(member) = node.node_state.member() {
         let _ = tokio::task::spawn_blocking(move || member.replica.store.prepare_for_restart()).await;
     }
