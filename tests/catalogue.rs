@@ -105,3 +105,16 @@ fn follower_of_a_slow_relay_becomes_current() {
     cluster.nodes[2].start_and_wait();
     wait_for("the catalogue is current", || !is_stale(cluster.api(2)));
 }
+
+#[test]
+fn returning_follower_gives_services_time_to_renew() {
+    let mut cluster = Cluster::start(1, &["--followers-max=1"]);
+    cluster.add_follower("f1", &[0], &[CATALOGUE]);
+    cluster.nodes[1].start_and_wait();
+    register(&cluster);
+    cluster.nodes[1].stop();
+    renew_and_outlive_ttl(cluster.api(0));
+    cluster.nodes[1].start_and_wait();
+    wait_for("the dead service is gone", || cluster.api(1).list_keys("services/") != SERVICES);
+    assert!(!is_stale(cluster.api(1)));
+}

@@ -252,6 +252,11 @@ impl Replica {
         disk: &mut dyn Disk,
     ) -> Result<Applied, FailureKind> {
         self.save(disk)?;
+        // Garbage collection keeps a stale catalogue readable, so it must get to the expired values before the upstream does.
+        let bounds = GcBounds::new(self.vouched_watermark(), self.meta.bounds.horizon);
+        if self.store.is_expiry_delayed(&[], bounds.horizon) {
+            self.store.advance_gc(bounds, usize::MAX)?;
+        }
         // A burst can use up the store's budget although the disk has space, so it is measured again once.
         let (mut has_measured, mut omitted_bytes) = (false, 0);
         entries.retain(|(key, entry)| {
