@@ -289,6 +289,7 @@ fn encode_in_format(event: &WatchEvent<'_>, as_text: bool) -> Bytes {
                 .concat()
                 .into()
         }
+        WatchEvent::SnapshotPending => ": beat\n\n".into(),
         WatchEvent::Synced { id, freshness } => encode_event("synced", Some(id), &freshness),
         WatchEvent::Freshness { id, freshness } => encode_event("heartbeat", id, &freshness),
         WatchEvent::Delete { id, key } | WatchEvent::Expire { id, key } => {

@@ -31,9 +31,10 @@ fn encode_event(event: &WatchEvent<'_>) -> Bytes {
         WatchEvent::Put { key, .. } => (SET_TAG, key.as_bytes()),
         WatchEvent::Delete { key, .. } => (DELETE_TAG, key.as_bytes()),
         WatchEvent::Expire { key, .. } => (EXPIRE_TAG, key.as_bytes()),
-        WatchEvent::Heartbeat { .. } | WatchEvent::Freshness { .. } | WatchEvent::Synced { .. } => {
-            (HEARTBEAT_TAG, &[][..])
-        }
+        WatchEvent::Heartbeat { .. }
+        | WatchEvent::SnapshotPending
+        | WatchEvent::Freshness { .. }
+        | WatchEvent::Synced { .. } => (HEARTBEAT_TAG, &[][..]),
         // The protocol has no other way to report missed changes than to close the connection.
         WatchEvent::Reset { .. }
         | WatchEvent::SnapshotStart { .. }

@@ -60,6 +60,8 @@ pub enum WatchEvent<'a> {
     Heartbeat { id: EventId },
     /// Replaces `Heartbeat` for a client that has asked for snapshots or an interval.
     Freshness { id: Option<EventId>, freshness: WatchFreshness },
+    /// Keeps the connection alive while a snapshot waits for a busy node.
+    SnapshotPending,
     /// A snapshot follows. The client cannot resume until it has received `Synced`.
     SnapshotStart { reason: ResetReason },
     /// One key of a snapshot. It has no item if it has lost its value during the snapshot.

@@ -45,6 +45,8 @@ pub use self::dispatcher::spawn_dispatcher;
 
 /// The maximum number of changes that the dispatcher scans in one batch.
 const CHANGE_BATCH_MAX: usize = 8_192;
+/// How many snapshots may read at a time, so that a crowd of them cannot delay requests and heartbeats.
+const SNAPSHOT_STEPS_MAX: usize = 8;
 
 /// All watches on a replica. Each incarnation (one run of the node as a member) has a separate instance.
 pub struct Watches {
@@ -52,6 +54,7 @@ pub struct Watches {
     incarnation: WriterId,
     watches_max: usize,
     permits: Arc<Semaphore>,
+    snapshot_steps: Semaphore,
     registry: Mutex<Registry>,
     /// Wakes the dispatcher when there may be changes to deliver.
     dispatcher_wakeup: Arc<Notify>,
@@ -160,6 +163,7 @@ impl Watches {
             incarnation,
             watches_max,
             permits: Arc::new(Semaphore::new(watches_max)),
+            snapshot_steps: Semaphore::new(SNAPSHOT_STEPS_MAX),
             registry: Mutex::default(),
             dispatcher_wakeup: Arc::default(),
             memory: Arc::new(WatchMemory::new(response_memory_max)),

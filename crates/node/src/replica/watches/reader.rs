@@ -22,7 +22,8 @@ use service::{
 };
 use storage::{ChangedKeys, Seq, StoreError};
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, timeout_at};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::freshness::FreshnessTracker;
 use super::queue::QueueItem;
@@ -42,6 +43,8 @@ const SNAPSHOT_CHUNK_BYTES_MAX: usize = 16 << 10;
 /// A snapshot ends with the keys that changed meanwhile, or it could lack both a deleted key and its replacement. It does so
 /// only this many times, because the changes may never pause.
 const SNAPSHOT_ROUNDS_MAX: u8 = 4;
+/// A snapshot that makes no progress for this long ends the watch, because the disk may hang.
+const SNAPSHOT_STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The part of a snapshot that has not been sent yet.
 struct Snapshot {
@@ -121,7 +124,49 @@ pub fn watch(
         }
         Some(_) => reader.subscribe_from_now(replica, Some(ResetReason::OtherIncarnation)),
     }
-    Ok(unfold(reader, |mut reader| async { reader.next_chunk().await.map(|chunk| (chunk, reader)) }).boxed())
+    Ok(unfold(StreamState::Ready(Box::new(reader)), StreamState::next).boxed())
+}
+
+/// A client that took a waiting snapshot for a dead node would start again, and add to the load. The stream therefore sends
+/// heartbeats during a step. The step runs as a task, so that a client that stops reading cannot keep its turn.
+enum StreamState {
+    Ready(Box<WatchReader>),
+    InStep(SnapshotStep),
+}
+
+struct SnapshotStep {
+    task: JoinHandle<Option<(Bytes, Box<WatchReader>)>>,
+    format: EventFormat,
+    interval: Duration,
+    deadline: Instant,
+}
+
+impl StreamState {
+    async fn next(self) -> Option<(Bytes, Self)> {
+        let mut step = match self {
+            Self::InStep(step) => step,
+            Self::Ready(mut reader) if reader.snapshot.is_none() => {
+                return Some((reader.next_chunk().await?, Self::Ready(reader)));
+            }
+            Self::Ready(mut reader) => SnapshotStep {
+                format: reader.format,
+                interval: reader.heartbeat_interval.unwrap_or(HEARTBEAT_INTERVAL),
+                deadline: Instant::now() + SNAPSHOT_STEP_TIMEOUT,
+                task: tokio::spawn(async move { Some((reader.next_chunk().await?, reader)) }),
+            },
+        };
+        match timeout(step.interval, &mut step.task).await {
+            Ok(result) => result.ok()?.map(|(chunk, reader)| (chunk, Self::Ready(reader))),
+            Err(_) if Instant::now() >= step.deadline => None,
+            Err(_) => Some((step.format.encode(&WatchEvent::SnapshotPending), Self::InStep(step))),
+        }
+    }
+}
+
+impl Drop for SnapshotStep {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
 }
 
 /// Returns a stream that yields whenever `key` changes.
@@ -230,6 +275,7 @@ impl WatchReader {
 
     /// Does the next step of a snapshot, and returns its chunk if it has one.
     async fn continue_snapshot(&mut self, replica: &Arc<Replica>, mut snapshot: Snapshot) -> Option<Bytes> {
+        let _turn = replica.watches.snapshot_steps.acquire().await;
         // Reading the log as it grows keeps the writes to other keys from pushing a slow client's position out of it.
         while self.backlog.len() < REPLAY_BATCH_MAX
             && let Some(changes) = replica.store.changes_after(self.position, REPLAY_BATCH_MAX, false)
