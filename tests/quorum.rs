@@ -342,6 +342,33 @@ fn preconditions_are_checked_atomically_with_write() {
 }
 
 #[test]
+fn repeated_prefix_delete_waits_for_earlier_tombstones() {
+    let mut cluster = Cluster::start(2, NO_AUTO_REPLICATION);
+    let (near, far) = (cluster.api(0), cluster.api(1));
+    for key in ["k/1", "k/2", "k/3", "other"] {
+        put(near, &format!("/v1/kv/{key}?w=all"), "v");
+    }
+    // This leaves the same state as a timeout does: the tombstones are on one member.
+    assert_eq!(send(near, Method::DELETE, "/v1/kv?all=true", &[], "").json()["keys"], 4);
+    cluster.nodes[0].kill9();
+    cluster.nodes[0].start_and_wait();
+
+    let repeat = |range: &str| {
+        let target = format!("/v1/kv?{range}&w=all&timeout=20s");
+        let response = send(near, Method::DELETE, &target, &[], "").json();
+        assert_eq!(response, json!({"keys": 0, "dry_run": false, "next": null}));
+        far.list_keys("")
+    };
+    assert_eq!(repeat("prefix=k/&start=k/2&end=k/3"), ["k/1", "k/3", "other"]);
+    assert_eq!(repeat("prefix=k/"), ["other"]);
+
+    cluster.nodes[1].pause();
+    let unconfirmed = near.send(Method::DELETE, "/v1/kv?prefix=o&w=all&timeout=100ms", &[], "").unwrap();
+    cluster.nodes[1].resume();
+    assert!(!unconfirmed.is_success(), "{}", unconfirmed.text());
+}
+
+#[test]
 fn batch_prefix_delete_and_undo_need_no_response_for_each_key() {
     const KEYS: u64 = 2_500;
     let cluster = Cluster::start(2, &[NO_AUTO_REPLICATION, &["--transport-delay", "100ms"]].concat());

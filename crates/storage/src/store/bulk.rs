@@ -1,12 +1,13 @@
 //! Bulk reads of entries, either for a range of tokens (key hash positions) or for a list of keys. A *record*
 //! is an entry's encoding on disk, and is stored under an *engine key*: the token followed by the key.
 
+use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
 use model::{Entry, Key};
 
-use super::record;
+use super::{record, txn};
 use crate::engine::{Space, ValuePart};
 use crate::store::{Store, StoreError, may_be_large};
 
@@ -115,6 +116,34 @@ impl Store {
             }
         }
         Ok(entries)
+    }
+
+    /// Returns the first `limit` keys, in key order, that match `filter` and have a tombstone above the watermark. Other
+    /// members may lack those tombstones. The result may include keys that no longer have one.
+    ///
+    /// Tombstones are indexed by time, so this reads the index rows of all that are above the watermark.
+    ///
+    /// # Errors
+    /// Returns an error, and stops the store, if the index cannot be read.
+    pub fn recently_deleted_keys(
+        &self,
+        limit: usize,
+        filter: impl Fn(&Key) -> bool,
+    ) -> Result<Vec<Key>, StoreError> {
+        let Some(first_time) = self.gc_bounds().watermark.next() else { return Ok(Vec::new()) };
+        let (first_row, mut keys) = (txn::encode_index_row(first_time, &[]), BTreeSet::new());
+        let mut visit = |row: &[u8], _: &[u8]| {
+            let decoded = txn::decode_index_row(row).and_then(|(_, key)| record::decode_engine_key(key).ok());
+            keys.extend(decoded.map(|(_, key)| key).filter(&filter));
+            if keys.len() > limit {
+                keys.pop_last();
+            }
+            ControlFlow::Continue(())
+        };
+        let (from, to) = (Bound::Included(&*first_row), Bound::Unbounded);
+        let result = self.engine.range(Space::Tombstones, from, to, ValuePart::Prefix(0), &mut visit);
+        result.map_err(|error| self.fail_read("an index cannot be read", error))?;
+        Ok(keys.into_iter().collect())
     }
 
     /// Looks up strictly ascending engine keys with one range scan, and returns the results for a prefix of them.

@@ -13,7 +13,7 @@ use history::record::{Body, Page, Record, Stage, push_entry, push_kept_key};
 use model::{ClusterId, Context, Dot, Entry, Hlc, Key, Preconditions, WriterId, prefix_to_percent};
 use requests::WriteOp;
 use service::{HistoryFailure, MemoryPermit, RangeDeleteRequest, ServiceError};
-use storage::{ListingPage, ListingQuery, ListingRow, UpdateOutcome};
+use storage::{ListingPage, ListingQuery, ListingRow, Store, StoreError, UpdateOutcome};
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::admission::MultiKeyWrite;
@@ -23,6 +23,7 @@ use super::quorum_batches::next_step_size;
 use super::write::coordinate;
 use super::{MemberService, ServingMember};
 use crate::member::history::{ChangeHistory, Recorder, to_client};
+use crate::replica::errors::to_service_error;
 use crate::replica::listing::{WRITES_PER_YIELD, read_page, to_listing_query};
 
 /// A page ends at either limit. A range delete waits for the disk once per page.
@@ -30,6 +31,8 @@ const PAGE_KEYS: u64 = 1_024;
 const PAGE_BYTES: usize = 1 << 20;
 /// The maximum number of pages that wait for the quorum at a time.
 const STEP_PAGES_MAX: usize = 16;
+/// The maximum number of existing tombstones that one request replicates.
+const TOMBSTONES_MAX: usize = STEP_PAGES_MAX * PAGE_KEYS as usize;
 /// How long a range delete may run. It then stops and returns the key at which to continue.
 const TIME_BUDGET: Duration = Duration::from_secs(5);
 
@@ -112,7 +115,7 @@ pub(super) async fn delete_range(
     request: RangeDeleteRequest,
 ) -> Result<RangeDeleteOutcome, ServiceError> {
     let (member, history) = (service.member_for_read()?, &service.node_state.changes);
-    member.resolve_quorum(request.options.w, None, None)?;
+    let quorum = member.resolve_quorum(request.options.w, None, None)?;
     let id = history.begin_delete(match &request.undo {
         UndoMode::Continue(text) => parse_id(text, member.replica.cluster)?,
         _ => ChangeId { member: service.node_state.name.clone(), time_us: history.next_time_us() },
@@ -123,13 +126,21 @@ pub(super) async fn delete_range(
     let delete =
         Arc::new(RangeDelete { service: service.clone(), request, id, undo_id, writer: member.incarnation });
 
+    let unconfirmed = match quorum.is_local_only() {
+        true => None,
+        false => delete.replicate_tombstones(deadline).await?,
+    };
+    let continue_at = |next: Option<Key>| next.into_iter().chain(unconfirmed).min();
     let mut page = delete.prepare_page(delete.request.range.start.clone(), remaining).await?;
     if page.keys.is_empty() {
-        return Ok(RangeDeleteOutcome { next: page.next.take(), ..RangeDeleteOutcome::default() });
+        return Ok(RangeDeleteOutcome {
+            next: continue_at(page.next.take()),
+            ..RangeDeleteOutcome::default()
+        });
     }
     delete.audit("began", None);
     let (mut totals, mut next) = (Totals { delete: &delete, keys: 0, unsaved: 0 }, None);
-    let mut step = ReplicationStep { pages: JoinSet::new(), pages_max: 1, started_at: Instant::now() };
+    let mut step = ReplicationStep::new();
     loop {
         remaining = remaining.saturating_sub(page.keys.len() as u64);
         // The next page is read and saved while this one is deleted.
@@ -159,7 +170,7 @@ pub(super) async fn delete_range(
         seconds: config.retention.as_secs(),
         unsaved: totals.unsaved,
     };
-    Ok(RangeDeleteOutcome { keys: totals.keys, next, undo: wants_undo.then_some(offer) })
+    Ok(RangeDeleteOutcome { keys: totals.keys, next: continue_at(next), undo: wants_undo.then_some(offer) })
 }
 
 impl RangeDelete {
@@ -190,6 +201,51 @@ impl RangeDelete {
             entries,
         };
         Record { time_us: self.history().next_time_us(), body: Body::Page(page) }
+    }
+
+    async fn read_store<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, ServiceError> {
+        let replica = self.service.replica_for_read()?;
+        let store = Arc::clone(&replica.store);
+        let result = replica.blocking_limiter.run_scan(move || read(&store)).await;
+        let result = result.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
+        result.map_err(|error| to_service_error(&error))
+    }
+
+    /// Waits until the quorum stores the range's existing tombstones. A listing omits them, but they may lack copies, for
+    /// example after a request that timed out. Returns the first key that is left for the next request.
+    async fn replicate_tombstones(&self, deadline: Instant) -> Result<Option<Key>, ServiceError> {
+        let KeyRange { prefix, start, end } = self.request.range.clone();
+        let is_in_range = move |key: &Key| {
+            !key.is_reserved()
+                && key.as_bytes().starts_with(&prefix)
+                && start.as_deref().is_none_or(|start| start <= key.as_bytes())
+                && end.as_deref().is_none_or(|end| key.as_bytes() < end)
+        };
+        let mut keys =
+            self.read_store(|store| store.recently_deleted_keys(TOMBSTONES_MAX + 1, is_in_range)).await?;
+        let excess = keys.split_off(keys.len().min(TOMBSTONES_MAX));
+        let mut step = ReplicationStep::new();
+        while !keys.is_empty() {
+            let page: Vec<Key> = keys.iter().take(PAGE_KEYS as usize).cloned().collect();
+            let read = move |store: &Store| Ok((store.get_many(&page, PAGE_BYTES)?, store.last_seq()));
+            let (entries, seq) = self.read_store(read).await?;
+            let mut write = self.service.admit_write(&self.request.options)?.for_many_keys();
+            for (key, stored) in keys.drain(..entries.len()).zip(entries) {
+                if let Some(entry) = stored.map(|stored| stored.entry).filter(Entry::is_tombstone) {
+                    write.record(key, UpdateOutcome { entry, seq, changed: false });
+                }
+            }
+            write.wait_durable().await?;
+            step.add(write, self).await?;
+            if Instant::now() >= deadline {
+                break;
+            }
+        }
+        step.finish().await?;
+        Ok(keys.into_iter().chain(excess).next())
     }
 
     /// Lists a page and tries to save it. This precedes the admission, so that the waits do not count as a write in flight.
@@ -281,7 +337,7 @@ impl RangeDelete {
 }
 
 /// The deleted pages that wait for the quorum, while the next ones are deleted. A failure fails the whole request,
-/// because a repeated request would not find the keys that lack copies.
+/// because a continuation would skip the keys that lack copies.
 struct ReplicationStep {
     pages: JoinSet<Option<ServiceError>>,
     pages_max: usize,
@@ -289,6 +345,10 @@ struct ReplicationStep {
 }
 
 impl ReplicationStep {
+    fn new() -> Self {
+        Self { pages: JoinSet::new(), pages_max: 1, started_at: Instant::now() }
+    }
+
     /// Starts to replicate a page, and waits for the quorum if that completes the step.
     async fn add(&mut self, write: MultiKeyWrite, delete: &RangeDelete) -> Result<(), ServiceError> {
         if !write.needs_replicas() {
