@@ -7,12 +7,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::StreamExt;
+use futures_util::{FutureExt, StreamExt};
 use gossip::capabilities::Capabilities;
 use model::NodeId;
 use thiserror::Error;
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
@@ -68,6 +69,8 @@ pub(super) struct HandshakeParams<'a> {
     pub tls_keys: Option<&'a ClusterKeys>,
     /// The name that the remote node's certificate must contain.
     pub server_name: Option<ServerName<'static>>,
+    /// A stream to use instead of a new one.
+    pub preconnected: Option<PeerStream>,
     pub first_frame: Bytes,
     pub response_bytes_max: usize,
     /// The timeout for the TLS and Mangrove handshakes together. It excludes the TCP connect and the round trips.
@@ -99,7 +102,7 @@ pub(super) async fn dial(
     let (limits, tls_keys) = (&shared.limits, shared.keys());
     let server_name = tls_keys.as_ref().and_then(|tls_keys| tls_keys.server_name(Some(peer), address));
     for remote in resolve(address, limits.resolve_timeout).await? {
-        match dial_address(limits, tls_keys.as_deref(), server_name.clone(), identity, peer, remote, purpose)
+        match dial_address(shared, tls_keys.as_deref(), server_name.clone(), identity, peer, remote, purpose)
             .await
         {
             Ok(connection) => return Ok(connection),
@@ -127,7 +130,7 @@ pub(super) fn keep_most_informative(best_error: &mut Option<DialError>, error: D
 }
 
 async fn dial_address(
-    limits: &Limits,
+    shared: &Shared,
     tls_keys: Option<&ClusterKeys>,
     server_name: Option<ServerName<'static>>,
     identity: &Identity,
@@ -135,6 +138,7 @@ async fn dial_address(
     remote: SocketAddr,
     purpose: ConnectionPurpose,
 ) -> Result<OutboundConnection, DialError> {
+    let limits = &shared.limits;
     let hello = Hello {
         cluster: identity.cluster,
         from: identity.node,
@@ -149,8 +153,19 @@ async fn dial_address(
         .encode(purpose, limits.transport_version_min, limits.transport_version_max)
         .map_err(|e| bad_response(e.to_string()))?;
     let (response_bytes_max, handshake_timeout) = (limits.handshake_bytes_max, limits.handshake_timeout);
-    let params =
-        HandshakeParams { limits, tls_keys, server_name, first_frame, response_bytes_max, handshake_timeout };
+    let preconnected = match purpose {
+        ConnectionPurpose::Frames => shared.preconnected.lock().remove(&(peer, remote)),
+        ConnectionPurpose::Rpc => None,
+    };
+    let params = HandshakeParams {
+        limits,
+        tls_keys,
+        server_name,
+        preconnected,
+        first_frame,
+        response_bytes_max,
+        handshake_timeout,
+    };
     let (reader, writer, auth, response) = connect_and_handshake(params, remote).await?;
     match response {
         HandshakeResponse::Welcome { welcome, .. } if welcome.from != peer => {
@@ -178,26 +193,31 @@ pub(super) async fn connect_and_handshake(
     params: HandshakeParams<'_>,
     remote: SocketAddr,
 ) -> Result<(FrameReader, Writer, PeerAuth, HandshakeResponse), DialError> {
-    let HandshakeParams { limits, tls_keys, server_name, first_frame, response_bytes_max, handshake_timeout } =
-        params;
+    let HandshakeParams {
+        limits,
+        tls_keys,
+        server_name,
+        preconnected,
+        first_frame,
+        response_bytes_max,
+        handshake_timeout,
+    } = params;
     let dial_error = |source: io::Error| match TlsError::from_io_error(&source) {
         Some(tls_error) => DialError::Untrusted { remote, tls_error },
         None => DialError::Io { remote, source },
     };
     let timeout_error = |_| dial_error(io::ErrorKind::TimedOut.into());
     let started_at = Instant::now();
-    let connected = timeout(limits.connect_timeout, TcpStream::connect(remote)).await;
-    let stream = connected.map_err(timeout_error)?.map_err(dial_error)?;
+    let stream = match preconnected {
+        Some(stream) => std::future::ready(Ok(stream)).left_future(),
+        None => {
+            let stream = connect_tcp(limits, remote).await.map_err(dial_error)?;
+            tls::connect(tls_keys, server_name, stream).right_future()
+        }
+    };
     let handshake_timeout = handshake_timeout + started_at.elapsed() * HANDSHAKE_ROUND_TRIPS;
-    stream.set_nodelay(true).map_err(dial_error)?;
-    // A backlog must stay in the send queue, because no frame can overtake it in the kernel. This does not limit the
-    // bytes in flight.
-    #[cfg(target_os = "linux")]
-    if let Err(error) = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(32 << 10) {
-        tracing::debug!(%error, "failed to set TCP_NOTSENT_LOWAT");
-    }
     let handshake = async {
-        let PeerStream { reader, mut writer, auth } = tls::connect(tls_keys, server_name, stream).await?;
+        let PeerStream { reader, mut writer, auth } = stream.await?;
         let reader = ReadTimeout::new(reader, limits.idle_timeout);
         let mut reader = FramedRead::new(reader, codec(response_bytes_max));
         write_frames(&mut writer, &[first_frame], &mut BytesMut::new(), handshake_timeout).await?;
@@ -209,4 +229,30 @@ pub(super) async fn connect_and_handshake(
     let response = HandshakeResponse::decode(response.freeze())
         .map_err(|e| DialError::BadResponse { remote, reason: e.to_string() })?;
     Ok((reader, writer, auth, response))
+}
+
+async fn connect_tcp(limits: &Limits, remote: SocketAddr) -> io::Result<TcpStream> {
+    let stream = timeout(limits.connect_timeout, TcpStream::connect(remote)).await??;
+    stream.set_nodelay(true)?;
+    // A backlog must stay in the send queue, because no frame can overtake it in the kernel. This does not limit the
+    // bytes in flight.
+    #[cfg(target_os = "linux")]
+    if let Err(error) = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(32 << 10) {
+        tracing::debug!(%error, "failed to set TCP_NOTSENT_LOWAT");
+    }
+    Ok(stream)
+}
+
+/// Performs the TCP and TLS handshakes for the next frame connection to a peer, which then needs only one round trip.
+/// Errors are left to that dial. An unused stream is closed before the peer would report a missing hello.
+pub(super) async fn preconnect(shared: &Shared, peer: NodeId, address: &str) -> Option<()> {
+    let (limits, tls_keys) = (&shared.limits, shared.keys());
+    let server_name = tls_keys.as_ref().and_then(|tls_keys| tls_keys.server_name(Some(peer), address));
+    let remote = *resolve(address, limits.resolve_timeout).await.ok()?.first()?;
+    let handshake = tls::connect(tls_keys.as_deref(), server_name, connect_tcp(limits, remote).await.ok()?);
+    let stream = timeout(limits.handshake_timeout, handshake).await.ok()?.ok()?;
+    shared.preconnected.lock().insert((peer, remote), stream);
+    shared.shutdown_started.run_until_cancelled(sleep(limits.handshake_timeout / 2)).await;
+    let mut unused = shared.preconnected.lock().remove(&(peer, remote))?;
+    timeout(limits.handshake_timeout, unused.writer.shutdown()).await.ok()?.ok()
 }

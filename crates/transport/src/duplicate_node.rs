@@ -15,15 +15,19 @@
 //! refusing member again, and exits only if that member refuses it a second time. A member refuses only if
 //! the other process responds to its probe. An isolated process does not respond, so at most one of the two
 //! is refused again.
+//!
+//! The check takes three round trips with TLS, and so does each frame connection. They overlap: the starting node
+//! prepares its connections up to the hello, and a member dials back as soon as it has accepted the check.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use model::NodeId;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::dial::{DialError, dial};
+use super::dial::{DialError, dial, preconnect};
 use super::handshake::{ConnectionPurpose, Hello};
 use super::shared::Shared;
 use super::{Refusal, Transport};
@@ -39,6 +43,8 @@ const DUPLICATE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const REMAINING_MEMBERS_TIMEOUT: Duration = Duration::from_millis(300);
 /// The maximum number of members that `check_for_duplicate` contacts.
 const MEMBERS_CHECKED_MAX: usize = 8;
+/// If the check of a starting node takes longer than this, the node prepares its frame connections meanwhile.
+const PRECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// The maximum time for which a refused process stays isolated while it repeats the check.
 const ISOLATION_DURING_RECHECK: Duration = Duration::from_secs(10);
 /// The isolation period for a process that must exit. The process exits long before the period ends.
@@ -73,6 +79,16 @@ impl Transport {
         identity: &Identity,
         members: &[(NodeId, String)],
     ) -> Option<Refusal> {
+        // A member of a larger cluster dials only some of its peers.
+        for (peer, address) in members.iter().filter(|_| members.len() <= MEMBERS_CHECKED_MAX).cloned() {
+            let shared = Arc::clone(&self.shared);
+            self.shared.spawn(async move {
+                sleep(PRECONNECT_DELAY).await;
+                if shared.local_incarnation().is_none() {
+                    shared.force_stop.run_until_cancelled(preconnect(&shared, peer, &address)).await;
+                }
+            });
+        }
         let probe = |(peer, address): &(NodeId, String)| {
             let (peer, address) = (*peer, address.clone());
             async move { dial(&self.shared, identity, peer, &address, ConnectionPurpose::Rpc).await }

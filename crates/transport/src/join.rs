@@ -76,6 +76,7 @@ pub(super) async fn join(shared: &Shared, address: &str, request: &[u8]) -> Resu
     let mut best_error = None;
     for remote in resolve(address, limits.resolve_timeout).await.map_err(join_error)? {
         let params = HandshakeParams {
+            preconnected: None,
             limits,
             tls_keys: keys.as_deref(),
             server_name: keys.as_ref().and_then(|keys| keys.server_name(None, address)),

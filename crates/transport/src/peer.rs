@@ -73,6 +73,8 @@ pub(crate) struct PeerState {
     /// Whether to redial without backoff. Set when the peer's address changes or the peer connects to this
     /// node.
     skip_backoff: bool,
+    /// Whether to dial once even if no frames are queued, because the peer has just connected to this node.
+    dial_back: bool,
     /// Whether to dial the peer even if no frames are queued. Only tests set this.
     keep_connected: bool,
     /// The error of the last dial attempt. Cleared when an attempt succeeds.
@@ -105,14 +107,14 @@ impl Peer {
         }
     }
 
-    /// Skips the dial backoff, because an inbound connection shows that the peer is up. `address` is the
-    /// address that the peer advertised.
+    /// Redials a disconnected peer at once, because an inbound connection shows that it is up. `address` is the
+    /// address that the peer advertised. A peer that was never dialed has no task, and stays unconnected.
     pub(super) fn handle_inbound_connection(&self, address: &str) {
         let mut state = self.state.lock();
         // If the peer advertises a new address, dialing the old one is pointless. The driver (the code that
         // runs the protocol) will soon set the new address, and `set_address` also skips the backoff.
         if state.address == address {
-            state.skip_backoff = true;
+            (state.skip_backoff, state.dial_back) = (true, true);
             self.wake.notify_one();
         }
     }
@@ -208,7 +210,7 @@ impl Peer {
 
     fn needs_connection(&self) -> bool {
         let state = self.state.lock();
-        state.keep_connected || !state.queue.is_empty()
+        state.keep_connected || state.dial_back || !state.queue.is_empty()
     }
 
     fn has_queued_frames(&self) -> bool {
@@ -233,7 +235,7 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
     {
         let address = {
             let mut state = peer.state.lock();
-            state.skip_backoff = false;
+            (state.skip_backoff, state.dial_back) = (false, false);
             state.address.clone()
         };
         let dialing = dial(shared, &local_incarnation.identity, peer.id, &address, ConnectionPurpose::Frames);
@@ -251,7 +253,7 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
                 let mut state = peer.state.lock();
                 // Wait for the backoff unless the address has changed. Without the wait, two nodes that keep
                 // closing each other's connections would redial in a tight loop.
-                state.skip_backoff = state.address != address;
+                (state.skip_backoff, state.dial_back) = (state.address != address, false);
             }
             Err(error) => handle_dial_error(peer, shared, &mut retry, &address, error).await?,
         }

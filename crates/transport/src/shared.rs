@@ -27,7 +27,7 @@ use crate::identity::Identity;
 use crate::inbound::InboundLinks;
 use crate::isolation::Isolation;
 use crate::rpc::RpcHandler;
-use crate::tls::PeerAuth;
+use crate::tls::{PeerAuth, PeerStream};
 
 /// This node's current *incarnation* (run): its identity, and a token that cancels the connections opened
 /// with that identity.
@@ -52,6 +52,8 @@ pub(super) struct Shared {
     /// Cuts this node off from the network, to simulate a partition.
     pub isolation: Isolation,
     pub peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
+    /// The streams that `preconnect` has opened, and that no dial has taken yet.
+    pub preconnected: Mutex<BTreeMap<(NodeId, SocketAddr), PeerStream>>,
     /// The resolved addresses of datagram destinations.
     pub dns_cache: Mutex<DnsCache>,
     /// `None` until the node's identity is set.
@@ -95,6 +97,7 @@ impl Shared {
             inbound_links: InboundLinks::default(),
             isolation: Isolation::default(),
             peers: Mutex::default(),
+            preconnected: Mutex::default(),
             dns_cache,
             local_incarnation: watch::Sender::new(None),
             keys: watch::Sender::new(keys.map(Arc::new)),

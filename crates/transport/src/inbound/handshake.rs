@@ -253,6 +253,11 @@ impl InboundConnection {
             return None;
         }
         permit.finish_handshake();
+        // The first connection of a restarted peer is its check for a duplicate. Dialing back now lets both frame
+        // connections open at the same time, instead of one after the other.
+        if let Some(peer) = self.shared.peer(hello.from) {
+            peer.handle_inbound_connection(&hello.contact.gossip);
+        }
         let Some(rpc_handler) = rpc_handler.filter(|_| purpose == ConnectionPurpose::Rpc) else {
             self.serve_frames(&local_incarnation, hello, transport_version).await;
             return None;

@@ -32,7 +32,6 @@ impl InboundConnection {
         let (link, previous_link) = shared.inbound_links.register(&hello, self.remote, closer);
         let _guard = shared.inbound_links.unregister_on_drop(&link);
         if let Some(peer) = shared.peer(hello.from) {
-            peer.handle_inbound_connection(&link.advertised_address);
             // Close the outbound connection if it leads to a different incarnation (run) of the peer.
             peer.close_if_superseded(&shared, link.connection());
         }

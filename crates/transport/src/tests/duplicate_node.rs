@@ -75,3 +75,39 @@ async fn concurrent_rechecks_never_refuse_both_duplicates() {
         assert!(refusals.0.is_none() || refusals.1.is_none(), "{refusals:?}");
     }
 }
+
+#[tokio::test]
+async fn member_dials_back_when_a_peer_checks_for_a_duplicate() {
+    // Without the check, the member would neither end its backoff nor have a frame to send.
+    let hour = Duration::from_secs(3_600);
+    let mut member =
+        start_node_with(1, Limits { backoff_min: hour, backoff_max: hour, ..Limits::default() }).await;
+    member.transport.set_rpc_handler(RpcHandler::new(echo));
+    let peer = start_node(2).await;
+    member.add_peer(2, &peer);
+    member.send(2, "before the restart");
+    assert_eq!(member.next_outbound_connection().await, (2, 200));
+
+    let mut restarted = identity(2, 201);
+    restarted.contact.gossip = peer.address();
+    peer.transport.set_identity(restarted.clone()).unwrap();
+    member.next_disconnect().await;
+    assert!(peer.transport.check_for_duplicate(&restarted, &[(NodeId(1), member.address())]).await.is_none());
+    assert_eq!(member.next_outbound_connection().await, (2, 201));
+}
+
+#[tokio::test]
+async fn first_hello_uses_the_connection_that_a_slow_check_has_prepared() {
+    let limits = Limits { handshake_timeout: Duration::from_secs(60), ..Limits::default() };
+    let node = start_without_identity(any_port(), limits, DurabilityGate::always_open()).await;
+    let member = tokio::net::TcpListener::bind(any_port()).await.unwrap();
+    let (identity, address) = (identity(2, 200), member.local_addr().unwrap().to_string());
+    assert!(node.transport.check_for_duplicate(&identity, &[(NodeId(1), address.clone())]).await.is_none());
+    let accept = async || timeout(Duration::from_secs(20), member.accept()).await.unwrap().unwrap().0;
+    let (_probe, mut prepared) = (accept().await, accept().await);
+
+    node.transport.set_identity(identity).unwrap();
+    node.transport.set_peer_address(NodeId(1), &address);
+    node.send(1, "first");
+    prepared.read_u32().await.expect("the prepared connection was closed without a hello");
+}
