@@ -56,6 +56,7 @@ install_tool() {
     etcd | etcdctl) install_from_conda "$1" etcd=3.4 ;;
     haproxy) install_haproxy ;;
     helm) install_from_conda "$1" kubernetes-helm=4.2 ;;
+    mkfs.xfs) install_from_debian xfsprogs ;;
     nginx) update_debian_index && extract_from_debian nginx usr/sbin/nginx ;;
     node | npm) create_conda_environment node nodejs=26 && ln -sf "$cache"/conda/node/bin/{node,npm} "$cache/bin/" ;;
     objdump) install_from_debian binutils ;;
@@ -139,7 +140,7 @@ install_promtool() {
 # Some tests skip themselves if they cannot trace a process or mount a small disk. CI on Linux does not accept that.
 require_fault_injection() {
     if [ "${CI:-}" != true ] || [ "$(uname)" != Linux ]; then return; fi
-    require strace python3
+    require strace python3 mkfs.xfs
     quietly strace true || unavailable "strace may not trace processes here"
     mkdir -p "$scratch/disk"
     mount -t tmpfs probe "$scratch/disk" || unavailable "the tests of full disks need the right to mount file systems"
