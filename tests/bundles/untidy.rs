@@ -145,3 +145,14 @@ fn many_files_take_few_flushes() {
     let trace = run_once_under(&tracer, &agent).expect_code(0).stderr;
     assert!(trace.contains("syncfs(") && trace.matches("sync(").count() < 10, "{trace}");
 }
+
+#[test]
+fn diff_hides_a_removed_key_that_was_published_as_readable() {
+    let ((cluster, _agent), source) = (start(), write_source("one"));
+    let (dir, key) = (source.path().to_str().unwrap(), source.path().join("tls.key"));
+    write(&key, "-----BEGIN EC PRIVATE KEY-----\npassword\n");
+    run_bundle(cluster.api(0), "publish", &[dir]).expect_code(0);
+    fs::remove_file(key).unwrap();
+    let text = run_bundle(cluster.api(0), "diff", &[dir]).expect_code(1).stdout_text();
+    assert!(text.contains("tls.key") && !text.contains("password"), "{text}");
+}
