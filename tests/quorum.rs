@@ -360,6 +360,9 @@ fn repeated_prefix_delete_waits_for_earlier_tombstones() {
         far.list_keys("")
     };
     assert_eq!(repeat("prefix=k/&start=k/2&end=k/3"), ["k/1", "k/3", "other"]);
+    let command = ["delete", "--prefix=k/3", "--yes", "--w=all", "--timeout=20s"];
+    crate::support::run_cli(near, &command).expect_code(0);
+    assert_eq!(far.list_keys(""), ["k/1", "other"]);
     assert_eq!(repeat("prefix=k/"), ["other"]);
 
     cluster.nodes[1].pause();

@@ -161,15 +161,20 @@ async fn delete_by_prefix(
         preview.undo = estimate.undo.unwrap_or(UndoOffer { unsaved: total, ..UndoOffer::default() });
         warn_about_unsaved(&preview, "would not be", arguments);
     }
-    // The request keeps the undo of an earlier delete from restoring these keys. With nothing to delete, it may fail.
-    if total == 0 && arguments.yes && !arguments.dry_run {
+    let WriteQuorumArgs { w, timeout } = arguments.options.quorum;
+    if w != HowMany::default() {
+        options.quorum = BatchOptions { w, timeout };
+    }
+    // The request keeps the undo of an earlier delete from restoring these keys. With nothing to delete, it may fail, unless
+    // it must bring the tombstones of an earlier attempt to a quorum.
+    if total == 0 && arguments.yes && !arguments.dry_run && w == HowMany::default() {
         let result = delete_range(remote, range, options, total).await;
         if let Some(message) = result.as_ref().err().and_then(CliError::message) {
             output::print_stderr(&format!("warning: no member has confirmed this delete: {message}"));
         }
         return print_result(&result.unwrap_or(preview), arguments);
     }
-    if arguments.dry_run || total == 0 {
+    if arguments.dry_run || (total == 0 && !arguments.yes) {
         return print_result(&PrefixDeleteReport { keys: total, ..preview }, arguments);
     }
     let encoded_prefix = keys::percent_encode(&range.prefix);
@@ -182,10 +187,6 @@ async fn delete_by_prefix(
             pluralize(total, "key that starts", "keys that start")
         ),
     )?;
-    let WriteQuorumArgs { w, timeout } = arguments.options.quorum;
-    if w != HowMany::default() {
-        options.quorum = BatchOptions { w, timeout };
-    }
     let report = delete_range(remote, range, options, total).await?;
     warn_about_unsaved(&report, "could not be", arguments);
     print_result(&report, arguments)
