@@ -753,6 +753,23 @@ fn undo_respects_deletes_that_leave_no_tombstone() {
 }
 
 #[test]
+fn undo_respects_a_wider_delete_and_gives_later_fields_no_ttl() {
+    let mut cluster = Cluster::new(1, &[]);
+    let (mut redis, api) = (start_with_redis(&mut cluster, 0), cluster.api(0));
+    api.put("user/tmp/1", "v");
+    api.put("user/name", "v");
+    let id = delete(api, "user/tmp/");
+    delete(api, "user/");
+    assert_eq!(undo(api, &id, 3), [0, 0, 1]);
+
+    redis.expect(&[("HSET app/h a 1", "1"), ("EXPIRE app/h 600", "1")]);
+    let id = delete(api, "app/");
+    redis.expect(&[("HSET app/h b 2", "1")]);
+    undo(api, &id, 3);
+    redis.expect(&[("HLEN app/h", "2"), ("TTL app/h", "-1")]);
+}
+
+#[test]
 fn undo_says_when_it_cannot_know_of_later_deletes() {
     let mut cluster = Cluster::start(2, FAST_REPAIR);
     let api = cluster.api(0);
@@ -773,6 +790,7 @@ fn undo_keeps_later_fields_elements_and_increments() {
     let (mut redis, api) = (start_with_redis(&mut cluster, 0), cluster.api(0));
     for (key, [setup, change, later], (query, expected)) in [
         ("flags/h", ["HSET flags/h a 1", "HSET flags/h b 2", "HSET flags/h c 3"], ("HLEN flags/h", "2")),
+        ("flags/m", ["INCRBY flags/m 5", "INCR flags/m", "DECR flags/m"], ("INCRBY flags/m 0", "4")),
         ("flags/s", ["SADD flags/s a b", "SREM flags/s a", "SADD flags/s c"], ("SCARD flags/s", "3")),
         ("flags/n", ["INCRBY flags/n 5", "INCRBY flags/n 100", "INCR flags/n"], ("INCRBY flags/n 0", "6")),
     ] {

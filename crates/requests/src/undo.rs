@@ -83,7 +83,12 @@ impl Plan {
     ) -> Self {
         let [current, old, new] = [stored, before, after].map(|entry| visibility.values(entry));
         if are_equal(&current, &old) {
-            return Self::default();
+            // Other increments can have returned a counter to its earlier total, although this one still counts.
+            let values =
+                single_values(&current, &old, &new).filter(|values| !removed.key && values.after.is_some());
+            return values
+                .and_then(|values| merge_counter(Sides { stored, before, after }, values, false))
+                .unwrap_or_default();
         }
         let is_as_left = are_equal(&current, &new);
         if (removed.key && (new.is_empty() || !is_as_left)) || are_equal(&old, &new) {
@@ -128,8 +133,10 @@ impl Plan {
         let [stored, before, after] = [values.stored, values.before, values.after]
             .map(|value| value.map_or(Expiry::NEVER, |value| value.ttl.expiry));
         if values.before.is_some() && before != after && before != stored {
-            self.skips |= stored != after;
-            self.edits.extend((stored == after).then_some(Edit::Expiry(before)));
+            // After a delete, the stored expiry belongs to a later write.
+            let is_as_left = values.after.is_some() && stored == after;
+            self.skips |= !is_as_left;
+            self.edits.extend(is_as_left.then_some(Edit::Expiry(before)));
         }
         self
     }

@@ -89,6 +89,7 @@ pub(super) struct LaterRemovals {
     change_us: u64,
     /// The prefix of a range delete, or `None` for a write.
     prefix: Option<Vec<u8>>,
+    is_forced: bool,
     by_key: BTreeMap<u64, Vec<Removal>>,
     ranges: Vec<RangeRemoval<Vec<u8>>>,
     /// Whether `by_key` has the removals of all keys, and not only of those in the last question.
@@ -98,8 +99,8 @@ pub(super) struct LaterRemovals {
 }
 
 impl LaterRemovals {
-    pub fn new(change_us: u64, prefix: Option<Vec<u8>>) -> Self {
-        Self { change_us, prefix, ..Self::default() }
+    pub fn new(change_us: u64, prefix: Option<Vec<u8>>, is_forced: bool) -> Self {
+        Self { change_us, prefix, is_forced, ..Self::default() }
     }
 
     pub fn is_of_range_delete(&self) -> bool {
@@ -166,6 +167,9 @@ impl LaterRemovals {
                 Err(error @ AskError::Unreachable) if !down_members(member).contains(&name) => {
                     return Err(failure(HistoryFailure::MemberUnavailable, format!("{name} {error}")));
                 }
+                Err(error @ AskError::Failed(_)) if !self.is_forced => {
+                    return Err(failure(HistoryFailure::MemberUnavailable, format!("{name} {error}")));
+                }
                 Err(error) => _ = self.doubts.insert(name, error.to_string()),
             }
         }
@@ -181,7 +185,7 @@ impl LaterRemovals {
         // A repetition of the change itself is no later delete. A range delete that may be one counts only for the
         // values that it has saved.
         let is_distinct = |range: &RangeRemoval<Vec<u8>>| {
-            range.saved_as.is_none() || self.prefix.as_ref().is_some_and(|own| range.prefix.len() > own.len())
+            range.saved_as.is_none() || self.prefix.as_ref().is_some_and(|own| range.prefix != *own)
         };
         key.removed = (self.by_key.get(&transition.fingerprint()).into_iter().flatten())
             .filter(|removal| removal.stamp > last_write && (removal.had_effect || is_range))

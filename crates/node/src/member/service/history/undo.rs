@@ -184,7 +184,7 @@ pub(super) async fn undo_locally(
         );
     }
     let options = step::write_options(&member, author, request.force);
-    let mut later = LaterRemovals::new(change_us, found.prefix.clone());
+    let mut later = LaterRemovals::new(change_us, found.prefix.clone(), request.force);
     let mut reader = PartReader { log: Arc::clone(&log), found, open: None, position: start };
     let (started_at, mut step_bytes, mut failed_parts) = (Instant::now(), FIRST_STEP_BYTES, BTreeSet::new());
     while reader.open.is_some() || !reader.found.parts.is_empty() {
