@@ -92,7 +92,8 @@ impl Store {
     pub fn set_catalogue_time(&self, time: Hlc, now: Hlc) -> Result<(), StoreError> {
         let Some(catalogue) = self.catalogue.get() else { return Ok(()) };
         let previous = Hlc::from_u64(catalogue.time.swap(time.as_u64(), Ordering::SeqCst));
-        let (earlier, later) = (previous.min(time), previous.max(time));
+        // If the clock was set back, all values that expire after `now` return.
+        let (earlier, later) = if time < previous { (time.min(now), previous) } else { (previous, time) };
         let affects_readers = earlier <= now;
         if affects_readers {
             self.append_expired_rows(Some(Hlc::ZERO), earlier, later, |key| catalogue.contains(key))?;
@@ -233,6 +234,15 @@ mod tests {
             assert_eq!(list(&store, at(100)), listed.iter().copied().map(key).collect::<Vec<_>>());
             assert_eq!(changes_after(&store, seq), [key("c/a")]);
         }
+    }
+
+    #[test]
+    fn correcting_a_fast_clock_reports_the_keys_that_return() {
+        let store = cut_off_store();
+        store.set_catalogue_time(at(102), at(100)).unwrap();
+        let seq = store.last_change_seq();
+        store.set_catalogue_time(at(27), at(25)).unwrap();
+        assert_eq!(changes_after(&store, seq).len(), 2);
     }
 
     #[test]
