@@ -803,7 +803,7 @@ fn undo_keeps_later_fields_elements_and_increments() {
     }
     let id = delete(api, "flags/");
     redis.expect(&[("HSET flags/h a later", "1"), ("SADD flags/s d", "1"), ("INCR flags/n", "1")]);
-    assert_eq!([undo(api, &id, 3), undo(api, &id, 3)], [[3, 0, 1], [0, 2, 1]]);
+    assert_eq!([undo(api, &id, 3), undo(api, &id, 3)], [[4, 0, 1], [0, 3, 1]]);
     redis.expect(&[("SCARD flags/s", "4")]);
     assert_eq!(
         ["flags/h?field=a", "flags/h?field=c", "flags/n"].map(|key| api.get_text(key).unwrap()),
@@ -862,4 +862,27 @@ fn later_deletes_outlast_their_tombstones() {
     });
     assert_eq!([undo(api, &older, 3), undo(api, &newer, 0)], [[1, 0, 3], [1, 0, 0]]);
     assert_eq!(api.get_text("app/twice"), Some("new".into()));
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn going_back_after_a_clock_correction_needs_force_and_follows_the_log() {
+    let mut cluster = Cluster::new(1, RECORD);
+    let (api, switch) = (cluster.api(0), cluster.temp_dir().join("ahead"));
+    let mut command = cluster.nodes[0].command();
+    command.env("LD_PRELOAD", crate::support::build_fault_shim(cluster.temp_dir()));
+    command.env("CLOCK_AHEAD", &switch);
+    cluster.nodes[0].start_with(command);
+    cluster.nodes[0].wait_ready();
+    api.put("flags/a", "1");
+    std::fs::write(&switch, "").unwrap();
+    api.put("flags/a", "2");
+    std::fs::remove_file(&switch).unwrap();
+    api.put("flags/a", "3");
+    api.put("flags/b", "marks the time");
+    api.put("flags/a", "4");
+    let id = newest_id(api, "key=flags/b");
+    assert_fails(run_cli(api, &["undo", "--key=flags/a", "--to", &id, "--yes"]), 1, "clock was set back");
+    restore(api, &format!("--key flags/a --to {id} --force"), 3);
+    assert_eq!(api.get_text("flags/a"), Some("3".into()));
 }

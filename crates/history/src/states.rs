@@ -12,6 +12,8 @@ use crate::{ChangeId, Log, Position};
 
 /// A search keeps the entries up to this size.
 const SMALL_ENTRY_BYTES: usize = 4 << 10;
+/// Concurrent writes can enter the log slightly out of order. A larger step back means that the clock was set back.
+const REORDERING_US_MAX: u64 = 5_000_000;
 
 /// The first change of a key in a period.
 pub struct FirstChange {
@@ -27,21 +29,32 @@ pub struct FirstChanges {
     pub by_key: BTreeMap<Vec<u8>, FirstChange>,
     /// Whether a range delete has removed keys that may be selected, without saving them in this log.
     pub has_unsaved_keys: bool,
+    /// Whether the clock was set back after a selected change, which may therefore precede the period.
+    pub has_clock_step: bool,
 }
 
 impl Log {
     /// Finds the first change of each selected key from `start` on, for up to `filter.limit` keys.
-    pub fn find_first_changes(&self, filter: &Filter, start: &[u8]) -> io::Result<FirstChanges> {
-        let mut found = FirstChanges::default();
+    pub fn find_first_changes(&self, filter: &Filter, start: &[u8], now_us: u64) -> io::Result<FirstChanges> {
+        let (mut found, mut latest_us) = (FirstChanges::default(), 0);
         let last_write =
             |entry: &[u8]| compact::decode(entry).map_or(Hlc::ZERO, |entry| entry.context().max_timestamp());
         self.scan(|item| {
             let Item::Record(position, body) = item else { return };
+            if matches!(body, Body::Write(_))
+                && position.time_us < filter.times_us.start
+                && position.time_us.saturating_add(REORDERING_US_MAX) < latest_us
+            {
+                // The order of the log is more reliable than its times.
+                found.by_key.clear();
+                (found.has_clock_step, latest_us) = (true, 0);
+            }
             let by_key = &mut found.by_key;
             let mut add = |key: &[u8], before: &[u8], stamp: &dyn Fn() -> Hlc| {
                 let fits = by_key.len() < filter.limit
                     || by_key.last_key_value().is_some_and(|(last, _)| key < last.as_slice());
                 if fits && key >= start && filter.matches(key) && !by_key.contains_key(key) {
+                    latest_us = latest_us.max(position.time_us);
                     let before = (before.len() <= SMALL_ENTRY_BYTES).then(|| before.to_vec());
                     by_key.insert(key.to_vec(), FirstChange { stamp: stamp(), position, before });
                     if by_key.len() > filter.limit {
@@ -64,6 +77,7 @@ impl Log {
                 _ => {}
             }
         })?;
+        found.has_clock_step |= latest_us > now_us.saturating_add(REORDERING_US_MAX);
         Ok(found)
     }
 

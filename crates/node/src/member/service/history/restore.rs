@@ -227,13 +227,17 @@ fn read_candidates(history: &ChangeHistory, selection: Selection) -> io::Result<
     let Selection { prefix, is_key, since_us, start } = selection;
     let filter = Filter { prefix, is_key, times_us: since_us..u64::MAX, limit: ANSWER_KEYS + 1 };
     let (writes, pages) = (
-        history.writes.find_first_changes(&filter, &start)?,
-        history.deletes.find_first_changes(&filter, &start)?,
+        history.writes.find_first_changes(&filter, &start, wall_us())?,
+        history.deletes.find_first_changes(&filter, &start, wall_us())?,
     );
     let mut answer =
         MemberCandidates { problems: find_problems(history, &filter)?, ..MemberCandidates::default() };
     answer.problems.extend(
         writes.has_unsaved_keys.then(|| "has deleted a range of keys without saving them".to_owned()),
+    );
+    answer.problems.extend(
+        (writes.has_clock_step || pages.has_clock_step)
+            .then(|| "cannot tell which changes are later, because its clock was set back".to_owned()),
     );
     let mut changes: Vec<_> = [(false, writes), (true, pages)]
         .into_iter()
