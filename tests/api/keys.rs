@@ -231,7 +231,9 @@ pub fn discovery(cluster: &mut Cluster) {
     );
     api.put("targets/web/b", "\u{feff}10.0.0.6:80\r\n");
     for (number, junk) in
-        ["", "on", "{", "{}", "8080", ":80", "a:99999", "ftp://a:1", "http://u:p@a:1"].into_iter().enumerate()
+        ["", "on", "{", "{}", "8080", ":80", "a:99999", "a:+1", "ftp://a:1", "http://u:p@a:1"]
+            .into_iter()
+            .enumerate()
     {
         api.put(&format!("targets/junk/{number}"), junk);
     }

@@ -95,7 +95,7 @@ fn to_target_group(key: &Key, value: &[u8]) -> Option<TargetGroup> {
     let uri: Uri = address.as_str()?.parse().ok()?;
     let authority = uri
         .authority()
-        .filter(|authority| !authority.host().is_empty() && !authority.as_str().contains('@'))?;
+        .filter(|authority| !authority.host().is_empty() && !authority.as_str().contains(['@', '+']))?;
     let mut labels = BTreeMap::new();
     match uri.scheme_str() {
         Some(scheme @ ("http" | "https")) => drop(labels.insert("__scheme__".to_owned(), scheme.to_owned())),
