@@ -150,7 +150,7 @@ class Mock:
     """Sends `readiness` to probes. Any other request gets the queued parts up to a None, which ends the connection."""
 
     def __init__(self, cleanup: ExitStack) -> None:
-        self.parts: queue.SimpleQueue[str | None] = queue.SimpleQueue()
+        self.parts: queue.Queue[str | None] = queue.Queue()
         self.requests: list[BaseHTTPRequestHandler] = []
         self.readiness = response(200)
         mock = self
@@ -163,7 +163,11 @@ class Mock:
                 self.rfile.read(int(self.headers.get("Content-Length", 0)))
                 mock.requests.append(self)
                 while (part := mock.parts.get()) is not None:
+                    # Once the last part is sent, the client's next request could take the None.
+                    is_last = list(mock.parts.queue)[:1] == [None] and mock.parts.get() is None
                     self.wfile.write(part.encode())
+                    if is_last:
+                        return
 
             do_PUT = do_PATCH = do_DELETE = do_GET
 
