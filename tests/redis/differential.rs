@@ -233,6 +233,7 @@ fn compare_with_valkey(mut cluster: Cluster, address: SocketAddr, commands_per_r
             "readonly",
             "readwrite",
             "memory",
+            "zscan",
             "eval",
             "evalsha",
             "script",
