@@ -886,3 +886,23 @@ fn going_back_after_a_clock_correction_needs_force_and_follows_the_log() {
     restore(api, &format!("--key flags/a --to {id} --force"), 3);
     assert_eq!(api.get_text("flags/a"), Some("3".into()));
 }
+
+#[test]
+fn range_delete_blocks_an_undo_only_as_far_as_it_has_got() {
+    let cluster = Cluster::start(2, &[FAST_REPAIR, &["--allow-drills"]].concat());
+    let api = cluster.api(0);
+    fill(api, "app/", 5);
+    let id = delete(api, "app/");
+    for key in ["app/0000a", "app/0001a"] {
+        api.put(key, "later");
+    }
+    assert_eq!(send(api, Method::DELETE, "/v1/kv?prefix=app/&limit=1&undo=false", "")["next"], "app/0001a");
+    api.isolate("10m");
+    let refused = ["delete", "--prefix=app/", "--yes", "--no-undo", "--w=all", "--timeout=200ms"];
+    run_cli(api, &refused).expect_code(1);
+    api.isolate("1s");
+    api.put("marker", "");
+    cluster.wait_equal_roots();
+    cluster.nodes[0].wait_view("n2 is back", |view| view.all_peers_are("alive"));
+    assert_eq!(undo(api, &id, 3), [3, 0, 2]);
+}

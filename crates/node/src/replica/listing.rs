@@ -205,7 +205,7 @@ pub(crate) async fn read_page<T: Send + 'static>(
     }
 }
 
-async fn run_blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     replica: &Arc<Replica>,
     read: impl FnOnce(&Replica) -> Result<T, StoreError> + Send + 'static,
 ) -> Result<Result<T, StoreError>, ServiceError> {

@@ -11,7 +11,7 @@ use service::{
 };
 
 use super::quorum::ReadResult;
-use super::write::{record_range_removal, to_put_op};
+use super::write::to_put_op;
 use super::{MemberService, ServingMember, batch, range_delete};
 use crate::member::state::ActiveMember;
 use crate::replica::{LocalRead, operations};
@@ -104,9 +104,8 @@ impl MemberService {
 
     pub async fn delete_range(
         &self,
-        mut request: RangeDeleteRequest,
+        request: RangeDeleteRequest,
     ) -> Result<RangeDeleteOutcome, ServiceError> {
-        record_range_removal(self, &mut request)?;
         self.abort_on_disk_hang(Box::pin(range_delete::delete_range(self, request))).await
     }
 

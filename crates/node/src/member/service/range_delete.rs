@@ -10,6 +10,7 @@ use api::history::{RangeDeleteOutcome, UndoMode, UndoOffer};
 use futures_util::future::OptionFuture;
 use history::ChangeId;
 use history::record::{Body, Page, Record, Stage, push_entry, push_kept_key};
+use history::removals::RangeRemoval;
 use model::{ClusterId, Context, Dot, Entry, Hlc, Key, Preconditions, WriterId, prefix_to_percent};
 use requests::WriteOp;
 use service::{HistoryFailure, MemoryPermit, RangeDeleteRequest, ServiceError};
@@ -24,7 +25,7 @@ use super::write::coordinate;
 use super::{MemberService, ServingMember};
 use crate::member::history::{ChangeHistory, Recorder, to_client};
 use crate::replica::errors::to_service_error;
-use crate::replica::listing::{WRITES_PER_YIELD, read_page, to_listing_query};
+use crate::replica::listing::{WRITES_PER_YIELD, read_page, run_blocking, to_listing_query};
 
 /// A page ends at either limit. A range delete waits for the disk once per page.
 const PAGE_KEYS: u64 = 1_024;
@@ -93,6 +94,8 @@ struct RangeDelete {
     /// The text of `id`, or `None` if nothing is saved.
     undo_id: Option<String>,
     writer: WriterId,
+    /// The stamp of its removal.
+    stamp: Hlc,
 }
 
 /// The totals of a request. They are logged on drop, so a client cannot avoid the audit log by disconnecting.
@@ -100,10 +103,16 @@ struct Totals<'a> {
     delete: &'a RangeDelete,
     keys: u64,
     unsaved: u64,
+    /// Whether the request has deleted the part of its range before `next`, or all of it if that is `None`.
+    has_advanced: bool,
+    next: Option<Key>,
 }
 
 impl Drop for Totals<'_> {
     fn drop(&mut self) {
+        if self.has_advanced {
+            self.delete.record_removal(self.next.as_ref());
+        }
         self.delete.audit("ended", Some(self));
     }
 }
@@ -123,8 +132,8 @@ pub(super) async fn delete_range(
     let (wants_undo, config) = (request.undo != UndoMode::Off, &history.deletes.config);
     let undo_id = (wants_undo && config.bytes_max > 0).then(|| id.to_text(member.replica.cluster));
     let (deadline, mut remaining) = (Instant::now() + TIME_BUDGET, request.limit.unwrap_or(u64::MAX));
-    let delete =
-        Arc::new(RangeDelete { service: service.clone(), request, id, undo_id, writer: member.incarnation });
+    let (writer, stamp) = (member.incarnation, member.removal_stamp(Hlc::ZERO));
+    let delete = Arc::new(RangeDelete { service: service.clone(), request, id, undo_id, writer, stamp });
 
     let unconfirmed = match quorum.is_local_only() {
         true => None,
@@ -133,14 +142,15 @@ pub(super) async fn delete_range(
     let continue_at = |next: Option<Key>| next.into_iter().chain(unconfirmed).min();
     let mut page = delete.prepare_page(delete.request.range.start.clone(), remaining).await?;
     if page.keys.is_empty() {
+        delete.record_removal(page.next.as_ref());
         return Ok(RangeDeleteOutcome {
             next: continue_at(page.next.take()),
             ..RangeDeleteOutcome::default()
         });
     }
     delete.audit("began", None);
-    let (mut totals, mut next) = (Totals { delete: &delete, keys: 0, unsaved: 0 }, None);
-    let mut step = ReplicationStep::new();
+    let mut totals = Totals { delete: &delete, keys: 0, unsaved: 0, has_advanced: false, next: None };
+    let (mut step, mut next) = (ReplicationStep::new(), None);
     loop {
         remaining = remaining.saturating_sub(page.keys.len() as u64);
         // The next page is read and saved while this one is deleted.
@@ -189,6 +199,19 @@ impl RangeDelete {
         );
     }
 
+    /// Keeps the undo of an earlier change from restoring the keys before `next`, including those that were absent. A
+    /// request has one such record, because the bounds of its pages are keys, which a purge would leave in that log.
+    fn record_removal(&self, next: Option<&Key>) {
+        let RangeDeleteRequest { range, undo, .. } = &self.request;
+        self.history().append_removal(Body::RangeRemoval(RangeRemoval {
+            prefix: &range.prefix[..],
+            start: range.start.as_deref(),
+            end: next.map(Key::as_bytes).or(range.end.as_deref()),
+            saved_as: (*undo != UndoMode::Off).then_some(self.id.time_us),
+            stamp: self.stamp,
+        }));
+    }
+
     fn to_record<'a>(&'a self, stage: Stage, last_dot: Dot, entries: &'a [u8]) -> Record<'a> {
         let (client, prefix) = (to_client(&self.request.options.author), &self.request.range.prefix);
         let page = Page {
@@ -208,9 +231,7 @@ impl RangeDelete {
         read: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, ServiceError> {
         let replica = self.service.replica_for_read()?;
-        let store = Arc::clone(&replica.store);
-        let result = replica.blocking_limiter.run_scan(move || read(&store)).await;
-        let result = result.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
+        let result = run_blocking(&replica, move |replica| read(&replica.store)).await?;
         result.map_err(|error| to_service_error(&error))
     }
 
@@ -324,11 +345,14 @@ impl RangeDelete {
             page.unsaved_keys += u32::from(is_unsaved);
             totals.unsaved += u64::from(is_unsaved);
             totals.keys += u64::from(had_value);
+            totals.has_advanced = true;
+            totals.next = page.keys.get(row_number).map(|(key, _)| key).or(page.next.as_ref()).cloned();
             write.record(key.clone(), updated);
             if row_number % WRITES_PER_YIELD == 0 {
                 tokio::task::yield_now().await;
             }
         }
+        totals.next.clone_from(&next);
         page.is_last = next.is_none();
         drop(page);
         write.wait_durable().await?;

@@ -6,18 +6,14 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
-use api::history::UndoMode;
 use gossip::clock::ReservationRequired;
 use gossip::core::{Event, TimeSource};
-use history::ChangeId;
-use history::record::Body;
-use history::removals::{RangeRemoval, Target, fingerprint};
+use history::removals::{Target, fingerprint};
 use model::{Action, Condition, Entry, Hlc, Key, Operation, Outcome, Preconditions, ValueType};
 use requests::{WriteCoordinator, WriteOp, WriteRejection};
-use service::{PutRequest, RangeDeleteRequest, ServiceError, WriteOptions};
+use service::{PutRequest, ServiceError, WriteOptions};
 use storage::{StoreError, UpdateError, UpdateOutcome};
 
-use super::range_delete::parse_id;
 use super::{MemberService, ServingMember};
 use crate::member::state::ActiveMember;
 use crate::replica::errors::{to_service_error, write_limit_error};
@@ -57,7 +53,7 @@ impl MemberService {
 
 impl ActiveMember {
     /// Returns the stamp for a removal that has no dot of its own.
-    fn removal_stamp(&self, observed: Hlc) -> Hlc {
+    pub(super) fn removal_stamp(&self, observed: Hlc) -> Hlc {
         TimeSource::tick_after(&*self.clock, observed, self.monotonic_clock.now().wall_ms)
             .unwrap_or_else(|required| required.min_reservation)
     }
@@ -124,29 +120,6 @@ pub(super) fn record_removals<E>(
             _ => {}
         }
     }
-}
-
-/// Records a request to delete a range, even if the range is empty. The record names the delete's ID, so this assigns one.
-pub(super) fn record_range_removal(
-    service: &MemberService,
-    request: &mut RangeDeleteRequest,
-) -> Result<(), ServiceError> {
-    let (member, history) = (service.member_for_read()?, &service.node_state.changes);
-    // A refused request removes nothing.
-    member.resolve_quorum(request.options.w, None, None)?;
-    let saved_as = match &request.undo {
-        UndoMode::Off => None,
-        UndoMode::Continue(text) => Some(parse_id(text, member.replica.cluster)?.time_us),
-        UndoMode::On => {
-            let id = ChangeId { member: service.node_state.name.clone(), time_us: history.next_time_us() };
-            request.undo = UndoMode::Continue(id.to_text(member.replica.cluster));
-            Some(id.time_us)
-        }
-    };
-    let (range, stamp) = (&request.range, member.removal_stamp(Hlc::ZERO));
-    let (prefix, start, end) = (&range.prefix[..], range.start.as_deref(), range.end.as_deref());
-    history.append_removal(Body::RangeRemoval(RangeRemoval { prefix, start, end, saved_as, stamp }));
-    Ok(())
 }
 
 /// Lends a write coordinator to `write`.
