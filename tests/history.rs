@@ -906,3 +906,20 @@ fn range_delete_blocks_an_undo_only_as_far_as_it_has_got() {
     cluster.nodes[0].wait_view("n2 is back", |view| view.all_peers_are("alive"));
     assert_eq!(undo(api, &id, 3), [3, 0, 2]);
 }
+
+#[test]
+fn range_delete_counts_the_values_that_a_stale_catalogue_keeps() {
+    let cluster = Cluster::start(3, &["--catalogue-prefix=services/", "--allow-drills"]);
+    let api = cluster.api(0);
+    api.isolate("10m");
+    cluster.nodes[0].wait_view("the others are down", |view| view.all_peers_are("down"));
+    for key in ["services/a", "session"] {
+        api.put(&format!("{key}?ttl=1s"), "v");
+    }
+    wait_until("only the service is kept", WAIT_TIMEOUT, || {
+        let keys = api.list_keys("");
+        (keys == ["services/a"]).then_some(()).ok_or(format!("{keys:?}"))
+    });
+    let text = run_cli(api, &["delete", "--prefix=se", "--yes"]).expect_code(0).stdout_text();
+    assert!(text.starts_with("1 key deleted; to undo"), "{text}");
+}

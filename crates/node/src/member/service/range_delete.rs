@@ -2,6 +2,7 @@
 //!
 //! A page that cannot be saved is deleted anyway, because deletes must be able to free a full disk.
 
+use std::ops::Bound::Included;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -457,10 +458,15 @@ async fn delete_key(
     key: &Key,
     saved: Option<&Context>,
 ) -> Result<(DeletedKey, UpdateOutcome), ServiceError> {
+    // A value counts if readers see it, which in a stale catalogue they do after its expiry.
+    let (store, only_key) = (&serving.member.replica.store, Included(key.as_bytes()));
+    let is_retained = !store.retained_keys((only_key, only_key), false, 1).is_empty();
     coordinate(serving, key, |coordinator| {
         let mut deleted = DeletedKey::default();
         let updated = coordinator.edit(key, &Preconditions::default(), |stored, editor| {
-            deleted.had_value = editor.visibility().count(&stored) > 0;
+            let mut visibility = editor.visibility();
+            visibility.now_ms = store.read_time(key, Hlc::end_of_millisecond(visibility.now_ms)).millis();
+            deleted.had_value = is_retained || visibility.count(&stored) > 0;
             deleted.changed_entry =
                 saved.is_some_and(|saved| saved != stored.context()).then(|| stored.clone());
             Ok(editor.write(stored, &WriteOp::Delete, None)?.0)
