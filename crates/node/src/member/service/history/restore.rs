@@ -9,7 +9,6 @@ use std::time::Instant;
 use api::history::{RestoreRequest, Restored};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use history::ChangeId;
-use history::record::Cause;
 use history::search::Filter;
 use history::states::FirstChange;
 use model::{ClusterId, Entry, Hlc, Key, NodeId, compact, prefix_from_percent, prefix_to_percent};
@@ -19,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use service::{Author, HistoryFailure, ServiceError, WriteOptions};
 
 use super::list::find_problems;
-use super::step::{self, FIRST_STEP_BYTES, Prediction, Reversal, TIME_BUDGET};
+use super::step::{self, FIRST_STEP_BYTES, Reversal, TIME_BUDGET};
 use super::values::{Location, fetch_entry, unreadable};
 use super::{Answer, MemberService, TASK_TIMEOUT, Task, audit_fields, failure, removed_since};
 use crate::member::history::{ChangeHistory, wall_us};
@@ -191,13 +190,8 @@ async fn restore_step(
     is_dry_run: bool,
 ) -> Result<Restored, ServiceError> {
     let predictions = step::predict(service, member, &keys, options.w).await?;
-    let (mut write, mut total) =
-        (service.admit_change(options, Cause::Undo)?.for_many_keys(), Restored::default());
-    for (reversal, Prediction { effect, .. }) in keys.into_iter().zip(predictions) {
-        let outcome = match effect.writes && !is_dry_run {
-            true => step::apply(service, &mut write, &reversal).await?,
-            false => Ok(effect),
-        };
+    let mut total = Restored::default();
+    step::execute(service, &keys, predictions, options, is_dry_run, |reversal, outcome| {
         let (key, mut result) = (reversal.key.to_percent(), Restored::default());
         match outcome {
             Ok(effect) if !effect.writes => result.unchanged = 1,
@@ -208,11 +202,8 @@ async fn restore_step(
             Err(error) => result.problems.push(format!("{key} cannot be restored: {error}.")),
         }
         total.add(result);
-        tokio::task::coop::consume_budget().await;
-    }
-    write.wait_durable().await?;
-    // The wait lets the client read the result at any member. If it fails, repair delivers the keys.
-    write.replicate(&service.replication_permits).await;
+    })
+    .await?;
     Ok(total)
 }
 

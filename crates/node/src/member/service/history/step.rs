@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use gossip::liveness::LivenessState;
 use gossip::quorum::entry_digest;
+use history::record::Cause;
 use model::{Entry, HowMany, Key, Preconditions};
 use requests::WriteRejection;
 use requests::coordinator::Visibility;
@@ -111,8 +112,35 @@ async fn predict_from_quorum(
     Ok(())
 }
 
+/// Makes the predicted writes durable, replicates them, and passes each key's outcome to `report`. Returns about how many
+/// bytes each member was sent, or `None` if there is no other member to wait for.
+pub(super) async fn execute<R: Reversal>(
+    service: &MemberService,
+    reversals: &[R],
+    predictions: Vec<Prediction>,
+    options: &WriteOptions,
+    is_dry_run: bool,
+    mut report: impl FnMut(&R, Result<Effect, OperationError>),
+) -> Result<Option<usize>, ServiceError> {
+    let (mut write, mut digest_bytes) = (service.admit_change(options, Cause::Undo)?.for_many_keys(), 0);
+    for (reversal, Prediction { effect, .. }) in reversals.iter().zip(predictions) {
+        let outcome = match effect.writes && !is_dry_run {
+            true => apply(service, &mut write, reversal).await?,
+            false => Ok(effect),
+        };
+        report(reversal, outcome);
+        digest_bytes += reversal.key().as_bytes().len() + size_of::<u128>();
+        tokio::task::coop::consume_budget().await;
+    }
+    write.wait_durable().await?;
+    let sent_bytes = write.needs_replicas().then(|| digest_bytes + write.held_bytes());
+    // The wait lets the client read the result at any member. If it fails, repair delivers the keys.
+    write.replicate(&service.replication_permits).await;
+    Ok(sent_bytes)
+}
+
 /// Plans again under the store's write lock, and applies that plan. The inner error affects only this key.
-pub(super) async fn apply(
+async fn apply(
     service: &MemberService,
     write: &mut MultiKeyWrite,
     reversal: &impl Reversal,

@@ -7,7 +7,7 @@ use std::time::Instant;
 use std::vec::IntoIter;
 
 use api::history::{UndoRequest, Undone};
-use history::record::{Body, Cause, Record};
+use history::record::{Body, Record};
 use history::search::{Parts, Transition};
 use history::{ChangeId, Log};
 use model::NodeId;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use service::{Author, HistoryFailure, ServiceError, WriteOptions};
 
 use super::later::{KeyUndo, LaterRemovals, compare_range_deletes};
-use super::step::{self, FIRST_STEP_BYTES, Prediction, Reversal, TIME_BUDGET, down_members};
+use super::step::{self, FIRST_STEP_BYTES, Reversal, TIME_BUDGET, down_members};
 use super::{Answer, MemberService, TASK_TIMEOUT, Task, TaskResult, audit_fields, failure, removed_since};
 use crate::member::history::ChangeHistory;
 use crate::member::history::exchange::AskError;
@@ -309,15 +309,9 @@ async fn undo_step(
     if compare_range_deletes(service, &member, doubtful).await? {
         predictions = step::predict(service, &member, &keys, options.w).await?;
     }
-    let digest_bytes: usize = keys.iter().map(|key| key.key().as_bytes().len() + size_of::<u128>()).sum();
-    let (mut write, mut total) =
-        (service.admit_change(options, Cause::Undo)?.for_many_keys(), Undone::default());
-    for (reversal, Prediction { effect, .. }) in keys.into_iter().zip(predictions) {
+    let mut total = Undone::default();
+    let sent_bytes = step::execute(service, &keys, predictions, options, is_dry_run, |reversal, outcome| {
         let (key, mut undone) = (reversal.key().to_percent(), Undone::default());
-        let outcome = match effect.writes && !is_dry_run {
-            true => step::apply(service, &mut write, &reversal).await?,
-            false => Ok(effect),
-        };
         match outcome {
             Ok(Effect { writes, skips }) => {
                 (undone.restored, undone.newer, undone.unchanged) =
@@ -331,11 +325,7 @@ async fn undo_step(
         let is_postponed = undone.newer > undone.restored && !later.is_of_range_delete();
         failed_parts.extend((is_postponed || !undone.problems.is_empty()).then_some(reversal.part_us));
         total.add(undone);
-        tokio::task::coop::consume_budget().await;
-    }
-    write.wait_durable().await?;
-    let sent_bytes = if write.needs_replicas() { digest_bytes + write.held_bytes() } else { STEP_BYTES_MAX };
-    // The wait lets the client read the result at any member. If it fails, repair delivers the keys.
-    write.replicate(&service.replication_permits).await;
-    Ok((total, sent_bytes))
+    })
+    .await?;
+    Ok((total, sent_bytes.unwrap_or(STEP_BYTES_MAX)))
 }
