@@ -923,3 +923,37 @@ fn range_delete_counts_the_values_that_a_stale_catalogue_keeps() {
     let text = run_cli(api, &["delete", "--prefix=se", "--yes"]).expect_code(0).stdout_text();
     assert!(text.starts_with("1 key deleted; to undo"), "{text}");
 }
+
+#[test]
+fn undo_of_a_write_reports_a_gap_only_if_a_delete_could_hide_in_it() {
+    let mut cluster = Cluster::start(1, RECORD);
+    let api = cluster.api(0);
+    for target in ["flags/deleted", "flags/hash?field=a", "flags/hash?field=b", "flags/replaced"] {
+        api.put(target, "good");
+    }
+    api.delete("flags/deleted");
+    api.delete("flags/hash?field=a");
+    api.put("flags/replaced", "bad");
+    let cases = [("deleted", 3), ("hash", 3), ("replaced", 0)]
+        .map(|(key, code)| (newest_id(api, &format!("key=flags/{key}")), code));
+    cluster.nodes[0].kill9();
+    cluster.start_all();
+    for (id, code) in cases {
+        assert_eq!(undo(api, &id, code), [1, 0, 0]);
+    }
+}
+
+#[test]
+fn undo_needs_force_if_the_later_deletes_cannot_be_read() {
+    let mut cluster = Cluster::start(1, &[]);
+    let (api, log) = (cluster.api(0), cluster.nodes[0].data_dir.join("history/removals"));
+    api.put("app/1", "v");
+    let id = delete(api, "app/");
+    cluster.nodes[0].stop();
+    fs::remove_dir_all(&log).unwrap();
+    fs::write(&log, "").unwrap();
+    cluster.start_all();
+    assert_fails(run_cli(api, &["undo", &id, "--yes"]), 1, "--force");
+    assert_eq!(api.get_text("app/1"), None);
+    assert_eq!(undo(api, &format!("{id} --force"), 3), [1, 0, 0]);
+}

@@ -7,7 +7,7 @@ use history::removals::{RangeRemoval, Removal, RemovalQuery, Removals, Target, f
 use history::search::{KeyDelete, Transition};
 use model::{Entry, Key};
 use requests::coordinator::Visibility;
-use requests::undo::{Plan, RemovedLater};
+use requests::undo::{Effect, Plan, RemovedLater};
 use service::{HistoryFailure, ServiceError};
 
 use super::step::{Prediction, QUORUM_TIMEOUT, Reversal, down_members};
@@ -30,6 +30,7 @@ pub(super) struct KeyUndo {
     was_deleted_again: bool,
     /// Whether a later tombstone counts as a delete. Otherwise it stems from an undo, since no removal explains it.
     heeds_tombstone: bool,
+    may_lack_removals: bool,
 }
 
 impl KeyUndo {
@@ -41,6 +42,7 @@ impl KeyUndo {
             removed: BTreeSet::new(),
             was_deleted_again: false,
             heeds_tombstone: true,
+            may_lack_removals: true,
         }
     }
 }
@@ -66,6 +68,12 @@ impl Reversal for KeyUndo {
         };
         let plan = Plan::undo(stored, before, after, removed, visibility);
         if self.is_undone && plan.effect().writes { Plan::SKIP } else { plan }
+    }
+
+    fn is_uncertain(&self, stored: &Entry, visibility: Visibility, effect: Effect) -> bool {
+        let Transition { before, after, .. } = &self.transition;
+        let everything = RemovedLater { key: true, name: &|_| true };
+        self.may_lack_removals && Plan::undo(stored, before, after, everything, visibility).effect() != effect
     }
 }
 
@@ -96,6 +104,8 @@ pub(super) struct LaterRemovals {
     has_all_keys: bool,
     /// The members whose removals may be missing, with the reasons.
     doubts: BTreeMap<String, String>,
+    /// Whether the missing removals could have kept a key from being restored.
+    pub is_uncertain: bool,
 }
 
 impl LaterRemovals {
@@ -167,8 +177,10 @@ impl LaterRemovals {
                 Err(error @ AskError::Unreachable) if !down_members(member).contains(&name) => {
                     return Err(failure(HistoryFailure::MemberUnavailable, format!("{name} {error}")));
                 }
-                Err(error @ AskError::Failed(_)) if !self.is_forced => {
-                    return Err(failure(HistoryFailure::MemberUnavailable, format!("{name} {error}")));
+                Err(AskError::Failed(reason)) if !self.is_forced => {
+                    let detail =
+                        format!("{name} cannot read its log of deletes, so the undo needs --force: {reason}");
+                    return Err(failure(HistoryFailure::MemberUnavailable, detail));
                 }
                 Err(error) => _ = self.doubts.insert(name, error.to_string()),
             }
@@ -194,7 +206,8 @@ impl LaterRemovals {
         let mut ranges = self.ranges.iter().filter(|range| range.stamp > last_write && is_distinct(range));
         key.removed
             .extend(ranges.any(|range| range.contains(transition.key.as_bytes())).then_some(Target::Key));
-        key.heeds_tombstone = is_range || !self.doubts.is_empty();
+        key.may_lack_removals = !self.doubts.is_empty();
+        key.heeds_tombstone = is_range || key.may_lack_removals;
     }
 
     /// Returns whether the pages of other range deletes could change the plan for a key.

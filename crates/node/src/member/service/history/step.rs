@@ -53,6 +53,10 @@ pub(super) trait Reversal: Sync {
     fn key(&self) -> &Key;
     fn earlier_entry(&self) -> &Entry;
     fn plan(&self, stored: &Entry, visibility: Visibility) -> Plan;
+    /// Returns whether a later delete that no member has reported would change the plan's `effect`.
+    fn is_uncertain(&self, _stored: &Entry, _visibility: Visibility, _effect: Effect) -> bool {
+        false
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -60,13 +64,16 @@ pub(super) struct Prediction {
     pub effect: Effect,
     /// Whether the key has no value now.
     pub is_absent: bool,
+    pub is_uncertain: bool,
 }
 
 impl Prediction {
     fn new(reversal: &impl Reversal, stored: Option<Entry>, member: &ActiveMember) -> Self {
         let (stored, visibility) = (stored.unwrap_or_default(), member.replica.visibility());
+        let effect = reversal.plan(&stored, visibility).effect();
         Self {
-            effect: reversal.plan(&stored, visibility).effect(),
+            effect,
+            is_uncertain: effect.writes && reversal.is_uncertain(&stored, visibility, effect),
             is_absent: visibility.count(&stored) == 0,
         }
     }

@@ -221,7 +221,7 @@ pub(super) async fn undo_locally(
         let has_more = reader.open.is_some() || reader.found.has_more || !reader.found.parts.is_empty();
         answer.next = has_more.then_some(reader.position);
     }
-    if later.is_of_range_delete() && answer.undone.restored > 0 {
+    if later.is_uncertain {
         answer.undone.problems.extend(later.problems());
     }
     history.with_files(move |_| Ok(log.flush())).await?;
@@ -309,6 +309,7 @@ async fn undo_step(
     if compare_range_deletes(service, &member, doubtful).await? {
         predictions = step::predict(service, &member, &keys, options.w).await?;
     }
+    later.is_uncertain |= predictions.iter().any(|prediction| prediction.is_uncertain);
     let mut total = Undone::default();
     let sent_bytes = step::execute(service, &keys, predictions, options, is_dry_run, |reversal, outcome| {
         let (key, mut undone) = (reversal.key().to_percent(), Undone::default());
