@@ -17,6 +17,8 @@ use crate::scan::Item;
 const UNNAMED_MAX: usize = 128;
 const NAMED_MAX: usize = 8_192;
 const RANGES_MAX: usize = 128;
+/// An index takes at most 24 MiB, which suffices for a full log of the default size.
+const INDEXED_MAX: usize = 2 << 20;
 
 /// Returns the hash by which removals identify a key, a field or an element.
 pub fn fingerprint(name: &[u8]) -> u64 {
@@ -79,9 +81,45 @@ pub struct Removals {
     pub has_gap: bool,
 }
 
+/// Answers further queries about one change without a scan. It lacks the removals that were appended after its own scan.
+pub struct RemovalIndex {
+    /// The lower half of each removal's key, its segment and its offset, in ascending order.
+    slots: Vec<[u32; 3]>,
+    ranges: Vec<RangeRemoval<Vec<u8>>>,
+    has_gap: bool,
+}
+
+fn keep_latest(removals: &mut BTreeMap<(u64, Target, bool), Removal>, removal: Removal) {
+    let kept = removals.entry((removal.key, removal.target, removal.had_effect)).or_insert(removal);
+    kept.stamp = kept.stamp.max(removal.stamp);
+}
+
 impl Log {
-    /// `since_us` is the time of the change on this member's clock.
-    pub fn find_removals(&self, query: &RemovalQuery, since_us: u64) -> io::Result<Removals> {
+    /// Returns `None` if the query needs a scan, because a record is unreadable or there are too many.
+    pub fn look_up_removals(&self, query: &RemovalQuery, index: &RemovalIndex) -> Option<Removals> {
+        let mut slots = query.fingerprints.iter().flat_map(|&key| {
+            let first = index.slots.partition_point(|[hash, ..]| *hash < key as u32);
+            index.slots.iter().skip(first).take_while(move |[hash, ..]| *hash == key as u32)
+        });
+        let (mut named, mut buffer) = (BTreeMap::new(), Vec::new());
+        for &[_, segment, offset] in slots.by_ref().take(NAMED_MAX) {
+            let record = self.read_at(segment.into(), offset.into(), &mut buffer).ok()??;
+            let Body::Removal(removal) = record.body else { return None };
+            keep_latest(&mut named, removal);
+        }
+        let (keys, ranges) = (named.into_values().collect(), index.ranges.clone());
+        slots.next().is_none().then_some(Removals { keys, ranges, has_more: true, has_gap: index.has_gap })
+    }
+
+    /// `since_us` is the time of the change on this member's clock. An answer that omits other keys comes with an index,
+    /// if one is wanted and fits.
+    pub fn find_removals(
+        &self,
+        query: &RemovalQuery,
+        since_us: u64,
+        wants_index: bool,
+    ) -> io::Result<(Removals, Option<RemovalIndex>)> {
+        let mut slots = wants_index.then(Vec::<[u32; 3]>::new);
         let mut found = Removals { has_gap: self.config.bytes_max == 0, ..Removals::default() };
         let (mut named, mut unnamed) = (BTreeMap::new(), BTreeMap::new());
         // Unlike the times of records, stamps do not follow a clock that is set back.
@@ -89,14 +127,20 @@ impl Log {
         self.scan(|item| match item {
             Item::Gap(gap) => found.has_gap |= gap.until_us >= since_us,
             Item::Record(position, Body::Removal(removal)) if is_later(position.time_us, removal.stamp) => {
+                slots = slots.take().filter(|slots| slots.len() < INDEXED_MAX).and_then(|mut slots| {
+                    slots.push([
+                        removal.key as u32,
+                        position.segment.try_into().ok()?,
+                        position.offset.try_into().ok()?,
+                    ]);
+                    Some(slots)
+                });
                 let (removals, count_max, is_full) = match query.fingerprints.contains(&removal.key) {
                     true => (&mut named, NAMED_MAX, &mut found.has_gap),
                     false => (&mut unnamed, UNNAMED_MAX, &mut found.has_more),
                 };
                 if removals.len() < count_max {
-                    let kept =
-                        removals.entry((removal.key, removal.target, removal.had_effect)).or_insert(removal);
-                    kept.stamp = kept.stamp.max(removal.stamp);
+                    keep_latest(removals, removal);
                 } else {
                     *is_full = true;
                 }
@@ -116,6 +160,10 @@ impl Log {
             Item::Record(..) => {}
         })?;
         found.keys = named.into_values().chain(unnamed.into_values().filter(|_| !found.has_more)).collect();
-        Ok(found)
+        let index = slots.filter(|_| found.has_more).map(|mut slots| {
+            slots.sort_unstable();
+            RemovalIndex { slots, ranges: found.ranges.clone(), has_gap: found.has_gap }
+        });
+        Ok((found, index))
     }
 }

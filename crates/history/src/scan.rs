@@ -34,8 +34,8 @@ pub enum GapCause {
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Position {
-    segment: u64,
-    offset: u64,
+    pub(crate) segment: u64,
+    pub(crate) offset: u64,
     pub time_us: u64,
 }
 
@@ -112,11 +112,22 @@ impl Log {
         Ok(())
     }
 
+    pub(crate) fn read_at<'a>(
+        &self,
+        segment: u64,
+        offset: u64,
+        buffer: &'a mut Vec<u8>,
+    ) -> io::Result<Option<Record<'a>>> {
+        let mut file = File::open(self.config.segment_path(segment))?;
+        file.seek(SeekFrom::Start(offset))?;
+        read_frame(&mut file, buffer)
+    }
+
     /// Reads a record that a search has found. Fails if it has since been moved or removed.
     pub fn read<'a>(&self, position: Position, buffer: &'a mut Vec<u8>) -> io::Result<Body<'a>> {
-        let mut file = File::open(self.config.segment_path(position.segment))?;
-        file.seek(SeekFrom::Start(position.offset))?;
-        let record = read_frame(&mut file, buffer)?.filter(|record| record.time_us == position.time_us);
+        let record = self
+            .read_at(position.segment, position.offset, buffer)?
+            .filter(|record| record.time_us == position.time_us);
         record.map(|record| record.body).ok_or_else(|| io::Error::other("a file changed while it was read"))
     }
 }

@@ -58,9 +58,41 @@ pub struct Matches {
     pub gaps: Vec<Gap>,
 }
 
-impl Matches {
-    fn add_gap(&mut self, gap: Gap, filter: &Filter) {
-        if gap.until_us < filter.times_us.start || gap.from_us >= filter.times_us.end {
+/// Collects the gaps that affect a filter during a scan.
+pub(crate) struct GapCollector<'a> {
+    filter: &'a Filter,
+    /// The prefixes that the log records now, if they cover the filter.
+    prefixes: Option<&'a str>,
+    was_covered: bool,
+    pub gaps: Vec<Gap>,
+}
+
+impl<'a> GapCollector<'a> {
+    pub fn new(log: &'a Log, filter: &'a Filter) -> Self {
+        let prefixes = Some(log.config.prefixes.as_str()).filter(|prefixes| filter.is_covered_by(prefixes));
+        Self { filter, prefixes, was_covered: true, gaps: Vec::new() }
+    }
+
+    pub fn visit(&mut self, item: &Item<'_>) {
+        let (time_us, body) = match item {
+            Item::Gap(gap) => return self.add(*gap),
+            Item::Record(position, body) => (position.time_us, body),
+        };
+        if let Body::Checkpoint { prefixes, .. } = body {
+            self.was_covered = self.prefixes.is_none_or(|current| current == *prefixes)
+                || self.filter.is_covered_by(prefixes);
+        }
+        // The period can span the filter's times without a record in them, so it has no lower bound.
+        if !self.was_covered {
+            self.add(Gap { from_us: 0, until_us: time_us, cause: GapCause::OtherPrefixes });
+        }
+        if matches!(body, Body::Purged { prefix } if self.filter.overlaps(prefix)) {
+            self.add(Gap { from_us: time_us, until_us: time_us, cause: GapCause::Purged });
+        }
+    }
+
+    fn add(&mut self, gap: Gap) {
+        if gap.until_us < self.filter.times_us.start || gap.from_us >= self.filter.times_us.end {
             return;
         }
         let can_merge =
@@ -160,25 +192,11 @@ impl Log {
 
     /// Finds the writes to the selected keys, and the range deletes whose prefixes overlap them.
     pub fn find_changes(&self, filter: &Filter) -> io::Result<Matches> {
-        let (mut found, mut was_covered) = (Matches::default(), true);
-        let is_covered = filter.is_covered_by(&self.config.prefixes);
+        let (mut found, mut collector) = (Matches::default(), GapCollector::new(self, filter));
         self.scan(|item| {
-            let (position, body) = match item {
-                Item::Gap(gap) => return found.add_gap(gap, filter),
-                Item::Record(position, body) => (position, body),
-            };
-            let gap = |cause| Gap { from_us: position.time_us, until_us: position.time_us, cause };
-            if let Body::Checkpoint { prefixes, .. } = body {
-                was_covered = prefixes == self.config.prefixes || filter.is_covered_by(prefixes);
-            }
-            // The period can span the filter's times without a record in them, so it has no lower bound.
-            if is_covered && !was_covered {
-                found.add_gap(Gap { from_us: 0, ..gap(GapCause::OtherPrefixes) }, filter);
-            }
+            collector.visit(&item);
+            let Item::Record(position, body) = item else { return };
             let (time_us, keys, unsaved_keys) = match body {
-                Body::Purged { prefix } if filter.overlaps(prefix) => {
-                    return found.add_gap(gap(GapCause::Purged), filter);
-                }
                 Body::Write(write) if filter.matches(write.key) => (position.time_us, 1, 0),
                 Body::Page(page) if filter.overlaps(page.prefix) => match page.stage {
                     Stage::Saved { keys } => {
@@ -202,7 +220,7 @@ impl Log {
                 }
             }
         })?;
-        Ok(found)
+        Ok(Matches { gaps: collector.gaps, ..found })
     }
 
     /// Finds the parts of a change that are later than `after_us`. `member` is the name of the log's owner.

@@ -7,8 +7,8 @@ use model::{Hlc, compact};
 
 use crate::record::{Body, Page, Stage};
 use crate::scan::Item;
-use crate::search::Filter;
-use crate::{ChangeId, Log, Position};
+use crate::search::{Filter, GapCollector};
+use crate::{ChangeId, Gap, Log, Position};
 
 /// A search keeps the entries up to this size.
 const SMALL_ENTRY_BYTES: usize = 4 << 10;
@@ -31,6 +31,7 @@ pub struct FirstChanges {
     pub has_unsaved_keys: bool,
     /// Whether the clock was set back after a selected change, which may therefore precede the period.
     pub has_clock_step: bool,
+    pub gaps: Vec<Gap>,
 }
 
 impl Log {
@@ -39,7 +40,9 @@ impl Log {
         let (mut found, mut latest_us) = (FirstChanges::default(), 0);
         let last_write =
             |entry: &[u8]| compact::decode(entry).map_or(Hlc::ZERO, |entry| entry.context().max_timestamp());
+        let mut collector = GapCollector::new(self, filter);
         self.scan(|item| {
+            collector.visit(&item);
             let Item::Record(position, body) = item else { return };
             if matches!(body, Body::Write(_))
                 && position.time_us < filter.times_us.start
@@ -78,7 +81,7 @@ impl Log {
             }
         })?;
         found.has_clock_step |= latest_us > now_us.saturating_add(REORDERING_US_MAX);
-        Ok(found)
+        Ok(FirstChanges { gaps: collector.gaps, ..found })
     }
 
     /// Finds the record in which a change has a key. `member` is the name of the log's owner.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use history::record::{Body, Cause, Client, Link, MAGIC, Page, Record, Stage, Write, push_entry};
-use history::removals::{RangeRemoval, Removal, Target};
+use history::removals::{RangeRemoval, Removal, RemovalQuery, Target};
 use history::search::Filter;
 use history::{ChangeId, GapCause, Log, LogConfig};
 use model::{ClusterId, Dot, Entry, Expiry, Hlc, Sibling, WriterId};
@@ -282,4 +282,28 @@ fn formats_are_frozen() {
     for seed in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../fuzz/seeds/history_file")).unwrap() {
         fuzz_file(&fs::read(seed.unwrap().path()).unwrap());
     }
+}
+
+#[test]
+fn index_of_removals_answers_like_a_scan_and_reads_only_the_named_keys() {
+    let dir = tempdir().unwrap();
+    let log = start(config(dir.path()));
+    for time_us in 10..610 {
+        let removal = Removal {
+            key: time_us % 300,
+            target: Target::Key,
+            had_effect: true,
+            stamp: Hlc::new(time_us, 0),
+        };
+        log.append(&Record { time_us, body: Body::Removal(removal) });
+    }
+    let query = |key| RemovalQuery { change_us: 5, prefix: Vec::new(), fingerprints: [key, 999].into() };
+    let index = log.find_removals(&query(1), 5, true).unwrap().1.unwrap();
+    let look_up = |key| log.look_up_removals(&query(key), &index).map(|found| found.keys);
+    for key in [0, 150, 299] {
+        let scanned = log.find_removals(&query(key), 5, false).unwrap().0.keys;
+        assert_eq!((scanned.len(), look_up(key)), (1, Some(scanned)));
+    }
+    fs::remove_dir_all(&log.config.dir).unwrap();
+    assert_eq!([look_up(300), look_up(150)], [Some(Vec::new()), None]);
 }

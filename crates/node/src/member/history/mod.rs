@@ -14,6 +14,7 @@ use std::time::UNIX_EPOCH;
 
 use command::exit::FatalError;
 use history::record::{Body, Link, Record};
+use history::removals::RemovalIndex;
 use history::{ChangeId, Log, LogConfig, LogStats, STALL_TIMEOUT};
 use http_api::metric;
 use model::prefix_to_percent;
@@ -36,6 +37,8 @@ pub struct ChangeHistory {
     pub writes: Arc<Log>,
     pub deletes: Arc<Log>,
     pub removals: Arc<Log>,
+    /// The index of the last task of an undo that needed one, with the ID of that task.
+    pub removal_index: parking_lot::Mutex<Option<(u64, Arc<RemovalIndex>)>>,
     pub prefixes: Vec<Vec<u8>>,
     pub exchange: Exchange,
     running_deletes: parking_lot::Mutex<Vec<Weak<ChangeId>>>,
@@ -106,6 +109,7 @@ impl ChangeHistory {
             )?,
             prefixes,
             exchange: Exchange::default(),
+            removal_index: Default::default(),
             running_deletes: Default::default(),
             last_time_us: AtomicU64::new(0),
             reader: Arc::default(),

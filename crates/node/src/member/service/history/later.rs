@@ -2,16 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 
 use history::removals::{RangeRemoval, Removal, RemovalQuery, Removals, Target, fingerprint};
 use history::search::{KeyDelete, Transition};
 use model::{Entry, Key};
 use requests::coordinator::Visibility;
 use requests::undo::{Effect, Plan, RemovedLater};
+use serde::{Deserialize, Serialize};
 use service::{HistoryFailure, ServiceError};
 
-use super::step::{Prediction, QUORUM_TIMEOUT, Reversal, down_members};
+use super::step::{Prediction, QUORUM_TIMEOUT, Reversal, TIME_BUDGET, down_members};
 use super::{Answer, MemberService, Task, failure, removed_since};
+use crate::host::tasks;
 use crate::member::history::exchange::AskError;
 use crate::member::history::wall_us;
 use crate::member::state::ActiveMember;
@@ -77,18 +80,38 @@ impl Reversal for KeyUndo {
     }
 }
 
-pub(super) async fn find_locally(
-    service: &MemberService,
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct RemovalQuestion {
     query: RemovalQuery,
     age_us: u64,
-) -> io::Result<Removals> {
+    /// A random number. One scan may answer all questions that have the same one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    task_id: Option<u64>,
+}
+
+pub(super) async fn find_locally(service: &MemberService, question: RemovalQuestion) -> io::Result<Removals> {
+    let (RemovalQuestion { query, age_us, task_id }, changes) = (question, &service.node_state.changes);
     // If this member's clock is behind, its later removals can precede the time of the change.
-    let since_us = query.change_us.min(wall_us().saturating_sub(age_us));
-    service
-        .node_state
-        .changes
-        .with_files(move |history| history.removals.find_removals(&query, since_us))
-        .await
+    let (since_us, owner) = (query.change_us.min(wall_us().saturating_sub(age_us)), Arc::downgrade(changes));
+    let search = changes.with_files(move |history| {
+        let kept = history.removal_index.lock().clone().filter(|(id, _)| Some(*id) == task_id);
+        if let Some(found) = kept.and_then(|(_, index)| history.removals.look_up_removals(&query, &index)) {
+            return Ok(found);
+        }
+        history.removal_index.lock().take_if(|_| task_id.is_some());
+        let (found, index) = history.removals.find_removals(&query, since_us, task_id.is_some())?;
+        if let Some((id, index)) = task_id.zip(index) {
+            *history.removal_index.lock() = Some((id, Arc::new(index)));
+            tasks::spawn(async move {
+                tokio::time::sleep(TIME_BUDGET).await;
+                if let Some(history) = owner.upgrade() {
+                    history.removal_index.lock().take_if(|(other, _)| *other == id);
+                }
+            });
+        }
+        Ok(found)
+    });
+    search.await
 }
 
 /// The removals that the members have reported to one task of an undo.
@@ -98,6 +121,7 @@ pub(super) struct LaterRemovals {
     /// The prefix of a range delete, or `None` for a write.
     prefix: Option<Vec<u8>>,
     is_forced: bool,
+    task_id: Option<u64>,
     by_key: BTreeMap<u64, Vec<Removal>>,
     ranges: Vec<RangeRemoval<Vec<u8>>>,
     /// Whether `by_key` has the removals of all keys, and not only of those in the last question.
@@ -110,7 +134,9 @@ pub(super) struct LaterRemovals {
 
 impl LaterRemovals {
     pub fn new(change_us: u64, prefix: Option<Vec<u8>>, is_forced: bool) -> Self {
-        Self { change_us, prefix, is_forced, ..Self::default() }
+        // A write has one key, and therefore one question.
+        let task_id = prefix.is_some().then(rand::random);
+        Self { change_us, prefix, is_forced, task_id, ..Self::default() }
     }
 
     pub fn is_of_range_delete(&self) -> bool {
@@ -158,7 +184,8 @@ impl LaterRemovals {
             fingerprints: keys.iter().map(|key| key.transition.fingerprint()).collect(),
         };
         let age_us = wall_us().saturating_sub(self.change_us);
-        let task_for = |_| Some(Task::FindRemovals { query: query.clone(), age_us });
+        let question = RemovalQuestion { query, age_us, task_id: self.task_id };
+        let task_for = |_| Some(Task::FindRemovals(question.clone()));
         (self.by_key, self.ranges, self.has_all_keys) = (BTreeMap::new(), Vec::new(), true);
         for Answer { name, result, .. } in
             service.ask_within_task::<Removals>(member, QUORUM_TIMEOUT, task_for).await

@@ -154,11 +154,11 @@ fn read_page(
 }
 
 /// Returns the reasons why this member may lack writes that `filter` selects.
-pub(super) fn find_problems(history: &ChangeHistory, filter: &Filter) -> io::Result<Vec<String>> {
-    let (mut page, gaps) = (MemberPage::default(), history.writes.find_changes(filter)?.gaps);
+pub(super) fn find_problems(history: &ChangeHistory, filter: &Filter, gaps: Vec<Gap>) -> Vec<String> {
+    let mut page = MemberPage::default();
     let query = HistoryQuery { is_key: filter.is_key, ..HistoryQuery::default() };
     describe_coverage(&mut page, history, &query, filter, Some(filter.times_us.start), gaps);
-    Ok(page.problems)
+    page.problems
 }
 
 fn describe_coverage(

@@ -19,7 +19,6 @@ use api::history::{
 };
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::{FutureExt, StreamExt, stream};
-use history::removals::RemovalQuery;
 use model::{NodeId, prefix_to_percent};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -48,7 +47,7 @@ enum Task {
     Undo { request: UndoRequest, author: Author, start: undo::Progress },
     Purge { prefix: Vec<u8> },
     FindDeletes { fingerprints: BTreeSet<u64> },
-    FindRemovals { query: RemovalQuery, age_us: u64 },
+    FindRemovals(later::RemovalQuestion),
     FindFirstChanges(restore::Selection),
     FindEntry { id: String, key: Vec<u8> },
     ReadEntry(values::Chunk),
@@ -119,9 +118,7 @@ impl MemberService {
                     .with_files(move |history| history.deletes.find_deletes(&fingerprints));
                 to_value(search.await?)?
             }
-            Task::FindRemovals { query, age_us } => {
-                to_value(later::find_locally(self, query, age_us).await?)?
-            }
+            Task::FindRemovals(question) => to_value(later::find_locally(self, question).await?)?,
             Task::FindFirstChanges(selection) => to_value(restore::find_locally(self, selection).await?)?,
             Task::FindEntry { id, key } => to_value(values::find_locally(self, &id, key).await?)?,
             Task::ReadEntry(chunk) => to_value(values::read_locally(self, chunk).await?)?,
@@ -247,6 +244,7 @@ mod tests {
             r#"{"purge":{"prefix":[97]}}"#,
             r#"{"find_deletes":{"fingerprints":[7]}}"#,
             r#"{"find_removals":{"query":{"change_us":5,"prefix":[97],"fingerprints":[7]},"age_us":2}}"#,
+            r#"{"find_removals":{"query":{"change_us":5,"prefix":[],"fingerprints":[]},"age_us":2,"task_id":9}}"#,
             r#"{"find_first_changes":{"prefix":[97],"is_key":false,"since_us":5,"start":[]}}"#,
             r#"{"find_entry":{"id":"i","key":[97]}}"#,
             r#"{"read_entry":{"location":{"is_page":true,"position":{"segment":1,"offset":8,"time_us":5}},"key":[97],"is_after":false,"offset":0,"length":9}}"#,

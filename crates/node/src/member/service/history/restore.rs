@@ -221,8 +221,8 @@ fn read_candidates(history: &ChangeHistory, selection: Selection) -> io::Result<
         history.writes.find_first_changes(&filter, &start, wall_us())?,
         history.deletes.find_first_changes(&filter, &start, wall_us())?,
     );
-    let mut answer =
-        MemberCandidates { problems: find_problems(history, &filter)?, ..MemberCandidates::default() };
+    let problems = find_problems(history, &filter, writes.gaps.clone());
+    let mut answer = MemberCandidates { problems, ..MemberCandidates::default() };
     answer.problems.extend(
         writes.has_unsaved_keys.then(|| "has deleted a range of keys without saving them".to_owned()),
     );
