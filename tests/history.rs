@@ -111,7 +111,7 @@ fn range_delete_is_undone_at_another_member_and_later_changes_stay() {
     }
     let refusal = run_cli(second, &["undo", id]).expect_code(2).stderr;
     assert!(
-        ["restore  app/0000", "skip     app/0001", "1097 keys: pass --yes"]
+        ["restore  app/0000", "skip     app/0001", "pass --yes to restore the earlier state of 1097 keys"]
             .iter()
             .all(|text| refusal.contains(text)),
         "{refusal}"
@@ -688,8 +688,15 @@ fn prefix_returns_to_a_time_with_a_preview_and_repeatably() {
         ["good", "1", "5", "v"]
     );
     assert_eq!((first.get_text("flags/h?field=b"), first.list_keys("flags/").len()), (None, 603));
-    for time in ["yesterday", "2026-01-01T00:00:00", "2999-01-01T00:00:00Z"] {
-        assert_fails(run_cli(first, &["undo", "--prefix=flags/", "--to", time]), 1, "neither a past time");
+    for (time, code, reason) in [
+        ("yesterday", 2, "with its zone"),
+        ("2026-01-01", 2, "with its zone"),
+        ("2026-01-01T00:00:00", 2, "with its zone"),
+        ("5m", 2, "pass --to 2"),
+        ("2999-01-01T00:00:00Z", 1, "neither a past time"),
+    ] {
+        let errors = run_cli(first, &["undo", "--prefix=flags/", "--to", time]).expect_code(code).stderr;
+        assert!(errors.contains(reason), "{errors}");
     }
     assert_fails(run_cli(first, &["undo", "--prefix=", "--to", &time]), 2, "--all");
 }

@@ -1,6 +1,7 @@
 //! `mangrove undo`: returns the keys of a recorded change to their earlier state.
 
 use std::ffi::OsString;
+use std::io::{IsTerminal, stdin};
 
 use clap::Args;
 use client::{Client, HistoryQuery, RecordedChange, RestoreRequest, Restored, UndoRequest, Undone};
@@ -13,6 +14,8 @@ use super::keys;
 use super::output::{self, pluralize, sanitize};
 
 const LOOKUP_PAGES_MAX: usize = 3;
+/// An ID ends with more digits than a date or an offset does.
+const ID_DIGITS_MIN: usize = 5;
 
 /// Undo a range delete or a recorded write, or return recorded keys to an earlier time
 ///
@@ -26,7 +29,7 @@ pub(crate) struct UndoArgs {
     id: Option<String>,
 
     /// Return to this time, such as 2026-12-31T09:00:00Z, or to the moment before the change with this ID
-    #[arg(long, value_name = "TIME", requires = "selection")]
+    #[arg(long, value_name = "TIME", requires = "selection", value_parser = parse_target)]
     to: Option<String>,
 
     /// With --to, select the keys with this prefix, percent-encoded like keys
@@ -62,6 +65,25 @@ pub(crate) struct UndoArgs {
     endpoints: EndpointArgs,
 }
 
+/// Checks the form of `--to`. Only a member can tell whether an ID is valid, or a time is past.
+fn parse_target(text: &str) -> Result<String, String> {
+    let is_id = text.rsplit_once('-').is_some_and(|(_, digits)| {
+        digits.len() >= ID_DIGITS_MIN && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
+    });
+    if is_id || text.parse::<jiff::Timestamp>().is_ok() {
+        return Ok(text.to_owned());
+    }
+    let age = humantime::parse_duration(text).ok();
+    Err(match age.and_then(|age| jiff::Timestamp::now().checked_sub(age).ok()) {
+        Some(time) => {
+            format!("a duration would select another state when the command is repeated: pass --to {time:.0}")
+        }
+        None => {
+            "expected a time with its zone, such as 2026-12-31T09:00:00Z, or the ID of a change".to_owned()
+        }
+    })
+}
+
 pub(crate) async fn run(arguments: UndoArgs) -> Result<(), CliError> {
     let client = arguments.endpoints.connect()?.client;
     let execute = async |dry_run| match &arguments.id {
@@ -77,7 +99,13 @@ pub(crate) async fn run(arguments: UndoArgs) -> Result<(), CliError> {
             return preview.print(&arguments);
         }
         output::print_stderr((preview.list_keys() + &sanitize(&preview.keys.problems.join(" "))).trim_end());
-        let prompt = format!("This restores the earlier state of {}", pluralize(count, "key", "keys"));
+        let keys = pluralize(count, "key", "keys");
+        if !stdin().is_terminal() {
+            return Err(CliError::Refused(format!(
+                "nothing was changed: pass --yes to restore the earlier state of {keys}"
+            )));
+        }
+        let prompt = format!("This restores the earlier state of {keys}");
         output::confirm(false, /* require_yes_without_terminal */ true, &prompt)?;
     }
     execute(false).await?.print(&arguments)
