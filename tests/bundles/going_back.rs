@@ -4,15 +4,15 @@ use std::fs;
 use std::process::Command;
 
 use super::setup::{Agent, publish, run_bundle, wait_count};
-use crate::support::{Api, Cluster, WAIT_TIMEOUT, assert_fails, run, run_cli};
+use crate::support::{Api, Cluster, WAIT_TIMEOUT, assert_fails, run, run_cli, wait_until};
 
 #[track_caller]
-fn assert_counted_as(api: Api, state: &str) {
-    let metrics = api.fetch("/metrics").unwrap().text();
-    assert!(
-        metrics.contains(&format!("mangrove_bundle_agents{{bundle=\"web\",state=\"{state}\"}} 1\n")),
-        "{metrics}"
-    );
+fn wait_counted_as(api: Api, state: &str) {
+    let line = format!("mangrove_bundle_agents{{bundle=\"web\",state=\"{state}\"}} 1\n");
+    wait_until(&line, WAIT_TIMEOUT, || {
+        let metrics = api.fetch("/metrics").unwrap().text();
+        metrics.contains(&line).then_some(()).ok_or(metrics)
+    });
 }
 
 #[test]
@@ -70,7 +70,8 @@ fn single_run_on_a_new_server_installs_the_last_good_revision_and_counts_as_fail
     }
     agent.run_once().expect_code(1);
     agent.assert_files("one");
-    assert_counted_as(api, "failed");
+    wait_counted_as(api, "failed");
+    wait_count(api, "stopped", 1);
     assert!(run_bundle(api, "status", &[]).stdout_text().contains("stopped with an old revision: 1"));
 }
 
@@ -84,7 +85,7 @@ fn directory_from_another_cluster_is_not_called_healthy() {
     assert!(agent.run_once().expect_code(1).stderr.contains("another cluster"));
     agent.start();
     wait_count(production.api(0), "ahead", 1);
-    assert_counted_as(production.api(0), "blocked");
+    wait_counted_as(production.api(0), "blocked");
 }
 
 #[test]
@@ -106,6 +107,7 @@ fn agent_goes_back_on_a_full_xfs_disk() {
     let mut agent = Agent::new(cluster.temp_dir(), "shop", &cluster.nodes[0].url());
     agent.flags.retain(|flag| !flag.starts_with("--reload") && !flag.starts_with("--health"));
     agent.flags.push("--reload=grep -q one version || cat /dev/zero >../log".into());
+    agent.flags.push("--timeout=10m".into());
     // The mount ends with its namespace.
     let on_disk = |script: &str| {
         let mut command = Command::new("env");
