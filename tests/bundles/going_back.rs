@@ -127,3 +127,19 @@ fn agent_goes_back_on_a_full_xfs_disk() {
         assert_eq!(output.stderr.contains("the reload failed"), version == "two", "{}", output.stderr);
     }
 }
+
+#[test]
+fn revision_that_fails_on_servers_with_different_files_is_not_good() {
+    let cluster = Cluster::start(1, &[]);
+    let (api, mut agents) = (cluster.api(0), Agent::start_many(&cluster, 2));
+    publish(api, "one", &[]).expect_code(0);
+    wait_count(api, "current", 2);
+    agents[1].stop();
+    publish(api, "two", &["--wait"]).expect_code(0);
+    publish(api, "bad-check", &[]).expect_code(0);
+    agents[1].start();
+    wait_count(api, "failed", 2);
+    publish(api, "three", &["--wait"]).expect_code(0);
+    run_bundle(api, "rollback", &["--wait"]).expect_code(0);
+    agents.iter().for_each(|agent| agent.assert_files("two"));
+}

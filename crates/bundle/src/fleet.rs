@@ -61,17 +61,20 @@ impl Fleet {
             .filter(|entry| !matches!(entry.state(), AgentState::Stopped | AgentState::Silent))
     }
 
-    /// Returns the revision that most agents have failed to install, and the one that they run instead.
-    pub fn common_failure(&self) -> Option<(RevisionId, RevisionId)> {
+    /// Returns the revision that most agents have failed to install, whichever earlier ones they run instead.
+    pub fn common_failure(&self) -> Option<RevisionId> {
         let mut counts = BTreeMap::<_, usize>::new();
         for ReportEntry { report, .. } in self.running() {
-            if report.state == AgentState::Failed && report.installed < report.target {
-                *counts.entry((&report.target, &report.installed)).or_default() += 1;
+            if report.state == AgentState::Failed
+                && report.installed.is_some()
+                && report.installed < report.target
+            {
+                *counts.entry(&report.target).or_default() += 1;
             }
         }
         let half = self.running().count() / 2;
-        let ((target, installed), _) = counts.into_iter().find(|(_, count)| *count > half)?;
-        Some((target.as_ref()?.parse().ok()?, installed.as_ref()?.parse().ok()?))
+        let (target, _) = counts.into_iter().find(|(_, count)| *count > half)?;
+        target.as_ref()?.parse().ok()
     }
 
     /// Returns how long the agents may delay a report.

@@ -192,11 +192,7 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
             author: plan.author.clone(),
             message: plan.message.clone(),
             withdraws: plan.withdraws,
-            fixes: fleet
-                .common_failure()
-                .map(|(id, _)| id)
-                .or(plan.fixes)
-                .filter(|_| plan.withdraws.is_none()),
+            fixes: fleet.common_failure().or(plan.fixes).filter(|_| plan.withdraws.is_none()),
             is_signed: plan.key.is_some(),
         };
         let (mut gate, mut census) = (Gate::new(record, plan.tolerate), Census::default());

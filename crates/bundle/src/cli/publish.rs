@@ -196,7 +196,7 @@ async fn find_failed_revision(invocation: &Invocation<impl Args>) -> Option<Revi
     let read = async {
         read_fleet(&invocation.connector.members().await.ok()?, &invocation.bundle).await.common_failure()
     };
-    tokio::time::timeout(REPORTS_TIMEOUT, read).await.ok()?.map(|(id, _)| id)
+    tokio::time::timeout(REPORTS_TIMEOUT, read).await.ok()?
 }
 
 pub(super) async fn rollback(invocation: &Invocation<RollbackArgs>) -> Result<(), CliError> {

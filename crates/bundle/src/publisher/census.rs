@@ -59,7 +59,7 @@ impl Census {
                 .cloned()
                 .collect(),
             obstacle: shared.or(ahead),
-            common_failure: fleet.common_failure().map(|(id, _)| id),
+            common_failure: fleet.common_failure(),
             answered,
             healthy,
         }

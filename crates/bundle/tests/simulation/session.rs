@@ -61,7 +61,7 @@ impl Session<'_> {
             clock_ms: if world.has(Sabotage::NoClock) { 0 } else { clock_ms },
             random: world.pick(1 << 30) as u64,
             after: None,
-            fixes: self.read_reports().await.unwrap_or_default().common_failure().map(|(id, _)| id),
+            fixes: self.read_reports().await.unwrap_or_default().common_failure(),
             withdraws,
             stages: if is_staged { vec![Amount::Count(1), Amount::Percent(60.0)] } else { Vec::new() },
             bake_ms: if is_staged { BAKE_MS } else { 0 },
