@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use super::setup::{Agent, publish, run_bundle, wait_count};
-use crate::support::{Api, Cluster, WAIT_TIMEOUT, assert_fails, run, run_cli, wait_until};
+use crate::support::{Api, Cluster, WAIT_TIMEOUT, assert_fails, parse_json, run, run_cli, wait_until};
 
 #[track_caller]
 fn wait_counted_as(api: Api, state: &str) {
@@ -142,4 +142,17 @@ fn revision_that_fails_on_servers_with_different_files_is_not_good() {
     publish(api, "three", &["--wait"]).expect_code(0);
     run_bundle(api, "rollback", &["--wait"]).expect_code(0);
     agents.iter().for_each(|agent| agent.assert_files("two"));
+}
+
+#[test]
+fn rollback_can_be_repeated_after_it_has_pruned_its_source() {
+    let cluster = Cluster::start(1, &[]);
+    let (api, agent) = (cluster.api(0), Agent::new(cluster.temp_dir(), "shop", &cluster.nodes[0].url()));
+    let [good, _] =
+        ["one", "two"].map(|version| parse_json(&publish(api, version, &["--json"]).expect_code(0)));
+    for _ in 0..3 {
+        run_bundle(api, "rollback", &["--keep=2", "--to", good["revision"].as_str().unwrap()]).expect_code(0);
+    }
+    agent.run_once().expect_code(0);
+    agent.assert_files("one");
 }

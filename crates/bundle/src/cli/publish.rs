@@ -21,7 +21,7 @@ use crate::index::Index;
 use crate::publisher::{
     AgentProblem, Amount, Environment, Plan, Publisher, Rollout, Store, download, rollback_command,
 };
-use crate::record::RevisionId;
+use crate::record::{Record, RevisionId};
 use crate::signature::SigningKey;
 use crate::system::failover::Failover;
 use crate::system::hook::HookCommand;
@@ -34,6 +34,8 @@ const STAGES_MAX: usize = 16;
 const LISTED_AGENTS_MAX: usize = 20;
 const INLINE_AGENTS_MAX: usize = 3;
 const STAGED_BAKE_DEFAULT: Duration = Duration::from_secs(60);
+/// The default message of a rollback, before the ID that it restores.
+const ROLLBACK_MESSAGE: &str = "roll back to ";
 const MESSAGE_BYTES_MAX: usize = 256;
 const AUTHOR_BYTES_MAX: usize = 64;
 /// A publish that does not wait for the agents goes ahead without their reports after this time.
@@ -199,12 +201,23 @@ async fn find_failed_revision(invocation: &Invocation<impl Args>) -> Option<Revi
     tokio::time::timeout(REPORTS_TIMEOUT, read).await.ok()?
 }
 
+/// A rollback can prune the revision that it restores. Its repetition then takes the files from that rollback.
+fn find_restored<'a>(index: &'a Index, prefix: &str) -> Result<&'a Record, CliError> {
+    let is_pruned = index.records.iter().all(|record| !record.field().starts_with(prefix));
+    let message = format!("{ROLLBACK_MESSAGE}{prefix}");
+    let copy = index
+        .finished()
+        .next()
+        .filter(|current| is_pruned && current.is_rollback() && current.message.starts_with(&message));
+    copy.map_or_else(|| find_revision(index, prefix), Ok)
+}
+
 pub(super) async fn rollback(invocation: &Invocation<RollbackArgs>) -> Result<(), CliError> {
     let RollbackArgs { to, yes, rollout } = &invocation.arguments;
     let (remote, mut plan) = (invocation.connect(rollout.w)?, rollout.to_plan(&invocation.bundle)?);
     let index = Index::parse(&plan.bundle, &remote.read_index().await?, &plan.trusted);
     let source = match (to, &index.problem) {
-        (Some(prefix), _) => find_revision(&index, prefix)?,
+        (Some(prefix), _) => find_restored(&index, prefix)?,
         // It is unknown whether the agents have accepted that record, and therefore what preceded their files.
         (None, Some(problem)) => {
             return Err(CliError::Failed(format!("{problem}; choose a revision with --to")));
@@ -231,7 +244,11 @@ pub(super) async fn rollback(invocation: &Invocation<RollbackArgs>) -> Result<()
     print_stderr(&format!("restoring the files of {}", source.revision.id));
     plan.withdraws = index.withdrawn_by(source.revision.content);
     if rollout.message.is_none() {
-        plan.message = format!("roll back to {}", source.revision.id);
+        plan.message =
+            match to.as_ref().is_some_and(|prefix| !source.revision.id.to_string().starts_with(prefix)) {
+                true => source.message.clone(),
+                false => format!("{ROLLBACK_MESSAGE}{}", source.revision.id),
+            };
     }
     roll_out(
         &*invocation.connector,
@@ -310,7 +327,7 @@ fn print_result(plan: &Plan, rollout: Rollout, json: bool) -> Result<(), CliErro
         (Some(id), _) => format!("was reverted to {id}"),
         _ if !is_current => "may still be on agents".to_owned(),
         _ if plan.withdraws.is_some() => {
-            "stays current, so the rollback holds and need not be repeated".to_owned()
+            "stays current, so the rollback holds for every agent that can install it".to_owned()
         }
         (_, Some(id)) => format!("stays current: undo it with {}", rollback_command(&plan.bundle, id)),
         (_, None) => "stays current".to_owned(),
