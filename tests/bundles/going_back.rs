@@ -156,3 +156,16 @@ fn rollback_can_be_repeated_after_it_has_pruned_its_source() {
     agent.run_once().expect_code(0);
     agent.assert_files("one");
 }
+
+#[test]
+fn list_marks_refused_and_withdrawn_revisions() {
+    let cluster = Cluster::start(1, &[]);
+    let api = cluster.api(0);
+    publish(api, "one", &[]).expect_code(0);
+    publish(api, "unobserved", &["--stages=1"]).expect_code(1);
+    publish(api, "bad-check", &[]).expect_code(0);
+    run_bundle(api, "rollback", &[]).expect_code(0);
+    let text = run_bundle(api, "list", &[]).expect_code(0).stdout_text();
+    let states = Vec::from_iter(text.lines().filter_map(|line| line.split_whitespace().nth(1)));
+    assert_eq!(states, ["state", "current", "withdrawn", "unpublished", "replaced"]);
+}

@@ -87,7 +87,8 @@ impl Index {
         witnesses.filter(|record| !record.is_rollback()).last().is_some_and(|record| record.fixes == Some(id))
     }
 
-    fn is_withdrawn(&self, Revision { id, content }: Revision) -> bool {
+    /// Returns whether a later rollback has taken back the files of a revision.
+    pub fn is_withdrawn(&self, Revision { id, content }: Revision) -> bool {
         self.above(id).any(|record| {
             record.is_rollback()
                 && record.withdraws.is_some_and(|withdrawn| withdrawn.hash == content.hash)

@@ -41,6 +41,7 @@ struct RevisionView<'a> {
     id: String,
     time: String,
     state: &'static str,
+    withdrawn: bool,
     hash: String,
     bytes: u64,
     signed: bool,
@@ -62,6 +63,8 @@ fn to_view<'a>(index: &Index, record: &'a Record) -> RevisionView<'a> {
         "failed"
     } else if record.is_final() {
         "replaced"
+    } else if record.threshold == 0 {
+        "unpublished"
     } else {
         "abandoned"
     };
@@ -69,6 +72,7 @@ fn to_view<'a>(index: &Index, record: &'a Record) -> RevisionView<'a> {
         id: id.to_string(),
         time: humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(id.time_ms)).to_string(),
         state,
+        withdrawn: record.is_final() && index.is_withdrawn(record.revision),
         hash: content.hash.to_string(),
         bytes: content.bytes,
         signed: record.is_signed,
@@ -78,7 +82,8 @@ fn to_view<'a>(index: &Index, record: &'a Record) -> RevisionView<'a> {
 }
 
 fn to_cells(view: &RevisionView<'_>) -> Vec<TableCell> {
-    let cells = [&view.id, view.state, &view.time, &format_bytes(view.bytes), view.author, view.message];
+    let state = if view.withdrawn && view.state == "replaced" { "withdrawn" } else { view.state };
+    let cells = [&view.id, state, &view.time, &format_bytes(view.bytes), view.author, view.message];
     cells.map(|text| TableCell::plain(sanitize(text))).into()
 }
 
