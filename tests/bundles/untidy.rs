@@ -97,7 +97,12 @@ fn private_file_causes_a_warning_or_stays_private_and_is_not_shown() {
     assert!(diff(&["--show-private"]).contains("password"));
     assert!(run_bundle(api, "publish", &[dir]).expect_code(0).stderr.contains("tls.key"));
     agent.run_once().expect_code(0);
-    assert_eq!(run_bundle(api, "publish", &[dir, "--keep-private"]).expect_code(0).stderr, "");
+    let warning = run_bundle(api, "publish", &[dir, "--keep-private"]).expect_code(0).stderr;
+    assert!(warning.contains("agent older than") && warning.lines().count() == 1, "{warning}");
+    // An older agent leaves this mode.
+    fs::read_dir(agent.path("web/archives"))
+        .unwrap()
+        .for_each(|entry| set_mode(&entry.unwrap().path(), 0o644));
     agent.run_once().expect_code(0);
     assert_eq!(mode(&agent.path("web/current/tls.key")), 0o600);
     assert!(
@@ -151,8 +156,36 @@ fn diff_hides_a_removed_key_that_was_published_as_readable() {
     let ((cluster, _agent), source) = (start(), write_source("one"));
     let (dir, key) = (source.path().to_str().unwrap(), source.path().join("tls.key"));
     write(&key, "-----BEGIN EC PRIVATE KEY-----\npassword\n");
+    assert!(!run_bundle(cluster.api(0), "diff", &[dir]).expect_code(1).stdout_text().contains("password"));
     run_bundle(cluster.api(0), "publish", &[dir]).expect_code(0);
     fs::remove_file(key).unwrap();
     let text = run_bundle(cluster.api(0), "diff", &[dir]).expect_code(1).stdout_text();
     assert!(text.contains("tls.key") && !text.contains("password"), "{text}");
+}
+
+#[test]
+fn link_is_as_private_as_its_target() {
+    let ((cluster, agent), source) = (start(), write_source("one"));
+    let (path, vault) = (|name| source.path().join(name), cluster.temp_dir().join("vault"));
+    for (link, target) in
+        [("outer", vault.join("key")), ("inner", path("closed/key")), ("alias", path("listed"))]
+    {
+        write(&target, "password");
+        symlink(target, path(link)).unwrap();
+    }
+    [vault, path("closed")].iter().for_each(|directory| set_mode(directory, 0o700));
+    write(&path(".bundleprivate"), "listed");
+    let arguments = [source.path().to_str().unwrap(), "--follow-links", "--keep-private"];
+    assert!(
+        !run_bundle(cluster.api(0), "diff", &arguments[..2])
+            .expect_code(1)
+            .stdout_text()
+            .contains("password")
+    );
+    run_bundle(cluster.api(0), "publish", &arguments).expect_code(0);
+    agent.run_once().expect_code(0);
+    assert_eq!(
+        ["outer", "inner", "alias"].map(|name| mode(&agent.path("web/current").join(name))),
+        [0o600; 3]
+    );
 }

@@ -114,9 +114,10 @@ pub(super) async fn run(invocation: &Invocation<DiffArgs>) -> Result<(), CliErro
     for list in [&old, &new].into_iter().filter_map(|files| files.get(PRIVATE_LIST)) {
         private.extend(read_private_list(list.bytes.as_slice()).map_err(|error| unusable(dir, error))?);
     }
-    // A revision does not record that a file was restricted, so a key that is no longer in the directory shows only in its contents.
+    // Neither a revision nor Git records that a file was restricted, so a key may show only in its contents.
     let keys = old
         .iter()
+        .chain(&new)
         .filter(|(_, file)| String::from_utf8_lossy(file.bytes.as_slice()).contains("PRIVATE KEY-----"));
     private.extend(keys.map(|(path, _)| path.clone()));
     let paths: BTreeSet<&String> = old.keys().chain(new.keys()).collect();

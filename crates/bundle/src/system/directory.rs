@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -104,7 +104,12 @@ fn lock(root: &Path) -> io::Result<File> {
 
 impl Directory {
     pub fn open(root: &Path, bundle: &str, warn: fn(&str)) -> io::Result<Self> {
-        Ok(Self { root: root.to_owned(), bundle: bundle.to_owned(), handle: lock(root)?.into(), warn })
+        let (handle, archives) = (lock(root)?.into(), root.join("archives"));
+        // An older agent has left its archives readable, with the private files in them.
+        for name in names(&archives).unwrap_or_default() {
+            let _ = fs::set_permissions(archives.join(name), fs::Permissions::from_mode(0o600));
+        }
+        Ok(Self { root: root.to_owned(), bundle: bundle.to_owned(), handle, warn })
     }
 
     /// Takes the directory again if someone has removed, replaced or emptied it, and returns whether that was necessary.

@@ -45,6 +45,8 @@ pub struct Source {
     /// The files that other users cannot read here.
     pub restricted: BTreeSet<String>,
     private: BTreeSet<String>,
+    /// The private files that the user has not listed.
+    kept_private: BTreeSet<String>,
 }
 
 fn file_error(path: &Path, problem: impl Display) -> io::Error {
@@ -95,10 +97,17 @@ fn resolve_version(root: &Path, link: &Path) -> io::Result<PathBuf> {
     Ok(version)
 }
 
+/// Returns whether a directory keeps other users from the target of a link. The source and its parents do not count.
+fn has_closed_parent(root: &Path, link: &Path) -> io::Result<bool> {
+    let target = link.canonicalize()?;
+    let mut parents = target.ancestors().skip(1).filter(|parent| !root.starts_with(parent));
+    Ok(parents.any(|parent| parent.metadata().is_ok_and(|metadata| metadata.mode() & 0o001 == 0)))
+}
+
 fn list(root: &Path, follows_links: bool) -> io::Result<Source> {
     let mut source = Source { root: root.to_owned(), ..Source::default() };
     let Source { files, versions, empty_directories, restricted, .. } = &mut source;
-    let (ignored, mut closed_directories) = (read_ignore_file(root, IGNORE_FILE)?, BTreeSet::new());
+    let (ignored, mut closed_paths) = (read_ignore_file(root, IGNORE_FILE)?, BTreeSet::new());
     let is_ignored =
         |path: &Path| path != root && (is_internal(path) || ignored.matched(path, path.is_dir()).is_ignore());
     let entries =
@@ -126,21 +135,22 @@ fn list(root: &Path, follows_links: bool) -> io::Result<Source> {
                 "is a link that leaves the directory: pass --follow-links to copy its target",
             ));
         }
+        if entry.path_is_symlink() && has_closed_parent(root, entry.path())? {
+            closed_paths.insert(path.to_owned());
+        }
         let metadata = entry.metadata()?;
         empty_directories.remove(path.parent().unwrap_or(path));
         if metadata.is_file() {
             let name = path.to_str().ok_or_else(|| file_error(path, "is not UTF-8"))?;
             files.insert(name.to_owned(), (metadata.mode() & 0o100 != 0, metadata.len()));
-            if metadata.mode() & 0o004 == 0
-                || path.ancestors().any(|parent| closed_directories.contains(parent))
-            {
+            if metadata.mode() & 0o004 == 0 || path.ancestors().any(|parent| closed_paths.contains(parent)) {
                 restricted.insert(name.to_owned());
             }
         } else if !metadata.is_dir() {
             return Err(file_error(path, "is not a regular file"));
         } else {
             empty_directories.insert(path.to_owned());
-            closed_directories.extend((number > 0 && metadata.mode() & 0o001 == 0).then(|| path.to_owned()));
+            closed_paths.extend((number > 0 && metadata.mode() & 0o001 == 0).then(|| path.to_owned()));
             if data_link.is_symlink() {
                 versions.insert(data_link.clone(), resolve_version(root, &data_link)?);
             }
@@ -182,7 +192,15 @@ impl Source {
                 format_args!("is in {PRIVATE_LIST}, but is not a published file"),
             ));
         }
+        // The copy that a link becomes is as private as its target.
+        let resolve = |path: &String| root.join(path).canonicalize().ok();
+        let targets = BTreeSet::from_iter(source.private.iter().filter_map(resolve));
+        let is_copy = |path: &&String| {
+            !targets.is_empty() && resolve(path).is_some_and(|target| targets.contains(&target))
+        };
+        source.private.extend(source.files.keys().filter(is_copy).cloned());
         if options.keep_private {
+            source.kept_private = &source.restricted - &source.private;
             source.private.extend(source.restricted.clone());
         }
         if !source.private.is_empty() {
@@ -207,6 +225,11 @@ impl Source {
             warning(
                 "without --keep-private, all users of the servers may read these private files",
                 self.restricted.difference(&self.private),
+            ),
+            // Reports do not show the version of an agent.
+            warning(
+                "any agent older than 0.9.1 lets all users of its server read these private files",
+                self.kept_private.iter(),
             ),
             warning(
                 "these files are published, because only .gitignore lists them, and not .bundleignore",
