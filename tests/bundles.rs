@@ -58,7 +58,7 @@ fn publishes_compares_lists_and_rolls_back() {
     }
     assert_eq!(api.list_keys("bundles/web/parts/").len(), 2);
     assert_eq!(parse_json(&run_bundle(api, "list", &["--json"])).as_array().unwrap().len(), 2);
-    for kept in ["web/versions", "web/archives"] {
+    for kept in ["web/versions", "web/archives", "web/paths"] {
         assert_eq!(fs::read_dir(agents[0].path(kept)).unwrap().count(), 3);
     }
 

@@ -189,3 +189,17 @@ fn link_is_as_private_as_its_target() {
         [0o600; 3]
     );
 }
+
+#[test]
+fn addition_causes_no_reload_without_the_copy_of_the_archive() {
+    let (cluster, agent) = start();
+    publish(cluster.api(0), "one", &[]).expect_code(0);
+    agent.run_once().expect_code(0);
+    fs::remove_dir_all(agent.path("web/archives")).unwrap();
+    for (name, load_count) in [("bin/cache", 1), ("bin/run", 2)] {
+        write(&agent.path("web/current").join(name), "");
+        agent.run_once().expect_code(0);
+        agent.assert_files("one");
+        assert_eq!(agent.loads().len(), load_count);
+    }
+}

@@ -94,8 +94,8 @@ impl FileChecker {
     }
 }
 
-/// Reads the paths in a [`PRIVATE_LIST`].
-pub fn read_private_list(reader: impl Read) -> io::Result<BTreeSet<String>> {
+/// Reads a file with one path on each line, such as a [`PRIVATE_LIST`].
+pub fn read_path_list(reader: impl Read) -> io::Result<BTreeSet<String>> {
     let mut bytes = Vec::new();
     reader.take((FILES_MAX * (PATH_BYTES_MAX + 2)) as u64).read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes);

@@ -11,7 +11,7 @@ use serde::Serialize;
 use similar::TextDiff;
 
 use super::{Invocation, find_revision, unusable};
-use crate::archive::{File, Files, PRIVATE_LIST, read_private_list};
+use crate::archive::{File, Files, PRIVATE_LIST, read_path_list};
 use crate::publisher::download;
 use crate::system::source::{Source, SourceOptions};
 
@@ -112,7 +112,7 @@ pub(super) async fn run(invocation: &Invocation<DiffArgs>) -> Result<(), CliErro
     };
     let mut private = source.restricted;
     for list in [&old, &new].into_iter().filter_map(|files| files.get(PRIVATE_LIST)) {
-        private.extend(read_private_list(list.bytes.as_slice()).map_err(|error| unusable(dir, error))?);
+        private.extend(read_path_list(list.bytes.as_slice()).map_err(|error| unusable(dir, error))?);
     }
     // Neither a revision nor Git records that a file was restricted, so a key may show only in its contents.
     let keys = old

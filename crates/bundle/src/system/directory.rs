@@ -5,6 +5,7 @@
 //! state                                      a checksum and JSON, replaced atomically
 //! reserve                                    space for going back on a full disk
 //! archives/HASH                              allows a repair without the cluster
+//! paths/HASH                                 one path on each line; tells additions apart if the archive is missing
 //! versions/HASH.RANDOM/                      complete and flushed before it gets this name
 //! current/..data -> ../versions/HASH.RANDOM  the switch is one rename
 //! current/NAME -> ..data/NAME                one link for each top-level name
@@ -30,7 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use self::version::Manifest;
 use crate::agent::SavedState;
-use crate::archive::{Archive, Content, VerifiedArchive};
+use crate::archive::{Archive, Content, VerifiedArchive, read_path_list};
 
 const MARKER: &str = "mangrove-bundle";
 pub const DATA_LINK: &str = "..data";
@@ -192,10 +193,14 @@ impl Directory {
 
     /// Returns the top-level names of the content if the version is intact.
     fn verify_version(&self, path: &Path, content: Content) -> io::Result<BTreeSet<OsString>> {
-        match self.read_archive(content).map(|archive| Manifest::new(&archive)).transpose()? {
-            Some(manifest) => manifest.verify(path).map(|()| manifest.top_level_names()),
-            None => version::verify_hash(path, content).and_then(|()| names(path)),
-        }
+        let manifest = match self.read_archive(content) {
+            Some(archive) => Manifest::new(&archive)?,
+            None => File::open(self.root.join("paths").join(stem(content)))
+                .and_then(read_path_list)
+                .and_then(|paths| Manifest::from_files(path, paths, content))
+                .or_else(|_| Manifest::from_files(path, version::list_files(path)?, content))?,
+        };
+        manifest.verify(path).map(|()| manifest.top_level_names())
     }
 
     /// Removes something that is not in the way. It may hold files of another user.
@@ -208,32 +213,36 @@ impl Directory {
     /// Writes a new version, and returns its path.
     pub fn unpack(&self, archive: &VerifiedArchive, good: Option<Content>) -> io::Result<PathBuf> {
         let Archive { content, bytes } = archive.archive();
-        let [versions, archives, temporary] =
-            ["versions", "archives", "unpacking"].map(|name| self.root.join(name));
+        let [versions, temporary] = ["versions", "unpacking"].map(|name| self.root.join(name));
         remove(&temporary)?;
         self.remove_old_versions(*content, good)?;
-        [&versions, &archives].into_iter().try_for_each(|path| create_directory(path))?;
+        create_directory(&versions)?;
         // A partial version must not keep a disk full.
-        version::write(archive, &temporary).inspect_err(|_| drop(remove(&temporary)))?;
+        let paths = version::write(archive, &temporary).inspect_err(|_| drop(remove(&temporary)))?;
         let path = versions.join(format!("{}.{:08x}", stem(*content), rand::random::<u32>()));
         fs::rename(temporary, &path)?;
         sync(&versions)?;
-        // The copy is optional and is verified before use, so it needs no flush.
-        let copy = archives.join(stem(*content));
-        remove(&copy)?;
-        if files::create_new(&copy, 0o600).and_then(|mut file| file.write_all(bytes)).is_err() {
+        // These files are optional and are verified before use, so they need no flush.
+        for (name, bytes) in
+            [("paths", Vec::from_iter(paths).join("\n").as_bytes()), ("archives", bytes.as_slice())]
+        {
+            let copy = self.root.join(name).join(stem(*content));
             remove(&copy)?;
+            let file = create_directory(&self.root.join(name)).and_then(|()| files::create_new(&copy, 0o600));
+            if file.and_then(|mut file| file.write_all(bytes)).is_err() {
+                remove(&copy)?;
+            }
         }
         Ok(path)
     }
 
     fn remove_old_versions(&self, new: Content, good: Option<Content>) -> io::Result<()> {
-        let (versions, archives) = (self.root.join("versions"), self.root.join("archives"));
+        let versions = self.root.join("versions");
         let current = match fs::read_link(self.root.join("current").join(DATA_LINK)) {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidInput) => {
                 PathBuf::new()
             }
-            result => result?,
+            result => result.map_err(naming("current".as_ref()))?,
         };
         // If the good content is unpacked again, its existing versions are damaged.
         let good = good.filter(|good| good.hash != new.hash);
@@ -247,7 +256,10 @@ impl Directory {
         kept.extend(good.into_iter().chain([new]).map(|content| stem(content).into()));
         let is_unused =
             |archive: &&OsString| kept.iter().all(|version| Path::new(version).file_stem() != Some(archive));
-        names(&archives)?.iter().filter(is_unused).try_for_each(|name| remove(&archives.join(name)))
+        for directory in ["archives", "paths"].map(|name| self.root.join(name)) {
+            names(&directory)?.iter().filter(is_unused).try_for_each(|name| remove(&directory.join(name)))?;
+        }
+        Ok(())
     }
 
     /// Makes a version current.
@@ -338,7 +350,7 @@ fn is_own_link(current: &Path, name: &OsString) -> bool {
 fn names(directory: &Path) -> io::Result<BTreeSet<OsString>> {
     match fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeSet::new()),
-        entries => entries?.map(|entry| Ok(entry?.file_name())).collect(),
+        entries => entries.map_err(naming(directory))?.map(|entry| Ok(entry?.file_name())).collect(),
     }
 }
 

@@ -15,7 +15,7 @@ use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use walkdir::WalkDir;
 
 use super::directory::{DATA_LINK, is_version_of};
-use crate::archive::{Archive, FILES_MAX, File, FileChecker, Files, PRIVATE_LIST, Packer, read_private_list};
+use crate::archive::{Archive, FILES_MAX, File, FileChecker, Files, PRIVATE_LIST, Packer, read_path_list};
 use crate::signature::SigningKey;
 
 const IGNORE_FILE: &str = ".bundleignore";
@@ -183,7 +183,7 @@ impl Source {
         source.files.remove(PRIVATE_LIST);
         // The list applies even if a pattern such as `.*` excludes it.
         if root.join(PRIVATE_LIST).is_file() {
-            let paths = fs::File::open(root.join(PRIVATE_LIST)).and_then(read_private_list);
+            let paths = fs::File::open(root.join(PRIVATE_LIST)).and_then(read_path_list);
             source.private = paths.map_err(|error| unreadable(PRIVATE_LIST.as_ref(), error))?;
         }
         if let Some(path) = source.private.iter().find(|path| !source.files.contains_key(*path)) {

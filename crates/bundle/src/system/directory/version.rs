@@ -12,7 +12,7 @@ use blake3::{Hash, Hasher};
 use walkdir::WalkDir;
 
 use super::{create_directory, naming, note_progress, remove};
-use crate::archive::{Content, FILES_MAX, FileChecker, PRIVATE_LIST, VerifiedArchive, read_private_list};
+use crate::archive::{Content, FILES_MAX, FileChecker, PRIVATE_LIST, VerifiedArchive, read_path_list};
 
 /// The files that a version must have.
 #[derive(Default)]
@@ -37,10 +37,24 @@ impl Manifest {
         if manifest.files.contains_key(PRIVATE_LIST) {
             archive.unpack(|path, _, reader| {
                 if path == PRIVATE_LIST {
-                    manifest.private = read_private_list(reader)?;
+                    manifest.private = read_path_list(reader)?;
                 }
                 Ok(())
             })?;
+        }
+        Ok(manifest)
+    }
+
+    /// Reads the manifest from a version. Fails unless the files with these paths are the content.
+    pub fn from_files(root: &Path, paths: BTreeSet<String>, content: Content) -> io::Result<Self> {
+        verify_hash(root, &paths, content)?;
+        let mut manifest = Self::default();
+        if paths.contains(PRIVATE_LIST) {
+            manifest.private = read_path_list(File::open(root.join(PRIVATE_LIST))?)?;
+        }
+        for path in paths {
+            let file = File::open(root.join(&path))?;
+            manifest.files.insert(path, (file.metadata()?.mode() & 0o100 != 0, hash(file)?));
         }
         Ok(manifest)
     }
@@ -98,7 +112,8 @@ fn is_intact(path: &Path, mode: u32, allowed: u32, expected: Hash) -> io::Result
     Ok(hash(File::open(path)?)? == expected)
 }
 
-pub fn write(archive: &VerifiedArchive, root: &Path) -> io::Result<()> {
+/// Returns the paths of the files.
+pub fn write(archive: &VerifiedArchive, root: &Path) -> io::Result<BTreeSet<String>> {
     let manifest = Manifest::new(archive)?;
     archive.unpack(|name, is_executable, reader| {
         note_progress();
@@ -110,7 +125,8 @@ pub fn write(archive: &VerifiedArchive, root: &Path) -> io::Result<()> {
     })?;
     flush(root)?;
     // A file system that changes names or modes would otherwise cause a repair at every verification.
-    verify_hash(root, archive.archive().content)
+    let paths = list_files(root)?;
+    verify_hash(root, &paths, archive.archive().content).map(|()| paths)
 }
 
 fn flush(root: &Path) -> io::Result<()> {
@@ -133,10 +149,12 @@ pub fn touch(root: &Path) {
     }
 }
 
-/// Verifies a version without its archive, so it cannot tell an addition from a change.
-pub fn verify_hash(root: &Path, content: Content) -> io::Result<()> {
-    let changed = || io::Error::other("a file was changed or damaged");
-    let (mut paths, mut checker) = (BTreeSet::new(), FileChecker::default());
+fn changed() -> io::Error {
+    io::Error::other("a file was changed or damaged")
+}
+
+pub fn list_files(root: &Path) -> io::Result<BTreeSet<String>> {
+    let mut paths = BTreeSet::new();
     for entry in WalkDir::new(root).min_depth(1) {
         let entry = entry?;
         if entry.file_type().is_file() && paths.len() < FILES_MAX {
@@ -147,11 +165,17 @@ pub fn verify_hash(root: &Path, content: Content) -> io::Result<()> {
             return Err(changed());
         }
     }
+    Ok(paths)
+}
+
+fn verify_hash(root: &Path, paths: &BTreeSet<String>, content: Content) -> io::Result<()> {
+    let mut checker = FileChecker::default();
     for path in paths {
         note_progress();
-        let mut file = File::open(root.join(&path))?;
-        let metadata = file.metadata()?;
-        io::copy(&mut file, checker.add(&path, metadata.mode() & 0o100 != 0, metadata.len())?)?;
+        let metadata =
+            Some(root.join(path).symlink_metadata()?).filter(fs::Metadata::is_file).ok_or_else(changed)?;
+        let hasher = checker.add(path, metadata.mode() & 0o100 != 0, metadata.len())?;
+        io::copy(&mut File::open(root.join(path))?, hasher)?;
     }
     if checker.finish()? == content.hash { Ok(()) } else { Err(changed()) }
 }
