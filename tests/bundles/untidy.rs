@@ -203,3 +203,27 @@ fn addition_causes_no_reload_without_the_copy_of_the_archive() {
         assert_eq!(agent.loads().len(), load_count);
     }
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn disk_hangs_only_if_it_makes_no_progress() {
+    let tracer = ["strace", "-f", "--seccomp-bpf", "-e", "trace=fsync,fdatasync"];
+    if !run(Command::new("env").args(tracer).arg("true"), WAIT_TIMEOUT).status.success() {
+        return println!("SKIPPED: strace does not work here");
+    }
+    let ((cluster, mut agent), source) = (start(), write_source("one"));
+    // So few files are flushed one by one, which takes over twice the timeout.
+    (0..26).for_each(|number| write(&source.path().join(number.to_string()), ""));
+    run_bundle(cluster.api(0), "publish", &[source.path().to_str().unwrap()]).expect_code(0);
+    agent.flags.push("--timeout=6s".into());
+    run_once_under(&[&tracer[..], &["-e", "inject=fsync,fdatasync:delay_exit=450000"]].concat(), &agent)
+        .expect_code(0);
+
+    publish(cluster.api(0), "two", &[]).expect_code(0);
+    agent.variables.push(("LD_PRELOAD", crate::support::build_fault_shim(cluster.temp_dir())));
+    agent.variables.push(("HANG", source.path().to_owned()));
+    agent.flags.pop();
+    agent.flags.push("--timeout=1s".into());
+    agent.start();
+    agent.wait_log("the disk hangs");
+}
