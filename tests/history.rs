@@ -29,6 +29,11 @@ fn send(api: Api, method: Method, target: &str, body: &str) -> Value {
     serde_json::from_slice(&response.body).unwrap_or_default()
 }
 
+/// A member counts as alive from its first heartbeat, which can precede the connection that carries questions.
+fn wait_connected(api: Api) {
+    send(api, Method::PUT, "/v1/kv/marker?w=all&timeout=20s", "0");
+}
+
 fn fill(api: Api, prefix: &str, count: usize) {
     let puts: Vec<_> =
         (0..count).map(|n| json!({"op": "put", "key": format!("{prefix}{n:04}"), "text": "v"})).collect();
@@ -754,6 +759,7 @@ fn undo_respects_deletes_that_leave_no_tombstone() {
     }
     cluster.nodes[1].stop();
     cluster.start_all();
+    wait_connected(cluster.api(0));
     let result = cli(first, &format!("undo {id} --yes"), 3);
     assert_eq!(first.list_keys("app/"), ["app/kept", "app/set"]);
     assert_eq!((&result["problems"], first.get_text("app/set?element=revoked")), (&json!([]), None));
@@ -784,6 +790,7 @@ fn undo_says_when_it_cannot_know_of_later_deletes() {
     let id = delete(api, "app/");
     cluster.nodes[1].kill9();
     cluster.start_all();
+    wait_connected(cluster.api(0));
     for option in ["--dry-run", "--yes"] {
         let doubt = run_cli(api, &["undo", &id, option]).expect_code(3).stderr;
         assert!(doubt.contains("n2 has an incomplete record of its deletes"), "{doubt}");
@@ -838,6 +845,7 @@ fn forced_undo_leaves_the_other_components_to_a_member_that_is_down() {
     cluster.nodes[0].wait_view("n2 is down", |view| view.all_peers_are("down"));
     ids.iter().for_each(|id| assert_eq!(undo(first, &format!("{id} --force"), 3), [1, 0, 0]));
     cluster.start_all();
+    wait_connected(cluster.api(0));
     assert_eq!(
         ["h?field=limit", "h?field=typo", "s?element=removed"]
             .map(|target| first.get_text(&format!("{target}&r=all"))),
@@ -908,8 +916,7 @@ fn range_delete_blocks_an_undo_only_as_far_as_it_has_got() {
     let refused = ["delete", "--prefix=app/", "--yes", "--no-undo", "--w=all", "--timeout=200ms"];
     run_cli(api, &refused).expect_code(1);
     api.isolate("1s");
-    api.put("marker", "");
-    cluster.wait_equal_roots();
+    wait_connected(api);
     cluster.nodes[0].wait_view("n2 is back", |view| view.all_peers_are("alive"));
     assert_eq!(undo(api, &id, 3), [3, 0, 2]);
 }
