@@ -50,6 +50,26 @@ pub struct KeyRepr {
     pub key: Key,
 }
 
+/// How current the events of a watch are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WatchFreshness {
+    /// The events so far include every write that a majority had this long ago, if the node knows that. The client adds
+    /// the time that the event has spent in transit and in buffers.
+    pub staleness_ms: Option<u64>,
+    /// Whether the node is cut off, has not synced since it started, or delays the expiry of watched keys.
+    pub stale: bool,
+}
+
+/// The payload of the watch events `synced` and `heartbeat`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FreshnessReport {
+    /// The freshness when the node sent the event.
+    #[serde(flatten)]
+    pub freshness: WatchFreshness,
+    /// The time since the watch opened, from which a client can tell how long the event has waited in buffers.
+    pub elapsed_ms: Option<u64>,
+}
+
 /// The payload of the watch events `reset` and `cut`. `reset` means that the client may have missed changes,
 /// and `cut` means that the node is closing the watch.
 ///

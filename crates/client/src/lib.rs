@@ -89,7 +89,7 @@ pub use api::{
     Brake, Changed, Drills, Governor, Imported, KeyRange, Leave, LeaveState, Listed, Liveness, Problem,
     RangeDeleted, Recovered, RecoveredKey, RecoveryOutcome, Refused, RepairBegun, RepairMethod,
     RepairOutcome, RepairPhase, RepairSession, RepairTotals, Repairs, ScrubView, Show, Sibling, TreeEntry,
-    TreePart, TreeRange, WaitingTombstones, WaitsWhy,
+    TreePart, TreeRange, WaitingTombstones, WaitsWhy, WatchFreshness,
 };
 pub use api::{
     FleetView, FollowRight, FollowerState, FollowerView, FollowersForgotten, FollowersReset, FollowersView,
@@ -115,4 +115,4 @@ pub use send::{Client, ClientOptions};
 pub use tokens::{AccessToken, AccessTokenOptions, NewAccessToken};
 pub use transfer::{ImportOptions, RecoveryOptions};
 pub use types::{Update, UpdateOptions, Updated};
-pub use watch::{Change, Notification, SubscribeOptions, WatchEvent, WatchFreshness, WatchOptions};
+pub use watch::{Change, Notification, SubscribeOptions, WatchEvent, WatchOptions};

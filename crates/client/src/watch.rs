@@ -6,7 +6,7 @@ use std::future::{pending, ready};
 use std::pin::Pin;
 use std::time::Duration;
 
-use api::{KeyRepr, WatchInterruption};
+use api::{FreshnessReport, KeyRepr, WatchFreshness, WatchInterruption};
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, TryStreamExt};
 use hyper::Method;
@@ -61,16 +61,6 @@ pub struct SubscribeOptions {
     /// The time between two heartbeats, from 100 ms to 5 min. The client leaves a node that is silent for three of them,
     /// and for at least 5 s. The default is 15 s.
     pub heartbeat: Option<Duration>,
-}
-
-/// How current the events of a watch are.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, Deserialize)]
-pub struct WatchFreshness {
-    /// The events so far include every write that a majority had this long ago, if the node knows that. This includes
-    /// the time that the event has spent in transit and in buffers.
-    pub staleness_ms: Option<u64>,
-    /// Whether the node is cut off, or has not synced since its start.
-    pub stale: bool,
 }
 
 /// One item of [`Client::subscribe`].
@@ -169,15 +159,6 @@ struct Connection {
     is_fresh: bool,
     response: Response,
     parser: SseParser,
-}
-
-/// The data of a `synced` or `heartbeat` event.
-#[derive(Deserialize)]
-struct FreshnessReport {
-    #[serde(flatten)]
-    freshness: WatchFreshness,
-    /// The time since the node opened the stream.
-    elapsed_ms: Option<u64>,
 }
 
 /// Bounds the time that the events of one connection spend in transit and in buffers.

@@ -290,8 +290,8 @@ fn encode_in_format(event: &WatchEvent<'_>, as_text: bool) -> Bytes {
                 .into()
         }
         WatchEvent::SnapshotPending => ": beat\n\n".into(),
-        WatchEvent::Synced { id, freshness } => encode_event("synced", Some(id), &freshness),
-        WatchEvent::Freshness { id, freshness } => encode_event("heartbeat", id, &freshness),
+        WatchEvent::Synced { id, report } => encode_event("synced", Some(id), &report),
+        WatchEvent::Freshness { id, report } => encode_event("heartbeat", id, &report),
         WatchEvent::Delete { id, key } | WatchEvent::Expire { id, key } => {
             encode_event("delete", Some(id), &KeyRepr { key: key.clone() })
         }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use api::FreshnessReport;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use model::{Key, WriterId};
@@ -27,17 +28,6 @@ pub struct WatchRequest {
     pub heartbeat_interval: Option<Duration>,
 }
 
-/// How current the events are that a watch has sent so far.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct WatchFreshness {
-    /// They include every write that a majority of the members had this long ago.
-    pub staleness_ms: Option<u64>,
-    /// Whether the node is cut off, has not synced since it started, or delays the expiry of watched keys.
-    pub stale: bool,
-    /// The time since the watch opened, from which a client can tell how long the event has waited in buffers.
-    pub elapsed_ms: u64,
-}
-
 /// The encoded events of a watch. Each item contains one or more complete events.
 pub type EventStream = BoxStream<'static, Bytes>;
 
@@ -59,7 +49,7 @@ pub enum WatchEvent<'a> {
     /// Keeps the connection alive and advances the client's position.
     Heartbeat { id: EventId },
     /// Replaces `Heartbeat` for a client that has asked for snapshots or an interval.
-    Freshness { id: Option<EventId>, freshness: WatchFreshness },
+    Freshness { id: Option<EventId>, report: FreshnessReport },
     /// Keeps the connection alive while a snapshot waits for a busy node.
     SnapshotPending,
     /// A snapshot follows. The client cannot resume until it has received `Synced`.
@@ -67,7 +57,7 @@ pub enum WatchEvent<'a> {
     /// One key of a snapshot. It has no item if it has lost its value during the snapshot.
     SnapshotItem { key: &'a Key, item: Option<ListItem> },
     /// The snapshot is complete, or a resumed watch has caught up without one.
-    Synced { id: EventId, freshness: WatchFreshness },
+    Synced { id: EventId, report: FreshnessReport },
     /// The node is closing the watch, and may not have reported all earlier changes. This event has no ID, so
     /// the client resumes from the previous event.
     Disconnect { reason: DisconnectReason, detail: &'a str },

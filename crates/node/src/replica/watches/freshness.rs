@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
+use api::{FreshnessReport, WatchFreshness};
 use follow::frames::to_millis;
-use service::WatchFreshness;
 use storage::Seq;
 
 use crate::host::clock::time_since_boot;
@@ -16,6 +16,7 @@ use crate::replica::Replica;
 struct Sample {
     taken_at: Duration,
     staleness: Option<Duration>,
+    reaches_majority: bool,
     seq: Seq,
 }
 
@@ -23,7 +24,12 @@ impl Sample {
     fn take(replica: &Replica) -> Self {
         let (taken_at, contact) = (time_since_boot(), replica.contact());
         let staleness = contact.staleness.filter(|_| !contact.has_lost_data);
-        Self { taken_at, staleness, seq: replica.store.last_change_seq() }
+        Self {
+            taken_at,
+            staleness,
+            reaches_majority: contact.reaches_majority,
+            seq: replica.store.last_change_seq(),
+        }
     }
 }
 
@@ -39,19 +45,20 @@ impl FreshnessTracker {
     }
 
     /// Returns the freshness of a watch that has sent all changes up to `sent_seq`, if that is known.
-    pub fn report(&mut self, replica: &Replica, prefix: &[u8], sent_seq: Option<Seq>) -> WatchFreshness {
+    pub fn report(&mut self, replica: &Replica, prefix: &[u8], sent_seq: Option<Seq>) -> FreshnessReport {
         let (latest, is_sent) = (Sample::take(replica), |sample: &Sample| Some(sample.seq) <= sent_seq);
         if let Some(sent) = [latest, self.pending].into_iter().find(is_sent) {
             (self.confirmed, self.pending) = (Some(sent), latest);
         }
         let staleness_now =
             |sample: Sample| Some(sample.staleness? + latest.taken_at.saturating_sub(sample.taken_at));
-        WatchFreshness {
+        let freshness = WatchFreshness {
             staleness_ms: self.confirmed.and_then(staleness_now).map(to_millis),
-            elapsed_ms: to_millis(latest.taken_at.saturating_sub(self.opened_at)),
             stale: latest.staleness.is_none()
-                || !replica.contact().reaches_majority
+                || !latest.reaches_majority
                 || replica.is_catalogue_stale(prefix),
-        }
+        };
+        let elapsed = latest.taken_at.saturating_sub(self.opened_at);
+        FreshnessReport { freshness, elapsed_ms: Some(to_millis(elapsed)) }
     }
 }

@@ -251,16 +251,16 @@ impl WatchReader {
         if !self.sends_snapshots && self.heartbeat_interval.is_none() {
             return sent_seq.map(|seq| self.heartbeat(seq));
         }
-        let mut freshness = self.freshness.report(replica, &self.prefix, sent_seq);
-        freshness.stale |= self.owes_synced;
+        let mut report = self.freshness.report(replica, &self.prefix, sent_seq);
+        report.freshness.stale |= self.owes_synced;
         let id = sent_seq.map(|seq| self.watches.event_id(seq));
-        Some(self.format.encode(&WatchEvent::Freshness { id, freshness }))
+        Some(self.format.encode(&WatchEvent::Freshness { id, report }))
     }
 
     fn synced(&mut self, replica: &Replica, sent_seq: Seq) -> Bytes {
         self.owes_synced = false;
-        let freshness = self.freshness.report(replica, &self.prefix, Some(sent_seq));
-        self.format.encode(&WatchEvent::Synced { id: self.watches.event_id(sent_seq), freshness })
+        let report = self.freshness.report(replica, &self.prefix, Some(sent_seq));
+        self.format.encode(&WatchEvent::Synced { id: self.watches.event_id(sent_seq), report })
     }
 
     fn start_snapshot(&mut self, replica: &Replica, reason: ResetReason) {
