@@ -69,6 +69,8 @@ pub struct Response {
     pub status: StatusCode,
     /// The response headers.
     pub headers: HeaderMap,
+    /// The time just before the request was sent.
+    pub(crate) requested_at: Instant,
     body: Incoming,
     body_timeout: BodyTimeout,
 }
@@ -169,7 +171,8 @@ impl Http {
         request: Request<Bytes>,
         request_timeout: Duration,
     ) -> Result<Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<>, Response>, HttpError> {
-        let deadline = Instant::now() + request_timeout.min(TIMEOUT_MAX);
+        let requested_at = Instant::now();
+        let deadline = requested_at + request_timeout.min(TIMEOUT_MAX);
         let response = timeout_at(deadline, self.start_unpooled(request));
         let response = response.await.map_err(|_| HttpError::Late)??;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -179,6 +182,7 @@ impl Http {
         Ok(Err(Response {
             status: head.status,
             headers: head.headers,
+            requested_at,
             body,
             body_timeout: BodyTimeout::Deadline(deadline),
         }))
@@ -268,10 +272,11 @@ impl Http {
         response_timeout: Duration,
         body_timeout: BodyTimeout,
     ) -> Result<Response, HttpError> {
+        let requested_at = Instant::now();
         let response = timeout(response_timeout, self.start(request));
         // `Late` is the public name of the timeout error.
         let (head, body) = response.await.map_err(|_| HttpError::Late)??.into_parts();
-        Ok(Response { status: head.status, headers: head.headers, body, body_timeout })
+        Ok(Response { status: head.status, headers: head.headers, requested_at, body, body_timeout })
     }
 }
 

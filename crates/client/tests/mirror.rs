@@ -1,6 +1,6 @@
 //! Tests what a mirror shows during reloads and failures.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use client::{Client, ClientOptions, Error, Mirror};
 use tokio::join;
@@ -168,4 +168,15 @@ async fn stays_on_a_node_that_recovers_until_it_is_stale_again() {
         }
     };
     assert!(join!(server.accept(), leave).0.request.contains("mangrove-majority: required"));
+}
+
+#[tokio::test]
+async fn age_excludes_the_wait_for_a_silent_node() {
+    let (servers, hedge_delay) =
+        ([ManualServer::start().await, ManualServer::start().await], Duration::from_secs(1));
+    let client = Client::new(servers.iter().map(ManualServer::address)).unwrap().next_after(hedge_delay);
+    let snapshot = [RESET, &report("synced", r#"0,"elapsed_ms":0"#, false)].concat();
+    let started_at = Instant::now();
+    let mirror = join!(client.mirror(""), servers[1].respond(200, &snapshot)).0.unwrap();
+    assert!(mirror.age().unwrap() + hedge_delay / 2 < started_at.elapsed());
 }
