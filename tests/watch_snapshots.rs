@@ -136,3 +136,28 @@ fn node_that_leaves_its_balancer_ends_earlier_watches_but_serves_new_ones() {
     let mut watch = WatchClient::open(cluster.api(0), "heartbeat=1s", None);
     assert!((0..2).all(|_| watch.next_event().unwrap().name == "heartbeat"));
 }
+
+#[test]
+fn stalled_snapshots_leave_memory_for_other_watches() {
+    let (cluster, mut copy) = (Cluster::start(1, &["--response-memory-max=32MiB"]), BTreeMap::new());
+    let (api, value) = (cluster.api(0), "v".repeat(1 << 20));
+    for number in 0..4 {
+        api.put(&format!("large/{number}"), value.clone());
+    }
+    let mut healthy = WatchClient::open(api, QUERY, None);
+    apply_until(&mut healthy, &mut copy, "synced -");
+    // Each reader stops at its first value, until one gets nothing but heartbeats for three seconds.
+    let mut stalled = Vec::new();
+    assert!((0..64).any(|_| {
+        let mut watch = WatchClient::open(api, "prefix=large/&initial=true&values=text&heartbeat=1s", None);
+        watch.read_until("reset -");
+        let lacks_memory = (0..3).all(|_| watch.next_event_or_heartbeat().unwrap().name.is_empty());
+        stalled.push(watch);
+        lacks_memory
+    }));
+    let _waiting = [(); 16].map(|()| WatchClient::open(api, "prefix=large/&initial=true&values=text", None));
+    api.put("small", "v");
+    WatchClient::open(api, "prefix=small&initial=true", None).read_until("synced -");
+    api.put("k/1", value);
+    apply_until(&mut healthy, &mut copy, "put k/1");
+}

@@ -627,7 +627,7 @@ define_settings! {
 
         response_memory_max: u64 {
             summary: "Memory for large responses that clients have not read yet; when it is full, requests get 503",
-            details: "Large reads in progress have a separate budget of half this size, and so do watches.",
+            details: "Large reads in progress have a separate budget of half this size, and so do watches and their snapshots.",
             syntax: SIZE,
             range: RESPONSE_MEMORY_BYTES_MIN..=1 << 40,
             expected: "a size from 32MiB to 1024GiB",

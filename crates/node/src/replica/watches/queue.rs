@@ -31,6 +31,8 @@ pub struct WatchMemory {
     queued_bytes_max: usize,
     /// Covers each large event or chunk, from its creation until the last client has received it.
     pub pool: MemoryPool,
+    /// Does the same for snapshots, whose stalled readers would otherwise leave no memory for changes.
+    pub snapshot_pool: MemoryPool,
 }
 
 impl WatchMemory {
@@ -39,6 +41,7 @@ impl WatchMemory {
             queued_bytes: AtomicUsize::new(0),
             queued_bytes_max: usize::try_from(response_memory_max).unwrap_or(usize::MAX),
             pool: MemoryPool::new(response_memory_max / 2, UNRESERVED_BYTES_MAX),
+            snapshot_pool: MemoryPool::new(response_memory_max / 2, UNRESERVED_BYTES_MAX),
         }
     }
 

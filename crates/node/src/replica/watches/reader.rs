@@ -21,7 +21,7 @@ use service::{
     ServiceError, WatchEvent, WatchRequest,
 };
 use storage::{ChangedKeys, Seq, StoreError};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, SemaphorePermit};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -222,7 +222,7 @@ impl WatchReader {
                 self.pending_chunk = self.periodic_heartbeat(&replica);
             } else if !self.backlog.is_empty() {
                 let mut backlog = std::mem::take(&mut self.backlog);
-                self.pending_chunk = Some(self.send_keys(&replica, &mut backlog, CHUNK_BYTES_MAX).await);
+                self.pending_chunk = Some(self.send_keys(&replica, &mut backlog, None).await);
                 self.backlog = backlog;
             } else if self.subscription.is_some() {
                 return Some(self.synced(&replica, self.position));
@@ -275,7 +275,7 @@ impl WatchReader {
 
     /// Does the next step of a snapshot, and returns its chunk if it has one.
     async fn continue_snapshot(&mut self, replica: &Arc<Replica>, mut snapshot: Snapshot) -> Option<Bytes> {
-        let _turn = replica.watches.snapshot_steps.acquire().await;
+        let turn = replica.watches.snapshot_steps.acquire().await.ok();
         // Reading the log as it grows keeps the writes to other keys from pushing a slow client's position out of it.
         while self.backlog.len() < REPLAY_BATCH_MAX
             && let Some(changes) = replica.store.changes_after(self.position, REPLAY_BATCH_MAX, false)
@@ -306,7 +306,7 @@ impl WatchReader {
             snapshot.page = page.rows.into_iter().map(to_unsent).collect();
             snapshot.next = page.next_page_key.map(|key| key.as_bytes().to_vec());
         }
-        let chunk = self.send_keys(replica, &mut snapshot.page, SNAPSHOT_CHUNK_BYTES_MAX).await;
+        let chunk = self.send_keys(replica, &mut snapshot.page, turn).await;
         self.snapshot = Some(snapshot);
         (!chunk.is_empty()).then_some(chunk)
     }
@@ -399,23 +399,31 @@ impl WatchReader {
         self.pending_chunk = Some(self.disconnect(DisconnectReason::TooSlow, detail));
     }
 
-    /// Removes the first of `keys`, and returns their events.
+    /// Removes the first of `keys`, and returns their events. A snapshot gives up its turn if it must wait for memory, and
+    /// waits until its step times out, because starting again would only add to the load.
     async fn send_keys(
         &mut self,
         replica: &Replica,
         keys: &mut VecDeque<UnsentKey>,
-        bytes_max: usize,
+        mut snapshot_turn: Option<SemaphorePermit<'_>>,
     ) -> Bytes {
+        let is_snapshot = snapshot_turn.is_some();
+        let (pool, bytes_max) = match is_snapshot {
+            true => (&replica.watches.memory.snapshot_pool, SNAPSHOT_CHUNK_BYTES_MAX),
+            false => (&replica.watches.memory.pool, CHUNK_BYTES_MAX),
+        };
         let mut memory = None;
         loop {
-            match render_backlog(replica, keys.make_contiguous(), self.format, bytes_max, memory.take()).await
+            match render_backlog(replica, keys.make_contiguous(), self.format, bytes_max, pool, memory.take())
+                .await
             {
                 Ok((chunk, count)) => {
                     keys.drain(..count.min(keys.len()));
                     return chunk;
                 }
                 Err(StoreError::MemoryRefused { bytes }) => {
-                    if self.watches.memory.pool.reserve_read(&mut memory, bytes).await.is_err() {
+                    drop(snapshot_turn.take());
+                    if pool.reserve_read(&mut memory, bytes).await.is_err() && !is_snapshot {
                         return self.disconnect_overloaded();
                     }
                 }

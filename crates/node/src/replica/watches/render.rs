@@ -6,7 +6,7 @@ use service::{EventId, ListItem, MemoryPermit, SiblingData, WatchEvent};
 use storage::{Seq, StoreError};
 
 use super::EventFormat;
-use crate::host::memory_pool::attach_permit;
+use crate::host::memory_pool::{MemoryPool, attach_permit};
 use crate::replica::Replica;
 use crate::replica::responses::visible_sibling_data;
 
@@ -53,11 +53,12 @@ pub(super) async fn render_backlog(
     changed: &[UnsentKey],
     format: EventFormat,
     bytes_max: usize,
+    pool: &MemoryPool,
     mut memory: MemoryPermit,
 ) -> Result<(Bytes, usize), StoreError> {
     let (mut chunk, mut count) = (Vec::new(), 0);
     for (seq, key) in changed {
-        let reserve = |bytes| replica.watches.memory.pool.try_reserve_read(&mut memory, chunk.len() + bytes);
+        let reserve = |bytes| pool.try_reserve_read(&mut memory, chunk.len() + bytes);
         let state = match ChangedKey::read(replica, key, reserve).await {
             Err(StoreError::MemoryRefused { .. }) if count > 0 => break,
             state => state?,
