@@ -46,9 +46,9 @@ class Jobs:
         with open(f"{command.split()[0]}.log", "a") as log:
             self.processes[command] = subprocess.Popen(["bash", "-c", f"exec {command}"], stdout=log, stderr=log)
 
-    def interrupt(self, word: str) -> None:
+    def stop(self, word: str, stop_signal: signal.Signals) -> None:
         (process,) = (process for command, process in self.processes.items() if word in command)
-        process.send_signal(signal.SIGINT)
+        process.send_signal(stop_signal)
         process.wait(TIMEOUT)
 
 
@@ -67,11 +67,11 @@ def run_page(jobs: Jobs) -> None:
 
 
 def check_consumers_follow_instances(jobs: Jobs) -> None:
-    jobs.interrupt("services/web/a6")
+    jobs.stop("services/web/a6", signal.SIGTERM)
     assert run("mangrove list services/web/").stdout == "services/web/a5\n"
     jobs.start("python3 web.py traefik/http/services/shop/loadbalancer/servers/a8/url 8008")
     expect(TWO_VISITS, "web_port 8007\nweb_port 8008")
-    jobs.interrupt("servers/a7")
+    jobs.stop("servers/a7", signal.SIGINT)
     expect(TWO_VISITS, "web_port 8008\nweb_port 8008")
     expect(TARGETS, '"scrapeUrl":"http://127.0.0.1:8005/metrics"')
 
