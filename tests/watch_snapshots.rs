@@ -161,3 +161,25 @@ fn stalled_snapshots_leave_memory_for_other_watches() {
     api.put("k/1", value);
     apply_until(&mut healthy, &mut copy, "put k/1");
 }
+
+#[test]
+fn events_without_metadata_have_only_the_key_and_the_value() {
+    let cluster = Cluster::start(1, &[]);
+    let api = cluster.api(0);
+    api.put("k", "on");
+    let formats = [
+        ("text", r#"{"key":"k","text":"on"}"#),
+        ("true", r#"{"key":"k","value":"b24="}"#),
+        ("false", r#"{"key":"k"}"#),
+    ];
+    let mut watches = formats.map(|(values, expected)| {
+        (WatchClient::open(api, &format!("initial=true&metadata=false&values={values}"), None), expected)
+    });
+    // The first event is part of the snapshot, and the second is a change.
+    for _ in 0..2 {
+        for (watch, expected) in &mut watches {
+            wait_event(watch, |event| event.data == expected.parse::<serde_json::Value>().unwrap());
+        }
+        api.put("k", "on");
+    }
+}

@@ -90,6 +90,7 @@ def test_mirror_never_shows_or_resumes_a_partial_snapshot(connect: Connect, mock
         mock.send(STREAM, "event: put\ndata: {\n\n", None)
         mock.send(STREAM, RESET, put("abandoned"))
         wait_until(lambda: len(mock.requests) == 4)
+        assert all("metadata=false" in request.path for request in mock.requests)
         assert [request.headers["Last-Event-ID"] for request in mock.requests] == [None, "1", None, None]
         assert mirror.stale and mirror.snapshot() == {"old": "v"}
         mock.send(*(RESET + put("new") + synced("4")).replace("\n", "\r\n"))

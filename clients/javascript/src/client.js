@@ -93,7 +93,7 @@ export class Client {
     /** @param {api.Entry} entry */
     const decode = (entry) =>
       /** @type {Binary extends true ? Uint8Array : string} */ (binary ? entry.value : entry.text);
-    return new Mirror(() => new Watch(this.#transport, prefix, true), decode).load(timeout);
+    return new Mirror(() => new Watch(this.#transport, prefix, true, false), decode).load(timeout);
   }
 
   /** @type {api.Client["register"]} */

@@ -52,8 +52,9 @@ export class Watch {
    * @param {Transport} transport
    * @param {api.Key} prefix
    * @param {boolean} initial
+   * @param {boolean} metadata A mirror asks for none, so that it loads in fewer round trips.
    */
-  constructor(transport, prefix, initial) {
+  constructor(transport, prefix, initial, metadata = true) {
     this.#transport = transport;
     this.#initial = initial;
     this.#target = target("/v1/watch", {
@@ -61,6 +62,7 @@ export class Watch {
       values: "text",
       heartbeat: "1s",
       initial: initial ? "true" : undefined,
+      metadata: metadata ? undefined : "false",
     });
   }
 

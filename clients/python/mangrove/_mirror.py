@@ -36,7 +36,7 @@ class Mirror(Mapping[str, V]):
         self._loaded = threading.Event()
         self._threads: dict[int, threading.Thread] = {}
         self.error: MangroveError | None = None
-        self._start(Watch(transport, prefix, initial=True, timeout=timeout))
+        self._start(Watch(transport, prefix, initial=True, metadata=False, timeout=timeout))
         try:
             while not self._loaded.wait(self._progress_at + timeout - time.monotonic()):
                 if time.monotonic() >= self._progress_at + timeout:
@@ -107,7 +107,7 @@ class Mirror(Mapping[str, V]):
     def _run(self) -> None:
         while id(self) in _open_mirrors:
             try:
-                self._watch = self._watch or Watch(self._transport, self._prefix, initial=True)
+                self._watch = self._watch or Watch(self._transport, self._prefix, initial=True, metadata=False)
                 with self._watch as watch:
                     if id(self) in _open_mirrors:
                         self._apply(watch)

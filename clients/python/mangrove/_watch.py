@@ -62,11 +62,23 @@ class StreamClock:
 class Watch(Iterator[Event]):
     """An iterator of events that reconnects by itself. It raises `RejectedError` if a node refuses the watch."""
 
-    def __init__(self, transport: Transport, prefix: str | bytes, initial: bool, timeout: float | None = None) -> None:
+    def __init__(
+        self,
+        transport: Transport,
+        prefix: str | bytes,
+        initial: bool,
+        timeout: float | None = None,
+        metadata: bool = True,
+    ) -> None:
         self._transport = transport
         self._initial = initial
         self._target = target(
-            "/v1/watch", prefix=prefix, values="text", heartbeat="1s", initial="true" if initial else None
+            "/v1/watch",
+            prefix=prefix,
+            values="text",
+            heartbeat="1s",
+            initial="true" if initial else None,
+            metadata=None if metadata else "false",
         )
         self._last_id: str | None = None
         self._closed = threading.Event()
@@ -179,7 +191,8 @@ def read_messages(response: BaseHTTPResponse) -> Iterator[dict[str, str]]:
 def parse_event(fields: dict[str, str], clock: StreamClock) -> Event | None:
     match fields.get("event"):
         case "put":
-            entry = parse_entry(json.loads(fields["data"]))
+            # A mirror asks for no metadata, so that it loads in fewer round trips.
+            entry = parse_entry({"etag": "", "siblings": 0} | json.loads(fields["data"]))
             return Event("put", entry.key, entry)
         case "delete":
             return Event("delete", decode_key(json.loads(fields["data"])["key"]))

@@ -50,6 +50,17 @@ pub struct KeyRepr {
     pub key: Key,
 }
 
+/// The payload of the watch event `put` with `metadata=false`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct KeyContent {
+    /// The key, percent-encoded in JSON.
+    #[serde(with = "text::key")]
+    pub key: Key,
+    /// The value, if the watch includes values.
+    #[serde(flatten)]
+    pub content: crate::Content,
+}
+
 /// How current the events of a watch are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchFreshness {

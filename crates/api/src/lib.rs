@@ -44,7 +44,9 @@ pub use followers::{
     FleetView, FollowRight, FollowerView, FollowersReset, FollowersView, SlotsView, StalenessBucket,
     StalestFollower, UpstreamFailure,
 };
-pub use kv::{FreshnessReport, KeyRepr, Sibling, SiblingsView, WatchFreshness, WatchInterruption};
+pub use kv::{
+    FreshnessReport, KeyContent, KeyRepr, Sibling, SiblingsView, WatchFreshness, WatchInterruption,
+};
 pub use list::{
     CountView, DeletedView, FolderView, ItemView, KeyRange, LastLine, ListView, Listed, NameView, PageView,
     RangeDeleted, RowView, Show,

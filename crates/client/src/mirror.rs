@@ -51,7 +51,7 @@ impl Client {
             initial: true,
             heartbeat: Some(HEARTBEAT_INTERVAL),
         };
-        let mut watcher = Watcher::new(self, prefix.as_ref(), options);
+        let mut watcher = Watcher::new(self, prefix.as_ref(), options).without_metadata();
         let (sender, state) = watch::channel(self.load(&mut watcher).await?);
         tokio::spawn(async move {
             loop {

@@ -6,7 +6,7 @@ use std::future::{pending, ready};
 use std::pin::Pin;
 use std::time::Duration;
 
-use api::{FreshnessReport, KeyRepr, WatchFreshness, WatchInterruption};
+use api::{FreshnessReport, KeyContent, KeyRepr, WatchFreshness, WatchInterruption};
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, TryStreamExt};
 use hyper::Method;
@@ -146,6 +146,7 @@ pub(crate) struct Watcher {
     /// The start of the last connection, until the next attempt.
     connected_at: Option<Instant>,
     idle_timeout: Duration,
+    has_metadata: bool,
     has_snapshots: bool,
     is_in_snapshot: bool,
 }
@@ -263,9 +264,17 @@ impl Watcher {
             backoff: Duration::ZERO,
             connected_at: None,
             idle_timeout: heartbeat.saturating_mul(3).max(IDLE_TIMEOUT_MIN),
+            has_metadata: true,
             has_snapshots: options.initial,
             is_in_snapshot: false,
         }
+    }
+
+    /// Asks only for keys and values, which load in fewer round trips. The other fields of each [`Listed`] are then empty.
+    pub fn without_metadata(mut self) -> Self {
+        self.path_and_query.push_str("&metadata=false");
+        self.has_metadata = false;
+        self
     }
 
     /// Returns the next notification. After an error, the next call reconnects.
@@ -390,6 +399,10 @@ impl Watcher {
         }
         let Some(data) = event.data else { return Ok(()) };
         let change = match event.name.as_str() {
+            "put" if !self.has_metadata => {
+                let KeyContent { key, content } = parse_json(&data)?;
+                Change::Put { listed: listed_without_metadata(key), value: content.value }
+            }
             "put" => {
                 let mut listed: Listed = parse_json(&data)?;
                 Change::Put { value: listed.value.take(), listed }
@@ -426,6 +439,21 @@ impl Watcher {
             let change = Change::Disconnected { reason };
             self.pending_events.push_back((Notification::Event(WatchEvent { id: None, change }), None));
         }
+    }
+}
+
+fn listed_without_metadata(key: Key) -> Listed {
+    let (etag, dot) = (String::new(), String::new());
+    Listed {
+        key,
+        size: 0,
+        etag,
+        content_type: None,
+        dot,
+        time: None,
+        siblings: 0,
+        expires: None,
+        value: None,
     }
 }
 

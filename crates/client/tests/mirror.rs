@@ -11,8 +11,7 @@ const RESET: &str = "event: reset\nid:\ndata: {\"reason\":\"initial\"}\n\n";
 const SYNCED: &str = "event: synced\nid: l-1\ndata: {\"staleness_ms\":900000,\"stale\":false}\n\n";
 
 fn put(key: &str) -> String {
-    let fields = r#""size":2,"etag":"e","dot":"1.0@01","siblings":1,"value":"b24=""#;
-    format!("event: put\ndata: {{\"key\":\"{key}\",{fields}}}\n\n")
+    format!("event: put\ndata: {{\"key\":\"{key}\",\"value\":\"b24=\"}}\n\n")
 }
 
 fn delete(key: &str) -> String {
@@ -39,6 +38,7 @@ async fn keeps_its_values_until_a_reload_is_complete() {
     assert!(server.respond(200, &partial).await.request.contains("last-event-id: l-1"));
     assert!(!server.respond(401, &problem("bad-token")).await.request.contains("last-event-id"));
     let reconnection = server.accept().await;
+    assert!(reconnection.request.contains("metadata=false"));
     assert_eq!(keys(&mirror), ["a", "b"]);
     assert!(mirror.is_stale() && matches!(mirror.last_error(), Some(Error::Problem(_))));
 

@@ -122,9 +122,14 @@ impl Query {
 
     /// Removes and returns a boolean parameter, which defaults to false.
     pub fn take_bool(&mut self, name: &str) -> Result<bool, Problem> {
+        Ok(self.take_optional_bool(name)?.unwrap_or(false))
+    }
+
+    pub fn take_optional_bool(&mut self, name: &str) -> Result<Option<bool>, Problem> {
         match self.take(name).as_deref() {
-            None | Some(b"false") => Ok(false),
-            Some(b"true") => Ok(true),
+            None => Ok(None),
+            Some(b"false") => Ok(Some(false)),
+            Some(b"true") => Ok(Some(true)),
             Some(_) => {
                 let detail = format!("'{name}' must be true or false. Use {name}=true, or omit it.");
                 Err(Problem::new(ProblemKind::BadParameter, detail))

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{KeyRepr, WarningType, WatchInterruption};
+use api::{KeyContent, KeyRepr, WarningType, WatchInterruption};
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
@@ -53,12 +53,13 @@ pub(crate) async fn watch<S: Service>(
     let (parts, _) = request.into_parts();
     let mut query = Query::parse(
         parts.uri.query(),
-        &["prefix", "values", "initial", "heartbeat", "timeout", "last_event_id"],
+        &["prefix", "values", "metadata", "initial", "heartbeat", "timeout", "last_event_id"],
     )?;
     let prefix = list::check_key_length("prefix", query.take("prefix"))?.unwrap_or_default();
     access.check_prefix(Permission::Read, &prefix)?;
     let as_of = app.follower_as_of().for_prefix(&app, &prefix);
     let (include_values, as_text) = list::parse_values(&mut query)?;
+    let encoder = sse_encoder(as_text, query.take_optional_bool("metadata")?.unwrap_or(true));
     let request = WatchRequest {
         prefix,
         include_values,
@@ -68,8 +69,7 @@ pub(crate) async fn watch<S: Service>(
     };
     let timeout = parse_watch_timeout(query.take("timeout"))?;
     let limits = ContactLimits::new(&app, &access, &parts.headers);
-    let events =
-        app.service.watch(&access, request, if as_text { TEXT_SSE_ENCODER } else { SSE_ENCODER }).await?;
+    let events = app.service.watch(&access, request, encoder).await?;
     let events = cut_on(events, async move { limits.exceeded(&app).await }).map(Ok::<_, Infallible>);
     let body = match timeout {
         None => Body::from_stream(events),
@@ -260,19 +260,35 @@ impl LongPoll {
     }
 }
 
-/// Encodes watch events as server-sent events.
-const SSE_ENCODER: EventEncoder = EventEncoder { name: "server-sent events", encode: encode_watch_event };
-
-/// Like `SSE_ENCODER`, but sends values as text if they are UTF-8.
-const TEXT_SSE_ENCODER: EventEncoder =
-    EventEncoder { name: "server-sent events with text", encode: |event| encode_in_format(event, true) };
-
-fn encode_watch_event(event: &WatchEvent<'_>) -> Bytes {
-    encode_in_format(event, false)
+/// Returns an encoder of server-sent events. With `as_text`, it sends values as text if they are UTF-8.
+fn sse_encoder(as_text: bool, with_metadata: bool) -> EventEncoder {
+    match (as_text, with_metadata) {
+        (false, true) => EventEncoder { name: "server-sent events", encode: encode_watch_event },
+        (true, true) => EventEncoder {
+            name: "server-sent events with text",
+            encode: |event| encode_in_format(event, true, true),
+        },
+        (false, false) => EventEncoder {
+            name: "server-sent events without metadata",
+            encode: |event| encode_in_format(event, false, false),
+        },
+        (true, false) => EventEncoder {
+            name: "server-sent events with text and without metadata",
+            encode: |event| encode_in_format(event, true, false),
+        },
+    }
 }
 
-fn encode_in_format(event: &WatchEvent<'_>, as_text: bool) -> Bytes {
+fn encode_watch_event(event: &WatchEvent<'_>) -> Bytes {
+    encode_in_format(event, false, true)
+}
+
+fn encode_in_format(event: &WatchEvent<'_>, as_text: bool, with_metadata: bool) -> Bytes {
     let put = |id, key: &Key, item: &ListItem| {
+        if !with_metadata {
+            let content = list::to_content(item.value.as_ref(), as_text);
+            return encode_event("put", id, &KeyContent { key: key.clone(), content });
+        }
         encode_event("put", id, &list::to_row_view(ListRow::Key(key.clone(), Some(item.clone())), as_text))
     };
     match *event {

@@ -324,13 +324,18 @@ fn values_schema() -> AnyOfBuilder {
     AnyOfBuilder::new().item(boolean()).item(string().enum_values(Some(["text"])))
 }
 
-pub(crate) fn watch_params() -> [Parameter; 6] {
+pub(crate) fn watch_params() -> [Parameter; 7] {
     let event_id_schema = || string().pattern(Some("^[0-9a-f]{16}-[0-9]{1,19}$"));
     [
         query(
             "values",
             values_schema(),
             "Include values in events: `true` for base64, or `text` for plain text if the value is UTF-8.",
+        ),
+        query(
+            "metadata",
+            boolean(),
+            "With `false`, a `put` has only the key and the value. The default is `true`.",
         ),
         query("initial", boolean(), "Send the current values first, and again after every `reset`."),
         query(
