@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 import mangrove
-from servers import Connect, Mock, problem, response, wait_until
+from servers import Connect, Mock, problem, reserve_port, response, wait_until
 
 STORED = response(204, headers="Mangrove-Siblings: 0\r\nMangrove-Context: seen\r\n")
 STREAM = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Type: text/event-stream\r\n\r\n"
@@ -189,6 +189,17 @@ def test_broken_watch_moves_on_without_a_probe(connect: Connect, mock: Mock, cle
     with connect(endpoints=[mock.url, other.url]).mirror("") as mirror:
         mock.send(None, None)
         wait_until(lambda: mirror.get("moved"))
+
+
+def test_watch_needs_no_probe_after_another_request_was_refused(
+    connect: Connect, mock: Mock, cleanup: ExitStack
+) -> None:
+    mock.readiness = response(502)
+    kv = connect(endpoints=[f"127.0.0.1:{reserve_port(cleanup)}", mock.url], timeout=2)
+    with pytest.raises(mangrove.UnavailableError):
+        kv.get("a")
+    mock.send(STREAM)
+    kv.watch("").close()
 
 
 def test_mirror_that_does_not_load_fails(connect: Connect, mock: Mock) -> None:

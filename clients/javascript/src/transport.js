@@ -3,7 +3,8 @@
 // A route is an endpoint together with the decision whether its node must reach a majority. A fallback is a route
 // without that requirement. A probe is a request for `/readyz`, which shows whether a route works and risks no write.
 // A repeatable request may be sent again even if a node may have executed it.
-// If its connection fails without a timeout, an eager request tries the next endpoint before any probe.
+// A refusal is a connection that fails without a timeout. After one, also of another request, an eager request tries
+// the next endpoint before any probe.
 
 /** @import * as api from "../index.js" */
 import {
@@ -14,10 +15,12 @@ import {
   responseError,
   UnavailableError,
 } from "./errors.js";
-import { backoff, now, sleep, within } from "./time.js";
+import { backoff, now, sleep, TimeoutError, within } from "./time.js";
 import { readBody, readText } from "./wire.js";
 
-/** @typedef {{url: string, isFallback?: boolean, respondedAt: number, hasFailed?: boolean}} Route */
+/**
+ * @typedef {{url: string, isFallback?: boolean, respondedAt: number, hasFailed?: boolean, wasRefused?: boolean}} Route
+ */
 /** @typedef {Map<string, MangroveError>} Errors */
 /**
  * @template T
@@ -98,7 +101,7 @@ export class Transport {
         Math.max(request.attemptTimeout ?? ATTEMPT_TIMEOUT, (now() - startedAt) / 2),
       );
       const current = this.currentRoute();
-      for await (const route of this.#candidates(current, wait, errors, request.isEager)) {
+      for await (const route of this.#candidates(current, wait, errors, request.isEager && !rounds)) {
         try {
           const sentAt = now();
           const result = await this.#attempt(route, request, wait);
@@ -148,12 +151,9 @@ export class Transport {
    * @param {Errors} errors
    */
   async *#candidates(current, wait, errors, isEager = false) {
-    if (!current.hasFailed) {
-      const triedAt = now();
-      yield current;
-      if (isEager && current.hasFailed && !current.isFallback && now() - triedAt < wait / 2) {
-        yield { url: this.#urls[(this.#urls.indexOf(current.url) + 1) % this.#urls.length], respondedAt: -Infinity };
-      }
+    if (!current.hasFailed) yield current;
+    if (isEager && current.wasRefused && !current.isFallback) {
+      yield { url: this.#urls[(this.#urls.indexOf(current.url) + 1) % this.#urls.length], respondedAt: -Infinity };
     }
     yield* this.#probeAll(wait, errors);
   }
@@ -252,11 +252,13 @@ export class Transport {
       const response = await within(timeout, (this.#fetch ?? fetch)(route.url + request.target, init));
       route.respondedAt = now();
       route.hasFailed = false;
+      route.wasRefused = false;
       if (response.ok) return await request.read(response);
       throw responseError(route.url, response, await readText(response), repeatable);
     } catch (error) {
       route.hasFailed = error instanceof OutcomeUnknownError || !(error instanceof MangroveError);
       if (error instanceof MangroveError) throw error;
+      route.wasRefused = !(error instanceof TimeoutError);
       controller.abort();
       throw connectionError(route.url, error, repeatable);
     }

@@ -42,6 +42,8 @@ class Route:
     is_fallback: bool = False
     responded_at: float = -math.inf
     has_failed: bool = False
+    # Whether the last exchange failed without a timeout.
+    was_refused: bool = False
 
 
 @dataclass
@@ -54,7 +56,7 @@ class Request(Generic[T]):
     # A repeatable request may be sent again even if a node may have executed it.
     repeatable: bool = True
     attempt_timeout: float = ATTEMPT_TIMEOUT
-    # If its connection fails without a timeout, an eager request tries the next endpoint before any probe.
+    # After a refusal, also of another request, an eager request tries the next endpoint before any probe.
     is_eager: bool = False
     # The transport sets this to the start of the last attempt.
     sent_at: float = -math.inf
@@ -114,7 +116,7 @@ class Transport:
             # Later rounds wait longer, in case the nodes are slow rather than dead.
             wait = min(self.timeout, max(request.attempt_timeout, (time.monotonic() - started_at) / 2))
             current = self.current_route()
-            for route in self._candidates(current, request.is_eager, wait, errors):
+            for route in self._candidates(current, request.is_eager and not rounds, wait, errors):
                 try:
                     result = self._attempt(route, request, wait)
                 except UnavailableError as error:
@@ -151,10 +153,9 @@ class Transport:
         self, current: Route, is_eager: bool, wait: float, errors: dict[str, MangroveError]
     ) -> Iterator[Route]:
         if not current.has_failed:
-            tried_at = time.monotonic()
             yield current
-            if is_eager and current.has_failed and not current.is_fallback and time.monotonic() - tried_at < wait / 2:
-                yield Route(self._urls[(self._urls.index(current.url) + 1) % len(self._urls)])
+        if is_eager and current.was_refused and not current.is_fallback:
+            yield Route(self._urls[(self._urls.index(current.url) + 1) % len(self._urls)])
         yield from self._probe_all(wait, errors)
 
     def _probe_all(self, wait: float, errors: dict[str, MangroveError]) -> Iterator[Route]:
@@ -222,7 +223,7 @@ class Transport:
                 redirect=False,
                 preload_content=False,
             )
-            route.responded_at, route.has_failed = time.monotonic(), False
+            route.responded_at, route.has_failed, route.was_refused = time.monotonic(), False, False
             if sock := getattr(response.connection, "sock", None):
                 sock.settimeout(SILENCE_TIMEOUT)
             if response.status < 300:
@@ -236,7 +237,7 @@ class Transport:
         except RESPONSE_FAILURES as cause:
             if response:
                 response.close()
-            route.has_failed = True
+            route.has_failed, route.was_refused = True, time.monotonic() - request.sent_at < wait
             can_retry = request.repeatable or isinstance(cause, ConnectTimeoutError | NewConnectionError)
             raise (UnavailableError if can_retry else OutcomeUnknownError)(f"{route.url} failed: {cause!r}") from cause
         route.has_failed = isinstance(error, OutcomeUnknownError)
