@@ -326,7 +326,7 @@ fn accepts_only_valid_certificates_from_configured_ca() {
 }
 
 #[test]
-fn https_uses_p384_only_for_clients_without_x25519() {
+fn https_uses_p384_only_for_clients_that_prefer_the_nist_curves() {
     use std::io::{Read, Write};
     use tokio_rustls::rustls::HandshakeKind::{Full, FullWithHelloRetryRequest};
     use tokio_rustls::rustls::NamedGroup::{X25519, secp256r1, secp384r1};
@@ -345,6 +345,7 @@ fn https_uses_p384_only_for_clients_without_x25519() {
     for (version, offered, group, kind) in [
         (&TLS13, &[X25519, secp256r1, secp384r1][..], X25519, Full),
         (&TLS13, &[secp384r1, X25519], X25519, FullWithHelloRetryRequest),
+        (&TLS13, &[secp384r1, secp256r1, X25519], secp384r1, Full),
         (&TLS13, &[secp384r1], secp384r1, Full),
         (&TLS13, &[secp256r1], secp256r1, Full),
         (&TLS12, &[secp384r1, X25519, secp256r1], X25519, Full),

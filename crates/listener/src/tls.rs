@@ -2,7 +2,8 @@
 //!
 //! rustls selects P-384 whenever both sides support it, whatever their order of preference. P-384 takes many times
 //! the CPU of X25519, and costs most clients a second round trip. It is therefore offered only to clients that lack
-//! X25519.
+//! X25519, or that list P-384 first, because a client sends a key share for its first group. Clients that list X25519
+//! second still get that: the agents of earlier versions do so, and a fleet of them opens many connections.
 
 use std::io;
 use std::sync::Arc;
@@ -43,11 +44,11 @@ impl TlsConfig {
 
     pub(crate) async fn accept(&self, socket: ClientSocket) -> io::Result<TlsStream<ClientSocket>> {
         let handshake = LazyConfigAcceptor::new(Acceptor::default(), socket).await?;
-        let offers_x25519 = handshake
-            .client_hello()
-            .named_groups()
-            .is_some_and(|groups| groups.contains(&NamedGroup::X25519));
-        let config = if offers_x25519 { &self.without_p384 } else { &self.all_groups };
+        let config = match handshake.client_hello().named_groups().unwrap_or_default() {
+            [NamedGroup::secp384r1, second, ..] if *second != NamedGroup::X25519 => &self.all_groups,
+            groups if groups.contains(&NamedGroup::X25519) => &self.without_p384,
+            _ => &self.all_groups,
+        };
         handshake.into_stream(Arc::clone(config)).await
     }
 }
