@@ -73,8 +73,13 @@ pub(crate) async fn scan(
     let page = run_blocking(&replica, move |replica| {
         let now = replica.now_for_expiry();
         let retained_keys = || replica.store.retained_keys((Unbounded, Unbounded), false, usize::MAX);
-        let mut retained = BTreeSet::from_iter(retained_keys());
-        let page = replica.store.read_range(None, first_token, u64::MAX, SCAN_PAGE_BYTES, SCAN_PAGE_ROWS)?;
+        let (page, retained) = replica.store.read_with_retained(|| {
+            let mut retained = BTreeSet::from_iter(retained_keys());
+            let page =
+                replica.store.read_range(None, first_token, u64::MAX, SCAN_PAGE_BYTES, SCAN_PAGE_ROWS)?;
+            retained.extend(retained_keys());
+            Ok((page, retained))
+        })?;
         let cursor_of = |key: &Key| key.token().0 >> SCAN_CURSOR_SHIFT;
         // More keys may share the last key's cursor, so the next page starts with it, unless that makes no progress.
         let next_cursor =
@@ -88,7 +93,6 @@ pub(crate) async fn scan(
             let winner = replica.visibility_at(replica.read_time(&key, now)).values(entry).pop()?;
             Some((key, winner.contents.value_type()))
         };
-        retained.extend(retained_keys());
         let rows = page.rows.into_iter().filter(|(key, _)| is_listed(key) && !retained.contains(key));
         let mut keys: Vec<_> = rows.filter_map(|(key, stored)| describe(key, &stored.entry)).collect();
         for key in retained.into_iter().filter(|key| cursor_of(key) >= cursor && is_listed(key)) {

@@ -18,6 +18,7 @@ use super::{GcBounds, Store, StoreError};
 
 /// Entries beyond this total size are not retained.
 const RETAINED_BYTES_MAX: usize = 32 << 20;
+const READ_RETRIES_MAX: usize = 3;
 
 pub(super) struct Catalogue {
     prefixes: Vec<Vec<u8>>,
@@ -29,6 +30,7 @@ pub(super) struct Catalogue {
 struct Retained {
     entries: BTreeMap<Box<[u8]>, RetainedEntry>,
     bytes: usize,
+    removal_count: u64,
 }
 
 struct RetainedEntry {
@@ -42,6 +44,7 @@ impl Retained {
     fn remove(&mut self, key: &[u8]) -> Option<Key> {
         let RetainedEntry { key, entry, .. } = self.entries.remove(key)?;
         self.bytes -= retained_size(&key, &entry);
+        self.removal_count += 1;
         Some(key)
     }
 }
@@ -114,7 +117,7 @@ impl Store {
     }
 
     /// Returns the first or last `limit` retained keys within `range`. A key can move between them and the engine at any
-    /// time, so a reader calls this both before and after it reads the engine.
+    /// time, so a reader calls this both before and after it reads the engine, within [`Store::read_with_retained`].
     #[must_use]
     pub fn retained_keys(
         &self,
@@ -136,6 +139,25 @@ impl Store {
             .collect()
     }
 
+    /// Runs a read of both the engine and the retained entries, and repeats it if one of those was dropped meanwhile. A key
+    /// that is collected and then renewed during the read can be missing from both.
+    ///
+    /// # Errors
+    /// Returns the error of `read`.
+    pub fn read_with_retained<T>(
+        &self,
+        mut read: impl FnMut() -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let removal_count = || self.catalogue.get().map(|catalogue| catalogue.retained.lock().removal_count);
+        for _ in 0..READ_RETRIES_MAX {
+            let (count_before, result) = (removal_count(), read()?);
+            if removal_count() == count_before {
+                return Ok(result);
+            }
+        }
+        read()
+    }
+
     pub(super) fn has_retained_entries(&self) -> bool {
         self.catalogue.get().is_some_and(|catalogue| !catalogue.retained.lock().entries.is_empty())
     }
@@ -144,15 +166,15 @@ impl Store {
     pub(super) fn retained_or(
         &self,
         key: &Key,
-        read: impl FnOnce() -> Result<Option<Entry>, StoreError>,
+        mut read: impl FnMut() -> Result<Option<Entry>, StoreError>,
     ) -> Result<Option<Entry>, StoreError> {
         let Some(catalogue) = self.catalogue_of(key) else { return read() };
         let retained =
             || catalogue.retained.lock().entries.get(key.as_bytes()).map(|retained| retained.entry.clone());
-        match retained() {
+        self.read_with_retained(|| match retained() {
             Some(entry) => Ok(Some(entry)),
             None => read().map(|stored| retained().or(stored)),
-        }
+        })
     }
 
     /// Retains an entry that is about to be collected. Returns whether readers still see one of its values.
@@ -243,6 +265,21 @@ mod tests {
         let seq = store.last_change_seq();
         store.set_catalogue_time(at(27), at(25)).unwrap();
         assert_eq!(changes_after(&store, seq).len(), 2);
+    }
+
+    #[test]
+    fn key_that_is_collected_and_renewed_during_a_read_is_found() {
+        let (store, mut is_first) = (cut_off_store(), true);
+        let bounds = GcBounds { horizon: at(90), extended_horizon: at(90), ..GcBounds::default() };
+        let entry = store.retained_or(&key("c/a"), || {
+            store.advance_gc(bounds, 100)?;
+            let stored = store.get(&key("c/a"));
+            if std::mem::take(&mut is_first) {
+                put(&store, "c/a", 200);
+            }
+            stored
+        });
+        assert!(entry.unwrap().is_some());
     }
 
     #[test]

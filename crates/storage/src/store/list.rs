@@ -130,7 +130,8 @@ impl Store {
         loop {
             // One extra key shows whether there is a next page.
             let keys_needed = rows_max.saturating_sub(page.rows.len()).saturating_add(1);
-            let keys = self.read_key_index(&cursor, keys_needed.clamp(KEYS_PER_READ_MIN, keys_per_read))?;
+            let keys_max = keys_needed.clamp(KEYS_PER_READ_MIN, keys_per_read);
+            let keys = self.read_with_retained(|| self.read_key_index(&cursor, keys_max))?;
             let Some(last_key) = keys.last().cloned() else { return Ok(page) };
             needs_entries = needs_entries || self.key_index_may_need_filtering(query.now)?;
             for key in keys {
