@@ -1,6 +1,7 @@
 //! Tests of `--catalogue-prefix`: a node that may have missed renewals keeps the last known services.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use crate::redis::{add_follower, add_redis_ports};
 use crate::support::{Api, Cluster, FAST_REPAIR, RedisClient, WAIT_TIMEOUT, WatchClient, wait_until};
@@ -33,7 +34,23 @@ fn register(cluster: &Cluster) {
 fn renew_and_outlive_ttl(api: Api) {
     api.put("services/live?ttl=1h", "a:2");
     wait_for("the expired values are collected", || api.metric("mangrove_keys") < 2.0);
-    assert_eq!(api.list_keys(""), ["services/live"]);
+    // A stalled disk or CPU makes even a member of the majority keep its last known values for a while.
+    wait_for("the majority has dropped the dead service", || api.list_keys("") == ["services/live"]);
+}
+
+fn assert_stale_snapshot_has_services(api: Api) {
+    let (mut watch, mut keys) = (WatchClient::open(api, "initial=true", None), BTreeSet::new());
+    // The snapshot repeats a key whose expiry reaches the change log while it loads.
+    loop {
+        let event = watch.next_event().unwrap();
+        match (event.name.as_str(), event.data["key"].as_str()) {
+            ("put", Some(key)) => _ = keys.insert(key.to_owned()),
+            ("reset", _) | ("delete", Some("session")) => {}
+            ("synced", _) if event.data["stale"] == true => break,
+            _ => panic!("{event:?}"),
+        }
+    }
+    assert_eq!(Vec::from_iter(keys), SERVICES);
 }
 
 fn assert_listed_until_current(apis: &[Api]) {
@@ -64,9 +81,7 @@ fn cut_off_member_and_its_follower_keep_services_but_not_sessions() {
         assert_eq!((service.text().as_str(), service.header("mangrove-stale")), ("a:1", Some("true")));
         assert_eq!((session.status, session.header("mangrove-stale")), (404, None));
         assert!(api.metric("mangrove_catalogue_stale") > 0.0);
-        let mut snapshot = WatchClient::open(api, "initial=true", None);
-        assert_eq!(snapshot.read_until("put services/live").len(), 3);
-        assert_eq!(snapshot.next_event().unwrap().data["stale"], true);
+        assert_stale_snapshot_has_services(api);
         let mut redis = RedisClient::connect(redis);
         for (command, expected) in [
             ("GET services/live", "a:1"),
@@ -114,7 +129,9 @@ fn returning_follower_gives_services_time_to_renew() {
     register(&cluster);
     cluster.nodes[1].stop();
     renew_and_outlive_ttl(cluster.api(0));
+    let started_at = Instant::now();
     cluster.nodes[1].start_and_wait();
     wait_for("the dead service is gone", || cluster.api(1).list_keys("services/") != SERVICES);
-    assert!(!is_stale(cluster.api(1)));
+    assert!(started_at.elapsed() >= Duration::from_secs(5), "the grace period was skipped");
+    assert_listed_until_current(&[cluster.api(1)]);
 }
