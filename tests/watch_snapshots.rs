@@ -68,9 +68,15 @@ fn writes_during_a_snapshot_leave_no_gap() {
 fn client_that_falls_out_of_the_change_log_gets_a_new_snapshot() {
     let (cluster, mut copy) = (Cluster::start(1, &[]), BTreeMap::new());
     let api = cluster.api(0);
+    // JSON makes this an event of 6 MiB. Reading it slowly keeps the connection open without advancing the snapshot.
+    api.put("k/101/large", vec![1; 1 << 20]);
     let mut watch = start_large_snapshot(api, &mut copy);
     api.delete("k/100");
-    put_many(api, (0..18_000).map(|number| format!("other/{:01000}", number % 200)), "");
+    for _ in 0..9 {
+        put_many(api, (0..2_000).map(|number| format!("other/{:01000}", number % 200)), "");
+        watch.skip_bytes(128 << 10);
+    }
+    watch.read_line();
     apply_until(&mut watch, &mut copy, "synced -");
     assert_eq!(apply_until(&mut watch, &mut copy, "synced -"), ["too-old"]);
     assert!(copy.keys().eq(&api.list_keys("k/")));

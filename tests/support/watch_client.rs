@@ -52,7 +52,7 @@ impl WatchClient {
         client
     }
 
-    fn read_line(&mut self) -> Option<String> {
+    pub fn read_line(&mut self) -> Option<String> {
         let mut line = String::new();
         let length = self.stream.read_line(&mut line).unwrap_or_else(|error| panic!("{error}: {line}"));
         (length > 0).then(|| line.trim_end_matches(['\r', '\n']).to_owned())
