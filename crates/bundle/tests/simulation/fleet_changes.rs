@@ -58,6 +58,19 @@ fn canary_that_leaves_is_replaced() {
 }
 
 #[test]
+fn canary_that_reboots_after_the_census_is_replaced() {
+    for_each_seed(|run| {
+        run.start(Request::Staged(Kind::B), true);
+        while run.stages() == 0 && !run.publishers.is_empty() {
+            run.advance(1);
+        }
+        run.hosts[0].boot(run.world);
+        run.finish();
+        assert_eq!((run.count(Kind::B), run.stages()), (5, 4));
+    });
+}
+
+#[test]
 fn revision_that_stops_its_servers_gets_only_three_replacements() {
     for_each_seed(|run| {
         run.start(Request::Staged(Kind::B), true);
@@ -145,6 +158,8 @@ fn new_server_revert_and_rollback_agree_on_the_last_good_revision() {
                 run.publish(request);
                 assert_eq!(run.count(Kind::A), 6);
             }
+            let (source, _) = run.world.reverts.borrow()[0];
+            assert_eq!(run.world.announced.borrow()[&source.to_string()].0, Kind::A);
         });
     }
 }
