@@ -168,4 +168,6 @@ fn list_marks_refused_and_withdrawn_revisions() {
     let text = run_bundle(api, "list", &[]).expect_code(0).stdout_text();
     let states = Vec::from_iter(text.lines().filter_map(|line| line.split_whitespace().nth(1)));
     assert_eq!(states, ["state", "current", "withdrawn", "unpublished", "replaced"]);
+    let json = run_bundle(api, "list", &["--json"]).expect_code(0).stdout_text();
+    assert!(json.contains("\"abandoned\""), "{json}");
 }

@@ -42,6 +42,8 @@ struct RevisionView<'a> {
     time: String,
     state: &'static str,
     withdrawn: bool,
+    #[serde(skip)]
+    has_reached_stage: bool,
     hash: String,
     bytes: u64,
     signed: bool,
@@ -63,8 +65,6 @@ fn to_view<'a>(index: &Index, record: &'a Record) -> RevisionView<'a> {
         "failed"
     } else if record.is_final() {
         "replaced"
-    } else if record.threshold == 0 {
-        "unpublished"
     } else {
         "abandoned"
     };
@@ -73,6 +73,7 @@ fn to_view<'a>(index: &Index, record: &'a Record) -> RevisionView<'a> {
         time: humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(id.time_ms)).to_string(),
         state,
         withdrawn: record.is_final() && index.is_withdrawn(record.revision),
+        has_reached_stage: record.threshold > 0,
         hash: content.hash.to_string(),
         bytes: content.bytes,
         signed: record.is_signed,
@@ -82,7 +83,12 @@ fn to_view<'a>(index: &Index, record: &'a Record) -> RevisionView<'a> {
 }
 
 fn to_cells(view: &RevisionView<'_>) -> Vec<TableCell> {
-    let state = if view.withdrawn && view.state == "replaced" { "withdrawn" } else { view.state };
+    // Scripts depend on the states in JSON, so only the table refines them.
+    let state = match view.state {
+        "replaced" if view.withdrawn => "withdrawn",
+        "abandoned" if !view.has_reached_stage => "unpublished",
+        state => state,
+    };
     let cells = [&view.id, state, &view.time, &format_bytes(view.bytes), view.author, view.message];
     cells.map(|text| TableCell::plain(sanitize(text))).into()
 }
