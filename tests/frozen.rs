@@ -89,11 +89,11 @@ fn history_of_release_1f2289b_is_listed_and_undone() {
     });
 
     let range_delete = &recorded_json(&cluster, "range-delete.json")["undo"];
-    // That release has not logged the deletes that may have followed, so each undo exits with 3.
-    for (member, change, key, value) in
-        [(1, &changes[0], "a/deleted", "x"), (0, range_delete, "gone/one", "saved")]
+    // That release has not logged the deletes that may have followed the range delete.
+    for (member, change, key, value, code) in
+        [(1, &changes[0], "a/deleted", "x", 0), (0, range_delete, "gone/one", "saved", 3)]
     {
-        assert_eq!(history::undo(cluster.api(member), change["id"].as_str().unwrap(), 3), [1, 0, 0]);
+        assert_eq!(history::undo(cluster.api(member), change["id"].as_str().unwrap(), code), [1, 0, 0]);
         cluster.wait_everywhere(key, Some(value));
     }
 }

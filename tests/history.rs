@@ -939,7 +939,7 @@ fn range_delete_counts_the_values_that_a_stale_catalogue_keeps() {
 }
 
 #[test]
-fn undo_of_a_write_reports_a_gap_only_if_a_delete_could_hide_in_it() {
+fn undo_of_a_write_warns_of_a_gap_only_if_a_delete_could_hide_in_it() {
     let mut cluster = Cluster::start(1, RECORD);
     let api = cluster.api(0);
     for target in ["flags/deleted", "flags/hash?field=a", "flags/hash?field=b", "flags/replaced"] {
@@ -948,12 +948,15 @@ fn undo_of_a_write_reports_a_gap_only_if_a_delete_could_hide_in_it() {
     api.delete("flags/deleted");
     api.delete("flags/hash?field=a");
     api.put("flags/replaced", "bad");
-    let cases = [("deleted", 3), ("hash", 3), ("replaced", 0)]
-        .map(|(key, code)| (newest_id(api, &format!("key=flags/{key}")), code));
+    let cases = [("deleted", true), ("hash", true), ("replaced", false)]
+        .map(|(key, warns)| (newest_id(api, &format!("key=flags/{key}")), warns));
     cluster.nodes[0].kill9();
     cluster.start_all();
-    for (id, code) in cases {
-        assert_eq!(undo(api, &id, code), [1, 0, 0]);
+    for (id, warns) in cases {
+        let preview = run_cli(api, &["undo", &id, "--dry-run"]).expect_code(0).stderr;
+        assert_eq!(preview.contains("warning: n1 cannot tell"), warns, "{preview}");
+        let result = cli(api, &format!("undo {id} --yes"), 0);
+        assert_eq!((&result["restored"], result["warnings"].is_array()), (&json!(1), warns));
     }
 }
 

@@ -170,6 +170,9 @@ pub struct Undone {
     pub newer_keys: Vec<String>,
     /// One sentence for each reason why further keys may not have been restored.
     pub problems: Vec<String>,
+    /// One sentence for each reason why the undo of a single write may have missed a later delete. Omitted if empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// The `start` for the next request, or null if the whole change was processed.
     pub next: Option<String>,
 }
@@ -186,6 +189,7 @@ impl Undone {
             (&mut self.restored_keys, later.restored_keys),
             (&mut self.newer_keys, later.newer_keys),
             (&mut self.problems, later.problems),
+            (&mut self.warnings, later.warnings),
         ] {
             list.extend(more);
             list.truncate(UNDO_KEYS_MAX);

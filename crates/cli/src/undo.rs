@@ -99,6 +99,7 @@ pub(crate) async fn run(arguments: UndoArgs) -> Result<(), CliError> {
             return preview.print(&arguments);
         }
         output::print_stderr((preview.list_keys() + &sanitize(&preview.keys.problems.join(" "))).trim_end());
+        preview.print_warnings();
         let keys = pluralize(count, "key", "keys");
         if !stdin().is_terminal() {
             return Err(CliError::Refused(format!(
@@ -204,6 +205,12 @@ impl Report {
         clauses.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }
 
+    fn print_warnings(&self) {
+        for warning in self.undone.iter().flat_map(|undone| &undone.warnings) {
+            output::print_stderr(&format!("warning: {}", sanitize(warning)));
+        }
+    }
+
     fn print(self, arguments: &UndoArgs) -> Result<(), CliError> {
         match &self.undone {
             _ if !arguments.json => {
@@ -212,6 +219,7 @@ impl Report {
             Some(undone) => output::print_json(undone)?,
             None => output::print_json(&self.keys)?,
         }
+        self.print_warnings();
         let skipped = self.undone.filter(|undone| undone.newer > 0).zip(arguments.id.as_ref()).map(|(undone, id)| {
             format!(
                 "the undo skips {} changed later, in whole or in part. `mangrove history KEY --before {id}` prints an \

@@ -30,7 +30,7 @@ const STEP_BYTES_MAX: usize = 4 << 20;
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct MemberUndone {
     is_found: bool,
-    /// Its problems lack the member's name as their subject.
+    /// Its problems and warnings lack the member's name as their subject.
     undone: Undone,
     next: Option<Progress>,
 }
@@ -109,7 +109,8 @@ pub(super) async fn undo(
                 unfinished.extend(
                     answer.next.map(|next| format!("{}-{}-{}", node.0, next.after_us, next.keys_left)),
                 );
-                answer.undone.problems.iter_mut().for_each(|problem| *problem = format!("{name} {problem}."));
+                let Undone { problems, warnings, .. } = &mut answer.undone;
+                problems.iter_mut().chain(warnings).for_each(|text| *text = format!("{name} {text}."));
                 total.add(answer.undone);
             }
             Err(AskError::Outdated) if name != id.member => {}
@@ -222,7 +223,9 @@ pub(super) async fn undo_locally(
         answer.next = has_more.then_some(reader.position);
     }
     if later.is_uncertain {
-        answer.undone.problems.extend(later.problems());
+        let Undone { problems, warnings, .. } = &mut answer.undone;
+        let doubts = if later.is_of_range_delete() { problems } else { warnings };
+        doubts.extend(later.problems());
     }
     history.with_files(move |_| Ok(log.flush())).await?;
     Ok(answer)
