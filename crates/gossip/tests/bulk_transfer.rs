@@ -153,8 +153,8 @@ fn sparse_pages_share_a_frame() {
 fn damaged_record_is_rejected_by_the_receiver_and_then_found_by_the_sender() {
     let entries = entries_in_token_order();
     let mut cluster = connected_cluster(&entries, 0);
-    // A key that both have must not make the sender verify the keys near it.
-    cluster.nodes[&id(2)].store.merge(&entries[3_190..3_191]).unwrap();
+    // Keys that both have must not make the sender verify the few keys between them.
+    cluster.nodes[&id(2)].store.merge(&[3_190, 3_210].map(|index| entries[index].clone())).unwrap();
     let (damaged_key, engine) = (&entries[3_200].0, &cluster.nodes[&id(1)].engine);
     let engine_key = [&damaged_key.token().0.to_be_bytes()[..], damaged_key.as_bytes()].concat();
     let mut record = engine.get(Space::Entries, &engine_key).unwrap().unwrap().to_vec();

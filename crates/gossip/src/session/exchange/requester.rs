@@ -22,9 +22,11 @@ use super::{
 };
 use crate::stability::MergeMode;
 
-/// A page with fewer stored bytes than this shares a frame with other pages. After a mass delete, pages hold few
-/// records, and one frame for each would fill the send queue before flow control stops the sender.
+/// Record frames have at least this many stored bytes on average, and smaller pages share a frame. After a mass delete,
+/// pages hold few records, and one frame for each would fill the send queue before flow control stops the sender.
 const RECORD_FRAME_BYTES_MIN: usize = 32 << 10;
+/// Limits the number of small frames that may follow large ones.
+const SURPLUS_BYTES_MAX: usize = 8 * RECORD_FRAME_BYTES_MIN;
 
 /// A result row of the merge join: a key that the local diff reported, that the peer offered, or both.
 #[derive(Debug)]
@@ -66,6 +68,8 @@ pub struct Requester {
     /// not offered, the peer may reply once with its own data for that key.
     unrequested_replies_allowed: u64,
     outbox: Outbox,
+    /// The bytes by which the recent record frames have exceeded their minimum size.
+    surplus_bytes: usize,
     /// The snapshot's root minus the digests of the differing keys so far. The two sides compare their
     /// remainders at the end. Equal remainders show that the diff missed no key.
     remainder: RootRemainder,
@@ -91,6 +95,7 @@ impl Requester {
             pending_requests: VecDeque::new(),
             unrequested_replies_allowed: 0,
             outbox: Outbox::default(),
+            surplus_bytes: 0,
             remainder: RootRemainder::new(snapshot_root),
             is_finished: false,
         }
@@ -240,16 +245,15 @@ impl Requester {
         // A record frame also ends the frame of the buffered items.
         let frame_count = 1 + usize::from(!self.outbox.items.is_empty());
         let bytes_min = (frame_count * RECORD_FRAME_BYTES_MIN).min(env.frame_bytes() / 2);
-        let fills_frame = |records: &Vec<UnverifiedRecord<'_>>| {
-            last_token == u64::MAX
-                || records.iter().map(|record| record.stored_len).sum::<usize>() >= bytes_min
-        };
         let records = may_send_records.then(|| page.unverified_records()).flatten();
+        let bytes =
+            self.surplus_bytes + records.iter().flatten().map(|record| record.stored_len).sum::<usize>();
+        let fills_frame = last_token == u64::MAX || bytes >= bytes_min;
         let suits_peer = |records: &Vec<UnverifiedRecord<'_>>| {
             let mut siblings = records.iter().flat_map(|record| &record.fields.siblings);
             env.options.sends_extended || siblings.all(|sibling| sibling.extension.is_empty())
         };
-        let Some(records) = records.filter(fills_frame).filter(suits_peer) else {
+        let Some(records) = records.filter(|_| fills_frame).filter(suits_peer) else {
             self.local_entries.continue_full_scan(
                 last_token,
                 page.verify().map_err(|_| SessionError::SnapshotLost)?,
@@ -259,6 +263,7 @@ impl Requester {
                 env.entry_budget.saturating_sub(usize::from(self.local_entries.peek().is_none()));
             return Ok(());
         };
+        self.surplus_bytes = bytes.saturating_sub(bytes_min).min(SURPLUS_BYTES_MAX);
         for record in &records {
             self.remainder.exclude(Some(record.snapshot_digest));
             env.has_read_newer_entry |= record.digest != record.snapshot_digest;
