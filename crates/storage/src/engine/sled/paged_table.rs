@@ -21,7 +21,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use sled::{IVec, Iter, Tree};
 
-use super::cache::CacheAccounting;
+use super::cache::{AccessTracker, CacheAccounting};
 use super::log::SledLog;
 use super::page::{self, InvalidPage, KeyBuf, PageReader, Row, WEIGHT_MAX};
 use super::table::{ReplacedVisitor, RowVisitor, RowWrite, Table};
@@ -175,9 +175,15 @@ struct PageWriter<'a> {
     table: &'a PagedTable,
     log: &'a SledLog,
     buf: MutexGuard<'a, Vec<u8>>,
+    /// Present after the first stored page. Only that page may load a whole leaf, because the others are its neighbours.
+    cache_tracker: Option<AccessTracker>,
 }
 
-impl PageWriter<'_> {
+impl<'a> PageWriter<'a> {
+    fn new(table: &'a PagedTable, log: &'a SledLog) -> Self {
+        Self { table, log, buf: table.lock(), cache_tracker: None }
+    }
+
     /// Applies the leading writes that belong to one page, and returns their number.
     fn update_page(
         &mut self,
@@ -262,7 +268,13 @@ impl PageWriter<'_> {
         let (PagedTable { tree, cache, .. }, key) = (self.table, page_key(upper));
         page::encode(lower, rows, &mut self.buf);
         tree.insert(&key, &self.buf[..])
-            .and_then(|_| cache.record_access(tree, &key, self.buf.len()))
+            .and_then(|_| match &mut self.cache_tracker {
+                Some(tracker) => tracker.record_load(tree, &key, self.buf.len()),
+                None => {
+                    self.cache_tracker = Some(cache.start_scan());
+                    cache.record_access(tree, &key, self.buf.len())
+                }
+            })
             .and_then(|()| self.log.record_write())
             .map_err(write_error)
     }
@@ -333,11 +345,7 @@ impl Table for PagedTable {
         replaced: ReplacedVisitor<'_>,
     ) -> Result<(), EngineError> {
         while !writes.is_empty() {
-            let applied = PageWriter { table: self, log, buf: self.lock() }.update_page(
-                writes,
-                page_weight_max,
-                replaced,
-            )?;
+            let applied = PageWriter::new(self, log).update_page(writes, page_weight_max, replaced)?;
             writes = writes.get(applied..).unwrap_or_default();
         }
         Ok(())
@@ -358,7 +366,7 @@ impl Table for PagedTable {
     }
 
     fn clear_page(&self, page: &DamagedPage, log: &SledLog) -> Result<(), EngineError> {
-        let (mut writer, upper) = (PageWriter { table: self, log, buf: self.lock() }, upper_bound(&page.id));
+        let (mut writer, upper) = (PageWriter::new(self, log), upper_bound(&page.id));
         writer.store(&self.boundary_below(upper.as_deref())?, upper.as_deref(), &[])
     }
 }
