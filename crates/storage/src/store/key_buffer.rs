@@ -24,6 +24,7 @@ pub(super) struct KeyBuffer {
 /// `memcmp` and without following a pointer.
 type SortKey<'a> = (u128, &'a [u8]);
 
+#[inline]
 fn sort_key(key: &[u8]) -> SortKey<'_> {
     let pad = || std::array::from_fn(|index| key.get(index).copied().unwrap_or(0));
     (u128::from_be_bytes(key.first_chunk().copied().unwrap_or_else(pad)), key)
@@ -88,8 +89,15 @@ impl KeyBuffer {
     }
 
     fn bucket_index(&self, key: &[u8]) -> usize {
-        let key = sort_key(key);
-        self.buckets.partition_point(|bucket| (bucket.lower_prefix, &*bucket.lower) <= key).saturating_sub(1)
+        let (prefix, _) = sort_key(key);
+        // A search that compares only numbers needs no branches, half of which would be mispredicted.
+        let (candidates, _) =
+            self.buckets.split_at(self.buckets.partition_point(|bucket| bucket.lower_prefix <= prefix));
+        let count = match candidates.last().is_some_and(|last| last.lower_prefix == prefix) {
+            true => candidates.partition_point(|bucket| *bucket.lower <= *key),
+            false => candidates.len(),
+        };
+        count.saturating_sub(1)
     }
 
     /// Adds a key, which must not be in the set.
@@ -187,7 +195,9 @@ mod tests {
             let mut model = BTreeSet::<Vec<u8>>::new();
             let random_key = |rng: &mut StdRng| {
                 let number = rng.random_range(0..3_000_usize);
-                format!("{number:<width$}", width = 1 + number % 1_024).into_bytes()
+                // The longer prefixes make the numbers of some or all sort keys equal.
+                let prefix = "p".repeat(seed as usize * 3);
+                format!("{prefix}{number:<width$}", width = 1 + number % 1_000).into_bytes()
             };
             for _ in 0..4_000 {
                 let key = random_key(&mut rng);
