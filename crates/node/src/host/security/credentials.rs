@@ -92,8 +92,9 @@ impl CredentialReloader {
                 return Err(format!("the certificate of tls_cert {reason}"));
             }
             transport.set_keys(keys);
+            // This message means that the credentials were reloaded. The docs tell operators to wait for it.
             // Scripts that rotate a secret wait for the last two words.
-            source.log_credentials_in_use(credentials, "the cluster credentials were reloaded (read anew)");
+            source.log_credentials_in_use(credentials, "the cluster credentials were read anew");
             Ok(())
         };
         if source.can_change() {
