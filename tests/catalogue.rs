@@ -112,6 +112,27 @@ fn restarted_member_keeps_services_until_it_has_synced() {
 }
 
 #[test]
+fn reads_of_the_catalogue_wait_briefly_for_the_first_sync() {
+    let mut cluster = Cluster::start(3, &[CATALOGUE, "--transport-delay=50ms"]);
+    cluster.nodes[0].stop();
+    cluster.api(1).put("services/live?w=quorum", "a:1");
+    let started_at = Instant::now();
+    cluster.nodes[0].start_and_wait();
+    let keys = cluster.api(0).list_keys("services/");
+    // An overloaded node may reach the deadline before it has synced.
+    assert!(keys == ["services/live"] || started_at.elapsed() >= Duration::from_secs(3), "{keys:?}");
+
+    cluster.wait_equal_roots();
+    for node in &mut cluster.nodes {
+        node.stop();
+    }
+    let started_at = Instant::now();
+    cluster.nodes[0].start_and_wait();
+    assert_eq!(cluster.api(0).get("services/live").text(), "a:1");
+    assert!(started_at.elapsed() >= Duration::from_secs(3), "the read did not wait for the peers");
+}
+
+#[test]
 fn follower_of_a_slow_relay_becomes_current() {
     let mut cluster = Cluster::start(1, &["--followers-max=1"]);
     cluster.add_relay("r1", &[0], &["--follow-heartbeat=6s"]);

@@ -13,13 +13,13 @@ use api::{
 };
 use model::{ClusterId, Key, NodeId, SpanRef, TraceParent};
 use service::{
-    AccessToken, AccessTokenRequest, AdminService, BatchRequest, BatchResponse, ChangeStream, ClusterView,
-    ConflictPage, DataService, DeleteRequest, DeleteResponse, EventEncoder, EventStream, EvictionView,
-    ExportStream, FollowFeatures, FollowerAcceptor, FollowerService, Forwarder, GetResponse, HistoryService,
-    Identity, ImportRequest, Limits, ListPage, ListRequest, MetricsEncoder, NewAccessToken, PairView,
-    PendingUpdate, PutRequest, PutResponse, RangeDeleteRequest, ReadOptions, Readiness, RecoveryRequest,
-    ReportService, RosterService, SampleView, ScanPage, ServiceError, TelemetryService, TracedRequest,
-    TreeComparison, TreePath, UpdateRequest, WatchRequest,
+    AccessToken, AccessTokenRequest, AdminService, BatchOperation, BatchRequest, BatchResponse, ChangeStream,
+    ClusterView, ConflictPage, DataService, DeleteRequest, DeleteResponse, EventEncoder, EventStream,
+    EvictionView, ExportStream, FollowFeatures, FollowerAcceptor, FollowerService, Forwarder, GetResponse,
+    HistoryService, Identity, ImportRequest, Limits, ListPage, ListRequest, MetricsEncoder, NewAccessToken,
+    PairView, PendingUpdate, PutRequest, PutResponse, RangeDeleteRequest, ReadOptions, Readiness,
+    RecoveryRequest, ReportService, RosterService, SampleView, ScanPage, ServiceError, TelemetryService,
+    TracedRequest, TreeComparison, TreePath, UpdateRequest, WatchRequest,
 };
 
 use crate::follower::FollowerNodeService;
@@ -57,6 +57,14 @@ impl NodeService {
         }
     }
 
+    async fn wait_for_catalogue(&self, prefix: &[u8]) {
+        if self.is_catalogue_stale(prefix)
+            && let Some(replica) = self.replica()
+        {
+            replica.wait_for_first_sync().await;
+        }
+    }
+
     fn id_and_name(&self) -> (NodeId, String) {
         match self {
             Self::Member(member) => (member.node_state.node, member.node_state.name.clone()),
@@ -78,6 +86,7 @@ impl DataService for NodeService {
     }
 
     async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
+        self.wait_for_catalogue(key.as_bytes()).await;
         match self {
             Self::Member(member) => member.get(key, options).await,
             Self::Follower(follower) => follower.get(key, options).await,
@@ -89,6 +98,7 @@ impl DataService for NodeService {
     }
 
     async fn start_update(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
+        self.wait_for_catalogue(request.key.as_bytes()).await;
         match self {
             Self::Member(member) => member.start_update(request).await,
             Self::Follower(follower) => follower.start_update(request).await,
@@ -96,10 +106,12 @@ impl DataService for NodeService {
     }
 
     async fn scan(&self, prefix: Vec<u8>, cursor: u64) -> Result<ScanPage, ServiceError> {
+        self.wait_for_catalogue(&prefix).await;
         listing::scan(self.replica_for_read()?, prefix, cursor).await
     }
 
     async fn list(&self, request: ListRequest) -> Result<ListPage, ServiceError> {
+        self.wait_for_catalogue(&request.range.prefix).await;
         listing::list(self.replica_for_read()?, request).await
     }
 
@@ -113,6 +125,7 @@ impl DataService for NodeService {
     }
 
     async fn count(&self, range: KeyRange) -> Result<u64, ServiceError> {
+        self.wait_for_catalogue(&range.prefix).await;
         listing::count(|| self.replica_for_read(), range).await
     }
 
@@ -121,6 +134,11 @@ impl DataService for NodeService {
     }
 
     async fn batch(&self, request: BatchRequest) -> Result<BatchResponse, ServiceError> {
+        for operation in &request.operations {
+            if let BatchOperation::Get(key, _) = operation {
+                self.wait_for_catalogue(key.as_bytes()).await;
+            }
+        }
         match self {
             Self::Member(member) => member.batch(request).await,
             Self::Follower(follower) => follower.batch(request).await,
@@ -128,6 +146,7 @@ impl DataService for NodeService {
     }
 
     async fn watch(&self, request: WatchRequest, encoder: EventEncoder) -> Result<EventStream, ServiceError> {
+        self.wait_for_catalogue(&request.prefix).await;
         watches::watch(&self.replica_for_read()?, request, encoder)
     }
 

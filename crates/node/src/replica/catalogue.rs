@@ -19,6 +19,9 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
 const LEASE: Duration = Duration::from_secs(2);
 /// This lets the services renew that could reach no node during the fault.
 const GRACE: Duration = Duration::from_secs(5);
+/// Reads wait for the first sync until this time after the start. A node that is cut off then serves what it has.
+const FIRST_SYNC_DEADLINE: Duration = Duration::from_secs(3);
+const FIRST_SYNC_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A time as of which the node has every write of a majority.
 #[derive(Clone, Copy)]
@@ -67,6 +70,20 @@ impl CatalogueClock {
         }
         self.last_sync_ms = sync_ms.or(self.last_sync_ms);
         Some(now_ms + to_millis(LEASE))
+    }
+}
+
+impl Replica {
+    /// Delays a read of the catalogue at a node that has just started. Such a node lacks the services that registered while it
+    /// was down, and those that it had retained in memory.
+    pub async fn wait_for_first_sync(&self) {
+        loop {
+            let (staleness, uptime) = (self.contact().staleness, self.monotonic_clock.now().mono);
+            if uptime >= FIRST_SYNC_DEADLINE || staleness.is_some_and(|staleness| staleness <= uptime) {
+                return;
+            }
+            tokio::time::sleep(FIRST_SYNC_POLL_INTERVAL).await;
+        }
     }
 }
 
