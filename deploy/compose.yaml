@@ -18,14 +18,14 @@
 # with this variable. To run another benchmark, append its arguments:
 # `repair --cluster http://n1:7710,http://n2:7710,http://n3:7710 --keys 1000000 ...`.
 #
-# With any number of followers (docs/followers.md), each on a free port of this machine:
+# With any number of followers (docs/operate/followers.md), each on a free port of this machine:
 #
 #     docker compose -f deploy/compose.yaml --profile followers up --build --scale follower=20
 #     docker compose -f deploy/compose.yaml exec n1 mangrove followers
 #     docker compose -f deploy/compose.yaml port --index=1 follower 7710
 #     docker compose -f deploy/compose.yaml --profile followers down
 #
-# With nginx servers whose configuration is a bundle (docs/bundles.md), once the nodes are running:
+# With nginx servers whose configuration is a bundle (docs/build/bundles.md), once the nodes are running:
 #
 #     docker compose -f deploy/compose.yaml --profile bundles up -d --scale nginx=5
 #     docker compose -f deploy/compose.yaml run --rm bundle publish web /conf        # /conf is deploy/bundles/nginx
@@ -77,11 +77,11 @@ x-settings: &settings
   MANGROVE_FOUND: together
   # Only nodes that have the secret can join, and their traffic is encrypted. The service `secret` generates it.
   MANGROVE_SECRET_FILE: /secret/secret
-  # Serves the Redis protocol: see docs/redis.md.
+  # Serves the Redis protocol: see docs/build/redis.md.
   MANGROVE_REDIS: 0.0.0.0:7712
   # This setting confirms that clients are unauthenticated and unencrypted. That is safe here, because the ports below are
   # published only on 127.0.0.1. To serve other machines, replace it with MANGROVE_REQUIRE_TOKEN, MANGROVE_HTTP_CERT and
-  # MANGROVE_HTTP_KEY: see docs/security.md.
+  # MANGROVE_HTTP_KEY: see docs/operate/credentials.md.
   MANGROVE_INSECURE: "true"
   # Allows clients to isolate a node temporarily (mangrove drill, mangrove bench repair --cluster).
   MANGROVE_ALLOW_DRILLS: ${MANGROVE_ALLOW_DRILLS:-off}

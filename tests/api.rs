@@ -1,4 +1,4 @@
-//! Tests every route in the tables of docs/http.md and docs/http-cluster.md over real HTTP.
+//! Tests every route in the tables of docs/reference/http.md and docs/reference/http-cluster.md over real HTTP.
 //!
 //! The checks run against three nodes, so that a write to one node can be verified on another.
 
@@ -89,7 +89,7 @@ const DOC_PAGES: [&str; 2] = ["http.md", "http-cluster.md"];
 
 /// Returns the first column of the route tables.
 fn documented_routes() -> Vec<String> {
-    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference");
     let routes_in_page = |page: &str| -> Vec<String> {
         let text = std::fs::read_to_string(docs.join(page)).unwrap();
         let table = text.lines().skip_while(|line| !line.starts_with("| request |")).skip(2);

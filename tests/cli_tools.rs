@@ -142,7 +142,7 @@ fn colour_is_off_when_piped_unless_forced() {
     assert!(!is_coloured(&[("CLICOLOR_FORCE", "1"), ("NO_COLOR", "1")]));
 }
 
-/// Triggers every exit code listed in `mangrove --help` and docs/commands.md.
+/// Triggers every exit code listed in `mangrove --help` and docs/reference/commands.md.
 #[test]
 fn exit_codes_match_documentation() {
     let mut cluster = Cluster::start(1, FAST_REPAIR);

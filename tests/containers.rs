@@ -188,7 +188,7 @@ fn scaled_followers_replicate_through_relays() {
     });
 }
 
-/// Follows the procedures of docs/members.md on a small data set, with an upgrade and an import in between.
+/// Follows the procedures of docs/operate/members.md on a small data set, with an upgrade and an import in between.
 #[test]
 #[ignore = "needs Docker; .ci/run runs them explicitly"]
 fn cluster_survives_growth_upgrade_restore_shrink_and_majority_loss() {

@@ -21,12 +21,12 @@ use page::PageRunner;
 
 const PAGES_WITH_OWN_TEST: &[&str] = &[
     "README.md",
-    "docs/backup.md",
-    "docs/clients.md",
-    "docs/http.md",
-    "docs/migration.md",
-    "docs/recipes.md",
-    "docs/start.md",
+    "docs/operate/backup.md",
+    "docs/build/clients.md",
+    "docs/reference/http.md",
+    "docs/build/migration.md",
+    "docs/build/recipes.md",
+    "docs/start/tour.md",
 ];
 
 fn repo_root() -> PathBuf {
@@ -49,31 +49,32 @@ fn run_page_on_cluster(page: &str) {
 
 #[test]
 fn recipes_page_runs_as_written() {
-    run_page_on_cluster("docs/recipes.md");
+    run_page_on_cluster("docs/build/recipes.md");
 }
 
 #[test]
 fn http_page_runs_as_written() {
-    run_page_on_cluster("docs/http.md");
+    run_page_on_cluster("docs/reference/http.md");
 }
 
 #[test]
 fn backup_page_runs_as_written() {
-    run_page_on_cluster("docs/backup.md");
+    run_page_on_cluster("docs/operate/backup.md");
 }
 
 /// The Rust snippets of this page are checked in `docs/examples.rs`.
 #[test]
 #[ignore = "needs the Python and JavaScript packages: .ci/run clients runs it"]
 fn clients_page_runs_as_written() {
-    run_page_on_cluster("docs/clients.md");
+    run_page_on_cluster("docs/build/clients.md");
 }
 
 /// This page starts its own nodes.
 #[test]
 fn tour_page_runs_as_written() {
     let (temp_dir, mut ports) = (tempfile::tempdir().unwrap(), PortBlock::reserve());
-    PageRunner::new("docs/start.md", temp_dir.path(), &[], &mut ports).run(&read_page("docs/start.md"));
+    PageRunner::new("docs/start/tour.md", temp_dir.path(), &[], &mut ports)
+        .run(&read_page("docs/start/tour.md"));
 }
 
 #[test]

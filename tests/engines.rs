@@ -61,7 +61,7 @@ fn convert_preserves_all_data() {
     assert!(not_data_dir_error.contains("not a data directory"), "{not_data_dir_error}");
 }
 
-/// Follows the procedure in docs/engines.md while clients write to the other nodes. Finally, all nodes are
+/// Follows the procedure in docs/operate/disks.md while clients write to the other nodes. Finally, all nodes are
 /// killed together.
 #[test]
 fn rolling_engine_change_loses_no_acknowledged_writes() {

@@ -107,7 +107,7 @@ fn unusable_files_are_explained_and_write_nothing() {
         (br#"{"op": "get", "key": "a"}"#, "mangrove batch"),
         (b"MGVEXPT2", "newer release"),
         (b"\xfd7zXZ\0", "xz"),
-        (&gzip(b"REDIS0011"), "docs/migration.md#redis"),
+        (&gzip(b"REDIS0011"), "docs/build/migration.md#redis"),
     ] {
         let output = run_on(&cluster, bytes, &["import"]);
         assert!(!output.stderr.contains("damaged"), "{}", output.stderr);

@@ -183,7 +183,8 @@ fn member_serves_all_declared_metrics() {
 
 #[test]
 fn every_alert_has_runbook_section_and_test() {
-    let (runbook, cases) = (read_file("docs/runbook.md"), read_file("deploy/prometheus/alerts.test.yaml"));
+    let (runbook, cases) =
+        (read_file("docs/operate/runbook.md"), read_file("deploy/prometheus/alerts.test.yaml"));
     let alerts = load_alerts();
     for AlertRule { alert, expr, labels, annotations } in &alerts {
         assert_known_series(alert, expr);
@@ -191,18 +192,21 @@ fn every_alert_has_runbook_section_and_test() {
         for annotation in ["summary", "description"] {
             assert!(annotations[annotation].ends_with('.'), "{alert}: {annotation}");
         }
-        assert_eq!(annotations["runbook"], format!("docs/runbook.md#{}", alert.to_lowercase()));
+        assert_eq!(annotations["runbook"], format!("docs/operate/runbook.md#{}", alert.to_lowercase()));
         let section = runbook
             .split_once(&format!("\n### {alert}\n"))
             .map(|(_, rest)| rest.split("\n#").next().unwrap());
-        assert!(section.is_some_and(|section| section.len() > 100), "docs/runbook.md has no section {alert}");
+        assert!(
+            section.is_some_and(|section| section.len() > 100),
+            "docs/operate/runbook.md has no section {alert}"
+        );
         assert!(
             cases.contains(&format!("\"{alert}\"")) || cases.contains(&format!("alertname: {alert}\n")),
             "no test of {alert}"
         );
     }
     let sections = runbook.lines().filter_map(|line| line.strip_prefix("### Mangrove")).count();
-    assert_eq!(sections, alerts.len(), "docs/runbook.md has a section for an unknown alert");
+    assert_eq!(sections, alerts.len(), "docs/operate/runbook.md has a section for an unknown alert");
 }
 
 /// Returns the dashboard's panels, excluding rows, and its queries as `(title, expression, legend)`.

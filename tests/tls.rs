@@ -136,11 +136,12 @@ fn mismatched_secret_prevents_join_and_both_sides_report_it() {
     }
 }
 
-/// Runs the three rotation commands from `docs/security.md`. Each command runs on all nodes before the next.
+/// Runs the three rotation commands from `docs/operate/credentials.md`. Each command runs on all nodes before the next.
 #[test]
 fn secret_rotation_does_not_interrupt_cluster() {
     let page =
-        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/security.md")).unwrap();
+        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operate/credentials.md"))
+            .unwrap();
     let commands: Vec<&str> = page.lines().filter(|line| line.starts_with("cat ")).collect();
     assert_eq!(commands.len(), 3, "{commands:?}");
     let mut cluster = Cluster::new(3, FAST_REPAIR);

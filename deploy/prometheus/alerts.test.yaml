@@ -365,7 +365,7 @@ tests:
             exp_annotations:
               summary: n1 has been out of sync with another member for 1h 0m 0s.
               description: Both are reachable, but their data differs and repair has not synchronised them. Clients may read stale values.
-              runbook: docs/runbook.md#mangrovereplicasdiffer
+              runbook: docs/operate/runbook.md#mangrovereplicasdiffer
 
   - name: the disk of one node hangs, so clients disconnect before the response
     interval: 1m
@@ -464,7 +464,7 @@ tests:
             exp_annotations:
               summary: Tombstone collection has been blocked by n3 for 1d 1h 0m 1s.
               description: Tombstones use space on every node until that member has received them or is removed.
-              runbook: docs/runbook.md#mangrovedeleteswait
+              runbook: docs/operate/runbook.md#mangrovedeleteswait
 
   - name: a few followers of a large fleet are starting, and later a whole branch is stale
     interval: 1m

@@ -1,4 +1,4 @@
-//! Triggers the errors of docs/errors.md on a real node and checks their status codes and problem types.
+//! Triggers the errors of docs/reference/errors.md on a real node and checks their status codes and problem types.
 
 use hyper::Method;
 

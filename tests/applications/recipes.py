@@ -1,4 +1,4 @@
-"""Runs the recipes in docs/recipes.md that need other programs, as they are printed, and checks what they promise.
+"""Runs the recipes in docs/build/recipes.md that need other programs, as they are printed, and checks what they promise.
 
     tests/regions/wan sandbox python3 tests/applications/recipes.py PROGRAM
 
@@ -16,7 +16,7 @@ import tempfile
 import time
 from pathlib import Path
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/recipes.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/build/recipes.md"
 DIRECTIVE = "not run: tests/applications/recipes.py runs it"
 BLOCK = re.compile(r"^<!-- ([^\n]*) -->\n```\w*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 TIMEOUT = 120

@@ -100,7 +100,7 @@ impl ComposeCluster {
         docker(&["inspect", "-f", "{{.State.ExitCode}}", &container])
     }
 
-    /// Starts an additional node outside the compose file, as described in docs/members.md.
+    /// Starts an additional node outside the compose file, as described in docs/operate/members.md.
     pub fn add_node(&self, name: &str) -> ExtraContainer {
         let container = format!("{}_{name}", self.project);
         let (network, secret) = (self.network(), format!("{}_secret:/secret:ro", self.project));

@@ -1,5 +1,5 @@
 //! Runs the examples of the client crate against three nodes, and checks the Rust snippets in
-//! docs/clients.md.
+//! docs/build/clients.md.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -83,7 +83,7 @@ fn rust_snippets_on_clients_page_appear_in_compiled_code() {
     }
     let compiled_lines: BTreeSet<&str> =
         sources.lines().map(|line| line.trim_start_matches("//!").trim()).collect();
-    let page = read_page("docs/clients.md");
+    let page = read_page("docs/build/clients.md");
     let programs = page.split("```rust\n").skip(1);
     let lines: Vec<&str> =
         programs.flat_map(|rest| rest.lines().take_while(|line| *line != "```")).map(str::trim).collect();

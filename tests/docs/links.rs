@@ -5,7 +5,17 @@ use std::fs;
 use std::path::Path;
 
 /// The directories that contain Markdown pages.
-const PAGE_DIRS: [&str; 5] = ["", "benches/", "docs/", "docs/internals/", "fuzz/"];
+const PAGE_DIRS: [&str; 9] = [
+    "",
+    "benches/",
+    "docs/",
+    "docs/start/",
+    "docs/build/",
+    "docs/operate/",
+    "docs/reference/",
+    "docs/internals/",
+    "fuzz/",
+];
 
 /// Returns the paths of all pages, relative to the repository root.
 pub fn all_pages(root: &Path) -> Vec<String> {

@@ -1,4 +1,4 @@
-//! Runs docs/migration.md with the real Consul, etcd and Redis, and checks what arrives.
+//! Runs docs/build/migration.md with the real Consul, etcd and Redis, and checks what arrives.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -102,13 +102,13 @@ fn migration_page_runs_as_written() {
         shell.start_server(source_redis, "redis-cli -s source.sock ping", REDIS_DATA),
     ];
 
-    let mut runner = PageRunner::new("docs/migration.md", &dir, &[api.address], &mut cluster.ports);
+    let mut runner = PageRunner::new("docs/build/migration.md", &dir, &[api.address], &mut cluster.ports);
     runner.substitutions.extend([
         ("127.0.0.1:2479".to_owned(), restored.to_string()),
         ("127.0.0.1:2480".to_owned(), restored_peer.to_string()),
         ("-p 7712".to_owned(), format!("-p {}", redis.port())),
     ]);
-    runner.run(&format!("```sh\n{}\n```\n{}", shell.exports, read_page("docs/migration.md")));
+    runner.run(&format!("```sh\n{}\n```\n{}", shell.exports, read_page("docs/build/migration.md")));
 
     for (key, value) in [
         ("app/binary", &b"\0\xff\r\n"[..]),

@@ -1,4 +1,4 @@
-//! Follows "Nightly exports" and "Restore after total loss" of `docs/backup.md`.
+//! Follows "Nightly exports" and "Restore after total loss" of `docs/operate/backup.md`.
 
 use test_support::authority::TestAuthority;
 

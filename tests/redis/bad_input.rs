@@ -47,7 +47,7 @@ fn invalid_commands_change_nothing() {
         ("SREM full 0", "1"),
     ]);
     assert!(client.call("SADD full a b").ends_with("(key 'full')"));
-    assert!(client.call("RESTORE a 0 x").contains("docs/migration.md"));
+    assert!(client.call("RESTORE a 0 x").contains("docs/build/migration.md"));
     client
         .expect(&[(&format!("CONFIG GET{}", " a".repeat(257)), "ERR 'config|get' takes at most 256 names")]);
     assert_eq!(metric(&cluster, "mangrove_redis_server_errors_total"), 0.0);

@@ -1,4 +1,4 @@
-//! Puts a directory of files on every server. `docs/bundles.md` is the manual, and `docs/internals/bundles.md` explains
+//! Puts a directory of files on every server. `docs/build/bundles.md` is the manual, and `docs/internals/bundles.md` explains
 //! the rules R1 to R20 that the comments cite.
 //!
 //! A *bundle* is a named directory, and a *revision* is an immutable copy of it. The *publisher* uploads a revision and

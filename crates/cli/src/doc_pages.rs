@@ -1,5 +1,5 @@
 //! Generates the reference pages in `docs/` from the source, and tests that the committed pages are up to
-//! date. `docs/commands.md` is the exception: it needs the argument parser, so `reference.rs` generates
+//! date. `docs/reference/commands.md` is the exception: it needs the argument parser, so `reference.rs` generates
 //! it.
 
 mod hazards;
@@ -34,7 +34,7 @@ pub(crate) fn assert_up_to_date(name: &str, expected: &str) {
     );
 }
 
-// docs/metrics.md is generated from the table of metrics.
+// docs/reference/metrics.md is generated from the table of metrics.
 
 const METRICS_HEADER: &str = "\
 # Metrics
@@ -45,7 +45,7 @@ Every node serves these metrics at `GET /metrics`, in the Prometheus text format
 - Times are in seconds, and sizes are in bytes. A histogram has the series `_bucket`, `_sum` and `_count`.
 - Counters (`_total`) start at 0 when the process starts. The counters for repair sessions and for tombstone garbage collection also reset when the
   node recovers from a damaged record.
-- `deploy/prometheus/alerts.yaml` defines alerts, and the [runbook](runbook.md) explains how to respond to each. `deploy/grafana/mangrove.json` is a dashboard.
+- `deploy/prometheus/alerts.yaml` defines alerts, and the [runbook](../operate/runbook.md) explains how to respond to each. `deploy/grafana/mangrove.json` is a dashboard.
 
 This page is generated from the source.
 ";
@@ -66,10 +66,10 @@ fn metric_row(Metric { name, kind, labels, help }: &Metric) -> String {
 
 #[test]
 fn metrics_page_is_up_to_date() {
-    assert_up_to_date("metrics.md", &metrics_page());
+    assert_up_to_date("reference/metrics.md", &metrics_page());
 }
 
-// docs/errors.md is generated from `ProblemKind`.
+// docs/reference/errors.md is generated from `ProblemKind`.
 
 const ERRORS_HEADER: &str = "\
 # Errors
@@ -133,7 +133,7 @@ fn error_row(kind: ProblemKind) -> String {
 
 #[test]
 fn errors_page_is_up_to_date() {
-    assert_up_to_date("errors.md", &errors_page());
+    assert_up_to_date("reference/errors.md", &errors_page());
 }
 
 /// `Problem::stored_nothing` tells the client that a failed write had no effect, so the client may resend it.
@@ -154,7 +154,7 @@ fn client_treats_only_unstored_writes_as_safe_to_resend() {
     }
 }
 
-// docs/configuration.md is generated from the table of settings.
+// docs/reference/configuration.md is generated from the table of settings.
 
 const CONFIGURATION_HEADER: &str = "\
 # Configuration
@@ -216,7 +216,7 @@ fn setting_row(setting: &Setting) -> String {
 
 #[test]
 fn configuration_page_is_up_to_date() {
-    assert_up_to_date("configuration.md", &configuration_page());
+    assert_up_to_date("reference/configuration.md", &configuration_page());
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn every_setting_appears_in_page_and_sample_file() {
     }
 }
 
-// docs/http-fields.md is generated from the schemas of the OpenAPI document, supplemented by
+// docs/reference/http-fields.md is generated from the schemas of the OpenAPI document, supplemented by
 // `DESCRIPTION_OVERRIDES` and `EXTRA_NOTES`.
 
 const FIELDS_HEADER: &str = "\
@@ -390,7 +390,7 @@ fn simplify_description(description: &str) -> String {
 
 #[test]
 fn fields_page_is_up_to_date() {
-    assert_up_to_date("http-fields.md", &fields_page());
+    assert_up_to_date("reference/http-fields.md", &fields_page());
 }
 
 #[test]

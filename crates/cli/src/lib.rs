@@ -34,7 +34,7 @@ mod members;
 mod options;
 mod put;
 mod quarantine;
-// Generates docs/commands.md from the help texts, and tests that the page is up to date.
+// Generates docs/reference/commands.md from the help texts, and tests that the page is up to date.
 #[cfg(test)]
 mod reference;
 mod repair;

@@ -1,6 +1,6 @@
-//! Generates docs/commands.md from the help texts, and tests that the page is up to date.
+//! Generates docs/reference/commands.md from the help texts, and tests that the page is up to date.
 //!
-//! Shared options are listed once. The settings of `serve` appear only in docs/configuration.md.
+//! Shared options are listed once. The settings of `serve` appear only in docs/reference/configuration.md.
 
 use clap::{Arg, Args, Command, CommandFactory};
 use command::error::EXIT_CODES;
@@ -156,7 +156,7 @@ fn trim_line_ends(text: &str) -> String {
 
 #[test]
 fn commands_page_is_up_to_date() {
-    doc_pages::assert_up_to_date("commands.md", &commands_page());
+    doc_pages::assert_up_to_date("reference/commands.md", &commands_page());
 }
 
 #[test]

@@ -93,7 +93,7 @@ pub enum FatalError {
     /// A newer release has written the data directory. Nothing was changed.
     #[error(
         "the data directory {} was written by a newer version of Mangrove ({reason}). Nothing was changed: start \
-         the newer version again, or see \"Downgrading\" in docs/upgrades.md",
+         the newer version again, or see \"Downgrading\" in docs/operate/upgrades.md",
         path.display()
     )]
     NewerFormat {

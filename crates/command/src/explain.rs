@@ -180,7 +180,7 @@ const TLS_ERRORS: &[(&str, &str, &str)] = &[
     (
         "CaUsedAsEndEntity",
         "is not trusted: its certificate is a CA certificate",
-        "issue one with basicConstraints=CA:FALSE (docs/security.md)",
+        "issue one with basicConstraints=CA:FALSE (docs/operate/credentials.md)",
     ),
     ("UnknownIssuer", "is not trusted: its certificate was issued by an unknown CA", UNKNOWN_CA_HINT),
     (
@@ -201,12 +201,12 @@ const TLS_ERRORS: &[(&str, &str, &str)] = &[
     (
         "EkuError",
         "is not trusted: its certificate is not for servers",
-        "issue one with extendedKeyUsage=serverAuth (docs/security.md)",
+        "issue one with extendedKeyUsage=serverAuth (docs/operate/credentials.md)",
     ),
     (
         "extended key usage",
         "is not trusted: its certificate is not for servers",
-        "issue one with extendedKeyUsage=serverAuth (docs/security.md)",
+        "issue one with extendedKeyUsage=serverAuth (docs/operate/credentials.md)",
     ),
     (
         "ApplicationVerificationFailure",
@@ -252,7 +252,7 @@ fn describe_tls_error(reason: &str, sent: bool) -> Option<String> {
         return Some(format!("{diagnosis}; {hint}"));
     }
     let (_, cause) = reason.split_once("invalid peer certificate: ")?;
-    Some(format!("is not trusted: {cause}; docs/security.md lists the certificate requirements"))
+    Some(format!("is not trusted: {cause}; docs/operate/credentials.md lists the certificate requirements"))
 }
 
 fn describe_name_mismatch(reason: &str) -> String {

@@ -69,7 +69,7 @@ pub struct Meta {
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum MetaError {
     /// The metadata has an unknown format version. The message calls the metadata "the node's record". That
-    /// wording must stay, because `docs/upgrades.md` tells operators to look for it.
+    /// wording must stay, because `docs/operate/upgrades.md` tells operators to look for it.
     #[error("the node's record has version {0}, this program reads version {VERSION}")]
     UnsupportedVersion(u8),
     /// The metadata is truncated or corrupt.

@@ -1,7 +1,7 @@
 //! Mangrove's HTTP API. It parses requests, calls the node through a [`service::ServiceHandle`] and converts
 //! the results to responses.
 //!
-//! The requests are documented in docs/http.md and docs/http-cluster.md. The table in `routes` maps each
+//! The requests are documented in docs/reference/http.md and docs/reference/http-cluster.md. The table in `routes` maps each
 //! request to its handler. Before the handler runs, `middleware` checks the request's size, host name and
 //! access token, and applies the concurrency limit. The main handlers are in `kv` and `update` (one key), `list` and
 //! `batch` (many keys), `watch` (change notifications) and `transfer` (export and import).
@@ -11,8 +11,8 @@
 //!   In a query string, however, a plus sign means a space, because URL libraries encode spaces that way.
 //!   Keys in JSON are percent-encoded.
 //! - **Errors.** Every error response is a problem document (RFC 9457). [`ProblemKind`] lists the types, and
-//!   docs/errors.md is generated from it.
-//! - **OpenAPI.** `/openapi.json` is generated from the response types, and docs/http-fields.md is generated
+//!   docs/reference/errors.md is generated from it.
+//! - **OpenAPI.** `/openapi.json` is generated from the response types, and docs/reference/http-fields.md is generated
 //!   from `/openapi.json`.
 
 mod accept;

@@ -474,7 +474,7 @@ pub(crate) fn value_too_large(limit_bytes: usize) -> Problem {
     )
 }
 
-// The table of problem types, from which docs/errors.md is generated.
+// The table of problem types, from which docs/reference/errors.md is generated.
 //
 // - *Siblings* are the concurrent values of one key.
 // - A *context token* records which writes to a key a client has seen.

@@ -1,5 +1,5 @@
 //! Mangrove's Redis port. It parses commands, calls the node through a [`service::ServiceHandle`] and encodes the
-//! replies in RESP2 or RESP3. `docs/redis.md` describes the port for its users.
+//! replies in RESP2 or RESP3. `docs/build/redis.md` describes the port for its users.
 //!
 //! | module | job |
 //! |---|---|

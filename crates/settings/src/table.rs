@@ -2,7 +2,7 @@
 //!
 //! Everything else is generated from this table: the fields of [`Settings`], their defaults, the flags, the
 //! `MANGROVE_*` variables, the TOML keys, the help text, the sample file of `mangrove init`, and
-//! docs/configuration.md.
+//! docs/reference/configuration.md.
 //!
 //! To add a setting, add a row to its group. A row starts with the key and the type of the field, followed by
 //! these entries in this order:

@@ -113,7 +113,7 @@ async fn extract_payload(
             payload
         }
         Err(kind) => {
-            // docs/security.md tells operators to look for these messages. "Sealed by" means encrypted with.
+            // docs/operate/credentials.md tells operators to look for these messages. "Sealed by" means encrypted with.
             // A heartbeat "that was sent before" is a replay or a duplicate packet.
             let reason = match kind {
                 BadInputKind::Unencrypted => {

@@ -166,7 +166,7 @@ impl TlsError {
     }
 }
 
-/// Completes the sentence "the certificate was ...". docs/security.md quotes this text, so do not reword it.
+/// Completes the sentence "the certificate was ...". docs/operate/credentials.md quotes this text, so do not reword it.
 /// Nodes derive their certificates from the cluster secret, unless the operator supplies certificates.
 const UNTRUSTED_ISSUER_HINT: &str = "made from another secret, or by an authority that is not trusted; \
                                      compare --secret-file (or --tls-ca) on both nodes";

@@ -1,4 +1,4 @@
-# docs/kubernetes.md in the Mangrove repository explains how to use this chart.
+# docs/operate/kubernetes.md in the Mangrove repository explains how to use this chart.
 
 # The number of members. Choose an odd number, usually 3 or 5. If `helm upgrade` lowers it, the extra members hand over
 # their data and leave.
@@ -20,7 +20,7 @@ clusterDomain: cluster.local
 # Set this if the pods' primary addresses are IPv6 addresses.
 ipv6: false
 
-# The members' settings, by their keys in docs/configuration.md.
+# The members' settings, by their keys in docs/reference/configuration.md.
 settings:
   # At most 15s. The drain must outlast two readiness probes, so that a leaving member is out of the Service in time.
   drain_time: 10s

@@ -19,8 +19,9 @@ const EXPORT_MAGIC: &[u8] = b"MGVEXPT1";
 pub(super) const SUPPORTED_FORMATS: &str =
     "an export from `mangrove export`, `consul kv export` or `etcdctl get --prefix '' -w json`";
 
-const RDB_ADVICE: &str = "a Redis RDB file, which only Redis can read: follow docs/migration.md#redis";
-const AOF_ADVICE: &str = "a file of Redis commands: send it to the Redis port, as in docs/migration.md#redis";
+const RDB_ADVICE: &str = "a Redis RDB file, which only Redis can read: follow docs/build/migration.md#redis";
+const AOF_ADVICE: &str =
+    "a file of Redis commands: send it to the Redis port, as in docs/build/migration.md#redis";
 
 /// Formats that an import cannot read, as (offset of the signature, signature, name and advice).
 const OTHER_FORMATS: &[(usize, &[u8], &str)] = &[
@@ -31,9 +32,9 @@ const OTHER_FORMATS: &[(usize, &[u8], &str)] = &[
     (
         16,
         b"\xed\xda\x0c\xed",
-        "an etcd snapshot or another bbolt database: follow docs/migration.md#an-etcd-snapshot",
+        "an etcd snapshot or another bbolt database: follow docs/build/migration.md#an-etcd-snapshot",
     ),
-    (0, b"meta.json\0", "a Consul snapshot: follow docs/migration.md#consul"),
+    (0, b"meta.json\0", "a Consul snapshot: follow docs/build/migration.md#consul"),
     (0, b"MGVEXPT", "an export in an unknown version of the format: try a newer release of Mangrove"),
     (257, b"ustar", "a tar archive: unpack it first"),
     (0, b"PK\x03\x04", "a ZIP archive: unpack it first"),

@@ -646,7 +646,7 @@ impl Repair {
                 return Err(SessionError::DiffMissedKeys);
             }
             // The diff missed a key because two truncated digests collided. The message below says so,
-            // and must keep its wording because `docs/operations.md` quotes it.
+            // and must keep its wording because `docs/operate/monitoring.md` quotes it.
             tracing::info!(peer = %self.params.peer, "what differs was not all named; searching again at full width");
             self.counters.differing_keys = 0;
             self.counters.diff_attempts += 1;

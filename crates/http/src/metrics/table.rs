@@ -1,6 +1,6 @@
 //! The definitions of all metrics: name, type, labels and help text.
 //!
-//! `/metrics` and docs/metrics.md are generated from this table, and the alerts and dashboards are checked
+//! `/metrics` and docs/reference/metrics.md are generated from this table, and the alerts and dashboards are checked
 //! against it. The groups are in the order in which an operator would troubleshoot.
 //!
 //! The help texts use these terms:

@@ -43,7 +43,7 @@ const DATA_COMMANDS: &[(&str, &str)] = &[
     ("wait waitaof", "A reply confirms a write on one member. Use the HTTP parameter w to wait for more"),
     (
         "dump restore migrate",
-        "Mangrove does not use the RDB format. To copy data from Redis, follow docs/migration.md",
+        "Mangrove does not use the RDB format. To copy data from Redis, follow docs/build/migration.md",
     ),
     ("msetnx", "Nothing is atomic across keys. Use SETNX for each key"),
     ("renamenx", "Nothing is atomic across keys. Use RENAME"),
@@ -64,7 +64,7 @@ const SERVER_COMMANDS: &[(&str, &str)] = &[
     ),
     (
         "replicaof slaveof",
-        "Mangrove cannot replicate from Redis. To copy data from Redis, follow docs/migration.md",
+        "Mangrove cannot replicate from Redis. To copy data from Redis, follow docs/build/migration.md",
     ),
     (
         "save bgsave bgrewriteaof lastsave sync psync replconf",

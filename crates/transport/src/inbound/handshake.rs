@@ -109,7 +109,7 @@ impl InboundConnection {
         let FirstFrame { transport_version_min: remote_min, transport_version_max: remote_max, request } =
             first_frame?;
         if matches!(self.auth, PeerAuth::Missing) {
-            // The caller connected without TLS. docs/security.md quotes this message, so do not reword it.
+            // The caller connected without TLS. docs/operate/credentials.md quotes this message, so do not reword it.
             let reason = "this node has a cluster secret, and the caller speaks without one: start the \
                           caller with the same --secret-file";
             self.refuse(RefusalCode::Unauthenticated, Some(BadInputKind::Unencrypted), reason).await;
@@ -246,7 +246,7 @@ impl InboundConnection {
         }
         // Refuse the caller if another running process has the same node ID.
         if let Some(address) = self.shared.find_live_duplicate(&local_incarnation.identity, &hello).await {
-            // "Runs already" means "is already running". docs/runbook.md quotes it, so do not reword it.
+            // "Runs already" means "is already running". docs/operate/runbook.md quotes it, so do not reword it.
             let reason =
                 format!("{} runs already, at {address}, and that process takes precedence", hello.name);
             self.refuse(RefusalCode::DuplicateNode, None, reason).await;

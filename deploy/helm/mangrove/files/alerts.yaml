@@ -1,4 +1,4 @@
-# Prometheus alert rules. docs/runbook.md has a section for each alert that explains what to do. docs/operations.md has a command
+# Prometheus alert rules. docs/operate/runbook.md has a section for each alert that explains what to do. docs/operate/monitoring.md has a command
 # that turns the `runbook` paths into links.
 #
 # Severity "page" means that clients are affected, or will be within hours. "ticket" means that it can wait until the morning.
@@ -23,7 +23,7 @@ groups:
         annotations:
           summary: No node is serving clients.
           description: No node of the cluster serves reads and writes, or none can be scraped.
-          runbook: docs/runbook.md#mangrovenobodyserves
+          runbook: docs/operate/runbook.md#mangrovenobodyserves
 
       - alert: MangroveWritesStopped
         expr: mangrove_writes_stopped == 1
@@ -32,7 +32,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} no longer accepts writes."
           description: Its store has stopped, usually because the disk is full or failing. All members hold the same data, so the other disks may fill up, too.
-          runbook: docs/runbook.md#mangrovewritesstopped
+          runbook: docs/operate/runbook.md#mangrovewritesstopped
 
       - alert: MangrovePartition
         # A removed node keeps running and sees all members as down. It does not serve clients, so it is excluded.
@@ -48,7 +48,7 @@ groups:
         annotations:
           summary: Nodes that serve clients cannot reach each other.
           description: One member sees a running member as down. Each side serves clients and lacks the other side's writes.
-          runbook: docs/runbook.md#mangrovepartition
+          runbook: docs/operate/runbook.md#mangrovepartition
 
       - alert: MangroveIsolated
         expr: mangrove_warning{type="isolated"} == 1
@@ -58,7 +58,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no contact with any other member."
           description: It serves clients, and the writes that it accepts are not replicated.
-          runbook: docs/runbook.md#mangroveisolated
+          runbook: docs/operate/runbook.md#mangroveisolated
 
       - alert: MangroveNoDatagrams
         expr: mangrove_warning{type="no-datagrams"} == 1
@@ -68,7 +68,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} receives no heartbeats over UDP."
           description: Heartbeats arrive over TCP instead, and data is still replicated. Failed members take longer to detect.
-          runbook: docs/runbook.md#mangrovenodatagrams
+          runbook: docs/operate/runbook.md#mangrovenodatagrams
 
       - alert: MangroveForeignSeed
         expr: mangrove_warning{type="foreign-seed"} == 1
@@ -78,7 +78,7 @@ groups:
         annotations:
           summary: "A seed of {{ $labels.instance }} belongs to another cluster."
           description: The two clusters never merge. Clients that use both see different data.
-          runbook: docs/runbook.md#mangroveforeignseed
+          runbook: docs/operate/runbook.md#mangroveforeignseed
 
       - alert: MangroveNodeDown
         expr: up{job=~"mangrove.*"} == 0
@@ -88,7 +88,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is unreachable."
           description: The other members keep serving. Tombstones accumulate until it returns, and one copy of the data is unavailable.
-          runbook: docs/runbook.md#mangrovenodedown
+          runbook: docs/operate/runbook.md#mangrovenodedown
 
       - alert: MangroveNotServing
         expr: mangrove_serving == 0 unless mangrove_writes_stopped == 1
@@ -98,7 +98,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is running but not serving clients."
           description: It has not joined yet, is behind, is leaving or was removed, or is a follower that is empty or too stale. Its /readyz gives the reason.
-          runbook: docs/runbook.md#mangrovenotserving
+          runbook: docs/operate/runbook.md#mangrovenotserving
 
       - alert: MangroveRestarts
         expr: changes(process_start_time_seconds{job=~"mangrove.*|followers(/.+)?"}[30m]) > 2
@@ -107,7 +107,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} keeps restarting."
           description: "It has started {{ $value }} times in half an hour."
-          runbook: docs/runbook.md#mangroverestarts
+          runbook: docs/operate/runbook.md#mangroverestarts
 
       # --- Replication ---
       - alert: MangroveReplicasDiffer
@@ -118,7 +118,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has been out of sync with another member for {{ $value | humanizeDuration }}."
           description: Both are reachable, but their data differs and repair has not synchronised them. Clients may read stale values.
-          runbook: docs/runbook.md#mangrovereplicasdiffer
+          runbook: docs/operate/runbook.md#mangrovereplicasdiffer
 
       - alert: MangroveRepairStalled
         # The metric is already a duration, so `for` is unnecessary. A change of the `last_error` label would also reset it.
@@ -128,7 +128,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has completed no repair with a majority for {{ $value | humanizeDuration }}."
           description: "It may lack writes of other members, and they may lack its writes. The last error is: {{ $labels.last_error }}."
-          runbook: docs/runbook.md#mangroverepairstalled
+          runbook: docs/operate/runbook.md#mangroverepairstalled
 
       - alert: MangroveRepairFails
         expr: sum by (job, instance) (increase(mangrove_repair_failures_total{reason!~".*(gone|replaced|stopping|not_member)"}[30m])) > 10
@@ -137,7 +137,7 @@ groups:
         annotations:
           summary: "Repair sessions of {{ $labels.instance }} are failing."
           description: "{{ $value | humanize }} repair sessions failed in half an hour."
-          runbook: docs/runbook.md#mangroverepairfails
+          runbook: docs/operate/runbook.md#mangroverepairfails
 
       # --- Followers ---
       - alert: MangroveFleetStale
@@ -153,7 +153,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the connected followers are more than a minute stale."
           description: Their clients may read old values. Disconnected followers are not counted.
-          runbook: docs/runbook.md#mangrovefleetstale
+          runbook: docs/operate/runbook.md#mangrovefleetstale
 
       - alert: MangroveFollowersMissing
         # A member that is cut off from the others also misses their followers, so the lowest count applies.
@@ -164,7 +164,7 @@ groups:
         annotations:
           summary: "Followers are missing or disconnected: {{ $value }}."
           description: They receive no writes. `mangrove followers list` names them.
-          runbook: docs/runbook.md#mangrovefollowersmissing
+          runbook: docs/operate/runbook.md#mangrovefollowersmissing
 
       - alert: MangroveBundleAgentsFailing
         # A member counts the last state of an agent that has moved to another member for 11 minutes, and then counts it as
@@ -176,7 +176,7 @@ groups:
         annotations:
           summary: "Agents of the bundle {{ $labels.bundle }} are failing: {{ $value }}."
           description: They lack their revision, or their application is unhealthy. `mangrove bundle status` names them.
-          runbook: docs/runbook.md#mangrovebundleagentsfailing
+          runbook: docs/operate/runbook.md#mangrovebundleagentsfailing
 
       - alert: MangroveBundleAgentsSilent
         # An agent whose token is refused cannot report that.
@@ -189,7 +189,7 @@ groups:
         annotations:
           summary: "All agents of the bundle {{ $labels.bundle }} have stopped reporting."
           description: They probably receive no revisions. Their token may have expired.
-          runbook: docs/runbook.md#mangrovebundleagentssilent
+          runbook: docs/operate/runbook.md#mangrovebundleagentssilent
 
       - alert: MangroveFollowersRefused
         # A refused follower retries at least every 10 s, so a single one exceeds the threshold.
@@ -202,7 +202,7 @@ groups:
         annotations:
           summary: "Followers are refused because of their {{ $labels.reason }}."
           description: They keep serving the data that they have, but receive no writes until an operator intervenes.
-          runbook: docs/runbook.md#mangrovefollowersrefused
+          runbook: docs/operate/runbook.md#mangrovefollowersrefused
 
       - alert: MangroveFollowerSlotsFull
         # It is normal for all slots of a member to be in use. It refuses a follower only if no relay has a slot either.
@@ -213,7 +213,7 @@ groups:
         annotations:
           summary: Followers find no free slot.
           description: They receive no writes until you add relays or slots.
-          runbook: docs/runbook.md#mangrovefollowerslotsfull
+          runbook: docs/operate/runbook.md#mangrovefollowerslotsfull
 
       - alert: MangroveFollowerBlocked
         # A change of the `reason` label would reset `for`, so the rule drops that label.
@@ -224,7 +224,7 @@ groups:
         annotations:
           summary: "The follower {{ $labels.instance }} finds no upstream."
           description: It keeps serving the data that it has, but receives no writes. Its /readyz gives the reason.
-          runbook: docs/runbook.md#mangrovefollowerblocked
+          runbook: docs/operate/runbook.md#mangrovefollowerblocked
 
       - alert: MangroveFollowerStale
         expr: mangrove_staleness_seconds > 300 unless on (job, instance) mangrove_upstream_blocked == 1
@@ -234,7 +234,7 @@ groups:
         annotations:
           summary: "The data of the follower {{ $labels.instance }} may be {{ $value | humanizeDuration }} old."
           description: It has an upstream, but cannot confirm that it has the recent writes.
-          runbook: docs/runbook.md#mangrovefollowerstale
+          runbook: docs/operate/runbook.md#mangrovefollowerstale
 
       # --- Requests ---
       - alert: MangroveRequestsFail
@@ -247,7 +247,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests fail."
           description: They get a 5xx response, or their clients disconnect before the response.
-          runbook: docs/runbook.md#mangroverequestsfail
+          runbook: docs/operate/runbook.md#mangroverequestsfail
 
       - alert: MangroveRequestsSlow
         expr: |
@@ -259,7 +259,7 @@ groups:
         annotations:
           summary: "The p99 latency of {{ $labels.call }} requests on {{ $labels.instance }} is {{ $value | humanizeDuration }}."
           description: Reads normally take well under a millisecond, and writes take as long as a disk flush.
-          runbook: docs/runbook.md#mangroverequestsslow
+          runbook: docs/operate/runbook.md#mangroverequestsslow
 
       - alert: MangroveRedisFails
         expr: |
@@ -271,7 +271,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of Redis commands fail."
           description: The nodes cannot run them. Mistakes of clients, such as unknown commands, are not counted.
-          runbook: docs/runbook.md#mangroveredisfails
+          runbook: docs/operate/runbook.md#mangroveredisfails
 
       - alert: MangroveRedisSlow
         expr: |
@@ -283,7 +283,7 @@ groups:
         annotations:
           summary: "The p99 latency of Redis commands on {{ $labels.instance }} is {{ $value | humanizeDuration }}."
           description: Commands that arrive together are measured as one. Writes normally take as long as a disk flush.
-          runbook: docs/runbook.md#mangroveredisslow
+          runbook: docs/operate/runbook.md#mangroveredisslow
 
       - alert: MangroveQuorumsFail
         expr: |
@@ -295,7 +295,7 @@ groups:
         annotations:
           summary: "Requests are failing with {{ $labels.type }}."
           description: Fewer members respond in time than clients request with w= or r=. Requests without these parameters are not affected.
-          runbook: docs/runbook.md#mangrovequorumsfail
+          runbook: docs/operate/runbook.md#mangrovequorumsfail
 
       # --- Disk ---
       - alert: MangroveDiskFull
@@ -308,7 +308,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the disk of {{ $labels.instance }} is free."
           description: Below its free space threshold, the node refuses values from clients. Once the disk is full, it refuses all writes until there is room again.
-          runbook: docs/runbook.md#mangrovediskfull
+          runbook: docs/operate/runbook.md#mangrovediskfull
 
       - alert: MangroveDiskFills
         expr: |
@@ -320,7 +320,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} will be full within three days."
           description: This estimate extrapolates from the last six hours.
-          runbook: docs/runbook.md#mangrovediskfills
+          runbook: docs/operate/runbook.md#mangrovediskfills
 
       - alert: MangroveDiskSlow
         # When flushes are rare, a single slow one would set the p99, so the rule requires more than five. Flushes that take minutes
@@ -340,7 +340,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} to flush."
           description: Every write waits for a flush.
-          runbook: docs/runbook.md#mangrovediskslow
+          runbook: docs/operate/runbook.md#mangrovediskslow
 
       - alert: MangroveRecordsDamaged
         expr: increase(mangrove_records_damaged_total[1d]) > 0 or mangrove_damage_unhealed == 1
@@ -349,7 +349,7 @@ groups:
         annotations:
           summary: "Records of {{ $labels.instance }} were damaged."
           description: They are fetched again from the other members. Memory or the disk may be failing.
-          runbook: docs/runbook.md#mangroverecordsdamaged
+          runbook: docs/operate/runbook.md#mangroverecordsdamaged
 
       - alert: MangroveDataLost
         expr: mangrove_warning{type="data-lost"} == 1
@@ -358,7 +358,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has lost data that no member could heal."
           description: Its followers receive no updates until you have restored the data or accepted the loss.
-          runbook: docs/runbook.md#mangrovedatalost
+          runbook: docs/operate/runbook.md#mangrovedatalost
 
       - alert: MangroveStoreMovedAside
         expr: mangrove_warning{type="store-moved-aside"} == 1
@@ -367,7 +367,7 @@ groups:
         annotations:
           summary: "A store of {{ $labels.instance }} could not be opened, and was moved aside."
           description: The node fetched the missing data from other members. Writes that only this node had may be in the directory that was moved aside.
-          runbook: docs/runbook.md#mangrovestoremovedaside
+          runbook: docs/operate/runbook.md#mangrovestoremovedaside
 
       - alert: MangroveScrubLate
         expr: mangrove_oldest_unverified_age_seconds > 3 * 86400
@@ -377,7 +377,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has not scrubbed all of its data for {{ $value | humanizeDuration }}."
           description: Damaged records may go undetected.
-          runbook: docs/runbook.md#mangrovescrublate
+          runbook: docs/operate/runbook.md#mangrovescrublate
 
       # --- Maintenance ---
       - alert: MangroveDeletesWait
@@ -388,7 +388,7 @@ groups:
         annotations:
           summary: "Tombstone collection has been blocked by {{ $labels.member }} for {{ $value | humanizeDuration }}."
           description: Tombstones use space on every node until that member has received them or is removed.
-          runbook: docs/runbook.md#mangrovedeleteswait
+          runbook: docs/operate/runbook.md#mangrovedeleteswait
 
       - alert: MangroveValuesAside
         expr: mangrove_quarantine_bytes > 0
@@ -398,7 +398,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has quarantined values."
           description: Only this node had them when it was restored from a backup or removed. An operator must decide whether to import them.
-          runbook: docs/runbook.md#mangrovevaluesaside
+          runbook: docs/operate/runbook.md#mangrovevaluesaside
 
       - alert: MangroveClocksDiffer
         expr: |
@@ -410,7 +410,7 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.member }} is {{ $value | humanizeDuration }} ahead of another member's clock."
           description: No data is lost, but concurrent values may be listed in the wrong order.
-          runbook: docs/runbook.md#mangroveclocksdiffer
+          runbook: docs/operate/runbook.md#mangroveclocksdiffer
 
       - alert: MangroveFilesRunOut
         expr: process_open_fds{job=~"mangrove.*|followers(/.+)?"} / process_max_fds > 0.9
@@ -420,7 +420,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is using {{ $value | humanizePercentage }} of its open file limit."
           description: The store stops if it cannot open a file.
-          runbook: docs/runbook.md#mangrovefilesrunout
+          runbook: docs/operate/runbook.md#mangrovefilesrunout
 
       - alert: MangroveCertificateExpires
         expr: mangrove_certificate_expiry_timestamp_seconds - time() < 7 * 86400
@@ -430,4 +430,4 @@ groups:
         annotations:
           summary: "The certificate that {{ $labels.instance }} presents to {{ $labels.shown_to }} has expired or expires within a week."
           description: They refuse the node once it has expired. The node loads a renewed certificate from its file without a restart.
-          runbook: docs/runbook.md#mangrovecertificateexpires
+          runbook: docs/operate/runbook.md#mangrovecertificateexpires
