@@ -1,5 +1,5 @@
 //! The exemptions of the checks. An *exemption* is a situation in which a check accepts what would otherwise be a
-//! violation, because `docs/start/guarantees.md` makes no promise for it.
+//! violation, because `docs/start/guarantees.md` or `docs/reference/exceptions.md` permits it.
 //!
 //! A check first decides whether its invariant holds. Only if it does not, the check looks for an exemption and passes
 //! it to [`ExemptionLog::excuse`]. The counts therefore show how often an exemption was needed.
@@ -29,7 +29,7 @@ macro_rules! exemptions {
                 }
             }
 
-            /// Returns the words of `docs/start/guarantees.md` that permit this exemption.
+            /// Returns the words of the manual that permit this exemption.
             pub fn quotation(self) -> &'static str {
                 match self {
                     $(Self::$variant => $quotation,)+
@@ -199,11 +199,15 @@ mod tests {
 
     #[test]
     fn guarantees_state_every_exemption() {
-        let words: Vec<&str> = include_str!("../../../docs/start/guarantees.md").split_whitespace().collect();
+        let text = concat!(
+            include_str!("../../../docs/start/guarantees.md"),
+            include_str!("../../../docs/reference/exceptions.md")
+        );
+        let words: Vec<&str> = text.split_whitespace().collect();
         let page = words.join(" ");
         let missing: Vec<_> =
             Exemption::ALL.iter().filter(|exemption| !page.contains(exemption.quotation())).collect();
-        assert!(missing.is_empty(), "docs/start/guarantees.md lacks the quotations of {missing:?}");
+        assert!(missing.is_empty(), "the guarantees and their exceptions lack the quotations of {missing:?}");
     }
 
     #[test]

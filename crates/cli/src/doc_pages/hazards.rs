@@ -7,7 +7,7 @@ A *hazard* is a way in which a replicated store can fail, for example by losing 
 an ID, and a rule that prevents it. Search the source for the rule's name to find where it is enforced. A real node always enforces every
 rule, and only the simulator can [disable one](testing.md#switching-rules-off).
 
-The [glossary](../start/concepts.md#glossary) and the pages on [tombstones](forgetting.md#terms), [types](types.md) and [followers](followers.md) define
+The [glossary](glossary.md) and the pages on [tombstones](forgetting.md#terms), [types](types.md) and [followers](followers.md) define
 the terms. A context's *floor* is a time up to which it covers the writes of all writers.
 
 This page is generated from `crates/gossip/src/rules.rs` and `crates/follow/src/rules.rs`.
