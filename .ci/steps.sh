@@ -23,7 +23,7 @@ test_patterns() {
     case $1 in
     large | heavy) marked "$1" ;;
     search) marked large && marked heavy ;;
-    clients) system docs::clients_page_ ;;
+    clients) system docs::{caches,clients}_page_ ;;
     api) system openapi:: ;;
     redis) system redis::{programs,tools,differential}:: ;;
     migration) system docs::migration:: ;;
@@ -115,7 +115,7 @@ require_application_tools() {
 
 tools_recipes() {
     tests/regions/wan sandbox ip link show lo >/dev/null || unavailable "the recipes need Linux, root, network namespaces and ip"
-    require biome curl nginx prometheus promtool traefik
+    require biome curl nginx prometheus promtool redis-cli traefik
     require_application_tools
 }
 step_recipes() {

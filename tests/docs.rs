@@ -22,7 +22,9 @@ use page::PageRunner;
 const PAGES_WITH_OWN_TEST: &[&str] = &[
     "README.md",
     "docs/operate/backup.md",
+    "docs/build/caches.md",
     "docs/build/clients.md",
+    "docs/build/discovery.md", // tests/applications/recipes.py runs it.
     "docs/reference/http.md",
     "docs/build/migration.md",
     "docs/build/recipes.md",
@@ -67,6 +69,12 @@ fn backup_page_runs_as_written() {
 #[ignore = "needs the Python and JavaScript packages: .ci/run clients runs it"]
 fn clients_page_runs_as_written() {
     run_page_on_cluster("docs/build/clients.md");
+}
+
+#[test]
+#[ignore = "needs the Python and JavaScript packages: .ci/run clients runs it"]
+fn caches_page_runs_as_written() {
+    run_page_on_cluster("docs/build/caches.md");
 }
 
 /// This page starts its own nodes.

@@ -1,10 +1,10 @@
-"""Runs the recipes in docs/build/recipes.md that need other programs, as they are printed, and checks what they promise.
+"""Runs the recipes in docs/build/ that need other programs, as they are printed, and checks what they promise.
 
     tests/regions/wan sandbox python3 tests/applications/recipes.py PROGRAM
 
 The sandbox provides the printed ports, and ends the processes. The PATH must have curl, nginx, prometheus, promtool,
-traefik, and a python3 with the client. A command that ends with `&` keeps running, and any other is repeated until its
-output matches the page.
+redis-cli, traefik, and a python3 with the client. A command that ends with `&` keeps running, and any other is repeated
+until its output matches the page.
 """
 
 import os
@@ -16,7 +16,9 @@ import tempfile
 import time
 from pathlib import Path
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/build/recipes.md"
+DOCS = Path(__file__).resolve().parents[2] / "docs/build"
+# The first page starts the nodes that the others use.
+PAGES = ("discovery.md", "recipes.md", "redis.md")
 DIRECTIVE = "not run: tests/applications/recipes.py runs it"
 BLOCK = re.compile(r"^<!-- ([^\n]*) -->\n```\w*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 TIMEOUT = 120
@@ -52,8 +54,10 @@ class Jobs:
         process.wait(TIMEOUT)
 
 
-def run_page(jobs: Jobs) -> None:
-    for directive, text in BLOCK.findall(PAGE.read_text()):
+def run_page(page: Path, jobs: Jobs) -> None:
+    blocks = BLOCK.findall(page.read_text())
+    assert DIRECTIVE in dict(blocks), f"{page} has no command"
+    for directive, text in blocks:
         if directive.startswith("file "):
             Path(directive.removeprefix("file ")).write_text(text)
         elif directive == DIRECTIVE:
@@ -110,7 +114,8 @@ def main() -> None:
     os.chdir(tempfile.mkdtemp(dir="/var/lib"))
     jobs = Jobs()
     try:
-        run_page(jobs)
+        for page in PAGES:
+            run_page(DOCS / page, jobs)
         check_consumers_follow_instances(jobs)
         check_one_member_decides()
     except Exception:

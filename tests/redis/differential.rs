@@ -1,6 +1,6 @@
 //! Sends the same random commands to Mangrove and to Valkey, and compares the replies.
 //!
-//! [`normalize`] and [`is_intended_difference`] excuse only the differences that docs/build/redis.md lists.
+//! [`normalize`] and [`is_intended_difference`] excuse only the differences that docs/reference/redis.md lists.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
