@@ -5,7 +5,7 @@ source .ci/tests.sh
 
 # Each tier also includes the steps of the tiers above it.
 quick_steps=(fmt scripts build tiers test clippy)
-default_steps=(deny advisories package clients recipes large api redis migration nginx metrics chart browser containers simulate doc)
+default_steps=(deny advisories site package clients recipes large api redis migration nginx metrics chart browser containers simulate doc)
 release_steps=(heavy seeds fuzz optimized)
 # Each released commit has an archive of its data.
 for archive in tests/frozen/*.tar.gz; do release_steps+=("upgrade:$(basename "$archive" .tar.gz)"); done
@@ -56,7 +56,7 @@ step_fmt() { cargo fmt --all --check; }
 
 step_scripts() {
     require shellcheck
-    shellcheck --external-sources --check-sourced .ci/{run,measure-test,release,check-release} deploy/debian/build deploy/bundles/run-nginx \
+    shellcheck --external-sources --check-sourced .ci/{run,measure-test,release,check-release,site} deploy/debian/build deploy/bundles/run-nginx \
         tests/regions/wan
     require actionlint
     actionlint
@@ -157,6 +157,9 @@ tools_browser() { require chromedriver; }
 step_browser() { add_to_pool; }
 
 step_doc() { RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items --locked --keep-going; }
+
+tools_site() { require mdbook lychee; }
+step_site() { .ci/site "$scratch"; }
 
 tools_deny() { require cargo-deny; }
 step_deny() { cargo deny --locked check bans licenses sources; }

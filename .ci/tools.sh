@@ -26,7 +26,7 @@ quietly() {
 # The results of some tools depend on their version, so CI installs the pinned one even if the machine has another.
 is_installed() {
     case ${CI:-}:$1 in
-    true:actionlint | true:biome | true:helm | true:shellcheck | true:tsc) [ -x "$cache/bin/$1" ] || { ! has micromamba && has "$1"; } ;;
+    true:actionlint | true:biome | true:helm | true:lychee | true:mdbook | true:shellcheck | true:tsc) [ -x "$cache/bin/$1" ] || { ! has micromamba && has "$1"; } ;;
     true:cargo-deb) [ -x "$cache/bin/$1" ] ;;
     *) has "$1" ;;
     esac
@@ -56,6 +56,8 @@ install_tool() {
     etcd | etcdctl) install_from_conda "$1" etcd=3.4 ;;
     haproxy) install_haproxy ;;
     helm) install_from_conda "$1" kubernetes-helm=4.2 ;;
+    lychee) install_from_conda "$1" lychee=0.23 ;;
+    mdbook) install_from_conda "$1" mdbook=0.5 ;;
     mkfs.xfs) install_from_debian xfsprogs ;;
     nginx) update_debian_index && extract_from_debian nginx usr/sbin/nginx ;;
     node | npm) create_conda_environment node nodejs=26 && ln -sf "$cache"/conda/node/bin/{node,npm} "$cache/bin/" ;;

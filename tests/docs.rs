@@ -9,6 +9,8 @@ mod links;
 mod migration;
 mod page;
 mod placeholders;
+mod printed_links;
+mod questions;
 mod quickstart;
 mod terminal;
 

@@ -37,22 +37,22 @@ pub fn find_broken(root: &Path) -> Vec<String> {
             let (file, anchor) = target.split_once('#').unwrap_or((&target, ""));
             let path =
                 if file.is_empty() { root.join(page) } else { root.join(page).parent().unwrap().join(file) };
-            let exists = if anchor.is_empty() { path.exists() } else { anchors(&path).contains(anchor) };
-            if !exists {
+            if !exists(&path, anchor) {
                 errors.push(format!("{page} links to {target}, which does not exist"));
             }
         }
     }
     let index = fs::read_to_string(root.join("docs/README.md")).unwrap();
     let listed: BTreeSet<String> = link_targets(&index).into_iter().collect();
-    let manual = pages.iter().filter_map(|page| page.strip_prefix("docs/"));
+    let manual =
+        pages.iter().filter(|page| !is_forwarding_page(page)).filter_map(|page| page.strip_prefix("docs/"));
     let missing = manual.filter(|page| *page != "README.md" && !listed.contains(*page));
     errors.extend(missing.map(|page| format!("docs/README.md does not list {page}")));
     errors
 }
 
 /// Returns the targets of a page's local links, ignoring code blocks.
-fn link_targets(text: &str) -> Vec<String> {
+pub fn link_targets(text: &str) -> Vec<String> {
     let mut links = Vec::new();
     let mut in_code = false;
     for line in text.lines() {
@@ -67,21 +67,52 @@ fn link_targets(text: &str) -> Vec<String> {
     links
 }
 
-/// Returns the anchors that GitHub generates for a page's headings.
-fn anchors(page: &Path) -> BTreeSet<String> {
-    let text = fs::read_to_string(page).unwrap_or_default();
-    let mut in_code = false;
-    let mut slugs = BTreeSet::new();
-    for line in text.lines() {
-        if line.starts_with("```") {
-            in_code = !in_code;
-        }
-        let Some(title) = line.strip_prefix('#').filter(|_| !in_code) else { continue };
-        let title = title.trim_start_matches('#').trim().to_lowercase();
-        let slug_chars = title.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
-        slugs.insert(slug_chars.map(|c| if c == ' ' { '-' } else { c }).collect());
+/// Returns whether a page only leads from a path that released versions print to the current page.
+pub fn is_forwarding_page(page: &str) -> bool {
+    page.strip_prefix("docs/").is_some_and(|name| !name.contains('/') && name != "README.md")
+}
+
+/// Returns whether a file exists, and has the anchor unless that is empty.
+pub fn exists(path: &Path, anchor: &str) -> bool {
+    if anchor.is_empty() {
+        return path.exists();
     }
-    slugs
+    fs::read_to_string(path).is_ok_and(|text| !section(&text, anchor).is_empty())
+}
+
+/// Returns the section with this anchor, including its heading and subsections, or an empty string.
+pub fn section(text: &str, anchor: &str) -> String {
+    let (mut in_code, mut section_level, mut lines) = (false, None, Vec::new());
+    for line in text.lines() {
+        in_code ^= line.starts_with("```");
+        let title = line.trim_start_matches('#');
+        let level = line.len() - title.len();
+        if level > 0 && !in_code {
+            match section_level {
+                Some(section_level) if level <= section_level => break,
+                None if slug(title) == anchor => section_level = Some(level),
+                _ => {}
+            }
+        }
+        if section_level.is_some() {
+            lines.push(line);
+        }
+    }
+    lines.join("\n")
+}
+
+/// Returns the anchor that GitHub generates for a heading.
+fn slug(title: &str) -> String {
+    let title = title.trim().to_lowercase().replace(' ', "-");
+    title.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect()
+}
+
+#[test]
+fn section_ends_at_the_next_heading_of_its_level() {
+    let wanted = "## Why, then?\n```\n# comment\n```\n### Detail\ntext";
+    let page = format!("# Page\n{wanted}\n## Next\nother");
+    assert_eq!(section(&page, "why-then"), wanted);
+    assert_eq!(section(&page, "comment"), "");
 }
 
 #[test]
