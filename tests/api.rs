@@ -44,7 +44,10 @@ const ROUTE_CHECKS: &[(&str, Check)] = &[
         cluster::history,
     ),
     ("`POST /v1/recover`", cluster::recover),
-    ("`GET`, `POST /v1/tokens`, `DELETE /v1/tokens/{name}`", cluster::access_tokens),
+    (
+        "`GET`, `POST /v1/tokens`, `DELETE /v1/tokens/{name}`, `POST /v1/tokens/{name}/rotate`",
+        cluster::access_tokens,
+    ),
     ("`GET /metrics`", cluster::metrics),
     ("`GET /openapi.json`, `GET /docs`", cluster::openapi),
     ("`GET /healthz`, `GET /readyz`", cluster::health),

@@ -143,9 +143,9 @@ fn members_removed_by_kubectl_scale_are_reported_and_evicted() {
     release.mangrove("mangrove-4", &["put", "k", "v", "--w", "all"]).expect_code(0);
 
     release.kubectl(&["scale", "statefulset/mangrove", "--replicas=3"]);
-    wait_until("the status says what to do", WAIT_TIMEOUT, || {
+    wait_until("the status shows the missing members", WAIT_TIMEOUT, || {
         let text = release.mangrove("mangrove-0", &["status"]).stdout_text();
-        if text.contains("are down") && text.contains("mangrove evict NAME`") { Ok(()) } else { Err(text) }
+        if text.contains("are down") { Ok(()) } else { Err(text) }
     });
     // The two evictions may conflict, in which case one is repeated after 30 s.
     wait_until("both members are evicted", 3 * WAIT_TIMEOUT, || {

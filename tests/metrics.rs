@@ -16,13 +16,14 @@ use serde_json::Value;
 use service::MetricKind;
 
 /// Metrics that can be absent on a healthy node, or during its first minute.
-const OPTIONAL_METRICS: [&str; 7] = [
+const OPTIONAL_METRICS: [&str; 8] = [
     "mangrove_follower_warning",
     "mangrove_certificate_expiry_timestamp_seconds",
     "mangrove_redis_commands_total",
     "mangrove_repair_failures_total",
     "mangrove_repair_limit_bytes_per_second",
     "mangrove_repair_remaining_seconds",
+    "mangrove_token_expiry_timestamp_seconds",
     "mangrove_watermark_lag_seconds",
 ];
 /// The prefixes of the metrics that only a follower serves.

@@ -36,12 +36,13 @@ fn no_member_leaves_if_one_is_down_or_the_arguments_are_wrong() {
     assert_fails(run_cli(api, &["scale-down", "vk", "1"]), 2, "the members are: kv-");
     run_cli(api, &["scale-down", "kv", "0"]).expect_code(2);
     cluster.nodes[1].stop();
-    wait_status_text(api, &["kv-1 is down", "`mangrove evict kv-1`", "--evict-after"]);
+    wait_status_text(api, &["kv-1 is down", "catches up by itself"]);
+    assert!(!run_cli(api, &["status"]).stdout_text().contains("evict"));
     assert_fails(run_cli(api, &["scale-down", "kv", "1"]), 1, "kv-1 cannot hand over its data: it is down");
     assert_fails(run_cli(api, &["scale-down", "kv", "2"]), 1, "kv-1 cannot take over: it is down");
     let ignored = run_cli(api, &["scale-down", "kv", "1", "--best-effort"]).expect_code(0);
     assert!(ignored.stderr.contains("kv-1 cannot hand over"), "{}", ignored.stderr);
     cluster.api(2).put("still-a-member", "v");
     cluster.nodes[2].stop();
-    wait_status_text(api, &["are down", "`mangrove evict NAME --force`"]);
+    wait_status_text(api, &["are down"]);
 }

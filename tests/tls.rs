@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::support::{Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, mangrove, run, wait_until};
+use crate::support::{
+    Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, mangrove, run, run_cli, wait_status_text, wait_until,
+};
 use hyper::Method;
 use rcgen::date_time_ymd;
 use tap::NetworkTap;
@@ -182,6 +184,9 @@ fn secret_rotation_does_not_interrupt_cluster() {
         .collect();
     for (step, command) in commands.iter().enumerate() {
         for node in &cluster.nodes {
+            if node.name == "n3" {
+                wait_status_text(node.api(), &[&format!("step {} of 3 is waiting for n3", step + 1)]);
+            }
             let command =
                 command.replace("/etc/mangrove/secret", &secret_path(&temp_dir, node).display().to_string());
             run(Command::new("sh").args(["-c", &command]).current_dir(&temp_dir), WAIT_TIMEOUT)
@@ -190,6 +195,8 @@ fn secret_rotation_does_not_interrupt_cluster() {
         for node in &cluster.nodes {
             node.wait_log("read anew", step + 1);
         }
+        let status = run_cli(cluster.api(0), &["status"]).stdout_text();
+        assert_eq!(status.contains("secret rotation"), step < 2, "{status}");
     }
     stop.store(true, Ordering::Relaxed);
     let written: usize = writers.into_iter().map(|thread| thread.join().unwrap()).sum();

@@ -440,6 +440,14 @@ tests:
         values: 600000x200
       - series: mangrove_certificate_expiry_timestamp_seconds{job="mangrove", instance="n2", shown_to="clients"}
         values: 700000x200
+      - series: mangrove_token_expiry_timestamp_seconds{job="mangrove", instance="n1", token="web"}
+        values: 600000x200
+      - series: mangrove_token_expiry_timestamp_seconds{job="mangrove", instance="n2", token="web"}
+        values: 600000x200
+      - series: mangrove_token_expiry_timestamp_seconds{job="mangrove", instance="n1", token="rotated"}
+        values: 600000x200
+      - series: mangrove_token_expiry_timestamp_seconds{job="mangrove", instance="n2", token="rotated"}
+        values: 700000x200
     promql_expr_test:
       - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
         eval_time: 700m
@@ -453,6 +461,7 @@ tests:
           - {labels: '{alertname="MangroveClocksDiffer", severity="ticket"}', value: 1}
           - {labels: '{alertname="MangroveFilesRunOut", severity="ticket"}', value: 1}
           - {labels: '{alertname="MangroveCertificateExpires", severity="ticket"}', value: 1}
+          - {labels: '{alertname="MangroveTokenExpires", severity="ticket"}', value: 1}
     alert_rule_test:
       - alertname: MangroveDeletesWait
         eval_time: 700m

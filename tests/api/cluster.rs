@@ -169,6 +169,10 @@ pub fn access_tokens(open_cluster: &mut Cluster) {
         });
     };
     wait_for_tokens(cluster.api(2), &["web"]);
+    for (body, status) in [(r#"{"overlap": "soon"}"#, 400), (r#"{"admin": true}"#, 400), ("{}", 201)] {
+        request(cluster.api(2), Method::POST, "/v1/tokens/web/rotate", &[JSON, auth_header], body, status);
+    }
+    wait_for_tokens(cluster.api(0), &["web", "web"]);
     request(cluster.api(2), Method::DELETE, "/v1/tokens/web", &[auth_header], "", 204);
     request(cluster.api(2), Method::DELETE, "/v1/tokens/web", &[auth_header], "", 404);
     wait_for_tokens(cluster.api(0), &[]);

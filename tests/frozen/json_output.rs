@@ -85,9 +85,11 @@ pub fn collect_field_paths(mut cluster: Cluster) -> BTreeSet<String> {
     cluster.nodes[2].flags.push("--require-token".to_owned());
     cluster.nodes[2].start_and_wait();
     let admin_token = operator_token(&temp_dir.join("secret"));
-    for arguments in
-        [&["token", "new", "web", "--read", "a/", "--ttl", "1h", "--json"][..], &["token", "list", "--json"]]
-    {
+    for arguments in [
+        &["token", "new", "web", "--read", "a/", "--ttl", "1h", "--json"][..],
+        &["token", "list", "--json"],
+        &["token", "rotate", "web", "--json"],
+    ] {
         let output = run_cli_with_token(&admin_token, cluster.api(2), arguments).expect_code(0);
         collect_from_json(&format!("mangrove {}", arguments[..2].join(" ")), &output.stdout, &mut lines);
     }

@@ -36,8 +36,11 @@ pub struct ClusterView<Time = String> {
     /// reports show that all members have the same data. The age is measured from `converged_at`. If
     /// `converged_at` is null, the age is measured from the last time that a member joined or started.
     pub difference_age_ms: Option<u64>,
-    /// The number of keys that have at least one value.
+    /// The number of keys that have at least one value, without the cluster's internal keys, such as access tokens.
     pub keys: u64,
+    /// The number of keys that have more than one value. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub conflicts: Option<u64>,
     /// The number of stored tombstones.
     pub tombstones: u64,
     /// The memory used by the Merkle tree and by the sketch (a rateless IBLT) of all entries, in bytes.
@@ -74,6 +77,14 @@ pub struct ClusterView<Time = String> {
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(value_type = Vec<RemovedView>, required))]
     pub removed: Vec<RemovedView<Time>>,
+    /// The node's cluster secrets. Omitted if it has none, or if the client is not an admin.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secrets: Option<SecretsView>,
+    /// Up to 100 access tokens that have an expiry time, and up to 100 that were rotated, each with the earliest first.
+    /// Omitted if there are none, and on a follower.
+    #[serde(default = "Vec::new", skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "schema", schema(value_type = Vec<TokenExpiry>))]
+    pub expiring_tokens: Vec<TokenExpiry<Time>>,
 }
 
 impl<Time> ClusterView<Time> {
@@ -81,6 +92,33 @@ impl<Time> ClusterView<Time> {
     pub fn own(&self) -> Option<&MemberView<Time>> {
         self.members.iter().find(|member| member.id == self.node.id)
     }
+}
+
+/// The IDs of a node's cluster secrets. An ID is a short one-way hash, which also appears in the node's log.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct SecretsView {
+    /// The secret with which the node authenticates itself.
+    pub used: String,
+    /// The second secret that the node accepts during a rotation, or null.
+    pub also_accepted: Option<String>,
+    /// The one of these two secrets that the node had first. Null if it has only one, or was started with both.
+    pub old: Option<String>,
+}
+
+/// The expiry of an access token.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct TokenExpiry<Time = String> {
+    /// The token's name.
+    pub name: String,
+    /// The time at which the token expires (RFC 3339).
+    #[cfg_attr(feature = "schema", schema(value_type = String, format = DateTime))]
+    pub expires: Time,
+    /// The time until then, in milliseconds.
+    pub remaining_ms: u64,
+    /// Whether another token of this name lasts longer, as it does after a rotation.
+    pub replaced: bool,
 }
 
 /// A former member of the cluster.

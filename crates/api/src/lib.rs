@@ -37,8 +37,8 @@ mod types;
 
 pub use cluster::{
     AgreementView, ClusterView, DamageView, Evicted, Forgetting, Health, Leave, LeaveState, Liveness,
-    MemberView, NodeView, PairView, Ready, RemovedView, ScrubView, WaitingTombstones, WaitsFor, WaitsWhy,
-    Warning, WarningType,
+    MemberView, NodeView, PairView, Ready, RemovedView, ScrubView, SecretsView, TokenExpiry,
+    WaitingTombstones, WaitsFor, WaitsWhy, Warning, WarningType,
 };
 pub use followers::{
     FleetView, FollowRight, FollowerView, FollowersReset, FollowersView, SlotsView, StalenessBucket,

@@ -152,7 +152,7 @@ fn ordinal(name: &str, set_name: &str) -> Option<u32> {
 fn member_error(member: &MemberView, problem: &str, cause: &CliError) -> CliError {
     let name = sanitize(&member.name);
     let reason = if member.liveness == Liveness::Down {
-        "it is down. Start it or, if it will not return, evict it as `mangrove status` explains".to_owned()
+        "it is down. Start it or, if it will not return, remove it with `mangrove evict`".to_owned()
     } else {
         cause.message().unwrap_or_default()
     };

@@ -4,6 +4,7 @@
 //! status directly. For a member that does not respond, it shows what the queried node last learned about
 //! that member. If the queried node is a follower, the command shows that follower instead.
 
+mod credentials;
 mod fetch;
 mod follower;
 mod gc_warning;

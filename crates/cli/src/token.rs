@@ -1,5 +1,7 @@
 //! `mangrove token`: manages the access tokens that authorize HTTP clients.
 
+mod destination;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -7,15 +9,16 @@ use clap::{Args, Subcommand, ValueHint};
 use client::{AccessTokenOptions, FollowRight, WithFollowRight, WithReportRight};
 use command::explain::explain_write_error;
 use settings::read_small_file;
-use transport::access_token::AccessToken;
+use transport::access_token::{AccessToken, OPERATOR_NAME};
 use transport::secret::Secrets;
 
+use self::destination::DestinationArgs;
 use super::endpoint::EndpointArgs;
 use super::error::CliError;
 use super::keys::file_error;
 use super::output::{self, Screen, TableCell, sanitize};
 
-/// Create, list and revoke access tokens, for nodes with --require-token
+/// Create, list, rotate and revoke access tokens, for nodes with --require-token
 #[derive(Debug, Args)]
 pub(crate) struct TokenArgs {
     #[command(subcommand)]
@@ -26,6 +29,7 @@ pub(crate) struct TokenArgs {
 enum TokenCommand {
     New(NewTokenArgs),
     List(ListTokensArgs),
+    Rotate(RotateTokenArgs),
     Revoke(RevokeTokenArgs),
     Operator(OperatorTokenArgs),
 }
@@ -81,9 +85,32 @@ struct NewTokenArgs {
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     ttl: Option<Duration>,
 
-    /// Print the result as JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    destination: DestinationArgs,
+
+    #[command(flatten)]
+    endpoints: EndpointArgs,
+}
+
+/// Replace an access token, and keep the previous one valid for a while
+///
+/// The new token has the same name and permissions. Give it to all clients before the overlap ends. A majority of the
+/// members must be reachable.
+#[derive(Debug, Args)]
+struct RotateTokenArgs {
+    /// Name of the token
+    name: String,
+
+    /// How long the previous token stays valid, unless it expires earlier. 0s ends it now
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = humantime::parse_duration)]
+    overlap: Duration,
+
+    /// Expire the new token after this duration [default: the lifetime of the previous token]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    ttl: Option<Duration>,
+
+    #[command(flatten)]
+    destination: DestinationArgs,
 
     #[command(flatten)]
     endpoints: EndpointArgs,
@@ -126,6 +153,7 @@ pub(crate) async fn run(arguments: TokenArgs) -> Result<(), CliError> {
     match arguments.command {
         TokenCommand::New(arguments) => create_access_token(arguments).await,
         TokenCommand::List(arguments) => list_access_tokens(arguments).await,
+        TokenCommand::Rotate(arguments) => rotate_access_token(arguments).await,
         TokenCommand::Revoke(RevokeTokenArgs { name, endpoints }) => {
             // Accept the token itself in place of its name, because the user may have only the token.
             let name = AccessToken::parse(&name).map_or(name, |access_token| access_token.name);
@@ -140,9 +168,11 @@ pub(crate) async fn run(arguments: TokenArgs) -> Result<(), CliError> {
 }
 
 async fn create_access_token(arguments: NewTokenArgs) -> Result<(), CliError> {
-    let NewTokenArgs { name, read, write, admin, follow, relay, report, ttl, json, endpoints } = arguments;
+    let NewTokenArgs { name, read, write, admin, follow, relay, report, ttl, destination, endpoints } =
+        arguments;
     let options = AccessTokenOptions { read, write, admin, ttl };
     let client = endpoints.connect()?.client;
+    let destination = destination.open()?;
     let right = if relay { Some(FollowRight::Relay) } else { follow.then_some(FollowRight::Leaf) };
     let created = match right {
         _ if report => client.make_report_token(&name, right, &options).await.map(|token| token.inner),
@@ -166,15 +196,38 @@ async fn create_access_token(arguments: NewTokenArgs) -> Result<(), CliError> {
             "warning: --read does not limit replication, so a client with the token {name} can copy all keys"
         ));
     }
-    if json {
-        return output::print_json(&WithReportRight { inner: created, report });
+    destination.deliver(&WithReportRight { inner: created, report })
+}
+
+async fn rotate_access_token(arguments: RotateTokenArgs) -> Result<(), CliError> {
+    let RotateTokenArgs { name, overlap, ttl, destination, endpoints } = arguments;
+    // A token that is given in place of its name must not end up in a URL or a log.
+    let name = AccessToken::parse(name.trim()).map_or(name, |access_token| access_token.name);
+    service::check_access_token_name(&name).map_err(|error| CliError::Refused(error.to_string()))?;
+    if name == OPERATOR_NAME {
+        let reason = "the operator token changes only with the cluster secret (docs/operate/credentials.md#replace-the-secret)";
+        return Err(CliError::Refused(reason.to_owned()));
     }
-    output::print(format!("{}\n", created.token.token))?;
-    // `view` holds the token's name and permissions.
-    output::print_stderr(&format!(
-        "{name} may {}; this is the only time that its token is shown",
-        describe_permissions(&created.token.view, created.follow, report)
-    ));
+    let client = endpoints.connect()?.client;
+    let destination = destination.open()?;
+    let rotated = client.rotate_token(&name, Some(overlap), ttl).await.map_err(|error| match error {
+        client::Error::Problem(problem) if problem.slug() == "no-such-route" => {
+            CliError::Failed("the node runs a version without rotation: use an upgraded member".to_owned())
+        }
+        error => explain_write_error(error),
+    })?;
+    destination.deliver(&rotated)?;
+    let current = rotated
+        .inner
+        .token
+        .view
+        .expires
+        .map_or_else(|| "never expires".to_owned(), |time| format!("expires at {}", sanitize(&time)));
+    let previous = match overlap {
+        Duration::ZERO => "is no longer valid".to_owned(),
+        _ => format!("stays valid for at most {}", humantime::format_duration(overlap)),
+    };
+    output::print_stderr(&format!("the new token {current}, and the previous one {previous}"));
     Ok(())
 }
 
@@ -207,7 +260,7 @@ fn describe_permissions(
     report: bool,
 ) -> String {
     if access_token.admin {
-        return "do everything".to_owned();
+        return "do everything except follow".to_owned();
     }
     let describe_grant = |verb: &str, prefixes: &[String]| {
         let prefixes: Vec<&str> = prefixes.iter().map(String::as_str).collect();
@@ -275,7 +328,7 @@ mod tests {
         };
         assert_eq!(describe(&["", "a/"], &["app/", "b/"], false, None), "read all keys; write app/, b/");
         assert_eq!(describe(&[], &[], false, None), "see the cluster and its metrics");
-        assert_eq!(describe(&["a/"], &[], true, None), "do everything");
+        assert_eq!(describe(&["a/"], &[], true, None), "do everything except follow");
         assert_eq!(
             describe(&["a/"], &[], false, Some(FollowRight::Leaf)),
             "follow (replicate all data); read a/"

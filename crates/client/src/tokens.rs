@@ -97,6 +97,24 @@ impl Client {
         self.post_json("/v1/tokens", &body.into()).await
     }
 
+    /// Gives an access token a new secret. Its previous secrets stay valid for at most `overlap`, which defaults to
+    /// 24 hours. `ttl` defaults to the lifetime of the previous secret.
+    ///
+    /// # Errors
+    /// Returns a [`crate::Problem`] of type `no-such-token` if no valid token has this name, `too-few-members` if the
+    /// node reaches no majority, or `no-such-route` if it runs a version without rotation. The token is then unchanged.
+    pub async fn rotate_token(
+        &self,
+        name: &str,
+        overlap: Option<Duration>,
+        ttl: Option<Duration>,
+    ) -> Result<WithReportRight<NewAccessToken>, Error> {
+        let fields = [("overlap", overlap), ("ttl", ttl)].into_iter();
+        let body =
+            fields.filter_map(|(field, time)| Some((field, format!("{}ms", time?.as_millis())))).collect();
+        self.post_json(&format!("/v1/tokens/{}/rotate", url_encode(name.as_bytes())), &body).await
+    }
+
     /// Revokes an access token. The responding node rejects the token immediately, and the other nodes do so
     /// once the revocation has replicated to them.
     ///

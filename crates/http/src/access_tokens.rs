@@ -1,6 +1,7 @@
-//! Handlers for `/v1/tokens`, which list, create and revoke access tokens.
+//! Handlers for `/v1/tokens`, which list, create, rotate and revoke access tokens.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::FollowRight;
 use axum::extract::{FromRequestParts, State};
@@ -10,18 +11,21 @@ use axum::response::Response;
 use model::prefix_from_percent;
 use serde::Serialize;
 use service::{
-    AccessToken, AccessTokenRequest, Rights, Service, check_access_token_name, check_prefix_count,
+    AccessToken, AccessTokenRequest, NewAccessToken, Rights, Service, ServiceError, check_access_token_name,
+    check_prefix_count,
 };
 
 use crate::app::{App, json_response};
 use crate::body::{JsonBody, JsonFields, bad_field};
 use crate::middleware::AdmittedRequest;
 use crate::options::parse_duration;
-use crate::problem::{Problem, bad_ttl};
+use crate::problem::{Problem, ProblemKind, bad_ttl};
 use crate::target::NoQuery;
 
 /// The fields of a request to create an access token.
 const FIELDS: &[&str] = &["name", "read", "write", "admin", "follow", "report", "ttl"];
+
+const DEFAULT_OVERLAP: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// [`api::TokensView`], with each token's rights to follow and to report.
 #[derive(Serialize)]
@@ -46,8 +50,43 @@ pub(crate) async fn create<S: Service>(
     JsonBody(body): JsonBody,
 ) -> Result<Response, Problem> {
     let fields = JsonFields::parse(&body, FIELDS)?;
-    let mut response =
-        json_response(&app.service.create_access_token(&access, parse_request(fields)?).await?)?;
+    created_response(&app.service.create_access_token(&access, parse_request(fields)?).await?)
+}
+
+/// Gives an access token a new secret.
+pub(crate) async fn rotate<S: Service>(
+    _: MayManageAccessTokens,
+    State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
+    uri: Uri,
+    JsonBody(body): JsonBody,
+) -> Result<Response, Problem> {
+    let name = uri.path().strip_prefix("/v1/tokens/").and_then(|rest| rest.strip_suffix("/rotate"));
+    let mut fields = JsonFields::parse(&body, &["overlap", "ttl"])?;
+    let overlap = take_duration(&mut fields, "overlap")?.unwrap_or(DEFAULT_OVERLAP);
+    let ttl = take_duration(&mut fields, "ttl")?;
+    let result = app.service.rotate_access_token(&access, name.unwrap_or_default().to_owned(), overlap, ttl);
+    created_response(&result.await.map_err(rotation_problem)?)
+}
+
+/// Replaces the advice that applies only to ordinary keys.
+fn rotation_problem(error: ServiceError) -> Problem {
+    match error {
+        ServiceError::TooFewMembers { .. } | ServiceError::TooFewResponses { .. } => Problem::retryable(
+            ProblemKind::TooFewMembers,
+            "A rotation needs a majority of the members, because this one may have missed a revocation. Try \
+             again later, or create a token with another name.",
+        ),
+        ServiceError::TooManySiblings { limit } => Problem::new(
+            ProblemKind::TooManySiblings,
+            format!("The token already has {limit} valid secrets. Wait, or rotate it with an overlap of 0s."),
+        ),
+        error => error.into(),
+    }
+}
+
+fn created_response(token: &NewAccessToken) -> Result<Response, Problem> {
+    let mut response = json_response(token)?;
     *response.status_mut() = StatusCode::CREATED;
     // The response contains the secret, so it must not be cached.
     response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -91,9 +130,12 @@ fn parse_request(mut fields: JsonFields) -> Result<AccessTokenRequest, Problem> 
         follow: parse_follow_right(&mut fields)?,
         report: fields.take_bool("report")?,
     };
-    let ttl = fields.take_optional_string("ttl")?.map(|text| parse_duration(&text)).transpose();
-    let ttl = ttl.map_err(|error| bad_ttl(&error.to_string()))?;
-    Ok(AccessTokenRequest { name, rights, ttl })
+    Ok(AccessTokenRequest { name, rights, ttl: take_duration(&mut fields, "ttl")? })
+}
+
+fn take_duration(fields: &mut JsonFields, name: &str) -> Result<Option<Duration>, Problem> {
+    let duration = fields.take_optional_string(name)?.map(|text| parse_duration(&text)).transpose();
+    duration.map_err(|error| bad_ttl(&error.to_string()))
 }
 
 fn parse_follow_right(fields: &mut JsonFields) -> Result<Option<FollowRight>, Problem> {
@@ -128,6 +170,7 @@ pub(crate) mod spec {
             Endpoint("/v1/tokens", Get, list()),
             Endpoint("/v1/tokens", Post, create()),
             Endpoint("/v1/tokens/{name}", Delete, revoke()),
+            Endpoint("/v1/tokens/{name}/rotate", Post, rotate()),
         ]
     }
 
@@ -201,6 +244,33 @@ pub(crate) mod spec {
             ])
     }
 
+    fn rotate() -> OperationSpec {
+        let description = "Creates a new secret with the token's name and rights. The previous secrets stay valid \
+                           for the overlap, unless they expire earlier. A majority of the members must be reachable.";
+        let body = strict_object()
+            .property("overlap", params::duration_schema())
+            .property("ttl", params::duration_schema());
+        OperationSpec::new("rotateToken", "Rotate an access token", description)
+            .tag(tag::ACCESS_TOKENS)
+            .parameters([params::access_token_name_in_path()])
+            .request_body(
+                "`overlap` defaults to 24 hours, and `ttl` to the lifetime of the previous secret.",
+                [json_with_schema(body)],
+            )
+            .response(
+                StatusCode::CREATED,
+                "The token. Its secret cannot be retrieved again.",
+                &[],
+                [json::<NewAccessToken>()],
+            )
+            .problems(&[
+                STATUS_PROBLEMS,
+                JSON_BODY_PROBLEMS,
+                &[BadTtl, NoSuchAccessToken, TooManySiblings, TooFewMembers],
+                &[MemberRequired, NotReady, WritesStopped, DiskNearlyFull],
+            ])
+    }
+
     fn revoke() -> OperationSpec {
         let description = "This node rejects the token immediately, and other nodes do so once the \
                            revocation has replicated.";
@@ -214,13 +284,10 @@ pub(crate) mod spec {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use api::{AccessToken, NewAccessToken};
     use service::UnixMillis;
 
     use super::*;
-    use crate::problem::ProblemKind;
 
     fn parse(body: &str) -> Result<AccessTokenRequest, Problem> {
         parse_request(JsonFields::parse(body.as_bytes(), FIELDS).unwrap())

@@ -388,8 +388,8 @@ fn access_token_problem(error: &ServiceError) -> Problem {
         ServiceError::AccessTokenExists { name } => Problem::new(
             Kind::AccessTokenExists,
             format!(
-                "The access token '{}' already exists, and its secret cannot be retrieved. Revoke it first, \
-                 or choose another name.",
+                "The access token '{}' already exists, and its secret cannot be retrieved. Get a new secret with \
+                 `mangrove token rotate`, revoke it first, or choose another name.",
                 excerpt(name)
             ),
         ),

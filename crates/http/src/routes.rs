@@ -94,6 +94,7 @@ routes! {
     GET    "/v1/tokens"            Admin          Cluster     access_tokens::list::<S>;
     POST   "/v1/tokens"            Admin          Cluster     access_tokens::create::<S>;
     DELETE "/v1/tokens/{name}"     Admin          Cluster     access_tokens::revoke::<S>;
+    POST   "/v1/tokens/{name}/rotate" Admin       Cluster     access_tokens::rotate::<S>;
     GET    "/v1/export"            KeyAccess      Export      transfer::export::<S>;
     POST   "/v1/import"            Admin          Import      transfer::import::<S>;
     POST   "/v1/recover"           Admin          Import      transfer::recover::<S>;

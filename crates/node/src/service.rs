@@ -25,7 +25,7 @@ use service::{
 use crate::follower::FollowerNodeService;
 use crate::host::clock::wall_ms;
 use crate::host::traces::Tracer;
-use crate::member::{MemberService, access_tokens};
+use crate::member::{MemberService, access_tokens, token_rotation};
 use crate::replica::{Replica, export, listing, tree, watches};
 
 pub enum NodeService {
@@ -195,6 +195,15 @@ impl AdminService for NodeService {
         access_tokens::create(self.member()?, request).await
     }
 
+    async fn rotate_access_token(
+        &self,
+        name: String,
+        overlap: Duration,
+        ttl: Option<Duration>,
+    ) -> Result<NewAccessToken, ServiceError> {
+        token_rotation::rotate(self.member()?, &name, overlap, ttl).await
+    }
+
     async fn revoke_access_token(&self, name: String) -> Result<(), ServiceError> {
         access_tokens::revoke(self.member()?, &name).await
     }
@@ -300,7 +309,7 @@ impl FollowerService for NodeService {
 impl TelemetryService for NodeService {
     async fn cluster_view(&self) -> ClusterView {
         // Building the view reads the store, and may block.
-        match self {
+        let mut view = match self {
             Self::Member(member) => match self.replica() {
                 Some(replica) => replica.blocking_limiter.run(|| member.node_state.cluster_view()).await,
                 None => member.node_state.cluster_view(),
@@ -310,7 +319,15 @@ impl TelemetryService for NodeService {
                 let view = tokio::task::spawn_blocking(move || state.cluster_view()).await;
                 view.unwrap_or_else(|_| follower.state.cluster_view())
             }
+        };
+        let Some(replica) = self.replica() else { return view };
+        let internal_keys = replica.summarize_internal_keys().await;
+        view.keys = view.keys.saturating_sub(internal_keys.count);
+        view.conflicts = Some(replica.store.conflict_count()).filter(|count| *count > 0);
+        if matches!(self, Self::Member(_)) {
+            view.expiring_tokens = internal_keys.expiring_tokens;
         }
+        view
     }
 
     fn member_pairs(&self) -> Vec<PairView> {

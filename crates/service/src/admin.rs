@@ -53,6 +53,18 @@ pub trait AdminService {
         request: AccessTokenRequest,
     ) -> impl Future<Output = Result<NewAccessToken, ServiceError>> + Send;
 
+    /// Gives an access token a new secret. Its previous secrets stay valid for at most `overlap`. Without a `ttl`, the
+    /// new secret has the same lifetime as the last one.
+    ///
+    /// # Errors
+    /// Same as a quorum read and a put, plus [`ServiceError::NoSuchAccessToken`].
+    fn rotate_access_token(
+        &self,
+        name: String,
+        overlap: Duration,
+        ttl: Option<Duration>,
+    ) -> impl Future<Output = Result<NewAccessToken, ServiceError>> + Send;
+
     /// Revokes an access token. This node rejects it immediately, and other nodes do so once the revocation
     /// has replicated.
     ///

@@ -281,6 +281,17 @@ impl<S: Service> ServiceHandle<S> {
         self.service.create_access_token(request).await
     }
 
+    pub async fn rotate_access_token(
+        &self,
+        access: &Access,
+        name: String,
+        overlap: Duration,
+        ttl: Option<Duration>,
+    ) -> Result<NewAccessToken, ServiceError> {
+        self.check_can_manage_access_tokens(access)?;
+        self.service.rotate_access_token(name, overlap, ttl).await
+    }
+
     pub async fn revoke_access_token(&self, access: &Access, name: String) -> Result<(), ServiceError> {
         self.check_can_manage_access_tokens(access)?;
         self.service.revoke_access_token(name).await

@@ -27,7 +27,8 @@ const KEY_READS: &[&str] = &["get", "watch_key", "batch get"];
 const KEY_WRITES: &[&str] = &["put", "delete", "batch put", "batch delete"];
 const RANGE_READS: &[&str] = &["list", "count", "watch", "export"];
 const RANGE_WRITES: &[&str] = &["delete_range", "count_deletable", "estimate_undo"];
-const TOKEN_OPERATIONS: &[&str] = &["list_access_tokens", "create_access_token", "revoke_access_token"];
+const TOKEN_OPERATIONS: &[&str] =
+    &["list_access_tokens", "create_access_token", "rotate_access_token", "revoke_access_token"];
 const ADMIN_OPERATIONS: &[&str] = &[
     "import",
     "list_changes",
@@ -125,6 +126,9 @@ async fn call(handle: &Handle, access: &Access, operation: &str, name: &str) -> 
         "create_access_token" => {
             let request = AccessTokenRequest { name: "new".into(), rights: Rights::default(), ttl: None };
             handle.create_access_token(access, request).await.map(drop)
+        }
+        "rotate_access_token" => {
+            handle.rotate_access_token(access, "web".into(), Duration::ZERO, None).await.map(drop)
         }
         "revoke_access_token" => handle.revoke_access_token(access, "web".into()).await,
         "export" => handle.export(access, name.into()).await.map(drop),

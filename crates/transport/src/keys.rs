@@ -88,6 +88,8 @@ pub struct ClusterKeys {
     /// The hashes of the operator access tokens. Each accepted secret yields one such token, which grants
     /// full HTTP access.
     operator_token_hashes: Vec<Hash>,
+    /// The accepted secret that a rotation is replacing, if the node knows which one that is.
+    pub old_secret: Option<SecretId>,
     client_verifier: Arc<dyn ClientCertVerifier>,
     server_verifier: Arc<WebPkiServerVerifier>,
     /// True for certificates derived from a secret, which contain the node ID. False for the operator's
@@ -245,6 +247,7 @@ impl ClusterKeys {
             connector: Arc::new(client).into(),
             acceptor: Arc::new(server).into(),
             heartbeat_keys: secrets.accepted().map(heartbeat_key).collect(),
+            old_secret: None,
             operator_token_hashes: secrets
                 .accepted()
                 .map(|secret| AccessToken::operator(secret).hash())
@@ -255,6 +258,11 @@ impl ClusterKeys {
             expires_at,
             validity_error,
         })
+    }
+
+    /// Returns the IDs of the accepted secrets, starting with the one in use.
+    pub fn secret_ids(&self) -> impl Iterator<Item = SecretId> {
+        self.heartbeat_keys.iter().map(|key| key.id)
     }
 
     /// Returns the hashes of the operator access tokens, one per accepted secret.

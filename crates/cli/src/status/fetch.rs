@@ -8,6 +8,7 @@ use client::{ClusterView, FleetView, FollowersView};
 use command::explain::tls_error_message;
 use futures_util::StreamExt;
 
+use super::credentials::expiring_soon;
 use super::follower::FollowerStatus;
 use super::member_row::MemberRow;
 use super::report::StatusReport;
@@ -42,6 +43,7 @@ pub(super) async fn fetch_report(remote: &RemoteClient) -> Result<StatusReport, 
     let converged_at = view.converged_at.clone();
     Ok(StatusReport {
         converged_at,
+        expiring_tokens: expiring_soon(view.expiring_tokens),
         fleet,
         roster: roster.ok().flatten(),
         ..StatusReport::new(cluster, rows)
@@ -95,6 +97,8 @@ async fn fetch_peer_views(remote: &RemoteClient, rows: &mut [MemberRow]) -> BTre
             };
             let peer = remote.connect_to_peer(row.http.as_ref()?, timeout).ok()?;
             let response = peer.client.cluster().await;
+            row.refuses_token =
+                matches!(&response, Err(client::Error::Problem(problem)) if problem.status == 401);
             let peer_view = response.inspect_err(|error| row.tls_error = tls_error_message(error)).ok()?;
             Some((peer_view.node.id.to_string(), peer_view))
         })

@@ -1,12 +1,16 @@
 //! The status of one member. It combines the member's own report with what the *queried node* knows. The
 //! queried node is the node from which the command fetched the membership.
 
-use api::WarningType;
-use client::{ClusterView, DamageView, Forgetting, Liveness, MemberView, NodeView, ScrubView, Warning};
+use api::{SecretsView, WarningType};
+use client::{ClusterView, DamageView, Forgetting, Liveness, MemberView, ScrubView, Warning};
+use jiff::Timestamp;
 use serde::Serialize;
 
 /// The liveness displayed for a queried node that is no longer a member.
 pub(super) const LIVENESS_REMOVED: &str = "removed";
+
+/// A member that is absent for less than this may just be restarting.
+const SHORT_ABSENCE_MS_MAX: u64 = 5 * 60 * 1_000;
 
 /// One member, as displayed by `status` and `members`.
 ///
@@ -26,6 +30,12 @@ pub(crate) struct MemberRow {
     /// The reason why the TLS handshake with the member failed. Omitted if it did not.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) tls_error: Option<String>,
+    /// Whether the member has refused this command's access token.
+    #[serde(skip)]
+    pub(super) refuses_token: bool,
+    /// Whether the queried node has lacked contact with the member for a few minutes at most.
+    #[serde(skip)]
+    pub(super) is_absence_short: bool,
     /// Whether the member serves reads and writes.
     pub(crate) ready: Option<bool>,
     /// The reason why the member is not ready.
@@ -37,6 +47,12 @@ pub(crate) struct MemberRow {
     pub(crate) is_queried_node: bool,
     pub(crate) keys: Option<u64>,
     pub(crate) tombstones: Option<u64>,
+    /// The number of keys with more than one value. Omitted if the member reports none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) conflicts: Option<u64>,
+    /// The IDs of the member's cluster secrets. Omitted if it does not report them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) secrets: Option<SecretsView>,
     /// The progress of the scrub, which reads the store in the background to find damaged records.
     pub(crate) scrub: Option<ScrubView>,
     /// The records that the member has lost, and the state of their recovery.
@@ -76,22 +92,22 @@ pub(crate) struct MemberRow {
 impl MemberRow {
     /// Returns a row for each member in `view`, plus a row for the queried node if it is not a member.
     pub(crate) fn from_cluster_view(view: &ClusterView) -> Vec<Self> {
-        let mut rows: Vec<Self> =
-            view.members.iter().map(|member| Self::from_member(member, &view.node)).collect();
+        let mut rows: Vec<Self> = view.members.iter().map(|member| Self::from_member(member, view)).collect();
         if !rows.iter().any(|row| row.is_queried_node) {
             rows.push(Self::from_non_member(view));
         }
         rows
     }
 
-    fn from_member(member: &MemberView, queried_node: &NodeView) -> Self {
+    fn from_member(member: &MemberView, view: &ClusterView) -> Self {
         Self {
             id: member.id.to_string(),
             name: member.name.clone(),
             zone: member.zone.clone(),
             liveness: liveness_name(member.liveness).to_owned(),
             leaving: member.leaving,
-            is_queried_node: member.id == queried_node.id,
+            is_queried_node: member.id == view.node.id,
+            is_absence_short: absence_ms(member, view) <= SHORT_ABSENCE_MS_MAX,
             root: member.root.clone(),
             last_verified_in_sync: member.last_identical.clone(),
             clock_ahead_ms: member.clock_ahead_ms,
@@ -127,6 +143,8 @@ impl MemberRow {
         self.warnings = self_report.node.warnings.clone();
         self.keys = Some(self_report.keys);
         self.tombstones = Some(self_report.tombstones);
+        self.conflicts = self_report.conflicts;
+        self.secrets = self_report.secrets.clone();
         self.scrub = self_report.scrub.clone();
         self.damage = self_report.damage.clone();
         self.disk_nearly_full = self_report.disk_nearly_full;
@@ -152,6 +170,18 @@ impl MemberRow {
     pub(super) fn is_isolated(&self) -> bool {
         self.warnings.iter().any(|warning| warning.kind == WarningType::Isolated.name())
     }
+}
+
+/// Returns the time since the queried node last verified that it is in sync with `member`, by that node's clock. If it
+/// never has, the time counts from its own start or from the member's joining, whichever is later.
+fn absence_ms(member: &MemberView, view: &ClusterView) -> u64 {
+    let to_ms = |time: &Option<String>| {
+        u64::try_from(time.as_ref()?.parse::<Timestamp>().ok()?.as_millisecond()).ok()
+    };
+    // A node is always in sync with itself, so its own entry has its current time.
+    let age_ms = |time| Some(to_ms(&view.own()?.last_identical)?.saturating_sub(to_ms(time)?));
+    age_ms(&member.last_identical)
+        .unwrap_or_else(|| age_ms(&member.joined).unwrap_or(u64::MAX).min(view.node.uptime_ms))
 }
 
 /// Returns the name used in both text and JSON output.

@@ -5,17 +5,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::TokenExpiry;
 use client::{FleetView, Warning};
 use jiff::Timestamp;
 use serde::Serialize;
 
+use super::credentials::{describe_expiring_tokens, describe_secrets};
 use super::follower::FollowerStatus;
 use super::gc_warning::{gc_warning, is_majority_alive};
 use super::member_row::{LIVENESS_REMOVED, MemberRow};
 use super::time::{format_age, format_time_and_age};
 use super::zones::{insert_zone_column, zone_warnings};
 use crate::followers::{RosterSummary, describe_fleet};
-use crate::output::{Colour, Screen, TableCell, format_bytes, sanitize};
+use crate::output::{Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
 
 /// The number of characters of a root that the table displays. `--json` has the full root.
 const ROOT_DISPLAY_CHARS: usize = 12;
@@ -41,6 +43,9 @@ pub(super) struct StatusReport {
     /// Omitted if the queried node has no roster, or an empty one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) roster: Option<RosterSummary>,
+    /// The access tokens that expire within a week. Omitted if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) expiring_tokens: Vec<TokenExpiry>,
     /// The queried node, if it is a follower.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) follower: Option<FollowerStatus>,
@@ -65,6 +70,7 @@ impl StatusReport {
             members,
             fleet: None,
             roster: None,
+            expiring_tokens: Vec::new(),
             follower: None,
             error: None,
         }
@@ -123,6 +129,9 @@ impl StatusReport {
         if let Some(problems) = self.roster.as_ref().and_then(RosterSummary::describe_problems) {
             push_line(Some(Colour::Yellow), &problems);
         }
+        for (colour, line) in self.notices() {
+            push_line(Some(colour), &line);
+        }
         for row in &self.members {
             if let Some(error) = &row.tls_error {
                 push_line(Some(Colour::Red), &format!("{} at {error}", sanitize(&row.name)));
@@ -157,7 +166,7 @@ impl StatusReport {
         }
         // A removed node does not know the state of garbage collection in the cluster. Only the queried
         // node's row can have `LIVENESS_REMOVED`.
-        let lines = [self.down_members_advice(), gc_warning(&self.members, now)];
+        let lines = [self.briefly_down_members(), self.down_members_advice(), gc_warning(&self.members, now)];
         let zone_lines = zone_warnings(&Vec::from_iter(self.current_members()));
         for line in lines.iter().flatten().chain(&zone_lines).filter(|_| !queried_is_removed) {
             push_line(Some(Colour::Yellow), line);
@@ -165,11 +174,34 @@ impl StatusReport {
         text
     }
 
-    /// Explains what to do about the members that are down. A member that responded to this command is running,
-    /// so it is left out.
+    /// Returns the lines about conflicts and credentials.
+    pub(super) fn notices(&self) -> Vec<(Colour, String)> {
+        let conflicts = self.current_members().filter_map(|row| row.conflicts).max().map(|count| {
+            let keys = pluralize(count, "key has", "keys have");
+            format!("{keys} conflicting values; the dashboard's page Conflicts lists them")
+        });
+        let warnings = conflicts.into_iter().chain(describe_expiring_tokens(&self.expiring_tokens));
+        let secrets = describe_secrets(&Vec::from_iter(self.current_members()));
+        warnings.map(|line| (Colour::Yellow, line)).chain(secrets).collect()
+    }
+
+    /// A member that responded to this command is running, so it is left out.
+    fn down_member_names(&self, is_absence_short: bool) -> Vec<String> {
+        let down = self.members.iter().filter(|row| row.liveness == "down" && !row.responded);
+        down.filter(|row| row.is_absence_short == is_absence_short).map(|row| sanitize(&row.name)).collect()
+    }
+
+    fn briefly_down_members(&self) -> Option<String> {
+        let names = self.down_member_names(true);
+        let verb = if names.len() == 1 { "is" } else { "are" };
+        (!names.is_empty()).then(|| {
+            format!("{} {verb} down. A member catches up by itself when it returns", names.join(", "))
+        })
+    }
+
+    /// Explains what to do about the members that have been down for a while.
     fn down_members_advice(&self) -> Option<String> {
-        let is_down = |row: &&MemberRow| row.liveness == "down" && !row.responded;
-        let names: Vec<String> = self.members.iter().filter(is_down).map(|row| sanitize(&row.name)).collect();
+        let names = self.down_member_names(false);
         let (verb, evict) = match names.as_slice() {
             [] => return None,
             [name] => ("is", format!("mangrove evict {name}")),

@@ -164,6 +164,7 @@ fn row(name: &str, root: &str) -> MemberRow {
         gc: None,
         refused_by: Vec::new(),
         version: None,
+        ..MemberRow::default()
     }
 }
 
@@ -377,5 +378,32 @@ fn stale_roots_do_not_count_as_equal() {
     ] {
         let (_, summary) = StatusReport::new(Some("c".into()), rows).summarize();
         assert!(summary.ends_with(expected), "{summary}");
+    }
+}
+
+#[test]
+fn advises_eviction_only_after_five_minutes_by_the_clock_of_the_node() {
+    let render = |last_identical: Option<&str>, uptime_ms: u64| {
+        let member = |id: u8, liveness: &str, time: Option<&str>| {
+            let (id, name) = (format!("{id:016x}"), format!("n{id}"));
+            serde_json::json!({"id": id, "name": name, "liveness": liveness, "last_identical": time})
+        };
+        let view = serde_json::json!({
+            "cluster": null, "root": ROOT, "keys": 0, "tombstones": 0,
+            "node": {"id": "0000000000000001", "name": "n1", "version": "", "http": "", "gossip": "", "uptime_ms": uptime_ms},
+            "members": [
+                member(1, "alive", Some("2020-01-01T12:06:00Z")),
+                member(2, "down", last_identical),
+                member(3, "down", last_identical),
+            ],
+        });
+        let rows = MemberRow::from_cluster_view(&serde_json::from_str(&view.to_string()).unwrap());
+        StatusReport::new(Some("c".into()), rows).render(Screen::PLAIN, now())
+    };
+    for text in [render(Some("2020-01-01T12:02:00Z"), 900_000), render(None, 9_000)] {
+        assert!(text.contains("n2, n3 are down") && !text.contains("evict"), "{text}");
+    }
+    for text in [render(Some("2020-01-01T12:00:00Z"), 900_000), render(None, 900_000)] {
+        assert!(text.contains("n2, n3 are down") && text.contains("`mangrove evict NAME --force`"), "{text}");
     }
 }

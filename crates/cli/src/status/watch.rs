@@ -116,7 +116,7 @@ pub(super) fn render_sync_matrix(
     Some(screen.table(&header, names.iter().map(row).collect()))
 }
 
-/// Prints a line whenever the one-line summary or the number of followers changes.
+/// Prints a line whenever the one-line summary, a notice or the number of followers changes.
 async fn print_changes_as_lines(remote: &RemoteClient, json: bool) -> Result<(), CliError> {
     let mut previous = String::new();
     loop {
@@ -129,6 +129,7 @@ async fn print_changes_as_lines(remote: &RemoteClient, json: bool) -> Result<(),
                 if let Some(problems) = report.roster.as_ref().and_then(|roster| roster.describe_problems()) {
                     summary += &format!("; {problems}");
                 }
+                summary.extend(report.notices().iter().map(|(_, notice)| format!("; {notice}")));
                 (report, summary)
             }
             Err(error) => {

@@ -56,6 +56,9 @@ pub(crate) fn cluster_view(
         difference_age_ms: has_differences.then_some(converged_age_ms),
         keys: 7,
         tombstones: 0,
+        conflicts: None,
+        secrets: None,
+        expiring_tokens: Vec::new(),
         tree_bytes: 0,
         // The state of tombstone garbage collection.
         forgetting: GcView::default(),

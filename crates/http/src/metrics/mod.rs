@@ -214,6 +214,8 @@ fn encode_member_state(encoder: &mut MetricsEncoder, cluster: &ClusterView, repa
     encode_sessions(encoder, repairs);
     encode_governor(encoder, repairs);
     encode_gc(encoder, cluster, repairs.now_ms);
+    let tokens = cluster.expiring_tokens.iter().filter(|token| !token.replaced);
+    encoder.write_series(&TOKEN_EXPIRY, tokens.map(|token| ([token.name.as_str()], token.expires.0 / 1_000)));
 }
 
 fn encode_convergence(encoder: &mut MetricsEncoder, cluster: &ClusterView, now_ms: u64) {

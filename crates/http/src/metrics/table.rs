@@ -317,6 +317,9 @@ table! {
         CERTIFICATE_EXPIRY Gauge "mangrove_certificate_expiry_timestamp_seconds" ["shown_to"]
             "The Unix time at which the certificate presented to clients or to other members expires. \
              Absent for certificates derived from the cluster secret, which do not expire.";
+        TOKEN_EXPIRY Gauge "mangrove_token_expiry_timestamp_seconds" ["token"]
+            "The Unix time at which an access token expires, for the 100 that expire first. After a rotation, only \
+             the new token counts. Absent on followers.";
         LOG_DROPPED Counter "mangrove_log_lines_dropped_total" []
             "Log lines dropped because the reader of the log was too slow.";
         SPANS Counter "mangrove_spans_total" ["outcome"]

@@ -193,6 +193,9 @@ impl FollowerState {
             difference_age_ms: None,
             keys: counts.keys,
             tombstones: counts.tombstones,
+            conflicts: None,
+            secrets: None,
+            expiring_tokens: Vec::new(),
             tree_bytes: replica.map_or(0, |replica| replica.store.tree_bytes() as u64),
             forgetting: GcView {
                 watermark: to_time(bounds.watermark),

@@ -23,5 +23,5 @@ mod telemetry;
 mod text;
 
 pub use self::lifecycle::{NodeExit, run};
-pub use self::service::{MemberService, access_tokens};
+pub use self::service::{MemberService, access_tokens, token_rotation};
 pub use self::state::loss::LOSS_FILE;

@@ -10,6 +10,7 @@ mod catalogue;
 mod compaction;
 pub mod errors;
 pub mod export;
+mod internal_keys;
 pub mod listing;
 pub mod metrics;
 pub mod operations;
@@ -86,6 +87,7 @@ pub struct Replica {
     pub store: Arc<Store>,
     pub supervisor: Arc<Supervisor>,
     pub scrubber: Scrubber,
+    internal_keys: internal_keys::SummaryCache,
     /// Runs store operations, which may block on the disk, without stalling all of the runtime's worker
     /// threads.
     pub blocking_limiter: BlockingLimiter,
@@ -150,6 +152,7 @@ impl Replica {
             digest_key,
             supervisor: Arc::clone(supervisor),
             scrubber: Scrubber::new(settings.scrub_bytes_per_second, &store, open_started_ms),
+            internal_keys: Default::default(),
             blocking_limiter: BlockingLimiter::for_current_runtime(&watchdog.client_operations),
             read_memory: MemoryPool::for_reads(settings),
             flusher: Flusher::spawn(Arc::clone(&store))

@@ -39,6 +39,9 @@ pub fn sample_cluster_view(key_count: u64) -> ClusterView {
         difference_age_ms: Some(6_500),
         keys: key_count,
         tombstones: 0,
+        conflicts: None,
+        secrets: None,
+        expiring_tokens: Vec::new(),
         tree_bytes: 4_096,
         // The status of tombstone garbage collection.
         forgetting: sample_gc_view(),

@@ -438,6 +438,20 @@ impl AdminService for FakeService {
         Ok(NewAccessToken { inner: WithFollowRight { token, follow }, report })
     }
 
+    async fn rotate_access_token(
+        &self,
+        name: String,
+        _overlap: Duration,
+        ttl: Option<Duration>,
+    ) -> Result<NewAccessToken, ServiceError> {
+        self.start_call().await?;
+        if name != "web" {
+            return Err(ServiceError::NoSuchAccessToken { name });
+        }
+        let token = api::NewAccessToken { view: access_token_view(&name, ttl), token: "the-secret".into() };
+        Ok(NewAccessToken { inner: WithFollowRight { token, follow: None }, report: false })
+    }
+
     async fn revoke_access_token(&self, name: String) -> Result<(), ServiceError> {
         self.start_call().await?;
         if name == "web" { Ok(()) } else { Err(ServiceError::NoSuchAccessToken { name }) }

@@ -431,3 +431,13 @@ groups:
           summary: "The certificate that {{ $labels.instance }} presents to {{ $labels.shown_to }} has expired or expires within a week."
           description: They refuse the node once it has expired. The node loads a renewed certificate from its file without a restart.
           runbook: docs/operate/runbook.md#mangrovecertificateexpires
+
+      - alert: MangroveTokenExpires
+        expr: max by (job, token) (mangrove_token_expiry_timestamp_seconds) - time() < 7 * 86400
+        for: 1h
+        labels:
+          severity: ticket
+        annotations:
+          summary: "The access token {{ $labels.token }} expires within a week."
+          description: Its clients, followers and agents will then be refused. Replace it with `mangrove token rotate`.
+          runbook: docs/operate/runbook.md#mangrovetokenexpires

@@ -8,7 +8,7 @@ use command::exit::FatalError;
 use model::NodeId;
 use model::text::{decode_text, normalize_to_utf8};
 use settings::{Settings, read_small_file};
-use transport::secret::Secrets;
+use transport::secret::{SecretId, Secrets};
 use transport::{Certificates, ClusterKeys, Transport};
 
 use super::reload;
@@ -87,10 +87,11 @@ impl CredentialReloader {
     pub async fn run(self, transport: Transport) {
         let Self { source, current } = self;
         let apply = |credentials: &Credentials| {
-            let keys = source.build_keys(credentials)?;
+            let mut keys = source.build_keys(credentials)?;
             if let Some(reason) = keys.validity_error() {
                 return Err(format!("the certificate of tls_cert {reason}"));
             }
+            keys.old_secret = transport.keys().and_then(|previous| old_secret(&previous, &keys));
             transport.set_keys(keys);
             // This message means that the credentials were reloaded. The docs tell operators to wait for it.
             // Scripts that rotate a secret wait for the last two words.
@@ -106,6 +107,17 @@ impl CredentialReloader {
             )
             .await;
         }
+    }
+}
+
+/// Returns the one of the two secrets in `current` that the node had first, if that is known.
+fn old_secret(previous: &ClusterKeys, current: &ClusterKeys) -> Option<SecretId> {
+    let (kept, added): (Vec<_>, Vec<_>) =
+        current.secret_ids().partition(|id| previous.secret_ids().any(|known| known == *id));
+    match (kept.as_slice(), added.as_slice()) {
+        ([old], [_]) => Some(*old),
+        ([_, _], []) => previous.old_secret,
+        _ => None,
     }
 }
 

@@ -92,10 +92,18 @@ pub(crate) async fn create(
         ServiceError::ConditionFailed { .. } => exists_error(),
         error => error,
     })?;
+    tracing::info!(target: "audit", token = %name, "an access token was created");
+    with_secret(view, &access_token)
+}
+
+/// Builds the response for a token that was just stored.
+pub(super) fn with_secret(
+    view: Option<service::AccessToken>,
+    access_token: &AccessToken,
+) -> Result<NewAccessToken, ServiceError> {
     let view = view.ok_or_else(|| ServiceError::Internal {
         reason: "the access token is missing after it was stored".into(),
     })?;
-    tracing::info!(target: "audit", token = %name, "an access token was created");
     let token = api::NewAccessToken { view: view.inner.token, token: access_token.encode() };
     Ok(NewAccessToken { inner: WithFollowRight { token, follow: view.inner.follow }, report: view.report })
 }
@@ -160,7 +168,7 @@ fn read_all_access_tokens(replica: &Replica) -> Result<Vec<service::AccessToken>
 
 /// Returns the description of a token that clients see, which omits the secret and its hash. Returns `None`
 /// if the stored value is malformed.
-fn to_view(
+pub(super) fn to_view(
     name: &str,
     sibling: &Sibling,
     now_for_expiry: ExpiryClockReading,

@@ -18,6 +18,7 @@ mod repairs;
 mod reports;
 mod responses;
 mod roster;
+pub mod token_rotation;
 mod tree;
 mod update;
 mod write;

@@ -177,7 +177,7 @@ pub struct NodeState {
     pub drills: DrillController,
     pub fleet: Fleet,
     pub changes: Arc<ChangeHistory>,
-    transport: Transport,
+    pub(super) transport: Transport,
     phase: RwLock<Phase>,
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use api::{WaitingTombstones, WaitsWhy};
+use api::{SecretsView, WaitingTombstones, WaitsWhy};
 use gossip::core::{MemberStatus, RemovedStatus, Status};
 use gossip::stability::MemberPair;
 use gossip::wire::WIRE_VERSION;
@@ -43,6 +43,9 @@ impl NodeState {
                 difference_age_ms: None,
                 keys: 0,
                 tombstones: 0,
+                conflicts: None,
+                secrets: self.secrets_view(),
+                expiring_tokens: Vec::new(),
                 tree_bytes: 0,
                 // `forgetting` is the public name for the garbage collection of tombstones.
                 forgetting: GcView::default(),
@@ -72,6 +75,9 @@ impl NodeState {
             difference_age_ms,
             keys: counts.keys,
             tombstones: counts.tombstones,
+            conflicts: None,
+            secrets: self.secrets_view(),
+            expiring_tokens: Vec::new(),
             tree_bytes: member.replica.store.tree_bytes() as u64,
             forgetting: gc_view(
                 &status,
@@ -86,6 +92,16 @@ impl NodeState {
             members,
             removed: status.removed.iter().map(removed_view).collect(),
         }
+    }
+
+    fn secrets_view(&self) -> Option<SecretsView> {
+        let keys = self.transport.keys()?;
+        let mut ids = keys.secret_ids().map(|id| id.to_string());
+        Some(SecretsView {
+            used: ids.next()?,
+            also_accepted: ids.next(),
+            old: keys.old_secret.map(|id| id.to_string()),
+        })
     }
 
     /// Returns, for each pair of members, the time at which they were last verified in sync.

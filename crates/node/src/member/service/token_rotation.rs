@@ -1,0 +1,108 @@
+//! Gives an access token a new secret, while its previous secrets stay valid for an *overlap*.
+//!
+//! One update of the token's key rewrites the previous secrets with a shorter TTL, and adds the new one as the latest
+//! sibling. Every release accepts each unexpired sibling, so older members and followers honour the overlap too.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use model::{Entry, HowMany, Preconditions, Sibling};
+use requests::operations::EntryEditor;
+use requests::{WriteOp, WriteRejection};
+use service::{NewAccessToken, ReadOptions, ServiceError, WriteOptions};
+use transport::access_token::AccessToken;
+
+use super::MemberService;
+use super::access_tokens::{to_view, with_secret};
+use super::write::coordinate;
+use crate::replica::access_tokens::{StoredAccessToken, storage_key, unexpired_tokens};
+
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) async fn rotate(
+    service: &MemberService,
+    name: &str,
+    overlap: Duration,
+    ttl: Option<Duration>,
+) -> Result<NewAccessToken, ServiceError> {
+    let no_such_token_error = || ServiceError::NoSuchAccessToken { name: name.to_owned() };
+    let key = storage_key(name).ok_or_else(no_such_token_error)?;
+    service.check_disk_space()?;
+    // Rewriting a secret would undo a revocation that this member has missed. The quorum read fetches that first.
+    let (quorum, timeout) = (HowMany::Quorum, Some(QUORUM_TIMEOUT));
+    service.get(key.clone(), ReadOptions { r: quorum, timeout, ..ReadOptions::default() }).await?;
+    let access_token = AccessToken::random(name);
+    let result = service.abort_on_disk_hang(async {
+        let write = service.admit_write(&WriteOptions { w: quorum, timeout, ..WriteOptions::default() })?;
+        let ((), updated) = coordinate(&write.serving, &key, |coordinator| {
+            let updated = coordinator.edit(&key, &Preconditions::default(), |entry, editor| {
+                replace_secrets(entry, editor, &access_token, overlap, ttl).map(Some)
+            })?;
+            Ok(((), updated))
+        })
+        .await?;
+        write.announce(&key, &updated);
+        let now = write.serving.member.replica.now_for_expiry();
+        match write.acknowledge(&key, &updated).await {
+            // The rotation will spread even if too few members have confirmed it, so the client needs the secret.
+            Ok(()) | Err(ServiceError::TooFewCopies { .. }) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(latest(updated.entry.siblings().iter()).and_then(|sibling| to_view(name, sibling, now)))
+    });
+    let view = result.await.map_err(|error| match error {
+        ServiceError::ConditionFailed { .. } => no_such_token_error(),
+        error => error,
+    })?;
+    tracing::info!(target: "audit", token = %name, ?overlap, "an access token was rotated");
+    with_secret(view, &access_token)
+}
+
+fn replace_secrets(
+    mut entry: Entry,
+    editor: &EntryEditor<'_>,
+    access_token: &AccessToken,
+    overlap: Duration,
+    ttl: Option<Duration>,
+) -> Result<Entry, WriteRejection> {
+    let Some(secrets) = plan_secrets(&entry, editor.now_ms, access_token, overlap, ttl) else {
+        return Err(WriteRejection::ConditionFailed(entry));
+    };
+    for (index, (value, ttl)) in secrets.into_iter().enumerate() {
+        let content_type = Some("application/json".to_owned());
+        let put = WriteOp::Put { value, content_type, ttl, add_as_sibling: index > 0 };
+        entry = editor.write(entry, &put, None)?.0.unwrap_or_default();
+    }
+    Ok(entry)
+}
+
+/// Returns the stored value and the TTL of each secret after the rotation, with the new secret last. Returns `None` if
+/// the entry has no valid token.
+fn plan_secrets(
+    entry: &Entry,
+    now_ms: u64,
+    access_token: &AccessToken,
+    overlap: Duration,
+    ttl: Option<Duration>,
+) -> Option<Vec<(Bytes, Option<Duration>)>> {
+    let current = latest(unexpired_tokens(entry, now_ms))?;
+    let (_, rights) = StoredAccessToken::decode(current)?;
+    let new_value = serde_json::to_vec(&StoredAccessToken::new(access_token, &rights)).ok()?;
+    // A fast clock may have put the creation time in the future.
+    let ttl = ttl.or_else(|| time_until_expiry(current, current.dot().hlc.millis().min(now_ms)));
+    // No previous secret outlives the new one, or the next rotation would take it for the current one.
+    let overlap = overlap.min(ttl.unwrap_or(Duration::MAX));
+    let previous = unexpired_tokens(entry, now_ms).filter_map(|sibling| {
+        let remaining = overlap.min(time_until_expiry(sibling, now_ms).unwrap_or(Duration::MAX));
+        (remaining.as_millis() > 0).then(|| (sibling.value().clone(), Some(remaining)))
+    });
+    Some(previous.chain([(new_value.into(), ttl)]).collect())
+}
+
+fn latest<'a>(siblings: impl Iterator<Item = &'a Sibling>) -> Option<&'a Sibling> {
+    siblings.max_by_key(|sibling| sibling.dot().hlc)
+}
+
+fn time_until_expiry(sibling: &Sibling, from_ms: u64) -> Option<Duration> {
+    Some(Duration::from_millis(sibling.expiry().time()?.millis().saturating_sub(from_ms)))
+}
