@@ -99,6 +99,7 @@ step_clients() {
     install_clients "$app"
     build_program debug
     (
+        export CREDENTIALS_PAGE=$PWD/docs/operate/credentials.md
         cd "$app"
         tsc --strict --skipDefaultLibCheck --target es2022 --module nodenext usage.mts
         PATH=${program%/*}:$PATH pytest --quiet --numprocesses 4 --dist worksteal --timeout 120 --basetemp "$scratch/pytest"

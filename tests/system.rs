@@ -26,6 +26,7 @@ mod connection_errors;
 mod connectivity;
 mod containers;
 mod crashes;
+mod credentials;
 mod dashboard;
 mod dependencies;
 mod dev;

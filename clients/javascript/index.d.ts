@@ -11,9 +11,13 @@ export interface ClientOptions {
   token?: string;
   /** The path of a PEM file with the only certificates to trust. The default is MANGROVE_CA. */
   ca?: string;
+  /** The path of a PEM file with a client certificate. The default is MANGROVE_CLIENT_CERT. */
+  cert?: string;
+  /** The path of its private key, unless that is in the same file. Without `cert`, the default is MANGROVE_CLIENT_KEY. */
+  key?: string;
   /** Limits the retries of a request, and the wait for the response to a write. The default is 10. */
   timeout?: number;
-  /** Replaces the global `fetch`, for example to use a proxy. `ca` is then ignored. */
+  /** Replaces the global `fetch`, for example to use a proxy. `ca`, `cert` and `key` are then ignored. */
   fetch?: (url: string, init: RequestInit) => Promise<Response>;
 }
 

@@ -50,9 +50,14 @@ def spawn(cleanup: ExitStack, command: list[str], directory: Path) -> "subproces
 
 
 class Cluster:
-    """Runs the `mangrove` on the PATH, with HTTPS and access tokens if it is `secure`."""
+    """Runs the `mangrove` on the PATH, with HTTPS and access tokens if it is `secure`.
 
-    def __init__(self, cleanup: ExitStack, directory: Path, size: int, secure: bool = False) -> None:
+    A `mutual` cluster also requires client certificates, which it creates as the manual describes.
+    """
+
+    def __init__(
+        self, cleanup: ExitStack, directory: Path, size: int, secure: bool = False, mutual: bool = False
+    ) -> None:
         self.directory = directory
         self.ports = [reserve_port(cleanup) for _ in range(size)]
         self.urls = [f"{'https' if secure else 'http'}://127.0.0.1:{port}" for port in self.ports]
@@ -69,12 +74,19 @@ class Cluster:
             self.environment["MANGROVE_TOKEN"] = self.run("mangrove token operator secret")
             self.environment["MANGROVE_CA"] = str(directory / "ca.crt")
             flags += " --secret-file secret --require-token --http-cert node.crt --http-key node.key"
+        cert = key = None
+        if mutual:
+            blocks = Path(os.environ["CREDENTIALS_PAGE"]).read_text().split("## Client certificates")[1].split("```")
+            subprocess.run(["sh", "-ec", blocks[1].removeprefix("sh")], cwd=directory, check=True)
+            cert = self.environment["MANGROVE_CLIENT_CERT"] = str(directory / "web.crt")
+            key = self.environment["MANGROVE_CLIENT_KEY"] = str(directory / "web.key")
+            flags += " --http-client-ca clients-ca.crt"
         self.nodes = []
         for i, port in enumerate(self.ports):
             command = f"mangrove serve --name n{i} --data-dir n{i} --http 127.0.0.1:{port} --gossip {peers[i]} {flags}"
             self.nodes.append(spawn(cleanup, command.split(), directory))
         token, ca = self.environment.get("MANGROVE_TOKEN"), self.environment.get("MANGROVE_CA")
-        self.clients = [mangrove.Client(url, token=token, ca=ca) for url in self.urls]
+        self.clients = [mangrove.Client(url, token=token, ca=ca, cert=cert, key=key) for url in self.urls]
         wait_until(self.is_ready)
 
     def is_ready(self) -> bool:

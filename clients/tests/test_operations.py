@@ -153,3 +153,20 @@ def test_https_and_tokens(
         wait_until(lambda: isinstance(mirror.error, mangrove.AccessDeniedError))
         wait_until(lambda: isinstance(registration.error, mangrove.AccessDeniedError))
         assert mirror.stale and mirror.get("app/a") == "1"
+
+
+def test_client_certificate(
+    connect: Connect, cleanup: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = Cluster(cleanup, tmp_path, 1, secure=True, mutual=True)
+    for name, value in node.environment.items():
+        monkeypatch.setenv(name, value)
+    connect().put("a", "1")
+    for options in {"cert": ""}, {"cert": str(tmp_path / "node.crt"), "key": str(tmp_path / "node.key")}:
+        with pytest.raises(mangrove.UnavailableError, match="alert"):
+            connect(timeout=1, **options).put("a", "2")
+    both = tmp_path / "both.pem"
+    both.write_text((tmp_path / "web.crt").read_text() + (tmp_path / "web.key").read_text())
+    assert text(connect(cert=str(both)), "a") == "1"
+    with pytest.raises(mangrove.AccessDeniedError):
+        connect(token="").get("a")

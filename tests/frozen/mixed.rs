@@ -541,3 +541,20 @@ fn agents_and_publishers_of_both_versions_work_together() {
     }
     assert_eq!(agents.iter().filter(|agent| agent.loads().contains(&"bad-health".into())).count(), 1);
 }
+
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn earlier_member_honours_the_overlap_of_a_rotated_token() {
+    use crate::support::{assert_fails, operator_token, run_cli_with_token, start_with_access_tokens};
+
+    let (old_binary, (mut cluster, secret)) = (old_binary(), start_with_access_tokens(1));
+    let flags = cluster.nodes[0].flags.clone();
+    let node = cluster.add_node("n2", &Vec::from_iter(flags.iter().map(String::as_str)));
+    node.start_with(command_with_binary(&old_binary, node));
+    node.wait_ready();
+    let (new, old, operator) = (cluster.api(0), cluster.api(1), operator_token(&secret));
+    crate::credentials::tokens::check_overlap(&operator, new, old);
+    if version_of(&old_binary) < [0, 10, 0] {
+        assert_fails(run_cli_with_token(&operator, old, &["token", "rotate", "web"]), 1, "upgraded member");
+    }
+}

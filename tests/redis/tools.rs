@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 
 use super::monitoring::wait_for_keyspace;
 use super::{add_follower, add_redis_ports, start_member_and_follower};
+use crate::credentials::certificates::{REFUSED, Setup};
 use crate::support::{Api, ChildGuard, Cluster, RedisClient, WAIT_TIMEOUT, run, wait_until};
 
 fn start_with_three_keys() -> (Cluster, [SocketAddr; 2]) {
@@ -113,4 +114,23 @@ fn haproxy_uses_only_nodes_that_are_ready() {
     (0..2).for_each(|_| RedisClient::connect(frontend).expect(&[("SET a 1", "OK"), ("GET a", "1")]));
     cluster.nodes[1..].iter().for_each(|node| node.terminate());
     wait_for_both(",DOWN,", "L7");
+}
+
+#[test]
+#[ignore = "needs redis-cli: .ci/run redis"]
+fn cli_needs_a_valid_client_certificate_and_a_token() {
+    let setup = Setup::start(1);
+    let ping = |certificate: Option<&str>, password: Option<&str>| {
+        let mut command = Command::new("redis-cli");
+        command.args(["--tls", "--cacert", "nodes.ca", "-p", &setup.redis.port().to_string()]);
+        command.args(certificate.iter().flat_map(|file| ["--cert", file, "--key", file]));
+        let output = setup.run(command.envs(password.map(|token| ("REDISCLI_AUTH", token))).arg("PING"));
+        (output.status.success(), output.stdout_text())
+    };
+    for (certificate, ..) in REFUSED {
+        let (has_succeeded, text) = ping(certificate, Some(&setup.operator));
+        assert!(!has_succeeded && text.trim().is_empty(), "{certificate:?}: {text}");
+    }
+    assert_eq!(ping(Some("valid.pem"), Some(&setup.operator)).1, "PONG\n");
+    assert!(ping(Some("valid.pem"), None).1.starts_with("NOAUTH"));
 }

@@ -6,9 +6,13 @@ declare module "node:fs" {
   export function readFileSync(path: string): Uint8Array;
 }
 
+declare module "node:tls" {
+  export function createSecureContext(options: Record<"ca" | "cert" | "key", Uint8Array | undefined>): object;
+}
+
 declare module "node:https" {
   export class Agent {
-    constructor(options: { ca: Uint8Array; keepAlive: boolean; timeout: number });
+    constructor(options: { secureContext: object; keepAlive: boolean; timeout: number });
   }
   export interface IncomingMessage extends AsyncIterable<Uint8Array> {
     statusCode: number;

@@ -1,17 +1,21 @@
 // Node's own `fetch` can trust a private CA only for the whole process. This module provides the part of `fetch` that
-// the client needs on top of `node:https`, so that the CA applies to one client.
+// the client needs on top of `node:https`, so that the CA and a client certificate apply to one client.
 
 import { readFileSync } from "node:fs";
 import { Agent, request } from "node:https";
+import { createSecureContext } from "node:tls";
 
 const IDLE_TIMEOUT_MS = 30_000;
 
 /**
- * @param {string} path
+ * @param {Record<"ca" | "cert" | "key", string | undefined>} paths
  * @returns {(url: string, init: RequestInit) => Promise<Response>}
  */
-export function fetchWithCa(path) {
-  const agent = new Agent({ ca: readFileSync(path), keepAlive: true, timeout: IDLE_TIMEOUT_MS });
+export function fetchWithCertificates(paths) {
+  const files = [paths.ca, paths.cert, paths.key || paths.cert];
+  const [ca, cert, key] = files.map((path) => (path ? readFileSync(path) : undefined));
+  const secureContext = createSecureContext({ ca, cert, key });
+  const agent = new Agent({ secureContext, keepAlive: true, timeout: IDLE_TIMEOUT_MS });
   return (url, init) => {
     if (!url.startsWith("https:")) return fetch(url, init);
     const { method, headers, signal, body } = init;

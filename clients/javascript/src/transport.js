@@ -49,7 +49,7 @@ function parseEndpoint(endpoint) {
 export class Transport {
   #urls;
   #authorization;
-  #ca;
+  #tlsFiles;
   #fetch;
   #timeout;
   #probedAt = -Infinity;
@@ -62,6 +62,8 @@ export class Transport {
     const {
       endpoints = env.MANGROVE_ENDPOINTS ?? "127.0.0.1:7710",
       token = env.MANGROVE_TOKEN,
+      cert = env.MANGROVE_CLIENT_CERT,
+      key = options.cert === undefined ? env.MANGROVE_CLIENT_KEY : undefined,
       timeout = 10,
     } = options;
     const list = typeof endpoints === "string" ? endpoints.split(",") : endpoints;
@@ -70,7 +72,9 @@ export class Transport {
     if (!(Number.isFinite(timeout) && timeout > 0))
       throw new TypeError("the timeout must be a positive number of seconds");
     this.#authorization = token ? `Bearer ${token.trim()}` : undefined;
-    this.#ca = this.#urls.some((url) => url.startsWith("https:")) && (options.ca ?? env.MANGROVE_CA);
+    if (key && !cert) throw new TypeError("a private key needs its client certificate");
+    const ca = options.ca ?? env.MANGROVE_CA;
+    this.#tlsFiles = this.#urls.some((url) => url.startsWith("https:")) && (ca || cert) && { ca, cert, key };
     this.#fetch = options.fetch;
     this.#timeout = timeout;
     this.#route = { url: this.#urls[0], respondedAt: -Infinity };
@@ -86,9 +90,9 @@ export class Transport {
     for (const [name, value] of Object.entries({ ...request.headers, Authorization: this.#authorization })) {
       if (value && /[^ -~]/.test(value)) throw new TypeError(`the header ${name} must be printable ASCII`);
     }
-    if (this.#ca && !this.#fetch) {
-      const { fetchWithCa } = await import("./private-ca.js");
-      this.#fetch ??= fetchWithCa(this.#ca);
+    if (this.#tlsFiles && !this.#fetch) {
+      const { fetchWithCertificates } = await import("./private-ca.js");
+      this.#fetch ??= fetchWithCertificates(this.#tlsFiles);
     }
     const startedAt = now();
     /** @type {Errors} */

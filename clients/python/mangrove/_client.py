@@ -12,7 +12,7 @@ from . import _wire as wire
 from ._errors import RejectedError
 from ._mirror import Mirror
 from ._registration import Registration
-from ._transport import Request, Transport
+from ._transport import Request, TlsFiles, Transport
 from ._watch import Watch
 from ._wire import Entry, Siblings, WriteResult
 
@@ -28,6 +28,8 @@ class Client:
     """A client of one cluster, which threads and forked children can share.
 
     The arguments default to MANGROVE_ENDPOINTS, MANGROVE_TOKEN and MANGROVE_CA, which is the path of a PEM file.
+    `cert` and `key` are the paths of a client certificate and, unless it is in the same file, of its private key.
+    They default to MANGROVE_CLIENT_CERT and MANGROVE_CLIENT_KEY.
     `timeout` limits the retries of a request, and the wait for the response to a write. All times are in seconds.
     Keys that are not UTF-8 are returned with surrogate escapes, and are accepted in that form or as bytes.
     """
@@ -38,16 +40,22 @@ class Client:
         *,
         token: str | None = None,
         ca: str | os.PathLike[str] | None = None,
+        cert: str | os.PathLike[str] | None = None,
+        key: str | os.PathLike[str] | None = None,
         timeout: float = 10,
     ) -> None:
         if not 0 < timeout < math.inf:
             raise ValueError("the timeout must be a positive number of seconds")
         if endpoints is None:
             endpoints = os.environ.get("MANGROVE_ENDPOINTS", "127.0.0.1:7710")
+        if cert is None:
+            cert, key = os.environ.get("MANGROVE_CLIENT_CERT"), key or os.environ.get("MANGROVE_CLIENT_KEY")
+        if key and not cert:
+            raise ValueError("a private key needs its client certificate")
         self._transport = Transport(
             endpoints.split(",") if isinstance(endpoints, str) else endpoints,
             (os.environ.get("MANGROVE_TOKEN", "") if token is None else token).strip(),
-            os.environ.get("MANGROVE_CA") if ca is None else ca,
+            TlsFiles(os.environ.get("MANGROVE_CA") if ca is None else ca, cert, key),
             timeout,
         )
 

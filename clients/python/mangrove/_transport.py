@@ -37,6 +37,13 @@ RESPONSE_FAILURES = (HTTPError, OSError, ValueError, LookupError, TypeError, Att
 
 
 @dataclass
+class TlsFiles:
+    ca: str | os.PathLike[str] | None
+    cert: str | os.PathLike[str] | None
+    key: str | os.PathLike[str] | None
+
+
+@dataclass
 class Route:
     url: str
     is_fallback: bool = False
@@ -79,12 +86,12 @@ def parse_endpoint(endpoint: str) -> str:
 class Transport:
     """Threads share a transport without a lock, which a fork could copy while it is held. A race costs a probe."""
 
-    def __init__(self, endpoints: Sequence[str], token: str, ca: str | os.PathLike[str] | None, timeout: float) -> None:
+    def __init__(self, endpoints: Sequence[str], token: str, files: TlsFiles, timeout: float) -> None:
         self._urls = [parse_endpoint(endpoint.strip()) for endpoint in endpoints if endpoint.strip()]
         if not self._urls:
             raise ValueError("the list of endpoints is empty")
         self._authorization = f"Bearer {token}" if token else None
-        self._ca = ca
+        self._files = files
         self._probed_at = -math.inf
         self._route = Route(self._urls[0])
         self.timeout = timeout
@@ -93,11 +100,14 @@ class Transport:
     def _create_pool(self) -> None:
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         if any(url.startswith("https:") for url in self._urls):
-            if self._ca:
-                with open(self._ca, encoding="ascii", errors="ignore") as file:
+            if self._files.ca:
+                with open(self._files.ca, encoding="ascii", errors="ignore") as file:
                     tls.load_verify_locations(cadata=file.read())
             else:
                 tls.load_default_certs()
+            if self._files.cert:
+                # Without a password, OpenSSL would prompt on the terminal if the key is encrypted.
+                tls.load_cert_chain(self._files.cert, self._files.key or None, password="")
         self._pool = urllib3.PoolManager(len(self._urls), maxsize=32, ssl_context=tls, retries=False)
         self._pid = os.getpid()
 

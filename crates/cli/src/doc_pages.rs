@@ -186,7 +186,7 @@ These variables are not settings:
 |---|---|
 | `MANGROVE_CONFIG` | the settings file |
 | `MANGROVE_LOG`, or else `RUST_LOG` | overrides `log_level` with a filter such as `info,gossip=debug` |
-| `MANGROVE_ENDPOINTS`, `MANGROVE_TOKEN`, `MANGROVE_TOKEN_FILE`, `MANGROVE_CA` | the [connection options](commands.md#connection-options) of commands that connect to nodes |
+| `MANGROVE_ENDPOINTS`, `MANGROVE_TOKEN`, `MANGROVE_TOKEN_FILE`, `MANGROVE_CA`, `MANGROVE_CLIENT_CERT`, `MANGROVE_CLIENT_KEY` | the [connection options](commands.md#connection-options) of commands that connect to nodes |
 
 This page is generated from the source.
 ";

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, ValueHint};
-use client::{Client, ClientOptions, ClusterView, MemberView, RemovedView};
+use client::{Client, ClientCertificate, ClientOptions, ClusterView, MemberView, RemovedView};
 use command::explain::explain_client_setup;
 use futures_util::future::join_all;
 use service::find_node;
@@ -58,6 +58,14 @@ pub(crate) struct EndpointArgs {
     /// certificates]
     #[arg(long, value_name = "FILE", env = "MANGROVE_CA", hide_env_values = true, value_hint = ValueHint::FilePath)]
     ca: Option<PathBuf>,
+
+    /// PEM file with a client certificate, for nodes that require one
+    #[arg(long, value_name = "FILE", env = "MANGROVE_CLIENT_CERT", hide_env_values = true, value_hint = ValueHint::FilePath)]
+    client_cert: Option<PathBuf>,
+
+    /// PEM file with the private key of --client-cert [default: the same file]
+    #[arg(long, value_name = "FILE", env = "MANGROVE_CLIENT_KEY", hide_env_values = true, value_hint = ValueHint::FilePath)]
+    client_key: Option<PathBuf>,
 }
 
 /// How to look up a member's name at a follower, which does not know the membership.
@@ -79,12 +87,27 @@ impl EndpointArgs {
 
     pub(super) fn connect_with_options(&self, options: ClientOptions) -> Result<RemoteClient, CliError> {
         let options = self.add_credentials(options)?;
+        let certificate = self.read_certificate()?;
         if self.endpoint.is_empty() {
-            return RemoteClient::local(options);
+            return Ok(RemoteClient::local(options)?.with_certificate(certificate));
         }
-        let RemoteClient { client, options } = RemoteClient::new(&self.endpoint, options)?;
+        let remote = RemoteClient::new(&self.endpoint, options)?.with_certificate(certificate);
         // `next_after` sets the hedge delay: how long to wait for one endpoint before also trying the next.
-        Ok(RemoteClient { client: client.next_after(self.next_after), options })
+        Ok(RemoteClient { client: remote.client.next_after(self.next_after), ..remote })
+    }
+
+    fn read_certificate(&self) -> Result<Option<ClientCertificate>, CliError> {
+        let read = |flag, path: &Option<PathBuf>| {
+            let path = path.as_ref().filter(|path| !path.as_os_str().is_empty());
+            path.map(|path| read_file_argument(flag, path)).transpose()
+        };
+        match (read("--client-cert", &self.client_cert)?, read("--client-key", &self.client_key)?) {
+            (None, None) => Ok(None),
+            (None, Some(_)) => Err(CliError::Refused("--client-key needs --client-cert".to_owned())),
+            (Some(chain), key) => ClientCertificate::from_pem(&chain, key.as_deref())
+                .map(Some)
+                .map_err(|error| CliError::Refused(format!("{error}; check --client-cert and --client-key"))),
+        }
     }
 
     /// Adds the access token and the trusted CA certificates to `options`.
@@ -115,11 +138,14 @@ impl EndpointArgs {
     /// Returns a separate client for each endpoint.
     pub(crate) fn connect_each(&self) -> Result<Vec<RemoteClient>, CliError> {
         let options = self.add_credentials(no_retry_options())?;
+        let certificate = self.read_certificate()?;
         if self.endpoint.is_empty() {
-            return Ok(vec![RemoteClient::local(options)?]);
+            return Ok(vec![RemoteClient::local(options)?.with_certificate(certificate)]);
         }
-        let connect_one =
-            |endpoint: &String| RemoteClient::new(std::slice::from_ref(endpoint), options.clone());
+        let connect_one = |endpoint: &String| {
+            Ok(RemoteClient::new(std::slice::from_ref(endpoint), options.clone())?
+                .with_certificate(certificate.clone()))
+        };
         self.endpoint.iter().filter(|endpoint| !endpoint.trim().is_empty()).map(connect_one).collect()
     }
 
@@ -328,6 +354,7 @@ pub(crate) struct RemoteClient {
     /// with [`command::explain::explain_write_error`], which warns that the write may have been applied.
     pub(crate) client: Client,
     options: ClientOptions,
+    certificate: Option<ClientCertificate>,
 }
 
 impl RemoteClient {
@@ -335,7 +362,14 @@ impl RemoteClient {
         let endpoints =
             endpoints.iter().map(|endpoint| endpoint.trim()).filter(|endpoint| !endpoint.is_empty());
         let client = Client::with(endpoints, options.clone()).map_err(explain_client_setup)?;
-        Ok(Self { client, options })
+        Ok(Self { client, options, certificate: None })
+    }
+
+    fn with_certificate(mut self, certificate: Option<ClientCertificate>) -> Self {
+        if let Some(certificate) = &certificate {
+            self.client = self.client.with_certificate(certificate);
+        }
+        Self { certificate, ..self }
     }
 
     /// Returns a client for the node on this machine.
@@ -344,7 +378,11 @@ impl RemoteClient {
         let Some(certificate) = certificate else { return Self::new(&[endpoint], options) };
         // `of_node` creates a client that trusts this node's own certificate.
         let client = Client::of_node(&endpoint, &certificate, options.clone());
-        Ok(Self { client: client.map_err(|error| CliError::Refused(error.to_string()))?, options })
+        Ok(Self {
+            client: client.map_err(|error| CliError::Refused(error.to_string()))?,
+            options,
+            certificate: None,
+        })
     }
 
     /// Returns a client for another node of the same cluster, using the same credentials.
@@ -358,6 +396,7 @@ impl RemoteClient {
             &[address.to_owned()],
             ClientOptions { token: access_token, authorities: ca_certificates, ..timeout_options(timeout) },
         )
+        .map(|peer| peer.with_certificate(self.certificate.clone()))
     }
 
     /// Returns a client for `member`, after checking that its advertised address leads to it.

@@ -30,6 +30,9 @@ pub(crate) const ENDPOINTS_ENV_VAR: &str = "MANGROVE_ENDPOINTS";
 pub(crate) const ACCESS_TOKEN_ENV_VAR: &str = "MANGROVE_TOKEN";
 /// The environment variable that contains the path of a PEM file with the trusted CA certificates.
 pub(crate) const CA_ENV_VAR: &str = "MANGROVE_CA";
+/// The environment variables that contain the paths of the client certificate and of its private key.
+pub(crate) const CLIENT_CERT_ENV_VAR: &str = "MANGROVE_CLIENT_CERT";
+pub(crate) const CLIENT_KEY_ENV_VAR: &str = "MANGROVE_CLIENT_KEY";
 
 /// The default HTTP address of a node.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7710";
@@ -246,7 +249,7 @@ fn load_root_certificates(pem: &[u8], requires_certificate: bool) -> Result<Root
 
 /// Returns the `ring` provider. The alternative, aws-lc, needs CMake to build.
 #[expect(deprecated, reason = "ring is deprecated because it has no post-quantum key exchange")]
-fn crypto_provider() -> CryptoProvider {
+pub(crate) fn crypto_provider() -> CryptoProvider {
     let mut provider = ring::default_provider();
     // The default order starts with P-384, which costs the node milliseconds for each connection.
     provider.kx_groups.sort_by_key(|group| group.name() != rustls::NamedGroup::X25519);

@@ -32,7 +32,8 @@ use self::proxy::{ProxyConnector, connect_either, tunnel};
 pub(crate) use self::stream::ConnectionHistory;
 use self::stream::RecordingStream;
 use super::endpoint;
-use crate::Error;
+use crate::certificate::present;
+use crate::{ClientCertificate, Error, describe_certificate_refusal, with_causes};
 
 /// How long an idle connection stays in the pool. A node waits longer before it closes an idle connection, so
 /// the client never reuses one that is about to be closed.
@@ -108,7 +109,9 @@ impl HttpError {
         // An error names a connection once the request has been assigned to one. If that connection closes
         // before it starts to write the request, hyper cancels the request.
         let cause = error.source().and_then(|cause| cause.downcast_ref::<hyper::Error>());
-        error.connect_info().is_none() || cause.is_some_and(hyper::Error::is_canceled)
+        error.connect_info().is_none()
+            || cause.is_some_and(hyper::Error::is_canceled)
+            || describe_certificate_refusal(&with_causes(error)).is_some()
     }
 }
 
@@ -142,7 +145,20 @@ impl Http {
         uses_https: bool,
         connect_timeout: Duration,
     ) -> Result<Self, Error> {
-        Ok(Self::with_proxy(endpoint::tls_config(ca_pem, uses_https)?, connect_timeout))
+        Self::for_nodes_with_certificate(ca_pem, uses_https, None, connect_timeout)
+    }
+
+    /// Like [`Http::for_nodes`], but presents `certificate` to servers that ask for one.
+    ///
+    /// # Errors
+    /// See [`Http::for_nodes`].
+    pub fn for_nodes_with_certificate(
+        ca_pem: Option<&[u8]>,
+        uses_https: bool,
+        certificate: Option<&ClientCertificate>,
+        connect_timeout: Duration,
+    ) -> Result<Self, Error> {
+        Ok(Self::with_proxy(present(endpoint::tls_config(ca_pem, uses_https)?, certificate), connect_timeout))
     }
 
     fn with_proxy(tls: ClientConfig, connect_timeout: Duration) -> Self {
@@ -159,9 +175,21 @@ impl Http {
         is_pinned: impl Fn(&[u8]) -> bool + Send + Sync + 'static,
         connect_timeout: Duration,
     ) -> Result<Self, Error> {
+        Self::pinned_with_certificate(is_pinned, None, connect_timeout)
+    }
+
+    /// Like [`Http::pinned`], but presents `certificate` to servers that ask for one.
+    ///
+    /// # Errors
+    /// See [`Http::pinned`].
+    pub fn pinned_with_certificate(
+        is_pinned: impl Fn(&[u8]) -> bool + Send + Sync + 'static,
+        certificate: Option<&ClientCertificate>,
+        connect_timeout: Duration,
+    ) -> Result<Self, Error> {
         let tls = endpoint::tls_config_trusting(Box::new(is_pinned))
             .map_err(|error| Error::BadRequest { reason: format!("cannot use HTTPS: {error}") })?;
-        Ok(Self::with_proxy(tls, connect_timeout))
+        Ok(Self::with_proxy(present(tls, certificate), connect_timeout))
     }
 
     /// Sends a request that asks to switch protocols. Returns the connection if the server agrees, and

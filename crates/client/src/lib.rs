@@ -60,6 +60,7 @@
 #![deny(missing_docs)]
 
 mod batch;
+mod certificate;
 pub mod chooser;
 mod cluster;
 mod endpoint;
@@ -88,8 +89,8 @@ pub use api::reports::{AgentReport, AgentState, ReportEntry, ReportReceipt, Repo
 pub use api::{
     Brake, Changed, Drills, Governor, Imported, KeyRange, Leave, LeaveState, Listed, Liveness, Problem,
     RangeDeleted, Recovered, RecoveredKey, RecoveryOutcome, Refused, RepairBegun, RepairMethod,
-    RepairOutcome, RepairPhase, RepairSession, RepairTotals, Repairs, ScrubView, Show, Sibling, TreeEntry,
-    TreePart, TreeRange, WaitingTombstones, WaitsWhy, WatchFreshness,
+    RepairOutcome, RepairPhase, RepairSession, RepairTotals, Repairs, ScrubView, SecretsView, Show, Sibling,
+    TokenExpiry, TreeEntry, TreePart, TreeRange, WaitingTombstones, WaitsWhy, WatchFreshness,
 };
 pub use api::{
     FleetView, FollowRight, FollowerState, FollowerView, FollowersForgotten, FollowersReset, FollowersView,
@@ -97,6 +98,7 @@ pub use api::{
     StalenessBucket, StalestFollower, UpstreamFailure, WithFollowRight, WithReportRight,
 };
 pub use batch::{Operation, Outcome};
+pub use certificate::{ClientCertificate, describe_certificate_refusal};
 pub use cluster::{
     AgreementView, ClusterView, DamageView, Evicted, Forgetting, MemberView, NodeView, PairView, Readiness,
     RemovedView, WaitsFor, Warning, is_cut_off,

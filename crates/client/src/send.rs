@@ -21,13 +21,14 @@ use hyper_util::client::legacy::connect::capture_connection;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use crate::certificate::present;
 use crate::chooser::{Attempt, Chooser, Plan, Probe, Verdict};
 use crate::cluster::{has_warning, is_cut_off};
 use crate::endpoint::{self, Endpoint};
 use crate::error::{INTERRUPTED_PREFIX, STOPPED_RESPONDING_PREFIX, with_causes};
 use crate::http::{ConnectionHistory, Http, Response};
 use crate::long_poll::was_cut;
-use crate::{Error, Problem};
+use crate::{ClientCertificate, Error, Problem, describe_certificate_refusal};
 
 /// The default time to wait for a response before a read is also sent to the next endpoint.
 const DEFAULT_HEDGE_DELAY: Duration = Duration::from_secs(2);
@@ -105,6 +106,8 @@ impl Default for ClientOptions {
 #[derive(Debug, Clone)]
 pub struct Client {
     http: Http,
+    tls: Arc<rustls::ClientConfig>,
+    connect_timeout: Duration,
     /// The `Authorization` header that is sent with every request.
     authorization: Option<HeaderValue>,
     pub(crate) endpoints: Arc<[Endpoint]>,
@@ -203,9 +206,11 @@ impl Client {
     /// - `MANGROVE_ENDPOINTS`: the comma-separated endpoints. The default is `127.0.0.1:7710`.
     /// - `MANGROVE_TOKEN`: the access token, if the nodes require one.
     /// - `MANGROVE_CA`: the path of a PEM file with the CA certificates to trust for HTTPS.
+    /// - `MANGROVE_CLIENT_CERT`: the path of a PEM file with a client certificate, if the nodes require one.
+    /// - `MANGROVE_CLIENT_KEY`: the path of its private key, unless that is in the same file.
     ///
     /// # Errors
-    /// See [`Client::new`]. Also returns [`Error::BadRequest`] if the CA file cannot be read.
+    /// See [`Client::new`]. Also returns [`Error::BadRequest`] if one of the files cannot be used.
     pub fn from_env() -> Result<Self, Error> {
         let non_empty_env_var = |variable| std::env::var_os(variable).filter(|value| !value.is_empty());
         let read_file = |path: OsString| {
@@ -216,7 +221,21 @@ impl Client {
             .map(|access_token| access_token.to_string_lossy().into_owned());
         let authorities = non_empty_env_var(endpoint::CA_ENV_VAR).map(read_file).transpose()?;
         let options = ClientOptions { token: access_token, authorities, ..ClientOptions::default() };
-        Self::with(endpoint::parse_env_endpoints(std::env::var_os(endpoint::ENDPOINTS_ENV_VAR)), options)
+        let client = Self::with(
+            endpoint::parse_env_endpoints(std::env::var_os(endpoint::ENDPOINTS_ENV_VAR)),
+            options,
+        )?;
+        let Some(chain) = non_empty_env_var(endpoint::CLIENT_CERT_ENV_VAR) else { return Ok(client) };
+        let key = non_empty_env_var(endpoint::CLIENT_KEY_ENV_VAR).map(read_file).transpose()?;
+        Ok(client.with_certificate(&ClientCertificate::from_pem(&read_file(chain)?, key.as_deref())?))
+    }
+
+    /// Presents `certificate` to nodes that ask for a client certificate. The access token still decides the
+    /// permissions. The returned client shares no connections with earlier clones.
+    #[must_use]
+    pub fn with_certificate(self, certificate: &ClientCertificate) -> Self {
+        let tls = present(self.tls.as_ref().clone(), Some(certificate));
+        Self { http: Http::direct_or_proxied(tls, self.connect_timeout), ..self }
     }
 
     /// Returns whether every endpoint uses HTTPS.
@@ -272,6 +291,8 @@ impl Client {
             None => endpoint::tls_config(options.authorities.as_deref(), uses_https)?,
         };
         Ok(Client {
+            tls: Arc::new(tls.clone()),
+            connect_timeout: options.connect_time_max,
             http: Http::direct_or_proxied(tls, options.connect_time_max),
             authorization: options.token.as_deref().map(bearer_header).transpose()?,
             endpoint_has_succeeded: endpoints.iter().map(|_| AtomicBool::new(false)).collect(),
@@ -406,6 +427,9 @@ impl Client {
                 && !reason.contains(cause)
             {
                 reason = format!("{reason}: {cause}");
+            }
+            if describe_certificate_refusal(&reason).is_some() {
+                return Error::Unreachable { endpoint: endpoint.as_str().to_owned(), reason, sent: false };
             }
             if has_succeeded.is_some_and(|has_succeeded| has_succeeded.load(Ordering::Relaxed)) {
                 return interrupted_error(endpoint.as_str(), &reason, sent);

@@ -141,7 +141,7 @@ fn describe_interruption(endpoint: &str, reason: &str, sent: bool, is_write: boo
 }
 
 fn describe_unreachable(endpoint: &str, reason: &str, sent: bool, is_write: bool) -> String {
-    if let Some(message) = describe_tls_error(reason, sent) {
+    if let Some(message) = describe_tls_error(endpoint, reason, sent) {
         return format!("{endpoint} {message}");
     }
     let cause = root_cause(reason);
@@ -169,11 +169,13 @@ fn describe_unreachable(endpoint: &str, reason: &str, sent: bool, is_write: bool
 
 // TLS errors.
 
-const UNKNOWN_CA_HINT: &str =
-    "pass the issuing CA with --ca, and check that the port is not the gossip port (use 7710, not 7711)";
+const UNKNOWN_CA_HINT: &str = "pass the issuing CA with --ca";
 
-const CLIENT_CERTIFICATE_HINT: &str = "this command cannot present a client certificate: use a node's HTTP address (port 7710, not \
-                                       the gossip port 7711), or a proxy address that requires none";
+const CLIENT_CERTIFICATE_HINT: &str = "pass a valid one with --client-cert and --client-key";
+
+/// The TLS failures that a gossip port causes too.
+const GOSSIP_PORT_ERRORS: [&str; 5] =
+    ["UnknownIssuer", "BadSignature", "handshake eof", "CertificateRequired", "HandshakeFailure"];
 
 /// Known TLS failures, as (substring of the TLS library's error, diagnosis, suggested fix).
 const TLS_ERRORS: &[(&str, &str, &str)] = &[
@@ -217,9 +219,8 @@ const TLS_ERRORS: &[(&str, &str, &str)] = &[
     (
         "handshake eof",
         "closed the connection during the TLS handshake",
-        "use a node's HTTP address (port 7710, not the gossip port 7711), with http:// if it does not support HTTPS",
+        "try again, or use http:// if it does not support HTTPS",
     ),
-    (CERTIFICATE_REQUIRED_ALERT, "requires a client certificate", CLIENT_CERTIFICATE_HINT),
     ("HandshakeFailure", "refused the handshake and may need a client certificate", CLIENT_CERTIFICATE_HINT),
     ("UnrecognisedName", "does not recognize this host name", "use the host name in its certificate"),
     ("ProtocolVersion", TLS_VERSION_DIAGNOSIS, TLS_VERSION_HINT),
@@ -230,20 +231,27 @@ const TLS_VERSION_DIAGNOSIS: &str = "has no compatible TLS 1.2 or 1.3 configurat
 const TLS_VERSION_HINT: &str =
     "enable TLS 1.2 or 1.3 on the server, or use the node's own address as --endpoint";
 
-/// The only TLS alert that can arrive after the client has sent its request. The server sends this alert
-/// without reading the request, so the request had no effect.
-const CERTIFICATE_REQUIRED_ALERT: &str = "CertificateRequired";
-
 /// Like [`error_message`], but returns `None` unless the TLS handshake failed.
 pub fn tls_error_message(error: &Error) -> Option<String> {
     let Error::Unreachable { endpoint, reason, sent } = error else { return None };
-    describe_tls_error(reason, *sent).map(|message| sanitize(&format!("{endpoint} {message}")))
+    describe_tls_error(endpoint, reason, *sent).map(|message| sanitize(&format!("{endpoint} {message}")))
 }
 
 /// Returns a diagnosis and a suggested fix, or `None` if the error is not a TLS error.
-fn describe_tls_error(reason: &str, sent: bool) -> Option<String> {
-    if sent && !reason.contains(CERTIFICATE_REQUIRED_ALERT) {
-        return None;
+fn describe_tls_error(endpoint: &str, reason: &str, sent: bool) -> Option<String> {
+    let mut message = diagnose_tls_error(reason).filter(|_| !sent)?;
+    let port = endpoint.rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
+    if !matches!(port, None | Some(443 | 7710))
+        && GOSSIP_PORT_ERRORS.iter().any(|error| reason.contains(error))
+    {
+        message += "; also check that this is an HTTP port, not the gossip port 7711";
+    }
+    Some(message)
+}
+
+fn diagnose_tls_error(reason: &str) -> Option<String> {
+    if let Some(diagnosis) = client::describe_certificate_refusal(reason) {
+        return Some(format!("{diagnosis}; {CLIENT_CERTIFICATE_HINT}"));
     }
     if reason.contains("not valid for name") {
         return Some(describe_name_mismatch(reason));
@@ -344,6 +352,6 @@ mod tests {
             reason: "client error (Connect): invalid peer certificate: UnknownIssuer".into(),
             sent: false,
         };
-        assert!(error_message(error, false).contains("; pass the issuing CA with --ca"));
+        assert!(error_message(error, false).ends_with("; pass the issuing CA with --ca"));
     }
 }

@@ -21,8 +21,10 @@ use super::values::{closest_match, has_unexpanded_variable};
 use super::{Settings, SettingsError, table};
 
 /// The variables that start with `MANGROVE_` but are not node settings.
-const NON_SETTING_VARIABLES: [&str; 7] = [
+const NON_SETTING_VARIABLES: [&str; 9] = [
     "MANGROVE_CA",
+    "MANGROVE_CLIENT_CERT",
+    "MANGROVE_CLIENT_KEY",
     // The build needs this variable, and Cargo also passes it to the binaries that it runs.
     "MANGROVE_COMMIT",
     "MANGROVE_CONFIG",

@@ -396,6 +396,25 @@ define_settings! {
             example: "",
         }
 
+        follow_cert: Option<PathBuf> {
+            summary: "The client certificate that the follower presents to its upstreams and seeds, in PEM",
+            details: "The file is read again after a failed connection.",
+            syntax: FILE,
+            expected: PATH_EXPECTED,
+            default: None,
+            default_help: "no client certificate",
+            example: "/etc/mangrove/client.crt",
+        }
+
+        follow_key: Option<PathBuf> {
+            summary: "The private key of follow_cert, in PEM",
+            syntax: FILE,
+            expected: PATH_EXPECTED,
+            default: None,
+            default_help: "the file of follow_cert",
+            example: "/etc/mangrove/client.key",
+        }
+
         follow_ca: Option<PathBuf> {
             summary: "The certificate authority that signs the HTTPS certificates of the nodes in follow, in PEM",
             syntax: FILE,
@@ -502,6 +521,17 @@ define_settings! {
             default: None,
             default_help: "plain HTTP",
             example: "/etc/mangrove/http.key",
+        }
+
+        http_client_ca: Option<PathBuf> {
+            summary: "Require a client certificate from one of the certificate authorities in this PEM file",
+            details: "It applies to all connections to the HTTP and Redis ports, including health probes and \
+                followers. Access tokens still decide the permissions. The file is reloaded while the node runs.",
+            syntax: FILE,
+            expected: PATH_EXPECTED,
+            default: None,
+            default_help: "no client certificates",
+            example: "/etc/mangrove/clients-ca.crt",
         }
 
         tls_cert: Option<PathBuf> {

@@ -119,8 +119,9 @@ fn sample_file_lists_every_setting_at_its_default() {
     assert_eq!((settings.name.as_str(), settings.join.len()), ("n1", 2));
     assert_eq!(settings.advertise.take().as_deref(), Some("10.0.0.1:7711"));
     assert_eq!(settings.zone.take().unwrap().as_str(), "eu-west");
-    let Settings { secret_file, http_cert, http_key, tls_cert, tls_key, tls_ca, .. } = &mut settings;
-    for file in [secret_file, http_cert, http_key, tls_cert, tls_key, tls_ca] {
+    let Settings { secret_file, http_cert, http_key, http_client_ca, tls_cert, tls_key, tls_ca, .. } =
+        &mut settings;
+    for file in [secret_file, http_cert, http_key, http_client_ca, tls_cert, tls_key, tls_ca] {
         assert!(file.take().is_some_and(|file| file.starts_with("/etc/mangrove")));
     }
     // `connections_each_max` is the limit per client address.

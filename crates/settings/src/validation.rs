@@ -192,6 +192,7 @@ fn reject_follower_settings(
         ("staleness_max", settings.staleness_max.is_some()),
         ("follow_token", settings.follow_token.is_some()),
         ("follow_token_file", settings.follow_token_file.is_some()),
+        ("follow_cert", settings.follow_cert.is_some()),
         ("follow_ca", settings.follow_ca.is_some()),
     ]);
     follower_setting.map_or(Ok(()), |key| {
@@ -249,6 +250,18 @@ fn validate_client_security(
             "http_cert and http_key must be set together: set both, or neither to serve plain HTTP"
                 .to_owned(),
         ));
+    }
+    if settings.http_client_ca.is_some() && settings.http_cert.is_none() {
+        return Err(SettingsError(format!(
+            "{} needs HTTPS: add --http-cert and --http-key",
+            describe_source("http_client_ca")
+        )));
+    }
+    if settings.follow_key.is_some() && settings.follow_cert.is_none() {
+        return Err(SettingsError(format!(
+            "{} needs its certificate: add --follow-cert",
+            describe_source("follow_key")
+        )));
     }
     if settings.require_token && !settings.has_secret() && !settings.is_follower() {
         return Err(SettingsError(format!(

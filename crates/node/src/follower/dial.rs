@@ -74,10 +74,15 @@ impl Dialer {
         &self,
         address: Address,
     ) -> impl Future<Output = Result<Box<dyn FollowerConnection>, DialError>> + Send + use<> {
+        let certificate = self.seed_client.certificate();
         let client = match address.certificate_hash {
-            Some(hash) => Http::pinned(move |certificate| blake3::hash(certificate) == hash, CONNECT_TIMEOUT),
+            Some(hash) => Http::pinned_with_certificate(
+                move |presented| blake3::hash(presented) == hash,
+                certificate.as_ref(),
+                CONNECT_TIMEOUT,
+            ),
             None if address.is_https() && !self.seed_client.trusts_authorities => {
-                Http::for_nodes(None, true, CONNECT_TIMEOUT)
+                Http::for_nodes_with_certificate(None, true, certificate.as_ref(), CONNECT_TIMEOUT)
             }
             None => Ok(self.seed_client.get()),
         };
@@ -134,6 +139,11 @@ pub(super) fn root_cause(error: &dyn std::error::Error) -> String {
 
 fn unreachable_error(error: &dyn std::error::Error) -> DialError {
     let cause = root_cause(error);
+    if let Some(diagnosis) = client::describe_certificate_refusal(&cause) {
+        return DialError::Unreachable(format!(
+            "it {diagnosis}; pass a valid one with --follow-cert and --follow-key"
+        ));
+    }
     let advice = if cause.contains("UnknownIssuer") { "; pass the issuing CA with --follow-ca" } else { "" };
     DialError::Unreachable(cause + advice)
 }

@@ -46,7 +46,7 @@
 {{- end -}}
 
 {{- $reserved := list "name" "data_dir" "http" "http_names" "gossip" "advertise" "join" "found" "rejoin" "require_data" "insecure"
-    "secret" "secret_file" "require_token" "http_cert" "http_key" "follow" "relay" "follow_token" "follow_token_file" "follow_ca" -}}
+    "secret" "secret_file" "require_token" "http_cert" "http_key" "http_client_ca" "follow" "relay" "follow_token" "follow_token_file" "follow_ca" -}}
 {{- range $path, $settings := dict "settings" .Values.settings "followers.settings" .Values.followers.settings -}}
   {{- range $key, $_ := $settings -}}
     {{- if has $key $reserved -}}

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use transport::{certificate, crypto_provider};
 
 use super::credentials::{read_setting_file, warn_if_world_accessible};
-use super::reload;
+use super::{client_ca, reload};
 use crate::host::tasks;
 
 struct CertificatePaths {
@@ -113,13 +113,19 @@ pub async fn start(settings: &Settings, stop: &CancellationToken) -> Result<Opti
     resolver.warn_on_host_mismatch(&certified_key);
     let config = TlsConfig::new(crypto_provider(), &resolver)
         .map_err(|error| FatalError::InvalidSettings(format!("TLS cannot be used: {error}")))?;
+    let config = Arc::new(config);
+    if let Some(path) = &settings.http_client_ca {
+        client_ca::start(path.clone(), Arc::clone(&config), stop)
+            .await
+            .map_err(FatalError::InvalidSettings)?;
+    }
     let reloading_resolver = Arc::clone(&resolver);
     tasks::spawn(stop.clone().run_until_cancelled_owned(async move {
         let error_suffix = "the node keeps serving the previous certificate";
         reload::poll_for_changes(pem, || paths.read(), |pem| reloading_resolver.replace(pem), error_suffix)
             .await;
     }));
-    Ok(Some(HttpsConfig { config: Arc::new(config), resolver }))
+    Ok(Some(HttpsConfig { config, resolver }))
 }
 
 impl CertificatePaths {

@@ -1,5 +1,6 @@
 //! The secrets and certificates of a node, which can be replaced while it runs.
 
+mod client_ca;
 pub mod credentials;
 pub mod https;
 pub mod reload;

@@ -1,0 +1,4 @@
+//! Tests the rotation of access tokens, the notices of their expiry, and client certificates.
+
+pub mod certificates;
+pub mod tokens;

@@ -1,0 +1,139 @@
+//! Tests `mangrove token rotate`, and what the status and the metrics say about tokens.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use hyper::Method;
+use jiff::Timestamp;
+
+use crate::support::{
+    Api, WAIT_TIMEOUT, assert_fails, operator_token, parse_json, run_cli_with_token,
+    start_with_access_tokens, wait_until,
+};
+
+const DAY_S: i64 = 24 * 60 * 60;
+
+fn fetch(api: Api, token: &str, target: &str) -> (u16, String) {
+    let bearer = format!("Bearer {}", token.trim());
+    let response = api.send(Method::GET, target, &[("authorization", &bearer)], "").unwrap();
+    (response.status, response.text())
+}
+
+#[track_caller]
+fn wait_for_status(api: Api, token: &str, expected: u16) {
+    wait_until(format!("a listing returns {expected}"), WAIT_TIMEOUT, || {
+        let (status, text) = fetch(api, token, "/v1/kv?prefix=app/");
+        if status == expected { Ok(()) } else { Err(text) }
+    });
+}
+
+/// Rotates a token at `member`, and checks which of its secrets `other` accepts.
+pub fn check_overlap(operator: &str, member: Api, other: Api) {
+    let token = |api, arguments: &[&str]| {
+        run_cli_with_token(operator, api, &[&["token"], arguments].concat()).expect_code(0).stdout_text()
+    };
+    let first = token(member, &["new", "web", "--read=app/"]);
+    let [second, third] = [(); 2].map(|()| token(member, &["rotate", "web"]));
+    for secret in [&third, &second, &first] {
+        wait_for_status(other, secret, 200);
+        assert_eq!(fetch(other, secret, "/v1/kv/etc").0, 403);
+    }
+    let fourth = token(member, &["rotate", "web", "--overlap=1s"]);
+    // A later rotation must not extend that overlap.
+    let fifth = token(member, &["rotate", "web"]);
+    for (secret, status) in [(&first, 401), (&second, 401), (&third, 401), (&fifth, 200), (&fourth, 200)] {
+        wait_for_status(other, secret, status);
+    }
+    let sixth = token(member, &["rotate", "web", "--overlap=0s"]);
+    assert_eq!(fetch(member, &fifth, "/v1/kv/app/a").0, 401);
+    let seventh = token(member, &["rotate", "web"]);
+    wait_for_status(other, &seventh, 200);
+    token(other, &["revoke", "web"]);
+    for secret in [&sixth, &seventh] {
+        wait_for_status(member, secret, 401);
+    }
+}
+
+#[test]
+fn previous_tokens_last_for_the_overlap_and_a_revoked_one_never_returns() {
+    let (mut cluster, secret) = start_with_access_tokens(3);
+    let (operator, n1, n3) = (operator_token(&secret), cluster.api(0), cluster.api(2));
+    check_overlap(&operator, n1, n3);
+
+    let operate = |api, arguments: &[&str]| run_cli_with_token(&operator, api, arguments);
+    cluster.nodes[2].stop();
+    cluster.nodes[2].flags.push("--allow-drills".to_owned());
+    cluster.nodes[2].start_and_wait();
+    let leaked = operate(n1, &["token", "new", "leaked", "--read"]).expect_code(0).stdout_text();
+    wait_for_status(n3, &leaked, 200);
+    operate(n3, &["drill", "isolate", "--node=n3", "--for=5m"]).expect_code(0);
+    operate(n1, &["token", "revoke", "leaked"]).expect_code(0);
+    assert_fails(operate(n3, &["token", "rotate", "leaked"]), 1, "needs a majority");
+    cluster.nodes[2].stop();
+    cluster.nodes[2].start_and_wait();
+    operate(n3, &["token", "rotate", "leaked"]).expect_code(1);
+    wait_for_status(n3, &leaked, 401);
+}
+
+#[test]
+fn expiry_is_announced_until_the_token_is_rotated_and_a_follower_takes_the_new_one() {
+    let (mut cluster, secret) = start_with_access_tokens(1);
+    cluster.nodes[0].stop();
+    cluster.nodes[0].flags.push("--followers-max=1".to_owned());
+    cluster.nodes[0].start_and_wait();
+    let (operator, api, file) = (operator_token(&secret), cluster.api(0), cluster.temp_dir().join("token"));
+    let operate = |arguments: &[&str]| run_cli_with_token(&operator, api, arguments);
+    let wait_for_notice = |notice: &str| {
+        wait_until(notice, WAIT_TIMEOUT, || {
+            let text = operate(&["status"]).stdout_text();
+            if text.contains(notice) { Ok(text) } else { Err(text) }
+        })
+    };
+    let assert_days_left = |days: i64| {
+        let (_, metrics) = fetch(api, &operator, "/metrics");
+        let series = "mangrove_token_expiry_timestamp_seconds{token=\"fleet\"} ";
+        let values: Vec<i64> =
+            metrics.lines().filter_map(|line| line.strip_prefix(series)?.parse().ok()).collect();
+        let expected = Timestamp::now().as_second() + days * DAY_S;
+        assert!(matches!(values[..], [value] if value.abs_diff(expected) < 600), "{values:?}, {expected}");
+    };
+    let output = format!("--output={}", file.display());
+    let create = ["token", "new", "fleet", "--follow", "--ttl=3d", &output];
+    assert!(operate(&create).expect_code(0).stdout.is_empty());
+    assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    let first = fs::read_to_string(&file).unwrap();
+    assert_fails(operate(&create), 1, "mangrove token rotate");
+    for (arguments, code, reason) in [
+        (["fleet", "--ttl=0s", &output], 1, "100 years"),
+        (["fleet", "--overlap=0s", &format!("{output}/below")], 2, "cannot be written"),
+        (["nobody", "--ttl=1h", &output], 1, "No access token is called"),
+        (["operator", "--ttl=1h", &output], 2, "cluster secret"),
+    ] {
+        assert_fails(operate(&[&["token", "rotate"], &arguments[..]].concat()), code, reason);
+    }
+    assert_fails(run_cli_with_token(&first, api, &["token", "rotate", "fleet"]), 1, "--admin");
+    assert_eq!(fs::read_to_string(&file).unwrap(), first);
+    wait_for_notice("`mangrove token rotate fleet`");
+    assert_days_left(3);
+    assert_eq!(
+        [&operator, &first].map(|token| fetch(api, token, "/v1/cluster").1.contains("secrets")),
+        [true, false]
+    );
+
+    let follower = cluster.add_follower("f1", &[0], &[&format!("--follow-token-file={}", file.display())]);
+    cluster.nodes[follower].start_and_wait();
+    operate(&["token", "rotate", "fleet", "--ttl=90d"]).expect_code(0);
+    let text = wait_for_notice("the previous token of fleet expires");
+    assert!(!text.contains("token rotate") && !text.contains("conflict"), "{text}");
+    assert_days_left(90);
+    operate(&["token", "rotate", "fleet", "--overlap=0s", &output]).expect_code(0);
+    cluster.nodes[follower].wait_log("following upstream=", 2);
+    for value in ["1", "2"] {
+        let headers = [("authorization", &*format!("Bearer {operator}"))];
+        assert!(api.send(Method::PUT, "/v1/kv/k?add=true", &headers, value).unwrap().is_success());
+    }
+    assert!(!wait_for_notice("1 key has conflicting values").contains("expires"));
+    assert_days_left(90);
+    assert_eq!(parse_json(&operate(&["status", "--json"]))["members"][0]["keys"], 1);
+    cluster.nodes[follower].wait_view("the key", |view| view.keys == 1);
+}
