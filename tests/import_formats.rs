@@ -3,11 +3,14 @@
 
 use std::fs;
 use std::io::Write;
+use std::process::Command;
 
 use serde_json::{Value, json};
 
 use crate::export_import::synthetic_export;
-use crate::support::{Cluster, CommandOutput, assert_fails, parse_json, run_cli};
+use crate::support::{
+    Cluster, CommandOutput, WAIT_TIMEOUT, assert_fails, mangrove, parse_json, run, run_cli,
+};
 
 fn gzip(bytes: &[u8]) -> Vec<u8> {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
@@ -100,7 +103,11 @@ fn unusable_files_are_explained_and_write_nothing() {
     for (bytes, expected) in [
         (&altered[..], "checksum"),
         (&dump.as_bytes()[..dump.len() - 1], "is cut short"),
-        (b"\xff\xfe[\0]\0", "UTF-16"),
+        (b"\xff\xfe[\0]", "UTF-16 text is cut short"),
+        (b"\xff\xfe[\0\0\xd8]\0", "UTF-16 text is invalid"),
+        (&[gzip(b"[]"), vec![0, 0, 1]].concat(), "data follows the padding"),
+        // This frame has the window of `zstd --long=31`.
+        (b"\x28\xb5\x2f\xfd\0\xa8\x11\0\0[]", "decompress it first, with zstd -d --long=31"),
         (b"a\n1\n", "-w json"),
         (br#"[{"key": "a", "value": "text"}]"#, "missing field `flags`"),
         (br#"{"kvs": [{"key": "YQ=="}, {"key": "a b"}]}"#, "invalid base64 at line 1"),
@@ -115,4 +122,81 @@ fn unusable_files_are_explained_and_write_nothing() {
     }
     assert_fails(run_on(&cluster, &dump, &["export", "--verify"]), 2, "import --dry-run");
     assert!(cluster.api(0).list_keys("").is_empty());
+}
+
+#[test]
+fn reads_the_consul_api_and_utf16_and_padded_gzip() {
+    let (cluster, folders) = (Cluster::start(1, &[]), ["le", "be", "gzip"]);
+    let [little, big, plain] = folders.map(|folder| {
+        let records = json!([
+            {"LockIndex": 0, "Key": format!("{folder}/"), "Flags": 0, "Value": null, "Namespace": "default"},
+            {"Key": format!("{folder}/é🌳"), "Flags": 1, "Value": "b25l\n".repeat(2_000), "Session": "adf4238a"},
+            {"key": format!("{folder}/k"), "flags": 0, "value": "", "namespace": "shop", "partition": "eu"},
+        ]);
+        format!("\u{feff}{records:#}")
+    });
+    let files = [
+        little.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        zstd(&Vec::from_iter(big.encode_utf16().flat_map(u16::to_be_bytes))),
+        [gzip(plain.as_bytes()), vec![0; 10_240]].concat(),
+    ];
+    for (folder, bytes) in folders.into_iter().zip(files) {
+        let report = parse_json(&run_on(&cluster, bytes, &["import"]).expect_code(0));
+        assert_eq!(report["brought"], 3);
+        for loss in ["flags", "session", "namespace", "partition"] {
+            assert_eq!(report["not_kept"][loss]["count"], 1, "{report}");
+        }
+        assert_eq!(
+            cluster.api(0).get_text(&format!("{folder}/%C3%A9%F0%9F%8C%B3")),
+            Some("one".repeat(2_000))
+        );
+    }
+}
+
+#[test]
+fn import_without_a_matching_key_gives_a_hint() {
+    let cluster = Cluster::start(1, &[]);
+    let stderr =
+        |bytes: &[u8], prefix| run_on(&cluster, bytes, &["import", "--prefix", prefix]).expect_code(0).stderr;
+    let dump = consul_export(&["/a", "/config/b", "/z"]).to_string().into_bytes();
+    assert!(!stderr(&dump, "/config/").contains("warning"));
+    for bytes in [&dump[..], &cluster.api(0).fetch("/v1/export").unwrap().body] {
+        assert!(stderr(bytes, "config/").contains("starts with config/; it has keys such as /config/b"));
+    }
+    assert!(stderr(br#"{"header": {}}"#, "").contains("etcdctl get needs --prefix"));
+}
+
+#[test]
+fn incomplete_etcd_dump_empties_no_value_and_is_no_success() {
+    let cluster = Cluster::start(1, &[]);
+    let (api, restore) = (cluster.api(0), ["import", "--restore", "--yes"]);
+    // The keys are `a` and `b`.
+    let keys_only = r#"{"kvs": [{"key": "YQ=="}, {"key": "Yg=="}]}"#;
+    api.put("a", "mine");
+    assert_fails(run_on(&cluster, keys_only, &restore), 2, "--keys-only");
+    let (mut piped, input) = (mangrove(), fs::File::open(cluster.temp_dir().join("input")).unwrap());
+    piped.args(restore).args(["-", "--endpoint", &cluster.nodes[0].url()]).stdin(input);
+    assert_fails(run(&mut piped, WAIT_TIMEOUT), 2, "--keys-only");
+    assert_eq!([api.get_text("a"), api.get_text("b")], [Some("mine".to_owned()), None]);
+
+    // One value shows that the other is really empty.
+    let limited = r#"{"kvs": [{"key": "YQ=="}, {"key": "Yg==", "value": "MQ=="}], "more": true}"#;
+    assert_eq!(parse_json(&run_on(&cluster, limited, &restore).expect_code(3))["partial"], true);
+    assert_eq!(["a", "b"].map(|key| api.get_text(key).unwrap()), ["", "1"]);
+    // Keys without values are restored if that replaces nothing.
+    run_on(&cluster, r#"{"kvs": [{"key": "YQ=="}, {"key": "Yw=="}]}"#, &restore).expect_code(0);
+    assert_eq!(api.list_keys(""), ["a", "b", "c"]);
+}
+
+#[test]
+#[ignore = "heavy: .ci/run heavy runs it"]
+fn dump_with_large_values_is_imported_in_256_mib() {
+    let cluster = Cluster::start(1, &["--value-bytes-max", "16MiB"]);
+    let (file, value) = (cluster.temp_dir().join("input"), "AAAA".repeat((14 << 20) / 3));
+    let records = (0..12).map(|key| format!(r#"{{"key": "{key}", "flags": 0, "value": "{value}"}}"#));
+    fs::write(&file, format!("[{}]", Vec::from_iter(records).join(","))).unwrap();
+    let mut command = Command::new("sh");
+    command.args(["-c", r#"ulimit -d 262144 && exec "$0" "$@""#, env!("CARGO_BIN_EXE_mangrove"), "import"]);
+    run(command.arg(file).args(["--endpoint", &cluster.nodes[0].url()]), 10 * WAIT_TIMEOUT).expect_code(0);
+    assert_eq!(cluster.api(0).list_keys("").len(), 12);
 }

@@ -352,6 +352,7 @@ async fn compare_with_cluster(
         prefix: &[],
         deletes_added: false,
         imports_tokens: false,
+        is_unattended: false,
         json,
     };
     let dry_run_report =

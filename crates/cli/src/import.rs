@@ -1,5 +1,6 @@
 //! `mangrove import`: imports an export file, or stores each readable file in a directory tree as a key.
 
+mod decode;
 mod dump;
 mod exclude;
 mod export_file;
@@ -43,12 +44,12 @@ const CONSECUTIVE_FAILURES_MAX: usize = 20;
 
 /// Import an export file, or all readable files in a directory with their paths as keys
 ///
-/// The file may come from `mangrove export`, `consul kv export` or `etcdctl get --prefix '' -w json`, and may be
-/// compressed with gzip or Zstandard.
+/// The file may come from `mangrove export`, `consul kv export`, Consul's HTTP API or
+/// `etcdctl get --prefix '' -w json`, and may be compressed with gzip or Zstandard.
 ///
 /// Values that already exist are not written again, so an import is safe to repeat. By default, importing an
 /// export keeps newer values and does not undo deletes; see --restore and --bring-back. Exits with 3 if files
-/// were skipped.
+/// were skipped, or if etcd had more keys than the file.
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
     /// The export file, or - for stdin

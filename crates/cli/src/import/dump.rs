@@ -1,12 +1,13 @@
-//! Parses a *dump*, the JSON that `consul kv export` or `etcdctl get -w json` prints.
+//! Parses a *dump*, the JSON that `consul kv export`, Consul's HTTP API or `etcdctl get -w json` prints.
 //!
 //! A dump is one document of any size. Serde cannot pause inside a document, so a thread parses it and passes the
-//! records through a short queue.
+//! records on in batches. It stays at most one batch ahead.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::io::{self, BufReader, Read};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::iter::Flatten;
+use std::sync::mpsc::{IntoIter, SyncSender, sync_channel};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -18,7 +19,8 @@ use super::input::SUPPORTED_FORMATS;
 
 /// The limit on the JSON of one record. In base64, it holds a little less than the largest possible value.
 const RECORD_BYTES_MAX: u64 = 20 << 20;
-const QUEUED_RECORDS_MAX: usize = 8;
+/// A batch ends with the record that brings its JSON to this size.
+const BATCH_BYTES: u64 = 64 << 10;
 /// Serde's messages quote the input, which may be long.
 const MESSAGE_CHARS_MAX: usize = 200;
 
@@ -28,12 +30,17 @@ const MESSAGE_CHARS_MAX: usize = 200;
 pub(super) enum Loss {
     Flags,
     Lease,
+    Session,
+    Namespace,
+    Partition,
 }
 
 pub(super) struct Record {
     pub(super) key: Vec<u8>,
     pub(super) value: Vec<u8>,
-    pub(super) loss: Option<Loss>,
+    pub(super) losses: Vec<Loss>,
+    /// etcdctl prints an empty value and one that `--keys-only` has omitted in the same way.
+    pub(super) may_lack_value: bool,
 }
 
 pub(super) enum DumpItem {
@@ -43,13 +50,20 @@ pub(super) enum DumpItem {
     End { is_partial: bool },
 }
 
-/// Starts parsing. The last message is [`DumpItem::End`] or an error, which can follow the file's name.
-pub(super) fn parse_in_background(
-    input: Box<dyn Read + Send>,
-) -> io::Result<Receiver<Result<DumpItem, String>>> {
-    let (sender, receiver) = sync_channel(QUEUED_RECORDS_MAX);
+type Batch = Vec<Result<DumpItem, String>>;
+pub(super) type DumpItems = Flatten<IntoIter<Batch>>;
+
+/// Starts parsing. The last item is [`DumpItem::End`] or an error, which can follow the file's name.
+pub(super) fn parse_in_background(input: Box<dyn Read + Send>) -> io::Result<DumpItems> {
+    let (sender, receiver) = sync_channel(0);
     std::thread::Builder::new().spawn(move || {
-        let parser = Parser { sender, offset: Cell::new(0), record_start: Cell::new(0) };
+        let parser = Parser {
+            sender,
+            batch: RefCell::default(),
+            batch_start: Cell::new(0),
+            offset: Cell::new(0),
+            record_start: Cell::new(0),
+        };
         let mut json = serde_json::Deserializer::from_reader(BufReader::new(LimitedReader(input, &parser)));
         let result = json.deserialize_any(&parser).map_err(|error| describe_error(&error));
         let trailing_text =
@@ -58,9 +72,11 @@ pub(super) fn parse_in_background(
             Err(error) if error.is_io() => Err(describe_error(&error)),
             result => result.map(|()| end).map_err(trailing_text),
         };
-        let _ = parser.sender.send(result.and_then(check_end));
+        let mut batch = parser.batch.take();
+        batch.push(result.and_then(check_end));
+        let _ = parser.sender.send(batch);
     })?;
-    Ok(receiver)
+    Ok(receiver.into_iter().flatten())
 }
 
 fn describe_error(error: &serde_json::Error) -> String {
@@ -72,13 +88,40 @@ fn describe_error(error: &serde_json::Error) -> String {
     }
 }
 
+/// The aliases are the names in Consul's HTTP API.
 #[derive(Deserialize)]
 struct ConsulRecord {
+    #[serde(alias = "Key")]
     key: String,
     /// This field is required, so that the plain values of some other JSON array are not mistaken for base64.
+    #[serde(alias = "Flags")]
     flags: u64,
-    #[serde(deserialize_with = "decode_base64")]
+    #[serde(alias = "Value", deserialize_with = "decode_base64")]
     value: Vec<u8>,
+    #[serde(alias = "Session")]
+    session: Option<String>,
+    #[serde(alias = "Namespace")]
+    namespace: Option<String>,
+    #[serde(alias = "Partition")]
+    partition: Option<String>,
+}
+
+impl From<ConsulRecord> for Record {
+    fn from(ConsulRecord { key, flags, value, session, namespace, partition }: ConsulRecord) -> Self {
+        let is_set = |name: Option<String>| !matches!(name.as_deref(), None | Some("" | "default"));
+        let losses = [
+            (flags != 0).then_some(Loss::Flags),
+            is_set(session).then_some(Loss::Session),
+            is_set(namespace).then_some(Loss::Namespace),
+            is_set(partition).then_some(Loss::Partition),
+        ];
+        Self {
+            key: key.into_bytes(),
+            value,
+            losses: losses.into_iter().flatten().collect(),
+            may_lack_value: false,
+        }
+    }
 }
 
 /// etcdctl omits empty values and leases of zero.
@@ -92,12 +135,35 @@ struct EtcdRecord {
 }
 
 fn decode_base64<'de, D: Deserializer<'de>>(json: D) -> Result<Vec<u8>, D::Error> {
-    let text = Option::<String>::deserialize(json)?.unwrap_or_default();
-    STANDARD.decode(text).map_err(|_| D::Error::custom("invalid base64"))
+    json.deserialize_any(Base64Visitor)
+}
+
+/// Decodes a string or null, without a copy of the string.
+struct Base64Visitor;
+
+impl Visitor<'_> for Base64Visitor {
+    type Value = Vec<u8>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a string")
+    }
+
+    fn visit_unit<E: Error>(self) -> Result<Vec<u8>, E> {
+        Ok(Vec::new())
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<Vec<u8>, E> {
+        // The program `base64` wraps its lines, which Consul accepts.
+        let decode_wrapped = |_| STANDARD.decode(text.replace(['\r', '\n'], ""));
+        STANDARD.decode(text).or_else(decode_wrapped).map_err(|_| E::custom("invalid base64"))
+    }
 }
 
 struct Parser {
-    sender: SyncSender<Result<DumpItem, String>>,
+    sender: SyncSender<Batch>,
+    batch: RefCell<Batch>,
+    /// The value of `offset` at the end of the previous batch.
+    batch_start: Cell<u64>,
     offset: Cell<u64>,
     /// The value of `offset` at the end of the previous record.
     record_start: Cell<u64>,
@@ -105,8 +171,14 @@ struct Parser {
 
 impl Parser {
     fn emit<E: Error>(&self, record: Record) -> Result<(), E> {
-        self.record_start.set(self.offset.get());
-        self.sender.send(Ok(DumpItem::Record(record, self.offset.get()))).map_err(E::custom)
+        let offset = self.offset.get();
+        self.record_start.set(offset);
+        self.batch.borrow_mut().push(Ok(DumpItem::Record(record, offset)));
+        if offset - self.batch_start.get() < BATCH_BYTES {
+            return Ok(());
+        }
+        self.batch_start.set(offset);
+        self.sender.send(self.batch.take()).map_err(E::custom)
     }
 }
 
@@ -119,8 +191,8 @@ impl<'de> Visitor<'de> for &Parser {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut records: A) -> Result<DumpItem, A::Error> {
-        while let Some(ConsulRecord { key, flags, value }) = records.next_element()? {
-            self.emit(Record { key: key.into_bytes(), value, loss: (flags != 0).then_some(Loss::Flags) })?;
+        while let Some(record) = records.next_element::<ConsulRecord>()? {
+            self.emit(record.into())?;
         }
         Ok(DumpItem::End { is_partial: false })
     }
@@ -161,7 +233,8 @@ impl<'de> Visitor<'de> for EtcdRecords<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut records: A) -> Result<(), A::Error> {
         while let Some(EtcdRecord { key, value, lease }) = records.next_element()? {
-            self.0.emit(Record { key, value, loss: lease.filter(|id| *id != 0).map(|_| Loss::Lease) })?;
+            let losses = Vec::from_iter(lease.filter(|id| *id != 0).map(|_| Loss::Lease));
+            self.0.emit(Record { key, may_lack_value: value.is_empty(), value, losses })?;
         }
         Ok(())
     }
@@ -186,18 +259,18 @@ mod tests {
 
     #[test]
     fn ignores_a_lease_of_zero_and_names_a_second_document() {
-        let items =
+        let mut items =
             parse_in_background(Box::new(&br#"{"kvs": [{"key": "YQ==", "lease": 0}]} {"kvs": []}"#[..]))
                 .unwrap();
-        assert!(matches!(items.recv().unwrap(), Ok(DumpItem::Record(record, _)) if record.loss.is_none()));
-        assert!(matches!(items.recv().unwrap(), Err(reason) if reason.contains("one output at a time")));
+        assert!(matches!(items.next().unwrap(), Ok(DumpItem::Record(record, _)) if record.losses.is_empty()));
+        assert!(matches!(items.next().unwrap(), Err(reason) if reason.contains("one output at a time")));
     }
 
     #[test]
     fn yields_records_before_the_end_and_stops_in_an_endless_one() {
         let start = br#"{"kvs": [{"key": "YQ=="}, {"key": ""#;
-        let items = parse_in_background(Box::new(start.chain(io::repeat(b'A')))).unwrap();
-        assert!(matches!(items.recv().unwrap(), Ok(DumpItem::Record(record, _)) if record.key == b"a"));
-        assert!(matches!(items.recv().unwrap(), Err(reason) if reason.contains("longer than 20 MiB")));
+        let mut items = parse_in_background(Box::new(start.chain(io::repeat(b'A')))).unwrap();
+        assert!(matches!(items.next().unwrap(), Ok(DumpItem::Record(record, _)) if record.key == b"a"));
+        assert!(matches!(items.next().unwrap(), Err(reason) if reason.contains("longer than 20 MiB")));
     }
 }

@@ -102,6 +102,7 @@ pub(super) async fn run(
         prefix,
         deletes_added: arguments.delete_added,
         imports_tokens: arguments.tokens,
+        is_unattended: arguments.yes,
         json,
     };
     let report = if arguments.restore {
@@ -114,12 +115,18 @@ pub(super) async fn run(
             "warning: the export has no valid access token; only an admin's export of all keys contains them",
         );
     }
+    if let Some(hint) = &report.empty_result_hint {
+        output::print_stderr(&format!("warning: {hint}"));
+    }
     if json {
         output::print_json(&report)?;
     } else {
         output::print(report.render(arguments.dry_run, Screen::stdout()))?;
     }
     match report.refused_entries {
+        0 if report.dump.is_some_and(|dump| dump.is_partial) => Err(CliError::Partial(
+            "the file lacks some of etcd's keys: run etcdctl without --limit".to_owned(),
+        )),
         0 => Ok(()),
         count => Err(CliError::Failed(format!(
             "{} refused for the reasons above: fix the causes and run the import again; {}",
@@ -165,6 +172,8 @@ pub(crate) struct ImportJob<'a> {
     /// Whether a restore deletes the keys that the file lacks.
     pub(crate) deletes_added: bool,
     pub(crate) imports_tokens: bool,
+    /// Whether a restore starts without a preview, so that nobody has seen its warnings.
+    pub(crate) is_unattended: bool,
     pub(crate) json: bool,
 }
 
@@ -198,7 +207,8 @@ impl ImportJob<'_> {
                 Ok(None) | Err(_) => true,
             };
             if should_send {
-                let finished_chunk = std::mem::replace(&mut chunk, ImportChunk::new(&file, offset));
+                let mut finished_chunk = std::mem::replace(&mut chunk, ImportChunk::new(&file, offset));
+                finished_chunk.must_not_overwrite = self.is_unattended && file.may_lack_values;
                 finished_chunk.send(self.remote, mode, &mut report).await?;
                 let processed = report.entries;
                 progress.update(offset, || format!("{processed} keys, {}", format_bytes(offset)));
@@ -223,7 +233,11 @@ impl ImportJob<'_> {
                     report.record_processed(1, 1);
                     report.record_refusal(refused);
                 }
-                Ok(None) => return Ok(ImportReport { dump: file.into_dump_report(), ..report }),
+                Ok(None) => {
+                    report.empty_result_hint =
+                        file.explain_empty_result().filter(|_| self.start_offset.is_none());
+                    return Ok(ImportReport { dump: file.into_dump_report(), ..report });
+                }
                 Err(error) => {
                     let reason = error.message().unwrap_or_default();
                     let progress_text = report.describe_progress(mode.is_dry_run());
@@ -271,6 +285,8 @@ struct ImportChunk {
     value_count: u64,
     /// The byte offset of the first entry in the source file, if an import can resume there.
     offset: Option<u64>,
+    /// Whether a restore fails instead of replacing a value, because the entries may lack theirs.
+    must_not_overwrite: bool,
 }
 
 impl ImportChunk {
@@ -285,6 +301,7 @@ impl ImportChunk {
             key_count: 0,
             value_count: 0,
             offset: (!file.is_dump()).then_some(offset),
+            must_not_overwrite: false,
         }
     }
 
@@ -326,16 +343,27 @@ impl ImportChunk {
         }
         // The trailer of a chunk has a placeholder root hash and no range hashes.
         self.writer.finish(&Default::default(), &[], &mut self.bytes);
-        let imported = import_with_retry(&remote.client, self.bytes.into(), mode).await.map_err(|error| {
+        let explain = |error: CliError| {
             let reason = error.message().unwrap_or_default();
             let progress_text = report.describe_progress(mode.is_dry_run());
-            let describe = |offset| (format!(" at byte {offset}"), format!(", from the beginning or with --from {offset}"));
+            let describe = |offset| {
+                (format!(" at byte {offset}"), format!(", from the beginning or with --from {offset}"))
+            };
             let (position, start) = self.offset.map(describe).unwrap_or_default();
             CliError::Failed(format!(
                 "the import stopped{position}: {reason}. Progress so far: {progress_text}. Run it again{start}: {}",
                 rerun_note(matches!(mode, ImportMode::Restore { .. }))
             ))
-        })?;
+        };
+        let bytes = Bytes::from(self.bytes);
+        if self.must_not_overwrite && matches!(mode, ImportMode::Restore { dry_run: false }) {
+            let preview =
+                import_with_retry(&remote.client, bytes.clone(), ImportMode::Restore { dry_run: true });
+            if preview.await.map_err(explain)?.restored > 0 {
+                return Err(missing_values_error(report));
+            }
+        }
+        let imported = import_with_retry(&remote.client, bytes, mode).await.map_err(explain)?;
         if let ImportMode::Tokens { .. } = mode {
             report.tokens += imported.brought + imported.brought_back + imported.there;
             report.tokens_replaced += imported.newer;
@@ -348,6 +376,15 @@ impl ImportChunk {
     }
 }
 
+fn missing_values_error(report: &ImportReport) -> CliError {
+    let reason = "the keys have no values, as after etcdctl get --keys-only, so the restore would empty existing values. \
+                  If you intend that, restore from a file without --yes, and confirm";
+    match report.written_count() {
+        0 => CliError::Refused(reason.to_owned()),
+        _ => CliError::Failed(format!("{reason}. Progress so far: {}", report.describe_progress(false))),
+    }
+}
+
 /// Runs `import --restore`, which resets keys to their state in the export regardless of later writes. Unless
 /// `--yes` is set, a dry run first finds the destructive changes for the user to confirm.
 async fn restore(job: &ImportJob<'_>, arguments: &FromExportArgs) -> Result<ImportReport, CliError> {
@@ -357,7 +394,8 @@ async fn restore(job: &ImportJob<'_>, arguments: &FromExportArgs) -> Result<Impo
             return Ok(preview);
         }
         if let Some(prompt) = preview.describe_destructive_changes() {
-            for warning in preview.dump.iter().flat_map(DumpReport::warnings) {
+            for warning in preview.dump.iter().flat_map(DumpReport::warnings).chain(preview.empty_result_hint)
+            {
                 output::print_stderr(&format!("warning: {warning}"));
             }
             output::confirm(arguments.yes, /* require_yes_without_terminal */ true, &prompt)?;
@@ -516,6 +554,8 @@ pub(crate) struct ImportReport {
     tokens_skipped: u64,
     #[serde(flatten)]
     dump: Option<DumpReport>,
+    #[serde(skip)]
+    empty_result_hint: Option<String>,
     /// The prefix that the import covered.
     #[serde(skip)]
     prefix: Vec<u8>,

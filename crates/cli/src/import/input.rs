@@ -4,9 +4,9 @@ use std::fs::File;
 use std::io::{self, Cursor, Read, Seek, SeekFrom};
 use std::path::Path;
 
-use flate2::read::MultiGzDecoder;
 use model::text::strip_bom;
 
+use super::decode::{GzipReader, Utf16Reader};
 use crate::error::CliError;
 
 /// The number of bytes from which the format is recognized.
@@ -41,8 +41,6 @@ const OTHER_FORMATS: &[(usize, &[u8], &str)] = &[
     (0, b"\xfd7zXZ\0", "compressed with xz: decompress it first"),
     (0, b"BZh", "compressed with bzip2: decompress it first"),
     (0, b"\x04\x22\x4d\x18", "compressed with LZ4: decompress it first"),
-    (0, b"\xff\xfe", "UTF-16 text: save it as UTF-8"),
-    (0, b"\xfe\xff", "UTF-16 text: save it as UTF-8"),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +53,7 @@ pub(super) struct Input {
     pub(super) format: Format,
     /// The uncompressed contents, without a byte-order mark.
     pub(super) bytes: Box<dyn Read + Send>,
-    /// The size of the contents, or 0 if they are compressed or come from a pipe.
+    /// The size of the contents, or 0 if they are compressed, are UTF-16 or come from a pipe.
     pub(super) size_bytes: u64,
 }
 
@@ -75,10 +73,10 @@ impl Input {
             bytes = Box::new(file);
         }
         let mut head = read_head(&mut bytes).map_err(|error| read_error(path, &error))?;
-        let decompression_error = |error| CliError::Failed(format!("{name} cannot be decompressed: {error}"));
+        let decompression_error = |error| decompression_error(path, &error);
         for _ in 0..COMPRESSION_LAYERS_MAX {
             bytes = match head.as_slice() {
-                [0x1f, 0x8b, ..] => Box::new(MultiGzDecoder::new(Cursor::new(head).chain(bytes))),
+                [0x1f, 0x8b, ..] => Box::new(GzipReader::new(Cursor::new(head).chain(bytes))),
                 // The second signature is that of a skippable frame, with which pzstd starts its files.
                 [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
                     Box::new(zstd::Decoder::new(Cursor::new(head).chain(bytes)).map_err(decompression_error)?)
@@ -86,6 +84,13 @@ impl Input {
                 _ => break,
             };
             (head, size_bytes) = (read_head(&mut bytes).map_err(decompression_error)?, 0);
+        }
+        if let [0xff, 0xfe, ..] | [0xfe, 0xff, ..] = head.as_slice() {
+            let to_code_unit =
+                if head.starts_with(&[0xff]) { u16::from_le_bytes } else { u16::from_be_bytes };
+            bytes = Box::new(Utf16Reader::new(Cursor::new(head).chain(bytes), to_code_unit));
+            let text_error = |error| CliError::Failed(format!("{name} cannot be read: {error}"));
+            (head, size_bytes) = (read_head(&mut bytes).map_err(text_error)?, 0);
         }
         let head = strip_bom(&head).unwrap_or(&head).to_vec();
         let format = recognize(&head).map_err(|reason| CliError::Failed(format!("{name} is {reason}")))?;
@@ -108,6 +113,13 @@ impl Input {
 
 fn read_error(path: &Path, error: &io::Error) -> CliError {
     CliError::Refused(format!("{} cannot be read: {error}", path.display()))
+}
+
+fn decompression_error(path: &Path, error: &io::Error) -> CliError {
+    // Zstandard refuses a window above 128 MiB, which bounds the memory of an import.
+    let is_window_too_large = error.to_string().contains("too much memory");
+    let advice = if is_window_too_large { "; decompress it first, with zstd -d --long=31" } else { "" };
+    CliError::Failed(format!("{} cannot be decompressed: {error}{advice}", path.display()))
 }
 
 fn read_head(input: impl Read) -> io::Result<Vec<u8>> {

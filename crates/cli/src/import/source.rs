@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::mpsc::Receiver;
 
 use client::Refused;
 use command::output_file::is_readable_only_once;
@@ -15,7 +14,7 @@ use model::{
 };
 use serde::Serialize;
 
-use super::dump::{DumpItem, Loss, Record, parse_in_background};
+use super::dump::{DumpItem, DumpItems, Loss, Record, parse_in_background};
 use super::export_file::ExportFile;
 use super::input::{Format, Input};
 use crate::error::CliError;
@@ -30,19 +29,41 @@ const KEY_EXCERPT_BYTES: usize = 100;
 
 pub(super) struct Source<'a> {
     path: &'a Path,
-    /// Entries without this prefix are skipped.
-    prefix: &'a [u8],
+    filter: PrefixFilter<'a>,
     reader: Reader,
     pub(super) header: ExportHeader,
     /// The size of the input, or 0 if it is unknown.
     pub(super) size_bytes: u64,
     /// The offset of the next entry. It is approximate for a dump.
     pub(super) offset: u64,
+    /// Whether all records so far could come from `etcdctl get --keys-only`.
+    pub(super) may_lack_values: bool,
+}
+
+/// Selects the keys with a prefix, and remembers enough to explain an empty result.
+struct PrefixFilter<'a> {
+    prefix: &'a [u8],
+    has_match: bool,
+    /// A key that did not match. One that contains the prefix is preferred.
+    example: Option<Vec<u8>>,
+}
+
+impl PrefixFilter<'_> {
+    fn accepts(&mut self, key: &[u8]) -> bool {
+        let is_match = key.starts_with(self.prefix);
+        self.has_match |= is_match;
+        if !self.has_match
+            && (self.example.is_none() || key.windows(self.prefix.len()).any(|part| part == self.prefix))
+        {
+            self.example = Some(key.get(..KEY_EXCERPT_BYTES).unwrap_or(key).to_vec());
+        }
+        is_match
+    }
 }
 
 enum Reader {
     Export(Box<ExportFile>),
-    Dump(Receiver<Result<DumpItem, String>>, DumpReport),
+    Dump(DumpItems, DumpReport),
 }
 
 impl<'a> Source<'a> {
@@ -70,7 +91,9 @@ impl<'a> Source<'a> {
                 (header, 0, Reader::Dump(items, DumpReport::default()))
             }
         };
-        Ok(Self { path, prefix, reader, header, size_bytes, offset })
+        let filter = PrefixFilter { prefix, has_match: false, example: None };
+        let may_lack_values = matches!(reader, Reader::Dump(..));
+        Ok(Self { path, filter, reader, header, size_bytes, offset, may_lack_values })
     }
 
     pub(super) fn is_dump(&self) -> bool {
@@ -79,10 +102,11 @@ impl<'a> Source<'a> {
 
     /// Reads a second copy of a dump to its end, unless it comes from a pipe. The records of a dump have no
     /// checksums, so damage to a compressed one may show only there.
-    pub(super) fn check_dump(&self) -> Result<(), CliError> {
+    pub(super) fn check_dump(&mut self) -> Result<(), CliError> {
         if self.is_dump() && !is_readable_only_once(self.path) {
-            let mut copy = Self::open(self.path, self.prefix, None)?;
+            let mut copy = Self::open(self.path, self.filter.prefix, None)?;
             while copy.next_entry()?.is_some() {}
+            self.may_lack_values = copy.may_lack_values;
         }
         Ok(())
     }
@@ -94,19 +118,26 @@ impl<'a> Source<'a> {
                 Reader::Export(file) => {
                     let Some(item) = file.next_item()? else { return Ok(None) };
                     self.offset = file.offset();
-                    if let ExportItem::Entry(entry) = item
-                        && entry.key.as_bytes().starts_with(self.prefix)
-                    {
+                    let ExportItem::Entry(entry) = item else { continue };
+                    let key = entry.key.as_bytes();
+                    // An internal key would be a confusing example.
+                    let is_selected = if entry.key.is_reserved() {
+                        key.starts_with(self.filter.prefix)
+                    } else {
+                        self.filter.accepts(key)
+                    };
+                    if is_selected {
                         return Ok(Some(Ok(entry)));
                     }
                 }
                 Reader::Dump(items, report) => match items
-                    .recv()
-                    .unwrap_or_else(|_| Err("cannot be parsed".to_owned()))
+                    .next()
+                    .unwrap_or_else(|| Err("cannot be parsed".to_owned()))
                 {
                     Ok(DumpItem::Record(record, offset)) => {
                         self.offset = offset;
-                        if record.key.starts_with(self.prefix) {
+                        self.may_lack_values &= record.may_lack_value;
+                        if self.filter.accepts(&record.key) {
                             return Ok(Some(report.convert(record)));
                         }
                     }
@@ -119,6 +150,22 @@ impl<'a> Source<'a> {
                     }
                 },
             }
+        }
+    }
+
+    /// Explains why the file has yielded no key, if a mistake is likely.
+    pub(super) fn explain_empty_result(&self) -> Option<String> {
+        match &self.filter.example {
+            _ if self.filter.has_match => None,
+            Some(example) => Some(format!(
+                "no key in the file starts with {}; it has keys such as {}",
+                percent_encode(self.filter.prefix),
+                percent_encode(example)
+            )),
+            None => self.is_dump().then(|| {
+                "the file has no keys: check the prefix that you exported; etcdctl get needs --prefix"
+                    .to_owned()
+            }),
         }
     }
 
@@ -146,7 +193,7 @@ struct AffectedKeys {
 
 impl DumpReport {
     /// Converts a record to an entry, and notes what is lost.
-    fn convert(&mut self, Record { key, value, loss }: Record) -> Result<ExportEntry, Refused> {
+    fn convert(&mut self, Record { key, value, losses, .. }: Record) -> Result<ExportEntry, Refused> {
         let refuse =
             |reason| Refused { key: percent_encode(key.get(..KEY_EXCERPT_BYTES).unwrap_or(&key)), reason };
         let key = match Key::new(key.clone()) {
@@ -158,7 +205,7 @@ impl DumpReport {
                 return Err(refuse(format!("a key must have 1 to {KEY_BYTES_MAX} bytes, not {}", key.len())));
             }
         };
-        if let Some(loss) = loss {
+        for loss in losses {
             let affected = self.not_kept.entry(loss).or_default();
             affected.count += 1;
             if affected.keys.len() < LISTED_KEYS_MAX {
@@ -178,6 +225,9 @@ impl DumpReport {
             let what = match loss {
                 Loss::Flags => format!("the flags of {count}"),
                 Loss::Lease => format!("the lease of {count}, which will not expire"),
+                Loss::Session => format!("the session of {count}, which will neither be locked nor expire"),
+                Loss::Namespace => format!("the namespace of {count}, so equal names become one key"),
+                Loss::Partition => format!("the partition of {count}, so equal names become one key"),
             };
             let more = if keys.len() > SHOWN_KEYS_MAX { " and more (see --json)" } else { "" };
             lines.push(format!(
