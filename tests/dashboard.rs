@@ -126,6 +126,7 @@ fn shows_and_resolves_siblings_and_deletes_key() {
     let cluster = Cluster::start(2, FLAGS);
     let (api, browser) = (cluster.api(0), Browser::start());
     browser.open(api, "/dashboard/keys");
+    browser.click("#new summary");
     browser.type_text("#name", "menu/today & tomorrow");
     browser.type_text("#value", "soup");
     browser.click(".write button");
@@ -148,6 +149,7 @@ fn shows_and_resolves_siblings_and_deletes_key() {
 
     // A form must not overwrite a value that it has not displayed.
     browser.open(api, "/dashboard/keys");
+    browser.click("#new summary");
     browser.type_text("#name", "menu/today & tomorrow");
     browser.type_text("#value", "nothing");
     browser.click(".write button");
@@ -276,6 +278,7 @@ fn sign_in_grants_token_permissions_until_revoked() {
 
     let submit_write = |key: &str, expected: &str| {
         browser.open(api, "/dashboard/keys");
+        browser.click("#new summary");
         browser.type_text("#name", key);
         browser.type_text("#value", "soup");
         browser.click(".write button");
@@ -305,6 +308,12 @@ fn missing_follower_is_counted_and_can_be_searched() {
     assert!(!browser.wait_text("#roster tbody", "shop-17").contains("depot"));
     browser.open(cluster.api(0), "/dashboard/followers");
     check_layout_and_screenshot(&browser, "followers");
+    browser.emulate(PHONE.0, PHONE.1, "light");
+    let label_offsets = browser.run_script(
+        "const middle = (element) => { const box = element.getBoundingClientRect(); return box.top + box.height / 2; };
+         return [...document.querySelectorAll('label')].map(label => Math.round(Math.abs(middle(label) - middle(label.control))))",
+    );
+    assert_eq!(label_offsets, serde_json::json!([0, 0, 0]), "each label must stand beside its field");
     browser.type_text("#name", "HAMBURG");
     browser.click("#roster button");
     wait_until("only the match is listed", WAIT_TIMEOUT, || match browser.text("#roster tbody") {
@@ -366,6 +375,7 @@ fn new_key_is_created_in_the_open_folder() {
     let (api, browser) = (cluster.api(0), Browser::start());
     for folder in ["folder/", "caf%C3%A9%20100%25/", "%FF%0A/"] {
         browser.open(api, &format!("/dashboard/keys?prefix={folder}"));
+        browser.click("#new summary");
         browser.run_script("document.querySelector('#name').value += 'new key'");
         browser.type_text("#value", "soup");
         browser.click(".write button");
@@ -499,5 +509,118 @@ fn key_page_shows_diffs_and_undoes_a_change() {
     cluster.nodes[1].stop();
     browser.open(api, "/dashboard/key?key=flags/ui");
     browser.wait_text("#history", "incomplete. n2 did not respond");
+    assert_eq!(browser.take_console_log(), [""; 0]);
+}
+
+#[test]
+fn every_page_asks_for_a_token_and_only_admins_see_the_tokens() {
+    let (cluster, secret) = start_with_access_tokens(1);
+    let (api, admin_token) = (cluster.api(0), operator_token(&secret));
+    let get = |token: &str, path: &str| {
+        api.send(Method::GET, path, &[("authorization", &format!("Bearer {}", token.trim()))], "").unwrap()
+    };
+    let overview = get(&admin_token, "/").text();
+    let links = overview.split("<a href=\"").skip(1).filter_map(|rest| rest.split('"').next());
+    let paths: Vec<&str> = links.filter(|path| path.starts_with('/')).collect();
+    assert!(paths.contains(&"/dashboard/followers") && paths.contains(&"/dashboard/tokens"), "{paths:?}");
+    for path in paths {
+        let page = api.fetch(path).unwrap();
+        assert!(page.status == 401 && page.text().contains("Sign in"), "{path}: {}", page.text());
+    }
+    let reader = run_cli_with_token(&admin_token, api, &["token", "new", "web", "--read"])
+        .expect_code(0)
+        .stdout_text();
+    assert!(!get(&reader, "/").text().contains("/dashboard/tokens"));
+    assert_eq!(get(&reader, "/dashboard/tokens").status, 403);
+}
+
+fn sign_in(browser: &Browser, access_token: &str) {
+    browser.wait_text("h1", "Sign in");
+    browser.type_text("#token", access_token);
+    browser.click("#sign-in button");
+    browser.wait_text("body", "You are signed in");
+}
+
+#[test]
+#[ignore = "needs Chromium: .ci/run browser"]
+fn admin_creates_and_revokes_a_token() {
+    let (cluster, secret) = start_with_access_tokens(1);
+    let (api, browser) = (cluster.api(0), Browser::start());
+    browser.open(api, "/");
+    sign_in(&browser, &operator_token(&secret));
+    browser.open(api, "/dashboard/tokens");
+    browser.click("#new summary");
+    for (field, text) in [("#name", "web"), ("#read", "*"), ("#write", "<b> ü/\n\nmenu/\n"), ("#ttl", "soon")]
+    {
+        browser.type_text(field, text);
+    }
+    browser.click("#new button");
+    browser.wait_text("#new output", "duration");
+    browser.type_text("#ttl", "60h");
+    browser.click("#new button");
+    browser.wait_text("#tokens", "in 2 days");
+    assert_eq!(texts(&browser, "#tokens td div"), ["read all keys", "write <b> ü/…", "write menu/…"]);
+    let access_token = browser.text("#created pre");
+    let put = |key| run_cli_with_token(&access_token, api, &["put", key, "v"]).status.success();
+    assert_eq!([put("<b> ü/a"), put("other")], [true, false]);
+    browser.click("#tokens summary");
+    check_layout_and_screenshot(&browser, "tokens");
+    browser.click("#tokens .danger");
+    browser.wait_text("#tokens", "no tokens");
+    assert!(!put("menu/a"));
+
+    browser.click("#new summary");
+    for (holder, right) in
+        [("agent", "report"), ("leaf", "follow"), ("relay", "follow\nrelay"), ("admin", "administer")]
+    {
+        browser.type_text("#name", holder);
+        browser.click(&format!("option[value={holder}]"));
+        browser.click("#new button");
+        browser.wait_text("#tokens", right);
+    }
+}
+
+#[test]
+#[ignore = "needs Chromium: .ci/run browser"]
+fn link_to_another_member_uses_the_session_there() {
+    let (cluster, secret) = start_with_access_tokens(2);
+    let (browser, admin_token) = (Browser::start(), operator_token(&secret));
+    browser.open(cluster.api(1), "/");
+    sign_in(&browser, &admin_token);
+    // For a browser, `localhost` is another site than `127.0.0.1`.
+    browser.run_script(&format!("location.assign('http://localhost:{}/')", cluster.api(0).address.port()));
+    sign_in(&browser, &admin_token);
+    browser.wait_text("#members a", "n2");
+    browser.click("#members a");
+    browser.wait_text("header", "Mangrove on n2");
+}
+
+#[test]
+#[ignore = "needs Chromium: .ci/run browser"]
+fn key_list_shows_values_and_expiry_below_a_form_that_checks_json() {
+    let cluster = Cluster::start(1, FLAGS);
+    let (api, browser) = (cluster.api(0), Browser::start());
+    api.put("key-binary", b"\x89PNG".to_vec());
+    api.put("key-long", "東".repeat(1_000));
+    api.put("key-session?ttl=60h", "<b>Ada</b>");
+    for page in ["/dashboard/keys?search=key", "/dashboard/keys"] {
+        browser.open(api, page);
+        assert_eq!(texts(&browser, ".excerpt"), [&format!("{}…", "東".repeat(26)), "<b>Ada</b>"]);
+        assert_eq!(texts(&browser, ".keys td:last-child small"), ["expires in 2 days"]);
+    }
+    assert!(browser.text("#new ~ .scrolls").contains("key-long"), "the form must precede the keys");
+    browser.click("#new summary");
+    for (field, text) in [("#name", "flag"), ("#value", r#"{"enabled":tru"#), ("#type", "application/json")] {
+        browser.type_text(field, text);
+    }
+    browser.click(".write button");
+    browser.wait_text(".write output", "not valid JSON");
+    assert_eq!(api.get_text("flag"), None);
+    check_layout_and_screenshot(&browser, "values");
+    browser.click(".write output button");
+    browser.wait_text("#key pre", r#"{"enabled":tru"#);
+    browser.type_text("#value", r#"{"enabled":true}"#);
+    browser.click(".write button");
+    browser.wait_text("#key pre", "true}");
     assert_eq!(browser.take_console_log(), [""; 0]);
 }

@@ -45,6 +45,12 @@ pub(super) fn time_ago(at_ms: u64, now_ms: u64) -> Markup {
     html! { time datetime=(datetime) title=(utc_time(at_ms, now_ms)) { (text) } }
 }
 
+/// Like `time_ago`, for a time in the future: `in 9 s`.
+pub(super) fn time_until(at_ms: u64, now_ms: u64) -> Markup {
+    let datetime = rfc3339(at_ms).unwrap_or_default();
+    html! { time datetime=(datetime) title=(utc_time(at_ms, now_ms)) { "in " (duration(at_ms.saturating_sub(now_ms))) } }
+}
+
 /// Formats a count with its noun, such as `1 key` or `2,000 keys`.
 pub(super) fn pluralize(count: u64, singular: &str, plural: &str) -> String {
     format!("{} {}", format_count(count), if count == 1 { singular } else { plural })
@@ -92,7 +98,7 @@ pub(super) fn display_name(name: &[u8]) -> String {
 
 /// Returns false for control characters, and for invisible characters that change the direction or appearance
 /// of the surrounding text.
-fn is_printable(character: char) -> bool {
+pub(super) fn is_printable(character: char) -> bool {
     !character.is_control()
         && !matches!(character, '\u{ad}' | '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
             | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}')

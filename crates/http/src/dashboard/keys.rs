@@ -10,28 +10,30 @@ use model::Key;
 use service::{GetResponse, ListItem, ListPage, ListRow, SiblingData};
 
 use super::collections::render_collection;
-use super::format::{self, format_bytes, pluralize, time_ago, utc_time};
+use super::format::{self, format_bytes, pluralize, time_ago, time_until, utc_time};
 
 pub(super) const KEYS_PER_PAGE: usize = 100;
 /// The maximum length of a displayed text value. The download link returns the complete value.
 const VALUE_PREVIEW_BYTES: usize = 32 * 1024;
 /// The number of bytes of a binary value that are displayed in hex.
 const HEX_PREVIEW_BYTES: usize = 256;
+/// The number of bytes of a value that a list of keys displays.
+pub(super) const EXCERPT_BYTES: usize = 80;
 
 /// Renders one page of a listing, and a form for writing a new key.
 pub(super) fn render_listing(page: &ListPage, prefix: &[u8], now_ms: u64) -> Markup {
     html! {
         section #keys {
             (render_heading(prefix, ""))
+            details #new {
+                summary { "Write a key" }
+                (render_write_form(WriteTarget::NewKey { prefix }, None, &WritePrecondition::default()))
+            }
             @if page.rows.is_empty() { p.quiet { "No keys have this prefix." } }
             (render_table(&page.rows, prefix, now_ms))
             @if let Some(next) = &page.next_page_key {
                 p.more { a rel="next" href={ "/dashboard/keys?prefix=" (format::percent_encode(prefix)) "&start=" (next.to_percent()) } { "Next page" } }
             }
-        }
-        section #new {
-            h2 { "Write a key" }
-            (render_write_form(WriteTarget::NewKey { prefix }, None, &WritePrecondition::default()))
         }
     }
 }
@@ -61,7 +63,7 @@ pub(super) fn render_table(rows: &[ListRow], prefix: &[u8], now_ms: u64) -> Mark
         @if !rows.is_empty() {
             div.scrolls {
                 table.keys {
-                    thead { tr { th { "key" } th.number { "size" } th { "type" } th { "written" } } }
+                    thead { tr { th { "key" } th { "value" } th { "type" } th { "written" } } }
                     tbody { @for row in rows { (render_row(row, prefix, now_ms)) } }
                 }
             }
@@ -122,10 +124,23 @@ fn relative_key(key: &Key, prefix: &[u8]) -> String {
 fn render_metadata(item: &ListItem, now_ms: u64) -> Markup {
     // The dot is the ID of the write, and `hlc` is its hybrid logical clock timestamp.
     html! {
-        td.number { (format_bytes(item.size)) }
+        td { @if let Some(text) = excerpt(item) { bdi.excerpt { (text) } } small { (format_bytes(item.size)) } }
         td { bdi { (item.content_type.as_deref().map_or("\u{2013}", type_label)) } @if item.sibling_count > 1 { " " span.state.differs { (item.sibling_count) " siblings" } } }
-        td { (time_ago(item.dot.hlc.millis(), now_ms)) }
+        td {
+            (time_ago(item.dot.hlc.millis(), now_ms))
+            @if let Some(expires_ms) = item.expires_ms { small { "expires " (time_until(expires_ms, now_ms)) } }
+        }
     }
+}
+
+/// Returns the start of a text or a counter. Hashes and sets have none, because their JSON form is encoded.
+fn excerpt(item: &ListItem) -> Option<String> {
+    let is_collection = matches!(item.content_type.as_deref().and_then(api::type_name), Some("hash" | "set"));
+    let value = item.value.as_ref().filter(|_| !is_collection)?;
+    let is_cut = item.size > EXCERPT_BYTES as u64;
+    let text = decode_start(value.get(..EXCERPT_BYTES).unwrap_or(value), is_cut)?;
+    let is_hidden = |character: char| !character.is_ascii_whitespace() && !format::is_printable(character);
+    Some(text.replace(is_hidden, "\u{fffd}") + if is_cut { "\u{2026}" } else { "" })
 }
 
 /// Returns `counter`, `hash` or `set` for such a value, and the media type for any other.
@@ -218,10 +233,14 @@ fn render_sibling(sibling: &SiblingData, key: &Key, now_ms: u64, is_winner: bool
 /// Returns the start of a value as text, or `None` if it is not valid UTF-8.
 fn preview_text(value: &[u8]) -> Option<&str> {
     let preview = value.get(..VALUE_PREVIEW_BYTES).unwrap_or(value);
+    decode_start(preview, preview.len() < value.len())
+}
+
+fn decode_start(preview: &[u8], is_cut: bool) -> Option<&str> {
     match std::str::from_utf8(preview) {
         Ok(text) => Some(text),
         // The preview ends in the middle of a multi-byte character.
-        Err(error) if preview.len() < value.len() && error.error_len().is_none() => {
+        Err(error) if is_cut && error.error_len().is_none() => {
             std::str::from_utf8(preview.get(..error.valid_up_to())?).ok()
         }
         Err(_) => None,

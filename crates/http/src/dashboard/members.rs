@@ -88,7 +88,7 @@ fn render_member_row(member: &MemberView, view: &ClusterView, now_ms: u64) -> Ma
         tr aria-current=[is_local.then_some("true")] {
             th scope="row" {
                 @if is_local { (member.name) }
-                @else if let Some(http) = &member.http { a href=(dashboard_url(http)) { (member.name) } }
+                @else if let Some(http) = &member.http { a href={ (dashboard_url(http)) "#from-member" } { (member.name) } }
                 @else { (member.name) }
                 @if let Some(zone) = &member.zone { " " small { "zone " (zone) } }
             }

@@ -14,6 +14,7 @@
 //! | `search` | the search by key name |
 //! | `conflicts` | the list of keys that have more than one value |
 //! | `collections` | the tables of hashes and sets |
+//! | `access_tokens` | the list of access tokens, and the forms that create and revoke them |
 //! | `sign_in` | the sign-in form, for nodes that require access tokens |
 //! | `format` | formatting of numbers, times and keys |
 //!
@@ -24,6 +25,7 @@
 //! There is no build step and no framework. To keep the overview up to date, the script receives new HTML as
 //! server-sent events and patches the parts of the DOM that differ.
 
+mod access_tokens;
 mod bundles;
 mod charts;
 mod collections;
@@ -103,6 +105,7 @@ pub(crate) async fn dashboard<S: Service>(
         "keys" => (Tab::Keys, keys_page(app, parts, access).boxed()),
         "key" => (Tab::Keys, key_page(app, parts, access).boxed()),
         "conflicts" => (Tab::Conflicts, conflicts_page(app, parts, access).boxed()),
+        "tokens" => (Tab::Tokens, access_tokens::page(app, parts, access).boxed()),
         name => return asset_response(name).ok_or_else(route_not_found),
     };
     // The page is rendered last, so that it is not held during a wait before it is charged to the memory budget.
@@ -225,8 +228,7 @@ async fn keys_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> 
             range,
             reverse: false,
             delimiter: b"/".to_vec(),
-            // Lists the metadata of each value, without the value itself.
-            show: Show::Heads,
+            show: Show::Values,
             limit: keys::KEYS_PER_PAGE,
         };
         app.service.list(access, request).await?
@@ -282,16 +284,18 @@ enum Tab {
     Conflicts,
     Followers,
     Bundles,
+    Tokens,
 }
 
 /// The navigation bar: each tab with its URL path and its label.
-const TABS: [(Tab, &str, &str); 6] = [
+const TABS: [(Tab, &str, &str); 7] = [
     (Tab::Overview, "/", "Overview"),
     (Tab::Differences, "/dashboard/differences", "Differences"),
     (Tab::Keys, "/dashboard/keys", "Keys"),
     (Tab::Conflicts, "/dashboard/conflicts", "Conflicts"),
     (Tab::Followers, "/dashboard/followers", "Followers"),
     (Tab::Bundles, "/dashboard/bundles", "Bundles"),
+    (Tab::Tokens, "/dashboard/tokens", "Tokens"),
 ];
 
 fn render_head(title: &str, is_live: bool) -> Markup {
@@ -330,8 +334,10 @@ fn render_layout<S: Service>(
     main: &Markup,
 ) -> Markup {
     let is_live = tab == Tab::Overview;
-    let tabs = TABS.into_iter().filter(|(item, ..)| {
-        matches!(item, Tab::Overview | Tab::Keys | Tab::Conflicts) || !app.service.is_follower()
+    let tabs = TABS.into_iter().filter(|(item, ..)| match item {
+        Tab::Overview | Tab::Keys | Tab::Conflicts => true,
+        Tab::Tokens if app.service.check_can_manage_access_tokens(access).is_err() => false,
+        _ => !app.service.is_follower(),
     });
     html! {
         (DOCTYPE)

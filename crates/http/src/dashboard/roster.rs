@@ -15,14 +15,15 @@ pub(super) fn render_page(view: &RosterView, filter: &RosterFilter) -> Markup {
             h1 { "Followers" }
             (render_counts(view.counts))
             form role="search" {
-                label for="name" { "Name" }
-                input #name name="name" value=[&filter.name] autocomplete="off" spellcheck="false" maxlength="63";
-                label for="zone" { "Zone" }
-                input #zone name="zone" value=[&filter.zone] autocomplete="off" spellcheck="false" maxlength="63";
-                label for="state" { "State" }
-                select #state name="state" {
-                    option { "any" }
-                    @for state in FollowerState::ALL { option selected[filter.state == Some(state)] { (state.name()) } }
+                @for (name, label, value) in [("name", "Name", &filter.name), ("zone", "Zone", &filter.zone)] {
+                    label.field { (label) input id=(name) name=(name) value=[value] autocomplete="off" spellcheck="false" maxlength="63"; }
+                }
+                label.field {
+                    "State"
+                    select #state name="state" {
+                        option { "any" }
+                        @for state in FollowerState::ALL { option selected[filter.state == Some(state)] { (state.name()) } }
+                    }
                 }
                 button { "Search" }
             }

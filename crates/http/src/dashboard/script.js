@@ -68,8 +68,17 @@ function encodeNewKey({ value, defaultValue, dataset }) {
   return value.startsWith(defaultValue) ? dataset.prefix + encodeURIComponent(value.slice(defaultValue.length)) : encodeURIComponent(value);
 }
 
+// Returns the syntax error in a value whose content type is JSON, or undefined.
+function findJsonError({ type, value }) {
+  try {
+    if (/^[^;]*[/+]json\s*(;|$)/i.test(type.value)) JSON.parse(value.value);
+  } catch (error) {
+    return error.message;
+  }
+}
+
 // Submits a write or a delete through the HTTP API. Browsers do not allow such requests from other origins.
-async function submitWrite(form) {
+async function submitWrite(form, button) {
   const { put, remove, context, match } = form.dataset;
   const key = remove ?? put ?? encodeNewKey(form.elements.key);
   // These headers ensure that the request replaces only the values that the page displayed.
@@ -79,6 +88,12 @@ async function submitWrite(form) {
   const { body, ttl } = remove === undefined ? buildPut(form) : { ttl: "" };
   if (ttl === undefined) {
     output.textContent = "The value has expired since this page was loaded, so nothing was written.";
+    return;
+  }
+  const jsonError = body && button?.name !== "anyway" && findJsonError(form.elements);
+  if (jsonError) {
+    const anyway = Object.assign(document.createElement("button"), { name: "anyway", textContent: "Write anyway" });
+    output.replaceChildren(`The value is not valid JSON, so nothing was written: ${jsonError}. `, anyway);
     return;
   }
   if (body && form.elements.type.value) headers["Content-Type"] = form.elements.type.value;
@@ -118,11 +133,61 @@ async function submitUndo(form) {
   else output.textContent = `Keys restored: ${restored}. ${problems.join(" ") || "Nothing is left to undo."}`;
 }
 
-for (const element of document.querySelectorAll("[data-script]")) element.hidden = false;
+// Sends a request that changes an access token. A successful response goes to `onSuccess`, and an error to the form.
+async function changeToken(form, path, request, onSuccess) {
+  const [output, button] = ["output", "button"].map((selector) => form.querySelector(selector));
+  output.textContent = "";
+  button.disabled = true;
+  try {
+    const response = await fetch(path, request);
+    if (response.ok) await onSuccess(response);
+    else output.textContent = (await response.json()).detail;
+  } catch {
+    output.textContent = "This node is not responding, so the list may be out of date.";
+  }
+  button.disabled = false;
+}
+
+function createToken(form) {
+  const { name, holder, read, write, ttl } = Object.fromEntries(new FormData(form));
+  const prefixes = (text) => text.split(/[\r\n]/).filter(Boolean).map((line) => (line === "*" ? "" : encodeURIComponent(line)));
+  const rights = { agent: { report: true }, leaf: { follow: "leaf" }, relay: { follow: "relay" }, admin: { admin: true } }[holder];
+  const body = JSON.stringify({ name, read: prefixes(read), write: prefixes(write), ttl: ttl || undefined, ...rights });
+  changeToken(form, "/v1/tokens", { method: "POST", headers: { "Content-Type": "application/json" }, body }, async (response) => {
+    const created = document.querySelector("#created");
+    created.querySelector("pre").textContent = (await response.json()).token;
+    created.querySelector("b").textContent = name;
+    created.hidden = false;
+    form.reset();
+    // The browser's Back button must not reveal the secret.
+    addEventListener("pagehide", () => {
+      created.hidden = true;
+      created.querySelector("pre").textContent = "";
+    });
+    // A reload would discard the secret, so only the list is replaced.
+    const page = new DOMParser().parseFromString(await (await fetch(location.href)).text(), "text/html");
+    document.querySelector("#tokens").replaceChildren(...page.querySelector("#tokens").childNodes);
+    revealScriptedElements();
+  });
+}
+
+function revokeToken(form) {
+  changeToken(form, `/v1/tokens/${form.dataset.revokes}`, { method: "DELETE" }, () => location.reload());
+}
+
+function revealScriptedElements() {
+  for (const element of document.querySelectorAll("[data-script]")) element.hidden = false;
+}
+
+revealScriptedElements();
+// A link from another member's host arrives without the cookie, which is `SameSite=Strict`. A request from this page has it.
+if (location.hash === "#from-member" && document.querySelector("#sign-in")) location.replace("/");
 document.addEventListener("submit", (event) => {
-  if (!event.target.matches("[data-writes], [data-undo]")) return;
+  const handlers = { writes: submitWrite, undo: submitUndo, createsToken: createToken, revokes: revokeToken };
+  const kind = Object.keys(handlers).find((name) => name in event.target.dataset);
+  if (!kind) return;
   event.preventDefault();
-  (event.target.matches("[data-undo]") ? submitUndo : submitWrite)(event.target);
+  handlers[kind](event.target, event.submitter);
 });
 document.addEventListener("click", (event) => {
   if (!event.target.matches(".use")) return;

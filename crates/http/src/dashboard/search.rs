@@ -12,7 +12,7 @@ use service::{Access, ListPage, ListRequest, ListRow, Service, ServiceError, Ser
 use tokio::time::Instant;
 
 use super::format::{display_key, percent_encode, pluralize};
-use super::keys::{KEYS_PER_PAGE, render_heading, render_table};
+use super::keys::{EXCERPT_BYTES, KEYS_PER_PAGE, render_heading, render_table};
 
 const KEYS_PER_READ: usize = 2_048;
 /// After this time, a request ends instead of reading more keys of a prefix.
@@ -64,9 +64,12 @@ pub(super) async fn search<S: Service>(
                 }
                 let end = Some([key.as_bytes(), &[0]].concat());
                 let (mut rows, _) =
-                    list(KeyRange { end, ..KeyRange::prefix(key.as_bytes()) }, Show::Heads).await?;
-                if let [ListRow::Key(_, Some(item))] = &rows[..] {
+                    list(KeyRange { end, ..KeyRange::prefix(key.as_bytes()) }, Show::Values).await?;
+                if let [ListRow::Key(_, Some(item))] = &mut rows[..] {
                     value_bytes += item.size;
+                    // The copy frees the rest of the value.
+                    item.value =
+                        item.value.take().map(|value| value.iter().copied().take(EXCERPT_BYTES).collect());
                 }
                 page.rows.append(&mut rows);
             }

@@ -20,7 +20,7 @@ use crate::problem::{Problem, ProblemKind};
 use crate::routes::route_not_found;
 use crate::target::{NoQuery, Query};
 
-use super::{asset_response, html_response, render_anonymous_page};
+use super::{TABS, asset_response, html_response, render_anonymous_page};
 
 /// The size limit for the form data, which is many times the size of an access token.
 const FORM_BYTES_MAX: usize = 1_024;
@@ -87,7 +87,9 @@ pub(crate) fn handle_unauthenticated(path: &str, problem: Problem) -> Result<Res
         (_, kind) if kind != ProblemKind::Unauthorized => Err(problem),
         // `live` is the overview's event stream, which cannot display a form.
         ("live", _) => Err(problem),
-        ("" | "differences" | "keys" | "key", _) => Ok(sign_in_prompt(None)),
+        _ if page_name == "key" || TABS.iter().any(|(_, tab_path, _)| *tab_path == path) => {
+            Ok(sign_in_prompt(None))
+        }
         _ => asset_response(page_name).ok_or_else(route_not_found),
     }
 }
