@@ -126,6 +126,38 @@ fn follower_replicates_through_a_proxy_that_passes_only_websockets() {
 }
 
 #[test]
+fn follower_blames_a_proxy_that_drops_the_upgrade() {
+    let mut cluster = Cluster::start(1, MEMBER_FLAGS);
+    let proxy = cluster.ports.next_address();
+    start_http_proxy(proxy, cluster.api(0).address, |head| {
+        ("", Some(head.replace("connection: upgrade", "connection: close")))
+    });
+    let index = cluster.add_follower("f1", &[0], &[]);
+    let follower = &mut cluster.nodes[index];
+    *follower.flags.last_mut().unwrap() = format!("http://{proxy}");
+    follower.start();
+    let log = follower.wait_log(&format!("{proxy} is behind a proxy that drops the upgrade headers"), 1);
+    assert!(!log.contains("too old"), "{log}");
+}
+
+#[test]
+fn refused_tunnel_names_the_port_and_not_the_password() {
+    let mut cluster = Cluster::new(1, &[]);
+    let ([ca_file, ..], proxy) = (renew_certificate(&cluster), cluster.ports.next_address());
+    start_http_proxy(proxy, cluster.api(0).address, |_| ("HTTP/1.1 403 Forbidden\r\n\r\n", None));
+    let index = cluster.add_follower("f1", &[0], &["--follow-ca", &ca_file]);
+    let follower = &mut cluster.nodes[index];
+    *follower.flags.last_mut().unwrap() = "https://store.test:7710".to_owned();
+    let mut command = follower.command();
+    let url = format!(r"http://CORP\ada:open@sesame@{proxy}");
+    command.envs([("HTTPS_PROXY", ""), ("https_proxy", &url), ("NO_PROXY", ""), ("no_proxy", "")]);
+    follower.start_with(command);
+    let text = follower.wait_log("refused CONNECT to port 7710", 1)
+        + &follower.api().fetch("/readyz").unwrap().text();
+    assert!(text.contains("only port 443") && !text.contains("sesame"), "{text}");
+}
+
+#[test]
 fn web_page_cannot_follow_through_a_websocket() {
     let cluster = Cluster::start(1, MEMBER_FLAGS);
     let headers = [

@@ -5,6 +5,7 @@
 //! returned to the caller, not followed.
 
 mod proxy;
+mod proxy_variables;
 mod stream;
 
 use std::error::Error as _;
@@ -18,7 +19,6 @@ use hyper::{HeaderMap, Request, StatusCode, Uri};
 use hyper_rustls::HttpsConnectorBuilder;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::{self, Client, ResponseFuture};
-use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -29,6 +29,7 @@ use tower::util::BoxCloneSyncService;
 use tower::{BoxError, Service, ServiceExt};
 
 use self::proxy::{ProxyConnector, connect_either, tunnel};
+use self::proxy_variables::matcher_from_env;
 pub(crate) use self::stream::ConnectionHistory;
 use self::stream::RecordingStream;
 use super::endpoint;
@@ -123,7 +124,7 @@ impl Http {
     /// Creates a client that uses the proxy in `HTTPS_PROXY` only for nodes that it cannot reach directly. Many machines have
     /// that variable for the internet, and do not list their nodes in `NO_PROXY`.
     pub(crate) fn direct_or_proxied(tls: ClientConfig, connect_timeout: Duration) -> Self {
-        let proxy = ProxyConnector::new(Matcher::from_env(), tcp_connector(connect_timeout));
+        let proxy = ProxyConnector::new(matcher_from_env(), tcp_connector(connect_timeout));
         let direct = Self::connector(tcp_connector(connect_timeout), tls.clone(), connect_timeout);
         let proxied = Self::connector(proxy.clone(), tls, connect_timeout);
         Self::with_connector(BoxCloneSyncService::new(tower::service_fn(move |server: Uri| {
@@ -162,7 +163,7 @@ impl Http {
     }
 
     fn with_proxy(tls: ClientConfig, connect_timeout: Duration) -> Self {
-        let connector = ProxyConnector::new(Matcher::from_env(), tcp_connector(connect_timeout));
+        let connector = ProxyConnector::new(matcher_from_env(), tcp_connector(connect_timeout));
         Self::with_connector(Self::connector(connector, tls, connect_timeout))
     }
 
@@ -225,7 +226,7 @@ impl Http {
     pub fn outside(server: &Uri, connect_timeout: Duration) -> Result<Self, Error> {
         let is_https = server.scheme_str() == Some("https");
         let tls = endpoint::tls_config(None, is_https)?;
-        let Some(proxy) = Matcher::from_env().intercept(server).filter(|_| is_https) else {
+        let Some(proxy) = matcher_from_env().intercept(server).filter(|_| is_https) else {
             return Ok(Self::new(tls, connect_timeout));
         };
         Ok(Self::with_connector(Self::connector(

@@ -100,7 +100,8 @@ pub enum Action {
 pub enum DialError {
     /// The network or TLS failed, with this error message.
     Unreachable(String),
-    /// The server does not know the protocol. It is too old, or is not a Mangrove node.
+    /// The server is too old, is not a Mangrove node, or is behind a proxy that drops the upgrade. The text says
+    /// which, and continues a sentence that starts with the URL.
     Unsupported(String),
     /// The node accepts no followers.
     Disabled,

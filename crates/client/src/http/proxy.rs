@@ -20,6 +20,7 @@ use crate::{Error, with_causes};
 
 /// How long a direct connection may take before the proxy is tried as well.
 const DIRECT_HEAD_START: Duration = Duration::from_millis(500);
+const HTTPS_PORT: u16 = 443;
 
 /// Decides for each connection whether it goes through the proxy.
 #[derive(Clone)]
@@ -53,17 +54,28 @@ impl Service<Uri> for ProxyConnector {
     fn call(&mut self, server: Uri) -> Self::Future {
         let direct = self.direct.clone();
         let Some(proxy) = self.proxy_for(&server) else { return direct.oneshot(server).err_into().boxed() };
+        let port = server.port_u16().unwrap_or(HTTPS_PORT);
         async move {
             // Callers report only the root cause, which would otherwise seem to concern the server.
             tunnel(&proxy, direct)?.oneshot(server).await.map_err(|error| {
                 let causes =
                     std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
                 let cause = causes.last().map(ToString::to_string).unwrap_or_default();
-                format!("the proxy {} in HTTPS_PROXY failed: {cause}", proxy.uri()).into()
+                format!("the proxy {} in HTTPS_PROXY failed: {}", proxy.uri(), explain_refusal(cause, port))
+                    .into()
             })
         }
         .boxed()
     }
+}
+
+/// hyper-util drops the status of a refused tunnel, and does not export its error type.
+fn explain_refusal(cause: String, port: u16) -> String {
+    if cause != "tunnel error: unsuccessful" {
+        return cause;
+    }
+    let hint = if port == HTTPS_PORT { "" } else { "; many proxies allow only port 443" };
+    format!("it refused CONNECT to port {port}, or cannot reach the node{hint}")
 }
 
 type Connecting = BoxFuture<'static, Result<RecordingStream, BoxError>>;

@@ -84,12 +84,7 @@ impl fmt::Display for Failure {
         let url = &self.url;
         match &self.kind {
             FailureKind::Dial(DialError::Unreachable(reason)) => write!(f, "{url} is unreachable: {reason}"),
-            FailureKind::Dial(DialError::Unsupported(reason)) => {
-                write!(
-                    f,
-                    "{url} is too old to serve followers, or is not the HTTP address of a node: {reason}"
-                )
-            }
+            FailureKind::Dial(DialError::Unsupported(reason)) => write!(f, "{url} {reason}"),
             FailureKind::Dial(DialError::Disabled) => {
                 write!(f, "{url} accepts no followers; start it with --followers-max")
             }

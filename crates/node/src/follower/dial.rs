@@ -187,6 +187,11 @@ fn to_dial_error(Refusal { status, problem }: Refusal) -> DialError {
     );
     let detail = detail.trim_end_matches('.').to_owned();
     let is_disabled = problem.is_some_and(|problem| problem.slug() == "followers-disabled");
+    let unknown_protocol = |detail: String| {
+        DialError::Unsupported(format!(
+            "is too old to serve followers, or is not the HTTP address of a node: {detail}"
+        ))
+    };
     match status {
         _ if is_disabled => DialError::Disabled,
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if !is_from_node => {
@@ -198,10 +203,12 @@ fn to_dial_error(Refusal { status, problem }: Refusal) -> DialError {
             detail.split(". ").next().unwrap_or_default()
         )),
         StatusCode::FORBIDDEN => DialError::Unauthorized(detail),
-        StatusCode::NOT_FOUND => DialError::Unsupported(format!("it answered {status}")),
+        StatusCode::NOT_FOUND => unknown_protocol(format!("it answered {status}")),
         StatusCode::SERVICE_UNAVAILABLE => DialError::NotReady(detail),
-        StatusCode::UPGRADE_REQUIRED => DialError::Unsupported(detail),
-        _ if status.is_success() => DialError::Unsupported(detail),
+        StatusCode::UPGRADE_REQUIRED => {
+            DialError::Unsupported(format!("is behind a proxy that drops the upgrade headers: {detail}"))
+        }
+        _ if status.is_success() => unknown_protocol(detail),
         _ => DialError::Unreachable(detail),
     }
 }
