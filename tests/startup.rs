@@ -208,3 +208,30 @@ fn directory_of_a_newer_version_is_not_called_damaged() {
         assert_eq!(node.api().get_text("key").as_deref(), Some("value"));
     }
 }
+
+#[test]
+fn new_nodes_name_the_flag_that_founds_a_cluster() {
+    let mut cluster = Cluster::new(2, FAST_REPAIR);
+    cluster.nodes[0].is_founder = false;
+    let api = cluster.api(0);
+    let wait_reason = |expected: &str| {
+        wait_until(expected, WAIT_TIMEOUT, || match api.fetch("/readyz")?.text() {
+            reason if reason.contains(expected) => Ok(reason),
+            reason => Err(reason),
+        })
+    };
+    cluster.nodes[0].start();
+    assert!(!wait_reason("unreachable").contains("--found"));
+    cluster.nodes[1].start();
+    wait_reason("--found=together");
+    cluster.nodes[0].wait_log("--found=together", 1);
+}
+
+#[test]
+fn first_start_logs_no_upgrade() {
+    let mut cluster = Cluster::start(1, FAST_REPAIR);
+    cluster.api(0).put("k", "v");
+    cluster.nodes[0].stop();
+    let log = cluster.nodes[0].log();
+    assert!(!log.contains("upgraded the format"), "{log}");
+}

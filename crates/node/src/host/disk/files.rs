@@ -117,6 +117,8 @@ fn decode_meta(dir: &DataDir, bytes: &[u8]) -> Result<Meta, FatalError> {
 #[derive(Debug)]
 pub struct NodeFiles {
     dir: DataDir,
+    /// Whether the directory had no member when it was opened, so that no earlier release has used its data.
+    is_new: bool,
     /// Serializes writes to the `member` file, and holds the format version of the last one.
     save_lock: Mutex<Option<u8>>,
     /// The writer of the quarantine file, which is opened on first use.
@@ -143,6 +145,7 @@ impl NodeFiles {
             }
         })?;
         Ok(Self {
+            is_new: !dir.file_path(MEMBER_FILE).exists(),
             dir,
             save_lock: Mutex::new(None),
             quarantine: Mutex::new(None),
@@ -301,7 +304,9 @@ impl NodeFiles {
         }
         small_file::save_with_spare(&path, FILE_VERSION, &[OPEN_STORE_PREFIX, &bytes].concat())?;
         *saved_version = bytes.first().copied();
-        log_format_change(previous_version, *saved_version);
+        if !self.is_new {
+            log_format_change(previous_version, *saved_version);
+        }
         Ok(())
     }
 

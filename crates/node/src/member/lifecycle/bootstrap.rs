@@ -96,11 +96,26 @@ fn report_progress(
     logged_statuses: &mut BTreeMap<String, String>,
 ) {
     let now = monotonic_clock.now();
-    let report = bootstrap.report(now);
+    let mut report = bootstrap.report(now);
+    if !node.settings.can_found() {
+        advise_founding(&mut report.seeds);
+    }
     node.node_state.set_starting(report.to_string());
     if report.rounds > 0 {
         record_changed_statuses(report.seeds, now.mono, logged_statuses)
             .for_each(|(seed, seed_status)| tracing::info!(%seed, "{seed_status}"));
+    }
+}
+
+/// Names the missing flag if no seed has a cluster. A seed that does not respond may have one.
+fn advise_founding(seeds: &mut [(String, String)]) {
+    let has_no_cluster = |status: &str| {
+        status.ends_with("has not joined a cluster yet") || status.ends_with("this node itself")
+    };
+    if seeds.iter().all(|(_, status)| has_no_cluster(status))
+        && let Some((_, status)) = seeds.last_mut()
+    {
+        status.push_str("; if this is a new cluster, start its members with --found=together");
     }
 }
 
