@@ -79,7 +79,8 @@ fn member_candidates(follower: &FollowerView) -> impl Iterator<Item = &String> {
 }
 
 fn member_required_error(name: &str, follower: &FollowerView) -> CliError {
-    let address = member_candidates(follower).next().map_or("URL", String::as_str);
+    let address = member_candidates(follower).find(|address| *address != service::REDACTED_URL);
+    let address = address.map_or("and a member's URL", String::as_str);
     CliError::Failed(sanitize(&format!(
         "{name} is a follower, and this command needs a member: run it with --endpoint {address}"
     )))
@@ -88,6 +89,13 @@ fn member_required_error(name: &str, follower: &FollowerView) -> CliError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn error_does_not_offer_a_hidden_address() {
+        let follower = FollowerView { member: Some(service::REDACTED_URL.into()), ..FollowerView::default() };
+        let message = member_required_error("f1", &follower).message().unwrap();
+        assert!(message.ends_with("run it with --endpoint and a member's URL"), "{message}");
+    }
 
     #[test]
     fn error_names_the_member_or_else_a_seed() {
