@@ -256,7 +256,10 @@ fn refusals_that_libraries_mishandle_are_avoided_or_logged() {
     let mut client = RedisClient::connect(addresses[0]);
     assert_eq!(client.call("ZSCAN tags 0 MATCH * COUNT 1000"), client.call("SSCAN tags 0"));
     assert!(client.call("EVAL return 0").contains("unknown script"));
-    cluster.nodes[0].wait_log("unknown script", 1);
+    for command in ["EVAL return 0", "EVALSHA 0123abcd 0"] {
+        assert!(client.call(command).contains("unknown script"));
+    }
+    assert_eq!(cluster.nodes[0].wait_log("0123abcd", 1).matches("unknown script").count(), 2);
 }
 
 #[test]

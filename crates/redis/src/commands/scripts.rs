@@ -1,11 +1,12 @@
 //! Runs the few Lua scripts that equal one operation on one key. There is no interpreter: a script is recognized by its
 //! SHA-1 hash, as in `EVALSHA`, and all others are refused.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use model::hex::hex;
 use model::{Action, Condition, Contents, Key, NewTtl, Operation};
+use parking_lot::Mutex;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::arguments::{Arguments, ExpiryUnit};
@@ -63,15 +64,23 @@ fn look_up(hash: &[u8]) -> Option<Script> {
     SCRIPTS.iter().find(|(known, _)| known.as_bytes().eq_ignore_ascii_case(hash)).map(|(_, script)| *script)
 }
 
+const LOGGED_SCRIPTS_MAX: usize = 32;
+
+/// Returns `true` once for each unknown script, so that a harmless one does not hide the next.
+fn should_log(hash: &[u8]) -> bool {
+    static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let mut logged = LOGGED.lock();
+    logged.len() < LOGGED_SCRIPTS_MAX && logged.insert(excerpt(hash).to_ascii_lowercase())
+}
+
 /// The error is not `NOSCRIPT`, because loading the script cannot help, and phpredis ignores that prefix.
 fn find(hash: &[u8]) -> Result<Script, CommandError> {
-    static HAS_WARNED: AtomicBool = AtomicBool::new(false);
     look_up(hash).ok_or_else(|| {
-        if !HAS_WARNED.swap(true, Ordering::Relaxed) {
+        if should_log(hash) {
             tracing::warn!(
                 hash = ?excerpt(hash),
                 "a Redis client has sent an unknown script; some libraries hide the refusal, and fall back to commands that \
-                 are not atomic. Further scripts are not logged"
+                 are not atomic. The first {LOGGED_SCRIPTS_MAX} scripts are logged, once each"
             );
         }
         CommandError::refused(format!(
