@@ -199,3 +199,23 @@ fn errors_give_no_advice_about_http() {
         assert!(stderr.contains(advice) && !stderr.contains("PATCH"), "{stderr}");
     }
 }
+
+#[test]
+fn help_groups_the_commands_and_leads_to_the_manual() {
+    let help = run(mangrove().arg("--help"), WAIT_TIMEOUT).expect_code(0).stdout_text();
+    for expected in ["\nBack up and recover:\n  export ", "\nExamples:\n  mangrove dev\n", "docs/README.md"] {
+        assert!(help.contains(expected), "{expected}: {help}");
+    }
+    let (overview, _) = help.split_once("Exit codes:").unwrap();
+    assert!(overview.lines().skip(1).all(|line| line.len() <= 80), "{help}");
+}
+
+#[test]
+fn unknown_command_suggests_the_one_for_the_task() {
+    for (word, expected) in
+        [("backup", "mangrove export"), ("restore", "mangrove import"), ("statsu", "'status'")]
+    {
+        let error = run(mangrove().args([word, "file"]), WAIT_TIMEOUT).expect_code(2).stderr;
+        assert!(error.contains(expected) && !error.contains("batch"), "{error}");
+    }
+}

@@ -23,6 +23,7 @@ mod followers;
 mod frozen;
 mod get;
 mod health;
+mod help;
 mod history;
 mod import;
 mod init;
@@ -66,6 +67,7 @@ pub use self::serve::ServeArgs;
 /// Mangrove: a replicated key-value store whose replicas verify that they are identical.
 #[derive(Debug, Parser)]
 #[command(name = "mangrove", version, arg_required_else_help = true, after_help = exit_codes_help())]
+#[command(help_template = help::template())]
 struct CommandLine {
     #[command(subcommand)]
     command: TopCommand,
@@ -147,6 +149,7 @@ pub fn run(node: &NodeCommands) -> Result<(), CliError> {
     let subcommand = std::env::args_os().nth(1);
     // clap's errors quote the offending argument, which may be a credential or a value to be stored.
     let parsed = parse_command_line().map_err(|error| keys::redact_parse_error(error, subcommand.as_deref()));
+    let parsed = parsed.map_err(|error| help::suggest_command(error, subcommand.as_deref()));
     let command = parsed.unwrap_or_else(|error| error.exit()).command;
     match command {
         TopCommand::Serve(arguments) if arguments.print_config => {
