@@ -50,6 +50,7 @@ mod history;
 mod idle_connections;
 mod import_formats;
 mod import_restore;
+mod init;
 mod invalid_input;
 mod kubernetes;
 mod last_copy;

@@ -176,7 +176,7 @@ $ mangrove serve --config mangrove.toml --print-config  # print the effective se
   value: `--insecure` means `--insecure=on`.
 - **Paths** may start with `~/` and may be quoted, even where no shell expands them: in an environment file, in TOML, or in
   `--data-dir=`. `~NAME` and unmatched quotes are rejected. `$NAME` is rejected everywhere except in flags. If a file exists with exactly
-  the name that you wrote, it is used.
+  the name that you wrote, it is used. Relative paths start at the working directory. In TOML, a leading `$CONFIG_DIR/` stands for the file's directory.
 - **Errors.** An unknown flag, an unknown key in the file or an invalid value makes the node exit with code 2. The message gives the location of the error and the
   expected value. An unknown variable that starts with `MANGROVE_` causes only a warning, because container platforms set such variables.
 

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::future::Future;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::{Args, ValueHint};
@@ -13,7 +14,7 @@ use command::explain::explain_client_setup;
 use futures_util::future::join_all;
 use service::find_node;
 use settings::values::expand_path;
-use settings::{Settings, read_small_file};
+use settings::{AccessFile, Settings, read_small_file};
 use transport::access_token::AccessToken;
 use transport::secret::{Secrets, contains_secret};
 
@@ -50,7 +51,8 @@ pub(crate) struct EndpointArgs {
     next_after: Duration,
 
     /// File with the access token, for nodes that require one. If the file holds the cluster secret, the operator
-    /// token is derived from it. Alternatively, set MANGROVE_TOKEN to the token itself
+    /// token is derived from it. An access file also supplies the defaults of --endpoint and --ca.
+    /// Alternatively, set MANGROVE_TOKEN to the token itself
     #[arg(long, value_name = "FILE", env = "MANGROVE_TOKEN_FILE", hide_env_values = true, value_hint = ValueHint::FilePath)]
     token_file: Option<PathBuf>,
 
@@ -66,6 +68,10 @@ pub(crate) struct EndpointArgs {
     /// PEM file with the private key of --client-cert [default: the same file]
     #[arg(long, value_name = "FILE", env = "MANGROVE_CLIENT_KEY", hide_env_values = true, value_hint = ValueHint::FilePath)]
     client_key: Option<PathBuf>,
+
+    /// The endpoints in the access file, once `add_credentials` has read it.
+    #[arg(skip)]
+    endpoints_from_file: OnceLock<Vec<String>>,
 }
 
 /// How to look up a member's name at a follower, which does not know the membership.
@@ -88,10 +94,10 @@ impl EndpointArgs {
     pub(super) fn connect_with_options(&self, options: ClientOptions) -> Result<RemoteClient, CliError> {
         let options = self.add_credentials(options)?;
         let certificate = self.read_certificate()?;
-        if self.endpoint.is_empty() {
+        if self.addresses().is_empty() {
             return Ok(RemoteClient::local(options)?.with_certificate(certificate));
         }
-        let remote = RemoteClient::new(&self.endpoint, options)?.with_certificate(certificate);
+        let remote = RemoteClient::new(self.addresses(), options)?.with_certificate(certificate);
         // `next_after` sets the hedge delay: how long to wait for one endpoint before also trying the next.
         Ok(RemoteClient { client: remote.client.next_after(self.next_after), ..remote })
     }
@@ -110,6 +116,11 @@ impl EndpointArgs {
         }
     }
 
+    /// Returns the endpoints of the clients that were built so far, or none if they use the local node.
+    pub(crate) fn addresses(&self) -> &[String] {
+        self.endpoints_from_file.get().filter(|_| self.endpoint.is_empty()).unwrap_or(&self.endpoint)
+    }
+
     /// Adds the access token and the trusted CA certificates to `options`.
     fn add_credentials(&self, options: ClientOptions) -> Result<ClientOptions, CliError> {
         let is_non_empty = |path: &PathBuf| !path.as_os_str().is_empty();
@@ -117,6 +128,15 @@ impl EndpointArgs {
             Some(path) => Some(read_token_file(path)?),
             None => std::env::var_os(ACCESS_TOKEN_VARIABLE)
                 .map(|access_token| access_token.to_string_lossy().into_owned()),
+        };
+        let access_file = AccessFile::parse(access_token.as_deref().unwrap_or_default())
+            .map_err(|reason| CliError::Refused(format!("--token-file cannot be used: {reason}")))?;
+        let (access_token, default_ca) = match access_file {
+            Some(AccessFile { endpoints, ca_pem, access_token }) => {
+                self.endpoints_from_file.get_or_init(|| endpoints);
+                (Some(access_token.encode()), ca_pem.map(String::into_bytes))
+            }
+            None => (access_token, None),
         };
         let access_token = access_token.map(|access_token| access_token.trim().to_owned());
         let ca_certificates = self
@@ -130,7 +150,7 @@ impl EndpointArgs {
         }
         Ok(ClientOptions {
             token: access_token.filter(|access_token| !access_token.is_empty()),
-            authorities: ca_certificates,
+            authorities: ca_certificates.or(default_ca),
             ..options
         })
     }
@@ -139,14 +159,14 @@ impl EndpointArgs {
     pub(crate) fn connect_each(&self) -> Result<Vec<RemoteClient>, CliError> {
         let options = self.add_credentials(no_retry_options())?;
         let certificate = self.read_certificate()?;
-        if self.endpoint.is_empty() {
+        if self.addresses().is_empty() {
             return Ok(vec![RemoteClient::local(options)?.with_certificate(certificate)]);
         }
         let connect_one = |endpoint: &String| {
             Ok(RemoteClient::new(std::slice::from_ref(endpoint), options.clone())?
                 .with_certificate(certificate.clone()))
         };
-        self.endpoint.iter().filter(|endpoint| !endpoint.trim().is_empty()).map(connect_one).collect()
+        self.addresses().iter().filter(|endpoint| !endpoint.trim().is_empty()).map(connect_one).collect()
     }
 
     /// Asks all endpoints for their view of the cluster, and returns each address with its result.
@@ -157,7 +177,7 @@ impl EndpointArgs {
         };
         let results = join_all(self.connect_each()?.into_iter().map(probe)).await;
         let addresses =
-            self.endpoint.iter().map(|address| address.trim()).filter(|address| !address.is_empty());
+            self.addresses().iter().map(|address| address.trim()).filter(|address| !address.is_empty());
         Ok(addresses.chain(["the local node"]).zip(results).collect())
     }
 
@@ -167,7 +187,7 @@ impl EndpointArgs {
         &self,
         response: impl Future<Output = Result<T, E>>,
     ) -> Result<T, CliError> {
-        if self.endpoint.len() < 2 {
+        if self.addresses().len() < 2 {
             return response.await.map_err(E::into);
         }
         let timeout_error =
@@ -199,7 +219,7 @@ impl EndpointArgs {
         let mut fallback = None;
         for remote in self.connect_each()? {
             match self.with_failover_timeout(check(&remote)).await {
-                Ok(()) if self.endpoint.len() < 2 || remote.client.reaches_majority().await => {
+                Ok(()) if self.addresses().len() < 2 || remote.client.reaches_majority().await => {
                     return Ok(remote);
                 }
                 Ok(()) => fallback = fallback.or(Some(remote)),
@@ -370,6 +390,11 @@ impl RemoteClient {
             self.client = self.client.with_certificate(certificate);
         }
         Self { certificate, ..self }
+    }
+
+    /// Returns the contents of the CA file, or `None` if the client trusts the system's certificates.
+    pub(crate) fn ca_pem(&self) -> Option<&[u8]> {
+        self.options.authorities.as_deref()
     }
 
     /// Returns a client for the node on this machine.

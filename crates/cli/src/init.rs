@@ -1,4 +1,10 @@
-//! `mangrove init`: writes a sample settings file.
+//! `mangrove init`: writes a sample settings file, or the files of a whole cluster.
+
+mod authority;
+mod cluster;
+mod folder;
+mod host;
+mod member_file;
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -10,12 +16,22 @@ use settings::setting;
 use super::error::CliError;
 use super::output;
 
-/// Write a settings file for serve, with every setting explained
+/// Set up a secure cluster, or write a sample settings file
+///
+/// With --hosts, the command writes a CA, the cluster secret, a folder for each host, and client.env for an admin's
+/// commands. Run it again to add the listed hosts that are new, and to renew the certificates of the listed others. It
+/// never replaces the secret or the CA. Example: mangrove init --hosts a.example,b.example,c.example cluster
+///
+/// Without --hosts, it writes one settings file for serve, with every setting explained.
 #[derive(Debug, Args)]
 pub(crate) struct InitArgs {
-    /// The file to write, or - for stdout
-    #[arg(value_name = "FILE", default_value = "mangrove.toml", value_hint = ValueHint::FilePath)]
-    file: PathBuf,
+    /// The file to write, or - for stdout. With --hosts, the cluster's folder [default: mangrove.toml, or cluster]
+    #[arg(value_name = "PATH", value_hint = ValueHint::AnyPath)]
+    path: Option<PathBuf>,
+
+    /// DNS names or IP addresses of the members, separated by commas. HOST=ZONE also sets a member's zone
+    #[arg(long, value_name = "HOST", value_delimiter = ',', conflicts_with = "force")]
+    hosts: Vec<String>,
 
     /// Overwrite an existing file
     #[arg(long)]
@@ -23,7 +39,14 @@ pub(crate) struct InitArgs {
 }
 
 pub(crate) fn run(arguments: &InitArgs) -> Result<(), CliError> {
-    let path = &arguments.file;
+    if !arguments.hosts.is_empty() {
+        let path = arguments.path.as_deref().unwrap_or(Path::new("cluster"));
+        if is_stdout(path) {
+            return Err(CliError::Refused("--hosts writes several files: specify a folder".to_owned()));
+        }
+        return cluster::run(&arguments.hosts, path);
+    }
+    let path = arguments.path.as_deref().unwrap_or(Path::new("mangrove.toml"));
     if is_stdout(path) {
         return output::print(setting::sample_file());
     }

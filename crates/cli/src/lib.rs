@@ -33,6 +33,7 @@ mod list;
 mod manual;
 mod members;
 mod options;
+mod pem;
 mod put;
 mod quarantine;
 // Generates docs/reference/commands.md from the help texts, and tests that the page is up to date.

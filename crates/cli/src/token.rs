@@ -171,8 +171,9 @@ async fn create_access_token(arguments: NewTokenArgs) -> Result<(), CliError> {
     let NewTokenArgs { name, read, write, admin, follow, relay, report, ttl, destination, endpoints } =
         arguments;
     let options = AccessTokenOptions { read, write, admin, ttl };
-    let client = endpoints.connect()?.client;
-    let destination = destination.open()?;
+    let remote = endpoints.connect()?;
+    let destination = destination.open(endpoints.addresses(), remote.ca_pem())?;
+    let client = remote.client;
     let right = if relay { Some(FollowRight::Relay) } else { follow.then_some(FollowRight::Leaf) };
     let created = match right {
         _ if report => client.make_report_token(&name, right, &options).await.map(|token| token.inner),
@@ -208,8 +209,9 @@ async fn rotate_access_token(arguments: RotateTokenArgs) -> Result<(), CliError>
         let reason = "the operator token changes only with the cluster secret (docs/operate/credentials.md#replace-the-secret)";
         return Err(CliError::Refused(reason.to_owned()));
     }
-    let client = endpoints.connect()?.client;
-    let destination = destination.open()?;
+    let remote = endpoints.connect()?;
+    let destination = destination.open(endpoints.addresses(), remote.ca_pem())?;
+    let client = remote.client;
     let rotated = client.rotate_token(&name, Some(overlap), ttl).await.map_err(|error| match error {
         client::Error::Problem(problem) if problem.slug() == "no-such-route" => {
             CliError::Failed("the node runs a version without rotation: use an upgraded member".to_owned())

@@ -17,8 +17,8 @@ use transport::secret;
 
 use super::setting::{ENV_PREFIX, Setting, SettingGroup};
 use super::validation::validate;
-use super::values::{closest_match, has_unexpanded_variable};
-use super::{Settings, SettingsError, table};
+use super::values::{absolute_path, closest_match, has_unexpanded_variable};
+use super::{AccessFile, Settings, SettingsError, table};
 
 /// The variables that start with `MANGROVE_` but are not node settings.
 const NON_SETTING_VARIABLES: [&str; 9] = [
@@ -33,6 +33,10 @@ const NON_SETTING_VARIABLES: [&str; 9] = [
     "MANGROVE_TOKEN",
     "MANGROVE_TOKEN_FILE",
 ];
+
+/// In the settings file, a path with this prefix is relative to the file's directory. Other relative paths start at the
+/// working directory.
+const CONFIG_DIR_PREFIX: &str = "$CONFIG_DIR/";
 
 /// The maximum number of unknown variables listed in a warning.
 const LISTED_VARIABLES_MAX: usize = 8;
@@ -106,7 +110,11 @@ pub fn load(
 ) -> Result<LoadedSettings, SettingsError> {
     let (mut raw_values, mut warnings) = merge_file_and_environment(environment, config_file)?;
     raw_values.extend(flags.to_layer());
-    let mut settings = parse_settings(&raw_values, table::all())?;
+    let mut settings = parse_settings(&raw_values, table::all(), config_file)?;
+    if let Some(path) = &settings.follow_token_file {
+        add_access_file(&mut raw_values, path)?;
+        settings = parse_settings(&raw_values, table::all(), config_file)?;
+    }
     // A follower usually shares its machine with an application, so it takes little memory by default.
     if settings.is_follower() && !raw_values.contains_key("cache_memory") {
         settings.cache_memory = super::memory::CACHE_BYTES_MIN;
@@ -147,6 +155,35 @@ pub fn load(
     Ok(LoadedSettings { settings, warnings, raw_values })
 }
 
+/// Takes `follow` and `follow_ca` from the follower's token file, if that is an access file and they are not set.
+fn add_access_file(raw_values: &mut Layer, path: &Path) -> Result<(), SettingsError> {
+    let Some(token_file) = raw_values.get("follow_token_file").cloned() else { return Ok(()) };
+    match AccessFile::read(path) {
+        Ok(Some(file)) => {
+            let seeds = RawValue { text: file.endpoints.join(","), source: token_file.source.clone() };
+            raw_values.entry("follow").or_insert(seeds);
+            if file.ca_pem.is_some() {
+                raw_values.entry("follow_ca").or_insert(token_file);
+            }
+            Ok(())
+        }
+        Err(reason) if !raw_values.contains_key("follow") => Err(SettingsError(format!(
+            "{} cannot be used: {reason}; create the file with: mangrove token new NAME --follow --access-file FILE",
+            describe_source(raw_values, "follow_token_file")
+        ))),
+        // The follower reports an unusable token file when it starts.
+        _ => Ok(()),
+    }
+}
+
+/// Parses `text` as the settings file at `path`, without flags or variables.
+///
+/// # Errors
+/// Fails like [`load`], but does not check that the values are consistent.
+pub fn parse_file_text(text: &str, path: &Path) -> Result<Settings, SettingsError> {
+    parse_settings(&text_layer(text, path)?, table::all(), Some(path))
+}
+
 /// Loads only `http` and `http_cert` from the environment and the file, so that client commands can find the
 /// node on this machine. All other settings keep their defaults.
 ///
@@ -159,6 +196,7 @@ pub fn load_http_settings(
     parse_settings(
         &merge_file_and_environment(environment, config_file)?.0,
         ["http", "http_cert"].into_iter().filter_map(Setting::find),
+        config_file,
     )
 }
 
@@ -177,16 +215,24 @@ fn merge_file_and_environment(
 fn parse_settings(
     raw_values: &Layer,
     selected: impl Iterator<Item = &'static Setting>,
+    config_file: Option<&Path>,
 ) -> Result<Settings, SettingsError> {
     let mut settings = Settings::default();
     for setting in selected {
         let Some(RawValue { text, source }) = raw_values.get(setting.key) else { continue };
+        let text_in_config_dir = trim_value(text)
+            .strip_prefix(CONFIG_DIR_PREFIX)
+            .filter(|_| setting.is_path() && matches!(source, SettingSource::File(_)));
+        let value = match text_in_config_dir.zip(config_file) {
+            Some((rest, file)) => path_beside(file, rest)?,
+            None => trim_value(text).to_owned(),
+        };
         // Reject a path such as `$HOME/x`, because nothing expands it. Flags are exempt, because the shell
         // has already expanded their variables.
         let is_unexpanded_path = setting.is_path()
             && !matches!(source, SettingSource::Flag(_))
-            && has_unexpanded_variable(trim_value(text));
-        let parsed = if is_unexpanded_path { None } else { (setting.parse)(&mut settings, trim_value(text)) };
+            && has_unexpanded_variable(text_in_config_dir.unwrap_or(&value));
+        let parsed = if is_unexpanded_path { None } else { (setting.parse)(&mut settings, &value) };
         parsed.ok_or_else(|| {
             let is_sensitive = setting.is_secret() || secret::contains_secret(text);
             let displayed = if is_sensitive {
@@ -202,6 +248,14 @@ fn parse_settings(
         })?;
     }
     Ok(settings)
+}
+
+/// Returns the absolute path of `name` in the directory of the settings file.
+fn path_beside(config_file: &Path, name: &str) -> Result<String, SettingsError> {
+    let path = absolute_path(config_file).with_file_name(name.trim_start_matches('/'));
+    path.into_os_string().into_string().map_err(|path| {
+        SettingsError(format!("{path:?} is not valid UTF-8: move the settings file to another directory"))
+    })
 }
 
 /// Removes the surrounding whitespace and byte order marks that an editor may have left.
@@ -397,8 +451,12 @@ fn file_layer(path: &Path) -> Result<Layer, SettingsError> {
             display_path.display()
         ))
     })?;
-    let locate = |offset: usize| format_location(&display_path, &text, offset);
-    let document = DeTable::parse(&text).map_err(|error| {
+    text_layer(&text, &display_path)
+}
+
+fn text_layer(text: &str, display_path: &Path) -> Result<Layer, SettingsError> {
+    let locate = |offset: usize| format_location(display_path, text, offset);
+    let document = DeTable::parse(text).map_err(|error| {
         let location = locate(error.span().map_or(0, |span| span.start));
         let message: Vec<&str> = error.message().split_whitespace().collect();
         SettingsError(format!("{location} is not valid TOML: {}", message.join(" ")))

@@ -377,7 +377,8 @@ define_settings! {
         follow_token_file: Option<PathBuf> {
             summary: "The file with the access token that the follower presents to its upstream",
             details: "`mangrove token new NAME --follow` or `--relay` creates one. The file is read again \
-                for every connection.",
+                for every connection. A file from `--access-file` also supplies the defaults of `follow` and \
+                `follow_ca`.",
             syntax: FILE,
             expected: PATH_EXPECTED,
             default: None,

@@ -5,10 +5,13 @@ use std::path::PathBuf;
 use clap::{Args, ValueHint};
 use client::{NewAccessToken, WithFollowRight, WithReportRight};
 use command::output_file::OutputFile;
+use settings::AccessFile;
+use transport::access_token::AccessToken;
 
 use super::describe_permissions;
 use crate::error::CliError;
 use crate::output::{self, sanitize};
+use crate::pem;
 
 #[derive(Debug, Args)]
 pub(super) struct DestinationArgs {
@@ -16,6 +19,11 @@ pub(super) struct DestinationArgs {
     /// owner [default: stdout]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "json")]
     output: Option<PathBuf>,
+
+    /// Like --output, but also write this command's endpoints and CA certificates. A follower then needs only
+    /// --follow-token-file FILE, and an agent or a command only --token-file FILE
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with_all = ["json", "output"])]
+    access_file: Option<PathBuf>,
 
     /// Print the result as JSON
     #[arg(long)]
@@ -25,17 +33,47 @@ pub(super) struct DestinationArgs {
 pub(super) enum Destination {
     Stdout,
     Json,
-    File(PathBuf, OutputFile),
+    File(PathBuf, OutputFile, Option<Connection>),
+}
+
+/// What an access file has besides the token.
+pub(super) struct Connection {
+    endpoints: Vec<String>,
+    ca_pem: Option<String>,
+}
+
+impl Connection {
+    fn new(endpoints: &[String], ca_pem: Option<&[u8]>) -> Result<Self, CliError> {
+        if endpoints.is_empty() {
+            let reason =
+                "--access-file needs the addresses at which other machines reach the nodes: pass --endpoint";
+            return Err(CliError::Refused(reason.to_owned()));
+        }
+        let endpoints =
+            endpoints.iter().map(|endpoint| endpoint.trim()).filter(|endpoint| !endpoint.is_empty());
+        // Commands accept an endpoint without a scheme, whereas a follower needs URLs.
+        let to_url =
+            |text: &str| if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
+        Ok(Self { endpoints: endpoints.map(to_url).collect(), ca_pem: ca_pem.map(pem::public_part) })
+    }
+
+    fn encode_with(self, token: &str) -> Result<String, CliError> {
+        let access_token = AccessToken::parse(token)
+            .ok_or_else(|| CliError::Failed("the node responded with a malformed token".to_owned()))?;
+        Ok(AccessFile { endpoints: self.endpoints, ca_pem: self.ca_pem, access_token }.encode())
+    }
 }
 
 impl DestinationArgs {
     /// Call this before creating the token, which would be lost if the file could not be opened.
-    pub(super) fn open(self) -> Result<Destination, CliError> {
-        let Some(path) = self.output else {
+    pub(super) fn open(self, endpoints: &[String], ca_pem: Option<&[u8]>) -> Result<Destination, CliError> {
+        let connection =
+            self.access_file.is_some().then(|| Connection::new(endpoints, ca_pem)).transpose()?;
+        let Some(path) = self.output.or(self.access_file) else {
             return Ok(if self.json { Destination::Json } else { Destination::Stdout });
         };
         let file = OutputFile::open(&path, 0o600).map_err(|error| CliError::Refused(error.to_string()))?;
-        Ok(Destination::File(path, file))
+        Ok(Destination::File(path, file, connection))
     }
 }
 
@@ -49,7 +87,8 @@ impl Destination {
                 output::print(text)?;
                 "this is the only time that its token is shown".to_owned()
             }
-            Self::File(path, mut file) => {
+            Self::File(path, mut file, connection) => {
+                let text = connection.map_or(Ok(text), |connection| connection.encode_with(token))?;
                 let path = path.display();
                 file.write(text.as_bytes()).and_then(|()| file.commit(true)).map_err(|error| {
                     CliError::Failed(sanitize(&format!(

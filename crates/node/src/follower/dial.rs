@@ -55,6 +55,9 @@ impl Dialer {
         let Some(path) = &self.token_file else { return Ok(()) };
         let text =
             model::text::decode_text(read_setting_file("follow_token_file", path)?).unwrap_or_default();
+        let access_file = settings::AccessFile::parse(&text)
+            .map_err(|reason| format!("follow_token_file cannot be used: {reason}"))?;
+        let text = access_file.map_or(text, |file| file.access_token.encode());
         self.access_token.send_replace(Some(AccessToken::parse(text.trim()).ok_or_else(|| {
             "follow_token_file does not contain an access token: `mangrove token new NAME --follow` creates one"
                 .to_owned()

@@ -1,0 +1,64 @@
+//! An *access file* is a token file that also has the cluster's endpoints and CA certificates, so that a follower or an
+//! agent needs no other file.
+//!
+//! It consists of the header, a line `endpoints URL,...`, any PEM certificates, and a line `token TOKEN`. PEM readers
+//! skip the other lines, so it also serves as a CA file. The token comes last, which makes a truncated file invalid.
+
+use std::path::Path;
+
+use transport::access_token::AccessToken;
+
+use super::read_small_file;
+
+const HEADER: &str = "# Mangrove access file, format 1.";
+
+/// The contents of an access file.
+#[derive(Debug)]
+pub struct AccessFile {
+    pub endpoints: Vec<String>,
+    /// The CA certificates in PEM format, or `None` if those of the system apply.
+    pub ca_pem: Option<String>,
+    pub access_token: AccessToken,
+}
+
+impl AccessFile {
+    /// Returns the text of the file, which reveals the token.
+    pub fn encode(&self) -> String {
+        format!(
+            "{HEADER} Keep it private.\nendpoints {}\n{}token {}\n",
+            self.endpoints.join(","),
+            self.ca_pem.as_deref().unwrap_or_default(),
+            self.access_token.encode()
+        )
+    }
+
+    /// Returns `None` if the text is not an access file.
+    ///
+    /// # Errors
+    /// Returns the reason if it is a damaged one. The reason quotes nothing from the text.
+    pub fn parse(text: &str) -> Result<Option<Self>, String> {
+        if !text.contains(HEADER) {
+            return Ok(None);
+        }
+        let lines = || text.lines().map(str::trim);
+        let field = |name: &str| lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        let endpoints = field("endpoints ").ok_or("the access file lists no endpoints")?;
+        let access_token = field("token ").and_then(AccessToken::parse);
+        let pem_lines = lines().skip_while(|line| !line.starts_with("-----BEGIN"));
+        let ca_pem: String =
+            pem_lines.filter(|line| !line.starts_with("token ")).flat_map(|line| [line, "\n"]).collect();
+        Ok(Some(Self {
+            endpoints: endpoints.split(',').map(|endpoint| endpoint.trim().to_owned()).collect(),
+            ca_pem: Some(ca_pem).filter(|pem| !pem.is_empty()),
+            access_token: access_token.ok_or("the access file has no valid token, and may be truncated")?,
+        }))
+    }
+
+    /// Like [`Self::parse`], but reads a file. A pipe is left unread, because its other reader would find it empty.
+    pub fn read(path: &Path) -> Result<Option<Self>, String> {
+        if !path.metadata().map_err(|error| error.to_string())?.is_file() {
+            return Ok(None);
+        }
+        Self::parse(&model::text::decode_text(read_small_file(path)?).map_err(|error| error.to_string())?)
+    }
+}
