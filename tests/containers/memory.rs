@@ -14,7 +14,7 @@ use crate::support::{Api, wait_until};
 const LIMIT_MIB: u64 = 256;
 /// The default cache is an eighth of the limit.
 const CACHE_MIB: u64 = LIMIT_MIB / 8;
-/// The overhead that docs/operate/production.md states for a million keys.
+/// The overhead that docs/reference/installation.md states for a million keys.
 const OVERHEAD_MIB: u64 = 192;
 const KEY_COUNT: u64 = 1_000_000;
 const KEYS_PER_BATCH: u64 = 500;

@@ -1,4 +1,4 @@
-//! Runs the setup instructions of the README and of docs/operate/production.md as a new user would.
+//! Runs the setup instructions of the README and of docs/reference/installation.md as a new user would.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -58,7 +58,7 @@ fn report_uncommitted_changes(temp_dir: &Path) {
     }
 }
 
-/// Runs the commands of docs/operate/production.md that form a cluster from three machines, with a directory and local
+/// Runs the commands of docs/reference/installation.md that form a cluster from three machines, with a directory and local
 /// ports in place of each machine. The page must meet these requirements:
 ///
 /// - It has one `sh` block of exactly four lines, preceded by a `<!-- not run: ... -->` comment with a
@@ -70,14 +70,14 @@ fn report_uncommitted_changes(temp_dir: &Path) {
 ///   (gossip).
 /// - Each command runs as written in a directory that contains only the file `secret`.
 #[test]
-fn deploy_page_forms_three_node_cluster() {
+fn installation_page_forms_three_node_cluster() {
     let (temp_dir, mut ports) = (tempfile::tempdir().unwrap(), PortBlock::reserve());
-    let page = read_page("docs/operate/production.md");
+    let page = read_page("docs/reference/installation.md");
     let is_first_serve_command = |command: &str| command.starts_with("mangrove serve --name a ");
     let mut blocks = parse_blocks(&page).into_iter();
     let block = blocks.find(|block| block.steps.iter().any(|step| is_first_serve_command(&step.command)));
     let block =
-        block.expect("docs/operate/production.md has no line that begins with `mangrove serve --name a `");
+        block.expect("docs/reference/installation.md has no line that begins with `mangrove serve --name a `");
     let mut commands: Vec<String> = block.steps.into_iter().map(|step| step.command).collect();
     assert_eq!(commands.len(), 4, "{commands:#?}");
     let first = commands.remove(0);
