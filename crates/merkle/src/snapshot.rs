@@ -190,6 +190,7 @@ pub struct TreeSnapshot {
     summary: TreeSummary,
     changes: BTreeMap<u64, TokenChanges>,
     change_count: usize,
+    revert_count: u64,
     key_bytes: usize,
     changes_max: usize,
     overflowed: bool,
@@ -203,6 +204,7 @@ impl TreeSnapshot {
             summary: tree.tree_summary(),
             changes: BTreeMap::new(),
             change_count: 0,
+            revert_count: 0,
             key_bytes: 0,
             changes_max,
             overflowed: false,
@@ -230,6 +232,7 @@ impl TreeSnapshot {
                     if change.snapshot_digest == new {
                         token_changes.remove(index);
                         self.change_count -= 1;
+                        self.revert_count += 1;
                         self.key_bytes -= key.len();
                     }
                 }
@@ -258,6 +261,11 @@ impl TreeSnapshot {
     /// Returns the number of keys that differ from the snapshot, or 0 if the snapshot has overflowed.
     pub fn change_count(&self) -> usize {
         if self.overflowed { 0 } else { self.change_count }
+    }
+
+    /// Returns how often a changed key has returned to its digest in the snapshot, which leaves no other trace.
+    pub fn revert_count(&self) -> u64 {
+        self.revert_count
     }
 
     /// Returns the tree's summary as of the snapshot.

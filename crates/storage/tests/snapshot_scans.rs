@@ -2,11 +2,13 @@
 //! them individually, and later writes must not affect a snapshot's entries or sketch cells.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use merkle::{SketchCells, SketchField, SnapshotEntry, SnapshotReader};
 use proptest::{collection::vec, prelude::*};
 use storage::{Engine, EngineKind, MemoryEngine, Store, StoreSnapshot};
 
+use crate::common::slow_engine::slow_store;
 use crate::common::{DIGEST_KEY, delete, dot, key, on_each_engine, open_engine, open_store, put};
 
 const KEY_COUNT: u64 = 3_000;
@@ -122,6 +124,36 @@ proptest! {
         prop_assert_eq!(read_span_pages(&store, &snapshot, &spans, limit * 100), expected);
         store.release_snapshot(id);
         prop_assert_eq!(snapshot.are_unchanged(&[(0, b"key")]), [false]);
+    }
+}
+
+#[test]
+fn writes_during_a_page_read_neither_wait_nor_change_the_page() {
+    let interruptions: [fn(&Store); 3] = [
+        // More keys change than a page can hold.
+        |store| (0..2 * KEY_COUNT).for_each(|n| apply_write(store, n, (n % 3) as u8)),
+        // Keys that the snapshot lacks disappear again.
+        |store| (10_000..10_100).for_each(|n| apply_write(store, n, 1)),
+        // Tombstones are stored as already collected.
+        |store| {
+            let time = dot(5, 1).hlc;
+            store.advance_gc(storage::GcBounds::new(time, time), usize::MAX).unwrap();
+            (20_000..20_100).for_each(|n| apply_write(store, n, 0));
+            assert_eq!(store.tombstone_stats().awaiting_purge, 100);
+        },
+    ];
+    for interrupt in interruptions {
+        let (engine, store) = slow_store(Duration::ZERO);
+        (0..500).for_each(|n| _ = put(&store, &key(n.to_string()), dot(1, 1), b"a value"));
+        let snapshot = store.snapshot(store.take_snapshot().unwrap().0);
+        // The writes happen between the scans of these two spans.
+        let spans = [(0, 1 << 62), (3 << 62, u64::MAX)];
+        let expected = read_span_pages(&store, &snapshot, &spans, usize::MAX);
+        (10_000..10_100).for_each(|n| apply_write(&store, n, 2));
+        let (writer, seq) = (Arc::clone(&store), store.last_seq());
+        engine.set_read_hook(0, move || interrupt(&writer));
+        assert_eq!(read_span_pages(&store, &snapshot, &spans, usize::MAX), expected);
+        assert!(store.last_seq() > seq);
     }
 }
 

@@ -121,7 +121,8 @@ impl StoreSnapshot<'_> {
 
     /// Visits the current entries, except for collected tombstones, until a limit is reached. Returns the
     /// token up to which all keys have been visited. If `after` is set, the scan resumes after that token and
-    /// key. The rows that were read are subtracted from `limits`. The caller must hold the write lock.
+    /// key. The rows that were read are subtracted from `limits`. Without the write lock, concurrent writes may or
+    /// may not be visible.
     pub(super) fn visit_current_entries(
         &self,
         gc_cursor: &GcCursor,

@@ -6,16 +6,16 @@
 
 use std::ops::Range;
 
-use merkle::SnapshotError;
+use merkle::{SnapshotError, TreeSnapshot};
 use model::Key;
 use model::compact::{EntryFields, SiblingFields};
 
 use super::snapshot::{CurrentRow, ReadLimits};
-use super::{Store, StoreError, StoreSnapshot, StoredEntry, record};
+use super::{GcCursor, Store, StoreError, StoreSnapshot, StoredEntry, record};
 use crate::engine::chunks::INLINE_BYTES_MAX;
 use crate::engine::{INLINE_PREFIX_BYTES, ValuePart};
 
-/// The maximum number of records in a page, and of changed keys. A page is copied in one critical section.
+/// The maximum number of records in a page, and of changed keys.
 const ROWS_PER_PAGE: usize = 1_024;
 /// The number of rows that each seek counts as. With the row that it finds, this limits a page to about 256 seeks.
 const ROWS_PER_SEEK: usize = 3;
@@ -30,7 +30,7 @@ pub struct SnapshotRow {
     /// The entry's digest at the time of the snapshot.
     pub digest: u128,
     /// The entry, checked against its digest. `None` if the entry has changed since the snapshot, or if it
-    /// may be too large to read under the write lock.
+    /// may be too large for a page.
     pub stored_entry: Option<StoredEntry>,
 }
 
@@ -71,6 +71,9 @@ impl<'a> StoreSnapshot<'a> {
     /// them up to [`SnapshotPage::last_token`], and always includes their first token. It has about `bytes_max`
     /// bytes of keys and records at most.
     ///
+    /// Writes continue while the records are copied. The snapshot's changes are read afterwards, so they include every
+    /// write that the copy has seen.
+    ///
     /// # Errors
     /// Returns an error if the snapshot can no longer be read.
     pub fn read_spans(
@@ -78,53 +81,49 @@ impl<'a> StoreSnapshot<'a> {
         spans: &[(u64, u64)],
         bytes_max: usize,
     ) -> Result<SnapshotPage<'a>, SnapshotError> {
-        let (bytes, rows, changed_keys) = (Vec::new(), Vec::with_capacity(ROWS_PER_PAGE), Vec::new());
-        let mut page = SnapshotPage { store: self.store, bytes, rows, changed_keys, last_token: u64::MAX };
-        let mut limits = ReadLimits { part: ValuePart::InlineOrPrefix, rows_max: ROWS_PER_PAGE, bytes_max };
+        let (gc_cursor, revert_count, gap_max) = self.with_lock(|state, snapshot| {
+            Ok((state.gc_cursor.clone(), snapshot.revert_count(), self.token_gap_max(state)))
+        })?;
+        let mut page = self.copy_current_records(spans, bytes_max, &gc_cursor, gap_max)?;
         self.with_lock(|state, snapshot| {
             // This call only checks that the snapshot is still readable.
             snapshot.root()?;
-            let gap_max = self.token_gap_max(state);
-            for nearby_spans in spans.chunk_by(|(_, last), (first, _)| first.saturating_sub(*last) <= gap_max)
-            {
-                let (Some((first, _)), Some((_, last))) = (nearby_spans.first(), nearby_spans.last()) else {
-                    break;
-                };
-                let is_in_span = |token: u64| {
-                    let index = nearby_spans.partition_point(|(_, last)| *last < token);
-                    nearby_spans.get(index).is_some_and(|(first, _)| *first <= token)
-                };
-                // End the page early if many keys have changed, because each changed key also becomes a row.
-                let token_limit = snapshot
-                    .changed_keys_in(*first, *last)
-                    .nth(limits.rows_max)
-                    .map_or(*last, |change| change.token);
-                let mut copy = |row: CurrentRow<'_>| {
-                    if is_in_span(row.token) {
-                        page.push(&row);
-                    }
-                };
-                page.last_token = self.visit_current_entries(
-                    &state.gc_cursor,
-                    *first,
-                    token_limit,
-                    None,
-                    &mut limits,
-                    &mut copy,
-                )?;
-                for change in snapshot.changed_keys_in(*first, page.last_token) {
-                    limits.subtract(1, 0);
-                    if is_in_span(change.token) {
-                        page.changed_keys.push((change.token, change.key.to_vec(), change.snapshot_digest));
-                    }
-                }
-                limits.subtract(ROWS_PER_SEEK, 0);
-                if page.last_token < *last || limits.is_reached() {
-                    break;
-                }
+            // The changes lack a key that came and went, and a tombstone that arrived behind the new cursor.
+            if snapshot.revert_count() != revert_count || state.gc_cursor != gc_cursor {
+                page = self.copy_current_records(spans, bytes_max, &state.gc_cursor, gap_max)?;
             }
-            Ok(())
-        })?;
+            page.add_changed_keys(snapshot, spans);
+            Ok(page)
+        })
+    }
+
+    fn copy_current_records(
+        &self,
+        spans: &[(u64, u64)],
+        bytes_max: usize,
+        gc_cursor: &GcCursor,
+        gap_max: u64,
+    ) -> Result<SnapshotPage<'a>, SnapshotError> {
+        let (bytes, rows, changed_keys) = (Vec::new(), Vec::with_capacity(ROWS_PER_PAGE), Vec::new());
+        let mut page = SnapshotPage { store: self.store, bytes, rows, changed_keys, last_token: u64::MAX };
+        let mut limits = ReadLimits { part: ValuePart::InlineOrPrefix, rows_max: ROWS_PER_PAGE, bytes_max };
+        for nearby_spans in spans.chunk_by(|(_, last), (first, _)| first.saturating_sub(*last) <= gap_max) {
+            let (Some((first, _)), Some((_, last))) = (nearby_spans.first(), nearby_spans.last()) else {
+                break;
+            };
+            let mut copy = |row: CurrentRow<'_>| {
+                let index = nearby_spans.partition_point(|(_, last)| *last < row.token);
+                if nearby_spans.get(index).is_some_and(|(first, _)| *first <= row.token) {
+                    page.push(&row);
+                }
+            };
+            page.last_token =
+                self.visit_current_entries(gc_cursor, *first, *last, None, &mut limits, &mut copy)?;
+            limits.subtract(ROWS_PER_SEEK, 0);
+            if page.last_token < *last || limits.is_reached() {
+                break;
+            }
+        }
         Ok(page)
     }
 }
@@ -134,6 +133,22 @@ impl SnapshotPage<'_> {
     #[must_use]
     pub fn last_token(&self) -> u64 {
         self.last_token
+    }
+
+    /// Ends the page early if many keys have changed, because each changed key also becomes a row.
+    fn add_changed_keys(&mut self, snapshot: &TreeSnapshot, spans: &[(u64, u64)]) {
+        let last_copied_token = self.last_token;
+        let spans = spans.iter().take_while(|(first, _)| *first <= last_copied_token);
+        for change in spans.flat_map(|(first, last)| snapshot.changed_keys_in(*first, *last)) {
+            if change.token > self.last_token {
+                break;
+            }
+            self.changed_keys.push((change.token, change.key.to_vec(), change.snapshot_digest));
+            if self.changed_keys.len() == ROWS_PER_PAGE {
+                self.last_token = change.token;
+            }
+        }
+        self.rows.truncate(self.rows.partition_point(|row| row.token <= self.last_token));
     }
 
     fn push(&mut self, row: &CurrentRow<'_>) {
