@@ -15,6 +15,8 @@ use crate::host::clock::wall_ms;
 
 /// The maximum duration of one sleep. The scrub thread notices the end of its replica only when it wakes.
 const SLEEP_MAX: Duration = Duration::from_secs(60 * 60);
+/// The rate is divided by this while a repair holds a snapshot. The scrub never stops, because repairs may follow each other.
+const SLOWDOWN_DURING_REPAIR: u64 = 4;
 
 /// The progress of a store's scrub, shared by the scrub thread and status reports.
 #[derive(Debug)]
@@ -52,7 +54,8 @@ impl Scrubber {
         let progress_to_save = scheduler.progress_to_save(now).cloned();
         drop(scheduler);
         progress_to_save.map_or(Ok(()), |progress| store.save_scrub_progress(&progress))?;
-        Ok(Some(Duration::ZERO))
+        let slow_step_ms = SLOWDOWN_DURING_REPAIR * bytes_max * 1_000 / self.bytes_per_second;
+        Ok(Some(Duration::from_millis(if store.has_open_snapshots() { slow_step_ms } else { 0 })))
     }
 
     /// Returns the scrub's progress for the status API.
@@ -99,5 +102,27 @@ impl Replica {
         spawned
             .map(drop)
             .map_err(|error| FatalError::Failed(format!("cannot start the scrub thread: {error}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::DigestKey;
+    use storage::{GcBounds, MemoryEngine, ScrubProgress, Store};
+
+    use super::*;
+
+    #[test]
+    fn pauses_only_while_a_snapshot_is_open() {
+        let engine = Arc::new(MemoryEngine::new());
+        let store = Store::open(engine, DigestKey([7; 32]), GcBounds::default(), &mut |_| {}).unwrap();
+        let first_delay = || {
+            let scheduler = ScrubScheduler::new(NonZeroU64::MIN, ScrubProgress::default(), None);
+            Scrubber { bytes_per_second: 1, scheduler: Some(Mutex::new(scheduler)) }.step(&store).unwrap()
+        };
+        let (snapshot, _) = store.take_snapshot().unwrap();
+        assert_eq!(first_delay(), Some(Duration::from_secs(4)));
+        store.release_snapshot(snapshot);
+        assert_eq!(first_delay(), Some(Duration::ZERO));
     }
 }

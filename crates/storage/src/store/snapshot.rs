@@ -96,6 +96,12 @@ impl Store {
         StoreSnapshot { store: self, id }
     }
 
+    /// Returns whether any snapshot is open.
+    #[must_use]
+    pub fn has_open_snapshots(&self) -> bool {
+        !self.lock().snapshots.is_empty()
+    }
+
     /// Releases a snapshot and frees its memory. Does nothing if the snapshot was already released.
     pub fn release_snapshot(&self, id: SnapshotId) {
         // The snapshot may be large, so it is dropped after the lock is released.
