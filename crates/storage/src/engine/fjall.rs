@@ -572,6 +572,7 @@ impl Engine for FjallEngine {
             // Starting a range read requires a seek in every SSTable.
             seek_cost_in_rows: 32,
             max_reader_threads: usize::MAX,
+            cache_bytes: self.options.cache_bytes,
         }
     }
 

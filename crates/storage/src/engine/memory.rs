@@ -329,6 +329,7 @@ impl Engine for MemoryEngine {
             may_lose_writes_out_of_order: self.may_lose_writes_out_of_order,
             seek_cost_in_rows: 8,
             max_reader_threads: 1,
+            cache_bytes: 0,
         }
     }
 

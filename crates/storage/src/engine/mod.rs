@@ -435,6 +435,8 @@ pub struct EngineProperties {
     pub seek_cost_in_rows: u64,
     /// The number of threads on which a full scan can usefully run.
     pub max_reader_threads: usize,
+    /// The configured size of the cache, which indicates how much memory the store's own buffers may use.
+    pub cache_bytes: u64,
 }
 
 /// An error from a storage engine.

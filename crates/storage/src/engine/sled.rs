@@ -97,6 +97,7 @@ pub struct SledEngine {
     failure_flag: WriteFailureFlag,
     /// The highest ID that a large value has received.
     last_large_value_id: AtomicU64,
+    cache_bytes: u64,
     cache_accounting: CacheAccounting,
     panic_guard: PanicGuard,
     dir: PathBuf,
@@ -372,6 +373,7 @@ impl DiskEngine for SledEngine {
             flush_state: Mutex::new(flush_state.with_recovered_count(recovered_flush_count)),
             failure_flag: WriteFailureFlag::open(&dir.join("mark")).map_err(to_error)?,
             last_large_value_id: AtomicU64::new(last_chunk.map_or(0, |(id, _)| id)),
+            cache_bytes: options.cache_bytes,
             cache_accounting,
             panic_guard: PanicGuard::default(),
             dir: dir.into(),
@@ -512,6 +514,7 @@ impl Engine for SledEngine {
             may_lose_writes_out_of_order: true,
             seek_cost_in_rows: 8,
             max_reader_threads: usize::MAX,
+            cache_bytes: self.cache_bytes,
         }
     }
 

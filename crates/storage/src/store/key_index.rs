@@ -23,6 +23,8 @@ use crate::engine::{Batch, Engine, EngineError, Space, ValuePart, is_empty_range
 /// The approximate memory limit for deferred index keys. A load that exceeds the limit writes the excess
 /// keys to the index.
 pub const DEFERRED_INDEX_BYTES_MAX: usize = 16 << 20;
+/// The limit rises to this fraction of a large cache, because each round of excess keys rewrites much of the index.
+const CACHE_DIVISOR: u64 = 8;
 /// The maximum number of buckets in a [`TokenSumDiff`]. Each bucket takes eight bytes.
 const BUCKETS_MAX: u64 = 1 << 20;
 
@@ -89,7 +91,10 @@ impl Store {
 
     /// Writes deferred keys until they fit within the memory limit, releasing the write lock between steps.
     pub(super) fn write_excess_index_keys(&self) -> Result<(), StoreError> {
-        while self.deferred_index_keys.memory_bytes() > DEFERRED_INDEX_BYTES_MAX {
+        let cache_share = (self.engine.properties().cache_bytes / CACHE_DIVISOR) as usize;
+        // A clean stop must write all deferred keys, so the limit at most doubles.
+        let bytes_max = cache_share.clamp(DEFERRED_INDEX_BYTES_MAX, 2 * DEFERRED_INDEX_BYTES_MAX);
+        while self.deferred_index_keys.memory_bytes() > bytes_max {
             let mut state = self.lock_for_write()?;
             let mut batch = self.next_index_batch(&mut state);
             batch.mark_as_load();

@@ -26,7 +26,7 @@ pub struct FjallEngine {
     /// The open database, or the error of a failed reopen.
     pub(super) database: RwLock<Result<OpenDatabase, EngineError>>,
     dir: PathBuf,
-    options: EngineOptions,
+    pub(super) options: EngineOptions,
 }
 
 impl fmt::Debug for FjallEngine {
