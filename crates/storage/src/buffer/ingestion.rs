@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use super::queue::Layer;
 use super::sealed::SealedBatch;
+use crate::engine::bulk_work::yield_core;
 use crate::engine::checksum;
 use crate::engine::chunks::INLINE_BYTES_MAX;
 use crate::engine::reserve::Reserve;
@@ -94,7 +95,12 @@ fn is_record(write: &WriteOp) -> bool {
 pub(super) fn apply_run(engine: &impl BaseEngine, run: &[Arc<SealedBatch>]) -> Result<(), EngineError> {
     let run_bytes: usize = run.iter().filter_map(|batch| batch.ingestion_bytes).sum();
     let Some(ingest) = engine.as_ingest().filter(|_| run_bytes >= RUN_BYTES_MIN) else {
-        return run.iter().try_for_each(|sealed_batch| engine.apply(&sealed_batch.batch));
+        return run.iter().try_for_each(|sealed_batch| {
+            if sealed_batch.batch.is_load() {
+                yield_core(sealed_batch.batch.writes().len());
+            }
+            engine.apply(&sealed_batch.batch)
+        });
     };
     let (mut records, mut checkpoints) = (Vec::new(), Vec::new());
     for sealed_batch in run {

@@ -14,6 +14,7 @@
 //! | `reserve` | disk space that is reserved for when the disk fills up |
 //! | `small_file`, `paths` | small files that are replaced atomically, and paths in messages |
 
+pub(crate) mod bulk_work;
 pub(crate) mod checksum;
 pub(crate) mod chunks;
 pub(crate) mod copy;

@@ -18,6 +18,7 @@ use super::merge::{ChunkAccess, IncomingEntry, PointAccess};
 use super::record_batch::{BatchRow, RecordBatch};
 use super::txn::{PreviousRecord, WriteTxn};
 use super::{BatchMergeOutcome, LoadedRecord, Store, StoreError, may_be_large};
+use crate::engine::bulk_work::yield_core;
 use crate::engine::{Space, ValuePart};
 
 /// A smaller batch is merged instead, because its index rows are not worth deferring.
@@ -124,6 +125,7 @@ impl Store {
     pub fn load_records(&self, batch: &RecordBatch) -> Result<BatchMergeOutcome, StoreError> {
         let (mut changed, mut dot_collisions) = (Vec::with_capacity(batch.len()), 0);
         for rows in batch.rows().chunks(RECORDS_PER_TXN) {
+            yield_core(rows.len());
             if self.try_insert_records(batch, rows)? {
                 changed.extend(rows.iter().map(|_| true));
                 self.write_excess_index_keys()?;

@@ -8,8 +8,10 @@ use model::{DigestKey, Entry, Hlc, Key};
 
 use super::txn::RecordSummary;
 use super::{Store, record};
+use crate::engine::bulk_work::yield_core;
 
 const TOKEN_BYTES: usize = 8;
+const ROWS_PER_YIELD: usize = 512;
 
 /// The records of distinct keys, sorted by token and then by key. See [`Store::load_records`].
 #[derive(Clone)]
@@ -75,6 +77,9 @@ impl RecordBatchBuilder<'_> {
         totals.oldest_tombstone = totals.oldest_tombstone.into_iter().chain(summary.times.gc_time).min();
         totals.estimated_bytes += (key.as_bytes().len() + entry.estimated_size()) as u64;
         self.rows.push(BatchRow { token, summary, offsets: [start, record_start, self.bytes.len()] });
+        if self.rows.len().is_multiple_of(ROWS_PER_YIELD) {
+            yield_core(ROWS_PER_YIELD);
+        }
         true
     }
 

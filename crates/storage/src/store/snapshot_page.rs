@@ -12,6 +12,7 @@ use model::compact::{EntryFields, SiblingFields};
 
 use super::snapshot::{CurrentRow, ReadLimits};
 use super::{GcCursor, Store, StoreError, StoreSnapshot, StoredEntry, record};
+use crate::engine::bulk_work::yield_core;
 use crate::engine::chunks::INLINE_BYTES_MAX;
 use crate::engine::{INLINE_PREFIX_BYTES, ValuePart};
 
@@ -93,8 +94,10 @@ impl<'a> StoreSnapshot<'a> {
                 page = self.copy_current_records(spans, bytes_max, &state.gc_cursor, gap_max)?;
             }
             page.add_changed_keys(snapshot, spans);
-            Ok(page)
-        })
+            Ok(())
+        })?;
+        yield_core(page.rows.len());
+        Ok(page)
     }
 
     fn copy_current_records(

@@ -8,6 +8,7 @@ use fjall::AbstractTree;
 use super::gate::FREE_BYTES_TO_RESUME_MERGE;
 use super::pacer::L0_RUNS_MAX;
 use super::{OpenDatabase, prefixed_bounds, prefixed_key};
+use crate::engine::bulk_work::yield_core;
 use crate::engine::chunks::encode_inline;
 use crate::engine::disk::EngineProfile;
 use crate::engine::reserve::free_bytes;
@@ -18,6 +19,7 @@ const OPERATION: &str = "ingest records";
 const TABLE_BYTES_MIN: u64 = 256 << 10;
 /// Merges resume during a load once level 0 of a tree has this many sorted runs.
 const DEFERRED_L0_RUNS_MAX: usize = L0_RUNS_MAX * 3 / 4;
+const ROWS_PER_YIELD: usize = 1_024;
 
 impl OpenDatabase {
     /// Call this for each write of a load. A follower defers nothing, because its only worker also writes the memtables.
@@ -62,8 +64,11 @@ impl OpenDatabase {
             return Ok(false);
         }
         let mut ingestion = tree.start_ingestion()?;
-        for (key, record) in records {
-            ingestion.write(prefixed_key(Space::Entries, key), encode_inline(record))?;
+        for rows in records.chunks(ROWS_PER_YIELD) {
+            yield_core(rows.len());
+            for (key, record) in rows {
+                ingestion.write(prefixed_key(Space::Entries, key), encode_inline(record))?;
+            }
         }
         // The table must not survive a crash without the earlier writes, which include the store's checkpoint.
         self.journal.sync()?;
