@@ -244,7 +244,7 @@ fn describe_changes(hosts: &[Host], existing: &Members, path: &Path) -> Vec<Stri
         ]);
         if !existing.is_empty() {
             lines.push(format!(
-                "also copy the updated {SETTINGS} to each earlier member, which needs no restart"
+                "also copy the updated {SETTINGS} to the earlier members, or they will found a second cluster if they all lose their disks"
             ));
         }
     }
