@@ -183,6 +183,7 @@ fn incomplete_etcd_dump_empties_no_value_and_is_no_success() {
     let limited = r#"{"kvs": [{"key": "YQ=="}, {"key": "Yg==", "value": "MQ=="}], "more": true}"#;
     assert_eq!(parse_json(&run_on(&cluster, limited, &restore).expect_code(3))["partial"], true);
     assert_eq!(["a", "b"].map(|key| api.get_text(key).unwrap()), ["", "1"]);
+    run_on(&cluster, limited, &["import"]).expect_code(0);
     // Keys without values are restored if that replaces nothing.
     run_on(&cluster, r#"{"kvs": [{"key": "YQ=="}, {"key": "Yw=="}]}"#, &restore).expect_code(0);
     assert_eq!(api.list_keys(""), ["a", "b", "c"]);

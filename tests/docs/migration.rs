@@ -144,7 +144,7 @@ fn migration_page_runs_as_written() {
         assert_fails(import(name, &[]), 1, format);
     }
     assert!(import("keys.json", &[]).expect_code(0).stdout_text().contains("--keys-only"));
-    assert!(import("partial.json", &[]).expect_code(3).stdout_text().contains("--limit"));
+    assert!(import("partial.json", &[]).expect_code(0).stdout_text().contains("--limit"));
     let prune = ["--restore", "--delete-added", "--yes", "--prefix", "services/"];
     assert_fails(import("partial.json", &prune), 1, "none was deleted");
 

@@ -49,7 +49,7 @@ const CONSECUTIVE_FAILURES_MAX: usize = 20;
 ///
 /// Values that already exist are not written again, so an import is safe to repeat. By default, importing an
 /// export keeps newer values and does not undo deletes; see --restore and --bring-back. Exits with 3 if files
-/// were skipped, or if etcd had more keys than the file.
+/// were skipped, or if --restore reads a file that lacks some of etcd's keys.
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
     /// The export file, or - for stdin

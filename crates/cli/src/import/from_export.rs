@@ -124,7 +124,7 @@ pub(super) async fn run(
         output::print(report.render(arguments.dry_run, Screen::stdout()))?;
     }
     match report.refused_entries {
-        0 if report.dump.is_some_and(|dump| dump.is_partial) => Err(CliError::Partial(
+        0 if arguments.restore && report.dump.is_some_and(|dump| dump.is_partial) => Err(CliError::Partial(
             "the file lacks some of etcd's keys: run etcdctl without --limit".to_owned(),
         )),
         0 => Ok(()),
