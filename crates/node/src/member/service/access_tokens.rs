@@ -7,7 +7,8 @@ use gossip::clock::ExpiryClockReading;
 use model::{Hlc, HowMany, Preconditions, Sibling, Tags};
 use requests::WriteOp;
 use service::{
-    AccessTokenRequest, Identity, NewAccessToken, PutRequest, Rights, ServiceError, UnixMillis, WriteOptions,
+    AccessTokenRequest, Identity, NewAccessToken, PutRequest, ReadOptions, Rights, ServiceError, UnixMillis,
+    WriteOptions,
 };
 use storage::{LIST_BYTES_MAX, ListingQuery, ListingRow};
 use transport::access_token::{AccessToken, OPERATOR_NAME, key_prefix};
@@ -117,12 +118,24 @@ pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<(), Se
     // is the consistency level of the write.
     let quorum_options =
         WriteOptions { w: HowMany::Quorum, timeout: Some(REVOKE_TIMEOUT), ..single_node_options.clone() };
-    let result = match service.write(&key, None, &quorum_options, &WriteOp::Delete, |_, _, _| ()).await {
+    let mut result = match service.write(&key, None, &quorum_options, &WriteOp::Delete, |_, _, _| ()).await {
         Err(ServiceError::TooFewMembers { .. }) => {
             service.write(&key, None, &single_node_options, &WriteOp::Delete, |_, _, _| ()).await
         }
         result => result,
     };
+    // The delete does not cover a rotation that this member has missed. A quorum read fetches that for a second
+    // delete. It comes last, so that slow members cannot delay the first one.
+    let read_options =
+        ReadOptions { r: HowMany::Quorum, timeout: Some(REVOKE_TIMEOUT), ..ReadOptions::default() };
+    if matches!(result, Ok(()) | Err(ServiceError::ConditionFailed { .. }))
+        && service.get(key.clone(), read_options).await.is_ok()
+    {
+        let second = service.write(&key, None, &quorum_options, &WriteOp::Delete, |_, _, _| ()).await;
+        if !matches!(second, Err(ServiceError::ConditionFailed { .. })) {
+            result = second;
+        }
+    }
     match result {
         // `TooFewCopies` means that the quorum did not confirm the delete. The delete is still stored
         // locally, and reaches the other members later.
