@@ -226,7 +226,7 @@ async fn rotate_access_token(arguments: RotateTokenArgs) -> Result<(), CliError>
         .expires
         .map_or_else(|| "never expires".to_owned(), |time| format!("expires at {}", sanitize(&time)));
     let previous = match overlap {
-        Duration::ZERO => "is no longer valid".to_owned(),
+        Duration::ZERO => "is refused by each node that has received the rotation".to_owned(),
         _ => format!("stays valid for at most {}", humantime::format_duration(overlap)),
     };
     output::print_stderr(&format!("the new token {current}, and the previous one {previous}"));

@@ -183,7 +183,7 @@ table! {
             "Bytes received by finished sessions, including framing.";
     }
     "How much is stored, and what delays garbage collection?" {
-        KEYS Gauge "mangrove_keys" [] "Keys with at least one value.";
+        KEYS Gauge "mangrove_keys" [] "Keys with at least one value, without internal keys such as access tokens.";
         CONFLICTED_KEYS Gauge "mangrove_conflicted_keys" []
             "Keys with more than one value. An expired value counts until it is removed.";
         TOMBSTONES Gauge "mangrove_tombstones" [] "Tombstones in the Merkle tree.";
