@@ -113,9 +113,14 @@ fn curl_and_commands_need_a_valid_certificate_and_a_token() {
     let [tls12, tls13] =
         ["1.2", "1.3"].map(|version| ["--tls-max", version, "--oauth2-bearer", &setup.operator]);
     for (certificate, alert, explanation) in REFUSED {
-        let refusal = curl(certificate, &tls13);
-        assert!(refusal.stdout.is_empty() && refusal.stderr.contains(alert), "{alert}: {}", refusal.stderr);
-        curl(certificate, &tls12).expect_code(35);
+        for flags in [tls12, tls13] {
+            let refusal = curl(certificate, &flags);
+            assert!(
+                refusal.stdout.is_empty() && refusal.stderr.contains(alert),
+                "{alert}: {}",
+                refusal.stderr
+            );
+        }
         assert_fails(setup.cli(certificate, &["put", "k", &"x".repeat(100_000)]), 1, explanation);
     }
     node.wait_log("a client without a valid certificate was refused", 1);
@@ -169,7 +174,7 @@ fn followers_and_agents_take_a_renewed_certificate_without_a_restart() {
     setup.cluster.nodes[relay].wait_log("refused the client certificate, which has expired", 1);
     wait_for_file("agent.log", "has expired");
     setup.copy("valid.pem", "current.pem");
-    wait_for_file("site/version", "one");
+    wait_for_file("site/current/version", "one");
     setup.wait_for_output(relay, &["health"], "");
 
     // The relay has the member's only slot, so this follower presents its certificate to both.
