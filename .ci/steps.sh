@@ -10,7 +10,7 @@ release_steps=(heavy seeds fuzz optimized)
 # Each released commit has an archive of its data.
 for archive in tests/frozen/*.tar.gz; do release_steps+=("upgrade:$(basename "$archive" .tar.gz)"); done
 if [ -n "${MANGROVE_OLD_PROGRAM:-}" ]; then release_steps=("${release_steps[@]/#upgrade:*/upgrade}"); fi
-release_steps+=(chaos recovery cuts regions applications:{faults,crowd} fjall long:{sim,month,storage,power,system} memory:{sled,fjall} msrv kubernetes source:{compose,release})
+release_steps+=(production chaos recovery cuts regions applications:{faults,crowd} fjall long:{sim,month,storage,power,system} memory:{sled,fjall} msrv kubernetes source:{compose,release})
 other_steps=(image search)
 # These steps need only CPU time, so they run at the lowest priority while tests wait. `simulate` comes first, so that
 # `cargo test` gets the build lock before Clippy does.
@@ -57,13 +57,14 @@ step_fmt() { cargo fmt --all --check; }
 step_scripts() {
     require shellcheck
     shellcheck --external-sources --check-sourced .ci/{run,measure-test,release,check-release,site} deploy/debian/build deploy/bundles/run-nginx \
-        tests/regions/wan
+        tests/regions/wan deploy/debian/post{inst,rm} deploy/systemd/{back-up,copy-settings,install,run-agent}
     require actionlint
     actionlint
     require_python_packages lints ruff==0.17.8 mypy==2.5.0
-    ruff check --no-cache tests/regions
-    ruff format --no-cache --check tests/regions
+    ruff check --no-cache tests/{regions,production}
+    ruff format --no-cache --check tests/{regions,production}
     mypy --strict --cache-dir=/dev/null tests/regions
+    mypy --strict --cache-dir=/dev/null tests/production
 }
 
 step_build() { build_tests; }
@@ -303,6 +304,20 @@ step_upgrade() {
 step_fjall() {
     TEST_ENGINE=fjall run_tests --test=system -- --include-ignored crashes:: chaos:: quorum:: \
         faults::{hundred_kills,interval_durability,rolling_restart,rotating_partitions}
+}
+
+tools_production() {
+    require python3 dpkg-deb cargo-deb garage
+    require_base_images debian:bookworm-slim
+    quietly docker build --tag mangrove-host:local tests/production
+}
+step_production() {
+    # The image's binary runs on Debian 12, whichever C library this machine has.
+    build_image debug
+    docker run --rm --entrypoint cat mangrove:local /usr/local/bin/mangrove >"$scratch/mangrove"
+    rm -rf target/debian
+    CARGO_TARGET_DIR=$PWD/target quietly deploy/debian/build "$scratch/mangrove" --compress-system --compress-type gzip --fast
+    python3 -B tests/production/check.py target/debian/*.deb
 }
 
 step_chaos() { run_own_tests; }

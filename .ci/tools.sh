@@ -54,6 +54,7 @@ install_tool() {
     consul) install_from_conda "$1" consul=1.7 ;;
     debootstrap | docker-compose | openssl | strace) install_from_debian "$1" ;;
     etcd | etcdctl) install_from_conda "$1" etcd=3.4 ;;
+    garage) install_from_conda "$1" garage=2.2 ;;
     haproxy) install_haproxy ;;
     helm) install_from_conda "$1" kubernetes-helm=4.2 ;;
     lychee) install_from_conda "$1" lychee=0.23 ;;
