@@ -113,14 +113,11 @@ fn curl_and_commands_need_a_valid_certificate_and_a_token() {
     let [tls12, tls13] =
         ["1.2", "1.3"].map(|version| ["--tls-max", version, "--oauth2-bearer", &setup.operator]);
     for (certificate, alert, explanation) in REFUSED {
-        for flags in [tls12, tls13] {
-            let refusal = curl(certificate, &flags);
-            assert!(
-                refusal.stdout.is_empty() && refusal.stderr.contains(alert),
-                "{alert}: {}",
-                refusal.stderr
-            );
-        }
+        let refusal = curl(certificate, &tls13);
+        assert!(refusal.stdout.is_empty() && refusal.stderr.contains(alert), "{alert}: {}", refusal.stderr);
+        // With TLS 1.2, the message and the exit code depend on the version of curl.
+        let refusal = curl(certificate, &tls12);
+        assert!(refusal.stdout.is_empty() && !refusal.status.success(), "{alert}");
         assert_fails(setup.cli(certificate, &["put", "k", &"x".repeat(100_000)]), 1, explanation);
     }
     node.wait_log("a client without a valid certificate was refused", 1);
