@@ -76,8 +76,8 @@ fn installation_page_forms_three_node_cluster() {
     let is_first_serve_command = |command: &str| command.starts_with("mangrove serve --name a ");
     let mut blocks = parse_blocks(&page).into_iter();
     let block = blocks.find(|block| block.steps.iter().any(|step| is_first_serve_command(&step.command)));
-    let block =
-        block.expect("docs/reference/installation.md has no line that begins with `mangrove serve --name a `");
+    let block = block
+        .expect("docs/reference/installation.md has no line that begins with `mangrove serve --name a `");
     let mut commands: Vec<String> = block.steps.into_iter().map(|step| step.command).collect();
     assert_eq!(commands.len(), 4, "{commands:#?}");
     let first = commands.remove(0);
