@@ -156,7 +156,7 @@ class Trial:
     def wait_until_refused(self, token_file: str) -> None:
         for host in self.members:
             command = f"mangrove get probe --token-file {token_file} --endpoint https://{host.name}:7710"
-            self.admin.wait_for(f". cluster/client.env; {command} 2>&1 | grep -E 'token.*(expired|revoked|valid)'")
+            self.admin.wait_for(f". cluster/client.env; {command} 2>&1 | grep -E 'revoked|different cluster secret'")
 
     def rotate(self) -> None:
         process_ids = self.process_ids()
