@@ -106,6 +106,7 @@ fn expiry_is_announced_until_the_token_is_rotated_and_a_follower_takes_the_new_o
     for (arguments, code, reason) in [
         (["fleet", "--ttl=0s", &output], 1, "100 years"),
         (["fleet", "--overlap=0s", &format!("{output}/below")], 2, "cannot be written"),
+        (["fleet", "--overlap=0s", &format!("{output}-folder/")], 2, "cannot be written"),
         (["nobody", "--ttl=1h", &output], 1, "No access token is called"),
         (["operator", "--ttl=1h", &output], 2, "cluster secret"),
     ] {

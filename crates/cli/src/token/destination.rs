@@ -1,6 +1,8 @@
 //! Prints a new access token, or writes it to a file.
 
-use std::path::PathBuf;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueHint};
 use client::{NewAccessToken, WithFollowRight, WithReportRight};
@@ -73,8 +75,24 @@ impl DestinationArgs {
             return Ok(if self.json { Destination::Json } else { Destination::Stdout });
         };
         let file = OutputFile::open(&path, 0o600).map_err(|error| CliError::Refused(error.to_string()))?;
+        if let OutputFile::Atomic(replacement) = &file {
+            let refuse = |reason: &str| CliError::Refused(sanitize(&format!("{} {reason}", path.display())));
+            try_writing(&path, replacement)
+                .map_err(|error| refuse(&format!("cannot be written: {error}; choose another file")))?;
+        }
         Ok(Destination::File(path, file, connection))
     }
+}
+
+/// Detects a full disk and a path that ends with a slash, which both allow an empty temporary file.
+fn try_writing(path: &Path, replacement: &files::Replacement) -> io::Result<()> {
+    if path.to_string_lossy().ends_with('/') {
+        return Err(ErrorKind::NotADirectory.into());
+    }
+    let file = replacement.as_file();
+    file.write_all_at(&[0; 4096], 0)?;
+    file.sync_all()?;
+    file.set_len(0)
 }
 
 impl Destination {
