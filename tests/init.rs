@@ -172,6 +172,8 @@ fn moved_folders_form_a_cluster_and_one_file_connects_a_follower_and_an_agent() 
     // A private key in the CA's file must not reach the access file.
     as_admin("token new edge --follow --read --report --access-file edge --ca <(cat \"$1\"/ca.*)")
         .expect_code(0);
+    assert_fails(as_admin("token rotate edge --overlap 0s --output edge"), 2, "use --access-file");
+    assert_fails(as_admin("token rotate edge --output \"$1\"/secret"), 2, "holds a cluster secret");
     let text = fs::read_to_string(dir.join("edge")).unwrap();
     assert!(!text.contains("PRIVATE KEY") && !text.contains("mangrove-secret-"));
     assert_eq!(dir.join("edge").metadata().unwrap().permissions().mode() & 0o777, 0o600);

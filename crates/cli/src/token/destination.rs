@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use clap::{Args, ValueHint};
 use client::{NewAccessToken, WithFollowRight, WithReportRight};
 use command::output_file::OutputFile;
-use settings::AccessFile;
+use settings::{AccessFile, read_small_file};
 use transport::access_token::AccessToken;
+use transport::secret::Secrets;
 
 use super::describe_permissions;
 use crate::error::CliError;
@@ -77,10 +78,23 @@ impl DestinationArgs {
         let file = OutputFile::open(&path, 0o600).map_err(|error| CliError::Refused(error.to_string()))?;
         if let OutputFile::Atomic(replacement) = &file {
             let refuse = |reason: &str| CliError::Refused(sanitize(&format!("{} {reason}", path.display())));
+            check_replaceable(&path, connection.is_some()).map_err(refuse)?;
             try_writing(&path, replacement)
                 .map_err(|error| refuse(&format!("cannot be written: {error}; choose another file")))?;
         }
         Ok(Destination::File(path, file, connection))
+    }
+}
+
+/// Refuses to overwrite credentials that the new file would not replace.
+fn check_replaceable(path: &Path, writes_access_file: bool) -> Result<(), &'static str> {
+    let text = model::text::decode_text(read_small_file(path).unwrap_or_default()).unwrap_or_default();
+    if Secrets::parse(&text).is_ok() {
+        Err("holds a cluster secret: choose another file")
+    } else if !writes_access_file && matches!(AccessFile::parse(&text), Ok(Some(_))) {
+        Err("is an access file, and would lose its endpoints: use --access-file, or choose another file")
+    } else {
+        Ok(())
     }
 }
 
