@@ -107,6 +107,20 @@ fn second_run_adds_hosts_and_renews_certificates_but_keeps_the_rest() {
 }
 
 #[test]
+fn member_with_empty_or_missing_settings_stays_among_the_seeds() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path();
+    init(dir, "a,b").expect_code(0);
+    let file = dir.join("cluster/b/mangrove.toml");
+    fs::write(&file, "").unwrap();
+    assert_fails(init(dir, "a"), 2, "may be truncated");
+    fs::remove_file(&file).unwrap();
+    assert_fails(init(dir, "a"), 2, "b/mangrove.toml is missing");
+    init(dir, "b").expect_code(0);
+    assert_eq!(setting(dir, "a", "join"), "a:7711,b:7711");
+}
+
+#[test]
 fn missing_damaged_or_foreign_credentials_are_never_replaced() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [own, foreign] = dirs.each_ref().map(|dir| {

@@ -43,7 +43,7 @@ pub(super) fn run(hosts: &[String], path: &Path) -> Result<(), CliError> {
 
 /// Plans all files, and returns the lines that tell the user what to do next.
 fn plan(hosts: &[Host], folder: &mut Folder<'_>) -> Result<Vec<String>, String> {
-    let mut members = read_members(folder)?;
+    let mut members = read_members(hosts, folder)?;
     let report = describe_changes(hosts, &members, folder.path);
     let credentials = Credentials::read_or_create(folder, !members.is_empty())?;
     add_members(hosts, &mut members, folder)?;
@@ -69,12 +69,25 @@ fn plan(hosts: &[Host], folder: &mut Folder<'_>) -> Result<Vec<String>, String> 
     Ok(report)
 }
 
-fn read_members(folder: &Folder<'_>) -> Result<Members, String> {
+fn read_members(hosts: &[Host], folder: &Folder<'_>) -> Result<Members, String> {
     let mut members = Members::new();
     for name in folder.subfolders()? {
         let file = format!("{name}/{SETTINGS}");
         if let Some(text) = folder.read(&file)? {
-            members.insert(name, MemberFile::parse(text, &folder.path.join(file))?);
+            let member = MemberFile::parse(text, &folder.path.join(&file))?;
+            if member.settings.join.is_empty() {
+                return Err(
+                    folder.describe(&file, "lacks the setting join, and may be truncated: restore it")
+                );
+            }
+            members.insert(name, member);
+        } else if folder.path.join(&name).join("http.crt").exists()
+            && !hosts.iter().any(|host| host.address == name)
+        {
+            // Without this member among their seeds, the others could found a second cluster.
+            return Err(
+                folder.describe(&file, "is missing: restore it, list that host, or delete its folder")
+            );
         }
     }
     Ok(members)
