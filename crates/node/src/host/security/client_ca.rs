@@ -33,10 +33,7 @@ pub(super) async fn start(
 }
 
 fn trust(pem: &[u8], config: &TlsConfig) -> Result<(), Box<dyn Error>> {
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(pem) {
-        roots.add(certificate?)?;
-    }
+    let roots = parse_roots(pem)?;
     let authorities = roots.len();
     if authorities == 0 {
         return Err("it contains no PEM certificate".into());
@@ -46,4 +43,27 @@ fn trust(pem: &[u8], config: &TlsConfig) -> Result<(), Box<dyn Error>> {
     config.set_client_verifier(&verifier)?;
     tracing::info!(authorities, "http_client_ca was loaded: new connections need a client certificate");
     Ok(())
+}
+
+fn parse_roots(pem: &[u8]) -> Result<RootCertStore, String> {
+    let mut roots = RootCertStore::empty();
+    for (index, certificate) in CertificateDer::pem_slice_iter(pem).enumerate() {
+        let damaged = || format!("certificate {} in the file is truncated or damaged", index + 1);
+        roots.add(certificate.map_err(|_| damaged())?).map_err(|_| damaged())?;
+    }
+    Ok(roots)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_roots;
+
+    #[test]
+    fn error_names_the_damaged_certificate() {
+        for end in ["", "-----END CERTIFICATE-----\n"] {
+            let pem = format!("-----BEGIN CERTIFICATE-----\nAAAA\n{end}");
+            let error = parse_roots(pem.as_bytes()).unwrap_err();
+            assert_eq!(error, "certificate 1 in the file is truncated or damaged");
+        }
+    }
 }
