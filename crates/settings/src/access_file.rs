@@ -37,12 +37,14 @@ impl AccessFile {
     /// # Errors
     /// Returns the reason if it is a damaged one. The reason quotes nothing from the text.
     pub fn parse(text: &str) -> Result<Option<Self>, String> {
-        if !text.contains(HEADER) {
+        let is_part_of_header = !text.trim().is_empty() && HEADER.starts_with(text.trim());
+        if !text.contains(HEADER) && !is_part_of_header {
             return Ok(None);
         }
         let lines = || text.lines().map(str::trim);
         let field = |name: &str| lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-        let endpoints = field("endpoints ").ok_or("the access file lists no endpoints")?;
+        let endpoints =
+            field("endpoints ").ok_or("the access file lists no endpoints, and may be truncated")?;
         let access_token = field("token ").and_then(AccessToken::parse);
         let pem_lines = lines().skip_while(|line| !line.starts_with("-----BEGIN"));
         let ca_pem: String =
@@ -60,5 +62,20 @@ impl AccessFile {
             return Ok(None);
         }
         Self::parse(&model::text::decode_text(read_small_file(path)?).map_err(|error| error.to_string())?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_truncation_is_an_error() {
+        let (endpoints, access_token) = (vec!["https://a:7710".to_owned()], AccessToken::random("web"));
+        let text = AccessFile { endpoints, ca_pem: None, access_token }.encode();
+        assert!(AccessFile::parse(&text).unwrap().is_some());
+        for len in 1..text.trim_end().len() {
+            assert!(AccessFile::parse(&text[..len]).is_err(), "{len} bytes");
+        }
     }
 }
