@@ -112,8 +112,11 @@ fn member_with_empty_or_missing_settings_stays_among_the_seeds() {
     let dir = temp_dir.path();
     init(dir, "a,b").expect_code(0);
     let file = dir.join("cluster/b/mangrove.toml");
-    fs::write(&file, "").unwrap();
-    assert_fails(init(dir, "a"), 2, "may be truncated");
+    let text = fs::read_to_string(&file).unwrap();
+    for len in [text.find("http_cert").unwrap(), 0] {
+        fs::write(&file, &text[..len]).unwrap();
+        assert_fails(init(dir, "a"), 2, "may be truncated");
+    }
     fs::remove_file(&file).unwrap();
     assert_fails(init(dir, "a"), 2, "b/mangrove.toml is missing");
     init(dir, "b").expect_code(0);

@@ -80,6 +80,12 @@ fn read_members(hosts: &[Host], folder: &Folder<'_>) -> Result<Members, String> 
                     folder.describe(&file, "lacks the setting join, and may be truncated: restore it")
                 );
             }
+            // Commands would otherwise send the admin's token in plain text.
+            if !member.endpoint().starts_with("https://") {
+                return Err(
+                    folder.describe(&file, "does not turn HTTPS on, and may be truncated: restore it")
+                );
+            }
             members.insert(name, member);
         } else if folder.path.join(&name).join("http.crt").exists()
             && !hosts.iter().any(|host| host.address == name)
