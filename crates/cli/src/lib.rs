@@ -45,6 +45,7 @@ mod salvage;
 mod scale_down;
 mod secret;
 mod serve;
+mod shell;
 mod status;
 mod token;
 mod undo;

@@ -1,6 +1,6 @@
 //! Plans the addresses, directories and command lines of the nodes of `mangrove dev`.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 
@@ -8,6 +8,7 @@ use command::cluster::NodeSlot;
 use command::exit::FatalError;
 
 use crate::error::CliError;
+use crate::shell::shell_quote;
 
 /// The difference between the ports of consecutive nodes.
 pub(super) const PORT_STEP: u16 = 10;
@@ -40,16 +41,6 @@ impl NodePlan {
             std::iter::once(executable.as_os_str()).chain(self.arguments.iter().map(OsString::as_os_str));
         words.map(shell_quote).collect::<Vec<_>>().join(" ")
     }
-}
-
-/// Quotes `word` for a POSIX shell, if necessary.
-fn shell_quote(word: &OsStr) -> String {
-    let word = word.to_string_lossy();
-    let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:,=@%+".contains(&byte);
-    if !word.is_empty() && word.bytes().all(is_safe) {
-        return word.into_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 /// Plans `count` members with ports starting at `base_port`.
@@ -169,12 +160,5 @@ mod tests {
         assert_eq!(error.exit_code(), 2);
         let line = error.message().unwrap();
         assert!(line.starts_with(&format!("the HTTP port 127.0.0.1:{port} is in use")), "{line}");
-    }
-
-    #[test]
-    fn quotes_shell_words_only_when_needed() {
-        assert_eq!(shell_quote(OsStr::new("a-b/c.d")), "a-b/c.d");
-        assert_eq!(shell_quote(OsStr::new("it's")), r"'it'\''s'");
-        assert_eq!(shell_quote(OsStr::new("")), "''");
     }
 }

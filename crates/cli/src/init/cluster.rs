@@ -16,6 +16,7 @@ use super::member_file::MemberFile;
 use crate::error::CliError;
 use crate::output::{print_stderr, sanitize};
 use crate::pem;
+use crate::shell::shell_quote;
 
 const SECRET: &str = "secret";
 const CA_KEY: &str = "ca.key";
@@ -216,8 +217,7 @@ impl Credentials {
 
 /// Returns a shell script that gives commands an admin's access.
 fn client_env(endpoints: &str, folder: &Path) -> String {
-    let (endpoints, fallback) =
-        (shell_quote(endpoints), shell_quote(&folder.join(CLIENT_ENV).to_string_lossy()));
+    let (endpoints, fallback) = (shell_quote(endpoints), shell_quote(folder.join(CLIENT_ENV)));
     format!(
         r#"# Source this file to give the mangrove commands an admin's access. `mangrove init --hosts` rewrites it.
 # bash and zsh find it wherever it is. Other shells need its path on the next line.
@@ -232,13 +232,8 @@ unset mangrove_path
     )
 }
 
-fn shell_quote(text: &str) -> String {
-    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-:,".contains(&byte));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
-}
-
 fn describe_changes(hosts: &[Host], existing: &Members, path: &Path) -> Vec<String> {
-    let quote = |name: &str| shell_quote(&path.join(name).to_string_lossy());
+    let quote = |name: &str| shell_quote(path.join(name));
     let (renewed, added): (Vec<&str>, Vec<&str>) =
         hosts.iter().map(|host| host.address.as_str()).partition(|name| existing.contains_key(*name));
     let mut lines = Vec::new();
