@@ -41,7 +41,7 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     }
     let binary = options.binary.clone().unwrap_or_else(|| std::env::current_exe().unwrap());
-    let engines = match Mangrove::for_each_engine(&binary) {
+    let engines = match Mangrove::for_each_engine(&binary, options.round_trip_ms) {
         Ok(engines) => engines,
         Err(error) => {
             eprintln!("cluster: cannot run {}: {error}", binary.display());
@@ -55,6 +55,10 @@ fn main() -> ExitCode {
 fn compare(engines: Vec<Mangrove>, options: &Options) -> Table {
     let mut table = Table::default();
     run(engines, "Mangrove", options, &mut table);
+    if options.round_trip_ms > 0 {
+        table.notes.push(format!("The round trip between the nodes takes {} ms.", options.round_trip_ms));
+        return table;
+    }
     run(Vec::from_iter(Etcd::installed()), "etcd", options, &mut table);
     run(Nats::installed().unwrap_or_default(), "NATS", options, &mut table);
     table

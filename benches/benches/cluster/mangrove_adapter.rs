@@ -16,11 +16,12 @@ pub struct Mangrove {
     version: String,
     /// The storage engine, or `None` if the binary offers no choice.
     engine: Option<String>,
+    round_trip_ms: u64,
 }
 
 impl Mangrove {
     /// Returns one adapter for each engine listed in `mangrove serve --help`.
-    pub fn for_each_engine(binary: &Path) -> io::Result<Vec<Mangrove>> {
+    pub fn for_each_engine(binary: &Path, round_trip_ms: u64) -> io::Result<Vec<Mangrove>> {
         let version = Command::new(binary).arg("--version").output()?;
         let version = String::from_utf8_lossy(&version.stdout);
         let version = version.split_whitespace().nth(1).unwrap_or_default();
@@ -29,7 +30,12 @@ impl Mangrove {
         let engines = if engines.is_empty() { vec![None] } else { engines.into_iter().map(Some).collect() };
         Ok(engines
             .into_iter()
-            .map(|engine| Mangrove { binary: binary.to_owned(), version: version.to_owned(), engine })
+            .map(|engine| Mangrove {
+                binary: binary.to_owned(),
+                version: version.to_owned(),
+                engine,
+                round_trip_ms,
+            })
             .collect())
     }
 }
@@ -62,6 +68,7 @@ impl System for Mangrove {
         let mut command = Command::new(&self.binary);
         command.args(slots[node].serve_arguments(slots));
         command.args(["--log-level", "warn", "--durability", durability]);
+        command.args(["--transport-delay", &format!("{}us", self.round_trip_ms * 500)]);
         if let Some(engine) = &self.engine {
             command.args(["--engine", engine]);
         }

@@ -51,6 +51,9 @@ pub struct Options {
     /// Limit all traffic to N Mbit/s while a node recovers
     #[arg(long = "mbit", value_name = "N", value_parser = number_in::<u64>(1..=10_000))]
     pub link_megabits: Option<u64>,
+    /// Add this round-trip time between the nodes. Only Mangrove can simulate it, so the other systems are skipped
+    #[arg(long = "rtt", value_name = "MILLISECONDS", default_value_t = 0, value_parser = number_in::<u64>(0..=1_000))]
+    pub round_trip_ms: u64,
     /// Measure only the loading, the recoveries, the clean start and the disk usage
     #[arg(long = "recovery")]
     pub recovery_only: bool,
