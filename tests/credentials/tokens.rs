@@ -2,13 +2,14 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
 
 use hyper::Method;
 use jiff::Timestamp;
 
 use crate::support::{
-    Api, WAIT_TIMEOUT, assert_fails, operator_token, parse_json, run_cli_with_token,
-    start_with_access_tokens, wait_until,
+    Api, WAIT_TIMEOUT, assert_fails, mangrove, operator_token, parse_json, run,
+    run_cli_with_token, start_with_access_tokens, wait_until,
 };
 
 const DAY_S: i64 = 24 * 60 * 60;
@@ -73,6 +74,18 @@ fn previous_tokens_last_for_the_overlap_and_a_revoked_one_never_returns() {
     cluster.nodes[2].start_and_wait();
     operate(n3, &["token", "rotate", "leaked"]).expect_code(1);
     wait_for_status(n3, &leaked, 401);
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for /dev/full")]
+fn token_that_cannot_be_printed_is_reported_as_lost() {
+    let (cluster, secret) = start_with_access_tokens(1);
+    for arguments in ["new web --read", "rotate web", "rotate web --json"] {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &format!("\"$0\" token {arguments} >/dev/full")]).arg(mangrove().get_program());
+        shell.env("MANGROVE_TOKEN_FILE", &secret).env("MANGROVE_ENDPOINTS", cluster.nodes[0].url());
+        assert_fails(run(&mut shell, WAIT_TIMEOUT), 1, "the new token is lost");
+    }
 }
 
 #[test]

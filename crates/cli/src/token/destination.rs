@@ -113,20 +113,24 @@ impl Destination {
     pub(super) fn deliver(self, created: &WithReportRight<NewAccessToken>) -> Result<(), CliError> {
         let WithFollowRight { token: NewAccessToken { view, token }, follow } = &created.inner;
         let (name, text) = (&view.name, format!("{token}\n"));
+        let lost = |cause: String| {
+            CliError::Failed(sanitize(&format!(
+                "{cause}; the new token is lost, so get another with: mangrove token rotate {name}"
+            )))
+        };
+        let lost_output = |error: CliError| error.message().map_or(error, lost);
         let location = match self {
-            Self::Json => return output::print_json(created),
+            Self::Json => return output::print_json(created).map_err(lost_output),
             Self::Stdout => {
-                output::print(text)?;
+                output::print(text).map_err(lost_output)?;
                 "this is the only time that its token is shown".to_owned()
             }
             Self::File(path, mut file, connection) => {
                 let text = connection.map_or(Ok(text), |connection| connection.encode_with(token))?;
                 let path = path.display();
-                file.write(text.as_bytes()).and_then(|()| file.commit(true)).map_err(|error| {
-                    CliError::Failed(sanitize(&format!(
-                        "{path} cannot be written: {error}; the new token is lost, so get another with: mangrove token rotate {name}"
-                    )))
-                })?;
+                file.write(text.as_bytes())
+                    .and_then(|()| file.commit(true))
+                    .map_err(|error| lost(format!("{path} cannot be written: {error}")))?;
                 format!("its token is in {path}")
             }
         };
