@@ -8,7 +8,7 @@ use hyper::Method;
 use jiff::Timestamp;
 
 use crate::support::{
-    Api, WAIT_TIMEOUT, assert_fails, mangrove, operator_token, parse_json, run,
+    Api, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, mangrove, operator_token, parse_json, run,
     run_cli_with_token, start_with_access_tokens, wait_until,
 };
 
@@ -74,6 +74,34 @@ fn previous_tokens_last_for_the_overlap_and_a_revoked_one_never_returns() {
     cluster.nodes[2].start_and_wait();
     operate(n3, &["token", "rotate", "leaked"]).expect_code(1);
     wait_for_status(n3, &leaked, 401);
+}
+
+#[test]
+fn revocation_covers_a_rotation_that_the_member_has_missed() {
+    let (mut cluster, secret) = start_with_access_tokens(3);
+    let (operator, n1, n3) = (operator_token(&secret), cluster.api(0), cluster.api(2));
+    let operate =
+        |api, arguments: &[&str]| run_cli_with_token(&operator, api, arguments).expect_code(0).stdout_text();
+    let first = operate(n1, &["token", "new", "web", "--read"]);
+    wait_for_status(n3, &first, 200);
+    cluster.nodes[2].stop();
+    let second = operate(n1, &["token", "rotate", "web"]);
+    cluster.nodes[..2].iter_mut().for_each(|node| node.stop());
+    for index in [0, 2] {
+        let node = &mut cluster.nodes[index];
+        node.flags.retain(|flag| !FAST_REPAIR.contains(&flag.as_str()));
+        node.flags.extend(["--anti-entropy=off", "--rumors=off"].map(str::to_owned));
+        node.start_and_wait();
+    }
+    wait_until("n3 has a quorum", WAIT_TIMEOUT, || {
+        let (status, text) = fetch(n3, &operator, "/v1/kv/absent?r=quorum");
+        if status == 404 { Ok(()) } else { Err(text) }
+    });
+    assert_eq!([n1, n3].map(|api| fetch(api, &second, "/v1/kv").0), [200, 401]);
+    operate(n3, &["token", "revoke", "web"]);
+    for secret in [&first, &second] {
+        wait_for_status(n1, secret, 401);
+    }
 }
 
 #[test]
