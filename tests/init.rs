@@ -150,6 +150,20 @@ fn missing_damaged_or_foreign_credentials_are_never_replaced() {
     }
 }
 
+/// Runs the manual's nightly export in a member's folder, with the shell and the environment of cron.
+fn check_crontab_line(folder: &Path) {
+    let line =
+        include_str!("../docs/operate/backup.md").lines().find_map(|line| line.strip_prefix("0 2 * * * "));
+    let script = line
+        .unwrap()
+        .replace("/srv/a.example", "\"$FOLDER\"")
+        .replace("/usr/local/bin/mangrove", "\"$PROGRAM\"");
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", &script]).env_clear().env("PATH", "/usr/bin:/bin");
+    run(shell.env("FOLDER", folder).env("PROGRAM", mangrove().get_program()), WAIT_TIMEOUT).expect_code(0);
+    assert_eq!(folder.join("nightly").read_dir().unwrap().count(), 1);
+}
+
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for several loopback addresses")]
 fn moved_folders_form_a_cluster_and_one_file_connects_a_follower_and_an_agent() {
@@ -170,7 +184,6 @@ fn moved_folders_form_a_cluster_and_one_file_connects_a_follower_and_an_agent() 
             mangrove().args(["serve", "--log-level=error"]).args(arguments).current_dir(dir).spawn().unwrap(),
         )
     };
-    let _members = hosts.map(|host| serve(&[&format!("--config=it's $moved/{host}/mangrove.toml")]));
     let as_admin = |arguments: &str| {
         let mut shell = Command::new("bash");
         shell.args(["-ec", &format!(". \"$1\"/client.env; \"$0\" {arguments}")]);
@@ -183,8 +196,15 @@ fn moved_folders_form_a_cluster_and_one_file_connects_a_follower_and_an_agent() 
             if output.status.success() && text.contains(expected) { Ok(()) } else { Err(text) }
         });
     };
+    let start_member = |host: &str| serve(&[&format!("--config=it's $moved/{host}/mangrove.toml")]);
+    let _first = start_member(hosts[0]);
+    assert_fails(as_admin("status --wait 1s"), 1, "not every node is ready after 1s; https://127.0.0.");
+    let _second = start_member(hosts[1]);
+    let status = as_admin("status --wait 1m").expect_code(0).stdout_text();
+    assert!(status.contains("roots are equal"), "{status}");
     wait_for("", &|| as_admin("put greeting hello --w 2"));
     assert!(moved.join("127.0.0.1/data").is_dir());
+    check_crontab_line(&moved.join(hosts[0]));
 
     // A private key in the CA's file must not reach the access file.
     as_admin("token new edge --follow --read --report --access-file edge --ca <(cat \"$1\"/ca.*)")

@@ -103,8 +103,7 @@ class Trial:
         self.spare.run("dpkg-deb -x mangrove.deb package; deploy/systemd/install package/usr/bin/mangrove")
 
     def set_up(self) -> None:
-        self.run_section("Start the members")
-        self.wait_for_members()
+        assert "all 3 roots are equal" in self.run_section("Start the members")
         self.run_section("Add a follower or an agent")
         commands = self.shell.history()
         print(f"the set-up took {len(commands)} commands")

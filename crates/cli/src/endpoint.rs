@@ -176,9 +176,14 @@ impl EndpointArgs {
             Ok((remote, view))
         };
         let results = join_all(self.connect_each()?.into_iter().map(probe)).await;
+        Ok(self.names().zip(results).collect())
+    }
+
+    /// Returns a name for each result of [`Self::connect_each`].
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         let addresses =
             self.addresses().iter().map(|address| address.trim()).filter(|address| !address.is_empty());
-        Ok(addresses.chain(["the local node"]).zip(results).collect())
+        addresses.chain(self.addresses().is_empty().then_some("the local node"))
     }
 
     /// Awaits `response`. If there are several endpoints, the wait is limited to `--next-after`, so that the

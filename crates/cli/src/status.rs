@@ -13,8 +13,11 @@ mod report;
 #[cfg(test)]
 mod tests;
 mod time;
+mod wait;
 mod watch;
 mod zones;
+
+use std::time::Duration;
 
 use clap::Args;
 use jiff::Timestamp;
@@ -23,6 +26,7 @@ pub(crate) use self::fetch::collect_member_rows;
 use self::fetch::fetch_report;
 pub(crate) use self::member_row::{MemberRow, liveness_name};
 pub(crate) use self::time::format_time_and_age;
+use self::wait::wait_until_ready;
 use self::watch::watch;
 pub(crate) use self::zones::insert_zone_column;
 use super::endpoint::EndpointArgs;
@@ -45,12 +49,19 @@ pub(crate) struct StatusArgs {
     #[arg(long)]
     watch: bool,
 
+    /// First wait up to this long until every endpoint is ready, and exit with 1 if one is not
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    wait: Option<Duration>,
+
     #[command(flatten)]
     endpoints: EndpointArgs,
 }
 
 pub(crate) async fn run(arguments: StatusArgs) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
+    if let Some(timeout) = arguments.wait {
+        wait_until_ready(&arguments.endpoints, timeout).await?;
+    }
     if arguments.watch {
         return watch(&remote, Screen::stdout(), arguments.json).await;
     }

@@ -254,7 +254,7 @@ fn describe_changes(hosts: &[Host], existing: &Members, path: &Path) -> Vec<Stri
             "copy each folder to its host, and start the member there in one of these ways:".into(),
             format!("  mangrove serve --config {}", quote(&format!("{first}/{SETTINGS}"))),
             format!("  systemctl enable --now mangrove, with the files in {INSTALLED_FOLDER}"),
-            format!("once all of them run: . {} && mangrove status", quote(CLIENT_ENV)),
+            format!("once all of them run: . {} && mangrove status --wait 1m", quote(CLIENT_ENV)),
         ]);
         if !existing.is_empty() {
             lines.push(format!(
