@@ -105,6 +105,7 @@ class Trial:
     def set_up(self) -> None:
         assert "all 3 roots are equal" in self.run_section("Start the members")
         self.run_section("Add a follower or an agent")
+        self.wait_for_members()
         commands = self.shell.history()
         print(f"the set-up took {len(commands)} commands")
         assert 0 < len(commands) <= SETUP_COMMANDS_MAX, commands
