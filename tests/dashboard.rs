@@ -129,7 +129,7 @@ fn shows_and_resolves_siblings_and_deletes_key() {
     browser.click("#new summary");
     browser.type_text("#name", "menu/today & tomorrow");
     browser.type_text("#value", "soup");
-    browser.click(".write button");
+    browser.submit(".write button");
     browser.wait_text("#key pre", "soup");
     let key = "menu/today%20%26%20tomorrow";
     assert_eq!(api.get_text(key).as_deref(), Some("soup"));
@@ -143,7 +143,7 @@ fn shows_and_resolves_siblings_and_deletes_key() {
     browser.click(".siblings article:last-child .use");
     assert_eq!(browser.run_script("return document.querySelector('#value').value"), "fish");
     browser.type_text("#value", "fish and rice");
-    browser.click(".write button");
+    browser.submit(".write button");
     browser.wait_text("#key pre", "fish and rice");
     assert_eq!(api.siblings(key).values.len(), 1);
 
@@ -161,7 +161,7 @@ fn shows_and_resolves_siblings_and_deletes_key() {
     check_layout_and_screenshot(&browser, "keys");
     browser.click(".keys a");
     browser.click("summary");
-    browser.click(".danger");
+    browser.submit(".danger");
     browser.wait_text("#key", "This key was deleted.");
     assert_eq!(api.get_text(key), None);
     assert_eq!(browser.take_console_log(), [""; 0]);
@@ -176,14 +176,7 @@ fn edit_form_preserves_content_type_and_expiry() {
         assert_eq!(api.send(Method::PUT, target, headers, value.to_vec()).unwrap().status, 201);
     };
     let submit_and_get = |key: &str| {
-        // The page reloads after a successful write, which clears this flag.
-        browser.run_script("window.isOldPage = true");
-        browser.click("#write form button");
-        wait_until("the page reloads", WAIT_TIMEOUT, || {
-            let has_reloaded =
-                browser.run_script("return !window.isOldPage && document.readyState === 'complete'");
-            if has_reloaded == true { Ok(()) } else { Err(browser.text("#write")) }
-        });
+        browser.submit("#write form button");
         api.get(key)
     };
     put("/v1/kv/lines?ttl=20m", &[("content-type", "text/csv")], b"a,b\r\n1,2\r\n");
@@ -363,7 +356,7 @@ fn hashes_and_sets_are_tables() {
     assert_eq!(api.fetch(link.as_str().unwrap()).unwrap().text(), long_text);
     check_layout_and_screenshot(&browser, "hash");
     browser.type_text("#value", "plain");
-    browser.click(".write button");
+    browser.submit(".write button");
     browser.wait_text("#key pre", "plain");
     assert_eq!(browser.take_console_log(), [""; 0]);
 }
@@ -378,7 +371,7 @@ fn new_key_is_created_in_the_open_folder() {
         browser.click("#new summary");
         browser.run_script("document.querySelector('#name').value += 'new key'");
         browser.type_text("#value", "soup");
-        browser.click(".write button");
+        browser.submit(".write button");
         browser.wait_text("#key pre", "soup");
         assert_eq!(api.get_text(&format!("{folder}new%20key")).as_deref(), Some("soup"));
     }
@@ -447,7 +440,7 @@ fn conflicts_of_a_partition_are_counted_listed_and_resolved() {
     check_layout_and_screenshot(&browser, "conflicts");
     browser.click(".keys a");
     browser.wait_text("#key", "2 values were written concurrently");
-    browser.click(".write button");
+    browser.submit(".write button");
     browser.wait_text("#write", "Replace the value");
     browser.open(api, "/dashboard/conflicts?prefix=menu/00");
     browser.wait_text("#conflicts", "129 keys have conflicts");
@@ -498,11 +491,11 @@ fn key_page_shows_diffs_and_undoes_a_change() {
     browser.click(".change:last-of-type summary");
     check_layout_and_screenshot(&browser, "key-history");
     browser.click(".change summary");
-    browser.click(".change button");
+    browser.submit(".change button");
     browser.wait_text(".change strong", "undo");
     cluster.wait_everywhere("flags/ui", Some(good));
     browser.click(".change:last-of-type summary");
-    browser.click(".change:last-of-type button");
+    browser.submit(".change:last-of-type button");
     cluster.wait_everywhere("flags/ui", None);
     browser.open(api, "/dashboard/key?key=other");
     browser.wait_text("#history", "--history-prefix");
@@ -565,7 +558,7 @@ fn admin_creates_and_revokes_a_token() {
     assert_eq!([put("<b> ü/a"), put("other")], [true, false]);
     browser.click("#tokens summary");
     check_layout_and_screenshot(&browser, "tokens");
-    browser.click("#tokens .danger");
+    browser.submit("#tokens .danger");
     browser.wait_text("#tokens", "no tokens");
     assert!(!put("menu/a"));
 
@@ -617,10 +610,10 @@ fn key_list_shows_values_and_expiry_below_a_form_that_checks_json() {
     browser.wait_text(".write output", "not valid JSON");
     assert_eq!(api.get_text("flag"), None);
     check_layout_and_screenshot(&browser, "values");
-    browser.click(".write output button");
+    browser.submit(".write output button");
     browser.wait_text("#key pre", r#"{"enabled":tru"#);
     browser.type_text("#value", r#"{"enabled":true}"#);
-    browser.click(".write button");
+    browser.submit(".write button");
     browser.wait_text("#key pre", "true}");
     assert_eq!(browser.take_console_log(), [""; 0]);
 }

@@ -99,6 +99,19 @@ impl Browser {
         self.session_command(&format!("element/{element}/click"), &json!({}));
     }
 
+    /// Clicks an element, and waits for the page that this loads. WebDriver does not wait if a script sends a request
+    /// first, and the late navigation would then cancel the next [`Browser::open`].
+    #[track_caller]
+    pub fn submit(&self, selector: &str) {
+        self.run_script("window.isOldPage = true");
+        self.click(selector);
+        wait_until(format!("{selector} loads a page"), WAIT_TIMEOUT, || {
+            let has_loaded =
+                self.run_script("return !window.isOldPage && document.readyState === 'complete'");
+            if has_loaded == true { Ok(()) } else { Err(self.text("main")) }
+        });
+    }
+
     fn find_element(&self, selector: &str) -> String {
         let reference =
             self.session_command("element", &json!({ "using": "css selector", "value": selector }));
