@@ -15,6 +15,9 @@ use super::{Brake, ForegroundLoad};
 pub(super) const SHARE_MIN: f64 = 0.05;
 /// A node is *busy* from this number of requests per second. Each millisecond of repair then forms a queue.
 const BUSY_RATE: f64 = 2_000.0;
+/// A busy node has a *lull* once it has had less than half of `BUSY_RATE`, and no waiting requests, for this long. Its
+/// share was set for a load that has ended, so repair returns to full speed at once.
+const LULL_MIN: Duration = Duration::from_millis(250);
 
 struct Tolerance {
     /// The mean number of requests that may wait.
@@ -54,6 +57,8 @@ pub(super) struct TimeShare {
     are_requests_waiting: bool,
     /// The number of requests in about the last second.
     request_rate: f64,
+    /// The end of the last window that rules out a lull.
+    last_loaded_at: Duration,
     /// The number and the total latency of the requests in the baseline, weighted by their age.
     baseline_requests: f64,
     baseline_latency_secs: f64,
@@ -122,15 +127,20 @@ impl TimeShare {
             return;
         }
         self.request_rate = self.request_rate * (-seconds).exp() + requests;
-        let tolerance = if self.request_rate >= BUSY_RATE { BUSY } else { RELAXED };
+        let is_busy = self.request_rate >= BUSY_RATE;
+        let tolerance = if is_busy { BUSY } else { RELAXED };
         let baseline_secs = self.baseline_latency_secs / self.baseline_requests.max(1.0);
         let tolerated_secs = requests * baseline_secs
             + (seconds * tolerance.waiting_requests).min(requests * MEAN_WAIT_SECS_MAX);
         let allowance_secs = self.wait_allowance_secs + tolerated_secs - latency_secs;
         self.wait_allowance_secs = allowance_secs.clamp(0.0, tolerance.allowance_secs);
         self.are_requests_waiting = allowance_secs < 0.0;
+        if self.are_requests_waiting || requests >= seconds * BUSY_RATE / 2.0 {
+            self.last_loaded_at = now;
+        }
         self.share = match self.are_requests_waiting {
             true => Some((self.share.unwrap_or(1.0) / 2.0).clamp(SHARE_MIN, tolerance.share_after_wait)),
+            false if is_busy && now >= self.last_loaded_at + LULL_MIN => None,
             false => self
                 .share
                 .map(|share| share * (seconds / tolerance.doubling_secs).exp2())

@@ -106,6 +106,25 @@ fn busy_node_gives_way_at_the_first_wait() {
 }
 
 #[test]
+fn repair_uses_the_lulls_between_bursts() {
+    for requests_per_second in [0, 20, 500] {
+        let mut node = Node::new(0, true);
+        for _ in 0..3 {
+            let (in_burst, in_lull) = (node.run(2, 20_000, 4), node.run(1, requests_per_second, 1));
+            assert!(in_burst < 0.15 && in_lull > 0.7, "{in_burst} and {in_lull} at {requests_per_second}/s");
+        }
+    }
+}
+
+#[test]
+fn clients_that_repair_has_slowed_down_are_no_lull() {
+    let mut node = Node::new(0, true);
+    node.run(2, 20_000, 4);
+    let speed = node.run(2, 500, 100);
+    assert!(speed < 0.1, "{speed}");
+}
+
+#[test]
 fn repair_keeps_its_minimum_share_and_reports_it_as_a_rate() {
     let mut node = Node { latency: 100 * MS, ..Node::new(0, true) };
     // A long history of quick requests keeps the baseline low.
