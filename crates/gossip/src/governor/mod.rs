@@ -44,6 +44,8 @@ impl Default for GovernorConfig {
 pub struct ForegroundLoad {
     pub requests: u64,
     pub total_latency: Duration,
+    /// Whether fewer requests have completed than were in flight when the window began.
+    pub is_stalled: bool,
     /// The 99th percentile latency of about the last second in microseconds, if there were requests.
     pub p99_us: Option<u64>,
 }

@@ -135,7 +135,7 @@ impl TimeShare {
         let allowance_secs = self.wait_allowance_secs + tolerated_secs - latency_secs;
         self.wait_allowance_secs = allowance_secs.clamp(0.0, tolerance.allowance_secs);
         self.are_requests_waiting = allowance_secs < 0.0;
-        if self.are_requests_waiting || requests >= seconds * BUSY_RATE / 2.0 {
+        if self.are_requests_waiting || load.is_stalled || requests >= seconds * BUSY_RATE / 2.0 {
             self.last_loaded_at = now;
         }
         self.share = match self.are_requests_waiting {

@@ -125,6 +125,17 @@ fn clients_that_repair_has_slowed_down_are_no_lull() {
 }
 
 #[test]
+fn stall_in_which_no_request_completes_is_no_lull() {
+    let mut node = Node::new(0, true);
+    node.run(2, 20_000, 4);
+    for window in 1..=40 {
+        let stalled = ForegroundLoad { is_stalled: true, ..ForegroundLoad::default() };
+        node.governor.record_foreground_load((2_000 + 25 * window) * MS, stalled);
+    }
+    assert_eq!(node.governor.slice_bytes(), SLICE_BYTES);
+}
+
+#[test]
 fn repair_keeps_its_minimum_share_and_reports_it_as_a_rate() {
     let mut node = Node { latency: 100 * MS, ..Node::new(0, true) };
     // A long history of quick requests keeps the baseline low.

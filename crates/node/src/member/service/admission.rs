@@ -53,10 +53,11 @@ impl MemberService {
         let mut serving = self.member_for_access(AccessKind::Write)?;
         serving.recorder = Recorder::new(&self.node_state.changes, &options.author, cause);
         let quorum = serving.member.resolve_quorum(options.w, options.timeout, options.trace)?;
+        let in_flight_guard = serving.member.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
         let local_write = LocalWrite {
             node_state: Arc::downgrade(&self.node_state),
-            started_at: Instant::now(),
-            _in_flight_guard: serving.member.write_gate.enter().ok_or_else(|| self.not_ready_error())?,
+            started_at: self.node_state.latency.start(),
+            _in_flight_guard: in_flight_guard,
         };
         Ok(AdmittedWrite { serving, quorum, local_write })
     }

@@ -1,7 +1,7 @@
 //! Measures the latency of client requests in short windows. The governor (the rate limiter for repair
 //! traffic) uses the result to slow repairs down when clients are affected.
 //!
-//! Recording a request costs two clock reads and one atomic increment. The buckets are log-linear, as in
+//! Recording a request costs two clock reads and two atomic increments. The buckets are log-linear, as in
 //! HdrHistogram. Latencies are in microseconds, and the range between two consecutive powers of two has 16
 //! buckets, so the relative error of a percentile is at most 1/16.
 
@@ -25,6 +25,7 @@ pub struct LatencyTracker {
     buckets: [AtomicU64; BUCKET_COUNT],
     /// The number of requests in all finished windows.
     total_requests: AtomicU64,
+    started_requests: AtomicU64,
 }
 
 /// Records the latency of a request when dropped.
@@ -36,13 +37,23 @@ pub struct RequestTimer<'a> {
 
 impl Default for LatencyTracker {
     fn default() -> Self {
-        Self { buckets: [const { AtomicU64::new(0) }; BUCKET_COUNT], total_requests: AtomicU64::new(0) }
+        Self {
+            buckets: [const { AtomicU64::new(0) }; BUCKET_COUNT],
+            total_requests: AtomicU64::new(0),
+            started_requests: AtomicU64::new(0),
+        }
     }
 }
 
 impl LatencyTracker {
     pub fn start_timer(&self) -> RequestTimer<'_> {
-        RequestTimer { tracker: self, started_at: Instant::now() }
+        RequestTimer { tracker: self, started_at: self.start() }
+    }
+
+    /// Returns the start time of a request, which is in flight until the caller passes its latency to [`Self::record`].
+    pub fn start(&self) -> Instant {
+        self.started_requests.fetch_add(1, Ordering::Relaxed);
+        Instant::now()
     }
 
     /// Records the latency of a request that has no [`RequestTimer`].
@@ -63,6 +74,7 @@ impl LatencyTracker {
 #[derive(Debug)]
 pub struct LoadSampler {
     window_started_at: Instant,
+    requests_started_before_window: u64,
     period_started_at: Instant,
     /// The histogram of the finished windows since `period_started_at`.
     period_counts: Vec<u64>,
@@ -73,6 +85,7 @@ impl LoadSampler {
     pub fn new(now: Instant) -> Self {
         Self {
             window_started_at: now,
+            requests_started_before_window: 0,
             period_started_at: now,
             period_counts: vec![0; BUCKET_COUNT],
             p99_us: None,
@@ -102,12 +115,19 @@ impl LoadSampler {
             }
         }
         tracker.total_requests.fetch_add(requests, Ordering::Relaxed);
+        let is_stalled = tracker.total_requests() < self.requests_started_before_window;
+        self.requests_started_before_window = tracker.started_requests.load(Ordering::Relaxed);
         self.window_started_at = now;
         if now >= self.period_started_at + P99_PERIOD {
             (self.p99_us, self.period_started_at) = (p99_us(&self.period_counts), now);
             self.period_counts.fill(0);
         }
-        ForegroundLoad { requests, total_latency: Duration::from_micros(total_micros), p99_us: self.p99_us }
+        ForegroundLoad {
+            requests,
+            total_latency: Duration::from_micros(total_micros),
+            is_stalled,
+            p99_us: self.p99_us,
+        }
     }
 }
 
@@ -199,6 +219,16 @@ mod tests {
         (0..98).for_each(|_| tracker.record(10 * MICROSECOND));
         (0..2).for_each(|_| tracker.record(1_000 * MICROSECOND));
         assert!(finish_window(&tracker).p99_us >= Some(1_000));
+    }
+
+    #[test]
+    fn window_is_stalled_only_if_a_request_outlasts_it() {
+        let (tracker, mut sampler) = (LatencyTracker::default(), LoadSampler::new(Instant::now()));
+        let mut is_stalled = || sampler.finish_window(&tracker, Instant::now()).is_stalled;
+        let timer = tracker.start_timer();
+        assert_eq!([is_stalled(), is_stalled(), is_stalled()], [false, true, true]);
+        drop(timer);
+        assert_eq!([is_stalled(), is_stalled()], [false, false]);
     }
 
     #[test]
