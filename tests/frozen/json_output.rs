@@ -57,6 +57,9 @@ const OFFLINE_COMMANDS: &[&str] = &[
     "bundle keygen | $HOME/key --json",
 ];
 
+/// The contents of these fields depend on timing, so `FREEZE=1` must not record those of one run.
+const TIMING_DEPENDENT_FIELDS: &[&str] = &["failures", "moving", "outcomes", "repair", "waits_for"];
+
 /// Runs all commands and returns every field path, prefixed with the label of its source.
 pub fn collect_field_paths(mut cluster: Cluster) -> BTreeSet<String> {
     let (temp_dir, mut lines) = (cluster.temp_dir().to_owned(), BTreeSet::new());
@@ -137,7 +140,9 @@ fn collect_from_value(path: &str, value: &Value, lines: &mut BTreeSet<String>) {
         Value::Object(fields) => {
             for (name, value) in fields {
                 lines.insert(format!("{path}.{name}"));
-                collect_from_value(&format!("{path}.{name}"), value, lines);
+                if !TIMING_DEPENDENT_FIELDS.contains(&name.as_str()) {
+                    collect_from_value(&format!("{path}.{name}"), value, lines);
+                }
             }
         }
         _ => {}
