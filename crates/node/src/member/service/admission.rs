@@ -4,8 +4,7 @@
 //! flight, so that a node which stops or leaves waits for it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
-use std::time::Instant;
+use std::sync::Arc;
 
 use history::record::Cause;
 use model::{Entry, HowMany, Key};
@@ -17,22 +16,14 @@ use tokio::sync::Semaphore;
 use super::quorum::Quorum;
 use super::{MemberService, ServingMember};
 use crate::member::history::Recorder;
-use crate::member::state::{NodeState, WritePermit};
+use crate::member::state::WritePermit;
+use crate::member::state::latency::{LatencyTracker, RequestTimer};
 
 /// The local part of a write, which ends when this guard is dropped. The wait for the replicas does not count
 /// as in flight. It does not count as latency either, because the node throttles repairs only for local load.
 struct LocalWrite {
-    node_state: Weak<NodeState>,
-    started_at: Instant,
+    timer: RequestTimer<Arc<LatencyTracker>>,
     _in_flight_guard: WritePermit,
-}
-
-impl Drop for LocalWrite {
-    fn drop(&mut self) {
-        if let Some(node_state) = self.node_state.upgrade() {
-            node_state.latency.record(self.started_at.elapsed());
-        }
-    }
 }
 
 impl MemberService {
@@ -55,8 +46,7 @@ impl MemberService {
         let quorum = serving.member.resolve_quorum(options.w, options.timeout, options.trace)?;
         let in_flight_guard = serving.member.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
         let local_write = LocalWrite {
-            node_state: Arc::downgrade(&self.node_state),
-            started_at: self.node_state.latency.start(),
+            timer: RequestTimer::start(Arc::clone(&self.node_state.latency)),
             _in_flight_guard: in_flight_guard,
         };
         Ok(AdmittedWrite { serving, quorum, local_write })
@@ -123,7 +113,7 @@ impl AdmittedWrite {
     /// Turns this into a write to any number of keys. Its duration says nothing about the load, so it does not count
     /// as latency.
     pub fn for_many_keys(mut self) -> MultiKeyWrite {
-        self.local_write.node_state = Weak::new();
+        self.local_write.timer.discard();
         MultiKeyWrite {
             serving: self.serving,
             quorum: self.quorum,

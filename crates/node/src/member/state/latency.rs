@@ -5,6 +5,7 @@
 //! HdrHistogram. Latencies are in microseconds, and the range between two consecutive powers of two has 16
 //! buckets, so the relative error of a percentile is at most 1/16.
 
+use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -28,11 +29,12 @@ pub struct LatencyTracker {
     started_requests: AtomicU64,
 }
 
-/// Records the latency of a request when dropped.
+/// Counts a request as in flight, and records its latency when dropped. `T` points to the tracker.
 #[derive(Debug)]
-pub struct RequestTimer<'a> {
-    tracker: &'a LatencyTracker,
-    started_at: Instant,
+pub struct RequestTimer<T: Deref<Target = LatencyTracker>> {
+    tracker: T,
+    /// `None` once the timer is discarded.
+    started_at: Option<Instant>,
 }
 
 impl Default for LatencyTracker {
@@ -46,18 +48,11 @@ impl Default for LatencyTracker {
 }
 
 impl LatencyTracker {
-    pub fn start_timer(&self) -> RequestTimer<'_> {
-        RequestTimer { tracker: self, started_at: self.start() }
+    pub fn start_timer(&self) -> RequestTimer<&Self> {
+        RequestTimer::start(self)
     }
 
-    /// Returns the start time of a request, which is in flight until the caller passes its latency to [`Self::record`].
-    pub fn start(&self) -> Instant {
-        self.started_requests.fetch_add(1, Ordering::Relaxed);
-        Instant::now()
-    }
-
-    /// Records the latency of a request that has no [`RequestTimer`].
-    pub fn record(&self, latency: Duration) {
+    fn record(&self, latency: Duration) {
         let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).min(MICROS_MAX);
         if let Some(count) = self.buckets.get(bucket_index(micros)) {
             count.fetch_add(1, Ordering::Relaxed);
@@ -142,9 +137,25 @@ fn p99_us(counts: &[u64]) -> Option<u64> {
     index.map(bucket_upper_bound)
 }
 
-impl Drop for RequestTimer<'_> {
+impl<T: Deref<Target = LatencyTracker>> RequestTimer<T> {
+    pub fn start(tracker: T) -> Self {
+        tracker.started_requests.fetch_add(1, Ordering::Relaxed);
+        Self { tracker, started_at: Some(Instant::now()) }
+    }
+
+    /// Excludes the request from all statistics.
+    pub fn discard(&mut self) {
+        if self.started_at.take().is_some() {
+            self.tracker.started_requests.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+}
+
+impl<T: Deref<Target = LatencyTracker>> Drop for RequestTimer<T> {
     fn drop(&mut self) {
-        self.tracker.record(self.started_at.elapsed());
+        if let Some(started_at) = self.started_at {
+            self.tracker.record(started_at.elapsed());
+        }
     }
 }
 
@@ -229,6 +240,15 @@ mod tests {
         assert_eq!([is_stalled(), is_stalled(), is_stalled()], [false, true, true]);
         drop(timer);
         assert_eq!([is_stalled(), is_stalled()], [false, false]);
+    }
+
+    #[test]
+    fn discarded_request_neither_counts_nor_stalls_later_windows() {
+        let (tracker, mut sampler) = (LatencyTracker::default(), LoadSampler::new(Instant::now()));
+        tracker.start_timer().discard();
+        for _ in 0..3 {
+            assert_eq!(sampler.finish_window(&tracker, Instant::now()), ForegroundLoad::default());
+        }
     }
 
     #[test]

@@ -162,7 +162,7 @@ pub struct NodeState {
     /// The approximate start time of the process.
     pub started_at: Instant,
     /// The latency of client requests.
-    pub latency: LatencyTracker,
+    pub latency: Arc<LatencyTracker>,
     /// Samples of the node's status over the last hour.
     pub history: History,
     /// The storage damage found since the process started.
@@ -214,7 +214,7 @@ impl NodeState {
     ) -> Self {
         let NodeIdentity { node, name, http, gossip } = identity;
         let phase = RwLock::new(Phase::Starting("starting".into()));
-        let (latency, damage) = (LatencyTracker::default(), DamageTracker::default());
+        let (latency, damage) = (Arc::default(), DamageTracker::default());
         let (started_at, history) = (Instant::now(), History::default());
         Self {
             node,
