@@ -13,7 +13,9 @@ use model::Key;
 pub const WRITE_BATCH_INTERVAL: Duration = Duration::from_millis(2);
 /// The capacity of the queue. If it is full, a write is not spread as a rumor, and anti-entropy replicates it
 /// instead.
-const QUEUED_KEYS_MAX: usize = 16_384;
+const QUEUED_KEYS_MAX: usize = 20_480;
+/// Writes of more keys than one batch holds may fill only this much of the queue, so that small writes keep their rumors.
+pub const BULK_KEYS_MAX: usize = 16_384;
 /// The maximum number of keys in a batch.
 const BATCH_KEYS_MAX: usize = 1_024;
 
@@ -29,6 +31,14 @@ impl WrittenKeys {
             self.0.push(key);
         }
         self.0.len() == 1
+    }
+
+    /// Like [`Self::push`], for all keys of one write.
+    pub fn push_all(&mut self, keys: Vec<Key>) -> bool {
+        let (was_empty, is_bulk) = (self.0.is_empty(), keys.len() > BATCH_KEYS_MAX);
+        let keys_max = if is_bulk { BULK_KEYS_MAX } else { QUEUED_KEYS_MAX };
+        self.0.extend(keys.into_iter().take(keys_max.saturating_sub(self.0.len())));
+        was_empty && !self.0.is_empty()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -61,5 +71,17 @@ mod tests {
         assert_eq!(written.take_oldest(), keys[..BATCH_KEYS_MAX]);
         assert_eq!(written.take_oldest(), keys[BATCH_KEYS_MAX..2 * BATCH_KEYS_MAX]);
         assert_eq!(written.take_newest(), keys[QUEUED_KEYS_MAX - BATCH_KEYS_MAX..QUEUED_KEYS_MAX]);
+    }
+
+    #[test]
+    fn bulk_writes_leave_room_for_small_ones() {
+        let [bulk, single, pair] = ["bulk", "single", "pair"].map(|name| Key::new(name).unwrap());
+        let mut written = WrittenKeys::default();
+        assert!(!written.push_all(Vec::new()));
+        let queue_was_empty = [(); 4].map(|()| written.push_all(vec![bulk.clone(); 8_000]));
+        assert_eq!(queue_was_empty, [true, false, false, false]);
+        written.push(single.clone());
+        written.push_all(vec![pair.clone(); 2]);
+        assert_eq!(written.0[BULK_KEYS_MAX - 1..], [bulk, single, pair.clone(), pair]);
     }
 }

@@ -225,7 +225,7 @@ impl Drop for MultiKeyWrite {
         if self.local_write.is_none() {
             let changed =
                 std::mem::take(&mut self.written).into_iter().filter(|(_, written)| written.is_changed);
-            changed.for_each(|(key, _)| self.serving.member.written_keys.push(key));
+            self.serving.member.written_keys.push_all(changed.map(|(key, _)| key).collect());
         }
     }
 }

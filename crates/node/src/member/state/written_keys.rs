@@ -23,6 +23,14 @@ impl WrittenKeyQueue {
         }
     }
 
+    /// Appends the keys of one write. See [`WrittenKeys::push_all`].
+    pub fn push_all(&self, keys: Vec<Key>) {
+        let was_empty = self.keys.lock().push_all(keys);
+        if was_empty {
+            self.notify.notify_one();
+        }
+    }
+
     /// Waits until the queue is not empty and removes a batch of its oldest keys. This method is cancel safe.
     pub async fn next_batch(&self) -> Vec<Key> {
         loop {
