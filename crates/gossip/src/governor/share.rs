@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use super::{Brake, ForegroundLoad};
 
-/// The share that repair always gets.
-pub(super) const SHARE_MIN: f64 = 0.05;
+/// The share that repair always gets. On a loaded machine, a slice spends much of that time waiting for a core.
+pub(super) const SHARE_MIN: f64 = 0.1;
 /// A node is *busy* from this number of requests per second. Each millisecond of repair then forms a queue.
 const BUSY_RATE: f64 = 2_000.0;
 /// A busy node has a *lull* once it has had less than half of `BUSY_RATE`, and no waiting requests, for this long. Its
@@ -32,15 +32,19 @@ struct Tolerance {
 const RELAXED: Tolerance =
     Tolerance { waiting_requests: 2.0, allowance_secs: 0.25, share_after_wait: 0.5, doubling_secs: 0.5 };
 /// A busy node needs long to work off a queue, so each excess of the share shows in the tail latency.
-const BUSY: Tolerance =
-    Tolerance { waiting_requests: 0.5, allowance_secs: 0.02, share_after_wait: 0.1, doubling_secs: 4.0 };
+const BUSY: Tolerance = Tolerance {
+    waiting_requests: 0.5,
+    allowance_secs: 0.02,
+    share_after_wait: SHARE_MIN,
+    doubling_secs: 4.0,
+};
 
 /// The mean time for which a request may wait. This protects a single client, which never forms a queue.
 const MEAN_WAIT_SECS_MAX: f64 = 0.025;
 /// The time constant with which old requests leave the baseline.
 const BASELINE_SECS: f64 = 5.0;
 /// A window counts toward the baseline if repair has worked for at most this fraction of it.
-const BASELINE_WORK_MAX: f64 = SHARE_MIN / 2.0;
+const BASELINE_WORK_MAX: f64 = SHARE_MIN / 4.0;
 /// If requests still wait after this time at the minimum share, repair is not the cause, and they count toward the
 /// baseline too. A node that starts with a repair has no other way to learn it.
 const FLOOR_SETTLING_TIME: Duration = Duration::from_millis(500);

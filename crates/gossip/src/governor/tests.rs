@@ -121,7 +121,7 @@ fn clients_that_repair_has_slowed_down_are_no_lull() {
     let mut node = Node::new(0, true);
     node.run(2, 20_000, 4);
     let speed = node.run(2, 500, 100);
-    assert!(speed < 0.1, "{speed}");
+    assert!(speed < 1.5 * SHARE_MIN, "{speed}");
 }
 
 #[test]
