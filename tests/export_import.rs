@@ -4,11 +4,12 @@ use std::fs;
 use std::io::{Read, Write};
 use std::path::Path;
 use std::process::Stdio;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use crate::support::{
     Api, ChildGuard, Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, copy_dir, mangrove, operator_token,
-    parse_json, run, run_cli, run_cli_with_token, start_with_access_tokens, wait_until,
+    parse_json, run, run_cli, run_cli_with_token, start_proxy, start_with_access_tokens, wait_until,
 };
 use bytes::Bytes;
 use hyper::Method;
@@ -270,6 +271,39 @@ fn import_fills_each_request_without_exceeding_a_mebibyte() {
         assert_eq!(api.view().unwrap().keys, count);
         assert_eq!(api.metric(r#"mangrove_http_requests_total{call="import",status="2xx"}"#), requests);
     }
+}
+
+#[test]
+fn distant_import_overlaps_its_requests_and_resumes_at_the_first_that_failed() {
+    let mut cluster = Cluster::start(1, FAST_REPAIR);
+    let (api, file, address) =
+        (cluster.api(0), cluster.temp_dir().join("export"), cluster.ports.next_address());
+    let link = start_proxy(address, api.address, /* limits_responses */ true);
+    link.delay_ms.store(320, Ordering::SeqCst);
+    let export = synthetic_export(450, 60_000);
+    fs::write(&file, &export).unwrap();
+    let mut command = mangrove();
+    command.args(["import", "-", "--restore", "--yes", "--endpoint", &address.to_string()]);
+    let mut child = ChildGuard(command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
+    let (mut stdin, (first_half, second_half)) =
+        (child.0.stdin.take().unwrap(), export.split_at(export.len() / 2));
+    stdin.write_all(first_half).unwrap();
+    assert!(link.connection_count.load(Ordering::SeqCst) >= 3);
+    assert_eq!(cluster.nodes[0].log().matches("an admin's act").count(), 1);
+
+    // A restore does not repeat a request whose response is lost.
+    link.break_after_bytes.store(1, Ordering::SeqCst);
+    assert!(stdin.write_all(second_half).is_err(), "the import must stop before the end of its input");
+    let error = std::io::read_to_string(child.0.stderr.take().unwrap()).unwrap();
+    assert_eq!(child.0.wait().unwrap().code(), Some(1), "{error}");
+    let number_after = |label: &str| -> u64 {
+        let rest = error.split(label).nth(1).unwrap_or_else(|| panic!("no {label} in {error}"));
+        rest.chars().take_while(char::is_ascii_digit).collect::<String>().parse().unwrap()
+    };
+    let resumed = import(api, &file, &["--from", &number_after("--from ").to_string()]);
+    let skipped_count = 450 - resumed["entries"].as_u64().unwrap();
+    assert!((1..=number_after("Progress so far: ")).contains(&skipped_count), "{resumed} after {error}");
+    assert_eq!(import_counts(&import(api, &file, &[])), (0, 450, 0, 0));
 }
 
 #[test]

@@ -17,6 +17,10 @@ pub struct LinkLimits {
     pub break_after_bytes: AtomicUsize,
     /// While this is set, the proxy holds all data back.
     pub is_silent: AtomicBool,
+    /// The pause before each packet, which suits only small messages.
+    pub delay_ms: AtomicUsize,
+    /// The number of connections that the proxy has forwarded. It is not a limit.
+    pub connection_count: AtomicUsize,
 }
 
 /// Forwards connections from `address` to `server`. The limits apply to the traffic towards the server, or to that from
@@ -49,11 +53,13 @@ pub fn forward_datagrams(address: SocketAddr, server: SocketAddr, link: Arc<Link
 
 fn forward(mut from: TcpStream, mut to: TcpStream, link: Arc<LinkLimits>) {
     thread::spawn(move || {
+        link.connection_count.fetch_add(1, Ordering::SeqCst);
         let (mut buffer, mut forwarded_bytes) = ([0; 1_400], 0);
         while let Ok(length @ 1..) = from.read(&mut buffer) {
             while link.is_silent.load(Ordering::SeqCst) {
                 thread::sleep(Duration::from_millis(20));
             }
+            thread::sleep(Duration::from_millis(link.delay_ms.load(Ordering::SeqCst) as u64));
             forwarded_bytes += length;
             if (1..forwarded_bytes).contains(&link.break_after_bytes.load(Ordering::SeqCst))
                 || to.write_all(&buffer[..length]).is_err()

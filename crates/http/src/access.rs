@@ -151,9 +151,14 @@ impl<'a> AuditGuard<'a> {
         let is_admin_action = is_write && auth == AuthRequirement::Admin;
         // `then_some` would construct and drop a guard, and thus log an event, for every request.
         is_admin_action.then(|| {
+            let client_addr = ClientInfo::address(parts).map(|addr| match parts.uri.path() {
+                // An import may use several connections, and its events must still be coalesced.
+                IMPORT_PATH => addr.ip().to_string(),
+                _ => addr.to_string(),
+            });
             let event = AuditEvent {
                 actor: access.display_name().to_owned(),
-                client_addr: ClientInfo::address(parts).map_or_else(String::new, |addr| addr.to_string()),
+                client_addr: client_addr.unwrap_or_default(),
                 method: parts.method.clone(),
                 path: parts.uri.path().to_owned(),
                 query: parts.uri.query().map(str::to_owned),

@@ -5,6 +5,9 @@
 //! export. `--bring-back` does that, and `--restore` also overwrites newer values. With either flag, the
 //! command first shows how many values are affected, and asks for confirmation.
 
+mod pipeline;
+mod upload;
+
 use std::collections::HashSet;
 use std::future::ready;
 use std::path::Path;
@@ -12,19 +15,18 @@ use std::pin::pin;
 use std::time::Duration;
 
 use api::DRY_RUN_CHANGES_MAX;
-use bytes::Bytes;
 use clap::Args;
 use client::{
     BatchOptions, Changed, Client, Error, ImportOptions, Imported, KeyRange, Listing, Refused, Show,
 };
-use command::explain::{explain_read_error, explain_write_error, is_retryable};
+use command::explain::{explain_read_error, is_retryable};
 use command::output_file::is_readable_only_once;
 use command::progress::StatusLine;
 use futures_util::{StreamExt, TryStreamExt};
-use http_api::IMPORT_BYTES_MAX;
-use model::{ExportEntry, ExportHeader, ExportWriter, Key, Token};
+use model::{ExportEntry, ExportHeader, Key, Token};
 use serde::Serialize;
 
+use self::upload::{ImportChunk, Uploader};
 use super::source::{DumpReport, Source};
 use crate::delete::{DELETE_BATCH_KEYS, delete_keys};
 use crate::endpoint::{EndpointArgs, RemoteClient};
@@ -32,13 +34,7 @@ use crate::error::CliError;
 use crate::keys;
 use crate::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
 
-/// A chunk of several entries stays within this estimated size, which a proxy with a body limit of 1 MiB accepts.
-const CHUNK_BYTES_MAX: usize = 1_000_000;
-/// Each chunk costs a round trip, but its keys must leave room for those of other clients in the node's rumor queue.
-const CHUNK_ENTRIES_MAX: u64 = 8_000;
 const CHUNK_TOKENS_MAX: u64 = 500;
-/// An entry must be this much smaller than the request size limit, because its size is an estimate.
-const CHUNK_HEADROOM_BYTES: usize = 2 << 20;
 
 /// Options for importing an export file
 #[derive(Debug, Clone, Args)]
@@ -194,6 +190,7 @@ impl ImportJob<'_> {
         if !mode.is_dry_run() {
             file.check_dump()?;
         }
+        let mut uploader = Uploader::new(&self.remote.client);
         let mut progress = StatusLine::new(file.size_bytes, self.json);
         let mut report =
             ImportReport { prefix: self.effective_prefix(&file.header)?, ..ImportReport::default() };
@@ -209,15 +206,17 @@ impl ImportJob<'_> {
             if should_send {
                 let mut finished_chunk = std::mem::replace(&mut chunk, ImportChunk::new(&file, offset));
                 finished_chunk.must_not_overwrite = self.is_unattended && file.may_lack_values;
-                finished_chunk.send(self.remote, mode, &mut report).await?;
+                uploader.send(finished_chunk, mode, &mut report).await?;
                 let processed = report.entries;
                 progress.update(offset, || format!("{processed} keys, {}", format_bytes(offset)));
             }
             if matches!(next, Ok(None)) || tokens.entry_count >= CHUNK_TOKENS_MAX {
                 let finished_chunk = std::mem::replace(&mut tokens, ImportChunk::for_tokens(&file));
-                finished_chunk
-                    .send(self.remote, ImportMode::Tokens { dry_run: mode.is_dry_run() }, &mut report)
-                    .await?;
+                let token_mode = ImportMode::Tokens { dry_run: mode.is_dry_run() };
+                uploader.send(finished_chunk, token_mode, &mut report).await?;
+            }
+            if matches!(next, Ok(None) | Err(_)) {
+                uploader.finish(&mut report).await?;
             }
             match next {
                 Ok(Some(Ok(entry))) if self.imports_tokens && entry.key.is_access_token() => {
@@ -271,117 +270,6 @@ fn rerun_note(is_restore: bool) -> &'static str {
         "a second run also overwrites any later writes to the restored keys"
     } else {
         "a second run does not write duplicates"
-    }
-}
-
-/// The entries for one request, encoded as a self-contained export.
-struct ImportChunk {
-    bytes: Vec<u8>,
-    writer: ExportWriter,
-    entry_count: u64,
-    /// The entries that have a value, and not only the markers of a deleted one.
-    key_count: u64,
-    /// The total number of siblings in the entries.
-    value_count: u64,
-    /// The byte offset of the first entry in the source file, if an import can resume there.
-    offset: Option<u64>,
-    /// Whether a restore fails instead of replacing a value, because the entries may lack theirs.
-    must_not_overwrite: bool,
-}
-
-impl ImportChunk {
-    fn new(file: &Source<'_>, offset: u64) -> Self {
-        let mut bytes = Vec::new();
-        let header = ExportHeader { prefix: Vec::new(), ..file.header.clone() };
-        let writer = ExportWriter::start(&header, &mut bytes);
-        Self {
-            bytes,
-            writer,
-            entry_count: 0,
-            key_count: 0,
-            value_count: 0,
-            offset: (!file.is_dump()).then_some(offset),
-            must_not_overwrite: false,
-        }
-    }
-
-    fn for_tokens(file: &Source<'_>) -> Self {
-        Self { offset: None, ..Self::new(file, 0) }
-    }
-
-    fn has_room_for(&self, exported: &ExportEntry) -> bool {
-        self.entry_count < CHUNK_ENTRIES_MAX
-            && self.bytes.len() + exported.entry.estimated_size() <= CHUNK_BYTES_MAX
-    }
-
-    fn add(&mut self, exported: &ExportEntry, report: &mut ImportReport) {
-        let ExportEntry { key, entry, hash } = exported;
-        let values =
-            entry.siblings().iter().filter(|sibling| sibling.reset_marker().is_none()).count() as u64;
-        if entry.estimated_size() > IMPORT_BYTES_MAX - CHUNK_HEADROOM_BYTES {
-            let reason = format!(
-                "its values total {}, which exceeds the request size limit",
-                format_bytes(entry.estimated_size() as u64)
-            );
-            report.record_processed(1, values);
-            return report.record_refusal(Refused { key: key.to_percent(), reason });
-        }
-        self.writer.write_entry(key, entry, hash, &mut self.bytes);
-        self.entry_count += 1;
-        self.key_count += u64::from(entry.is_live());
-        self.value_count += values;
-    }
-
-    async fn send(
-        mut self,
-        remote: &RemoteClient,
-        mode: ImportMode,
-        report: &mut ImportReport,
-    ) -> Result<(), CliError> {
-        if self.entry_count == 0 {
-            return Ok(());
-        }
-        // The trailer of a chunk has a placeholder root hash and no range hashes.
-        self.writer.finish(&Default::default(), &[], &mut self.bytes);
-        let explain = |error: CliError| {
-            let reason = error.message().unwrap_or_default();
-            let progress_text = report.describe_progress(mode.is_dry_run());
-            let describe = |offset| {
-                (format!(" at byte {offset}"), format!(", from the beginning or with --from {offset}"))
-            };
-            let (position, start) = self.offset.map(describe).unwrap_or_default();
-            CliError::Failed(format!(
-                "the import stopped{position}: {reason}. Progress so far: {progress_text}. Run it again{start}: {}",
-                rerun_note(matches!(mode, ImportMode::Restore { .. }))
-            ))
-        };
-        let bytes = Bytes::from(self.bytes);
-        if self.must_not_overwrite && matches!(mode, ImportMode::Restore { dry_run: false }) {
-            let preview =
-                import_with_retry(&remote.client, bytes.clone(), ImportMode::Restore { dry_run: true });
-            if preview.await.map_err(explain)?.restored > 0 {
-                return Err(missing_values_error(report));
-            }
-        }
-        let imported = import_with_retry(&remote.client, bytes, mode).await.map_err(explain)?;
-        if let ImportMode::Tokens { .. } = mode {
-            report.tokens += imported.brought + imported.brought_back + imported.there;
-            report.tokens_replaced += imported.newer;
-            imported.refused.into_iter().for_each(|refusal| report.record_refusal(refusal));
-        } else {
-            report.record_processed(self.key_count, self.value_count);
-            report.merge_response(imported);
-        }
-        Ok(())
-    }
-}
-
-fn missing_values_error(report: &ImportReport) -> CliError {
-    let reason = "the keys have no values, as after etcdctl get --keys-only, so the restore would empty existing values. \
-                  If you intend that, restore from a file without --yes, and confirm";
-    match report.written_count() {
-        0 => CliError::Refused(reason.to_owned()),
-        _ => CliError::Failed(format!("{reason}. Progress so far: {}", report.describe_progress(false))),
     }
 }
 
@@ -456,9 +344,6 @@ async fn restore_pass(job: &ImportJob<'_>, dry_run: bool) -> Result<ImportReport
     Ok(report)
 }
 
-/// The delays between attempts. Their sum is long enough for a typical node to restart.
-const RETRY_DELAYS_MS: [u64; 8] = [100, 300, 1_000, 2_000, 4_000, 7_000, 7_000, 7_000];
-
 /// Determines how an import treats keys that have changed since the export.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ImportMode {
@@ -482,13 +367,15 @@ impl ImportMode {
     /// node may have applied it. Repeating it would then overwrite any writes made in between.
     fn can_retry(self, error: &Error) -> bool {
         let is_idempotent = self.is_dry_run() || !matches!(self, Self::Restore { .. });
-        is_retryable(error) || (is_idempotent && matches!(error, Error::Unreachable { .. }))
+        // The node responds with 408 if the body was incomplete, as after a silent link.
+        let is_incomplete = matches!(error, Error::Problem(problem) if problem.status == 408);
+        is_retryable(error) || is_incomplete || (is_idempotent && matches!(error, Error::Unreachable { .. }))
     }
 }
 
 /// Waits a few seconds for a node to accept connections, in case it is starting. Fails if no node does.
 ///
-/// Call this before importing, so that a wrong endpoint fails quickly. The longer delays in `RETRY_DELAYS_MS`
+/// Call this before importing, so that a wrong endpoint fails quickly. The longer delays in `upload`
 /// are meant for a node that becomes unavailable during the import.
 pub(super) async fn wait_until_reachable(client: &Client) -> Result<(), CliError> {
     for delay in [200, 400, 800, 1_600].map(Duration::from_millis) {
@@ -501,28 +388,6 @@ pub(super) async fn wait_until_reachable(client: &Client) -> Result<(), CliError
     match client.healthy().await {
         Err(error @ Error::Unreachable { sent: false, .. }) => Err(explain_read_error(error)),
         _ => Ok(()),
-    }
-}
-
-/// Imports one chunk. While the node is unavailable, retries for about 30 s if that is safe.
-async fn import_with_retry(client: &Client, chunk: Bytes, mode: ImportMode) -> Result<Imported, CliError> {
-    for delay in RETRY_DELAYS_MS {
-        match send_chunk(client, chunk.clone(), mode).await {
-            Ok(imported) => return Ok(imported),
-            Err(error) if mode.can_retry(&error) => {
-                tokio::time::sleep(Duration::from_millis(delay)).await;
-            }
-            Err(error) => return Err(explain_write_error(error)),
-        }
-    }
-    send_chunk(client, chunk, mode).await.map_err(explain_write_error)
-}
-
-async fn send_chunk(client: &Client, chunk: Bytes, mode: ImportMode) -> Result<Imported, Error> {
-    match mode {
-        ImportMode::Merge(options) => client.import(chunk, options).await,
-        ImportMode::Tokens { dry_run } => client.import_with_tokens(chunk, dry_run).await,
-        ImportMode::Restore { dry_run } => client.restore(chunk, dry_run).await,
     }
 }
 
@@ -716,6 +581,16 @@ mod tests {
                 && restore(true).can_retry(&connection_error(true))
         );
         assert!(ImportMode::Merge(ImportOptions::default()).can_retry(&connection_error(true)));
+    }
+
+    #[test]
+    fn retries_request_whose_body_did_not_arrive() {
+        let problem = |status: u16| {
+            let document = serde_json::json!({"type": "", "title": "", "status": status, "detail": ""});
+            Error::Problem(serde_json::from_value(document).unwrap())
+        };
+        let restore = ImportMode::Restore { dry_run: false };
+        assert!(restore.can_retry(&problem(408)) && !restore.can_retry(&problem(400)));
     }
 
     #[test]
