@@ -114,6 +114,13 @@ fn token_that_cannot_be_printed_is_reported_as_lost() {
         shell.env("MANGROVE_TOKEN_FILE", &secret).env("MANGROVE_ENDPOINTS", cluster.nodes[0].url());
         assert_fails(run(&mut shell, WAIT_TIMEOUT), 1, "the new token is lost");
     }
+    let (reader, closed_pipe) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut command = mangrove();
+    command.args(["token", "rotate", "web", "--endpoint", &cluster.nodes[0].url()]).stdout(closed_pipe);
+    let output = command.env("MANGROVE_TOKEN_FILE", &secret).output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(1) && error.contains("the new token is lost"), "{error}");
 }
 
 #[test]

@@ -118,7 +118,8 @@ impl Destination {
                 "{cause}; the new token is lost, so get another with: mangrove token rotate {name}"
             )))
         };
-        let lost_output = |error: CliError| error.message().map_or(error, lost);
+        let lost_output =
+            |error: CliError| lost(error.message().unwrap_or_else(|| "stdout is closed".to_owned()));
         let location = match self {
             Self::Json => return output::print_json(created).map_err(lost_output),
             Self::Stdout => {
