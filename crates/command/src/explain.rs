@@ -53,7 +53,8 @@ pub fn explain_client_setup(error: Error) -> CliError {
 /// then store the value twice, as two siblings.
 pub fn is_retryable(error: &Error) -> bool {
     match error {
-        Error::Problem(problem) => problem.status == 503 && problem.stored_nothing(),
+        // A node responds with 408 if the body was incomplete, as after a silent link.
+        Error::Problem(problem) => matches!(problem.status, 408 | 503) && problem.stored_nothing(),
         Error::Unreachable { sent, .. } => !sent,
         _ => false,
     }

@@ -367,9 +367,7 @@ impl ImportMode {
     /// node may have applied it. Repeating it would then overwrite any writes made in between.
     fn can_retry(self, error: &Error) -> bool {
         let is_idempotent = self.is_dry_run() || !matches!(self, Self::Restore { .. });
-        // The node responds with 408 if the body was incomplete, as after a silent link.
-        let is_incomplete = matches!(error, Error::Problem(problem) if problem.status == 408);
-        is_retryable(error) || is_incomplete || (is_idempotent && matches!(error, Error::Unreachable { .. }))
+        is_retryable(error) || (is_idempotent && matches!(error, Error::Unreachable { .. }))
     }
 }
 
