@@ -418,7 +418,7 @@ impl World {
     pub(crate) fn queue_written_key(&mut self, id: HostId, key: Key) {
         let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        let was_queue_empty = member.written_keys.push(key);
+        let was_queue_empty = member.written_keys.push([key]);
         if was_queue_empty {
             let at = now.max(member.last_write_notification + WRITE_BATCH_INTERVAL);
             self.event_queue.push(at, SimEvent::WriteNotification { host: id, epoch });

@@ -24,20 +24,13 @@ const BATCH_KEYS_MAX: usize = 1_024;
 pub struct WrittenKeys(Vec<Key>);
 
 impl WrittenKeys {
-    /// Queues a written key. Its rumor leaves the send queue once the write is durable. Returns `true` if the
-    /// queue was empty.
-    pub fn push(&mut self, key: Key) -> bool {
-        if self.0.len() < QUEUED_KEYS_MAX {
-            self.0.push(key);
-        }
-        self.0.len() == 1
-    }
-
-    /// Like [`Self::push`], for all keys of one write.
-    pub fn push_all(&mut self, keys: Vec<Key>) -> bool {
+    /// Queues the keys of one write. Their rumors leave the send queue once the write is durable. Returns `true` if
+    /// these keys are the first in the queue.
+    pub fn push(&mut self, keys: impl IntoIterator<Item = Key, IntoIter: ExactSizeIterator>) -> bool {
+        let keys = keys.into_iter();
         let (was_empty, is_bulk) = (self.0.is_empty(), keys.len() > BATCH_KEYS_MAX);
         let keys_max = if is_bulk { BULK_KEYS_MAX } else { QUEUED_KEYS_MAX };
-        self.0.extend(keys.into_iter().take(keys_max.saturating_sub(self.0.len())));
+        self.0.extend(keys.take(keys_max.saturating_sub(self.0.len())));
         was_empty && !self.0.is_empty()
     }
 
@@ -66,7 +59,7 @@ mod tests {
         let keys: Vec<Key> =
             (0..2 * QUEUED_KEYS_MAX).map(|number| Key::new(format!("k{number}")).unwrap()).collect();
         let mut written = WrittenKeys::default();
-        let queue_was_empty: Vec<bool> = keys.iter().map(|key| written.push(key.clone())).collect();
+        let queue_was_empty: Vec<bool> = keys.iter().map(|key| written.push([key.clone()])).collect();
         assert!(queue_was_empty[0] && !queue_was_empty[1..].contains(&true));
         assert_eq!(written.take_oldest(), keys[..BATCH_KEYS_MAX]);
         assert_eq!(written.take_oldest(), keys[BATCH_KEYS_MAX..2 * BATCH_KEYS_MAX]);
@@ -77,11 +70,11 @@ mod tests {
     fn bulk_writes_leave_room_for_small_ones() {
         let [bulk, single, pair] = ["bulk", "single", "pair"].map(|name| Key::new(name).unwrap());
         let mut written = WrittenKeys::default();
-        assert!(!written.push_all(Vec::new()));
-        let queue_was_empty = [(); 4].map(|()| written.push_all(vec![bulk.clone(); 8_000]));
+        assert!(!written.push(Vec::new()));
+        let queue_was_empty = [(); 4].map(|()| written.push(vec![bulk.clone(); 8_000]));
         assert_eq!(queue_was_empty, [true, false, false, false]);
-        written.push(single.clone());
-        written.push_all(vec![pair.clone(); 2]);
+        written.push([single.clone()]);
+        written.push(vec![pair.clone(); 2]);
         assert_eq!(written.0[BULK_KEYS_MAX - 1..], [bulk, single, pair.clone(), pair]);
     }
 }

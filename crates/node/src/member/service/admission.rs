@@ -84,7 +84,7 @@ impl AdmittedWrite {
     /// flush, and leaves the send queue once the write is durable.
     pub fn announce(&self, key: &Key, updated: &UpdateOutcome) {
         if updated.changed && !self.needs_replicas(updated) {
-            self.serving.member.written_keys.push(key.clone());
+            self.serving.member.written_keys.push([key.clone()]);
         }
     }
 
@@ -225,7 +225,7 @@ impl Drop for MultiKeyWrite {
         if self.local_write.is_none() {
             let changed =
                 std::mem::take(&mut self.written).into_iter().filter(|(_, written)| written.is_changed);
-            self.serving.member.written_keys.push_all(changed.map(|(key, _)| key).collect());
+            self.serving.member.written_keys.push(Vec::from_iter(changed.map(|(key, _)| key)));
         }
     }
 }

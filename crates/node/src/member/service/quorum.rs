@@ -193,7 +193,7 @@ impl ActiveMember {
             _ => {
                 // The protocol may not have received the write, so queue the key to be gossiped as a rumor.
                 // Only the local copy is known to exist.
-                self.written_keys.push(key);
+                self.written_keys.push([key]);
                 1
             }
         };

@@ -15,17 +15,9 @@ pub struct WrittenKeyQueue {
 }
 
 impl WrittenKeyQueue {
-    /// Appends a key and wakes the protocol thread. See [`WrittenKeys::push`].
-    pub fn push(&self, key: Key) {
-        let was_empty = self.keys.lock().push(key);
-        if was_empty {
-            self.notify.notify_one();
-        }
-    }
-
-    /// Appends the keys of one write. See [`WrittenKeys::push_all`].
-    pub fn push_all(&self, keys: Vec<Key>) {
-        let was_empty = self.keys.lock().push_all(keys);
+    /// Appends the keys of one write and wakes the protocol thread. See [`WrittenKeys::push`].
+    pub fn push(&self, keys: impl IntoIterator<Item = Key, IntoIter: ExactSizeIterator>) {
+        let was_empty = self.keys.lock().push(keys);
         if was_empty {
             self.notify.notify_one();
         }
@@ -65,7 +57,7 @@ mod tests {
         let queue = WrittenKeyQueue::default();
         let mut cancelled = Box::pin(queue.next_batch());
         assert_eq!((&mut cancelled).now_or_never(), None);
-        keys.iter().for_each(|key| queue.push(key.clone()));
+        keys.iter().for_each(|key| queue.push([key.clone()]));
         drop(cancelled);
         assert_eq!(
             std::iter::from_fn(|| queue.next_batch().now_or_never()).flatten().collect::<Vec<_>>(),
