@@ -60,6 +60,11 @@ fn put_siblings(api: Api, key: &str) {
     assert!(api.send(Method::PUT, &target, &[("content-type", "text/x")], "two").unwrap().is_success());
 }
 
+fn number_after(text: &str, label: &str) -> usize {
+    let rest = text.split(label).nth(1).unwrap_or_else(|| panic!("no {label} in {text}"));
+    rest.chars().take_while(char::is_ascii_digit).collect::<String>().parse().unwrap()
+}
+
 #[test]
 fn import_restores_deleted_keys_only_with_bring_back() {
     let cluster = Cluster::start(3, FAST_REPAIR);
@@ -235,12 +240,8 @@ fn import_stops_at_damaged_entry_and_can_resume() {
     let path = file.to_str().unwrap();
     let output = run_cli(api, &["import", path]).expect_code(1);
     let error_line = output.stderr.lines().last().unwrap().to_owned();
-    let number_after = |label: &str| -> usize {
-        let rest = error_line.split(label).nth(1).unwrap_or_else(|| panic!("no {label} in {error_line}"));
-        rest.chars().take_while(char::is_ascii_digit).collect::<String>().parse().unwrap()
-    };
-    let (offset, next, imported_count) =
-        (number_after("at byte "), number_after("--from "), number_after("Progress so far: "));
+    let [offset, next, imported_count] =
+        ["at byte ", "--from ", "Progress so far: "].map(|label| number_after(&error_line, label));
     assert!(offset <= corrupt_offset && corrupt_offset < next, "{error_line}");
     assert_eq!(api.list_keys("").len(), imported_count, "{error_line}");
     let resumed = run_cli_json(api, 0, &["import", path, "--from", &next.to_string()]);
@@ -296,13 +297,12 @@ fn distant_import_overlaps_its_requests_and_resumes_at_the_first_that_failed() {
     assert!(stdin.write_all(second_half).is_err(), "the import must stop before the end of its input");
     let error = std::io::read_to_string(child.0.stderr.take().unwrap()).unwrap();
     assert_eq!(child.0.wait().unwrap().code(), Some(1), "{error}");
-    let number_after = |label: &str| -> u64 {
-        let rest = error.split(label).nth(1).unwrap_or_else(|| panic!("no {label} in {error}"));
-        rest.chars().take_while(char::is_ascii_digit).collect::<String>().parse().unwrap()
-    };
-    let resumed = import(api, &file, &["--from", &number_after("--from ").to_string()]);
+    let resumed = import(api, &file, &["--from", &number_after(&error, "--from ").to_string()]);
     let skipped_count = 450 - resumed["entries"].as_u64().unwrap();
-    assert!((1..=number_after("Progress so far: ")).contains(&skipped_count), "{resumed} after {error}");
+    assert!(
+        (1..=number_after(&error, "Progress so far: ") as u64).contains(&skipped_count),
+        "{resumed} after {error}"
+    );
     assert_eq!(import_counts(&import(api, &file, &[])), (0, 450, 0, 0));
 }
 
