@@ -84,6 +84,20 @@ fn load_benchmark_runs_on_temporary_nodes() {
 }
 
 #[test]
+fn load_benchmark_measures_clients_during_a_repair() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let arguments = "load --with-repair --seconds 1 --keys 2000 --clients 4 --rate 50 --json";
+    let output = run_bench(temp_dir.path(), &Vec::from_iter(arguments.split(' '))).expect_code(0);
+    let phases = parse_json_lines(&output);
+    let governors = Vec::from_iter(phases.iter().map(|phase| phase["repair"]["governor"].as_str()));
+    assert_eq!(governors, [None, Some("on"), Some("off")], "{}", output.stdout_text());
+    for phase in &phases {
+        assert!(phase["failed"] == 0 && phase["requests"].as_u64().unwrap() > 0, "{phase:#}");
+    }
+    assert_dir_empty(temp_dir.path());
+}
+
+#[test]
 fn repair_benchmark_runs_on_temporary_nodes() {
     let temp_dir = tempfile::tempdir().unwrap();
     let chart_dir = tempfile::tempdir().unwrap();

@@ -13,7 +13,7 @@ use super::measure::Pacer;
 use super::stats::Samples;
 
 /// The load starts this long before the work, so that the nodes have noticed it and the connections are warm.
-const WARM_UP_DELAY: Duration = Duration::from_secs(2);
+pub(super) const WARM_UP_DELAY: Duration = Duration::from_secs(2);
 /// A request fails if it has no response this long after its scheduled time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUESTS_PER_WRITE: u64 = 10;

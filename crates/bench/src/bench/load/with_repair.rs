@@ -11,7 +11,8 @@ use tokio::time::{Instant, sleep};
 
 use super::args::{Durability, LoadArgs};
 use super::report::{MeasurementReport, RepairStats, round_to_hundredths};
-use crate::bench::measure::{Measurement, measure, per_second};
+use crate::bench::foreground::WARM_UP_DELAY;
+use crate::bench::measure::{LoadSpec, Measurement, StopCondition, measure, per_second};
 use crate::bench::nodes::BenchCluster;
 use crate::error::CliError;
 use crate::output;
@@ -120,8 +121,8 @@ async fn wait_for_transfer_sessions(
     }
 }
 
-/// Runs the load while node `index` joins and copies all data. The measurement ends when either the load or
-/// the fill finishes.
+/// Runs the load while node `index` joins and copies all data. The measurement begins with the start of that node, and
+/// ends when the fill has finished or has run for the duration of a measurement.
 async fn measure_fill_under_load(
     nodes: &mut BenchCluster,
     arguments: &LoadArgs,
@@ -129,30 +130,34 @@ async fn measure_fill_under_load(
     governor: &'static str,
     request_rate: u64,
 ) -> Result<(Measurement, RepairStats), CliError> {
-    nodes.start(index, &node_flags(governor, arguments.durability))?;
     let (control_client, peer_name) = (nodes.client(0)?, nodes.name(index)?);
-    let (entries_before, bytes_before) =
-        sum_entries_and_bytes(&wait_for_transfer_sessions(&control_client, &peer_name).await?);
     let spec = arguments.load_spec(vec![nodes.host(0)?], Some(request_rate));
-    let stop_condition = spec.stop_condition.clone();
-    let started_at = Instant::now();
+    let duration = spec.stop_condition.duration;
+    measure(LoadSpec { stop_condition: StopCondition::after(WARM_UP_DELAY), ..spec.clone() }).await?;
+    nodes.start(index, &node_flags(governor, arguments.durability))?;
+    let stop_condition = StopCondition::after(SESSION_START_TIMEOUT + duration);
+    let spec = LoadSpec { stop_condition: stop_condition.clone(), ..spec };
     let monitor_repair = async {
+        let before = sum_entries_and_bytes(&wait_for_transfer_sessions(&control_client, &peer_name).await?);
+        let started_at = Instant::now();
         loop {
             sleep(REPAIR_POLL_INTERVAL).await;
             let sessions = wait_for_transfer_sessions(&control_client, &peer_name).await?;
-            let (totals, is_fill_complete) =
-                (sum_entries_and_bytes(&sessions), sessions.iter().any(ended_in_sync));
-            if is_fill_complete
-                || stop_condition.is_stopped()
-                || started_at.elapsed() >= stop_condition.duration
-            {
+            let is_fill_complete = sessions.iter().any(ended_in_sync);
+            if is_fill_complete || started_at.elapsed() >= duration {
                 stop_condition.stop();
-                return Ok::<_, CliError>((totals, started_at.elapsed(), is_fill_complete));
+                return Ok((
+                    before,
+                    sum_entries_and_bytes(&sessions),
+                    started_at.elapsed(),
+                    is_fill_complete,
+                ));
             }
         }
     };
-    let (measurement, repair_result) = tokio::join!(measure(spec), monitor_repair);
-    let ((entries_after, bytes_after), elapsed, finished_during_load) = repair_result?;
+    let (measurement, progress) = tokio::try_join!(measure(spec), monitor_repair)?;
+    let ((entries_before, bytes_before), (entries_after, bytes_after), elapsed, finished_during_load) =
+        progress;
     let entries = entries_after.saturating_sub(entries_before);
     let bytes = bytes_after.saturating_sub(bytes_before);
     let repair_stats = RepairStats {
@@ -164,7 +169,7 @@ async fn measure_fill_under_load(
         fraction_of_baseline_rate: 0.0,
         finished_during_load,
     };
-    Ok((measurement?, repair_stats))
+    Ok((measurement, repair_stats))
 }
 
 /// Returns the total number of entries sent and bytes transferred in `sessions`.
