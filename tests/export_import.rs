@@ -247,6 +247,13 @@ fn import_stops_at_damaged_entry_and_can_resume() {
     let resumed = run_cli_json(api, 0, &["import", path, "--from", &next.to_string()]);
     assert_eq!(import_counts(&resumed), (2_499 - imported_count as u64, 0, 0, 0));
     assert_eq!(api.list_keys("").len(), 2_499);
+    // A lost sector spans many entries, including their lengths.
+    damaged[corrupt_offset..corrupt_offset + 4_096].fill(0);
+    fs::write(&file, &damaged).unwrap();
+    let next = number_after(&run_cli(api, &["import", path]).expect_code(1).stderr, "--from ");
+    assert!((4_090..4_300).contains(&(next - corrupt_offset)), "{next}");
+    let resumed = run_cli_json(api, 0, &["import", path, "--from", &next.to_string()]);
+    assert!(resumed["entries"].as_u64().unwrap() > 1_150, "{resumed}");
     assert_fails(run_cli(api, &["import", path, "--from", "77"]), 1, "no complete entry starts at byte 77");
     for (bytes, expected) in
         [(&intact[..intact.len() - 30], "cut short"), (b"", "cut short"), (b"{}", "not an export")]

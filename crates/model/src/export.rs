@@ -101,8 +101,6 @@ pub struct ExportFormatError {
     pub offset: u64,
     /// A description of the problem.
     pub reason: &'static str,
-    /// The offset of the next frame, if known.
-    pub next_frame_offset: Option<u64>,
 }
 
 /// Writes an export by appending one frame at a time to a caller-supplied buffer.
@@ -216,8 +214,9 @@ impl ExportReader {
         let Some((length, rest)) = self.buffer.split_first_chunk::<4>() else { return Ok(None) };
         let Some(stored_checksum) = rest.first_chunk::<4>() else { return Ok(None) };
         let body_len = u32::from_be_bytes(*length) as usize;
-        if *stored_checksum != length_checksum(&header_hash, self.offset, *length)
-            || body_len > BODY_BYTES_MAX
+        // The cheap check comes first, because `skip_damage` tries every offset.
+        if !(1..=BODY_BYTES_MAX).contains(&body_len)
+            || *stored_checksum != length_checksum(&header_hash, self.offset, *length)
         {
             return Err(self.error("the frame length is invalid"));
         }
@@ -226,18 +225,12 @@ impl ExportReader {
             self.buffer.reserve(frame_len - self.buffer.len());
             return Ok(None);
         };
-        let next_frame_offset = self.offset + frame_len as u64;
-        let frame_error = |reason| ExportFormatError {
-            offset: self.offset,
-            reason,
-            next_frame_offset: Some(next_frame_offset),
-        };
         let body = frame.split_last_chunk::<HASH_BYTES>();
         let body = body
             .filter(|(body, stored_hash)| **stored_hash == frame_hash(&header_hash, self.offset, body))
             .map(|(body, _)| body);
-        let item = parse_body(body.ok_or(frame_error("an entry does not match its hash"))?);
-        let item = item.ok_or(frame_error("an entry cannot be decoded"))?;
+        let item = parse_body(body.ok_or(self.error("an entry does not match its hash"))?);
+        let item = item.ok_or(self.error("an entry cannot be decoded"))?;
         match &item {
             ExportItem::Trailer(trailer)
                 if !self.has_skipped_frames && trailer.entry_count != self.entry_count =>
@@ -248,8 +241,22 @@ impl ExportReader {
             _ => self.entry_count += 1,
         }
         self.buffer.advance(frame_len);
-        self.offset = next_frame_offset;
+        self.offset += frame_len as u64;
         Ok(Some(item))
+    }
+
+    /// After an error, discards the input up to the end of the next intact frame, and returns that frame's offset.
+    /// Returns `None` if more input is needed. The caller must have read the header already.
+    pub fn skip_damage(&mut self) -> Option<u64> {
+        self.has_skipped_frames = true;
+        loop {
+            let offset = self.offset;
+            if let Ok(item) = self.read() {
+                return item.map(|_| offset);
+            }
+            self.buffer.advance(1);
+            self.offset += 1;
+        }
     }
 
     /// Checks that the export was complete. Call this after all input has been fed and all items have been
@@ -290,7 +297,7 @@ impl ExportReader {
     }
 
     fn error(&self, reason: &'static str) -> ExportFormatError {
-        ExportFormatError { offset: self.offset, reason, next_frame_offset: None }
+        ExportFormatError { offset: self.offset, reason }
     }
 }
 

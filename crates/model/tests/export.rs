@@ -78,6 +78,35 @@ proptest! {
     }
 
     #[test]
+    fn finds_first_intact_frame_after_damage(
+        entries in any_entries(),
+        ends in any::<[prop::sample::Index; 2]>(),
+        fill in prop::sample::select(vec![0_u8, 1, 255]),
+        chunk_len in 1_usize..200,
+    ) {
+        let (intact, _) = write_export(&entries, 0);
+        let (mut reader, mut frame_offsets) = (ExportReader::default(), Vec::new());
+        reader.feed(&intact);
+        while reader.read().unwrap().is_some() {
+            frame_offsets.push(reader.offset() as usize);
+        }
+        let [first, last] = ends.map(|end| frame_offsets[0] + end.index(intact.len() - frame_offsets[0]));
+        let mut bytes = intact.clone();
+        bytes[first.min(last)..=first.max(last)].fill(fill);
+        let Err(error) = read_export(&bytes, chunk_len).1 else { return Ok(()) };
+        let expected = frame_offsets.windows(2).map(|ends| ends[0]..ends[1])
+            .find(|frame| frame.start as u64 > error.offset && bytes[frame.clone()] == intact[frame.clone()]);
+        reader = ExportReader::default();
+        reader.feed(&bytes[..error.offset as usize]);
+        while reader.read().unwrap().is_some() {}
+        let found = bytes[error.offset as usize..].chunks(chunk_len).find_map(|chunk| {
+            reader.feed(chunk);
+            reader.skip_damage()
+        });
+        prop_assert_eq!(found, expected.map(|frame| frame.start as u64));
+    }
+
+    #[test]
     fn detects_truncation_at_any_offset(entries in any_entries(), position in any::<prop::sample::Index>()) {
         let (bytes, items) = write_export(&entries, 0);
         let (items_read, result) = read_export(&bytes[..position.index(bytes.len())], 64);
@@ -120,7 +149,7 @@ fn resumes_after_corrupt_entry() {
     assert_eq!(reader.read().unwrap().as_ref(), Some(&items[1]));
     let error = reader.read().unwrap_err();
     assert_eq!(error.offset, one_entry_export.len() as u64 - 49);
-    let next_offset = error.next_frame_offset.unwrap();
+    let next_offset = reader.skip_damage().unwrap();
     reader.resume_at(next_offset);
     reader.feed(&bytes[next_offset as usize..]);
     assert_eq!(reader.read().unwrap().as_ref(), Some(&items[3]));

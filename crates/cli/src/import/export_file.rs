@@ -43,11 +43,12 @@ impl ExportFile {
             |error: io::Error| CliError::Refused(format!("{} cannot be read: {error}", path.display()));
         let Input { bytes: mut input, size_bytes, .. } = input;
         let (mut reader, mut buffer) = (ExportReader::default(), vec![0; READ_BUFFER_BYTES]);
+        let header_error = |format_error| corrupt_file_error(path, format_error, 0, None);
         let header = loop {
-            match reader.read().map_err(|format_error| corrupt_file_error(path, format_error, 0))? {
+            match reader.read().map_err(header_error)? {
                 Some(ExportItem::Header(header)) => break header,
                 _ if !fill_reader(&mut reader, &mut *input, &mut buffer).map_err(read_error)? => {
-                    reader.finish().map_err(|format_error| corrupt_file_error(path, format_error, 0))?;
+                    reader.finish().map_err(header_error)?;
                 }
                 _ => {}
             }
@@ -62,15 +63,26 @@ impl ExportFile {
         Ok(Self { path: path.into(), input, start_offset, size_bytes, header, reader, buffer })
     }
 
-    fn explain(&self, error: ExportFormatError) -> CliError {
-        match self.start_offset {
-            Some(offset) if offset == error.offset && error.next_frame_offset.is_none() => {
-                CliError::Failed(format!(
-                    "{}: no complete entry starts at byte {offset}; check that an import of this file printed that --from",
-                    self.path.display()
-                ))
+    fn explain(&mut self, error: ExportFormatError) -> CliError {
+        if self.start_offset == Some(error.offset) {
+            return CliError::Failed(format!(
+                "{}: no complete entry starts at byte {}; check that an import of this file printed that --from",
+                self.path.display(),
+                error.offset
+            ));
+        }
+        let intact_entry_count = self.reader.entry_count();
+        let next_offset = self.find_intact_frame().filter(|offset| *offset > error.offset);
+        corrupt_file_error(&self.path, error, intact_entry_count, next_offset)
+    }
+
+    /// Returns the offset of the first intact frame after the damage, or `None` if the readable input has none.
+    fn find_intact_frame(&mut self) -> Option<u64> {
+        loop {
+            let offset = self.reader.skip_damage();
+            if offset.is_some() || !fill_reader(&mut self.reader, &mut *self.input, &mut self.buffer).ok()? {
+                return offset;
             }
-            _ => corrupt_file_error(&self.path, error, self.reader.entry_count()),
         }
     }
 
@@ -115,11 +127,16 @@ fn fill_reader(reader: &mut ExportReader, input: &mut dyn Read, buffer: &mut [u8
     }
 }
 
-fn corrupt_file_error(path: &Path, format_error: ExportFormatError, intact_entry_count: u64) -> CliError {
-    let hint = match format_error.next_frame_offset {
+fn corrupt_file_error(
+    path: &Path,
+    format_error: ExportFormatError,
+    intact_entry_count: u64,
+    next_offset: Option<u64>,
+) -> CliError {
+    let hint = match next_offset {
         Some(next_offset) => {
             format!(
-                "; the next entry starts at byte {next_offset}: continue from there with import --from {next_offset}"
+                "; the next intact entry starts at byte {next_offset}: continue from there with import --from {next_offset}"
             )
         }
         None => "; look for another copy of it".to_owned(),
