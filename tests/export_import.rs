@@ -255,9 +255,16 @@ fn import_stops_at_damaged_entry_and_can_resume() {
     let resumed = run_cli_json(api, 0, &["import", path, "--from", &next.to_string()]);
     assert!(resumed["entries"].as_u64().unwrap() > 1_150, "{resumed}");
     assert_fails(run_cli(api, &["import", path, "--from", "77"]), 1, "no complete entry starts at byte 77");
-    for (bytes, expected) in
-        [(&intact[..intact.len() - 30], "cut short"), (b"", "cut short"), (b"{}", "not an export")]
-    {
+    let (mut damaged_end, extended) = (intact.clone(), [&intact[..], b"\n"].concat());
+    // The trailer has 49 bytes, and stays intact.
+    damaged_end[intact.len() - 1_000..intact.len() - 49].fill(0);
+    for (bytes, expected) in [
+        (&intact[..intact.len() - 30], "cut short"),
+        (b"", "cut short"),
+        (b"{}", "not an export"),
+        (&damaged_end[..], "look for another copy"),
+        (&extended[..], "the export itself is complete"),
+    ] {
         fs::write(&file, bytes).unwrap();
         let output = run_cli(api, &["import", path]).expect_code(1);
         // A slow import prints its progress first.

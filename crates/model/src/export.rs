@@ -245,14 +245,14 @@ impl ExportReader {
         Ok(Some(item))
     }
 
-    /// After an error, discards the input up to the end of the next intact frame, and returns that frame's offset.
+    /// After an error, discards the input up to the end of the next intact frame, and returns its offset and item.
     /// Returns `None` if more input is needed. The caller must have read the header already.
-    pub fn skip_damage(&mut self) -> Option<u64> {
+    pub fn skip_damage(&mut self) -> Option<(u64, ExportItem)> {
         self.has_skipped_frames = true;
         loop {
             let offset = self.offset;
             if let Ok(item) = self.read() {
-                return item.map(|_| offset);
+                return item.map(|item| (offset, item));
             }
             self.buffer.advance(1);
             self.offset += 1;

@@ -101,7 +101,7 @@ proptest! {
         while reader.read().unwrap().is_some() {}
         let found = bytes[error.offset as usize..].chunks(chunk_len).find_map(|chunk| {
             reader.feed(chunk);
-            reader.skip_damage()
+            Some(reader.skip_damage()?.0)
         });
         prop_assert_eq!(found, expected.map(|frame| frame.start as u64));
     }
@@ -149,7 +149,7 @@ fn resumes_after_corrupt_entry() {
     assert_eq!(reader.read().unwrap().as_ref(), Some(&items[1]));
     let error = reader.read().unwrap_err();
     assert_eq!(error.offset, one_entry_export.len() as u64 - 49);
-    let next_offset = reader.skip_damage().unwrap();
+    let next_offset = reader.skip_damage().unwrap().0;
     reader.resume_at(next_offset);
     reader.feed(&bytes[next_offset as usize..]);
     assert_eq!(reader.read().unwrap().as_ref(), Some(&items[3]));

@@ -10,6 +10,7 @@ use super::input::{Format, Input};
 use crate::error::CliError;
 
 const READ_BUFFER_BYTES: usize = 256 * 1024;
+const ANOTHER_COPY_HINT: &str = "look for another copy of it";
 
 /// Reads an export from a file or from stdin, one entry at a time.
 pub(crate) struct ExportFile {
@@ -43,7 +44,7 @@ impl ExportFile {
             |error: io::Error| CliError::Refused(format!("{} cannot be read: {error}", path.display()));
         let Input { bytes: mut input, size_bytes, .. } = input;
         let (mut reader, mut buffer) = (ExportReader::default(), vec![0; READ_BUFFER_BYTES]);
-        let header_error = |format_error| corrupt_file_error(path, format_error, 0, None);
+        let header_error = |format_error| corrupt_file_error(path, format_error, 0, ANOTHER_COPY_HINT);
         let header = loop {
             match reader.read().map_err(header_error)? {
                 Some(ExportItem::Header(header)) => break header,
@@ -64,24 +65,37 @@ impl ExportFile {
     }
 
     fn explain(&mut self, error: ExportFormatError) -> CliError {
+        let intact_entry_count = self.reader.entry_count();
+        let hint = if self.reader.finish().is_ok() {
+            "the export itself is complete, so remove those bytes".to_owned()
+        } else if is_readable_only_once(&self.path) {
+            // A pipe may never end, so it is not searched.
+            "import it from a file to skip any damage, or look for another copy of it".to_owned()
+        } else if let Some(offset) = self.find_intact_entry() {
+            format!(
+                "the next intact entry starts at byte {offset}: continue from there with import --from {offset}"
+            )
+        } else {
+            ANOTHER_COPY_HINT.to_owned()
+        };
         if self.start_offset == Some(error.offset) {
             return CliError::Failed(format!(
-                "{}: no complete entry starts at byte {}; check that an import of this file printed that --from",
+                "{}: no complete entry starts at byte {}; check that an import of this file printed that --from; {hint}",
                 self.path.display(),
                 error.offset
             ));
         }
-        let intact_entry_count = self.reader.entry_count();
-        let next_offset = self.find_intact_frame().filter(|offset| *offset > error.offset);
-        corrupt_file_error(&self.path, error, intact_entry_count, next_offset)
+        corrupt_file_error(&self.path, error, intact_entry_count, &hint)
     }
 
-    /// Returns the offset of the first intact frame after the damage, or `None` if the readable input has none.
-    fn find_intact_frame(&mut self) -> Option<u64> {
+    /// Returns the offset of the first intact entry after the damage, or `None` if the readable input has none.
+    fn find_intact_entry(&mut self) -> Option<u64> {
         loop {
-            let offset = self.reader.skip_damage();
-            if offset.is_some() || !fill_reader(&mut self.reader, &mut *self.input, &mut self.buffer).ok()? {
-                return offset;
+            if let Some((offset, item)) = self.reader.skip_damage() {
+                return matches!(item, ExportItem::Entry(_)).then_some(offset);
+            }
+            if !fill_reader(&mut self.reader, &mut *self.input, &mut self.buffer).ok()? {
+                return None;
             }
         }
     }
@@ -131,18 +145,10 @@ fn corrupt_file_error(
     path: &Path,
     format_error: ExportFormatError,
     intact_entry_count: u64,
-    next_offset: Option<u64>,
+    hint: &str,
 ) -> CliError {
-    let hint = match next_offset {
-        Some(next_offset) => {
-            format!(
-                "; the next intact entry starts at byte {next_offset}: continue from there with import --from {next_offset}"
-            )
-        }
-        None => "; look for another copy of it".to_owned(),
-    };
     CliError::Failed(format!(
-        "{}: {format_error}; the {intact_entry_count} preceding entries are intact{hint}",
+        "{}: {format_error}; the {intact_entry_count} preceding entries are intact; {hint}",
         path.display()
     ))
 }
