@@ -93,6 +93,8 @@ fn load_benchmark_measures_clients_during_a_repair() {
     assert_eq!(governors, [None, Some("on"), Some("off")], "{}", output.stdout_text());
     for phase in &phases {
         assert!(phase["failed"] == 0 && phase["requests"].as_u64().unwrap() > 0, "{phase:#}");
+        let repair = &phase["repair"];
+        assert!(repair["ended"] != true || repair["entries"].as_u64().unwrap() >= 2_000, "{phase:#}");
     }
     assert_dir_empty(temp_dir.path());
 }

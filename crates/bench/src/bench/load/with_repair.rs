@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use client::{Client, RepairOutcome, RepairSession};
+use client::{RepairOutcome, RepairSession};
 use tokio::time::{Instant, sleep};
 
 use super::args::{Durability, LoadArgs};
@@ -76,49 +76,12 @@ fn node_flags(governor_setting: &str, durability: Durability) -> Vec<String> {
 /// Fills node 1 without any client load, and returns the rate in entries per second.
 async fn measure_fill_without_load(nodes: &mut BenchCluster, arguments: &LoadArgs) -> Result<f64, CliError> {
     nodes.start(1, &node_flags("on", arguments.durability))?;
-    let control_client = nodes.client(0)?;
-    let peer_name = nodes.name(1)?;
-    // Start counting towards `FILL_TIMEOUT` only once the transfer has started.
-    wait_for_transfer_sessions(&control_client, &peer_name).await?;
-    let started_at = Instant::now();
-    while !wait_for_transfer_sessions(&control_client, &peer_name).await?.iter().any(ended_in_sync) {
-        if started_at.elapsed() > FILL_TIMEOUT {
-            return Err(CliError::Failed(format!("{peer_name} was not filled within {FILL_TIMEOUT:?}")));
-        }
-        sleep(REPAIR_POLL_INTERVAL).await;
+    let fill = monitor_fill(nodes, 1, FILL_TIMEOUT).await?;
+    if !fill.is_complete {
+        return Err(CliError::Failed(format!("{} was not filled within {FILL_TIMEOUT:?}", nodes.name(1)?)));
     }
-    let sessions = wait_for_transfer_sessions(&control_client, &peer_name).await?;
-    let entries: u64 = sessions.iter().map(|session| session.sent).sum();
-    let millis: u64 = sessions.iter().map(|session| session.elapsed_ms).sum();
     nodes.kill(1).await?;
-    Ok(per_second(entries, Duration::from_millis(millis.max(1))))
-}
-
-fn ended_in_sync(session: &RepairSession) -> bool {
-    session.outcome == Some(RepairOutcome::Identical)
-}
-
-/// Waits until a repair session with `peer` has found differences or sent entries, and returns all such
-/// sessions. Once the transfer has started, this returns immediately, so callers also use it to poll.
-async fn wait_for_transfer_sessions(
-    control_client: &Client,
-    peer: &str,
-) -> Result<Vec<RepairSession>, CliError> {
-    let deadline = Instant::now() + SESSION_START_TIMEOUT;
-    loop {
-        let mut sessions = control_client.repairs().await?.repairs;
-        // `found` is the number of differing keys that the session found.
-        sessions.retain(|session| session.peer == peer && session.sent + session.found > 0);
-        if !sessions.is_empty() {
-            return Ok(sessions);
-        }
-        if Instant::now() >= deadline {
-            return Err(CliError::Failed(format!(
-                "no repair with {peer} started within {SESSION_START_TIMEOUT:?}"
-            )));
-        }
-        sleep(Duration::from_millis(2)).await;
-    }
+    Ok(per_second(fill.entries, fill.elapsed))
 }
 
 /// Runs the load while node `index` joins and copies all data. The measurement begins with the start of that node, and
@@ -130,50 +93,67 @@ async fn measure_fill_under_load(
     governor: &'static str,
     request_rate: u64,
 ) -> Result<(Measurement, RepairStats), CliError> {
-    let (control_client, peer_name) = (nodes.client(0)?, nodes.name(index)?);
     let spec = arguments.load_spec(vec![nodes.host(0)?], Some(request_rate));
     let duration = spec.stop_condition.duration;
     measure(LoadSpec { stop_condition: StopCondition::after(WARM_UP_DELAY), ..spec.clone() }).await?;
     nodes.start(index, &node_flags(governor, arguments.durability))?;
     let stop_condition = StopCondition::after(SESSION_START_TIMEOUT + duration);
-    let spec = LoadSpec { stop_condition: stop_condition.clone(), ..spec };
-    let monitor_repair = async {
-        let before = sum_entries_and_bytes(&wait_for_transfer_sessions(&control_client, &peer_name).await?);
-        let started_at = Instant::now();
-        loop {
-            sleep(REPAIR_POLL_INTERVAL).await;
-            let sessions = wait_for_transfer_sessions(&control_client, &peer_name).await?;
-            let is_fill_complete = sessions.iter().any(ended_in_sync);
-            if is_fill_complete || started_at.elapsed() >= duration {
-                stop_condition.stop();
-                return Ok((
-                    before,
-                    sum_entries_and_bytes(&sessions),
-                    started_at.elapsed(),
-                    is_fill_complete,
-                ));
-            }
-        }
-    };
-    let (measurement, progress) = tokio::try_join!(measure(spec), monitor_repair)?;
-    let ((entries_before, bytes_before), (entries_after, bytes_after), elapsed, finished_during_load) =
-        progress;
-    let entries = entries_after.saturating_sub(entries_before);
-    let bytes = bytes_after.saturating_sub(bytes_before);
+    let load = measure(LoadSpec { stop_condition: stop_condition.clone(), ..spec });
+    let monitor = async { monitor_fill(nodes, index, duration).await.inspect(|_| stop_condition.stop()) };
+    let (measurement, fill) = tokio::try_join!(load, monitor)?;
     let repair_stats = RepairStats {
         governor,
-        entries,
-        entries_per_second: round_to_hundredths(per_second(entries, elapsed)),
-        bytes_per_second: round_to_hundredths(per_second(bytes, elapsed)),
+        entries: fill.entries,
+        entries_per_second: round_to_hundredths(per_second(fill.entries, fill.elapsed)),
+        bytes_per_second: round_to_hundredths(per_second(fill.bytes, fill.elapsed)),
         // The caller sets this field, because it knows the baseline rate.
         fraction_of_baseline_rate: 0.0,
-        finished_during_load,
+        finished_during_load: fill.is_complete,
     };
     Ok((measurement, repair_stats))
 }
 
-/// Returns the total number of entries sent and bytes transferred in `sessions`.
-fn sum_entries_and_bytes(sessions: &[RepairSession]) -> (u64, u64) {
-    let entries = sessions.iter().map(|session| session.sent).sum();
-    (entries, sessions.iter().map(RepairSession::bytes_total).sum())
+/// The totals of node 0's sessions that have found differences or sent entries.
+struct FillProgress {
+    entries: u64,
+    bytes: u64,
+    elapsed: Duration,
+    is_complete: bool,
+}
+
+/// Polls the fill of node `index` until it is complete, or until `duration` has passed since its first session began.
+async fn monitor_fill(
+    nodes: &mut BenchCluster,
+    index: usize,
+    duration: Duration,
+) -> Result<FillProgress, CliError> {
+    let (control_client, peer_name) = (nodes.client(0)?, nodes.name(index)?);
+    let (start_deadline, mut started_at) = (Instant::now() + SESSION_START_TIMEOUT, None);
+    loop {
+        sleep(REPAIR_POLL_INTERVAL).await;
+        let response = control_client.repairs().await;
+        // The exit of a node explains a failed request better than the request's own error.
+        nodes.ensure_none_exited()?;
+        let mut sessions = response?.repairs;
+        // `found` is the number of differing keys that the session found.
+        sessions.retain(|session| session.peer == peer_name && session.sent + session.found > 0);
+        if sessions.is_empty() {
+            if Instant::now() < start_deadline {
+                continue;
+            }
+            return Err(CliError::Failed(format!(
+                "no repair with {peer_name} started within {SESSION_START_TIMEOUT:?}"
+            )));
+        }
+        let is_complete = sessions.iter().any(|session| session.outcome == Some(RepairOutcome::Identical));
+        if is_complete || started_at.get_or_insert_with(Instant::now).elapsed() >= duration {
+            let sum = |count: fn(&RepairSession) -> u64| sessions.iter().map(count).sum::<u64>();
+            return Ok(FillProgress {
+                entries: sum(|session| session.sent),
+                bytes: sum(RepairSession::bytes_total),
+                elapsed: Duration::from_millis(sum(|session| session.elapsed_ms).max(1)),
+                is_complete,
+            });
+        }
+    }
 }
