@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use super::{Brake, ForegroundLoad};
 
-/// The share that repair always gets. On a loaded machine, a slice spends much of that time waiting for a core.
-pub(super) const SHARE_MIN: f64 = 0.1;
+/// The share that repair always gets. On a loaded machine, a slice spends much of that time waiting for a core. A larger
+/// share raises the clients' p99 in `mangrove bench load --with-repair`.
+pub(super) const SHARE_MIN: f64 = 0.07;
 /// A node is *busy* from this number of requests per second. Each millisecond of repair then forms a queue.
 const BUSY_RATE: f64 = 2_000.0;
 /// A busy node has a *lull* once it has had less than half of `BUSY_RATE`, and no waiting requests, for this long. Its
@@ -43,8 +44,9 @@ const BUSY: Tolerance = Tolerance {
 const MEAN_WAIT_SECS_MAX: f64 = 0.025;
 /// The time constant with which old requests leave the baseline.
 const BASELINE_SECS: f64 = 5.0;
-/// A window counts toward the baseline if repair has worked for at most this fraction of it.
-const BASELINE_WORK_MAX: f64 = SHARE_MIN / 4.0;
+/// A window counts toward the baseline if repair has worked for at most this fraction of it, which is well below
+/// `SHARE_MIN`.
+const BASELINE_WORK_MAX: f64 = 0.025;
 /// If requests still wait after this time at the minimum share, repair is not the cause, and they count toward the
 /// baseline too. A node that starts with a repair has no other way to learn it.
 const FLOOR_SETTLING_TIME: Duration = Duration::from_millis(500);

@@ -102,7 +102,7 @@ fn busy_node_gives_way_at_the_first_wait() {
     node.run(5, 5_000, 0);
     node.is_repairing = true;
     let speed = node.run(1, 5_000, 1);
-    assert!(speed < 0.15, "{speed}");
+    assert!(speed < 0.12, "{speed}");
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn repair_uses_the_lulls_between_bursts() {
         let mut node = Node::new(0, true);
         for _ in 0..3 {
             let (in_burst, in_lull) = (node.run(2, 20_000, 4), node.run(1, requests_per_second, 1));
-            assert!(in_burst < 0.15 && in_lull > 0.7, "{in_burst} and {in_lull} at {requests_per_second}/s");
+            assert!(in_burst < 0.12 && in_lull > 0.7, "{in_burst} and {in_lull} at {requests_per_second}/s");
         }
     }
 }
