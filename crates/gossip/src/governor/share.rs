@@ -13,7 +13,7 @@ use super::{Brake, ForegroundLoad};
 
 /// The share that repair always gets. On a loaded machine, a slice spends much of that time waiting for a core. A larger
 /// share raises the clients' p99 in `mangrove bench load --with-repair`.
-pub(super) const SHARE_MIN: f64 = 0.07;
+pub(super) const SHARE_MIN: f64 = 0.085;
 /// A node is *busy* from this number of requests per second. Each millisecond of repair then forms a queue.
 const BUSY_RATE: f64 = 2_000.0;
 /// A busy node has a *lull* once it has had less than half of `BUSY_RATE`, and no waiting requests, for this long. Its
