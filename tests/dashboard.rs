@@ -575,6 +575,21 @@ fn admin_creates_and_revokes_a_token() {
 
 #[test]
 #[ignore = "needs Chromium: .ci/run browser"]
+fn revocation_without_a_majority_shows_a_warning() {
+    let (mut cluster, secret) = start_with_access_tokens(2);
+    let (api, browser, admin_token) = (cluster.api(0), Browser::start(), operator_token(&secret));
+    run_cli_with_token(&admin_token, api, &["token", "new", "web"]).expect_code(0);
+    cluster.nodes[1].stop();
+    browser.open(api, "/");
+    sign_in(&browser, &admin_token);
+    browser.open(api, "/dashboard/tokens");
+    browser.click("#tokens summary");
+    browser.click("#tokens .danger");
+    browser.wait_text("#tokens output", "No majority has confirmed");
+}
+
+#[test]
+#[ignore = "needs Chromium: .ci/run browser"]
 fn link_to_another_member_uses_the_session_there() {
     let (cluster, secret) = start_with_access_tokens(2);
     let (browser, admin_token) = (Browser::start(), operator_token(&secret));

@@ -66,9 +66,15 @@ fn previous_tokens_last_for_the_overlap_and_a_revoked_one_never_returns() {
     cluster.nodes[2].flags.push("--allow-drills".to_owned());
     cluster.nodes[2].start_and_wait();
     let leaked = operate(n1, &["token", "new", "leaked", "--read"]).expect_code(0).stdout_text();
+    let stolen = operate(n1, &["token", "new", "stolen", "--read"]).expect_code(0).stdout_text();
     wait_for_status(n3, &leaked, 200);
+    wait_for_status(n3, &stolen, 200);
     operate(n3, &["drill", "isolate", "--node=n3", "--for=5m"]).expect_code(0);
-    operate(n1, &["token", "revoke", "leaked"]).expect_code(0);
+    for (api, name, warns) in [(n1, "leaked", false), (n3, "stolen", true)] {
+        let message = operate(api, &["token", "revoke", name]).expect_code(0).stderr;
+        assert_eq!(message.contains("No majority has confirmed"), warns, "{message}");
+    }
+    assert_eq!(fetch(n3, &stolen, "/v1/kv").0, 401);
     assert_fails(operate(n3, &["token", "rotate", "leaked"]), 1, "needs a majority");
     cluster.nodes[2].stop();
     cluster.nodes[2].start_and_wait();

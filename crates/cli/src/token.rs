@@ -157,10 +157,16 @@ pub(crate) async fn run(arguments: TokenArgs) -> Result<(), CliError> {
         TokenCommand::Revoke(RevokeTokenArgs { name, endpoints }) => {
             // Accept the token itself in place of its name, because the user may have only the token.
             let name = AccessToken::parse(&name).map_or(name, |access_token| access_token.name);
-            endpoints.connect()?.client.revoke_token(&name).await.map_err(explain_write_error)?;
-            output::print_stderr(&format!(
-                "revoked {name}; a node that is unreachable now will reject the token after it catches up"
-            ));
+            let client = endpoints.connect()?.client;
+            let warning = client.revoke_token_with_warning(&name).await.map_err(explain_write_error)?;
+            output::print_stderr(&match warning {
+                Some(warning) => {
+                    format!("warning: revoked {name} at one member. {}", output::sanitize(&warning))
+                }
+                None => format!(
+                    "revoked {name}; a node that is unreachable now will reject the token after it catches up"
+                ),
+            });
             Ok(())
         }
         TokenCommand::Operator(OperatorTokenArgs { secret_file }) => print_operator_token(&secret_file),

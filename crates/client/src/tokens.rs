@@ -121,9 +121,15 @@ impl Client {
     /// # Errors
     /// Returns a [`crate::Problem`] of type `no-such-token` if no token has this name.
     pub async fn revoke_token(&self, name: &str) -> Result<(), Error> {
-        self.send(PreparedRequest::new(Method::DELETE, format!("/v1/tokens/{}", url_encode(name.as_bytes()))))
-            .await
-            .map(drop)
+        self.revoke_token_with_warning(name).await.map(drop)
+    }
+
+    /// Like `revoke_token`, but returns the node's warning if no majority has confirmed the revocation. A rotation at
+    /// other members can then keep the token valid.
+    pub async fn revoke_token_with_warning(&self, name: &str) -> Result<Option<String>, Error> {
+        let target = format!("/v1/tokens/{}", url_encode(name.as_bytes()));
+        let response = self.send(PreparedRequest::new(Method::DELETE, target)).await?;
+        Ok(response.headers.get("mangrove-warning").and_then(|text| text.to_str().ok()).map(str::to_owned))
     }
 }
 

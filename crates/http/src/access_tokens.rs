@@ -7,7 +7,7 @@ use api::FollowRight;
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use model::prefix_from_percent;
 use serde::Serialize;
 use service::{
@@ -26,6 +26,9 @@ use crate::target::NoQuery;
 const FIELDS: &[&str] = &["name", "read", "write", "admin", "follow", "report", "ttl"];
 
 const DEFAULT_OVERLAP: Duration = Duration::from_secs(24 * 60 * 60);
+
+const UNCONFIRMED_REVOCATION: &str = "No majority has confirmed the revocation, so a rotation at other members \
+    can keep the token valid. When the members are in sync, revoke it again if it is still listed.";
 
 /// [`api::TokensView`], with each token's rights to follow and to report.
 #[derive(Serialize)]
@@ -99,10 +102,11 @@ pub(crate) async fn revoke<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
     uri: Uri,
-) -> Result<StatusCode, Problem> {
+) -> Result<Response, Problem> {
     let name = uri.path().strip_prefix("/v1/tokens/").unwrap_or_default();
-    app.service.revoke_access_token(&access, name.to_owned()).await?;
-    Ok(StatusCode::NO_CONTENT)
+    let is_confirmed = app.service.revoke_access_token(&access, name.to_owned()).await?;
+    let warning = (!is_confirmed).then_some([("mangrove-warning", UNCONFIRMED_REVOCATION)]);
+    Ok((StatusCode::NO_CONTENT, warning, ()).into_response())
 }
 
 /// An extractor that checks whether the client may manage access tokens, before the request body is read. It
@@ -274,10 +278,11 @@ pub(crate) mod spec {
     fn revoke() -> OperationSpec {
         let description = "This node rejects the token immediately, and other nodes do so once the \
                            revocation has replicated.";
+        let warning = ("Mangrove-Warning", "What to do if no majority has confirmed the revocation.");
         OperationSpec::new("revokeToken", "Revoke an access token", description)
             .tag(tag::ACCESS_TOKENS)
             .parameters([params::access_token_name_in_path()])
-            .response(StatusCode::NO_CONTENT, "The token was revoked.", &[], [])
+            .response(StatusCode::NO_CONTENT, "The token was revoked.", &[warning], [])
             .problems(&[STATUS_PROBLEMS, &[NoSuchAccessToken, MemberRequired, NotReady, WritesStopped]])
     }
 }

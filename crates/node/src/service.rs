@@ -204,7 +204,7 @@ impl AdminService for NodeService {
         token_rotation::rotate(self.member()?, &name, overlap, ttl).await
     }
 
-    async fn revoke_access_token(&self, name: String) -> Result<(), ServiceError> {
+    async fn revoke_access_token(&self, name: String) -> Result<bool, ServiceError> {
         access_tokens::revoke(self.member()?, &name).await
     }
 

@@ -66,11 +66,11 @@ pub trait AdminService {
     ) -> impl Future<Output = Result<NewAccessToken, ServiceError>> + Send;
 
     /// Revokes an access token. This node rejects it immediately, and other nodes do so once the revocation
-    /// has replicated.
+    /// has replicated. Returns whether a majority has confirmed it. If not, a rotation at other members can undo it.
     ///
     /// # Errors
     /// Same as [`crate::DataService::delete`], plus [`ServiceError::NoSuchAccessToken`].
-    fn revoke_access_token(&self, name: String) -> impl Future<Output = Result<(), ServiceError>> + Send;
+    fn revoke_access_token(&self, name: String) -> impl Future<Output = Result<bool, ServiceError>> + Send;
 
     /// Starts an export of all keys under a prefix. Concurrent writes may or may not be included, but each
     /// entry is read atomically. An admin's export of all keys also includes the reserved keys (the

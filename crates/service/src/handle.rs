@@ -292,7 +292,7 @@ impl<S: Service> ServiceHandle<S> {
         self.service.rotate_access_token(name, overlap, ttl).await
     }
 
-    pub async fn revoke_access_token(&self, access: &Access, name: String) -> Result<(), ServiceError> {
+    pub async fn revoke_access_token(&self, access: &Access, name: String) -> Result<bool, ServiceError> {
         self.check_can_manage_access_tokens(access)?;
         self.service.revoke_access_token(name).await
     }

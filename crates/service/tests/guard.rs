@@ -130,7 +130,7 @@ async fn call(handle: &Handle, access: &Access, operation: &str, name: &str) -> 
         "rotate_access_token" => {
             handle.rotate_access_token(access, "web".into(), Duration::ZERO, None).await.map(drop)
         }
-        "revoke_access_token" => handle.revoke_access_token(access, "web".into()).await,
+        "revoke_access_token" => handle.revoke_access_token(access, "web".into()).await.map(drop),
         "export" => handle.export(access, name.into()).await.map(drop),
         "import" => handle.import(access, import_request(&[name])).await.map(drop),
         "tree_range" => handle.tree_range(access, path).await.map(drop),

@@ -172,7 +172,11 @@ function createToken(form) {
 }
 
 function revokeToken(form) {
-  changeToken(form, `/v1/tokens/${form.dataset.revokes}`, { method: "DELETE" }, () => location.reload());
+  changeToken(form, `/v1/tokens/${form.dataset.revokes}`, { method: "DELETE" }, (response) => {
+    const warning = response.headers.get("Mangrove-Warning");
+    if (warning) form.querySelector("output").textContent = warning;
+    else location.reload();
+  });
 }
 
 function revealScriptedElements() {

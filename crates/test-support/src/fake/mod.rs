@@ -452,9 +452,9 @@ impl AdminService for FakeService {
         Ok(NewAccessToken { inner: WithFollowRight { token, follow: None }, report: false })
     }
 
-    async fn revoke_access_token(&self, name: String) -> Result<(), ServiceError> {
+    async fn revoke_access_token(&self, name: String) -> Result<bool, ServiceError> {
         self.start_call().await?;
-        if name == "web" { Ok(()) } else { Err(ServiceError::NoSuchAccessToken { name }) }
+        if name == "web" { Ok(true) } else { Err(ServiceError::NoSuchAccessToken { name }) }
     }
 
     async fn export(&self, prefix: Vec<u8>, _is_admin: bool) -> Result<ExportStream, ServiceError> {

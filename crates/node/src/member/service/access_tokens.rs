@@ -109,7 +109,7 @@ pub(super) fn with_secret(
     Ok(NewAccessToken { inner: WithFollowRight { token, follow: view.inner.follow }, report: view.report })
 }
 
-pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<(), ServiceError> {
+pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<bool, ServiceError> {
     let no_such_token_error = || ServiceError::NoSuchAccessToken { name: name.to_owned() };
     let key = storage_key(name).ok_or_else(no_such_token_error)?;
     let conditions = Preconditions { if_match: Some(Tags::Any), ..Preconditions::default() };
@@ -118,9 +118,11 @@ pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<(), Se
     // is the consistency level of the write.
     let quorum_options =
         WriteOptions { w: HowMany::Quorum, timeout: Some(REVOKE_TIMEOUT), ..single_node_options.clone() };
-    let mut result = match service.write(&key, None, &quorum_options, &WriteOp::Delete, |_, _, _| ()).await {
+    // A successful result says whether a quorum has the delete.
+    let mut result = match service.write(&key, None, &quorum_options, &WriteOp::Delete, |_, _, _| true).await
+    {
         Err(ServiceError::TooFewMembers { .. }) => {
-            service.write(&key, None, &single_node_options, &WriteOp::Delete, |_, _, _| ()).await
+            service.write(&key, None, &single_node_options, &WriteOp::Delete, |_, _, _| false).await
         }
         result => result,
     };
@@ -128,23 +130,24 @@ pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<(), Se
     // delete. It comes last, so that slow members cannot delay the first one.
     let read_options =
         ReadOptions { r: HowMany::Quorum, timeout: Some(REVOKE_TIMEOUT), ..ReadOptions::default() };
-    if matches!(result, Ok(()) | Err(ServiceError::ConditionFailed { .. }))
-        && service.get(key.clone(), read_options).await.is_ok()
-    {
-        let second = service.write(&key, None, &quorum_options, &WriteOp::Delete, |_, _, _| ()).await;
+    let has_read_quorum = matches!(result, Ok(_) | Err(ServiceError::ConditionFailed { .. }))
+        && service.get(key.clone(), read_options).await.is_ok();
+    if has_read_quorum {
+        let second = service.write(&key, None, &quorum_options, &WriteOp::Delete, |_, _, _| true).await;
         if !matches!(second, Err(ServiceError::ConditionFailed { .. })) {
             result = second;
         }
     }
-    match result {
+    let is_confirmed = match result {
+        Ok(has_written_quorum) => has_written_quorum && has_read_quorum,
         // `TooFewCopies` means that the quorum did not confirm the delete. The delete is still stored
         // locally, and reaches the other members later.
-        Ok(()) | Err(ServiceError::TooFewCopies { .. }) => {}
+        Err(ServiceError::TooFewCopies { .. }) => false,
         Err(ServiceError::ConditionFailed { .. }) => return Err(no_such_token_error()),
         Err(error) => return Err(error),
-    }
+    };
     tracing::info!(target: "audit", token = %name, "an access token was revoked");
-    Ok(())
+    Ok(is_confirmed)
 }
 
 fn read_all_access_tokens(replica: &Replica) -> Result<Vec<service::AccessToken>, ServiceError> {
