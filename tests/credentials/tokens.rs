@@ -130,6 +130,18 @@ fn token_that_cannot_be_printed_is_reported_as_lost() {
 }
 
 #[test]
+fn command_warns_if_a_token_file_in_the_environment_overrides_the_token() {
+    let (cluster, secret) = start_with_access_tokens(1);
+    for (token, warnings) in [("", 0), ("restricted", 1)] {
+        let mut command = mangrove();
+        command.args(["status", "--endpoint", &cluster.nodes[0].url()]);
+        command.env("MANGROVE_TOKEN_FILE", &secret).env("MANGROVE_TOKEN", token);
+        let message = run(&mut command, WAIT_TIMEOUT).expect_code(0).stderr;
+        assert_eq!(message.matches("MANGROVE_TOKEN is ignored").count(), warnings, "{message}");
+    }
+}
+
+#[test]
 fn expiry_is_announced_until_the_token_is_rotated_and_a_follower_takes_the_new_one() {
     let (mut cluster, secret) = start_with_access_tokens(1);
     cluster.nodes[0].stop();

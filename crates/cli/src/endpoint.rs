@@ -5,7 +5,7 @@ use std::fs::File;
 use std::future::Future;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
 use clap::{Args, ValueHint};
@@ -21,7 +21,7 @@ use transport::secret::{Secrets, contains_secret};
 use super::error::CliError;
 use super::follower_endpoint::is_follower;
 use super::keys::file_error;
-use super::output::sanitize;
+use super::output::{print_stderr, sanitize};
 
 /// The timeout for a readiness check.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -83,6 +83,19 @@ pub(crate) enum OnFollower {
     AskMember,
 }
 
+/// Warns once if the environment supplies both the token file at `path` and a token. After `. client.env`, a user who
+/// tries a restricted token would otherwise act as the admin without noticing.
+fn warn_of_ignored_token(path: &Path) {
+    static WARNING: Once = Once::new();
+    if std::env::var_os("MANGROVE_TOKEN_FILE").is_some_and(|file| file == path.as_os_str())
+        && std::env::var_os(ACCESS_TOKEN_VARIABLE).is_some_and(|token| !token.is_empty())
+    {
+        WARNING.call_once(|| {
+            print_stderr("warning: MANGROVE_TOKEN is ignored, because MANGROVE_TOKEN_FILE is set")
+        });
+    }
+}
+
 type ProbeResult = Result<(RemoteClient, ClusterView), CliError>;
 
 impl EndpointArgs {
@@ -125,7 +138,10 @@ impl EndpointArgs {
     fn add_credentials(&self, options: ClientOptions) -> Result<ClientOptions, CliError> {
         let is_non_empty = |path: &PathBuf| !path.as_os_str().is_empty();
         let access_token = match self.token_file.as_ref().filter(|path| is_non_empty(path)) {
-            Some(path) => Some(read_token_file(path)?),
+            Some(path) => {
+                warn_of_ignored_token(path);
+                Some(read_token_file(path)?)
+            }
             None => std::env::var_os(ACCESS_TOKEN_VARIABLE)
                 .map(|access_token| access_token.to_string_lossy().into_owned()),
         };
