@@ -245,22 +245,22 @@ fn describe_changes(hosts: &[Host], existing: &Members, path: &Path) -> Vec<Stri
         );
     }
     if let Some(first) = added.first() {
+        lines.push(format!(
+            "wrote folders for {} in {}; keep it private, and back it up",
+            added.join(", "),
+            path.display()
+        ));
+        if !existing.is_empty() {
+            lines.push(format!(
+                "first copy the updated {SETTINGS} to the earlier members, or they will found a second cluster if they all lose their disks"
+            ));
+        }
         lines.extend([
-            format!(
-                "wrote folders for {} in {}; keep it private, and back it up",
-                added.join(", "),
-                path.display()
-            ),
             "copy each folder to its host, and start the member there in one of these ways:".into(),
             format!("  mangrove serve --config {}", quote(&format!("{first}/{SETTINGS}"))),
             format!("  systemctl enable --now mangrove, with the files in {INSTALLED_FOLDER}"),
             format!("once all of them run: . {} && mangrove status --wait 1m", quote(CLIENT_ENV)),
         ]);
-        if !existing.is_empty() {
-            lines.push(format!(
-                "also copy the updated {SETTINGS} to the earlier members, or they will found a second cluster if they all lose their disks"
-            ));
-        }
     }
     lines
 }
