@@ -4,7 +4,7 @@
 //! [`other_pages_run_as_written`] runs all other pages that have commands, one after another.
 
 mod console;
-mod examples;
+pub mod examples;
 mod links;
 mod migration;
 mod page;

@@ -8,6 +8,7 @@ use rcgen::ExtendedKeyUsagePurpose;
 use test_support::authority::TestAuthority;
 
 use crate::bundles::setup::write_source;
+use crate::docs::examples::{build_examples, examples_dir};
 use crate::redis::add_redis_ports;
 use crate::support::{
     ChildGuard, Cluster, CommandOutput, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, mangrove, operator_token,
@@ -97,6 +98,18 @@ impl Setup {
     fn copy(&self, from: &str, to: &str) {
         fs::copy(self.cluster.temp_dir().join(from), self.cluster.temp_dir().join(to)).unwrap();
     }
+}
+
+#[test]
+fn rust_client_takes_its_certificate_from_the_environment() {
+    build_examples();
+    let setup = Setup::start(1);
+    let mut example = Command::new(examples_dir().join("listing"));
+    example.env("MANGROVE_ENDPOINTS", setup.cluster.nodes[0].url());
+    example.env("MANGROVE_CA", "nodes.ca").env("MANGROVE_TOKEN", &setup.operator);
+    setup.run(&mut example).expect_code(1);
+    example.env("MANGROVE_CLIENT_CERT", "valid.crt").env("MANGROVE_CLIENT_KEY", "valid.key");
+    assert!(setup.run(&mut example).expect_code(0).stdout_text().starts_with("24 keys"));
 }
 
 #[test]

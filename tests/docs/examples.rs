@@ -10,7 +10,7 @@ use super::{read_page, repo_root};
 use crate::support::{ChildGuard, Cluster, FAST_REPAIR, WAIT_TIMEOUT, mangrove, run, wait_until};
 
 /// Builds the examples, unless `cargo test --workspace` has already built them.
-fn build_examples() {
+pub fn build_examples() {
     // The gate sets this variable, because its lints hold Cargo's build lock while the tests run.
     if std::env::var_os("EXAMPLES_ARE_BUILT").is_some() {
         return;
@@ -34,7 +34,7 @@ fn build_examples() {
 }
 
 /// Returns the directory of the example binaries, which is next to the `mangrove` binary.
-fn examples_dir() -> std::path::PathBuf {
+pub fn examples_dir() -> std::path::PathBuf {
     Path::new(mangrove().get_program()).parent().unwrap().join("examples")
 }
 
