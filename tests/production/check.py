@@ -234,6 +234,25 @@ class Trial:
         self.admin.wait_for("mangrove health")
         self.admin.run("dpkg --purge mangrove; test ! -e /etc/mangrove")
 
+    def rebuild_after_total_loss(self) -> None:
+        """Checks that an empty cluster on the same host prunes its own snapshots, but not those of the lost cluster."""
+        host = self.members[0]
+
+        def list_snapshots() -> set[str]:
+            return set(host.run("set -a; . /etc/mangrove/export.env; restic list snapshots --quiet").split())
+
+        before = list_snapshots()
+        for member in self.members:
+            member.run("systemctl stop mangrove")
+        host.run("""
+            find /var/lib/mangrove/ /var/backups/mangrove /etc/mangrove/node -mindepth 1 -delete
+            echo RESTIC_KEEP=--keep-last=1 >>/etc/mangrove/export.env
+            mangrove init --hosts a.example new; cp new/a.example/* /etc/mangrove/node/
+            systemctl start mangrove; . new/client.env; mangrove status --wait 1m
+            systemctl start mangrove-export; systemctl start mangrove-export""")
+        after = list_snapshots()
+        assert before and before < after and len(after - before) == 1, (before, after)
+
 
 def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -247,6 +266,7 @@ def main() -> None:
             trial.grow()
             trial.lose_disk()
             trial.reinstall_and_reboot()
+            trial.rebuild_after_total_loss()
         except Exception:
             for host in trial.hosts:
                 print(f"## {host.name}\n", host.run("journalctl --no-pager -o cat -n 20 -u 'mangrove*' || true"))
