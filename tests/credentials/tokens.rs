@@ -75,6 +75,9 @@ fn previous_tokens_last_for_the_overlap_and_a_revoked_one_never_returns() {
         assert_eq!(message.contains("No majority has confirmed"), warns, "{message}");
     }
     assert_eq!(fetch(n3, &stolen, "/v1/kv").0, 401);
+    operate(n1, &["token", "new", "missed"]).expect_code(0);
+    assert_fails(operate(n3, &["token", "revoke", "missed"]), 1, "may still be valid");
+    assert_fails(operate(n1, &["token", "revoke", "leaked"]), 1, "No access token is called");
     assert_fails(operate(n3, &["token", "rotate", "leaked"]), 1, "needs a majority");
     cluster.nodes[2].stop();
     cluster.nodes[2].start_and_wait();

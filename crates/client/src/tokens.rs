@@ -119,7 +119,8 @@ impl Client {
     /// once the revocation has replicated to them.
     ///
     /// # Errors
-    /// Returns a [`crate::Problem`] of type `no-such-token` if no token has this name.
+    /// Returns a [`crate::Problem`] of type `no-such-token` if no token has this name, or `too-few-members` if the
+    /// node has no such token and reaches no majority.
     pub async fn revoke_token(&self, name: &str) -> Result<(), Error> {
         self.revoke_token_with_warning(name).await.map(drop)
     }

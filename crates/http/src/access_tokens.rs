@@ -27,8 +27,8 @@ const FIELDS: &[&str] = &["name", "read", "write", "admin", "follow", "report", 
 
 const DEFAULT_OVERLAP: Duration = Duration::from_secs(24 * 60 * 60);
 
-const UNCONFIRMED_REVOCATION: &str = "No majority has confirmed the revocation, so a rotation at other members \
-    can keep the token valid. When the members are in sync, revoke it again if it is still listed.";
+const UNCONFIRMED_REVOCATION: &str = "No majority has confirmed the revocation, so other members may still \
+    accept the token, and a rotation there can undo the revocation. Repeat it at a member that reaches a majority.";
 
 /// [`api::TokensView`], with each token's rights to follow and to report.
 #[derive(Serialize)]
@@ -104,9 +104,21 @@ pub(crate) async fn revoke<S: Service>(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let name = uri.path().strip_prefix("/v1/tokens/").unwrap_or_default();
-    let is_confirmed = app.service.revoke_access_token(&access, name.to_owned()).await?;
+    let is_confirmed =
+        app.service.revoke_access_token(&access, name.to_owned()).await.map_err(revocation_problem)?;
     let warning = (!is_confirmed).then_some([("mangrove-warning", UNCONFIRMED_REVOCATION)]);
     Ok((StatusCode::NO_CONTENT, warning, ()).into_response())
+}
+
+fn revocation_problem(error: ServiceError) -> Problem {
+    match error {
+        ServiceError::TooFewMembers { .. } | ServiceError::TooFewResponses { .. } => Problem::retryable(
+            ProblemKind::TooFewMembers,
+            "This member reaches no majority, so the token may still be valid at other members. Revoke it there, \
+             or try again later.",
+        ),
+        error => error.into(),
+    }
 }
 
 /// An extractor that checks whether the client may manage access tokens, before the request body is read. It
@@ -283,7 +295,10 @@ pub(crate) mod spec {
             .tag(tag::ACCESS_TOKENS)
             .parameters([params::access_token_name_in_path()])
             .response(StatusCode::NO_CONTENT, "The token was revoked.", &[warning], [])
-            .problems(&[STATUS_PROBLEMS, &[NoSuchAccessToken, MemberRequired, NotReady, WritesStopped]])
+            .problems(&[
+                STATUS_PROBLEMS,
+                &[NoSuchAccessToken, TooFewMembers, MemberRequired, NotReady, WritesStopped],
+            ])
     }
 }
 

@@ -130,8 +130,13 @@ pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<bool, 
     // delete. It comes last, so that slow members cannot delay the first one.
     let read_options =
         ReadOptions { r: HowMany::Quorum, timeout: Some(REVOKE_TIMEOUT), ..ReadOptions::default() };
-    let has_read_quorum = matches!(result, Ok(_) | Err(ServiceError::ConditionFailed { .. }))
-        && service.get(key.clone(), read_options).await.is_ok();
+    let read = service.get(key.clone(), read_options);
+    let has_read_quorum = match result {
+        Ok(_) => read.await.is_ok(),
+        // This member may have missed the token, so only a quorum can tell that there is none.
+        Err(ServiceError::ConditionFailed { .. }) => read.await.map(|_| true)?,
+        Err(_) => false,
+    };
     if has_read_quorum {
         let second = service.write(&key, None, &quorum_options, &WriteOp::Delete, |_, _, _| true).await;
         if !matches!(second, Err(ServiceError::ConditionFailed { .. })) {
