@@ -32,7 +32,9 @@ mod log;
 mod log_file;
 mod page;
 mod paged_table;
+mod rescue;
 mod scavenge;
+mod snapshot_file;
 mod table;
 
 use std::fs::{File, Metadata, TryLockError};
@@ -318,7 +320,13 @@ impl DiskEngine for SledEngine {
         let _ = log.unlock();
         crash_cleanup::clean_sled_dir(dir).map_err(to_error)?;
         match check::find_damage(dir, &log) {
-            Ok(damage) => damage.map_or(Ok(()), |reason| Err(OpenError::Damaged(reason))),
+            Ok(check::Damage { replay: Some(reason), .. }) => Err(OpenError::Damaged(reason)),
+            Ok(check::Damage { nodes, .. }) => {
+                if let Some(Err(error)) = nodes.map(|nodes| rescue::update(dir, &log, &nodes)) {
+                    tracing::warn!(%error, "cannot keep the earlier versions of damaged pages for a salvage");
+                }
+                Ok(())
+            }
             // A follower has no writes of its own, and replaces a store that it cannot read.
             Err(error)
                 if profile == EngineProfile::Follower && Errno::from_io_error(&error) == Some(Errno::IO) =>

@@ -4,16 +4,19 @@
 //! a gap or a failed read in the tail, sled overwrites the rest of the log. At a gap in an older segment, it skips the rest
 //! of that segment, and later reuses the space.
 //!
+//! sled does not read the messages that its snapshot lists. The check verifies those too, for [`super::rescue`].
+//!
 //! The check also brings the log into the page cache, so that sled does not depend on the device for what stays cached.
 
 use std::collections::HashSet;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use super::log_file::{Message, MessageKind, Segment, list_segments, messages, read_exact};
-use super::{FLUSH_COUNT_KEY, SEGMENT_BYTES};
+use super::FLUSH_COUNT_KEY;
+use super::log_file::{Message, MessageKind, Segment, list_segments, messages, parse_message, read_exact};
+use super::snapshot_file::Snapshot;
 use crate::engine::disk::describe_rollback;
 use crate::engine::marker::FlushMarker;
 use crate::engine::read_retry::read_through;
@@ -21,32 +24,36 @@ use crate::engine::read_retry::read_through;
 /// No message that contains the flush count is longer than this.
 const FLUSH_MESSAGE_BYTES_MAX: usize = 32;
 
+pub(super) struct Damage {
+    /// The reason why sled's recovery would discard durable writes.
+    pub replay: Option<String>,
+    /// The nodes that lack a message from before the snapshot. `None` if they are unknown.
+    pub nodes: Option<HashSet<u64>>,
+}
+
 /// Describes the damage, if there is any. Fails if most of the log is unreadable, because that fault may pass.
-pub(super) fn find_damage(dir: &Path, log: &File) -> io::Result<Option<String>> {
+pub(super) fn find_damage(dir: &Path, log: &File) -> io::Result<Damage> {
     let (_, flush_count) = FlushMarker::open(&dir.join("mark"))?;
-    let first_replayed = snapshot_segment(dir)?;
-    let check = || check_log(log, first_replayed, flush_count, /* tolerates_old_bad_blocks */ true);
-    check_log(log, first_replayed, flush_count, /* tolerates_old_bad_blocks */ false).or_else(|_| {
+    let snapshot = Snapshot::read(dir)?;
+    let check = || check_log(log, &snapshot, flush_count, /* tolerates_old_bad_blocks */ true);
+    check_log(log, &snapshot, flush_count, /* tolerates_old_bad_blocks */ false).or_else(|_| {
         if read_through(log)?.ensure_mostly_readable()? {
             return check();
         }
-        Ok(check().unwrap_or_else(|error| Some(format!("a block of the log is unreadable: {error}"))))
+        Ok(check().unwrap_or_else(|error| Damage {
+            replay: Some(format!("a block of the log is unreadable: {error}")),
+            nodes: None,
+        }))
     })
-}
-
-/// Returns the number of the segment in which the newest snapshot ends.
-fn snapshot_segment(dir: &Path) -> io::Result<u64> {
-    let log_offset =
-        |file: fs::DirEntry| u64::from_str_radix(file.file_name().to_str()?.strip_prefix("snap.")?, 16).ok();
-    Ok(fs::read_dir(dir)?.flatten().filter_map(log_offset).max().unwrap_or(0) / SEGMENT_BYTES as u64)
 }
 
 fn check_log(
     log: &File,
-    first_replayed: u64,
+    snapshot: &Snapshot,
     completed_flushes: u64,
     tolerates_old_bad_blocks: bool,
-) -> io::Result<Option<String>> {
+) -> io::Result<Damage> {
+    let first_replayed = snapshot.last_segment;
     let segments = list_segments(log.metadata()?.len(), |offset, len| read_exact(log, offset, len))?;
     let (older, replayed) =
         segments.split_at(segments.partition_point(|segment| segment.number < first_replayed));
@@ -58,13 +65,23 @@ fn check_log(
         bytes.resize(segment.len, 0);
         log.read_exact_at(bytes, segment.file_offset)
     };
+    let mut missing = snapshot.messages.clone();
+    let mut verify = |segment: &Segment, bytes: &[u8]| {
+        if let Some(messages) = missing.get_mut(&segment.number) {
+            messages.retain(|(_, position)| parse_message(bytes, *position, Some(segment.number)).is_none());
+        }
+    };
     for segment in replayed {
         read(segment, &mut bytes)?;
+        verify(segment, &bytes);
         replay.add(segment, &bytes);
     }
     for segment in older.iter().rev() {
         // Unless the flush count is needed, the store's scan reports a failed read of these segments itself.
         let result = read(segment, &mut bytes);
+        if result.is_ok() {
+            verify(segment, &bytes);
+        }
         if replay.flush_count == 0 || !tolerates_old_bad_blocks {
             result?;
         }
@@ -76,8 +93,17 @@ fn check_log(
         }
     }
     let has_skipped = !replay.skipped_nodes.is_empty();
-    Ok(describe_rollback(replay.flush_count, completed_flushes)
-        .or_else(|| has_skipped.then(|| "the log is damaged before writes that are still needed".to_owned())))
+    let nodes = missing
+        .values()
+        .flatten()
+        .map(|(node, _)| *node)
+        .filter(|node| !replay.replaced_nodes.contains(node));
+    Ok(Damage {
+        nodes: (!snapshot.messages.is_empty()).then(|| nodes.collect()),
+        replay: describe_rollback(replay.flush_count, completed_flushes).or_else(|| {
+            has_skipped.then(|| "the log is damaged before writes that are still needed".to_owned())
+        }),
+    })
 }
 
 /// What sled would find in the segments that it replays.
@@ -90,6 +116,7 @@ struct Replay {
     /// The nodes with a skipped message that no later one replaces. A gap alone is no damage, because a power cut can
     /// interrupt the reuse of a free segment.
     skipped_nodes: HashSet<u64>,
+    replaced_nodes: HashSet<u64>,
 }
 
 impl Replay {
@@ -107,7 +134,8 @@ impl Replay {
                 _ if message.follows_gap || !has_header => _ = self.skipped_nodes.insert(message.node),
                 kind => {
                     self.flush_count = self.flush_count.max(flush_count(&message).unwrap_or(0));
-                    if kind != MessageKind::Link && !self.skipped_nodes.is_empty() {
+                    if kind != MessageKind::Link {
+                        self.replaced_nodes.insert(message.node);
                         self.skipped_nodes.remove(&message.node);
                     }
                 }
@@ -127,6 +155,8 @@ fn flush_count(message: &Message<'_>) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::engine::disk::{DiskEngine, EngineOptions};
     use crate::engine::sled::SledEngine;
@@ -146,11 +176,11 @@ mod tests {
             engine.log.db.flush().unwrap();
             let path = dir.path().join("db");
             let log = File::options().read(true).write(true).open(&path).unwrap();
-            assert_eq!(find_damage(dir.path(), &log).unwrap(), None);
+            assert_eq!(find_damage(dir.path(), &log).unwrap().replay, None);
             let offset =
                 fs::read(&path).unwrap().windows(100).position(|bytes| bytes == [zeroed; 100]).unwrap();
             log.write_all_at(&[0; 50], offset as u64).unwrap();
-            assert_eq!(find_damage(dir.path(), &log).unwrap().is_some(), is_damage);
+            assert_eq!(find_damage(dir.path(), &log).unwrap().replay.is_some(), is_damage);
         }
     }
 }

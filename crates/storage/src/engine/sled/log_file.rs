@@ -13,6 +13,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 use super::SEGMENT_BYTES;
+use crate::engine::read_retry::read_readable;
 
 const HEADER_BYTES: usize = sled::SEG_HEADER_LEN;
 /// sled starts no message beyond this position of a segment.
@@ -35,9 +36,11 @@ pub(super) struct Message<'a> {
     pub kind: MessageKind,
     pub node: u64,
     pub body: &'a [u8],
+    /// The whole message, including its checksum.
+    pub encoded: &'a [u8],
     /// The position in the segment just after the body.
     pub end: usize,
-    segment_number: u64,
+    pub segment_number: u64,
     /// Whether the segment has a gap anywhere before this message.
     pub follows_gap: bool,
 }
@@ -79,6 +82,17 @@ pub(super) fn list_segments(
     Ok(segments)
 }
 
+/// Visits all readable and valid messages in the order of the log, each with the file offset of its segment.
+pub(super) fn visit_messages(log: &File, mut visit: impl FnMut(&Message<'_>, u64)) -> io::Result<()> {
+    let read = |offset, len| read_readable(log, offset, len).0;
+    for segment in list_segments(log.metadata()?.len(), |offset, len| Ok(read(offset, len)))? {
+        for message in messages(&read(segment.file_offset, segment.len), Some(segment.number)) {
+            visit(&message, segment.file_offset);
+        }
+    }
+    Ok(())
+}
+
 pub(super) fn read_exact(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; len];
     file.read_exact_at(&mut bytes, offset).map(|()| bytes)
@@ -107,7 +121,7 @@ pub(super) fn messages(segment: &[u8], number: Option<u64>) -> impl Iterator<Ite
 }
 
 #[inline]
-fn parse_message(segment: &[u8], start: usize, number: Option<u64>) -> Option<Message<'_>> {
+pub(super) fn parse_message(segment: &[u8], start: usize, number: Option<u64>) -> Option<Message<'_>> {
     let (checksum, fields) = segment.get(start..)?.split_first_chunk()?;
     let (kind, mut rest) = fields.split_first()?;
     let kind = match kind {
@@ -130,6 +144,7 @@ fn parse_message(segment: &[u8], start: usize, number: Option<u64>) -> Option<Me
         kind,
         node,
         body,
+        encoded: segment.get(start..end)?,
         end,
         segment_number,
         follows_gap: false,

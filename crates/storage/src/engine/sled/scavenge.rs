@@ -7,38 +7,40 @@ use std::io;
 use std::path::Path;
 
 use super::SEGMENT_BYTES;
-use super::log_file::{MessageKind, list_segments, messages, read_bytes, read_number};
+use super::log_file::{Message, MessageKind, read_bytes, read_number, visit_messages};
 use super::page::PageReader;
+use super::rescue::{self, visit_rescued};
 use crate::engine::Space;
 use crate::engine::chunks::{EncodedValue, LargeValueHeader, decode_chunk_key, decode_value};
 use crate::engine::disk::{FoundRow, FoundRowVisitor};
 use crate::engine::paths::with_path;
 use crate::engine::read_retry::read_readable;
 
-/// The place of some bytes in the file and in the order of the log.
+/// The place of some bytes in a file and in the order of the log.
 #[derive(Clone, Copy)]
-struct Location {
+struct Location<'a> {
+    file: &'a File,
     file_offset: u64,
     len: usize,
     order: u64,
 }
 
-impl Location {
-    fn read(self, log: &File) -> Vec<u8> {
-        read_readable(log, self.file_offset, self.len).0
+impl Location<'_> {
+    fn read(self) -> Vec<u8> {
+        read_readable(self.file, self.file_offset, self.len).0
     }
 }
 
 #[derive(Default)]
-struct Leaf {
+struct Leaf<'a> {
     /// The bytes that all keys share and omit.
     prefix: Vec<u8>,
-    values: BTreeMap<Vec<u8>, Location>,
+    values: BTreeMap<Vec<u8>, Location<'a>>,
 }
 
-impl Leaf {
+impl<'a> Leaf<'a> {
     /// Applies a message. Returns `None` if it changes no rows.
-    fn apply(&mut self, kind: MessageKind, mut body: &[u8], message: Location) -> Option<()> {
+    fn apply(&mut self, kind: MessageKind, mut body: &[u8], message: Location<'a>) -> Option<()> {
         let input = &mut body;
         let locate_value = |input: &mut &[u8]| {
             let len = read_bytes(input)?.len();
@@ -68,32 +70,39 @@ impl Leaf {
     }
 }
 
-fn read_leaves(log: &File) -> io::Result<BTreeMap<u64, Leaf>> {
-    let mut leaves = BTreeMap::<u64, Leaf>::new();
-    for segment in list_segments(log.metadata()?.len(), |offset, len| Ok(read_readable(log, offset, len).0))?
-    {
-        let (bytes, _) = read_readable(log, segment.file_offset, segment.len);
-        for message in messages(&bytes, Some(segment.number)) {
-            let (len, start) = (message.body.len(), (message.end - message.body.len()) as u64);
-            let order = segment.number.saturating_mul(SEGMENT_BYTES as u64).saturating_add(start);
-            if matches!(message.kind, MessageKind::Node | MessageKind::Replacement) {
-                leaves.remove(&message.node);
-            }
-            if matches!(message.kind, MessageKind::Node | MessageKind::Link) {
-                let location = Location { file_offset: segment.file_offset + start, len, order };
-                leaves.entry(message.node).or_default().apply(message.kind, message.body, location);
-            }
-        }
+/// Applies a message whose position counts from `file_offset`.
+fn add_message<'a>(
+    leaves: &mut BTreeMap<u64, Leaf<'a>>,
+    message: &Message<'_>,
+    file: &'a File,
+    file_offset: u64,
+) {
+    let (len, start) = (message.body.len(), (message.end - message.body.len()) as u64);
+    let order = message
+        .segment_number
+        .saturating_mul(SEGMENT_BYTES as u64)
+        .saturating_add(start % SEGMENT_BYTES as u64);
+    if matches!(message.kind, MessageKind::Node | MessageKind::Replacement) {
+        leaves.remove(&message.node);
     }
-    Ok(leaves)
+    if matches!(message.kind, MessageKind::Node | MessageKind::Link) {
+        let location = Location { file, file_offset: file_offset + start, len, order };
+        leaves.entry(message.node).or_default().apply(message.kind, message.body, location);
+    }
 }
 
 pub(super) fn scavenge(dir: &Path, visit: FoundRowVisitor<'_>) -> io::Result<()> {
     let path = dir.join("db");
     let log = File::open(&path).map_err(|error| with_path(&path, &error))?;
-    let leaves = read_leaves(&log)?;
+    // The rescued leaves are separate candidates, so they cannot hide anything that the log still has.
+    let rescue_file = File::open(dir.join(rescue::FILE_NAME));
+    let (mut rescued_leaves, mut leaves) = (BTreeMap::new(), BTreeMap::new());
+    if let Ok(file) = &rescue_file {
+        visit_rescued(file, |message| add_message(&mut rescued_leaves, message, file, 0));
+    }
+    visit_messages(&log, |message, file_offset| add_message(&mut leaves, message, &log, file_offset))?;
     let rows = || {
-        leaves.values().flat_map(|leaf| {
+        rescued_leaves.values().chain(leaves.values()).flat_map(|leaf| {
             leaf.values.iter().map(|(key, value)| ([&leaf.prefix[..], key].concat(), *value))
         })
     };
@@ -102,7 +111,7 @@ pub(super) fn scavenge(dir: &Path, visit: FoundRowVisitor<'_>) -> io::Result<()>
     let assemble = |header: LargeValueHeader<'_>| -> Vec<u8> {
         (1..)
             .map_while(|index| chunks.get(&(header.id.get(), index)))
-            .flat_map(|chunk| chunk.read(&log))
+            .flat_map(|chunk| chunk.read())
             .collect()
     };
     for (key, location) in rows() {
@@ -117,7 +126,7 @@ pub(super) fn scavenge(dir: &Path, visit: FoundRowVisitor<'_>) -> io::Result<()>
                 None => Ok(()),
             }
         };
-        let value = location.read(&log);
+        let value = location.read();
         match PageReader::new(&value).and_then(PageReader::into_rows) {
             Ok(page) => page.iter().try_for_each(|row| visit_encoded(&row.key, row.value))?,
             Err(_) => visit_encoded(&key, &value)?,
