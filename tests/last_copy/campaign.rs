@@ -12,6 +12,7 @@ use super::*;
 use crate::support::{Node, copy_dir};
 
 const BLOCK_BYTES: usize = 4096;
+const SLED_SEGMENT_BYTES: usize = 2 << 20;
 
 /// Writes keys of 200 bytes, and overwrites or deletes a quarter of them. The restart leaves sled a snapshot, and fjall
 /// both tables and a journal.
@@ -95,10 +96,11 @@ fn run_campaign(engine: &str, key_count: u64, trials: usize) {
         let moved = Some(node.data_dir.join("engine.damaged.1")).filter(|dir| dir.exists());
         let kept = &read_files(moved.as_ref().unwrap_or(&store))[*path];
         // If sled opens the original, it releases the segments whose pages all have newer versions.
-        let reach = if engine == "sled" && moved.is_none() { 1 << 20 } else { usize::MAX };
-        let neighbours = blocks
-            .iter()
-            .filter(|other| other.0 == *path && other.1 != *offset && other.1.abs_diff(*offset) < reach);
+        let may_release = engine == "sled" && moved.is_none();
+        let must_stay =
+            |other: usize| !may_release || other / SLED_SEGMENT_BYTES == offset / SLED_SEGMENT_BYTES;
+        let neighbours =
+            blocks.iter().filter(|other| other.0 == *path && other.1 != *offset && must_stay(other.1));
         let changed = neighbours
             .filter(|(_, offset, block)| kept.get(*offset..offset + block.len()) != Some(block))
             .count();
@@ -110,7 +112,7 @@ fn run_campaign(engine: &str, key_count: u64, trials: usize) {
         let count_current =
             |saved: &Values| saved.iter().filter(|(key, value)| expected.get(*key) == Some(value)).count();
         let current = count_current(&saved);
-        if reach != usize::MAX {
+        if may_release {
             damage(node);
             salvage(&node.data_dir, &export).expect_code(3);
             assert_eq!(
