@@ -23,22 +23,24 @@ test_patterns() {
     case $1 in
     large | heavy) marked "$1" ;;
     search) marked large && marked heavy ;;
-    clients) system docs::{caches,clients}_page_ ;;
-    api) system openapi:: ;;
+    clients) system repo::docs::{caches,clients}_page_ ;;
+    api) system api::openapi:: ;;
     redis) system redis::{programs,tools,differential}:: ;;
-    migration) system docs::migration:: ;;
+    migration) system repo::docs::migration:: ;;
     nginx) system bundles::nginx:: ;;
-    metrics | chart | chaos | kubernetes) system "$1::" ;;
-    browser) system dashboard:: ;;
-    containers) system 'containers::[^:]+$' ;;
-    memory:*) system "containers::memory::${1#*:}_" ;;
+    metrics) system operations::metrics:: ;;
+    chart | kubernetes) system "deploy::$1::" ;;
+    chaos) system cluster::chaos:: ;;
+    browser) system operations::dashboard:: ;;
+    containers) system 'deploy::containers::[^:]+$' ;;
+    memory:*) system "deploy::containers::memory::${1#*:}_" ;;
     upgrade*) system frozen::mixed:: ;;
-    recovery) system recovery_table:: last_copy::campaign:: ;;
+    recovery) system cluster::recovery_table:: disk::last_copy::campaign:: ;;
     long:sim) printf '%s\n' ::default_id_limit_ ::collects_tombstones_with_more_ _no_violations_in_many_seeds ;;
     long:month) echo ::month_long_outage_ ;;
     long:storage) printf '%s\n' ::survives_300_kills_ ::open_survives_every_amount_ ;;
     long:power) echo ::power_cuts_over_busy_hour_ ;;
-    long:system) system bench::deletes_scenario_ file_damage:: history::later_deletes_ restored::restored_keys_ ;;
+    long:system) system cli::bench::deletes_scenario_ disk::file_damage:: operations::history::later_deletes_ cluster::restored::restored_keys_ ;;
     esac
 }
 
@@ -57,14 +59,14 @@ step_fmt() { cargo fmt --all --check; }
 step_scripts() {
     require shellcheck
     shellcheck --external-sources --check-sourced .ci/{run,measure-test,release,check-release,site} deploy/debian/build deploy/bundles/run-nginx \
-        tests/regions/wan deploy/debian/post{inst,rm} deploy/systemd/{back-up,copy-settings,install,run-agent}
+        tests/cluster/regions/wan deploy/debian/post{inst,rm} deploy/systemd/{back-up,copy-settings,install,run-agent}
     require actionlint
     actionlint
     require_python_packages lints ruff==0.17.8 mypy==2.5.0
-    ruff check --no-cache tests/{regions,production}
-    ruff format --no-cache --check tests/{regions,production}
-    mypy --strict --cache-dir=/dev/null tests/regions
-    mypy --strict --cache-dir=/dev/null tests/production
+    ruff check --no-cache tests/{cluster/regions,deploy/production}
+    ruff format --no-cache --check tests/{cluster/regions,deploy/production}
+    mypy --strict --cache-dir=/dev/null tests/cluster/regions
+    mypy --strict --cache-dir=/dev/null tests/deploy/production
 }
 
 step_build() { build_tests; }
@@ -111,23 +113,23 @@ step_clients() {
 
 require_application_tools() {
     require node npm openssl
-    require_python_packages applications -r clients/tests/requirements.txt -r tests/applications/requirements.txt
+    require_python_packages applications -r clients/tests/requirements.txt -r tests/deploy/applications/requirements.txt
     export PYTHONDONTWRITEBYTECODE=1
 }
 
 tools_recipes() {
-    tests/regions/wan sandbox ip link show lo >/dev/null || unavailable "the recipes need Linux, root, network namespaces and ip"
+    tests/cluster/regions/wan sandbox ip link show lo >/dev/null || unavailable "the recipes need Linux, root, network namespaces and ip"
     require biome curl nginx prometheus promtool redis-cli traefik
     require_application_tools
 }
 step_recipes() {
-    ruff check --no-cache tests/applications
-    ruff format --no-cache --check tests/applications
-    MYPYPATH=clients/python mypy --strict --cache-dir=/dev/null tests/applications
-    biome ci --colors=off --error-on-warnings --config-path=clients tests/applications
+    ruff check --no-cache tests/deploy/applications
+    ruff format --no-cache --check tests/deploy/applications
+    MYPYPATH=clients/python mypy --strict --cache-dir=/dev/null tests/deploy/applications
+    biome ci --colors=off --error-on-warnings --config-path=clients tests/deploy/applications
     install_clients "$scratch/recipes"
     build_program debug
-    tests/regions/wan sandbox python3 tests/applications/recipes.py "$program"
+    tests/cluster/regions/wan sandbox python3 tests/deploy/applications/recipes.py "$program"
 }
 
 tools_api() { require_python_packages schemathesis schemathesis==4.32.5; }
@@ -309,7 +311,7 @@ step_fjall() {
 tools_production() {
     require python3 dpkg-deb cargo-deb garage
     require_base_images debian:bookworm-slim
-    quietly docker build --tag mangrove-host:local tests/production
+    quietly docker build --tag mangrove-host:local tests/deploy/production
 }
 step_production() {
     # The image's binary runs on Debian 12, whichever C library this machine has.
@@ -317,7 +319,7 @@ step_production() {
     docker run --rm --entrypoint cat mangrove:local /usr/local/bin/mangrove >"$scratch/mangrove"
     rm -rf target/debian
     CARGO_TARGET_DIR=$PWD/target quietly deploy/debian/build "$scratch/mangrove" --compress-system --compress-type gzip --fast
-    python3 -B tests/production/check.py target/debian/*.deb
+    python3 -B tests/deploy/production/check.py target/debian/*.deb
 }
 
 step_chaos() { run_own_tests; }
@@ -331,18 +333,18 @@ step_cuts() {
     fi
     require python3
     cargo build --release --locked
-    python3 tests/power_cut.py "$(target_directory)/release/mangrove" --seed "${TEST_SEED:-1}"
+    python3 tests/disk/power_cut.py "$(target_directory)/release/mangrove" --seed "${TEST_SEED:-1}"
 }
 
 tools_regions() {
-    if [ "$(id -u)" != 0 ] || [ ! -e /dev/net/tun ] || ! has ip || ! has nsenter || ! tests/regions/wan sandbox true; then
+    if [ "$(id -u)" != 0 ] || [ ! -e /dev/net/tun ] || ! has ip || ! has nsenter || ! tests/cluster/regions/wan sandbox true; then
         unavailable "simulated regions need Linux, root, network namespaces, /dev/net/tun, ip and nsenter"
     fi
     require python3
 }
 step_regions() {
     cargo build --release --locked
-    python3 tests/regions/check.py "$(target_directory)/release/mangrove"
+    python3 tests/cluster/regions/check.py "$(target_directory)/release/mangrove"
 }
 
 tools_applications() { require_application_tools; }
@@ -358,7 +360,7 @@ step_applications() {
     install_clients "$scratch/$1"
     cargo build --release --locked -p mangrove-client --example application
     build_program release
-    python3 "tests/applications/$script" "$program"
+    python3 "tests/deploy/applications/$script" "$program"
 }
 
 step_msrv() {

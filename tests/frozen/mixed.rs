@@ -5,8 +5,8 @@ use std::process::Command;
 use jiff::Timestamp;
 
 use crate::bundles::setup::{Agent, wait_count, write_source};
+use crate::cluster::patches;
 use crate::followers::roster::wait_roster;
-use crate::patches;
 use crate::support::{Api, Cluster, FAST_REPAIR, Node, RedisClient, WAIT_TIMEOUT, run, run_cli, wait_until};
 
 /// The environment variable that holds the path of the earlier binary.
@@ -381,7 +381,7 @@ fn bundles_and_the_right_to_report_in_mixed_cluster() {
 #[test]
 #[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
 fn history_names_an_earlier_member_and_survives_going_back() {
-    use crate::history::{cli, column, delete, undo};
+    use crate::operations::history::{cli, column, delete, undo};
     let old_binary = old_binary();
     if has_flag(&old_binary, "--history-prefix") {
         return;
@@ -416,7 +416,7 @@ fn history_names_an_earlier_member_and_survives_going_back() {
 #[test]
 #[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
 fn undo_works_beside_an_earlier_member_with_history() {
-    use crate::history::{cli, column, delete, undo};
+    use crate::operations::history::{cli, column, delete, undo};
     let old_binary = old_binary();
     if !has_flag(&old_binary, "--history-prefix") {
         return;
@@ -553,7 +553,7 @@ fn earlier_member_honours_the_overlap_of_a_rotated_token() {
     node.start_with(command_with_binary(&old_binary, node));
     node.wait_ready();
     let (new, old, operator) = (cluster.api(0), cluster.api(1), operator_token(&secret));
-    crate::credentials::tokens::check_overlap(&operator, new, old);
+    crate::api::credentials::tokens::check_overlap(&operator, new, old);
     if version_of(&old_binary) < [0, 10, 0] {
         assert_fails(run_cli_with_token(&operator, old, &["token", "rotate", "web"]), 1, "upgraded member");
     }

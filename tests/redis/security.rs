@@ -100,7 +100,7 @@ fn certificate_of_http_also_encrypts_the_redis_port() {
     RedisClient::connect(address).expect(&[("PING", "ERR this port requires TLS*")]);
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(&authority.ca_pem()).unwrap()).unwrap();
-    let builder = ClientConfig::builder_with_provider(Arc::new(crate::tls::crypto_provider()))
+    let builder = ClientConfig::builder_with_provider(Arc::new(crate::cluster::tls::crypto_provider()))
         .with_safe_default_protocol_versions();
     let config = builder.unwrap().with_root_certificates(roots).with_no_client_auth();
     let connection = ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap()).unwrap();

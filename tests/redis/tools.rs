@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use super::monitoring::wait_for_keyspace;
 use super::{add_follower, add_redis_ports, start_member_and_follower};
-use crate::credentials::certificates::{REFUSED, Setup};
+use crate::api::credentials::certificates::{REFUSED, Setup};
 use crate::support::{Api, ChildGuard, Cluster, RedisClient, WAIT_TIMEOUT, run, wait_until};
 
 fn start_with_three_keys() -> (Cluster, [SocketAddr; 2]) {

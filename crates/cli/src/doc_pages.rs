@@ -162,7 +162,7 @@ const CONFIGURATION_HEADER: &str = "\
 This page lists the settings of `mangrove serve`. Each can be given as a flag, as an environment variable, or as a key in a TOML file.
 A flag overrides the variable, the variable overrides the file, and the file overrides the default.
 
-<!-- not run: tests/cli_tools.rs runs each of these commands on its own ports -->
+<!-- not run: tests/cli/tools.rs runs each of these commands on its own ports -->
 ```console
 $ mangrove init                                         # write mangrove.toml, which documents every setting and its default
 $ mangrove serve --config mangrove.toml                 # or MANGROVE_CONFIG=mangrove.toml

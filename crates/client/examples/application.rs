@@ -1,4 +1,4 @@
-//! Registers a service and mirrors some prefixes. `tests/applications/` runs this program during faults.
+//! Registers a service and mirrors some prefixes. `tests/deploy/applications/` runs this program during faults.
 //!
 //! Start a cluster with `mangrove dev` or set `MANGROVE_ENDPOINTS`, and then run
 //! `cargo run -p mangrove-client --example application -- services/web/a5 10.0.0.5:8080 30 flags/`.

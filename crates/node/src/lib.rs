@@ -1,4 +1,4 @@
-//! Runs a node, as a member or as a follower. Each row uses only the rows below it, which `tests/layers.rs` enforces.
+//! Runs a node, as a member or as a follower. Each row uses only the rows below it, which `tests/repo/layers.rs` enforces.
 //!
 //! | module | responsibility |
 //! |---|---|

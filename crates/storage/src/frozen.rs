@@ -1,4 +1,4 @@
-//! Golden-file tests that check the on-disk formats against the bytes in `tests/frozen`. `tests/frozen.rs`
+//! Golden-file tests that check the on-disk formats against the bytes in `tests/frozen`. `tests/frozen/mod.rs`
 //! complements these tests by opening complete data directories from earlier releases.
 
 use std::fs;

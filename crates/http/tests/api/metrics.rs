@@ -58,7 +58,7 @@ async fn served_metrics_match_metric_table() {
     }
     // This metric has no sample, because the only peer has never been verified in sync.
     served.insert("mangrove_member_identical_age_seconds");
-    // The fake service has no token that expires. `tests/credentials/tokens.rs` checks this metric.
+    // The fake service has no token that expires. `tests/api/credentials/tokens.rs` checks this metric.
     served.insert("mangrove_token_expiry_timestamp_seconds");
     // The fake service omits the metrics that a real node collects about itself. The end-to-end tests check
     // that every metric in the table is served.

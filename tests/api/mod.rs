@@ -1,0 +1,16 @@
+//! Tests of the HTTP API: keys, listings, typed values, quorums, watches and access control.
+
+mod access_control;
+mod bulk_operations;
+mod catalogue;
+mod combined_writes;
+pub mod credentials;
+mod expiry;
+mod idle_connections;
+mod invalid_input;
+mod openapi;
+mod quorum;
+mod routes;
+mod types;
+mod watch;
+mod watch_snapshots;

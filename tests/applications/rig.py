@@ -1,1 +1,0 @@
-../regions/rig.py

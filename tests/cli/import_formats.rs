@@ -1,0 +1,203 @@
+//! Tests how `mangrove import` treats compressed, foreign and invalid files. `tests/repo/docs/migration.rs` runs the programs
+//! that write such files.
+
+use std::fs;
+use std::io::Write;
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::cli::export_import::synthetic_export;
+use crate::support::{
+    Cluster, CommandOutput, WAIT_TIMEOUT, assert_fails, mangrove, parse_json, run, run_cli,
+};
+
+fn gzip(bytes: &[u8]) -> Vec<u8> {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
+    encoder.write_all(bytes).unwrap();
+    encoder.finish().unwrap()
+}
+
+fn zstd(bytes: &[u8]) -> Vec<u8> {
+    zstd::encode_all(bytes, 1).unwrap()
+}
+
+/// Runs a command with `--json` on a file that contains `bytes`.
+fn run_on(cluster: &Cluster, bytes: impl AsRef<[u8]>, arguments: &[&str]) -> CommandOutput {
+    let file = cluster.temp_dir().join("input");
+    fs::write(&file, bytes).unwrap();
+    run_cli(cluster.api(0), &[arguments, &["--json", file.to_str().unwrap()]].concat())
+}
+
+/// Returns a Consul export in which each key has the value `1`.
+fn consul_export(keys: &[&str]) -> Value {
+    keys.iter().map(|key| json!({"key": key, "flags": 0, "value": "MQ=="})).collect()
+}
+
+#[test]
+fn compressed_exports_are_imported_verified_and_resumed() {
+    let (cluster, export) = (Cluster::start(1, &[]), synthetic_export(100, 10));
+    let (start, end) = export.split_at(3);
+    for compress in [gzip, zstd] {
+        let whole = compress(&export);
+        for bytes in [&whole, &[compress(start), compress(end)].concat(), &gzip(&whole)] {
+            assert_eq!(parse_json(&run_on(&cluster, bytes, &["import"]).expect_code(0))["entries"], 100);
+        }
+        run_on(&cluster, &whole, &["export", "--verify"]).expect_code(0);
+        run_on(&cluster, &whole[..whole.len() - 1], &["import"]).expect_code(1);
+
+        // This byte is in the first entry.
+        let mut damaged = export.clone();
+        damaged[70] ^= 1;
+        let error = run_on(&cluster, compress(&damaged), &["import"]).expect_code(1).stderr;
+        let offset = error.split("--from ").nth(1).unwrap().split('.').next().unwrap();
+        let resumed = run_on(&cluster, compress(&damaged), &["import", "--from", offset]);
+        assert_eq!(parse_json(&resumed.expect_code(0))["entries"], 99);
+    }
+}
+
+#[test]
+fn dump_replaces_and_deletes_only_on_request() {
+    let cluster = Cluster::start(1, &[]);
+    let (api, dump) = (cluster.api(0), consul_export(&["p/a", "p/b", "q"]));
+    ["other", "p/a", "p/added"].iter().for_each(|key| drop(api.put(key, "mine")));
+    let edited = format!("\u{feff}\n{dump:#}\n").replace('\n', "\r\n").into_bytes();
+    for bytes in [dump.to_string().into_bytes(), gzip(&edited), zstd(&edited), edited] {
+        let report = parse_json(&run_on(&cluster, bytes, &["import", "--dry-run"]).expect_code(0));
+        assert!(report["brought"] == 2 && report["newer"] == 1, "{report}");
+    }
+    run_on(&cluster, dump.to_string(), &["import", "--prefix", "p/"]).expect_code(0);
+    assert_eq!(["p/a", "p/b"].map(|key| api.get_text(key).unwrap()), ["mine", "1"]);
+    let restore = ["import", "--restore", "--delete-added", "--yes", "--prefix", "p/"];
+    assert_fails(run_on(&cluster, dump.to_string(), &restore[..4]), 2, "needs --prefix");
+    for unrelated in ["[]", r#"{"header": {}}"#, &consul_export(&["/p/a"]).to_string()] {
+        assert_fails(run_on(&cluster, unrelated, &restore), 2, "has no key that starts with p/");
+    }
+    // This is the key `p/a` without its value. The user must learn that before confirming.
+    let unconfirmed = run_on(&cluster, r#"{"kvs": [{"key": "cC9h"}]}"#, &restore[..2]).expect_code(2);
+    assert!(unconfirmed.stderr.contains("--keys-only"), "{}", unconfirmed.stderr);
+    assert_eq!(api.get_text("p/a").unwrap(), "mine");
+    run_on(&cluster, dump.to_string(), &restore).expect_code(0);
+    assert_eq!(api.get_text("p/a").unwrap(), "1");
+    assert_eq!(api.list_keys(""), ["other", "p/a", "p/b"]);
+}
+
+#[test]
+fn preview_and_import_refuse_the_same_records() {
+    let cluster = Cluster::start(1, &[]);
+    let mut dump = consul_export(&["large", "", &"k".repeat(1_025), "\0mangrove/token/a", "good"]);
+    dump[0]["value"] = "A".repeat(2 << 20).into();
+    for arguments in [&["import", "--dry-run"][..], &["import"]] {
+        let report = parse_json(&run_on(&cluster, dump.to_string(), arguments).expect_code(1));
+        assert!(report["brought"] == 1 && report["refused_entries"] == 4, "{report}");
+    }
+    assert_eq!(cluster.api(0).list_keys(""), ["good"]);
+}
+
+#[test]
+fn unusable_files_are_explained_and_write_nothing() {
+    let (cluster, dump) = (Cluster::start(1, &[]), consul_export(&["a"; 1_500]).to_string());
+    let mut altered = gzip(dump.as_bytes());
+    let value_offset = altered.windows(4).position(|bytes| bytes == b"MQ==").unwrap();
+    altered[value_offset] = b'N';
+    for (bytes, expected) in [
+        (&altered[..], "checksum"),
+        (&dump.as_bytes()[..dump.len() - 1], "is cut short"),
+        (b"\xff\xfe[\0]", "UTF-16 text is cut short"),
+        (b"\xff\xfe[\0\0\xd8]\0", "UTF-16 text is invalid"),
+        (&[gzip(b"[]"), vec![0, 0, 1]].concat(), "data follows the padding"),
+        // This frame has the window of `zstd --long=31`.
+        (b"\x28\xb5\x2f\xfd\0\xa8\x11\0\0[]", "decompress it first, with zstd -d --long=31"),
+        (b"a\n1\n", "-w json"),
+        (br#"[{"key": "a", "value": "text"}]"#, "missing field `flags`"),
+        (br#"{"kvs": [{"key": "YQ=="}, {"key": "a b"}]}"#, "invalid base64 at line 1"),
+        (br#"{"op": "get", "key": "a"}"#, "mangrove batch"),
+        (b"MGVEXPT2", "newer release"),
+        (b"\xfd7zXZ\0", "xz"),
+        (&gzip(b"REDIS0011"), "docs/build/migration.md#redis"),
+    ] {
+        let output = run_on(&cluster, bytes, &["import"]);
+        assert!(!output.stderr.contains("damaged"), "{}", output.stderr);
+        assert_fails(output, 1, expected);
+    }
+    assert_fails(run_on(&cluster, &dump, &["export", "--verify"]), 2, "import --dry-run");
+    assert!(cluster.api(0).list_keys("").is_empty());
+}
+
+#[test]
+fn reads_the_consul_api_and_utf16_and_padded_gzip() {
+    let (cluster, folders) = (Cluster::start(1, &[]), ["le", "be", "gzip"]);
+    let [little, big, plain] = folders.map(|folder| {
+        let records = json!([
+            {"LockIndex": 0, "Key": format!("{folder}/"), "Flags": 0, "Value": null, "Namespace": "default"},
+            {"Key": format!("{folder}/é🌳"), "Flags": 1, "Value": "b25l\n".repeat(2_000), "Session": "adf4238a"},
+            {"key": format!("{folder}/k"), "flags": 0, "value": "", "namespace": "shop", "partition": "eu"},
+        ]);
+        format!("\u{feff}{records:#}")
+    });
+    let files = [
+        little.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        zstd(&Vec::from_iter(big.encode_utf16().flat_map(u16::to_be_bytes))),
+        [gzip(plain.as_bytes()), vec![0; 10_240]].concat(),
+    ];
+    for (folder, bytes) in folders.into_iter().zip(files) {
+        let report = parse_json(&run_on(&cluster, bytes, &["import"]).expect_code(0));
+        assert_eq!(report["brought"], 3);
+        for loss in ["flags", "session", "namespace", "partition"] {
+            assert_eq!(report["not_kept"][loss]["count"], 1, "{report}");
+        }
+        assert_eq!(
+            cluster.api(0).get_text(&format!("{folder}/%C3%A9%F0%9F%8C%B3")),
+            Some("one".repeat(2_000))
+        );
+    }
+}
+
+#[test]
+fn import_without_a_matching_key_gives_a_hint() {
+    let cluster = Cluster::start(1, &[]);
+    let stderr =
+        |bytes: &[u8], prefix| run_on(&cluster, bytes, &["import", "--prefix", prefix]).expect_code(0).stderr;
+    let dump = consul_export(&["/a", "/config/b", "/z"]).to_string().into_bytes();
+    assert!(!stderr(&dump, "/config/").contains("warning"));
+    for bytes in [&dump[..], &cluster.api(0).fetch("/v1/export").unwrap().body] {
+        assert!(stderr(bytes, "config/").contains("starts with config/; it has keys such as /config/b"));
+    }
+    assert!(stderr(br#"{"header": {}}"#, "").contains("etcdctl get needs --prefix"));
+}
+
+#[test]
+fn incomplete_etcd_dump_empties_no_value_and_is_no_success() {
+    let cluster = Cluster::start(1, &[]);
+    let (api, restore) = (cluster.api(0), ["import", "--restore", "--yes"]);
+    // The keys are `a` and `b`.
+    let keys_only = r#"{"kvs": [{"key": "YQ=="}, {"key": "Yg=="}]}"#;
+    api.put("a", "mine");
+    assert_fails(run_on(&cluster, keys_only, &restore), 2, "--keys-only");
+    let (mut piped, input) = (mangrove(), fs::File::open(cluster.temp_dir().join("input")).unwrap());
+    piped.args(restore).args(["-", "--endpoint", &cluster.nodes[0].url()]).stdin(input);
+    assert_fails(run(&mut piped, WAIT_TIMEOUT), 2, "--keys-only");
+    assert_eq!([api.get_text("a"), api.get_text("b")], [Some("mine".to_owned()), None]);
+
+    // One value shows that the other is really empty.
+    let limited = r#"{"kvs": [{"key": "YQ=="}, {"key": "Yg==", "value": "MQ=="}], "more": true}"#;
+    assert_eq!(parse_json(&run_on(&cluster, limited, &restore).expect_code(3))["partial"], true);
+    assert_eq!(["a", "b"].map(|key| api.get_text(key).unwrap()), ["", "1"]);
+    run_on(&cluster, limited, &["import"]).expect_code(0);
+    // Keys without values are restored if that replaces nothing.
+    run_on(&cluster, r#"{"kvs": [{"key": "YQ=="}, {"key": "Yw=="}]}"#, &restore).expect_code(0);
+    assert_eq!(api.list_keys(""), ["a", "b", "c"]);
+}
+
+#[test]
+#[ignore = "heavy: .ci/run heavy runs it"]
+fn dump_with_large_values_is_imported_in_256_mib() {
+    let cluster = Cluster::start(1, &["--value-bytes-max", "16MiB"]);
+    let (file, value) = (cluster.temp_dir().join("input"), "AAAA".repeat((14 << 20) / 3));
+    let records = (0..12).map(|key| format!(r#"{{"key": "{key}", "flags": 0, "value": "{value}"}}"#));
+    fs::write(&file, format!("[{}]", Vec::from_iter(records).join(","))).unwrap();
+    let mut command = Command::new("sh");
+    command.args(["-c", r#"ulimit -d 262144 && exec "$0" "$@""#, env!("CARGO_BIN_EXE_mangrove"), "import"]);
+    run(command.arg(file).args(["--endpoint", &cluster.nodes[0].url()]), 10 * WAIT_TIMEOUT).expect_code(0);
+    assert_eq!(cluster.api(0).list_keys("").len(), 12);
+}

@@ -1,0 +1,24 @@
+//! Tests of the commands of the `mangrove` program.
+
+mod arguments;
+mod basics;
+mod bench;
+mod bench_fleet;
+mod connection_errors;
+mod dev;
+mod directory_transfer;
+mod edit;
+mod endpoints;
+mod export_import;
+mod file_formats;
+mod import_formats;
+mod import_restore;
+mod init;
+mod repairs;
+mod scale_down;
+mod simulate;
+mod slow_readers;
+mod status;
+mod tools;
+mod upgrade_check;
+mod verify;

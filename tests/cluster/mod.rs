@@ -1,0 +1,20 @@
+//! Tests of replication and membership, and of clusters under faults.
+
+mod chaos;
+mod clocks;
+mod conflicts;
+mod connectivity;
+mod duplicate_node;
+mod faults;
+mod governor;
+mod leave;
+mod lost_disks;
+mod membership;
+mod outdated_joiner;
+pub mod patches;
+mod recovery_table;
+mod rejoin;
+mod replication;
+mod restored;
+pub mod tls;
+mod zones;

@@ -1,0 +1,5 @@
+//! Tests of the Compose file and the Helm chart. `production/` and `applications/` have the checks that are written in Python.
+
+mod chart;
+mod containers;
+mod kubernetes;
