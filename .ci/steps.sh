@@ -5,7 +5,7 @@ source .ci/tests.sh
 
 # Each tier also includes the steps of the tiers above it.
 quick_steps=(fmt scripts build tiers test clippy)
-default_steps=(deny advisories site package clients recipes large api redis migration nginx metrics chart browser containers simulate doc)
+default_steps=(deny advisories site package clients recipes large api redis migration nginx metrics chart browser containers simulate doc semver)
 release_steps=(heavy seeds fuzz optimized)
 # Each released commit has an archive of its data.
 for archive in tests/frozen/*.tar.gz; do release_steps+=("upgrade:$(basename "$archive" .tar.gz)"); done
@@ -14,7 +14,7 @@ release_steps+=(production chaos recovery cuts regions applications:{faults,crow
 other_steps=(image search)
 # These steps need only CPU time, so they run at the lowest priority while tests wait. `simulate` comes first, so that
 # `cargo test` gets the build lock before Clippy does.
-background_steps=(simulate clippy doc)
+background_steps=(simulate clippy doc semver)
 
 export CARGO_TERM_COLOR="${CARGO_TERM_COLOR:-never}" INSTA_UPDATE=no
 
@@ -63,10 +63,11 @@ step_scripts() {
     require actionlint
     actionlint
     require_python_packages lints ruff==0.17.8 mypy==2.5.0
-    ruff check --no-cache tests/{cluster/regions,deploy/production}
-    ruff format --no-cache --check tests/{cluster/regions,deploy/production}
+    ruff check --no-cache tests/{cluster/regions,deploy/production,frozen/rust_api}
+    ruff format --no-cache --check tests/{cluster/regions,deploy/production,frozen/rust_api}
     mypy --strict --cache-dir=/dev/null tests/cluster/regions
     mypy --strict --cache-dir=/dev/null tests/deploy/production
+    mypy --strict --cache-dir=/dev/null tests/frozen/rust_api
 }
 
 step_build() { build_tests; }
@@ -161,6 +162,20 @@ tools_browser() { require chromedriver; }
 step_browser() { add_to_pool; }
 
 step_doc() { RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items --locked --keep-going; }
+
+# The format of rustdoc's JSON is unstable, so it takes one version of the compiler, and RUSTC_BOOTSTRAP.
+tools_semver() {
+    require python3
+    [[ $(rustc --version) == 'rustc 1.95'* ]] || require_rust 1.95
+}
+step_semver() {
+    local target
+    # Build scripts react to these variables, so the step has its own directory. It runs none of the C code that it compiles.
+    target=$(target_directory)/semver
+    RUSTC_BOOTSTRAP=1 CFLAGS=-O0 RUSTDOCFLAGS='-Z unstable-options --output-format json' \
+        quietly cargo doc --locked --no-deps --target-dir "$target" --package=mangrove-{client,api,model}
+    python3 -B tests/frozen/rust_api/check.py "$target"/doc/{client,api,model}.json
+}
 
 tools_site() { require mdbook lychee; }
 step_site() { .ci/site "$scratch"; }
