@@ -7,6 +7,7 @@ mod frozen;
 mod hanging;
 mod long_poll;
 mod mirror;
+mod newer_nodes;
 mod ranges;
 mod register;
 mod slow_links;
