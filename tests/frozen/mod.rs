@@ -55,8 +55,22 @@ fn is_compatible_with_release_1f2289b() {
 }
 
 #[test]
+fn is_compatible_with_release_72faa77() {
+    start_and_verify_release(&releases::RELEASE_72FAA77);
+}
+
+#[test]
 fn commit_log_of_release_1f2289b_is_replayed() {
-    let mut cluster = releases::extract_cluster(&releases::RELEASE_1F2289B);
+    assert_commit_logs_are_replayed(&releases::RELEASE_1F2289B);
+}
+
+#[test]
+fn commit_log_of_release_72faa77_is_replayed() {
+    assert_commit_logs_are_replayed(&releases::RELEASE_72FAA77);
+}
+
+fn assert_commit_logs_are_replayed(release: &Release) {
+    let mut cluster = releases::extract_cluster(release);
     for name in ["lone", "logged-sled", "logged-fjall"] {
         let node = cluster.add_node(name, &[]);
         node.seeds.clear();
@@ -70,7 +84,17 @@ fn commit_log_of_release_1f2289b_is_replayed() {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 fn history_of_release_1f2289b_is_listed_and_undone() {
-    let mut cluster = releases::extract_cluster(&releases::RELEASE_1F2289B);
+    assert_history_is_listed_and_undone(&releases::RELEASE_1F2289B);
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+fn history_of_release_72faa77_is_listed_and_undone() {
+    assert_history_is_listed_and_undone(&releases::RELEASE_72FAA77);
+}
+
+fn assert_history_is_listed_and_undone(release: &Release) {
+    let mut cluster = releases::extract_cluster(release);
     let changes = &recorded_json(&cluster, "history.json")["changes"];
     // History is kept for a year at most, so the members' clocks are set to an hour after the last change.
     let changed_at: Timestamp = changes[0]["time"].as_str().unwrap().parse().unwrap();
@@ -89,7 +113,7 @@ fn history_of_release_1f2289b_is_listed_and_undone() {
     });
 
     let range_delete = &recorded_json(&cluster, "range-delete.json")["undo"];
-    // That release has not logged the deletes that may have followed the range delete.
+    // `n3` was killed, so it cannot show that no other delete has followed the range delete.
     for (member, change, key, value, code) in
         [(1, &changes[0], "a/deleted", "x", 0), (0, range_delete, "gone/one", "saved", 3)]
     {
@@ -100,7 +124,16 @@ fn history_of_release_1f2289b_is_listed_and_undone() {
 
 #[test]
 fn agent_of_release_1f2289b_keeps_its_revision_and_follows_a_rollback() {
-    let cluster = releases::start_cluster(&releases::RELEASE_1F2289B);
+    assert_agent_keeps_its_revision_and_follows_a_rollback(&releases::RELEASE_1F2289B);
+}
+
+#[test]
+fn agent_of_release_72faa77_keeps_its_revision_and_follows_a_rollback() {
+    assert_agent_keeps_its_revision_and_follows_a_rollback(&releases::RELEASE_72FAA77);
+}
+
+fn assert_agent_keeps_its_revision_and_follows_a_rollback(release: &Release) {
+    let cluster = releases::start_cluster(release);
     let bundle = |arguments: &str| {
         let mut command = mangrove();
         command.arg("bundle").args(arguments.split(' ')).args(["--endpoint", &cluster.nodes[0].url()]);
@@ -126,6 +159,11 @@ fn follower_of_release_90374a8_serves_offline_and_then_follows() {
 #[test]
 fn follower_of_release_1f2289b_serves_offline_and_then_follows() {
     assert_follower_serves_offline_and_then_follows(&releases::RELEASE_1F2289B);
+}
+
+#[test]
+fn follower_of_release_72faa77_serves_offline_and_then_follows() {
+    assert_follower_serves_offline_and_then_follows(&releases::RELEASE_72FAA77);
 }
 
 fn assert_follower_serves_offline_and_then_follows(release: &Release) {

@@ -64,6 +64,13 @@ pub const RELEASE_1F2289B: Release = Release {
     value_count: 223,
     has_older_format: false,
 };
+/// Version 0.10.0 adds the log of removals to the history, and the lists of paths to the agent's directory.
+pub const RELEASE_72FAA77: Release = Release {
+    commit: "72faa77",
+    root: "6967ac7ffd657110de5c83c3bacba1c1",
+    value_count: 223,
+    has_older_format: false,
+};
 
 /// Reads a response that was recorded in the cluster's archive.
 pub fn recorded_json(cluster: &Cluster, name: &str) -> serde_json::Value {
