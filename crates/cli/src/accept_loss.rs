@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use api::WarningType;
 use clap::Args;
+use command::error::CliError;
 use command::explain::explain_write_error;
+use command::output;
 
 use super::endpoint::EndpointArgs;
-use super::error::CliError;
-use super::output;
 
 /// A member ends its warning in the background, shortly after the reset.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

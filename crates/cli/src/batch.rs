@@ -7,15 +7,15 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use clap::Args;
 use client::{BatchOptions, Error};
+use command::error::CliError;
 use command::explain::explain_write_error;
+use command::output;
 use model::text::{BOM, strip_bom};
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::endpoint::EndpointArgs;
-use super::error::CliError;
 use super::options::WriteQuorumArgs;
-use super::output;
 
 /// The maximum number of lines per request.
 const REQUEST_LINES_MAX: usize = 1_000;

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use ::bundle::cli::{Connector, Member};
 use client::{Client, ClientOptions, Liveness, MemberView};
+use command::error::CliError;
 use futures_util::future::join_all;
 
 use super::endpoint::{EndpointArgs, RemoteClient};
-use super::error::CliError;
 use super::follower_endpoint::is_follower;
 
 const MEMBER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use client::{Client, TreeRange};
+use command::error::CliError;
+use command::output::{self, Colour, Screen, TableCell, sanitize};
 use command::progress::StatusLine;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -18,8 +20,6 @@ use model::{Key, NodeId, ShownHash};
 use serde::Serialize;
 
 use super::endpoint::RemoteClient;
-use super::error::CliError;
-use super::output::{self, Colour, Screen, TableCell, sanitize};
 
 /// The interval between rechecks of a difference.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -145,7 +145,7 @@ pub(crate) fn unique_name(name: &str, id: NodeId, others: &[ComparedNode]) -> St
 /// Prefixes `error` with the name of the node that it came from.
 pub(crate) fn node_error(node: &ComparedNode, error: CliError) -> CliError {
     let reason = error.message().unwrap_or_default();
-    CliError::Refused(format!("{} cannot be compared: {reason}", super::output::sanitize(&node.name)))
+    CliError::Refused(format!("{} cannot be compared: {reason}", sanitize(&node.name)))
 }
 
 /// The output of `diff --json` and `verify --json`.

@@ -9,17 +9,17 @@ use client::{
     BatchOptions, Client, DeleteOptions, Error, HowMany, KeyRange, Listing, Operation, RangeDeleteOptions,
     RangeDeleteOutcome, Show, UndoMode, UndoOffer, Update,
 };
+use command::error::CliError;
 use command::explain::explain_write_error;
+use command::output::{self, pluralize, sanitize};
 use command::progress::Progress;
 use futures_util::TryStreamExt;
 use model::Key;
 use serde::Serialize;
 
 use super::endpoint::{EndpointArgs, RemoteClient};
-use super::error::CliError;
 use super::keys::{self, NonOptionParser};
 use super::options::{WriteArgs, WriteQuorumArgs};
-use super::output::{self, pluralize, sanitize};
 use super::update::{self, PartArgs};
 
 /// Delete a key, or all keys with a prefix. A missing key is not an error

@@ -12,8 +12,11 @@ use std::time::Duration;
 
 use clap::Args;
 use command::cluster::{LocalCluster, NodeCommand, NodeExit, describe_exit};
+use command::error::CliError;
 use command::error::EXIT_REFUSED;
 use command::exit::FatalError;
+use command::output::{self, Screen};
+use command::signals::StopSignals;
 use tokio::time::{MissedTickBehavior, interval};
 
 use self::directory::DevDirectory;
@@ -22,9 +25,6 @@ use self::messages::{exit_message, followers_message, ready_message, started_mes
 use self::plan::{NodePlan, NodeRole, check_ports};
 use self::redis::add_redis_ports;
 use super::endpoint;
-use super::error::CliError;
-use super::output::{self, Screen};
-use super::signals::StopSignals;
 
 /// How often the nodes' logs are read and their readiness is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(150);

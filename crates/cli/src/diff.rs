@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
+use command::error::CliError;
 use command::progress::StatusLine;
 
 use super::compare::{self, ComparedNode, ComparisonReport};
 use super::endpoint::{EndpointArgs, OnFollower, RemoteClient};
-use super::error::CliError;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 

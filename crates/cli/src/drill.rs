@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use client::Drills;
+use command::error::CliError;
 use command::explain::explain_write_error;
+use command::output::{self, sanitize};
 use jiff::Timestamp;
 use service::{DRILL_DURATION_MAX, DRILL_DURATION_MIN};
 
 use super::endpoint::{EndpointArgs, OnFollower};
-use super::error::CliError;
-use super::output::{self, sanitize};
 
 /// Inject a fault into a node that was started with --allow-drills
 #[derive(Debug, Args)]

@@ -11,7 +11,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use client::{PutOptions, ReadOptions, Sibling, Siblings, Written};
+use command::error::CliError;
 use command::explain::explain_write_error;
+use command::output::{self, sanitize};
 use jiff::{SignedDuration, Timestamp};
 use model::Key;
 use serde::Serialize;
@@ -21,9 +23,7 @@ use tokio::process::Command;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::endpoint::{EndpointArgs, RemoteClient};
-use super::error::CliError;
 use super::keys::{self, NonOptionParser};
-use super::output::{self, sanitize};
 
 /// Edit a value in your editor ($VISUAL, $EDITOR or vi)
 ///

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use clap::{Args, ValueHint};
 use client::{Client, ClientCertificate, ClientOptions, ClusterView, MemberView, RemovedView};
+use command::error::CliError;
 use command::explain::explain_client_setup;
+use command::output::{print_stderr, sanitize};
 use futures_util::future::join_all;
 use service::find_node;
 use settings::values::expand_path;
@@ -18,10 +20,8 @@ use settings::{AccessFile, Settings, read_small_file};
 use transport::access_token::AccessToken;
 use transport::secret::{Secrets, contains_secret};
 
-use super::error::CliError;
 use super::follower_endpoint::is_follower;
 use super::keys::file_error;
-use super::output::{print_stderr, sanitize};
 
 /// The timeout for a readiness check.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(2);

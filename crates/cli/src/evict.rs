@@ -2,12 +2,12 @@
 
 use clap::Args;
 use client::{ClusterView, Evicted};
+use command::error::CliError;
 use command::explain::explain_write_error;
+use command::output::{self, sanitize};
 use jiff::Timestamp;
 
 use super::endpoint::{self, EndpointArgs};
-use super::error::CliError;
-use super::output::{self, sanitize};
 use super::status::{format_time_and_age, liveness_name};
 
 /// Permanently remove a member that is down

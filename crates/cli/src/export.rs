@@ -20,20 +20,20 @@ use std::time::Instant;
 
 use clap::Args;
 use client::{ImportOptions, KeyRange, Listed, Listing, Row, Show};
+use command::error::CliError;
 use command::explain;
+use command::output::{self, Colour, Screen, format_bytes, pluralize};
 use command::output_file::{OutputFile, is_readable_only_once, is_stdout, start_replacement};
 use command::progress::StatusLine;
+use command::signals::StopSignals;
 use futures_util::StreamExt;
 use model::{EXPORT_RANGE_COUNT, ExportEntry, ExportItem, ExportReader, ExportTrailer, Hlc, ShownHash};
 use serde::Serialize;
 
 use self::source::{Doubt, Source};
 use super::endpoint::{EndpointArgs, RemoteClient};
-use super::error::CliError;
 use super::import::{self, ExportFile, ImportJob, ImportMode, SkipReason, SkippedPath, SkippedPathView};
 use super::keys;
-use super::output::{self, Colour, Screen, format_bytes, pluralize};
-use super::signals::StopSignals;
 
 /// Export keys to a file or a directory, or compare an export file with the cluster
 ///

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use client::{ClusterView, FollowerView};
+use command::error::CliError;
+use command::output::sanitize;
 
 use super::endpoint::RemoteClient;
-use super::error::CliError;
-use super::output::sanitize;
 
 /// The timeout for requests to a member that a follower names.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);

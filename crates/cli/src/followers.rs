@@ -5,13 +5,13 @@ mod roster;
 
 use clap::{Args, Subcommand};
 use client::{ClusterId, Error, FleetView};
+use command::error::CliError;
 use command::explain::{explain_read_error, explain_write_error};
+use command::output::{self, Screen, format_count};
 
 pub(crate) use self::report::{describe_failure, describe_fleet, format_staleness};
 pub(crate) use self::roster::RosterSummary;
 use super::endpoint::EndpointArgs;
-use super::error::CliError;
-use super::output::{self, Screen, format_count};
 
 /// Summarize, list, wait for or reset the followers
 ///

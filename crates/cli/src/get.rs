@@ -7,15 +7,15 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use client::{Sibling, Siblings};
+use command::error::CliError;
+use command::output::{self, Screen, TableCell, escape, format_bytes, sanitize};
 use command::output_file::{OutputFile, is_stdout};
 use model::Key;
 use serde::Serialize;
 
 use super::endpoint::EndpointArgs;
-use super::error::CliError;
 use super::keys::{self, NonOptionParser};
 use super::options::ReadArgs;
-use super::output::{self, Screen, TableCell, escape, format_bytes, sanitize};
 use super::update::PartArgs;
 
 /// The permissions of a new `--output` file, before the umask is applied.

@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use clap::Args;
+use command::error::CliError;
+use command::output;
 use serde::Serialize;
 
 use super::endpoint::EndpointArgs;
-use super::error::CliError;
-use super::output;
 
 /// Check whether a node is ready. Exits with 0 if it is, and with 1 otherwise
 ///

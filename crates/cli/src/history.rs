@@ -11,12 +11,12 @@ use clap::{Args, Subcommand};
 use client::{
     Client, Error, HistoryQuery, HistoryView, MemberHistory, RecordedChange, RecordedValue, ValuesQuery,
 };
+use command::error::CliError;
 use command::explain::{explain_read_error, explain_write_error};
+use command::output::{self, escape, pluralize, sanitize};
 
 use super::endpoint::EndpointArgs;
-use super::error::CliError;
 use super::keys;
-use super::output::{self, escape, pluralize, sanitize};
 
 /// The bytes of a value that the text output shows.
 const SHOWN_BYTES_MAX: usize = 200;

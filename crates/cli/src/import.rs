@@ -19,7 +19,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::Args;
 use client::{BatchOptions, Changed, Error, KeyRange, PutOptions};
+use command::error::CliError;
 use command::explain::{error_message, is_retryable};
+use command::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
 use futures_util::StreamExt;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use model::Key;
@@ -31,9 +33,7 @@ use self::from_directory::{DirectoryScan, FileOutcome, ImportTarget, PutError, S
 pub(crate) use self::from_export::{ImportJob, ImportMode};
 use super::delete::delete_keys;
 use super::endpoint::{EndpointArgs, RemoteClient};
-use super::error::CliError;
 use super::keys;
-use super::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
 
 /// The maximum number of failures that are listed individually.
 const FAILURES_LISTED_MAX: usize = 10;

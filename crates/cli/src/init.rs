@@ -10,11 +10,10 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueHint};
+use command::error::CliError;
+use command::output;
 use command::output_file::{OutputFile, is_stdout};
 use settings::setting;
-
-use super::error::CliError;
-use super::output;
 
 /// Set up a secure cluster, or write a sample settings file
 ///

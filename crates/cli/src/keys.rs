@@ -13,11 +13,10 @@ use std::path::Path;
 use clap::builder::TypedValueParser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Command, Error};
+use command::error::CliError;
 use model::Key;
 use settings::values::closest_match;
 use transport::{access_token, secret};
-
-use super::error::CliError;
 
 pub(crate) fn parse_key(argument: &OsStr) -> Result<Key, CliError> {
     let bytes = percent_decode(argument)?;

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use clap::Args;
 use client::{Leave, LeaveState};
+use command::error::CliError;
 use command::explain::explain_write_error;
+use command::output::{self, sanitize};
 
 use super::endpoint::{EndpointArgs, OnFollower, RemoteClient};
-use super::error::CliError;
 use super::follower_endpoint::is_follower;
-use super::output::{self, sanitize};
 
 /// How often the command polls a leaving node.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -56,13 +56,11 @@ mod watch;
 
 use ::bench::{bench, simulate};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use command::error::{self, EXIT_CODES};
-use command::{output, signals};
+use command::error::{CliError, EXIT_CODES};
 use settings::values::with_path_expansion;
 use tokio::runtime::Builder;
 
 pub use self::convert::ConvertArgs;
-use self::error::CliError;
 pub use self::salvage::SalvageArgs;
 pub use self::serve::ServeArgs;
 

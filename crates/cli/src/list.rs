@@ -8,13 +8,13 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use client::{KeyRange, Listed, Listing, Row, Show};
+use command::error::CliError;
+use command::output::{self, Screen, TableCell, escape, json_line, sanitize};
 use futures_util::TryStreamExt;
 use serde::Serialize;
 
 use super::endpoint::EndpointArgs;
-use super::error::CliError;
 use super::keys::{self, NonOptionParser};
-use super::output::{self, Screen, TableCell, escape, json_line, sanitize};
 
 /// List keys in key order, percent-encoded
 #[derive(Debug, Args)]

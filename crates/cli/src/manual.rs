@@ -5,9 +5,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Command, ValueHint};
 use clap_complete::Shell;
-
-use super::error::CliError;
-use super::output;
+use command::error::CliError;
+use command::output;
 
 /// Print a shell completion script
 ///

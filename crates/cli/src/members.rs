@@ -3,13 +3,13 @@
 
 use clap::Args;
 use client::{Forgetting, MemberView, RemovedView};
+use command::error::CliError;
+use command::output::{self, Screen, TableCell, sanitize};
 use jiff::Timestamp;
 use serde::Serialize;
 
 use super::endpoint::EndpointArgs;
-use super::error::CliError;
 use super::follower_endpoint::is_follower;
-use super::output::{self, Screen, TableCell, sanitize};
 use super::status::{MemberRow, collect_member_rows, format_time_and_age};
 
 /// List the members of the cluster, and the nodes that were removed

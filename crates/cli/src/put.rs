@@ -9,16 +9,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, ValueHint};
 use client::{Part, PutOptions, Update};
+use command::error::CliError;
 use command::explain::explain_write_error;
+use command::output;
 use serde::Serialize;
 use settings::VALUE_BYTES_LIMIT;
 
 use super::endpoint::EndpointArgs;
-use super::error::CliError;
 use super::import::guess_content_type;
 use super::keys::{self, NonOptionParser};
 use super::options::{WriteArgs, WriteQuorumArgs};
-use super::output;
 use super::update::{self, PartArgs};
 
 /// Write a value or a hash field from an argument, a file or stdin, or add an element to a set

@@ -18,7 +18,9 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use client::{PutOptions, Siblings};
+use command::error::CliError;
 use command::explain::ValueError;
+use command::output::{self, Screen, TableCell, format_bytes};
 use jiff::Timestamp;
 use model::{ClusterId, Component, Contents, Dot, Key, Kind, Sibling};
 use serde::Serialize;
@@ -27,9 +29,7 @@ use storage::{QuarantineError, QuarantineReader, QuarantinedEntry};
 
 use self::recovery::{Recovery, RecoveryResult};
 use super::endpoint::{EndpointArgs, RemoteClient};
-use super::error::CliError;
 use super::keys::{self, NonOptionParser};
-use super::output::{self, Screen, TableCell, format_bytes};
 
 /// The name of the quarantine file in a data directory.
 const FILE_NAME: &str = "quarantine";

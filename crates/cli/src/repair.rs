@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use client::{RepairBegun, RepairOutcome, RepairSession, Repairs};
+use command::error::CliError;
 use command::explain::explain_write_error;
+use command::output::{self, format_bytes, sanitize};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use model::NodeId;
 use serde::Serialize;
 
 use super::endpoint::{EndpointArgs, RemoteClient};
-use super::error::CliError;
-use super::output::{self, format_bytes, sanitize};
 use crate::repairs::{format_duration_ms, format_remaining_time, fraction_done, method_name};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

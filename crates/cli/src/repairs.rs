@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use clap::Args;
 use client::{Brake, RepairMethod, RepairOutcome, RepairPhase, RepairSession, Repairs};
+use command::error::CliError;
 use command::explain;
+use command::output::{self, Colour, Screen, TableCell, format_bytes, sanitize};
 use jiff::Timestamp;
 
 use super::endpoint::{EndpointArgs, RemoteClient};
-use super::error::CliError;
-use super::output::{self, Colour, Screen, TableCell, format_bytes, sanitize};
 
 /// The refresh interval of `--watch`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use clap::Args;
 use client::{Leave, Liveness, MemberView};
+use command::error::CliError;
+use command::output::{self, sanitize};
 
 use super::endpoint::{EndpointArgs, RemoteClient};
-use super::error::CliError;
 use super::leave;
-use super::output::{self, sanitize};
 
 /// The time limit with `--best-effort`. It is below Helm's default timeout of five minutes.
 const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(180);

@@ -6,10 +6,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueHint};
+use command::error::CliError;
+use command::output;
 use transport::secret::Secret;
-
-use super::error::CliError;
-use super::output;
 
 /// Generate a cluster secret, which nodes need in order to join
 #[derive(Debug, Args)]

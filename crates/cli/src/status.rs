@@ -20,6 +20,8 @@ mod zones;
 use std::time::Duration;
 
 use clap::Args;
+use command::error::CliError;
+use command::output::{self, Screen};
 use jiff::Timestamp;
 
 pub(crate) use self::fetch::collect_member_rows;
@@ -30,8 +32,6 @@ use self::wait::wait_until_ready;
 use self::watch::watch;
 pub(crate) use self::zones::insert_zone_column;
 use super::endpoint::EndpointArgs;
-use super::error::CliError;
-use super::output::{self, Screen};
 
 /// Show every member, and whether all members hold the same data
 ///

@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueHint};
 use client::{AccessTokenOptions, FollowRight, WithFollowRight, WithReportRight};
+use command::error::CliError;
 use command::explain::explain_write_error;
+use command::output::{self, Screen, TableCell, sanitize};
 use settings::read_small_file;
 use transport::access_token::{AccessToken, OPERATOR_NAME};
 use transport::secret::Secrets;
 
 use self::destination::DestinationArgs;
 use super::endpoint::EndpointArgs;
-use super::error::CliError;
 use super::keys::file_error;
-use super::output::{self, Screen, TableCell, sanitize};
 
 /// Create, list, rotate and revoke access tokens, for nodes with --require-token
 #[derive(Debug, Args)]

@@ -5,13 +5,13 @@ use std::io::{IsTerminal, stdin};
 
 use clap::Args;
 use client::{Client, HistoryQuery, RecordedChange, RestoreRequest, Restored, UndoRequest, Undone};
+use command::error::CliError;
 use command::explain::{explain_read_error, explain_write_error};
+use command::output::{self, pluralize, sanitize};
 
 use super::endpoint::EndpointArgs;
-use super::error::CliError;
 use super::history::explain_with;
 use super::keys;
-use super::output::{self, pluralize, sanitize};
 
 const LOOKUP_PAGES_MAX: usize = 3;
 /// An ID ends with more digits than a date or an offset does.

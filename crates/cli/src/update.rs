@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use clap::Args;
 use client::{Error, Part, Update, UpdateOptions, Updated};
+use command::error::CliError;
 use command::explain::explain_write_error;
+use command::output;
 use model::Key;
 use serde::Serialize;
 
 use super::endpoint::{EndpointArgs, RemoteClient};
-use super::error::CliError;
 use super::keys::{self, NonOptionParser};
 use super::options::{WriteArgs, WriteQuorumArgs};
-use super::output;
 
 /// Add to a counter and print its value. Concurrent increments on other nodes all count
 #[derive(Debug, Args)]

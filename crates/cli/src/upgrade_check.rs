@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use client::ClusterView;
+use command::error::CliError;
+use command::output::{self, Screen, TableCell, sanitize};
 use gossip::wire::WIRE_VERSION;
 use serde::Serialize;
 
 use super::endpoint::EndpointArgs;
-use super::error::CliError;
-use super::output::{self, Screen, TableCell, sanitize};
 use super::status::{MemberRow, collect_member_rows};
 
 /// A restart is not safe if the members have been out of sync for too long. The limit is this base time, plus

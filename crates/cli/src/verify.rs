@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use clap::Args;
 use client::MemberView;
+use command::error::CliError;
+use command::output;
 use command::progress::StatusLine;
 use futures_util::future::join_all;
 
 use super::compare::{self, ComparedNode, Comparison, ComparisonReport, SkippedNode};
 use super::endpoint::{EndpointArgs, RemoteClient};
-use super::error::CliError;
 use super::follower_endpoint::is_follower;
-use super::output;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 

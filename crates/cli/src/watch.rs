@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use clap::Args;
 use client::{Change, Error, Listed, Notification, SubscribeOptions, WatchEvent, WatchFreshness};
+use command::error::CliError;
 use command::explain::root_cause;
+use command::output::{self, Colour, Screen, escape, sanitize};
+use command::signals::StopSignals;
 use futures_util::StreamExt;
 use model::Key;
 use serde::Serialize;
 
 use super::endpoint::EndpointArgs;
-use super::error::CliError;
 use super::keys::{self, NonOptionParser};
-use super::output::{self, Colour, Screen, escape, sanitize};
-use super::signals::StopSignals;
 
 /// With `--initial`, the output feeds a copy, so a silent node must be noticed soon.
 const HEARTBEAT_WITH_INITIAL: Duration = Duration::from_secs(2);

@@ -7,7 +7,8 @@ use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::error::CliError;
+use command::error::CliError;
+
 use crate::secret;
 
 const MARKER_FILE_NAME: &str = ".mangrove-dev";

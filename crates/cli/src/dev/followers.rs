@@ -4,9 +4,9 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use command::cluster::{FollowerOptions, NodeSlot};
+use command::error::CliError;
 
 use super::plan::{NodePlan, NodeRole, PORT_STEP, plan_nodes};
-use crate::error::CliError;
 
 /// The number of children of each member. It is low, so that even a small fleet forms a tree.
 const MEMBER_SLOTS: &str = "4";

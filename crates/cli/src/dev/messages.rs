@@ -4,9 +4,9 @@ use std::path::Path;
 use std::process::ExitStatus;
 
 use command::cluster::describe_exit;
+use command::output::{Colour, Screen, TableCell, pluralize};
 
 use super::plan::{NodePlan, NodeRole};
-use crate::output::{Colour, Screen, TableCell, pluralize};
 
 /// The minimum terminal width for listing two followers on each line.
 const TWO_COLUMNS_WIDTH_MIN: usize = 92;

@@ -5,9 +5,9 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 
 use command::cluster::NodeSlot;
+use command::error::CliError;
 use command::exit::FatalError;
 
-use crate::error::CliError;
 use crate::shell::shell_quote;
 
 /// The difference between the ports of consecutive nodes.

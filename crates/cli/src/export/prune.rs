@@ -4,10 +4,9 @@ use std::fs::{self, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use command::error::CliError;
+use command::output::{self, pluralize, sanitize};
 use walkdir::{DirEntry, WalkDir};
-
-use crate::error::CliError;
-use crate::output::{self, pluralize, sanitize};
 
 /// Deletes the regular files that were not exported, and the directories that this empties. Returns the number of files.
 pub(super) fn delete_other_files(

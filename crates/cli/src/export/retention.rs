@@ -6,10 +6,10 @@ use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use command::error::CliError;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 
-use crate::error::CliError;
 use crate::import::ExportFile;
 
 /// The name of an export, as a time format. It has no colons, because some file systems reject them.

@@ -2,11 +2,11 @@
 
 use api::{Liveness, WarningType};
 use client::ClusterView;
+use command::error::CliError;
+use command::output::sanitize;
 
 use crate::endpoint::{EndpointArgs, RemoteClient};
-use crate::error::CliError;
 use crate::follower_endpoint::is_follower;
-use crate::output::sanitize;
 
 /// A reason to prefer another node. Later variants are worse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

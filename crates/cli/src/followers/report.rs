@@ -1,8 +1,8 @@
 //! Renders the counts of followers. Names and versions come from the followers, so they are sanitized.
 
 use client::{FleetView, FollowerView, FollowersView, SlotsView};
+use command::output::{Screen, TableCell, format_bytes, format_count, sanitize};
 
-use crate::output::{Screen, TableCell, format_bytes, format_count, sanitize};
 use crate::repairs::format_duration_ms;
 
 /// The staleness up to which the one-line summary counts a follower as fresh.

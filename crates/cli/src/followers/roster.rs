@@ -5,14 +5,14 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser};
 use client::{Error, FollowerState, RosterCounts, RosterEntry, RosterFilter, RosterView};
+use command::error::CliError;
 use command::explain::explain_read_error;
+use command::output::{self, Colour, Screen, TableCell, format_count, pluralize, sanitize};
 use jiff::Timestamp;
 use service::ROSTER_PAGE_MAX;
 
 use super::format_staleness;
 use crate::endpoint::{EndpointArgs, RemoteClient};
-use crate::error::CliError;
-use crate::output::{self, Colour, Screen, TableCell, format_count, pluralize, sanitize};
 
 /// The number of missing followers that a summary names.
 const SUMMARY_NAMES_MAX: usize = 5;

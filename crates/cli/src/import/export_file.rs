@@ -3,11 +3,11 @@
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use command::error::CliError;
 use command::output_file::is_readable_only_once;
 use model::{ExportFormatError, ExportHeader, ExportItem, ExportReader};
 
 use super::input::{Format, Input};
-use crate::error::CliError;
 
 const READ_BUFFER_BYTES: usize = 256 * 1024;
 const ANOTHER_COPY_HINT: &str = "look for another copy of it";

@@ -8,15 +8,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use command::error::CliError;
+use command::output::sanitize;
 use model::Key;
 use settings::VALUE_BYTES_LIMIT;
 use walkdir::{DirEntry, WalkDir};
 
-use super::super::error::CliError;
-use super::super::keys;
 use super::exclude::{Exclusion, is_excluded};
 use super::{SkipReason, SkippedPath};
 use crate::import;
+use crate::keys;
 
 /// The symbolic link through which Kubernetes publishes the files of a mounted ConfigMap or Secret.
 ///
@@ -166,7 +167,7 @@ impl DirectoryScan {
 /// Formats a path for display, without terminal control characters.
 pub(crate) fn display_path(path: &Path) -> String {
     match path.to_str() {
-        Some(text) => super::super::output::sanitize(text),
+        Some(text) => sanitize(text),
         None => keys::percent_encode(path.as_os_str().as_bytes()),
     }
 }

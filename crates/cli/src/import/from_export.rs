@@ -19,7 +19,9 @@ use clap::Args;
 use client::{
     BatchOptions, Changed, Client, Error, ImportOptions, Imported, KeyRange, Listing, Refused, Show,
 };
+use command::error::CliError;
 use command::explain::{explain_read_error, is_retryable};
+use command::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
 use command::output_file::is_readable_only_once;
 use command::progress::StatusLine;
 use futures_util::{StreamExt, TryStreamExt};
@@ -30,9 +32,7 @@ use self::upload::{ImportChunk, Uploader};
 use super::source::{DumpReport, Source};
 use crate::delete::{DELETE_BATCH_KEYS, delete_keys};
 use crate::endpoint::{EndpointArgs, RemoteClient};
-use crate::error::CliError;
 use crate::keys;
-use crate::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
 
 const CHUNK_TOKENS_MAX: u64 = 500;
 

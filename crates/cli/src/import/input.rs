@@ -4,10 +4,10 @@ use std::fs::File;
 use std::io::{self, Cursor, Read, Seek, SeekFrom};
 use std::path::Path;
 
+use command::error::CliError;
 use model::text::strip_bom;
 
 use super::decode::{GzipReader, Utf16Reader};
-use crate::error::CliError;
 
 /// The number of bytes from which the format is recognized.
 const HEAD_BYTES: u64 = 512;

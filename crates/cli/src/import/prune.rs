@@ -7,12 +7,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use client::{Client, KeyRange, Listing, Show};
+use command::error::CliError;
 use futures_util::TryStreamExt;
 use model::Key;
 
 use super::exclude::{Exclusion, is_excluded};
 use super::from_directory::DirectoryScan;
-use crate::error::CliError;
 use crate::keys::ends_within_name;
 
 /// Returns the keys under `prefix` that have no file. The scan says nothing about excluded and skipped paths, such

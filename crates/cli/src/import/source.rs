@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use client::Refused;
+use command::error::CliError;
+use command::output::{pluralize, sanitize};
 use command::output_file::is_readable_only_once;
 use model::{
     ClusterId, Dot, Entry, Expiry, ExportEntry, ExportHeader, ExportItem, Hlc, KEY_BYTES_MAX, Key, Sibling,
@@ -17,9 +19,7 @@ use serde::Serialize;
 use super::dump::{DumpItem, DumpItems, Loss, Record, parse_in_background};
 use super::export_file::ExportFile;
 use super::input::{Format, Input};
-use crate::error::CliError;
 use crate::keys::percent_encode;
-use crate::output::{pluralize, sanitize};
 
 /// The number of keys that `--json` lists for each kind of loss, and the number that the text shows.
 const LISTED_KEYS_MAX: usize = 1_000;

@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use command::error::CliError;
+use command::output::{print_stderr, sanitize};
 use settings::values::absolute_path;
 use transport::secret::{Secret, Secrets};
 
@@ -13,8 +15,6 @@ use super::authority::{Authority, CERTIFICATE_DAYS};
 use super::folder::{Folder, PRIVATE, PUBLIC};
 use super::host::{Host, parse_hosts};
 use super::member_file::MemberFile;
-use crate::error::CliError;
-use crate::output::{print_stderr, sanitize};
 use crate::pem;
 use crate::shell::shell_quote;
 

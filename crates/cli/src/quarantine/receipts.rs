@@ -9,10 +9,9 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use command::error::CliError;
 use model::stored;
 use storage::QuarantinedEntry;
-
-use crate::error::CliError;
 
 const FILE_NAME: &str = "imported-from-quarantine";
 const HASH_DIGITS: usize = 64;

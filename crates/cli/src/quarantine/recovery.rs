@@ -3,14 +3,14 @@
 use std::path::Path;
 
 use client::{RecoveredKey, RecoveryOptions, RecoveryOutcome};
+use command::error::CliError;
+use command::output;
 use model::{ClusterId, ExportHeader, ExportWriter, Hlc};
 use storage::QuarantinedEntry;
 
 use super::receipts::Receipts;
 use super::{Change, ImportOutcome, ImportRow, QuarantinedItem, list_items};
 use crate::endpoint::RemoteClient;
-use crate::error::CliError;
-use crate::output;
 
 const REQUEST_ENTRIES_MAX: usize = 512;
 /// A request ends with the entry that reaches this size.

@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::{SecretsView, TokenExpiry};
+use command::output::{Colour, sanitize};
 use jiff::Timestamp;
 
 use super::member_row::MemberRow;
-use crate::output::{Colour, sanitize};
 
 /// The alert `MangroveTokenExpires` has the same threshold.
 const EXPIRY_NOTICE_MS: u64 = 7 * 24 * 60 * 60 * 1_000;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use client::{ClusterView, FleetView, FollowersView};
+use command::error::CliError;
 use command::explain::tls_error_message;
 use futures_util::StreamExt;
 
@@ -13,7 +14,6 @@ use super::follower::FollowerStatus;
 use super::member_row::MemberRow;
 use super::report::StatusReport;
 use crate::endpoint::RemoteClient;
-use crate::error::CliError;
 use crate::follower_endpoint::is_follower;
 use crate::followers::RosterSummary;
 use crate::repairs::{fraction_done, method_name};

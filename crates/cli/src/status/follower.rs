@@ -2,12 +2,12 @@
 
 use api::WarningType;
 use client::{ClusterView, FleetView, FollowerView, SlotsView, Warning};
+use command::output::{Colour, Screen, format_count, sanitize};
 use jiff::Timestamp;
 use serde::Serialize;
 
 use super::report::describe_warning;
 use crate::followers::{describe_failure, describe_fleet, format_staleness};
-use crate::output::{Colour, Screen, format_count, sanitize};
 
 /// The `follower` field of `status --json`. The serialized field names are a stable interface.
 #[derive(Debug, Default, Serialize)]

@@ -8,11 +8,11 @@
 //! is the time of its last update, and `WaitsWhy` is the reason why it blocks.
 
 use client::{Forgetting, WaitsFor, WaitsWhy};
+use command::output::{format_bytes, sanitize};
 use jiff::Timestamp;
 
 use super::member_row::MemberRow;
 use super::time::format_time_and_age;
-use crate::output::{format_bytes, sanitize};
 
 /// `status` warns once the watermark is this old. A healthy cluster never lags this far.
 const GC_LAG_WARNING_MS: u64 = 120_000;

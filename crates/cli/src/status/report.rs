@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::TokenExpiry;
 use client::{FleetView, Warning};
+use command::output::{Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
 use jiff::Timestamp;
 use serde::Serialize;
 
@@ -17,7 +18,6 @@ use super::member_row::{LIVENESS_REMOVED, MemberRow};
 use super::time::{format_age, format_time_and_age};
 use super::zones::{insert_zone_column, zone_warnings};
 use crate::followers::{RosterSummary, describe_fleet};
-use crate::output::{Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
 
 /// The number of characters of a root that the table displays. `--json` has the full root.
 const ROOT_DISPLAY_CHARS: usize = 12;

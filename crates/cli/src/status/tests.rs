@@ -1,6 +1,7 @@
 //! Tests of the text that `mangrove status` prints.
 
 use client::{AgreementView, Forgetting, PairView, WaitsFor, WaitsWhy};
+use command::output::Screen;
 use jiff::Timestamp;
 
 use super::gc_warning::gc_warning;
@@ -8,7 +9,6 @@ use super::member_row::{LIVENESS_REMOVED, MemberRow};
 use super::report::StatusReport;
 use super::time::format_time_and_age;
 use super::watch::render_sync_matrix;
-use crate::output::Screen;
 
 /// Returns a garbage collection status (`Forgetting` in the public API) in which n3 has blocked the watermark
 /// for 20 minutes. The watermark is the time up to which every member has every write. `WaitsFor` identifies

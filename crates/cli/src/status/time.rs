@@ -1,8 +1,7 @@
 //! Formats timestamps for display.
 
+use command::output::sanitize;
 use jiff::Timestamp;
-
-use crate::output::sanitize;
 
 /// Formats a timestamp as its age followed by the exact time, such as `3 s ago (2026-01-02T03:04:05Z)`.
 pub(crate) fn format_time_and_age(time: &str, now: Timestamp) -> String {

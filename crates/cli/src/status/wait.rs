@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use command::error::CliError;
+use command::output::sanitize;
 use futures_util::future::join_all;
 
 use crate::endpoint::{EndpointArgs, RemoteClient};
-use crate::error::CliError;
-use crate::output::sanitize;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The last check may overrun the timeout by this much, so that a distant node can still respond.

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use client::AgreementView;
+use command::error::CliError;
+use command::output::{self, Colour, Screen, TableCell, sanitize};
+use command::signals::StopSignals;
 use jiff::Timestamp;
 
 use super::fetch::fetch_report;
 use super::report::StatusReport;
 use crate::endpoint::RemoteClient;
-use crate::error::CliError;
-use crate::output::{Colour, Screen, TableCell, sanitize};
-use crate::signals::StopSignals;
-use crate::{output, repairs};
+use crate::repairs;
 
 /// The refresh interval of `--watch`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

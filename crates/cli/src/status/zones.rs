@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use command::output::{TableCell, sanitize};
+
 use super::member_row::MemberRow;
-use crate::output::{TableCell, sanitize};
 
 /// Adds a column to a table of `members`, if any of them has a zone.
 pub(crate) fn insert_zone_column(members: &[MemberRow], header: &mut Vec<&str>, rows: &mut [Vec<TableCell>]) {

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueHint};
 use client::{NewAccessToken, WithFollowRight, WithReportRight};
+use command::error::CliError;
+use command::output::{self, sanitize};
 use command::output_file::OutputFile;
 use settings::{AccessFile, read_small_file};
 use transport::access_token::AccessToken;
 use transport::secret::Secrets;
 
 use super::describe_permissions;
-use crate::error::CliError;
-use crate::output::{self, sanitize};
 use crate::pem;
 
 #[derive(Debug, Args)]

@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use client::{Client, Error, Imported, Refused};
+use command::error::CliError;
 use command::explain::explain_write_error;
+use command::output::format_bytes;
 use http_api::IMPORT_BYTES_MAX;
 use model::{ExportEntry, ExportHeader, ExportWriter, Token};
 
 use super::pipeline::{Footprint, Pipeline};
 use super::{ImportMode, ImportReport, rerun_note};
-use crate::error::CliError;
 use crate::import::source::Source;
-use crate::output::format_bytes;
 
 /// A chunk of several entries stays within this estimated size, which a proxy with a body limit of 1 MiB accepts.
 const CHUNK_BYTES_MAX: usize = 1_000_000;
