@@ -1,7 +1,7 @@
 //! Generates the reference pages in `docs/` from the source, and tests that the committed pages are up to
-//! date. `docs/reference/commands.md` is the exception: it needs the argument parser, so `reference.rs` generates
-//! it.
+//! date.
 
+mod commands;
 mod hazards;
 
 use std::path::Path;
@@ -15,7 +15,7 @@ use settings::table;
 
 /// Asserts that `docs/{name}` equals `expected`. With `UPDATE_DOCS=1`, this rewrites the page first.
 #[track_caller]
-pub(crate) fn assert_up_to_date(name: &str, expected: &str) {
+fn assert_up_to_date(name: &str, expected: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(name);
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(&path, expected).unwrap();

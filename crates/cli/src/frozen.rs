@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use clap::{Arg, Command};
-use command::error::EXIT_INTERRUPTED;
+use clap::{Arg, Command, CommandFactory};
+use command::error::{CliError, EXIT_CODES, EXIT_INTERRUPTED};
 use command::exit::FatalError;
 use test_support::frozen_lines::check_frozen;
 
-use super::*;
+use crate::commands::CommandLine;
+use crate::endpoint;
 
 #[test]
 fn frozen_commands_and_flags_still_exist() {

@@ -140,7 +140,7 @@ mod tests {
     use clap::{CommandFactory, Parser};
 
     use super::*;
-    use crate::CommandLine;
+    use crate::commands::CommandLine;
 
     #[test]
     fn every_command_is_in_one_group_and_is_no_synonym() {

@@ -1,0 +1,318 @@
+//! `mangrove delete`: deletes one key, or all keys with a prefix.
+
+use std::ffi::{OsStr, OsString};
+use std::pin::pin;
+use std::time::Duration;
+
+use clap::Args;
+use client::{
+    BatchOptions, Client, DeleteOptions, Error, HowMany, KeyRange, Listing, Operation, RangeDeleteOptions,
+    RangeDeleteOutcome, Show, UndoMode, UndoOffer, Update,
+};
+use command::error::CliError;
+use command::explain::explain_write_error;
+use command::output::{self, pluralize, sanitize};
+use command::progress::Progress;
+use futures_util::TryStreamExt;
+use model::Key;
+use serde::Serialize;
+
+use crate::arguments::keys::{self, NonOptionParser};
+use crate::arguments::options::{WriteArgs, WriteQuorumArgs};
+use crate::commands::update::{self, PartArgs};
+use crate::endpoint::{EndpointArgs, RemoteClient};
+
+/// Delete a key, or all keys with a prefix. A missing key is not an error
+#[derive(Debug, Args)]
+pub(crate) struct DeleteArgs {
+    /// The key, percent-encoded as in the output of mangrove list
+    #[arg(value_name = "KEY", required_unless_present = "prefix", conflicts_with = "prefix", value_parser = NonOptionParser,
+          allow_hyphen_values = true)]
+    key: Option<OsString>,
+
+    /// Context token from an earlier get. Deletes exactly the values that the get returned, and no newer ones
+    #[arg(long, value_name = "TOKEN", conflicts_with_all = ["prefix", "part"])]
+    context: Option<String>,
+
+    /// Delete every key with this prefix, percent-encoded like keys
+    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["if_match", "if_none_match", "part"])]
+    prefix: Option<OsString>,
+
+    /// Print how many keys would be deleted, without deleting them
+    // Clap ignores `requires` if the required argument conflicts with one that is present.
+    #[arg(long, requires = "prefix", conflicts_with = "key")]
+    dry_run: bool,
+
+    /// Skip the confirmation prompt
+    #[arg(long, requires = "prefix")]
+    yes: bool,
+
+    /// Allow an empty --prefix, which deletes every key
+    #[arg(long, requires = "prefix")]
+    all: bool,
+
+    /// Do not save the values for mangrove undo
+    #[arg(long, requires = "prefix", conflicts_with = "key")]
+    no_undo: bool,
+
+    /// Print the result as JSON
+    #[arg(long, requires = "prefix")]
+    json: bool,
+
+    #[command(flatten)]
+    part: PartArgs,
+    #[command(flatten)]
+    options: WriteArgs,
+
+    #[command(flatten)]
+    endpoints: EndpointArgs,
+}
+
+/// The output of `delete --prefix --json`.
+#[derive(Debug, Default, Serialize)]
+struct PrefixDeleteReport {
+    /// The number of keys that were deleted, or would be deleted in a dry run.
+    keys: u64,
+    dry_run: bool,
+    undo: UndoOffer,
+    /// An older follower cannot pass an ID on, so each of its requests gets another one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    further_undo_ids: Vec<String>,
+}
+
+impl PrefixDeleteReport {
+    fn add(&mut self, outcome: &RangeDeleteOutcome) {
+        self.keys += outcome.keys;
+        self.undo.unsaved += outcome.undo.as_ref().map_or(outcome.keys, |offer| offer.unsaved);
+        if let Some(UndoOffer { id: Some(id), seconds, .. }) = &outcome.undo {
+            self.undo.seconds =
+                if self.undo.id.is_some() { self.undo.seconds.min(*seconds) } else { *seconds };
+            if self.undo.id.get_or_insert_with(|| id.clone()) != id {
+                self.further_undo_ids.push(id.clone());
+            }
+        }
+    }
+
+    fn undo_hint(&self) -> Option<String> {
+        let ids = [self.undo.id.as_ref().filter(|_| self.undo.unsaved < self.keys)?]
+            .into_iter()
+            .chain(&self.further_undo_ids);
+        let commands: Vec<_> = ids.map(|id| format!("mangrove undo {}", sanitize(id))).collect();
+        let time = match self.undo.seconds {
+            seconds if seconds.is_multiple_of(3_600) => format!("{}h", seconds / 3_600),
+            seconds => humantime::format_duration(Duration::from_secs(seconds)).to_string(),
+        };
+        Some(format!("; to undo within {time}: {}", commands.join("; ")))
+    }
+}
+
+pub(crate) async fn run(arguments: DeleteArgs) -> Result<(), CliError> {
+    let remote = arguments.endpoints.connect()?;
+    if let Some(prefix) = &arguments.prefix {
+        return delete_by_prefix(&remote, prefix, &arguments).await;
+    }
+    let key = keys::parse_key(arguments.key.as_deref().unwrap_or_default())?;
+    if let Some(part) = arguments.part.parse()? {
+        return update::apply(
+            &remote,
+            &key,
+            &Update::Remove(part),
+            arguments.options,
+            /* as_json */ false,
+        )
+        .await;
+    }
+    // `w` is the number of members that must store the delete before it is acknowledged.
+    let WriteArgs { quorum: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = arguments.options;
+    let options = DeleteOptions { context: arguments.context, w, timeout, if_match, if_none_match };
+    let remaining_siblings =
+        remote.client.delete_with(&key, &options).await.map_err(explain_write_error)?.siblings;
+    if remaining_siblings > 0 {
+        output::print_stderr(&format!(
+            "{key} still has {remaining_siblings} values that the context token does not cover; see them with: \
+             mangrove get --siblings {key}"
+        ));
+    }
+    Ok(())
+}
+
+async fn delete_by_prefix(
+    remote: &RemoteClient,
+    prefix: &OsStr,
+    arguments: &DeleteArgs,
+) -> Result<(), CliError> {
+    let range = KeyRange::prefix(keys::parse_prefix(prefix)?);
+    if range.prefix.is_empty() && !arguments.all {
+        let message = "an empty --prefix matches every key: pass --all if you intend that";
+        return Err(CliError::Refused(message.to_owned()));
+    }
+    let total = remote.client.count(&range).await?;
+    let undo = if arguments.no_undo { UndoMode::Off } else { UndoMode::On };
+    let mut options = RangeDeleteOptions { everything: arguments.all, undo, ..RangeDeleteOptions::default() };
+    let mut preview = PrefixDeleteReport { dry_run: arguments.dry_run, ..PrefixDeleteReport::default() };
+    // The estimate is optional, because it needs a member and the permission to write, unlike the count.
+    if total > 0
+        && (arguments.dry_run || !arguments.yes)
+        && let Ok(estimate) = remote
+            .client
+            .delete_range_with(&range, &RangeDeleteOptions { dry_run: true, ..options.clone() })
+            .await
+    {
+        preview.undo = estimate.undo.unwrap_or(UndoOffer { unsaved: total, ..UndoOffer::default() });
+        warn_about_unsaved(&preview, "would not be", arguments);
+    }
+    let WriteQuorumArgs { w, timeout } = arguments.options.quorum;
+    if w != HowMany::default() {
+        options.quorum = BatchOptions { w, timeout };
+    }
+    // The request keeps the undo of an earlier delete from restoring these keys. With nothing to delete, it may fail, unless
+    // it must bring the tombstones of an earlier attempt to a quorum.
+    if total == 0 && arguments.yes && !arguments.dry_run && w == HowMany::default() {
+        let result = delete_range(remote, range, options, total).await;
+        if let Some(message) = result.as_ref().err().and_then(CliError::message) {
+            output::print_stderr(&format!("warning: no member has confirmed this delete: {message}"));
+        }
+        return print_result(&result.unwrap_or(preview), arguments);
+    }
+    if arguments.dry_run || (total == 0 && !arguments.yes) {
+        return print_result(&PrefixDeleteReport { keys: total, ..preview }, arguments);
+    }
+    let encoded_prefix = keys::percent_encode(&range.prefix);
+    let require_yes_without_terminal = true;
+    output::confirm(
+        arguments.yes,
+        require_yes_without_terminal,
+        &format!(
+            "This deletes {} with '{encoded_prefix}'",
+            pluralize(total, "key that starts", "keys that start")
+        ),
+    )?;
+    let report = delete_range(remote, range, options, total).await?;
+    warn_about_unsaved(&report, "could not be", arguments);
+    print_result(&report, arguments)
+}
+
+async fn delete_range(
+    remote: &RemoteClient,
+    mut range: KeyRange,
+    mut options: RangeDeleteOptions,
+    total: u64,
+) -> Result<PrefixDeleteReport, CliError> {
+    let progress = Progress::new("deleting keys", total);
+    let (mut report, mut replicated_count) = (PrefixDeleteReport::default(), None);
+    loop {
+        let outcome = match remote.client.delete_range_with(&range, &options).await {
+            // The range delete of an older node cannot wait for other members. It still runs afterwards, to find the keys
+            // that a listing omits: those that have expired on this node, or that a follower has not received yet.
+            Err(Error::Problem(problem))
+                if problem.slug() == "unknown-parameter" && options.quorum != BatchOptions::default() =>
+            {
+                let keys = delete_listed_keys(remote, &range, std::mem::take(&mut options.quorum), &progress)
+                    .await?;
+                report.add(&RangeDeleteOutcome { keys, ..RangeDeleteOutcome::default() });
+                replicated_count = Some(report.keys);
+                continue;
+            }
+            result => result.map_err(|error| explain_interruption(error, &report, total, &options))?,
+        };
+        report.add(&outcome);
+        progress.add(outcome.keys);
+        let Some(next) = outcome.next else { break };
+        range.start = Some(next.as_bytes().to_vec());
+        if let Some(id) = report.undo.id.clone().filter(|_| options.undo == UndoMode::On) {
+            options.undo = UndoMode::Continue(id);
+        }
+    }
+    drop(progress);
+    if let Some(late_count @ 1..) = replicated_count.map(|count| report.keys - count) {
+        let keys = pluralize(late_count, "key", "keys");
+        output::print_stderr(&format!(
+            "warning: --w did not apply to {keys} that arrived during the command"
+        ));
+    }
+    Ok(report)
+}
+
+fn explain_interruption(
+    error: Error,
+    report: &PrefixDeleteReport,
+    total: u64,
+    options: &RangeDeleteOptions,
+) -> CliError {
+    let may_be_saved = options.undo != UndoMode::Off
+        && !matches!(&error, Error::Problem(problem) if problem.stored_nothing());
+    let general_hint =
+        may_be_saved.then(|| "; to undo it, find its ID with: mangrove history --range-deletes".to_owned());
+    match explain_write_error(error) {
+        CliError::Failed(reason) => CliError::Failed(format!(
+            "at least {} of {total} keys were deleted before an error: {}. Run the command again to continue{}",
+            report.keys,
+            reason.trim_end_matches('.'),
+            report.undo_hint().or(general_hint).unwrap_or_default()
+        )),
+        other => other,
+    }
+}
+
+fn warn_about_unsaved(report: &PrefixDeleteReport, verb: &str, arguments: &DeleteArgs) {
+    if report.undo.unsaved > 0 && !arguments.no_undo {
+        let keys = pluralize(report.undo.unsaved, "key", "keys");
+        output::print_stderr(&format!(
+            "warning: {keys} {verb} saved for an undo; check the member's disk, its --undo-bytes-max and its version"
+        ));
+    }
+}
+
+/// Lists the keys in `range` and deletes them in batches. Returns their number.
+async fn delete_listed_keys(
+    remote: &RemoteClient,
+    range: &KeyRange,
+    options: BatchOptions,
+    progress: &Progress,
+) -> Result<u64, CliError> {
+    let listing = Listing { range: range.clone(), show: Show::Keys, ..Listing::default() };
+    let (mut pages, mut count) = (pin!(remote.client.list_pages(&listing)), 0);
+    let stopped = |count, error: CliError| match error {
+        CliError::Failed(reason) if count > 0 => CliError::Failed(format!(
+            "{} deleted before an error: {reason}",
+            pluralize(count, "key was", "keys were")
+        )),
+        other => other,
+    };
+    while let Some(rows) = pages.try_next().await.map_err(|error| stopped(count, error.into()))? {
+        let keys: Vec<Key> = rows.iter().map(|row| row.name().clone()).collect();
+        delete_keys(&remote.client, &keys, options).await.map_err(|error| stopped(count, error))?;
+        count += keys.len() as u64;
+        progress.add(keys.len() as u64);
+    }
+    Ok(count)
+}
+
+/// The number of keys deleted per batch request.
+pub(super) const DELETE_BATCH_KEYS: usize = 1_000;
+
+/// Deletes all siblings that the node has for each key.
+pub(super) async fn delete_keys(
+    client: &Client,
+    keys: &[Key],
+    options: BatchOptions,
+) -> Result<(), CliError> {
+    let delete = |key: &Key| Operation::Delete { key: key.clone(), options: DeleteOptions::default() };
+    for keys in keys.chunks(DELETE_BATCH_KEYS) {
+        let operations: Vec<Operation> = keys.iter().map(delete).collect();
+        let outcomes = client.batch_with(&operations, options).await.map_err(explain_write_error)?;
+        if let Some(problem) = outcomes.into_iter().find_map(Result::err) {
+            return Err(explain_write_error(Error::Problem(Box::new(problem))));
+        }
+    }
+    Ok(())
+}
+
+fn print_result(report: &PrefixDeleteReport, arguments: &DeleteArgs) -> Result<(), CliError> {
+    if arguments.json {
+        return output::print_json(report);
+    }
+    let (keys, verb) =
+        (pluralize(report.keys, "key", "keys"), if report.dry_run { "would be deleted" } else { "deleted" });
+    output::print(format!("{keys} {verb}{}\n", report.undo_hint().unwrap_or_default()))
+}

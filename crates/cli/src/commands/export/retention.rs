@@ -1,0 +1,62 @@
+//! Names and prunes the files of `mangrove export --keep`.
+
+use std::fs;
+use std::io;
+use std::num::NonZeroUsize;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use command::error::CliError;
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+
+use crate::commands::import::ExportFile;
+
+/// The name of an export, as a time format. It has no colons, because some file systems reject them.
+const NAME_FORMAT: &str = "%Y-%m-%dT%H%M%SZ.mangrove";
+const NAME_ATTEMPTS_MAX: usize = 10;
+
+/// Returns the path in `directory` of an export that starts now. If the name is taken, waits for the next one.
+pub(super) async fn new_export_path(directory: &Path) -> Result<PathBuf, CliError> {
+    // A missing directory may be a disk that is not mounted, so it is not created.
+    if !directory.is_dir() {
+        let directory = directory.display();
+        return Err(CliError::Refused(format!(
+            "--keep needs an existing directory, and {directory} is not one"
+        )));
+    }
+    for _ in 0..NAME_ATTEMPTS_MAX {
+        let path = directory.join(Timestamp::now().strftime(NAME_FORMAT).to_string());
+        if path.symlink_metadata().is_err() {
+            return Ok(path);
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    Err(CliError::Failed(format!(
+        "{} already has exports of the current time: check the clock",
+        directory.display()
+    )))
+}
+
+/// Deletes the oldest exports in `directory` until `keep` remain. `newest` is always kept, even if a wrong clock
+/// has given later names to other files. Files with other names are left alone, and so are the exports of other
+/// clusters, because a new cluster may not have their data yet.
+pub(super) fn delete_old_exports(directory: &Path, newest: &Path, keep: NonZeroUsize) -> io::Result<()> {
+    // The new name must be durable before the old files go.
+    files::sync(directory)?;
+    let cluster_of = |path: &Path| ExportFile::open(path).ok().map(|file| file.header.cluster);
+    let (cluster, mut others) = (cluster_of(newest), Vec::new());
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let time = entry.file_name().to_str().and_then(|name| DateTime::strptime(NAME_FORMAT, name).ok());
+        if let Some(time) = time
+            && entry.file_type()?.is_file()
+            && entry.path() != newest
+            && cluster_of(&entry.path()).is_none_or(|other| Some(other) == cluster)
+        {
+            others.push((time, entry.path()));
+        }
+    }
+    others.sort();
+    others.iter().rev().skip(keep.get() - 1).try_for_each(|(_, path)| fs::remove_file(path))
+}

@@ -1,0 +1,73 @@
+//! `mangrove status`: shows every member and whether all members hold the same data.
+//!
+//! The command fetches the membership from one node, the *queried node*, and then requests each member's own
+//! status directly. For a member that does not respond, it shows what the queried node last learned about
+//! that member. If the queried node is a follower, the command shows that follower instead.
+
+mod credentials;
+mod fetch;
+mod follower;
+mod gc_warning;
+mod member_row;
+mod report;
+#[cfg(test)]
+mod tests;
+mod time;
+mod wait;
+mod watch;
+mod zones;
+
+use std::time::Duration;
+
+use clap::Args;
+use command::error::CliError;
+use command::output::{self, Screen};
+use jiff::Timestamp;
+
+pub(crate) use self::fetch::collect_member_rows;
+use self::fetch::fetch_report;
+pub(crate) use self::member_row::{MemberRow, liveness_name};
+pub(crate) use self::time::format_time_and_age;
+use self::wait::wait_until_ready;
+use self::watch::watch;
+pub(crate) use self::zones::insert_zone_column;
+use crate::endpoint::EndpointArgs;
+
+/// Show every member, and whether all members hold the same data
+///
+/// For each member, shows its liveness, key count and Merkle root, and when it was last verified in sync with
+/// the queried node. One more line summarizes the followers, if there are any. If the queried node is a
+/// follower, shows its upstream, staleness and children instead.
+#[derive(Debug, Args)]
+pub(crate) struct StatusArgs {
+    /// Print the result as JSON. With --watch, print one line of JSON per change. If no node responds, the line
+    /// has no members, and an "error"
+    #[arg(long)]
+    json: bool,
+
+    /// Refresh every second on a terminal, or print one line per change when piped
+    #[arg(long)]
+    watch: bool,
+
+    /// First wait up to this long until every endpoint is ready, and exit with 1 if one is not
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    wait: Option<Duration>,
+
+    #[command(flatten)]
+    endpoints: EndpointArgs,
+}
+
+pub(crate) async fn run(arguments: StatusArgs) -> Result<(), CliError> {
+    let remote = arguments.endpoints.connect()?;
+    if let Some(timeout) = arguments.wait {
+        wait_until_ready(&arguments.endpoints, timeout).await?;
+    }
+    if arguments.watch {
+        return watch(&remote, Screen::stdout(), arguments.json).await;
+    }
+    let report = fetch_report(&remote).await?;
+    if arguments.json {
+        return output::print_json(&report);
+    }
+    output::print(report.render(Screen::stdout(), Timestamp::now()))
+}

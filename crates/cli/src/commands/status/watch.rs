@@ -1,0 +1,148 @@
+//! `mangrove status --watch`, which refreshes the status every second.
+
+use std::time::Duration;
+
+use client::AgreementView;
+use command::error::CliError;
+use command::output::{self, Colour, Screen, TableCell, sanitize};
+use command::signals::StopSignals;
+use jiff::Timestamp;
+
+use super::fetch::fetch_report;
+use super::report::StatusReport;
+use crate::commands::repairs;
+use crate::endpoint::RemoteClient;
+
+/// The refresh interval of `--watch`.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The largest cluster for which `--watch` displays the table of member pairs.
+const MATRIX_MEMBERS_MAX: usize = 12;
+
+/// The escape sequences that switch to the alternate screen and hide the cursor. `LEAVE_ALTERNATE_SCREEN`
+/// undoes both.
+const ENTER_ALTERNATE_SCREEN: &str = "\u{1b}[?1049h\u{1b}[?25l";
+const LEAVE_ALTERNATE_SCREEN: &str = "\u{1b}[?25h\u{1b}[?1049l";
+/// A redraw moves the cursor to the top, overwrites the old text and erases what is left of it. Clearing the
+/// screen first would flicker.
+const CURSOR_HOME: &str = "\u{1b}[H";
+const CLEAR_AND_END_LINE: &str = "\u{1b}[K\n";
+const CLEAR_TO_SCREEN_END: &str = "\u{1b}[J";
+
+/// Runs `status --watch`. Redraws the screen on a terminal, and otherwise prints one line of text or JSON per
+/// change.
+pub(super) async fn watch(remote: &RemoteClient, screen: Screen, json: bool) -> Result<(), CliError> {
+    // Report a connection error before switching to the alternate screen.
+    fetch_report(remote).await?;
+    if json || !screen.is_terminal {
+        return print_changes_as_lines(remote, json).await;
+    }
+    let mut signals = StopSignals::listen().map_err(|error| CliError::Failed(error.to_string()))?;
+    output::print(ENTER_ALTERNATE_SCREEN)?;
+    let result = tokio::select! {
+        () = signals.next() => Ok(()),
+        result = redraw_continuously(remote, screen) => result,
+    };
+    output::print(LEAVE_ALTERNATE_SCREEN)?;
+    result
+}
+
+async fn redraw_continuously(remote: &RemoteClient, screen: Screen) -> Result<(), CliError> {
+    loop {
+        let text = match render_watch_screen(remote, screen).await {
+            Ok(text) => text,
+            Err(error) => screen.paint(Colour::Red, &error.message().unwrap_or_default()) + "\n",
+        };
+        let now = Timestamp::now();
+        let footer =
+            screen.paint(Colour::Dim, &format!("{now:.0}, updated every second; press Ctrl-C to stop"));
+        let text = format!("{text}\n{footer}").replace('\n', CLEAR_AND_END_LINE);
+        output::print(format!("{CURSOR_HOME}{text}{CLEAR_TO_SCREEN_END}"))?;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn render_watch_screen(remote: &RemoteClient, screen: Screen) -> Result<String, CliError> {
+    let report = fetch_report(remote).await?;
+    let mut text = report.render(screen, Timestamp::now());
+    if report.follower.is_some() {
+        return Ok(text);
+    }
+    // The "agreement" lists when each pair of members was last verified in sync.
+    let pair_sync_times = remote.client.agreement().await?;
+    if let Some(table) = render_sync_matrix(screen, &pair_sync_times, Timestamp::now()) {
+        text += &format!("\nlast verified in sync, by pair\n{table}");
+    }
+    let repairs = remote.client.repairs().await?;
+    if repairs.repairs.iter().any(|session| session.outcome.is_none()) {
+        text += &format!("\n{}", repairs::render_running(screen, &repairs));
+    }
+    Ok(text)
+}
+
+/// Renders a table of when each pair of members was last verified in sync. Returns `None` for fewer than
+/// three members or more than `MATRIX_MEMBERS_MAX`.
+pub(super) fn render_sync_matrix(
+    screen: Screen,
+    pair_sync_times: &AgreementView,
+    now: Timestamp,
+) -> Option<String> {
+    let mut names: Vec<&String> = pair_sync_times.pairs.iter().flat_map(|pair| &pair.names).collect();
+    names.sort();
+    names.dedup();
+    if !(3..=MATRIX_MEMBERS_MAX).contains(&names.len()) {
+        return None;
+    }
+    let cell = |row_name: &String, column_name: &String| {
+        let pair = pair_sync_times
+            .pairs
+            .iter()
+            .find(|pair| pair.names.contains(row_name) && pair.names.contains(column_name));
+        let last_synced_at =
+            pair.and_then(|pair| pair.last_identical.as_ref()).and_then(|at| at.parse::<Timestamp>().ok());
+        match last_synced_at.map(|at| now.as_second().saturating_sub(at.as_second()).max(0)) {
+            _ if row_name == column_name => TableCell::coloured(Colour::Dim, "-"),
+            None => TableCell::coloured(Colour::Red, "never"),
+            Some(seconds @ ..120) => TableCell::coloured(Colour::Green, format!("{seconds} s ago")),
+            Some(seconds) => TableCell::coloured(Colour::Yellow, format!("{} min ago", seconds / 60)),
+        }
+    };
+    let row = |row_name: &&String| {
+        let cells = names.iter().map(|column_name| cell(row_name, column_name));
+        [TableCell::plain(sanitize(row_name))].into_iter().chain(cells).collect()
+    };
+    let header: Vec<String> =
+        [String::new()].into_iter().chain(names.iter().map(|name| sanitize(name))).collect();
+    let header: Vec<&str> = header.iter().map(String::as_str).collect();
+    Some(screen.table(&header, names.iter().map(row).collect()))
+}
+
+/// Prints a line whenever the one-line summary, a notice or the number of followers changes.
+async fn print_changes_as_lines(remote: &RemoteClient, json: bool) -> Result<(), CliError> {
+    let mut previous = String::new();
+    loop {
+        let (report, current) = match fetch_report(remote).await {
+            Ok(report) => {
+                let (_colour, mut summary) = report.summarize();
+                if let Some(fleet) = &report.fleet {
+                    summary += &format!("; {}", output::pluralize(fleet.followers, "follower", "followers"));
+                }
+                if let Some(problems) = report.roster.as_ref().and_then(|roster| roster.describe_problems()) {
+                    summary += &format!("; {problems}");
+                }
+                summary.extend(report.notices().iter().map(|(_, notice)| format!("; {notice}")));
+                (report, summary)
+            }
+            Err(error) => {
+                let reason = error.message().unwrap_or_default();
+                (StatusReport { error: Some(reason.clone()), ..StatusReport::new(None, Vec::new()) }, reason)
+            }
+        };
+        if current != previous && json {
+            output::print(output::json_line(&report)?)?;
+        } else if current != previous {
+            output::print(format!("{:.0} {current}\n", Timestamp::now()))?;
+        }
+        previous = current;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,557 @@
+//! Selects the nodes that a command sends its requests to, and builds clients for them.
+
+mod follower;
+
+use std::fmt::Display;
+use std::fs::File;
+use std::future::Future;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::{Once, OnceLock};
+use std::time::Duration;
+
+use clap::{Args, ValueHint};
+use client::{Client, ClientCertificate, ClientOptions, ClusterView, MemberView, RemovedView};
+use command::error::CliError;
+use command::explain::explain_client_setup;
+use command::output::{print_stderr, sanitize};
+use futures_util::future::join_all;
+use service::find_node;
+use settings::values::expand_path;
+use settings::{AccessFile, Settings, read_small_file};
+use transport::access_token::AccessToken;
+use transport::secret::{Secrets, contains_secret};
+
+pub(crate) use self::follower::is_follower;
+use crate::arguments::keys::file_error;
+
+/// The timeout for a readiness check.
+const READINESS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The timeout for checking which node responds at the address of a member.
+const TARGET_NODE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The environment variable that holds an access token.
+pub(crate) const ACCESS_TOKEN_VARIABLE: &str = "MANGROVE_TOKEN";
+
+/// Connection options
+#[derive(Debug, Clone, Default, Args)]
+pub(crate) struct EndpointArgs {
+    /// HTTP addresses of nodes, comma-separated or repeated. If one fails, the next is tried [default: the
+    /// local node at MANGROVE_HTTP, or http://127.0.0.1:7710]
+    #[arg(
+        long,
+        value_name = "URL",
+        env = "MANGROVE_ENDPOINTS",
+        hide_env_values = true,
+        value_delimiter = ','
+    )]
+    endpoint: Vec<String>,
+
+    /// With several endpoints, how long to wait for one before also trying the next
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
+    next_after: Duration,
+
+    /// File with the access token, for nodes that require one. If the file holds the cluster secret, the operator
+    /// token is derived from it. An access file also supplies the defaults of --endpoint and --ca.
+    /// Alternatively, set MANGROVE_TOKEN to the token itself
+    #[arg(long, value_name = "FILE", env = "MANGROVE_TOKEN_FILE", hide_env_values = true, value_hint = ValueHint::FilePath)]
+    token_file: Option<PathBuf>,
+
+    /// PEM file with the CA certificates for verifying nodes over HTTPS [default: the system's CA
+    /// certificates]
+    #[arg(long, value_name = "FILE", env = "MANGROVE_CA", hide_env_values = true, value_hint = ValueHint::FilePath)]
+    ca: Option<PathBuf>,
+
+    /// PEM file with a client certificate, for nodes that require one
+    #[arg(long, value_name = "FILE", env = "MANGROVE_CLIENT_CERT", hide_env_values = true, value_hint = ValueHint::FilePath)]
+    client_cert: Option<PathBuf>,
+
+    /// PEM file with the private key of --client-cert [default: the same file]
+    #[arg(long, value_name = "FILE", env = "MANGROVE_CLIENT_KEY", hide_env_values = true, value_hint = ValueHint::FilePath)]
+    client_key: Option<PathBuf>,
+
+    /// The endpoints in the access file, once `add_credentials` has read it.
+    #[arg(skip)]
+    endpoints_from_file: OnceLock<Vec<String>>,
+}
+
+/// How to look up a member's name at a follower, which does not know the membership.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum OnFollower {
+    /// Fail with an error that names a member.
+    Refuse,
+    /// Use the membership of a member that the follower names.
+    AskMember,
+}
+
+/// Warns once if the environment supplies both the token file at `path` and a token. After `. client.env`, a user who
+/// tries a restricted token would otherwise act as the admin without noticing.
+fn warn_of_ignored_token(path: &Path) {
+    static WARNING: Once = Once::new();
+    if std::env::var_os("MANGROVE_TOKEN_FILE").is_some_and(|file| file == path.as_os_str())
+        && std::env::var_os(ACCESS_TOKEN_VARIABLE).is_some_and(|token| !token.is_empty())
+    {
+        WARNING.call_once(|| {
+            print_stderr("warning: MANGROVE_TOKEN is ignored, because MANGROVE_TOKEN_FILE is set")
+        });
+    }
+}
+
+type ProbeResult = Result<(RemoteClient, ClusterView), CliError>;
+
+impl EndpointArgs {
+    /// Returns a client that fails over between the endpoints. Connections are opened on first use.
+    pub(crate) fn connect(&self) -> Result<RemoteClient, CliError> {
+        self.connect_with_options(no_retry_options())
+    }
+
+    pub(crate) fn connect_with_options(&self, options: ClientOptions) -> Result<RemoteClient, CliError> {
+        let options = self.add_credentials(options)?;
+        let certificate = self.read_certificate()?;
+        if self.addresses().is_empty() {
+            return Ok(RemoteClient::local(options)?.with_certificate(certificate));
+        }
+        let remote = RemoteClient::new(self.addresses(), options)?.with_certificate(certificate);
+        // `next_after` sets the hedge delay: how long to wait for one endpoint before also trying the next.
+        Ok(RemoteClient { client: remote.client.next_after(self.next_after), ..remote })
+    }
+
+    fn read_certificate(&self) -> Result<Option<ClientCertificate>, CliError> {
+        let read = |flag, path: &Option<PathBuf>| {
+            let path = path.as_ref().filter(|path| !path.as_os_str().is_empty());
+            path.map(|path| read_file_argument(flag, path)).transpose()
+        };
+        match (read("--client-cert", &self.client_cert)?, read("--client-key", &self.client_key)?) {
+            (None, None) => Ok(None),
+            (None, Some(_)) => Err(CliError::Refused("--client-key needs --client-cert".to_owned())),
+            (Some(chain), key) => ClientCertificate::from_pem(&chain, key.as_deref())
+                .map(Some)
+                .map_err(|error| CliError::Refused(format!("{error}; check --client-cert and --client-key"))),
+        }
+    }
+
+    /// Returns the endpoints of the clients that were built so far, or none if they use the local node.
+    pub(crate) fn addresses(&self) -> &[String] {
+        self.endpoints_from_file.get().filter(|_| self.endpoint.is_empty()).unwrap_or(&self.endpoint)
+    }
+
+    /// Adds the access token and the trusted CA certificates to `options`.
+    fn add_credentials(&self, options: ClientOptions) -> Result<ClientOptions, CliError> {
+        let is_non_empty = |path: &PathBuf| !path.as_os_str().is_empty();
+        let access_token = match self.token_file.as_ref().filter(|path| is_non_empty(path)) {
+            Some(path) => {
+                warn_of_ignored_token(path);
+                Some(read_token_file(path)?)
+            }
+            None => std::env::var_os(ACCESS_TOKEN_VARIABLE)
+                .map(|access_token| access_token.to_string_lossy().into_owned()),
+        };
+        let access_file = AccessFile::parse(access_token.as_deref().unwrap_or_default())
+            .map_err(|reason| CliError::Refused(format!("--token-file cannot be used: {reason}")))?;
+        let (access_token, default_ca) = match access_file {
+            Some(AccessFile { endpoints, ca_pem, access_token }) => {
+                self.endpoints_from_file.get_or_init(|| endpoints);
+                (Some(access_token.encode()), ca_pem.map(String::into_bytes))
+            }
+            None => (access_token, None),
+        };
+        let access_token = access_token.map(|access_token| access_token.trim().to_owned());
+        let ca_certificates = self
+            .ca
+            .as_ref()
+            .filter(|path| is_non_empty(path))
+            .map(|path| read_file_argument("--ca", path))
+            .transpose()?;
+        if let (Some(path), Some("")) = (&self.token_file, access_token.as_deref()) {
+            return Err(CliError::Refused(format!("--token-file {} is empty", path.display())));
+        }
+        Ok(ClientOptions {
+            token: access_token.filter(|access_token| !access_token.is_empty()),
+            authorities: ca_certificates.or(default_ca),
+            ..options
+        })
+    }
+
+    /// Returns a separate client for each endpoint.
+    pub(crate) fn connect_each(&self) -> Result<Vec<RemoteClient>, CliError> {
+        let options = self.add_credentials(no_retry_options())?;
+        let certificate = self.read_certificate()?;
+        if self.addresses().is_empty() {
+            return Ok(vec![RemoteClient::local(options)?.with_certificate(certificate)]);
+        }
+        let connect_one = |endpoint: &String| {
+            Ok(RemoteClient::new(std::slice::from_ref(endpoint), options.clone())?
+                .with_certificate(certificate.clone()))
+        };
+        self.addresses().iter().filter(|endpoint| !endpoint.trim().is_empty()).map(connect_one).collect()
+    }
+
+    /// Asks all endpoints for their view of the cluster, and returns each address with its result.
+    pub(crate) async fn probe_each(&self) -> Result<Vec<(&str, ProbeResult)>, CliError> {
+        let probe = async |remote: RemoteClient| {
+            let view = self.with_failover_timeout(remote.client.cluster()).await?;
+            Ok((remote, view))
+        };
+        let results = join_all(self.connect_each()?.into_iter().map(probe)).await;
+        Ok(self.names().zip(results).collect())
+    }
+
+    /// Returns a name for each result of [`Self::connect_each`].
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+        let addresses =
+            self.addresses().iter().map(|address| address.trim()).filter(|address| !address.is_empty());
+        addresses.chain(self.addresses().is_empty().then_some("the local node"))
+    }
+
+    /// Awaits `response`. If there are several endpoints, the wait is limited to `--next-after`, so that the
+    /// caller can try the next endpoint.
+    pub(crate) async fn with_failover_timeout<T, E: Into<CliError>>(
+        &self,
+        response: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, CliError> {
+        if self.addresses().len() < 2 {
+            return response.await.map_err(E::into);
+        }
+        let timeout_error =
+            || CliError::Failed(format!("no node responded within {:?}; see --next-after", self.next_after));
+        tokio::time::timeout(self.next_after, response).await.map_err(|_| timeout_error())?.map_err(E::into)
+    }
+
+    /// Returns a client for the first endpoint that is ready. The client does not fail over, so use it for a
+    /// series of requests that must all go to one node.
+    pub(crate) async fn connect_to_first_ready(&self) -> Result<RemoteClient, CliError> {
+        self.connect_to_first(RemoteClient::ensure_ready).await
+    }
+
+    /// Like `connect_to_first_ready`, but skips followers.
+    pub(crate) async fn connect_to_first_ready_member(&self) -> Result<RemoteClient, CliError> {
+        self.connect_to_first(async |remote: &RemoteClient| {
+            remote.ensure_ready().await?;
+            remote.refuse_follower().await
+        })
+        .await
+    }
+
+    /// Returns a client for the first endpoint that passes `check`, and prefers one that reaches a majority.
+    async fn connect_to_first(
+        &self,
+        check: impl AsyncFn(&RemoteClient) -> Result<(), CliError>,
+    ) -> Result<RemoteClient, CliError> {
+        let mut last_error = CliError::Refused("no --endpoint was given".to_owned());
+        let mut fallback = None;
+        for remote in self.connect_each()? {
+            match self.with_failover_timeout(check(&remote)).await {
+                Ok(()) if self.addresses().len() < 2 || remote.client.reaches_majority().await => {
+                    return Ok(remote);
+                }
+                Ok(()) => fallback = fallback.or(Some(remote)),
+                Err(error) => last_error = error,
+            }
+        }
+        fallback.ok_or(last_error)
+    }
+
+    /// Returns a client for the first endpoint whose node is a cluster member, and that node's view of the
+    /// cluster. If none is a member, uses the first node that responds.
+    pub(crate) async fn connect_to_first_member(&self) -> Result<(RemoteClient, ClusterView), CliError> {
+        let mut fallback: Option<(RemoteClient, ClusterView)> = None;
+        let mut last_error = CliError::Refused("no --endpoint was given".to_owned());
+        for remote in self.connect_each()? {
+            match self.with_failover_timeout(remote.client.cluster()).await {
+                Ok(view) if view.members.iter().any(|member| member.id == view.node.id) => {
+                    return Ok((remote, view));
+                }
+                Ok(view) => fallback = fallback.or(Some((remote, view))),
+                Err(error) => last_error = error,
+            }
+        }
+        fallback.ok_or(last_error)
+    }
+
+    /// Like `connect`, but also returns the responding node's view of the cluster. If that node is a follower
+    /// and another endpoint is a member, uses that member instead.
+    pub(crate) async fn connect_preferring_member(&self) -> Result<(RemoteClient, ClusterView), CliError> {
+        let remote = self.connect()?;
+        let view = remote.client.cluster().await?;
+        if is_follower(&view) { self.connect_to_first_member().await } else { Ok((remote, view)) }
+    }
+
+    /// Like `connect_preferring_member`, but returns an error that names a member instead of a follower.
+    pub(crate) async fn connect_refusing_follower(&self) -> Result<(RemoteClient, ClusterView), CliError> {
+        let (remote, view) = self.connect_preferring_member().await?;
+        if is_follower(&view) {
+            remote.refuse_follower().await?;
+        }
+        Ok((remote, view))
+    }
+
+    /// Returns a client for the node with the given name or ID. If that node is not one of the endpoints, its
+    /// address is taken from the membership. `on_follower` applies if only followers respond.
+    pub(crate) async fn connect_by_name(
+        &self,
+        name_or_id: &str,
+        on_follower: OnFollower,
+    ) -> Result<RemoteClient, CliError> {
+        let mut fallback: Option<(RemoteClient, ClusterView)> = None;
+        let mut last_error = CliError::Refused("no --endpoint was given".to_owned());
+        for remote in self.connect_each()? {
+            match self.with_failover_timeout(remote.client.cluster()).await {
+                Ok(view) if is_responding_node(&view, name_or_id) => return Ok(remote),
+                Ok(view) if fallback.as_ref().is_none_or(|(_, earlier)| is_follower(earlier)) => {
+                    fallback = Some((remote, view));
+                }
+                Ok(_) => {}
+                Err(error) => last_error = error,
+            }
+        }
+        let Some((mut remote, mut view)) = fallback else { return Err(last_error) };
+        if is_follower(&view) {
+            match on_follower {
+                OnFollower::Refuse => remote.refuse_follower().await?,
+                OnFollower::AskMember => (remote, view) = remote.connect_to_member_above(&view).await?,
+            }
+        }
+        remote.connect_to_member(find_member(&view, name_or_id)?).await
+    }
+
+    /// Like `connect`, but applies `timeout` to connecting and to each request.
+    pub(crate) fn connect_with_timeout(&self, timeout: Duration) -> Result<RemoteClient, CliError> {
+        self.connect_with_options(timeout_options(timeout))
+    }
+}
+
+/// Returns the access token in a file, or the operator token if the file holds the cluster secret. The secret
+/// itself is never sent.
+fn read_token_file(path: &Path) -> Result<String, CliError> {
+    let unusable = |error: &dyn Display| {
+        CliError::Refused(format!("--token-file {} cannot be used: {error}", path.display()))
+    };
+    let text = model::text::decode_text(read_file_argument("--token-file", path)?)
+        .map_err(|error| unusable(&error))?;
+    if !contains_secret(&text) {
+        return Ok(text);
+    }
+    let secrets = Secrets::parse(&text).map_err(|error| unusable(&error))?;
+    Ok(AccessToken::operator(secrets.primary()).encode())
+}
+
+fn read_file_argument(flag: &str, path: &Path) -> Result<Vec<u8>, CliError> {
+    read_small_file(path).map_err(|error| file_error(flag, path, &format!("cannot be read: {error}")))
+}
+
+/// Returns whether `name_or_id` identifies the node that sent `view`.
+fn is_responding_node(view: &ClusterView, name_or_id: &str) -> bool {
+    let (node, members) = (&view.node, view.members.iter().map(|member| (member.id, member.name.as_str())));
+    let candidates = std::iter::once((node.id, node.name.as_str())).chain(members);
+    find_node(candidates, name_or_id, |candidate| *candidate).is_some_and(|(id, _)| id == node.id)
+}
+
+/// Looks up a member by name or ID.
+pub(crate) fn find_member<'a>(view: &'a ClusterView, name_or_id: &str) -> Result<&'a MemberView, CliError> {
+    let result = find_node(&view.members, name_or_id, |member| (member.id, &member.name));
+    result.ok_or_else(|| unknown_member_error(view, name_or_id))
+}
+
+/// Builds the error for an unknown member. If the node is a former member, the error describes its removal.
+fn unknown_member_error(view: &ClusterView, name_or_id: &str) -> CliError {
+    let names: Vec<String> = view.members.iter().map(|member| sanitize(&member.name)).collect();
+    let removed = find_node(&view.removed, name_or_id, |removed| (removed.id, &removed.name));
+    let message = match removed {
+        None => format!("no member is called {}", sanitize(name_or_id)),
+        Some(RemovedView { id, name, at, by: removed_by }) => {
+            let at = at.as_ref().map_or_else(String::new, |at| format!(" at {at}"));
+            let removal = if name == removed_by {
+                format!("it left{at}")
+            } else {
+                format!("{removed_by} removed it{at}")
+            };
+            sanitize(&format!("{name} ({id}) is no longer a member: {removal}"))
+        }
+    };
+    CliError::Failed(format!("{message}; the members are: {}", names.join(", ")))
+}
+
+/// Returns whether the node at `address` (`host:port`) reports that it is ready.
+pub(crate) async fn is_ready(address: &str) -> bool {
+    match RemoteClient::anonymous(address, READINESS_TIMEOUT) {
+        Ok(remote) => remote.ensure_ready().await.is_ok(),
+        Err(_) => false,
+    }
+}
+
+/// Disables retries. Interactive users want to see an error immediately, and scripts have their own retry
+/// policy.
+fn no_retry_options() -> ClientOptions {
+    ClientOptions { retry_time_max: Duration::ZERO, ..ClientOptions::default() }
+}
+
+fn timeout_options(timeout: Duration) -> ClientOptions {
+    ClientOptions { connect_time_max: timeout, request_time_max: timeout, ..no_retry_options() }
+}
+
+/// A client, plus the options needed to connect to other nodes of the same cluster.
+#[derive(Debug, Clone)]
+pub(crate) struct RemoteClient {
+    /// The underlying client. Callers can convert a read error with `?`. They should convert a write error
+    /// with [`command::explain::explain_write_error`], which warns that the write may have been applied.
+    pub(crate) client: Client,
+    options: ClientOptions,
+    certificate: Option<ClientCertificate>,
+}
+
+impl RemoteClient {
+    fn new(endpoints: &[String], options: ClientOptions) -> Result<Self, CliError> {
+        let endpoints =
+            endpoints.iter().map(|endpoint| endpoint.trim()).filter(|endpoint| !endpoint.is_empty());
+        let client = Client::with(endpoints, options.clone()).map_err(explain_client_setup)?;
+        Ok(Self { client, options, certificate: None })
+    }
+
+    fn with_certificate(mut self, certificate: Option<ClientCertificate>) -> Self {
+        if let Some(certificate) = &certificate {
+            self.client = self.client.with_certificate(certificate);
+        }
+        Self { certificate, ..self }
+    }
+
+    /// Returns the contents of the CA file, or `None` if the client trusts the system's certificates.
+    pub(crate) fn ca_pem(&self) -> Option<&[u8]> {
+        self.options.authorities.as_deref()
+    }
+
+    /// Returns a client for the node on this machine.
+    fn local(options: ClientOptions) -> Result<Self, CliError> {
+        let LocalNode { endpoint, certificate } = discover_local_node()?;
+        let Some(certificate) = certificate else { return Self::new(&[endpoint], options) };
+        // `of_node` creates a client that trusts this node's own certificate.
+        let client = Client::of_node(&endpoint, &certificate, options.clone());
+        Ok(Self {
+            client: client.map_err(|error| CliError::Refused(error.to_string()))?,
+            options,
+            certificate: None,
+        })
+    }
+
+    /// Returns a client for another node of the same cluster, using the same credentials.
+    pub(crate) fn connect_to_peer(&self, address: &str, timeout: Duration) -> Result<Self, CliError> {
+        let ClientOptions { token: access_token, authorities: ca_certificates, .. } = self.options.clone();
+        // If the user chose HTTPS and the peer uses plain HTTP, omit the access token. It would otherwise
+        // be sent unencrypted.
+        let access_token =
+            access_token.filter(|_| !self.client.is_secure() || address.starts_with("https://"));
+        Self::new(
+            &[address.to_owned()],
+            ClientOptions { token: access_token, authorities: ca_certificates, ..timeout_options(timeout) },
+        )
+        .map(|peer| peer.with_certificate(self.certificate.clone()))
+    }
+
+    /// Returns a client for `member`, after checking that its advertised address leads to it.
+    pub(crate) async fn connect_to_member(&self, member: &MemberView) -> Result<Self, CliError> {
+        let name = sanitize(&member.name);
+        let address = member.http.as_deref().ok_or_else(|| {
+            CliError::Failed(format!("the HTTP address of {name} is unknown; pass it with --endpoint"))
+        })?;
+        // If every machine serves HTTP on 127.0.0.1, the member's advertised address reaches the node on this
+        // machine instead.
+        let responder = self.connect_to_peer(address, TARGET_NODE_TIMEOUT)?.client.cluster().await?.node;
+        if responder.id != member.id {
+            return Err(CliError::Failed(format!(
+                "{name} advertises {}, but from here that address reaches {}; run the command on {name}'s machine, or \
+                 pass its address with --endpoint",
+                sanitize(address),
+                sanitize(&responder.name)
+            )));
+        }
+        self.connect_to_peer(address, ClientOptions::default().request_time_max)
+    }
+
+    /// Returns a client without credentials for the node at `address` (`host:port`).
+    pub(crate) fn anonymous(address: &str, timeout: Duration) -> Result<Self, CliError> {
+        Self::new(&[address.to_owned()], timeout_options(timeout))
+    }
+
+    /// Returns an error with the node's reason if the node is not ready.
+    pub(crate) async fn ensure_ready(&self) -> Result<(), CliError> {
+        self.warnings_if_ready().await.map(drop)
+    }
+
+    /// Like `ensure_ready`, but returns the node's warnings.
+    pub(crate) async fn warnings_if_ready(&self) -> Result<Vec<client::Warning>, CliError> {
+        let (readiness, warnings) = self.client.ready_with_warnings().await?;
+        if readiness.ready {
+            return Ok(warnings);
+        }
+        let reason = readiness.reason.unwrap_or_else(|| "no reason given".to_owned());
+        Err(CliError::Failed(format!("the node is not ready: {}", sanitize(&reason))))
+    }
+}
+
+/// The environment variable that holds the path of the settings file.
+const CONFIG_VARIABLE: &str = "MANGROVE_CONFIG";
+
+/// The URL of the local node, and its certificate if it serves HTTPS.
+struct LocalNode {
+    endpoint: String,
+    certificate: Option<Vec<u8>>,
+}
+
+/// Finds the node that commands use when `--endpoint` is not given. Its address comes from the environment,
+/// and from the settings file if one is configured and readable.
+fn discover_local_node() -> Result<LocalNode, CliError> {
+    let config = std::env::var(CONFIG_VARIABLE)
+        .ok()
+        .and_then(|path| expand_path(&path))
+        .filter(|path| File::open(path).is_ok());
+    let settings = settings::load_http_settings(std::env::vars_os(), config.as_deref());
+    let settings =
+        settings.map_err(|error| CliError::Refused(format!("{error}; or specify a node with --endpoint")))?;
+    Ok(LocalNode {
+        endpoint: local_endpoint(&settings),
+        // If the certificate file is unreadable, the client verifies the node against the trusted CAs, as it
+        // does for a remote node.
+        certificate: settings.http_cert.and_then(|path| read_small_file(&path).ok()),
+    })
+}
+
+fn local_endpoint(settings: &Settings) -> String {
+    // A listener on [::] also accepts 127.0.0.1, and many containers have no IPv6 loopback address.
+    let ip = settings.http.ip();
+    let ip = if ip.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { ip };
+    let scheme = if settings.http_cert.is_some() { "https" } else { "http" };
+    format!("{scheme}://{}", SocketAddr::new(ip, settings.http.port()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn exit_code_is_1_for_unreachable_node_and_2_for_invalid_endpoint() {
+        let closed_address = test_support::ports::unused_address();
+        let error = RemoteClient::anonymous(&closed_address.to_string(), READINESS_TIMEOUT)
+            .unwrap()
+            .ensure_ready()
+            .await
+            .unwrap_err();
+        assert_eq!(error.exit_code(), 1);
+        assert!(error.message().unwrap().contains("mangrove dev"));
+        assert!(!is_ready(&closed_address.to_string()).await);
+        assert_eq!(RemoteClient::anonymous("ftp://x", READINESS_TIMEOUT).unwrap_err().exit_code(), 2);
+    }
+
+    #[test]
+    fn wildcard_address_resolves_to_loopback() {
+        let endpoint_for = |http: &str, http_cert: Option<&str>| {
+            let http_cert = http_cert.map(PathBuf::from);
+            local_endpoint(&Settings { http: http.parse().unwrap(), http_cert, ..Settings::default() })
+        };
+        assert_eq!(local_endpoint(&Settings::default()), "http://127.0.0.1:7710");
+        assert_eq!(endpoint_for("0.0.0.0:80", None), "http://127.0.0.1:80");
+        assert_eq!(endpoint_for("[::]:1", Some("/c")), "https://127.0.0.1:1");
+        assert_eq!(endpoint_for("10.0.0.1:1", Some("/c")), "https://10.0.0.1:1");
+    }
+}
