@@ -4,9 +4,9 @@
 //! |---|---|
 //! | `commands` | one module for each subcommand, and [`run`], which dispatches to them |
 //! | `help` | the overview that `mangrove --help` prints |
-//! | `views` | what several commands show |
+//! | `operations`, `transfer`, `views` | what several commands send, read from files and show |
 //! | `endpoint` | the choice among the nodes, and the clients for them |
-//! | `arguments`, `formats` | keys and shared flags; PEM and shell words |
+//! | `arguments`, `formats` | keys and shared flags; times, content types, PEM, secret files and shell words |
 //!
 //! Errors, output and signals come from the `command` crate.
 
@@ -21,6 +21,8 @@ mod formats;
 #[cfg(test)]
 mod frozen;
 mod help;
+mod operations;
+mod transfer;
 mod views;
 
 pub use self::commands::{ConvertArgs, NodeCommands, SalvageArgs, ServeArgs, block_on, run};

@@ -1,11 +1,15 @@
-//! Quorum and precondition flags shared by the commands that read or write keys.
+//! The flags that the commands that read or write keys share: quorums, preconditions, and parts of hashes and sets.
 //!
 //! `HowMany` is a consistency level: a number of members, `quorum` or `all`. `Tags` is a set of ETags.
 
+use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
-use client::{HowMany, Tags};
+use client::{HowMany, Part, Tags};
+use command::error::CliError;
+
+use super::keys;
 
 /// Write quorum options
 #[derive(Debug, Clone, Copy, Default, Args)]
@@ -55,6 +59,27 @@ impl From<ReadArgs> for client::ReadOptions {
     fn from(options: ReadArgs) -> Self {
         let ReadArgs { r, timeout, context } = options;
         Self { r, timeout, context }
+    }
+}
+
+#[derive(Debug, Args)]
+#[group(id = "part", multiple = false)]
+pub(crate) struct PartArgs {
+    /// Apply the command to this field of a hash instead of the whole key. The name is percent-encoded like keys
+    #[arg(long, value_name = "NAME")]
+    field: Option<OsString>,
+    /// Apply the command to this element of a set, which is percent-encoded like keys and has no value
+    #[arg(long, value_name = "NAME")]
+    element: Option<OsString>,
+}
+
+impl PartArgs {
+    pub(crate) fn parse(&self) -> Result<Option<Part>, CliError> {
+        Ok(match (&self.field, &self.element) {
+            (Some(name), _) => Some(Part::Field(keys::parse_prefix(name)?.into())),
+            (None, Some(name)) => Some(Part::Element(keys::parse_prefix(name)?.into())),
+            (None, None) => None,
+        })
     }
 }
 

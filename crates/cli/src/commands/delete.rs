@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use clap::Args;
 use client::{
-    BatchOptions, Client, DeleteOptions, Error, HowMany, KeyRange, Listing, Operation, RangeDeleteOptions,
-    RangeDeleteOutcome, Show, UndoMode, UndoOffer, Update,
+    BatchOptions, DeleteOptions, Error, HowMany, KeyRange, Listing, RangeDeleteOptions, RangeDeleteOutcome,
+    Show, UndoMode, UndoOffer, Update,
 };
 use command::error::CliError;
 use command::explain::explain_write_error;
@@ -18,9 +18,10 @@ use model::Key;
 use serde::Serialize;
 
 use crate::arguments::keys::{self, NonOptionParser};
-use crate::arguments::options::{WriteArgs, WriteQuorumArgs};
-use crate::commands::update::{self, PartArgs};
+use crate::arguments::options::{PartArgs, WriteArgs, WriteQuorumArgs};
 use crate::endpoint::{EndpointArgs, RemoteClient};
+use crate::operations::delete::delete_keys;
+use crate::operations::update;
 
 /// Delete a key, or all keys with a prefix. A missing key is not an error
 #[derive(Debug, Args)]
@@ -286,26 +287,6 @@ async fn delete_listed_keys(
         progress.add(keys.len() as u64);
     }
     Ok(count)
-}
-
-/// The number of keys deleted per batch request.
-pub(super) const DELETE_BATCH_KEYS: usize = 1_000;
-
-/// Deletes all siblings that the node has for each key.
-pub(super) async fn delete_keys(
-    client: &Client,
-    keys: &[Key],
-    options: BatchOptions,
-) -> Result<(), CliError> {
-    let delete = |key: &Key| Operation::Delete { key: key.clone(), options: DeleteOptions::default() };
-    for keys in keys.chunks(DELETE_BATCH_KEYS) {
-        let operations: Vec<Operation> = keys.iter().map(delete).collect();
-        let outcomes = client.batch_with(&operations, options).await.map_err(explain_write_error)?;
-        if let Some(problem) = outcomes.into_iter().find_map(Result::err) {
-            return Err(explain_write_error(Error::Problem(Box::new(problem))));
-        }
-    }
-    Ok(())
 }
 
 fn print_result(report: &PrefixDeleteReport, arguments: &DeleteArgs) -> Result<(), CliError> {

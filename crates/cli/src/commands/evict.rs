@@ -7,8 +7,9 @@ use command::explain::explain_write_error;
 use command::output::{self, sanitize};
 use jiff::Timestamp;
 
-use crate::commands::status::{format_time_and_age, liveness_name};
 use crate::endpoint::{self, EndpointArgs};
+use crate::formats::time::format_time_and_age;
+use crate::views::member_row::liveness_name;
 
 /// Permanently remove a member that is down
 ///

@@ -32,10 +32,13 @@ use serde::Serialize;
 
 use self::source::{Doubt, Source};
 use crate::arguments::keys;
-use crate::commands::import::{
-    self, ExportFile, ImportJob, ImportMode, SkipReason, SkippedPath, SkippedPathView,
-};
 use crate::endpoint::{EndpointArgs, RemoteClient};
+use crate::transfer::export_file::ExportFile;
+use crate::transfer::job::ImportJob;
+use crate::transfer::mode::ImportMode;
+use crate::transfer::skipped::{
+    SkipReason, SkippedPath, SkippedPathView, fail_if_skipped, render_skipped_table, unchanged_note,
+};
 
 /// Export keys to a file or a directory, or compare an export file with the cluster
 ///
@@ -561,17 +564,16 @@ async fn export_to_directory(arguments: &ExportArgs, prefix: &[u8]) -> Result<()
         output::print_json(&summary)?;
     } else {
         output::print(
-            summary.render(directory, Screen::stdout())
-                + &import::render_skipped_table(Screen::stdout(), &skipped),
+            summary.render(directory, Screen::stdout()) + &render_skipped_table(Screen::stdout(), &skipped),
         )?;
     }
-    import::fail_if_skipped(&skipped, "key was", "keys were")
+    fail_if_skipped(&skipped, "key was", "keys were")
 }
 
 impl DirectoryExportSummary {
     fn render(&self, directory: &Path, screen: Screen) -> String {
         let (files, bytes) = (pluralize(self.files, "file", "files"), format_bytes(self.bytes));
-        let unchanged_note = import::unchanged_note(self.unchanged);
+        let unchanged_note = unchanged_note(self.unchanged);
         let line = format!(
             "exported {files}, {bytes}, to {}{unchanged_note}",
             output::sanitize(&directory.to_string_lossy())

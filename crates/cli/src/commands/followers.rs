@@ -1,6 +1,5 @@
 //! `mangrove followers`: summarizes the followers, or resets them.
 
-mod report;
 mod roster;
 
 use clap::{Args, Subcommand};
@@ -9,9 +8,9 @@ use command::error::CliError;
 use command::explain::{explain_read_error, explain_write_error};
 use command::output::{self, Screen, format_count};
 
-pub(crate) use self::report::{describe_failure, describe_fleet, format_staleness};
-pub(crate) use self::roster::RosterSummary;
 use crate::endpoint::EndpointArgs;
+use crate::views::followers::render;
+use crate::views::roster::RosterSummary;
 
 /// Summarize, list, wait for or reset the followers
 ///
@@ -88,7 +87,7 @@ async fn summarize(arguments: &FollowersArgs) -> Result<(), CliError> {
         return output::print_json(&Summary { view, roster });
     }
     let problems = roster.and_then(|roster| roster.describe_problems()).map(|line| line + "\n");
-    output::print(problems.unwrap_or_default() + &report::render(Screen::stdout(), &view))
+    output::print(problems.unwrap_or_default() + &render(Screen::stdout(), &view))
 }
 
 async fn reset(arguments: ResetArgs) -> Result<(), CliError> {

@@ -14,8 +14,7 @@ use model::Key;
 use serde::Serialize;
 
 use crate::arguments::keys::{self, NonOptionParser};
-use crate::arguments::options::ReadArgs;
-use crate::commands::update::PartArgs;
+use crate::arguments::options::{PartArgs, ReadArgs};
 use crate::endpoint::EndpointArgs;
 
 /// The permissions of a new `--output` file, before the umask is applied.

@@ -8,15 +8,14 @@ use std::time::Duration;
 use api::format::format_bytes;
 use api::history::PAGE_MAX;
 use clap::{Args, Subcommand};
-use client::{
-    Client, Error, HistoryQuery, HistoryView, MemberHistory, RecordedChange, RecordedValue, ValuesQuery,
-};
+use client::{Client, HistoryQuery, HistoryView, MemberHistory, RecordedChange, RecordedValue, ValuesQuery};
 use command::error::CliError;
 use command::explain::{explain_read_error, explain_write_error};
 use command::output::{self, escape, pluralize, sanitize};
 
 use crate::arguments::keys;
 use crate::endpoint::EndpointArgs;
+use crate::operations::history::explain_with;
 
 /// The bytes of a value that the text output shows.
 const SHOWN_BYTES_MAX: usize = 200;
@@ -97,18 +96,6 @@ struct PurgeArgs {
 
     #[command(flatten)]
     endpoints: EndpointArgs,
-}
-
-/// Converts an error with `explain`, unless it comes from an older member.
-pub(super) fn explain_with(explain: fn(Error) -> CliError) -> impl Fn(Error) -> CliError {
-    move |error| {
-        match error {
-        Error::Problem(problem) if problem.slug() == "no-such-route" => CliError::Failed(
-            "the node runs a version without history, or without this use of it: upgrade it, or use another member".to_owned(),
-        ),
-        error => explain(error),
-    }
-    }
 }
 
 pub(crate) async fn run(arguments: HistoryArgs) -> Result<(), CliError> {

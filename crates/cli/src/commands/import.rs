@@ -1,18 +1,12 @@
 //! `mangrove import`: imports an export file, or stores each readable file in a directory tree as a key.
 
-mod decode;
-mod dump;
 mod exclude;
-mod export_file;
 mod from_directory;
 mod from_export;
-mod input;
 mod prune;
-mod source;
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::io::{self, IsTerminal};
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -21,19 +15,21 @@ use clap::Args;
 use client::{BatchOptions, Changed, Error, KeyRange, PutOptions};
 use command::error::CliError;
 use command::explain::{error_message, is_retryable};
-use command::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
+use command::output::{self, Colour, Screen, TableCell, format_bytes, pluralize};
 use futures_util::StreamExt;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use model::Key;
 use serde::Serialize;
 
 use self::exclude::Exclusion;
-pub(crate) use self::export_file::ExportFile;
 use self::from_directory::{DirectoryScan, FileOutcome, ImportTarget, PutError, SourceFile};
-pub(crate) use self::from_export::{ImportJob, ImportMode};
 use crate::arguments::keys;
-use crate::commands::delete::delete_keys;
 use crate::endpoint::{EndpointArgs, RemoteClient};
+use crate::operations::delete::delete_keys;
+use crate::transfer::skipped::{
+    SkipReason, SkippedPath, SkippedPathView, display_path, fail_if_skipped, render_skipped_table,
+    unchanged_note,
+};
 
 /// The maximum number of failures that are listed individually.
 const FAILURES_LISTED_MAX: usize = 10;
@@ -272,10 +268,10 @@ impl DirectoryImportSummary {
     }
 
     fn to_view(&self) -> DirectoryImportView {
-        let failed = self.failures.iter().map(|(path, error)| FailedFileView {
-            path: from_directory::display_path(path),
-            error: error.clone(),
-        });
+        let failed = self
+            .failures
+            .iter()
+            .map(|(path, error)| FailedFileView { path: display_path(path), error: error.clone() });
         DirectoryImportView {
             files: self.imported_files,
             unchanged: self.unchanged_files,
@@ -318,8 +314,7 @@ impl DirectoryImportSummary {
             ));
         }
         for (path, message) in self.failures.iter().take(FAILURES_LISTED_MAX) {
-            let line =
-                format!("not written: {}: {}", from_directory::display_path(path), output::sanitize(message));
+            let line = format!("not written: {}: {}", display_path(path), output::sanitize(message));
             text.push_str(&format!("{}\n", screen.paint(Colour::Red, &line)));
         }
         if let Some(omitted) =
@@ -376,36 +371,6 @@ impl ImportTarget for DryRunTarget<'_> {
     }
 }
 
-/// Guesses a content type from the file extension. The fallback is `application/octet-stream`.
-pub(crate) fn guess_content_type(path: &Path) -> &'static str {
-    let extension = path.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
-    match extension.to_ascii_lowercase().as_str() {
-        "txt" | "conf" | "cfg" | "ini" | "log" | "list" | "rules" | "sh" | "env" => {
-            "text/plain; charset=utf-8"
-        }
-        "md" => "text/markdown; charset=utf-8",
-        "html" | "htm" => "text/html; charset=utf-8",
-        "css" => "text/css; charset=utf-8",
-        "csv" => "text/csv; charset=utf-8",
-        "js" | "mjs" => "text/javascript; charset=utf-8",
-        "json" => "application/json",
-        "xml" => "application/xml",
-        "yaml" | "yml" => "application/yaml",
-        "toml" => "application/toml",
-        "pdf" => "application/pdf",
-        "gz" => "application/gzip",
-        "zip" => "application/zip",
-        "tar" => "application/x-tar",
-        "wasm" => "application/wasm",
-        "png" => "image/png",
-        "jpg" | "jpeg" => "image/jpeg",
-        "gif" => "image/gif",
-        "svg" => "image/svg+xml",
-        "webp" => "image/webp",
-        _ => "application/octet-stream",
-    }
-}
-
 /// The interval between progress lines when stderr is not a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -452,114 +417,9 @@ fn progress_bar(bytes: u64) -> ProgressBar {
     bar
 }
 
-/// The maximum number of skipped paths that are listed for each skip reason. `--json` lists all of them.
-const PATHS_PER_REASON_MAX: usize = 5;
-
-/// A file that `import --dir` skipped, or a key that `export --dir` skipped.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct SkippedPath {
-    pub(crate) path: PathBuf,
-    pub(crate) reason: SkipReason,
-}
-
-/// Returns the error for exit code 3 if anything was skipped. The caller has already printed the details.
-/// `singular` and `plural` follow the count in the message, as in "1 file was" and "2 files were".
-pub(crate) fn fail_if_skipped(skipped: &[SkippedPath], singular: &str, plural: &str) -> Result<(), CliError> {
-    match skipped.len() as u64 {
-        0 => Ok(()),
-        count => Err(CliError::Partial(format!(
-            "{} skipped for the reasons listed",
-            pluralize(count, singular, plural)
-        ))),
-    }
-}
-
-/// Returns the part of the summary line that reports `count` unchanged files, or an empty string if `count`
-/// is 0.
-pub(crate) fn unchanged_note(count: u64) -> String {
-    if count == 0 { String::new() } else { format!("; {count} of them were already up to date") }
-}
-
-/// The reason why a file or key was skipped. The command continues with the remaining ones.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum SkipReason {
-    Symlink,
-    NotRegularFile,
-    KeyTooLong,
-    TooLarge,
-    Unreadable(String),
-    InvalidPath,
-    NameTooLong,
-    PathBlocked,
-    NameCollision,
-}
-
-impl SkipReason {
-    pub(crate) fn from_io_error(error: &io::Error) -> Self {
-        Self::Unreadable(match error.kind() {
-            io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
-            io::ErrorKind::NotFound => "it was removed during the import".to_owned(),
-            _ => error.to_string(),
-        })
-    }
-
-    pub(crate) fn describe(&self) -> String {
-        match self {
-            Self::Symlink => "a symbolic link".to_owned(),
-            Self::NotRegularFile => "not a regular file".to_owned(),
-            Self::KeyTooLong => "its key would be longer than 1,024 bytes".to_owned(),
-            Self::TooLarge => "larger than the node accepts (--value-bytes-max, 1 MiB by default)".to_owned(),
-            Self::Unreadable(message) => format!("unreadable: {}", sanitize(message)),
-            Self::InvalidPath => "without its prefix, the key is not a valid relative path".to_owned(),
-            Self::NameTooLong => "the file name would be too long".to_owned(),
-            Self::PathBlocked => {
-                "its path conflicts with a directory, a link or another key's file".to_owned()
-            }
-            Self::NameCollision => "another key maps to the same file".to_owned(),
-        }
-    }
-}
-
-/// The JSON representation of a `SkippedPath`.
-#[derive(Debug, Serialize)]
-pub(crate) struct SkippedPathView {
-    path: String,
-    reason: String,
-}
-
-impl SkippedPath {
-    pub(crate) fn to_view(&self) -> SkippedPathView {
-        SkippedPathView { path: from_directory::display_path(&self.path), reason: self.reason.describe() }
-    }
-}
-
-/// Renders a table with the count and the first few paths for each reason, or an empty string if nothing was
-/// skipped.
-pub(crate) fn render_skipped_table(screen: Screen, skipped: &[SkippedPath]) -> String {
-    let mut by_reason: BTreeMap<&SkipReason, Vec<&SkippedPath>> = BTreeMap::new();
-    for item in skipped {
-        by_reason.entry(&item.reason).or_default().push(item);
-    }
-    let mut rows = Vec::new();
-    for (reason, paths) in by_reason {
-        for (index, item) in paths.iter().take(PATHS_PER_REASON_MAX).enumerate() {
-            let count = if index == 0 { paths.len().to_string() } else { String::new() };
-            let text = if index == 0 { reason.describe() } else { String::new() };
-            rows.push(vec![count, text, from_directory::display_path(&item.path)]);
-        }
-        if let Some(omitted) = paths.len().checked_sub(PATHS_PER_REASON_MAX).filter(|omitted| *omitted > 0) {
-            rows.push(vec![String::new(), String::new(), format!("and {omitted} more")]);
-        }
-    }
-    if rows.is_empty() {
-        return String::new();
-    }
-    let rows = rows.into_iter().map(|row| row.into_iter().map(TableCell::plain).collect()).collect();
-    screen.table(&["skipped", "reason", "path"], rows)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
     use std::sync::{Arc, Mutex};
 
     use axum::Router;
@@ -569,36 +429,6 @@ mod tests {
     use axum::routing::put;
 
     use super::*;
-
-    #[test]
-    fn guesses_content_type_from_extension() {
-        assert_eq!(guess_content_type(Path::new("a/b.JSON")), "application/json");
-        assert_eq!(guess_content_type(Path::new("a/hosts")), "application/octet-stream");
-        assert_eq!(guess_content_type(Path::new(".toml")), "application/octet-stream");
-    }
-
-    #[test]
-    fn groups_skipped_paths_by_reason_and_truncates() {
-        let mut skipped: Vec<SkippedPath> = (0..7)
-            .map(|index| SkippedPath {
-                path: format!("/etc/link{index}").into(),
-                reason: SkipReason::Symlink,
-            })
-            .collect();
-        let denied = SkipReason::from_io_error(&io::ErrorKind::PermissionDenied.into());
-        skipped.push(SkippedPath { path: "/etc/shadow".into(), reason: denied });
-        insta::assert_snapshot!(render_skipped_table(Screen::PLAIN, &skipped), @r"
-        skipped  reason                         path
-        7        a symbolic link                /etc/link0
-                                                /etc/link1
-                                                /etc/link2
-                                                /etc/link3
-                                                /etc/link4
-                                                and 2 more
-        1        unreadable: permission denied  /etc/shadow
-        ");
-        assert_eq!(render_skipped_table(Screen::PLAIN, &[]), "");
-    }
 
     // The following tests import into a fake node that records its requests.
 

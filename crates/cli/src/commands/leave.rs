@@ -3,18 +3,12 @@
 //! A forced leave skips the handover. The node then moves the values that no other member has to a
 //! *quarantine file*, from which an operator can recover them.
 
-use std::time::Duration;
-
 use clap::Args;
-use client::{Leave, LeaveState};
 use command::error::CliError;
-use command::explain::explain_write_error;
 use command::output::{self, sanitize};
 
 use crate::endpoint::{EndpointArgs, OnFollower, RemoteClient, is_follower};
-
-/// How often the command polls a leaving node.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+use crate::operations::leave::{leave_and_wait, status_message};
 
 /// Make a node hand over its data and leave the cluster
 ///
@@ -64,31 +58,6 @@ pub(crate) async fn run(arguments: LeaveArgs) -> Result<(), CliError> {
     output::print(format!("{}\n", status_message(&status)))
 }
 
-/// Makes the node `name` leave, and prints its progress until it has left.
-pub(super) async fn leave_and_wait(
-    remote: &RemoteClient,
-    name: &str,
-    force: bool,
-) -> Result<Leave, CliError> {
-    let mut last_line = String::new();
-    let mut status = remote.client.leave(force).await.map_err(explain_write_error)?;
-    while status.state != LeaveState::Left {
-        let line = status_message(&status);
-        if line != last_line {
-            output::print_stderr(&line);
-            last_line = line;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-        // Repeating the request returns the progress of the leave.
-        status = match remote.client.leave(/* force */ false).await.map_err(explain_write_error) {
-            Ok(status) => status,
-            // The node may have exited before its final response arrived, or it may have been stopped.
-            Err(error) => return Err(explain_poll_failure(remote, name, error).await),
-        };
-    }
-    Ok(status)
-}
-
 /// Describes the data that the cluster may lose, as the end of the `--force` prompt. If the node cannot count
 /// the affected keys, the text says so instead of failing the command.
 async fn describe_data_loss(remote: &RemoteClient) -> String {
@@ -117,23 +86,4 @@ async fn select_node(arguments: &LeaveArgs) -> Result<RemoteClient, CliError> {
             "several endpoints were given: select the node that should leave with --node".into(),
         )),
     }
-}
-
-/// Returns `error` if the node is still reachable. Otherwise, returns an error that says that the node has
-/// left or stopped.
-async fn explain_poll_failure(remote: &RemoteClient, name: &str, error: CliError) -> CliError {
-    if remote.client.cluster().await.is_ok() {
-        return error;
-    }
-    CliError::Failed(format!(
-        "{name} is no longer reachable: it has left or was stopped; run `mangrove members` against another node"
-    ))
-}
-
-pub(super) fn status_message(status: &Leave) -> String {
-    let unreplicated = status.keys_alone.filter(|keys| *keys > 0);
-    let note = unreplicated.map_or_else(String::new, |keys| {
-        format!(" Up to {keys} of its keys have values that may exist on no other member.")
-    });
-    sanitize(&format!("{}{note}", status.detail))
 }

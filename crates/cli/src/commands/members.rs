@@ -8,8 +8,10 @@ use command::output::{self, Screen, TableCell, sanitize};
 use jiff::Timestamp;
 use serde::Serialize;
 
-use crate::commands::status::{MemberRow, collect_member_rows, format_time_and_age};
 use crate::endpoint::{EndpointArgs, is_follower};
+use crate::formats::time::format_time_and_age;
+use crate::views::member_row::{MemberRow, insert_zone_column};
+use crate::views::members::collect_member_rows;
 
 /// List the members of the cluster, and the nodes that were removed
 ///
@@ -88,7 +90,7 @@ fn render_members(screen: Screen, rows: &[MemberRow]) -> String {
     };
     let mut header = vec!["name", "id", "liveness", "http", "gossip", "version"];
     let mut cells: Vec<_> = rows.iter().map(render_row).collect();
-    crate::commands::status::insert_zone_column(rows, &mut header, &mut cells);
+    insert_zone_column(rows, &mut header, &mut cells);
     screen.table(&header, cells)
 }
 

@@ -16,10 +16,10 @@ use serde::Serialize;
 use settings::VALUE_BYTES_LIMIT;
 
 use crate::arguments::keys::{self, NonOptionParser};
-use crate::arguments::options::{WriteArgs, WriteQuorumArgs};
-use crate::commands::import::guess_content_type;
-use crate::commands::update::{self, PartArgs};
+use crate::arguments::options::{PartArgs, WriteArgs, WriteQuorumArgs};
 use crate::endpoint::EndpointArgs;
+use crate::formats::content_type::guess_content_type;
+use crate::operations::update;
 
 /// Write a value or a hash field from an argument, a file or stdin, or add an element to a set
 #[derive(Debug, Args)]

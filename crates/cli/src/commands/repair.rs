@@ -15,8 +15,9 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use model::NodeId;
 use serde::Serialize;
 
-use crate::commands::repairs::{format_duration_ms, format_remaining_time, fraction_done, method_name};
 use crate::endpoint::{EndpointArgs, RemoteClient};
+use crate::formats::time::format_duration_ms;
+use crate::views::repairs::{format_remaining_time, fraction_done, method_name};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -358,7 +359,7 @@ mod tests {
     use client::RepairPhase;
 
     use super::*;
-    use crate::commands::repairs::tests::{finished_session, repairs_view, running_session};
+    use crate::views::repairs::tests::{finished_session, repairs_view, running_session};
 
     const REQUESTED_AT_MS: u64 = 1_700_000_000_000;
 

@@ -8,8 +8,8 @@ use client::{Leave, Liveness, MemberView};
 use command::error::CliError;
 use command::output::{self, sanitize};
 
-use crate::commands::leave;
 use crate::endpoint::{EndpointArgs, RemoteClient};
+use crate::operations::leave;
 
 /// The time limit with `--best-effort`. It is below Helm's default timeout of five minutes.
 const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(180);

@@ -1,14 +1,14 @@
 //! `mangrove secret`: generates cluster secrets.
 
-use std::fs::OpenOptions;
-use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::io::ErrorKind;
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueHint};
 use command::error::CliError;
 use command::output;
 use transport::secret::Secret;
+
+use crate::formats::secret_file::write_new_secret;
 
 /// Generate a cluster secret, which nodes need in order to join
 #[derive(Debug, Args)]
@@ -50,11 +50,4 @@ pub(crate) fn run(arguments: SecretArgs) -> Result<(), CliError> {
         ))),
         Err(error) => Err(CliError::Refused(format!("{} cannot be written: {error}", path.display()))),
     }
-}
-
-/// Writes a new secret to a file that only its owner can read. Fails if the file exists.
-pub(crate) fn write_new_secret(path: &Path) -> io::Result<()> {
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    writeln!(file, "{}", Secret::random().encode())?;
-    file.sync_all()
 }

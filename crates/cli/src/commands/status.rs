@@ -8,11 +8,9 @@ mod credentials;
 mod fetch;
 mod follower;
 mod gc_warning;
-mod member_row;
 mod report;
 #[cfg(test)]
 mod tests;
-mod time;
 mod wait;
 mod watch;
 mod zones;
@@ -24,13 +22,9 @@ use command::error::CliError;
 use command::output::{self, Screen};
 use jiff::Timestamp;
 
-pub(crate) use self::fetch::collect_member_rows;
 use self::fetch::fetch_report;
-pub(crate) use self::member_row::{MemberRow, liveness_name};
-pub(crate) use self::time::format_time_and_age;
 use self::wait::wait_until_ready;
 use self::watch::watch;
-pub(crate) use self::zones::insert_zone_column;
 use crate::endpoint::EndpointArgs;
 
 /// Show every member, and whether all members hold the same data

@@ -10,8 +10,8 @@ use command::explain::{explain_read_error, explain_write_error};
 use command::output::{self, pluralize, sanitize};
 
 use crate::arguments::keys;
-use crate::commands::history::explain_with;
 use crate::endpoint::EndpointArgs;
+use crate::operations::history::explain_with;
 
 const LOOKUP_PAGES_MAX: usize = 3;
 /// An ID ends with more digits than a date or an offset does.

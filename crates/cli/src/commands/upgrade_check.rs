@@ -10,8 +10,9 @@ use command::output::{self, Screen, TableCell, sanitize};
 use gossip::wire::WIRE_VERSION;
 use serde::Serialize;
 
-use crate::commands::status::{MemberRow, collect_member_rows};
 use crate::endpoint::EndpointArgs;
+use crate::views::member_row::MemberRow;
+use crate::views::members::collect_member_rows;
 
 /// A restart is not safe if the members have been out of sync for too long. The limit is this base time, plus
 /// `OUT_OF_SYNC_LIMIT_PER_MEMBER_MS` for each member.

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use command::error::CliError;
 
-use crate::commands::secret;
+use crate::formats::secret_file::write_new_secret;
 
 const MARKER_FILE_NAME: &str = ".mangrove-dev";
 /// A marker is valid only with exactly this text, so changing the text would orphan existing directories.
@@ -81,7 +81,7 @@ impl DevDirectory {
     /// Returns the path of the cluster secret file, creating the file if necessary.
     pub(super) fn ensure_secret(&self) -> Result<PathBuf, CliError> {
         let path = self.path.join("secret");
-        match secret::write_new_secret(&path) {
+        match write_new_secret(&path) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 Err(directory_error(&self.path, &error))
             }

@@ -10,7 +10,7 @@ use command::error::CliError;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 
-use crate::commands::import::ExportFile;
+use crate::transfer::export_file::ExportFile;
 
 /// The name of an export, as a time format. It has no colons, because some file systems reject them.
 const NAME_FORMAT: &str = "%Y-%m-%dT%H%M%SZ.mangrove";

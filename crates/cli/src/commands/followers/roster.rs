@@ -4,18 +4,16 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser};
-use client::{Error, FollowerState, RosterCounts, RosterEntry, RosterFilter, RosterView};
+use client::{Error, FollowerState, RosterCounts, RosterEntry, RosterFilter};
 use command::error::CliError;
 use command::explain::explain_read_error;
 use command::output::{self, Colour, Screen, TableCell, format_count, pluralize, sanitize};
 use jiff::Timestamp;
 use service::ROSTER_PAGE_MAX;
 
-use super::format_staleness;
-use crate::endpoint::{EndpointArgs, RemoteClient};
+use crate::endpoint::EndpointArgs;
+use crate::views::followers::format_staleness;
 
-/// The number of missing followers that a summary names.
-const SUMMARY_NAMES_MAX: usize = 5;
 /// This many names of any length fit in the body of one request.
 const NAMES_PER_REQUEST: usize = 50;
 
@@ -210,41 +208,6 @@ fn explain_error(error: Error) -> CliError {
         ),
         Error::Problem(problem) if problem.status == 400 => CliError::Refused(sanitize(&problem.detail)),
         error => explain_read_error(error),
-    }
-}
-
-/// The counts of the roster, and the first names of the missing followers.
-#[derive(Debug, Clone, serde::Serialize)]
-pub(crate) struct RosterSummary {
-    #[serde(flatten)]
-    counts: RosterCounts,
-    first_missing: Vec<String>,
-}
-
-impl RosterSummary {
-    /// Returns `None` if the roster is empty, or if the request fails, as it does at a follower or an older member.
-    pub(crate) async fn fetch(remote: &RemoteClient) -> Option<Self> {
-        let filter = RosterFilter { state: Some(FollowerState::Missing), ..RosterFilter::default() };
-        let RosterView { counts, followers, .. } =
-            remote.client.roster(&filter, "", SUMMARY_NAMES_MAX).await.ok()?;
-        let first_missing = followers.into_iter().map(|entry| entry.name).collect();
-        (counts != RosterCounts::default()).then_some(Self { counts, first_missing })
-    }
-
-    /// Describes the followers that need attention, if there are any.
-    pub(crate) fn describe_problems(&self) -> Option<String> {
-        let RosterCounts { missing, disconnected, with_warnings, .. } = self.counts;
-        let more = if missing > self.first_missing.len() as u64 { ", ..." } else { "" };
-        let names = sanitize(&self.first_missing.join(", "));
-        let are = |count| pluralize(count, "follower is", "followers are");
-        let problems = [
-            (missing > 0).then(|| format!("{} missing ({names}{more})", are(missing))),
-            (disconnected > 0).then(|| format!("{} disconnected", are(disconnected))),
-            (with_warnings > 0)
-                .then(|| pluralize(with_warnings, "follower has", "followers have") + " warnings"),
-        ];
-        let problems: Vec<String> = problems.into_iter().flatten().collect();
-        (!problems.is_empty()).then(|| format!("{}; see mangrove followers list", problems.join(", ")))
     }
 }
 

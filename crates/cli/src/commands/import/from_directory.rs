@@ -9,15 +9,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use command::error::CliError;
-use command::output::sanitize;
 use model::Key;
 use settings::VALUE_BYTES_LIMIT;
 use walkdir::{DirEntry, WalkDir};
 
 use super::exclude::{Exclusion, is_excluded};
-use super::{SkipReason, SkippedPath};
-use crate::arguments::keys;
-use crate::commands::import;
+use crate::formats::content_type::guess_content_type;
+use crate::transfer::skipped::{SkipReason, SkippedPath};
 
 /// The symbolic link through which Kubernetes publishes the files of a mounted ConfigMap or Secret.
 ///
@@ -164,14 +162,6 @@ impl DirectoryScan {
     }
 }
 
-/// Formats a path for display, without terminal control characters.
-pub(crate) fn display_path(path: &Path) -> String {
-    match path.to_str() {
-        Some(text) => sanitize(text),
-        None => keys::percent_encode(path.as_os_str().as_bytes()),
-    }
-}
-
 /// The delays between attempts to write a file. They add up to about 30 s. That is enough time for a node
 /// with a typical amount of data to start or join.
 const RETRY_DELAYS_MS: [u64; 10] = [100, 200, 400, 800, 1_600, 3_200, 5_000, 5_000, 7_000, 7_000];
@@ -213,7 +203,7 @@ pub(crate) async fn import_file(target: &impl ImportTarget, file: &SourceFile) -
         Err(error) => return FileOutcome::Skipped(SkipReason::from_io_error(&error)),
     };
     let size_bytes = value.len() as u64;
-    let content_type = import::guess_content_type(&file.path);
+    let content_type = guess_content_type(&file.path);
     if target.has_value(file, &value, content_type).await {
         return FileOutcome::Unchanged(size_bytes);
     }

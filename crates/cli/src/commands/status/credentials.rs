@@ -8,7 +8,7 @@ use api::{SecretsView, TokenExpiry};
 use command::output::{Colour, sanitize};
 use jiff::Timestamp;
 
-use super::member_row::MemberRow;
+use crate::views::member_row::MemberRow;
 
 /// The alert `MangroveTokenExpires` has the same threshold.
 const EXPIRY_NOTICE_MS: u64 = 7 * 24 * 60 * 60 * 1_000;

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use super::report::describe_warning;
-use crate::commands::followers::{describe_failure, describe_fleet, format_staleness};
+use crate::views::followers::{describe_failure, describe_fleet, format_staleness};
 
 /// The `follower` field of `status --json`. The serialized field names are a stable interface.
 #[derive(Debug, Default, Serialize)]

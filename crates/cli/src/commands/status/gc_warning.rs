@@ -11,8 +11,8 @@ use client::{Forgetting, WaitsFor, WaitsWhy};
 use command::output::{format_bytes, sanitize};
 use jiff::Timestamp;
 
-use super::member_row::MemberRow;
-use super::time::format_time_and_age;
+use crate::formats::time::format_time_and_age;
+use crate::views::member_row::MemberRow;
 
 /// `status` warns once the watermark is this old. A healthy cluster never lags this far.
 const GC_LAG_WARNING_MS: u64 = 120_000;

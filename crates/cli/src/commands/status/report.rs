@@ -14,10 +14,11 @@ use serde::Serialize;
 use super::credentials::{describe_expiring_tokens, describe_secrets};
 use super::follower::FollowerStatus;
 use super::gc_warning::{gc_warning, is_majority_alive};
-use super::member_row::{LIVENESS_REMOVED, MemberRow};
-use super::time::{format_age, format_time_and_age};
-use super::zones::{insert_zone_column, zone_warnings};
-use crate::commands::followers::{RosterSummary, describe_fleet};
+use super::zones::zone_warnings;
+use crate::formats::time::{format_age, format_time_and_age};
+use crate::views::followers::describe_fleet;
+use crate::views::member_row::{LIVENESS_REMOVED, MemberRow, insert_zone_column};
+use crate::views::roster::RosterSummary;
 
 /// The number of characters of a root that the table displays. `--json` has the full root.
 const ROOT_DISPLAY_CHARS: usize = 12;

@@ -5,10 +5,9 @@ use command::output::Screen;
 use jiff::Timestamp;
 
 use super::gc_warning::gc_warning;
-use super::member_row::{LIVENESS_REMOVED, MemberRow};
 use super::report::StatusReport;
-use super::time::format_time_and_age;
 use super::watch::render_sync_matrix;
+use crate::views::member_row::{LIVENESS_REMOVED, MemberRow};
 
 /// Returns a garbage collection status (`Forgetting` in the public API) in which n3 has blocked the watermark
 /// for 20 minutes. The watermark is the time up to which every member has every write. `WaitsFor` identifies
@@ -343,18 +342,6 @@ fn reports_clock_skew() {
         text.ends_with("timestamps from n2 were 3600 s ahead of the asked node's clock; check both clocks\n")
     );
     assert_eq!(text.matches("clock").count(), 2);
-}
-
-#[test]
-fn formats_relative_and_exact_time() {
-    let format_after_seconds = |seconds: i64| {
-        format_time_and_age("2026-01-02T03:04:05Z", Timestamp::from_second(1_767_323_045 + seconds).unwrap())
-    };
-    assert_eq!(format_after_seconds(-5), "just now (2026-01-02T03:04:05Z)");
-    assert_eq!(format_after_seconds(300), "5 min ago (2026-01-02T03:04:05Z)");
-    assert_eq!(format_after_seconds(10_000), "2 h ago (2026-01-02T03:04:05Z)");
-    assert_eq!(format_after_seconds(400_000), "4 days ago (2026-01-02T03:04:05Z)");
-    assert_eq!(format_time_and_age("\u{1b}x", now()), "\u{fffd}x");
 }
 
 #[test]

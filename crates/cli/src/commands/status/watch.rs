@@ -10,8 +10,8 @@ use jiff::Timestamp;
 
 use super::fetch::fetch_report;
 use super::report::StatusReport;
-use crate::commands::repairs;
 use crate::endpoint::RemoteClient;
+use crate::views::repairs;
 
 /// The refresh interval of `--watch`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,21 +1,10 @@
-//! Shows the zones of the members, and warns about a layout that protects less than an operator may expect.
+//! Warns about a layout of zones that protects less than an operator may expect.
 
 use std::collections::BTreeMap;
 
-use command::output::{TableCell, sanitize};
+use command::output::sanitize;
 
-use super::member_row::MemberRow;
-
-/// Adds a column to a table of `members`, if any of them has a zone.
-pub(crate) fn insert_zone_column(members: &[MemberRow], header: &mut Vec<&str>, rows: &mut [Vec<TableCell>]) {
-    if members.iter().any(|member| member.zone.is_some()) {
-        header.insert(1, "zone");
-        for (cells, member) in rows.iter_mut().zip(members) {
-            let zone = member.zone.as_deref().unwrap_or(if member.responded { "-" } else { "?" });
-            cells.insert(1, TableCell::plain(sanitize(zone)));
-        }
-    }
-}
+use crate::views::member_row::MemberRow;
 
 pub(super) fn zone_warnings(members: &[&MemberRow]) -> Vec<String> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();

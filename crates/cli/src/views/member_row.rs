@@ -3,11 +3,12 @@
 
 use api::{SecretsView, WarningType};
 use client::{ClusterView, DamageView, Forgetting, Liveness, MemberView, ScrubView, Warning};
+use command::output::{TableCell, sanitize};
 use jiff::Timestamp;
 use serde::Serialize;
 
 /// The liveness displayed for a queried node that is no longer a member.
-pub(super) const LIVENESS_REMOVED: &str = "removed";
+pub(crate) const LIVENESS_REMOVED: &str = "removed";
 
 /// A member that is absent for less than this may just be restarting.
 const SHORT_ABSENCE_MS_MAX: u64 = 5 * 60 * 1_000;
@@ -32,10 +33,10 @@ pub(crate) struct MemberRow {
     pub(crate) tls_error: Option<String>,
     /// Whether the member has refused this command's access token.
     #[serde(skip)]
-    pub(super) refuses_token: bool,
+    pub(crate) refuses_token: bool,
     /// Whether the queried node has lacked contact with the member for a few minutes at most.
     #[serde(skip)]
-    pub(super) is_absence_short: bool,
+    pub(crate) is_absence_short: bool,
     /// Whether the member serves reads and writes.
     pub(crate) ready: Option<bool>,
     /// The reason why the member is not ready.
@@ -84,7 +85,7 @@ pub(crate) struct MemberRow {
     pub(crate) gc: Option<Forgetting>,
     /// The name of each peer that refuses this member's connections, and the reason that it gives.
     #[serde(skip)]
-    pub(super) refused_by: Vec<(String, String)>,
+    pub(crate) refused_by: Vec<(String, String)>,
     /// The Mangrove version that the member runs.
     pub(crate) version: Option<String>,
 }
@@ -133,7 +134,7 @@ impl MemberRow {
     }
 
     /// Fills in the status that the member reported about itself.
-    pub(super) fn apply_self_report(&mut self, self_report: &ClusterView) {
+    pub(crate) fn apply_self_report(&mut self, self_report: &ClusterView) {
         self.responded = true;
         if let Some(own) = self_report.own() {
             self.zone = own.zone.clone();
@@ -157,17 +158,17 @@ impl MemberRow {
         self.version = Some(self_report.node.version.clone());
     }
 
-    pub(super) fn is_member(&self) -> bool {
+    pub(crate) fn is_member(&self) -> bool {
         self.liveness != "left" && self.liveness != LIVENESS_REMOVED
     }
 
     /// Returns the root if the member itself reported it, and `None` if the member did not respond.
-    pub(super) fn reported_root(&self) -> Option<&str> {
+    pub(crate) fn reported_root(&self) -> Option<&str> {
         self.root.as_deref().filter(|_| self.responded)
     }
 
     /// Returns whether the member has had no contact with any other member for a while.
-    pub(super) fn is_isolated(&self) -> bool {
+    pub(crate) fn is_isolated(&self) -> bool {
         self.warnings.iter().any(|warning| warning.kind == WarningType::Isolated.name())
     }
 }
@@ -192,5 +193,16 @@ pub(crate) fn liveness_name(liveness: Liveness) -> &'static str {
         Liveness::Down => "down",
         Liveness::Left => "left",
         Liveness::Unknown => "unknown",
+    }
+}
+
+/// Adds a column to a table of `members`, if any of them has a zone.
+pub(crate) fn insert_zone_column(members: &[MemberRow], header: &mut Vec<&str>, rows: &mut [Vec<TableCell>]) {
+    if members.iter().any(|member| member.zone.is_some()) {
+        header.insert(1, "zone");
+        for (cells, member) in rows.iter_mut().zip(members) {
+            let zone = member.zone.as_deref().unwrap_or(if member.responded { "-" } else { "?" });
+            cells.insert(1, TableCell::plain(sanitize(zone)));
+        }
     }
 }

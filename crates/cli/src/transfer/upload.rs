@@ -11,9 +11,10 @@ use command::output::format_bytes;
 use http_api::IMPORT_BYTES_MAX;
 use model::{ExportEntry, ExportHeader, ExportWriter, Token};
 
+use super::mode::{ImportMode, rerun_note};
 use super::pipeline::{Footprint, Pipeline};
-use super::{ImportMode, ImportReport, rerun_note};
-use crate::commands::import::source::Source;
+use super::report::ImportReport;
+use super::source::Source;
 
 /// A chunk of several entries stays within this estimated size, which a proxy with a body limit of 1 MiB accepts.
 const CHUNK_BYTES_MAX: usize = 1_000_000;

@@ -176,10 +176,10 @@ impl<'a> Source<'a> {
 
 /// The fields that `import --json` adds for a dump. The serialized names are a stable interface.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct DumpReport {
+pub(crate) struct DumpReport {
     not_kept: BTreeMap<Loss, AffectedKeys>,
     #[serde(rename = "partial")]
-    pub(super) is_partial: bool,
+    pub(crate) is_partial: bool,
     /// The size of the largest value, or `None` if there are no keys.
     #[serde(skip)]
     value_bytes_max: Option<usize>,
@@ -218,7 +218,7 @@ impl DumpReport {
         Ok(ExportEntry { key, entry, hash: [0; 16] })
     }
 
-    pub(super) fn warnings(&self) -> Vec<String> {
+    pub(crate) fn warnings(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for (loss, AffectedKeys { count, keys }) in &self.not_kept {
             let count = pluralize(*count, "key", "keys");

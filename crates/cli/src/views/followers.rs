@@ -3,7 +3,7 @@
 use client::{FleetView, FollowerView, FollowersView, SlotsView};
 use command::output::{Screen, TableCell, format_bytes, format_count, sanitize};
 
-use crate::commands::repairs::format_duration_ms;
+use crate::formats::time::format_duration_ms;
 
 /// The staleness up to which the one-line summary counts a follower as fresh.
 const FRESH_SECONDS: u64 = 5;
@@ -53,7 +53,7 @@ pub(crate) fn format_staleness(staleness_ms: Option<u64>) -> String {
 }
 
 /// Renders the output of `mangrove followers`.
-pub(super) fn render(screen: Screen, view: &FollowersView) -> String {
+pub(crate) fn render(screen: Screen, view: &FollowersView) -> String {
     let (name, fleet) = (sanitize(&view.node), &view.fleet);
     let mut text = match &view.follower {
         Some(follower) => {
