@@ -85,6 +85,17 @@ pub(crate) enum OnFollower {
     AskMember,
 }
 
+/// How well an endpoint suits a command, from best to worst.
+#[derive(Debug, Clone, Copy)]
+enum Rank {
+    /// The search ends at this endpoint.
+    Ideal,
+    /// The first such endpoint is used if none is ideal.
+    Acceptable,
+    /// The last such endpoint is used if there is no better one.
+    LastResort,
+}
+
 /// Warns once if the environment supplies both the token file at `path` and a token. After `. client.env`, a user who
 /// tries a restricted token would otherwise act as the admin without noticing.
 fn warn_of_ignored_token(path: &Path) {
@@ -238,35 +249,53 @@ impl EndpointArgs {
         &self,
         check: impl AsyncFn(&RemoteClient) -> Result<(), CliError>,
     ) -> Result<RemoteClient, CliError> {
+        let (remote, ()) = self
+            .connect_to_best(async |remote| {
+                self.with_failover_timeout(check(remote)).await?;
+                let is_ideal = self.addresses().len() < 2 || remote.client.reaches_majority().await;
+                Ok((if is_ideal { Rank::Ideal } else { Rank::Acceptable }, ()))
+            })
+            .await?;
+        Ok(remote)
+    }
+
+    /// Probes the endpoints in order, and returns the one that [`Rank`] prefers, with the response to its probe. If
+    /// every probe fails, returns the last error.
+    async fn connect_to_best<T>(
+        &self,
+        probe: impl AsyncFn(&RemoteClient) -> Result<(Rank, T), CliError>,
+    ) -> Result<(RemoteClient, T), CliError> {
+        let mut acceptable = None;
+        let mut last_resort = None;
         let mut last_error = CliError::Refused("no --endpoint was given".to_owned());
-        let mut fallback = None;
         for remote in self.connect_each()? {
-            match self.with_failover_timeout(check(&remote)).await {
-                Ok(()) if self.addresses().len() < 2 || remote.client.reaches_majority().await => {
-                    return Ok(remote);
-                }
-                Ok(()) => fallback = fallback.or(Some(remote)),
+            match probe(&remote).await {
+                Ok((Rank::Ideal, response)) => return Ok((remote, response)),
+                Ok((Rank::Acceptable, response)) => acceptable = acceptable.or(Some((remote, response))),
+                Ok((Rank::LastResort, response)) => last_resort = Some((remote, response)),
                 Err(error) => last_error = error,
             }
         }
-        fallback.ok_or(last_error)
+        acceptable.or(last_resort).ok_or(last_error)
+    }
+
+    /// Like `connect_to_best`, but ranks each node by its view of the cluster.
+    async fn connect_by_view(&self, rank: impl Fn(&ClusterView) -> Rank) -> ProbeResult {
+        self.connect_to_best(async |remote| {
+            let view = self.with_failover_timeout(remote.client.cluster()).await?;
+            Ok((rank(&view), view))
+        })
+        .await
     }
 
     /// Returns a client for the first endpoint whose node is a cluster member, and that node's view of the
     /// cluster. If none is a member, uses the first node that responds.
     pub(crate) async fn connect_to_first_member(&self) -> Result<(RemoteClient, ClusterView), CliError> {
-        let mut fallback: Option<(RemoteClient, ClusterView)> = None;
-        let mut last_error = CliError::Refused("no --endpoint was given".to_owned());
-        for remote in self.connect_each()? {
-            match self.with_failover_timeout(remote.client.cluster()).await {
-                Ok(view) if view.members.iter().any(|member| member.id == view.node.id) => {
-                    return Ok((remote, view));
-                }
-                Ok(view) => fallback = fallback.or(Some((remote, view))),
-                Err(error) => last_error = error,
-            }
-        }
-        fallback.ok_or(last_error)
+        self.connect_by_view(|view| {
+            let is_member = view.members.iter().any(|member| member.id == view.node.id);
+            if is_member { Rank::Ideal } else { Rank::Acceptable }
+        })
+        .await
     }
 
     /// Like `connect`, but also returns the responding node's view of the cluster. If that node is a follower
@@ -293,19 +322,20 @@ impl EndpointArgs {
         name_or_id: &str,
         on_follower: OnFollower,
     ) -> Result<RemoteClient, CliError> {
-        let mut fallback: Option<(RemoteClient, ClusterView)> = None;
-        let mut last_error = CliError::Refused("no --endpoint was given".to_owned());
-        for remote in self.connect_each()? {
-            match self.with_failover_timeout(remote.client.cluster()).await {
-                Ok(view) if is_responding_node(&view, name_or_id) => return Ok(remote),
-                Ok(view) if fallback.as_ref().is_none_or(|(_, earlier)| is_follower(earlier)) => {
-                    fallback = Some((remote, view));
+        let (mut remote, mut view) = self
+            .connect_by_view(|view| {
+                if is_responding_node(view, name_or_id) {
+                    Rank::Ideal
+                } else if is_follower(view) {
+                    Rank::LastResort
+                } else {
+                    Rank::Acceptable
                 }
-                Ok(_) => {}
-                Err(error) => last_error = error,
-            }
+            })
+            .await?;
+        if is_responding_node(&view, name_or_id) {
+            return Ok(remote);
         }
-        let Some((mut remote, mut view)) = fallback else { return Err(last_error) };
         if is_follower(&view) {
             match on_follower {
                 OnFollower::Refuse => remote.refuse_follower().await?,
