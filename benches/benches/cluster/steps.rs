@@ -4,6 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use bench::bench::stats::Samples;
 use command::cluster::{LocalCluster, NodeCommand};
 use command::usage::loopback_bytes;
 use tokio::time::{sleep, timeout};
@@ -327,9 +328,9 @@ impl<S: System> Cluster<'_, S> {
             latencies.push(started_at.elapsed().as_secs_f64() * 1_000.0);
             sleep(Duration::from_millis(3)).await;
         }
-        latencies.sort_by(f64::total_cmp);
-        column.set(Metric::VisibilityMedian, latencies[latencies.len() / 2]);
-        column.set(Metric::VisibilityP99, latencies[latencies.len() * 99 / 100]);
+        let latencies = Samples::from_iter(latencies);
+        column.set(Metric::VisibilityMedian, latencies.upper_percentile(50));
+        column.set(Metric::VisibilityP99, latencies.upper_percentile(99));
         Ok(())
     }
 

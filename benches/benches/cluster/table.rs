@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+use bench::bench::stats::Samples;
+
 use crate::options::Options;
 
 /// A situation in which a node fetches rows from the other two.
@@ -117,15 +119,19 @@ impl Column {
 
     /// Returns the median of the results, or the sum if they are failures.
     fn get(&self, metric: Metric) -> Option<f64> {
-        let mut values: Vec<f64> = self
+        let values: Vec<f64> = self
             .metrics
             .iter()
             .filter(|(candidate, _)| *candidate == metric)
             .map(|(_, value)| *value)
             .collect();
-        values.sort_by(f64::total_cmp);
-        let median = values.get(values.len() / 2)?.midpoint(values[(values.len() - 1) / 2]);
-        Some(if matches!(metric, Metric::ClientFailures(..)) { values.iter().sum() } else { median })
+        if values.is_empty() {
+            return None;
+        }
+        Some(match metric {
+            Metric::ClientFailures(..) => values.iter().sum(),
+            _ => Samples::from_iter(values).interpolated_median(),
+        })
     }
 
     fn is_mangrove(&self) -> bool {

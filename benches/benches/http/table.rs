@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use bench::bench::stats::Samples;
 use serde_json::json;
 
 use crate::Options;
@@ -38,10 +39,12 @@ struct SampleSummary {
 
 impl SampleSummary {
     fn from_values(values: impl Iterator<Item = f64>) -> SampleSummary {
-        let mut values: Vec<f64> = values.collect();
-        values.sort_by(f64::total_cmp);
-        let (first, last) = (values[0], values[values.len() - 1]);
-        SampleSummary { min: first, median: values[values.len() / 2], max: last }
+        let samples = Samples::from_iter(values);
+        SampleSummary {
+            min: samples.percentile(0),
+            median: samples.upper_percentile(50),
+            max: samples.percentile(100),
+        }
     }
 
     fn to_json(self) -> serde_json::Value {

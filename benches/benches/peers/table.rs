@@ -3,6 +3,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
+use command::output::format_count;
 use serde_json::{Value, json};
 
 use crate::method::SessionStats;
@@ -65,12 +66,12 @@ impl Row {
             0 => "-".to_owned(),
             differing => format_significant(number as f64 / differing as f64),
         };
-        let (differing, method) = (group_digits(self.differing), self.method.to_owned());
+        let (differing, method) = (format_count(self.differing as u64), self.method.to_owned());
         match &self.outcome {
             Ok(Measurement { bytes, round_trips, rows, cpu }) => [
                 differing,
                 method,
-                group_digits(*bytes),
+                format_count(*bytes as u64),
                 per_key(*bytes),
                 round_trips.to_string(),
                 format_nanos(cpu.as_nanos() as f64),
@@ -100,7 +101,7 @@ impl Report {
 
     pub fn to_text(&self) -> String {
         let mut text = String::new();
-        let keys = group_digits(self.keys);
+        let keys = format_count(self.keys as u64);
         let _ = writeln!(
             text,
             "{keys} keys of 16 bytes on two in-memory replicas. The differing keys are random: half are updated,\nand \
@@ -171,22 +172,10 @@ fn format_columns(rows: &[Vec<String>], left_aligned_column: usize) -> String {
     text
 }
 
-fn group_digits(number: usize) -> String {
-    let digits = number.to_string();
-    let mut grouped = String::new();
-    for (index, digit) in digits.chars().enumerate() {
-        if index > 0 && (digits.len() - index).is_multiple_of(3) {
-            grouped.push(',');
-        }
-        grouped.push(digit);
-    }
-    grouped
-}
-
 /// Formats a number with about three significant digits.
 fn format_significant(number: f64) -> String {
     match number {
-        n if n >= 1_000.0 => group_digits(n.round() as usize),
+        n if n >= 1_000.0 => format_count(n.round() as u64),
         n if n >= 100.0 => format!("{n:.0}"),
         n if n >= 10.0 => format!("{n:.1}"),
         n => format!("{n:.2}"),

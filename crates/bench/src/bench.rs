@@ -12,7 +12,7 @@ mod measure;
 mod nodes;
 mod repair;
 mod scenario;
-mod stats;
+pub mod stats;
 mod work_dir;
 
 use std::future::Future;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::bench::measure::{Measurement, OperationStats, per_second};
+use crate::bench::stats::round_to_hundredths;
 use crate::output::{Colour, Screen, TableCell, format_bytes};
 
 /// The report of one measurement. The serialized field names are part of the `--json` output.
@@ -186,11 +187,6 @@ impl RepairStats {
             if self.finished_during_load { "; it finished before the load did" } else { "" }
         )
     }
-}
-
-/// Rounds to two decimal places. Further digits would be noise.
-pub(super) fn round_to_hundredths(number: f64) -> f64 {
-    (number * 100.0).round() / 100.0
 }
 
 fn format_millis(micros: u64) -> String {

@@ -10,10 +10,11 @@ use client::{RepairOutcome, RepairSession};
 use tokio::time::{Instant, sleep};
 
 use super::args::{Durability, LoadArgs};
-use super::report::{MeasurementReport, RepairStats, round_to_hundredths};
+use super::report::{MeasurementReport, RepairStats};
 use crate::bench::foreground::WARM_UP_DELAY;
 use crate::bench::measure::{LoadSpec, Measurement, StopCondition, measure, per_second};
 use crate::bench::nodes::BenchCluster;
+use crate::bench::stats::round_to_hundredths;
 use crate::error::CliError;
 use crate::output;
 

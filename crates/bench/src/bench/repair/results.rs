@@ -62,7 +62,7 @@ impl SampleSummary {
     /// Returns `None` if `values` is empty. The median of an even count is the mean of the two middle values.
     fn from_values(values: Vec<f64>) -> Option<Self> {
         let samples = (!values.is_empty()).then(|| Samples::from_iter(values))?;
-        let median = (samples.median() + samples.upper_percentile(50)) / 2.0;
+        let median = samples.interpolated_median();
         Some(Self { median, min: samples.percentile(0), max: samples.percentile(100) })
     }
 }

@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 
+use crate::bench::stats::round_to_hundredths;
 use crate::error::CliError;
 use crate::output::{self, Screen, TableCell};
 
@@ -20,7 +21,7 @@ pub(crate) struct ResultRow {
 
 impl ResultRow {
     pub(crate) fn new(name: &'static str, value: f64, unit: &'static str) -> Self {
-        Self { name, value: (value * 100.0).round() / 100.0, unit, note: String::new() }
+        Self { name, value: round_to_hundredths(value), unit, note: String::new() }
     }
 
     pub(crate) fn with_note(mut self, note: impl Into<String>) -> Self {
