@@ -15,50 +15,27 @@
 //! - **OpenAPI.** `/openapi.json` is generated from the response types, and docs/reference/http-fields.md is generated
 //!   from `/openapi.json`.
 
-mod accept;
-mod access;
-mod access_tokens;
-mod app;
-mod batch;
-mod body;
-mod budget;
-mod cluster;
 mod dashboard;
-mod discovery;
-mod followers;
-mod forward;
-mod forwarded_redis;
-mod history;
-mod kv;
-mod list;
-mod metrics;
-mod middleware;
+mod handlers;
 mod openapi;
-mod options;
 mod problem;
-mod read_limit;
-mod reports;
-mod roster;
-mod routes;
-mod server;
-mod target;
-mod transfer;
-mod tree;
-mod update;
-mod watch;
+mod request;
+mod response;
+mod router;
+mod state;
 pub mod websocket;
 
 pub use api::operations::BATCH_OPERATIONS_MAX;
 
-pub use app::{RouterOptions, router};
+pub use handlers::metrics::{METRICS, MetricGroup, table as metric};
+pub use handlers::transfer::{EXPORT_MEDIA_TYPE, IMPORT_BYTES_MAX};
+pub use handlers::watch::LONG_POLL_TIMEOUT_MAX;
 pub use listener::{ClientDrain, RequestLimits, ServeOptions};
-pub use metrics::{METRICS, MetricGroup, table as metric};
-pub use middleware::AllowedHosts;
-pub use options::{ParseDurationError, parse_duration};
 pub use problem::ProblemKind;
-pub use server::{port, serve};
-pub use transfer::{EXPORT_MEDIA_TYPE, IMPORT_BYTES_MAX};
-pub use watch::LONG_POLL_TIMEOUT_MAX;
+pub use request::options::{ParseDurationError, parse_duration};
+pub use router::middleware::AllowedHosts;
+pub use router::server::{port, serve};
+pub use state::app::{RouterOptions, router};
 
 /// The maximum size of a batch request. It is large enough for one base64-encoded value of the maximum size.
 pub const BATCH_BYTES_MAX: usize = 32 * 1024 * 1024;

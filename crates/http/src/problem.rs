@@ -13,8 +13,8 @@ use service::{
     TIMEOUT_MAX, ValidationError, to_sentence,
 };
 
-use crate::access::unauthorized;
-use crate::options::{COPIES, write_precondition_failed};
+use crate::request::access::unauthorized;
+use crate::request::options::{COPIES, write_precondition_failed};
 
 /// The maximum length of a request target that is echoed in a problem's `instance` field.
 const INSTANCE_BYTES_MAX: usize = 2_048;

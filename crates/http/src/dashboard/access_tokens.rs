@@ -7,8 +7,8 @@ use service::{Access, AccessToken, Service};
 
 use super::format::{display_name, percent_encode, time_ago, time_until};
 use super::{PageResult, now_ms};
-use crate::app::App;
-use crate::target::Query;
+use crate::request::target::Query;
+use crate::state::app::App;
 
 const TOKENS_PER_PAGE: usize = 100;
 

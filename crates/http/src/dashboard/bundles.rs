@@ -11,8 +11,8 @@ use service::{Access, ListRequest, ListRow, ReadOptions, ReportCounts, ReportsRe
 
 use super::PageResult;
 use super::format::{duration, format_count, percent_encode};
-use crate::app::App;
-use crate::target::Query;
+use crate::request::target::Query;
+use crate::state::app::App;
 
 const AGENTS_PER_PAGE: usize = 200;
 const BUNDLES_MAX: usize = 100;

@@ -66,14 +66,14 @@ use service::{
 
 use self::overview::{OverviewData, render_overview};
 pub(crate) use self::sign_in::{handle_unauthenticated, sign_in, sign_in_page};
-use crate::access::redact_problem;
-use crate::app::App;
-use crate::list::check_key_length;
-use crate::middleware::AdmittedRequest;
+use crate::handlers::list::check_key_length;
+use crate::handlers::tree;
 use crate::problem::{Problem, ProblemKind};
-use crate::routes::route_not_found;
-use crate::target::{self, Query};
-use crate::tree;
+use crate::request::access::redact_problem;
+use crate::request::target::{self, Query};
+use crate::router::middleware::AdmittedRequest;
+use crate::router::routes::route_not_found;
+use crate::state::app::App;
 
 /// The interval between updates of an open overview page.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -207,7 +207,7 @@ async fn differences_page<S: Service>(app: &App<S>, parts: &Parts, access: &Acce
 }
 
 async fn followers_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
-    let request = crate::roster::parse_request(&parts.uri, roster::FOLLOWERS_PER_PAGE)?;
+    let request = crate::handlers::roster::parse_request(&parts.uri, roster::FOLLOWERS_PER_PAGE)?;
     let view = app.service.list_followers(access, &request)?;
     Ok(("Followers".to_owned(), roster::render_page(&view, &request.filter)))
 }
@@ -255,7 +255,8 @@ async fn conflicts_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access
 async fn key_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
     let mut query = Query::parse(parts.uri.query(), &["key", "start"])?;
     let key: Key = target::key_from_bytes(query.take("key").unwrap_or_default())?;
-    let start = crate::roster::take_parsed(&mut query, "start", "a number", |text| text.parse().ok())?;
+    let start =
+        crate::handlers::roster::take_parsed(&mut query, "start", "a number", |text| text.parse().ok())?;
     // The history comes first, so that the value's memory is not held while other members respond.
     let history = history::section(&app.service, access, &key, start).await;
     let options = ReadOptions { siblings: SiblingSelection::All, ..ReadOptions::default() };

@@ -13,12 +13,12 @@ use axum::response::Response;
 use maud::{Markup, html};
 use service::Service;
 
-use crate::access::{CHALLENGE, set_cookie_header};
-use crate::app::App;
-use crate::body::{BodyGuard, BodyLimits};
 use crate::problem::{Problem, ProblemKind};
-use crate::routes::route_not_found;
-use crate::target::{NoQuery, Query};
+use crate::request::access::{CHALLENGE, set_cookie_header};
+use crate::request::body::{BodyGuard, BodyLimits};
+use crate::request::target::{NoQuery, Query};
+use crate::router::routes::route_not_found;
+use crate::state::app::App;
 
 use super::{TABS, asset_response, html_response, render_anonymous_page};
 

@@ -13,7 +13,7 @@ use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::Response;
 
 use crate::problem::{Problem, ProblemKind};
-use crate::target::NoQuery;
+use crate::request::target::NoQuery;
 
 const DOCUMENT: &str = include_str!("openapi.json");
 
@@ -110,8 +110,8 @@ mod tests {
 
     use super::builder::{Endpoint, tag};
     use super::*;
-    use crate::access::AuthRequirement;
-    use crate::routes::ROUTES;
+    use crate::request::access::AuthRequirement;
+    use crate::router::routes::ROUTES;
 
     /// The name of the security scheme for access tokens.
     const SECURITY_SCHEME: &str = "token";
@@ -128,22 +128,22 @@ mod tests {
     /// Generates the document from the `spec` modules and the response types.
     fn build_document() -> OpenApi {
         let operations = [
-            crate::kv::spec::operations(),
-            crate::update::spec::operations(),
-            crate::list::spec::operations(),
-            crate::batch::spec::operations(),
-            crate::watch::spec::operations(),
-            crate::discovery::spec::operations(),
-            crate::transfer::spec::operations(),
-            crate::history::spec::operations(),
-            crate::cluster::spec::operations(),
-            crate::followers::spec::operations(),
-            crate::roster::spec::operations(),
-            crate::reports::spec::operations(),
-            crate::tree::spec::operations(),
-            crate::access_tokens::spec::operations(),
+            crate::handlers::kv::spec::operations(),
+            crate::handlers::update::spec::operations(),
+            crate::handlers::list::spec::operations(),
+            crate::handlers::batch::spec::operations(),
+            crate::handlers::watch::spec::operations(),
+            crate::handlers::discovery::spec::operations(),
+            crate::handlers::transfer::spec::operations(),
+            crate::handlers::history::spec::operations(),
+            crate::handlers::cluster::spec::operations(),
+            crate::handlers::followers::spec::operations(),
+            crate::handlers::roster::spec::operations(),
+            crate::handlers::reports::spec::operations(),
+            crate::handlers::tree::spec::operations(),
+            crate::handlers::access_tokens::spec::operations(),
             crate::dashboard::spec::operations(),
-            crate::metrics::spec::operations(),
+            crate::handlers::metrics::spec::operations(),
             crate::openapi::spec::operations(),
         ];
         let mut schemas = builder::collect_schemas::<api::Problem>();
@@ -154,7 +154,7 @@ mod tests {
             schemas.extend(referenced_schemas);
             paths = paths.path(path, utoipa::openapi::PathItem::new(method, operation));
         }
-        crate::access_tokens::spec::add_right_fields(&mut schemas);
+        crate::handlers::access_tokens::spec::add_right_fields(&mut schemas);
         schemas.iter_mut().for_each(|(_, schema)| remove_unknown_variant(schema));
         schemas.iter_mut().for_each(|(_, schema)| flatten_all_of(schema));
         let bearer = HttpBuilder::new().scheme(HttpAuthScheme::Bearer);

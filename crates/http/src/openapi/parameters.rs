@@ -7,7 +7,7 @@ use utoipa::openapi::schema::{AnyOfBuilder, ObjectBuilder, Type};
 use utoipa::openapi::{KnownFormat, RefOr, Required, Schema, SchemaFormat};
 
 use crate::LIST_LIMIT_MAX;
-use crate::options::REPLICA_COUNT_MAX;
+use crate::request::options::REPLICA_COUNT_MAX;
 use model::KEY_BYTES_MAX;
 use service::{ACCESS_TOKEN_NAME_BYTES_MAX, CONTENT_TYPE_BYTES_MAX, FOLLOW_PROTOCOL};
 

@@ -12,11 +12,11 @@ use bytes::Bytes;
 use model::{Action, Key, Part};
 use service::{Access, KeyState, Service, ServiceError, UpdateRequest, UpdateResponse, WriteOptions};
 
-use crate::app::App;
-use crate::forward::Forwarding;
-use crate::kv::{KeyRequest, response_with_status, set_context_header, set_expires_header};
-use crate::options::{self, SIBLINGS, TYPE, parse_duration};
+use crate::handlers::forward::Forwarding;
+use crate::handlers::kv::{KeyRequest, response_with_status, set_context_header, set_expires_header};
 use crate::problem::{Problem, ProblemKind, bad_ttl, key_not_found};
+use crate::request::options::{self, SIBLINGS, TYPE, parse_duration};
+use crate::state::app::App;
 
 /// The reason why a context token is refused.
 pub(crate) const CONTEXT_TOKEN_REFUSAL: &str =
@@ -167,7 +167,7 @@ pub(crate) async fn respond<S: Service>(
     headers.insert(SIBLINGS, HeaderValue::from(key_state.sibling_count));
     set_expires_header(headers, key_state.expires_ms);
     set_context_header(headers, key_state.context)?;
-    crate::forward::set_dot_header(headers, key_state.dot);
+    crate::handlers::forward::set_dot_header(headers, key_state.dot);
     Ok(response)
 }
 
@@ -175,7 +175,7 @@ pub(crate) async fn respond<S: Service>(
 pub(crate) mod spec {
     use utoipa::openapi::Required;
 
-    use crate::kv::spec::{
+    use crate::handlers::kv::spec::{
         CONTEXT, ETAG, EXPIRES, KEY_PROBLEMS, QUORUM_PROBLEMS, SIBLINGS, TYPE, WRITE_PROBLEMS,
     };
     use crate::openapi::builder::*;

@@ -7,14 +7,14 @@ use axum::http::{HeaderValue, header};
 use axum::response::Response;
 use service::{FORWARDED_REDIS_MEDIA_TYPE, Service};
 
-use crate::app::App;
-use crate::body::{BodyGuard, BodyLimits};
-use crate::forward::Forwarding;
-use crate::middleware::AdmittedRequest;
+use crate::handlers::forward::Forwarding;
 use crate::problem::{Problem, ProblemKind};
-use crate::routes::route_not_found;
-use crate::server::ClientInfo;
-use crate::target::NoQuery;
+use crate::request::body::{BodyGuard, BodyLimits};
+use crate::request::target::NoQuery;
+use crate::router::middleware::AdmittedRequest;
+use crate::router::routes::route_not_found;
+use crate::router::server::ClientInfo;
+use crate::state::app::App;
 
 /// The largest command fits, together with the smaller ones before it.
 const BODY_BYTES_MAX: usize = 34 << 20;

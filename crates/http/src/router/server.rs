@@ -22,7 +22,7 @@ use tokio::net::TcpListener;
 use tower::Service;
 
 use crate::problem::{Problem, ProblemKind};
-use crate::read_limit::ReadLimit;
+use crate::router::read_limit::ReadLimit;
 
 /// The size limit of a connection's read buffer. If the request line and headers do not fit, the response is
 /// 431.

@@ -11,14 +11,14 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use service::{FOLLOW_FEATURES_HEADER, FOLLOW_PROTOCOL, Service};
 
-use crate::access::bearer_token;
-use crate::app::{App, json_response};
-use crate::body::{JsonBody, JsonFields, bad_field};
-use crate::forward::describe_seed;
-use crate::middleware::AdmittedRequest;
-use crate::options::list_header_items;
+use crate::handlers::forward::describe_seed;
 use crate::problem::{Problem, ProblemKind};
-use crate::target::NoQuery;
+use crate::request::access::bearer_token;
+use crate::request::body::{JsonBody, JsonFields, bad_field};
+use crate::request::options::list_header_items;
+use crate::request::target::NoQuery;
+use crate::router::middleware::AdmittedRequest;
+use crate::state::app::{App, json_response};
 use crate::websocket::{self, WebSocket};
 
 const FEATURES_MAX: usize = 64;

@@ -22,13 +22,13 @@ use service::{
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::accept::{accepts_explicitly, with_vary_accept};
-use crate::app::App;
-use crate::middleware::AdmittedRequest;
-use crate::options::{parse_duration, single_header};
+use crate::handlers::{forward, list};
 use crate::problem::{Problem, ProblemKind};
-use crate::target::Query;
-use crate::{forward, list};
+use crate::request::accept::{accepts_explicitly, with_vary_accept};
+use crate::request::options::{parse_duration, single_header};
+use crate::request::target::Query;
+use crate::router::middleware::AdmittedRequest;
+use crate::state::app::App;
 
 /// The maximum `wait` of a long poll.
 pub const LONG_POLL_TIMEOUT_MAX: Duration = Duration::from_secs(600);

@@ -20,13 +20,13 @@ use service::{
     Service, ServiceError,
 };
 
-use crate::access::extract_access_token;
-use crate::app::App;
-use crate::body::empty_body_without_length;
-use crate::middleware::AdmittedRequest;
-use crate::options::{CLUSTER, CONTEXT, HOPS, TRACE_PARENT, list_header_items, single_header};
 use crate::problem::{Problem, ProblemKind};
-use crate::target::without_param;
+use crate::request::access::extract_access_token;
+use crate::request::body::empty_body_without_length;
+use crate::request::options::{CLUSTER, CONTEXT, HOPS, TRACE_PARENT, list_header_items, single_header};
+use crate::request::target::without_param;
+use crate::router::middleware::AdmittedRequest;
+use crate::state::app::App;
 
 /// The maximum number of followers that may forward one request. A seed can be a follower too, so wrong
 /// settings can form a loop.
@@ -37,7 +37,7 @@ const DOT: HeaderName = HeaderName::from_static("mangrove-dot");
 
 /// The request headers that are forwarded unchanged.
 const REQUEST_HEADERS: [HeaderName; 8] = [
-    crate::access::IMPORT,
+    crate::request::access::IMPORT,
     header::IF_MATCH,
     header::IF_NONE_MATCH,
     CONTEXT,

@@ -8,14 +8,14 @@ use axum::http::Uri;
 use axum::response::Response;
 use service::Service;
 
-use crate::app::{App, json_response};
-use crate::body::{JsonBody, JsonFields, bad_field};
-use crate::list::check_key_length;
-use crate::middleware::AdmittedRequest;
-use crate::options::{parse_duration, parse_timeout};
+use crate::handlers::list::check_key_length;
+use crate::handlers::roster::take_parsed;
 use crate::problem::{Problem, ProblemKind};
-use crate::roster::take_parsed;
-use crate::target::{NoQuery, Query, key_from_bytes};
+use crate::request::body::{JsonBody, JsonFields, bad_field};
+use crate::request::options::{parse_duration, parse_timeout};
+use crate::request::target::{NoQuery, Query, key_from_bytes};
+use crate::router::middleware::AdmittedRequest;
+use crate::state::app::{App, json_response};
 
 pub(crate) async fn list<S: Service>(
     State(app): State<Arc<App<S>>>,

@@ -20,17 +20,17 @@ use service::{
 };
 
 use self::parse::{deserialize_operations, parse_operation};
-use crate::access::redact_problem;
-use crate::app::{App, json_response};
-use crate::body::{BodyGuard, BodyLimits};
-use crate::budget::reserve_response_memory;
-use crate::forward::Forwarding;
-use crate::list::{NDJSON, append_json_line, is_ndjson, to_content};
-use crate::middleware::AdmittedRequest;
-use crate::options::{self, CONTEXT, COPIES, SIBLINGS, parse_replica_count, parse_timeout};
+use crate::handlers::forward::Forwarding;
+use crate::handlers::list::{NDJSON, append_json_line, is_ndjson, to_content};
+use crate::handlers::update::{UpdateKind, Updated};
 use crate::problem::{Problem, ProblemKind, key_not_found, overloaded};
-use crate::target::Query;
-use crate::update::{UpdateKind, Updated};
+use crate::request::access::redact_problem;
+use crate::request::body::{BodyGuard, BodyLimits};
+use crate::request::options::{self, CONTEXT, COPIES, SIBLINGS, parse_replica_count, parse_timeout};
+use crate::request::target::Query;
+use crate::response::budget::reserve_response_memory;
+use crate::router::middleware::AdmittedRequest;
+use crate::state::app::{App, json_response};
 use crate::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
 
 /// The approximate memory of a parsed operation and its result, without the key and the value.

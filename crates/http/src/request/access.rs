@@ -16,7 +16,7 @@ use service::{Access, AccessError, REDACTED_DETAIL};
 use tokio::runtime::Handle;
 
 use crate::problem::{Problem, ProblemKind};
-use crate::server::ClientInfo;
+use crate::router::server::ClientInfo;
 
 /// Returns the name of the access token cookie. With HTTPS, the `__Host-` prefix makes browsers accept the
 /// cookie only from this exact host, and not from other hosts in its domain.

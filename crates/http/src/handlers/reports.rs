@@ -8,12 +8,12 @@ use axum::http::Uri;
 use axum::response::Response;
 use service::{ReportsRequest, Service};
 
-use crate::app::{App, json_response};
-use crate::body::{JsonBody, bad_field, strip_bom};
-use crate::forward::Forwarding;
-use crate::middleware::AdmittedRequest;
+use crate::handlers::forward::Forwarding;
 use crate::problem::{Problem, ProblemKind};
-use crate::target::{NoQuery, Query};
+use crate::request::body::{JsonBody, bad_field, strip_bom};
+use crate::request::target::{NoQuery, Query};
+use crate::router::middleware::AdmittedRequest;
+use crate::state::app::{App, json_response};
 
 /// Returns the name at `position` after `/v1/reports/`.
 fn name_in_path(uri: &Uri, position: usize) -> Result<String, Problem> {

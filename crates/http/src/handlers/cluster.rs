@@ -9,11 +9,11 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use service::{ClusterView, DRILL_DURATION_MAX, DRILL_DURATION_MIN, Readiness, Service, to_sentence};
 
-use crate::app::{App, json_response};
-use crate::body::{JsonBody, JsonFields};
-use crate::middleware::AdmittedRequest;
 use crate::problem::{Problem, ProblemKind};
-use crate::target::NoQuery;
+use crate::request::body::{JsonBody, JsonFields};
+use crate::request::target::NoQuery;
+use crate::router::middleware::AdmittedRequest;
+use crate::state::app::{App, json_response};
 
 /// Returns this node's view of the cluster.
 pub(crate) async fn cluster<S: Service>(

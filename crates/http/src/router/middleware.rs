@@ -21,17 +21,18 @@ use listener::LogThrottle;
 use service::{Access, Service, ServiceHandle, TracedRequest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::access::{self, AuditGuard, AuthRequirement};
-use crate::app::App;
-use crate::body::SharedBody;
-use crate::budget::reserve_response_memory;
-use crate::metrics::RequestKind;
-use crate::options::{self, TRACE_PARENT, single_header};
+use crate::dashboard;
+use crate::handlers::metrics::RequestKind;
+use crate::handlers::watch;
 use crate::problem::{Problem, ProblemKind, overloaded};
-use crate::routes::Route;
-use crate::server::ClientInfo;
-use crate::target::TARGET_BYTES_MAX;
-use crate::{dashboard, watch};
+use crate::request::access::{self, AuditGuard, AuthRequirement};
+use crate::request::body::SharedBody;
+use crate::request::options::{self, TRACE_PARENT, single_header};
+use crate::request::target::TARGET_BYTES_MAX;
+use crate::response::budget::reserve_response_memory;
+use crate::router::routes::Route;
+use crate::router::server::ClientInfo;
+use crate::state::app::App;
 
 /// The maximum total size of a request's headers.
 const HEADER_BYTES_MAX: usize = 32 * 1024;
@@ -131,8 +132,11 @@ async fn admit_and_run<S: Service>(
     if route.auth != AuthRequirement::Probe {
         app.options.allowed_hosts.check(&parts)?;
     }
-    crate::forward::check_cluster(app, &parts.headers)?;
-    crate::forward::check_majority(app, crate::forward::requires_majority(&parts.headers))?;
+    crate::handlers::forward::check_cluster(app, &parts.headers)?;
+    crate::handlers::forward::check_majority(
+        app,
+        crate::handlers::forward::requires_majority(&parts.headers),
+    )?;
     let _permit = match route.auth {
         AuthRequirement::Probe => None,
         AuthRequirement::SignIn => Some(try_acquire_permit(&app.sign_in_permits)?),

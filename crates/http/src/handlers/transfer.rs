@@ -9,13 +9,13 @@ use axum::response::Response;
 use model::{ExportEntry, ExportHeader, ExportItem, ExportReader, Hlc};
 use service::{Author, ImportRequest, RecoveryRequest, Service};
 
-use crate::app::{App, json_response};
-use crate::body::{BodyGuard, BodyLimits, empty_body_without_length};
-use crate::list::check_key_length;
-use crate::middleware::AdmittedRequest;
+use crate::handlers::list::check_key_length;
 use crate::problem::{Problem, ProblemKind};
-use crate::server::TolerateSlowReader;
-use crate::target::Query;
+use crate::request::body::{BodyGuard, BodyLimits, empty_body_without_length};
+use crate::request::target::Query;
+use crate::router::middleware::AdmittedRequest;
+use crate::router::server::TolerateSlowReader;
+use crate::state::app::{App, json_response};
 
 /// The media type of an export.
 pub const EXPORT_MEDIA_TYPE: &str = "application/vnd.mangrove.export";
@@ -176,7 +176,12 @@ pub(crate) mod spec {
         OperationSpec::new("export", "Export entries", description)
             .tag(tag::BULK)
             .parameters([params::prefix_param()])
-            .response(StatusCode::OK, "The entries.", &[crate::kv::spec::AS_OF], [bytes(EXPORT_MEDIA_TYPE)])
+            .response(
+                StatusCode::OK,
+                "The entries.",
+                &[crate::handlers::kv::spec::AS_OF],
+                [bytes(EXPORT_MEDIA_TYPE)],
+            )
             .problems(&[COMMON_PROBLEMS])
     }
 

@@ -7,10 +7,10 @@ use axum::http::Uri;
 use axum::response::Response;
 use service::{Service, TreePath};
 
-use crate::app::{App, json_response};
-use crate::middleware::AdmittedRequest;
 use crate::problem::{Problem, ProblemKind};
-use crate::target::NoQuery;
+use crate::request::target::NoQuery;
+use crate::router::middleware::AdmittedRequest;
+use crate::state::app::{App, json_response};
 
 /// The number of hexadecimal digits in a token (a key's 64-bit hash position).
 const TOKEN_HEX_DIGITS: usize = 16;

@@ -13,16 +13,17 @@ use axum::routing::{MethodFilter, MethodRouter, on};
 use futures_util::future::BoxFuture;
 use service::Service;
 
-use crate::access::AuthRequirement;
-use crate::app::App;
-use crate::metrics::{self, RequestKind};
-use crate::middleware::handle_request;
-use crate::problem::{Problem, ProblemKind};
-use crate::target::has_any_param;
-use crate::{
-    access_tokens, batch, cluster, dashboard, discovery, followers, history, kv, list, openapi, reports,
-    roster, transfer, tree, update, watch,
+use crate::handlers::metrics::{self, RequestKind};
+use crate::handlers::{
+    access_tokens, batch, cluster, discovery, followers, history, kv, list, reports, roster, transfer, tree,
+    update, watch,
 };
+use crate::problem::{Problem, ProblemKind};
+use crate::request::access::AuthRequirement;
+use crate::request::target::has_any_param;
+use crate::router::middleware::handle_request;
+use crate::state::app::App;
+use crate::{dashboard, openapi};
 
 /// Defines `ROUTES` and `with_handlers`. Each row has a method, a path, an `AuthRequirement`, a `RequestKind`
 /// for metrics, a handler and, optionally, a `Route` builder method.
@@ -80,7 +81,7 @@ routes! {
     POST   "/v1/drills"            Admin          Cluster     cluster::isolate::<S>;
     // A follower upgrades its connection at `/v1/follow`.
     GET    "/v1/follow"            Follower       Cluster     followers::follow::<S>;
-    POST   "/v1/follow/redis"      KeyAccess      Batch       crate::forwarded_redis::run::<S>, undocumented();
+    POST   "/v1/follow/redis"      KeyAccess      Batch       crate::handlers::forwarded_redis::run::<S>, undocumented();
     GET    "/v1/followers"         AnyAccessToken Cluster     followers::followers::<S>;
     GET    "/v1/followers/roster"  AnyAccessToken Cluster     roster::list::<S>;
     GET    "/v1/followers/wait"    AnyAccessToken Wait        roster::wait::<S>;

@@ -23,9 +23,9 @@ use service::Service;
 use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::app::App;
-use crate::middleware::AdmittedRequest;
 use crate::problem::{Problem, ProblemKind, overloaded, value_too_large};
+use crate::router::middleware::AdmittedRequest;
+use crate::state::app::App;
 
 /// The maximum number of bytes to drain from the body of a rejected request. Draining lets the client receive
 /// the response instead of a connection reset.

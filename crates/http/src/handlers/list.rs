@@ -28,18 +28,19 @@ use service::{
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep};
 
-use crate::accept::{self, with_vary_accept};
-use crate::access::redact_problem;
-use crate::app::{App, json_response};
-use crate::body::empty_body_without_length;
-use crate::budget::{BUDGETED_RESPONSE_BYTES_MIN, budgeted_chunk};
-use crate::forward::Forwarding;
-use crate::middleware::AdmittedRequest;
-use crate::options::{CONTEXT, parse_write_options};
+use crate::handlers::forward::Forwarding;
+use crate::handlers::kv;
 use crate::problem::{Problem, ProblemKind};
-use crate::server::ClientInfo;
-use crate::target::{Query, has_any_param};
-use crate::{LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX, kv};
+use crate::request::accept::{self, with_vary_accept};
+use crate::request::access::redact_problem;
+use crate::request::body::empty_body_without_length;
+use crate::request::options::{CONTEXT, parse_write_options};
+use crate::request::target::{Query, has_any_param};
+use crate::response::budget::{BUDGETED_RESPONSE_BYTES_MIN, budgeted_chunk};
+use crate::router::middleware::AdmittedRequest;
+use crate::router::server::ClientInfo;
+use crate::state::app::{App, json_response};
+use crate::{LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX};
 
 const LIST_PARAMETERS: [&str; 9] =
     ["prefix", "start", "end", "limit", "reverse", "delimiter", "keys", "values", "count"];

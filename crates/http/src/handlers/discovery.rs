@@ -12,11 +12,11 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 use service::{ListRequest, ListRow, Service};
 
-use crate::app::App;
-use crate::list::check_key_length;
-use crate::middleware::AdmittedRequest;
+use crate::handlers::list::check_key_length;
 use crate::problem::{Problem, ProblemKind};
-use crate::target::Query;
+use crate::request::target::Query;
+use crate::router::middleware::AdmittedRequest;
+use crate::state::app::App;
 
 const PAGE_KEYS: usize = 256;
 /// A larger value is not parsed.

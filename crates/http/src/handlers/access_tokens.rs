@@ -15,12 +15,12 @@ use service::{
     check_prefix_count,
 };
 
-use crate::app::{App, json_response};
-use crate::body::{JsonBody, JsonFields, bad_field};
-use crate::middleware::AdmittedRequest;
-use crate::options::parse_duration;
 use crate::problem::{Problem, ProblemKind, bad_ttl};
-use crate::target::NoQuery;
+use crate::request::body::{JsonBody, JsonFields, bad_field};
+use crate::request::options::parse_duration;
+use crate::request::target::NoQuery;
+use crate::router::middleware::AdmittedRequest;
+use crate::state::app::{App, json_response};
 
 /// The fields of a request to create an access token.
 const FIELDS: &[&str] = &["name", "read", "write", "admin", "follow", "report", "ttl"];

@@ -30,10 +30,10 @@ use service::{
 use self::table::*;
 pub use self::table::{METRICS, MetricGroup};
 use self::table::{PROBLEMS, REQUEST_DURATION, REQUESTS, REQUESTS_IN_FLIGHT, REQUESTS_MAX};
-use crate::app::App;
-use crate::middleware::AdmittedRequest;
 use crate::problem::{Problem, ProblemKind};
-use crate::target::NoQuery;
+use crate::request::target::NoQuery;
+use crate::router::middleware::AdmittedRequest;
+use crate::state::app::App;
 
 const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 

@@ -17,7 +17,7 @@ use service::{CONTENT_TYPE_BYTES_MAX, ReadOptions, ValidationError, WriteOptions
 use thiserror::Error;
 
 use crate::problem::{Problem, ProblemKind};
-use crate::target::Query;
+use crate::request::target::Query;
 
 /// The maximum value of `w` (the number of members that must store a write) and of `r` (the number that must
 /// respond to a read).

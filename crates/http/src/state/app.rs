@@ -12,13 +12,13 @@ use listener::{BudgetReservation, ClientDrain, RequestLimits};
 use service::{Access, AccessError, Service, ServiceHandle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::access::{self, AuditLog, AuthRequirement};
-use crate::body::{BodyLimits, RequestBody};
-use crate::metrics::RequestMetrics;
-use crate::middleware::{AllowedHosts, AuthFailureLog};
-use crate::options::{AS_OF, STALE, timestamp_header};
+use crate::handlers::metrics::RequestMetrics;
 use crate::problem::{Problem, overloaded};
-use crate::routes::build_routes;
+use crate::request::access::{self, AuditLog, AuthRequirement};
+use crate::request::body::{BodyLimits, RequestBody};
+use crate::request::options::{AS_OF, STALE, timestamp_header};
+use crate::router::middleware::{AllowedHosts, AuthFailureLog};
+use crate::router::routes::build_routes;
 
 /// The maximum number of concurrent sign-in requests. Anyone can send them without authentication, so they
 /// have a separate limit and cannot use up the permits of other requests.

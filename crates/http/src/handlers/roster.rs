@@ -9,12 +9,12 @@ use axum::http::Uri;
 use axum::response::Response;
 use service::{FollowersWaitRequest, ROSTER_PAGE_MAX, RosterRequest, Service};
 
-use crate::app::{App, json_response};
-use crate::body::{JsonBody, JsonFields};
-use crate::middleware::AdmittedRequest;
-use crate::options::parse_duration;
 use crate::problem::{Problem, ProblemKind};
-use crate::target::{NoQuery, Query};
+use crate::request::body::{JsonBody, JsonFields};
+use crate::request::options::parse_duration;
+use crate::request::target::{NoQuery, Query};
+use crate::router::middleware::AdmittedRequest;
+use crate::state::app::{App, json_response};
 
 const WAIT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 const WAIT_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);

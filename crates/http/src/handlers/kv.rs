@@ -22,19 +22,19 @@ use service::{
     SiblingData, rfc3339,
 };
 
-use crate::accept::{self, with_vary_accept};
-use crate::access::AuthRequirement;
-use crate::app::{App, json_response};
-use crate::body::{BodyGuard, empty_body_without_length};
-use crate::forward::Forwarding;
-use crate::middleware::AdmittedRequest;
-use crate::options::{
+use crate::handlers::forward::Forwarding;
+use crate::handlers::update::{self, Update};
+use crate::handlers::watch::{self, LongPoll};
+use crate::problem::{Problem, ProblemKind, bad_ttl, key_not_found};
+use crate::request::accept::{self, with_vary_accept};
+use crate::request::access::AuthRequirement;
+use crate::request::body::{BodyGuard, empty_body_without_length};
+use crate::request::options::{
     self, CONTEXT, EXPIRES, SIBLINGS, parse_duration, parse_etags, read_precondition_failed,
 };
-use crate::problem::{Problem, ProblemKind, bad_ttl, key_not_found};
-use crate::target::{self, Query};
-use crate::update::{self, Update};
-use crate::watch::{self, LongPoll};
+use crate::request::target::{self, Query};
+use crate::router::middleware::AdmittedRequest;
+use crate::state::app::{App, json_response};
 
 /// The approximate number of headers in a response.
 const HEADER_CAPACITY: usize = 12;
@@ -125,7 +125,7 @@ pub(crate) async fn put<S: Service>(
     headers.insert(SIBLINGS, HeaderValue::from(put_response.sibling_count));
     set_expires_header(headers, put_response.expires_ms);
     set_context_header(headers, put_response.context)?;
-    crate::forward::set_dot_header(headers, put_response.dot);
+    crate::handlers::forward::set_dot_header(headers, put_response.dot);
     Ok(response)
 }
 

@@ -12,10 +12,10 @@ use model::{Key, Preconditions, prefix_from_percent};
 use service::{BatchOperation, CONTENT_TYPE_BYTES_MAX, DeleteRequest, PutRequest, WriteOptions, to_sentence};
 
 use super::{BatchFormat, OperationMeta, too_many_operations};
-use crate::body::strip_bom;
-use crate::options::{check_content_type, parse_duration, to_part};
+use crate::handlers::update::{CONTEXT_TOKEN_REFUSAL, InvalidUpdate, Update};
 use crate::problem::{Problem, ProblemKind, bad_ttl};
-use crate::update::{CONTEXT_TOKEN_REFUSAL, InvalidUpdate, Update};
+use crate::request::body::strip_bom;
+use crate::request::options::{check_content_type, parse_duration, to_part};
 
 const EXAMPLE_OPERATION: &str = "{\"op\": \"put\", \"key\": \"a\", \"text\": \"1\"}";
 

@@ -1,0 +1,3 @@
+//! Builds the parts of a response.
+
+pub(crate) mod budget;

@@ -1,0 +1,3 @@
+//! The state that all requests share.
+
+pub(crate) mod app;
