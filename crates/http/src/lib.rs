@@ -1,11 +1,17 @@
 //! Mangrove's HTTP API. It parses requests, calls the node through a [`service::ServiceHandle`] and converts
 //! the results to responses.
 //!
-//! The requests are documented in docs/reference/http.md and docs/reference/http-cluster.md. The table in `routes` maps each
-//! request to its handler. Before the handler runs, `middleware` checks the request's size, host name and
-//! access token, and applies the concurrency limit. The main handlers are in `kv` and `update` (one key), `list` and
-//! `batch` (many keys), `watch` (change notifications) and `transfer` (export and import).
-//! `followers` accepts the connections of followers, and `forward` sends a follower's writes to a member.
+//! The requests are documented in docs/reference/http.md and docs/reference/http-cluster.md. Each row of this table uses
+//! only the rows below it, which `tests/layers.rs` enforces.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `router` | connections, the route table, and the middleware, which checks limits, host names and access tokens |
+//! | `handlers`, `dashboard` | the API, with one module for each topic; the web pages |
+//! | `state`, `openapi` | the service, the limits, the audit log and the metrics; the API's description |
+//! | `request`, `response` | the parsers and the builders that handlers share |
+//! | `problem` | error responses |
+//! | `headers`, [`websocket`] | the names of headers; a follower's link in WebSocket messages |
 //!
 //! - **Keys.** A key is the percent-decoded path after `/v1/kv/`. Slashes and plus signs are part of the key.
 //!   In a query string, however, a plus sign means a space, because URL libraries encode spaces that way.
@@ -17,6 +23,7 @@
 
 mod dashboard;
 mod handlers;
+mod headers;
 mod openapi;
 mod problem;
 mod request;
@@ -26,22 +33,14 @@ mod state;
 pub mod websocket;
 
 pub use api::operations::BATCH_OPERATIONS_MAX;
+pub use listener::{ClientDrain, RequestLimits, ServeOptions};
 
-pub use handlers::metrics::{METRICS, MetricGroup, table as metric};
+pub use handlers::batch::BATCH_BYTES_MAX;
 pub use handlers::transfer::{EXPORT_MEDIA_TYPE, IMPORT_BYTES_MAX};
 pub use handlers::watch::LONG_POLL_TIMEOUT_MAX;
-pub use listener::{ClientDrain, RequestLimits, ServeOptions};
 pub use problem::ProblemKind;
-pub use request::options::{ParseDurationError, parse_duration};
-pub use router::middleware::AllowedHosts;
-pub use router::server::{port, serve};
-pub use state::app::{RouterOptions, router};
-
-/// The maximum size of a batch request. It is large enough for one base64-encoded value of the maximum size.
-pub const BATCH_BYTES_MAX: usize = 32 * 1024 * 1024;
-
-/// The maximum number of keys on one page of a listing.
-pub const LIST_LIMIT_MAX: usize = 1_000;
-
-/// The number of keys on one page of a listing if the client sets no limit.
-pub const LIST_LIMIT_DEFAULT: usize = 100;
+pub use request::host::AllowedHosts;
+pub use request::options::{LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX, ParseDurationError, parse_duration};
+pub use router::{port, router, serve};
+pub use state::app::RouterOptions;
+pub use state::metrics::table::{self as metric, METRICS, MetricGroup};

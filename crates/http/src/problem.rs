@@ -9,12 +9,11 @@ use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use model::Key;
 use service::{
-    ACCESS_TOKEN_NAME_BYTES_MAX, ACCESS_TOKEN_PREFIXES_MAX, HistoryFailure, RefusalKind, ServiceError,
-    TIMEOUT_MAX, ValidationError, to_sentence,
+    ACCESS_TOKEN_NAME_BYTES_MAX, ACCESS_TOKEN_PREFIXES_MAX, AccessError, HistoryFailure, REDACTED_DETAIL,
+    RefusalKind, ServiceError, TIMEOUT_MAX, ValidationError, to_sentence,
 };
 
-use crate::request::access::unauthorized;
-use crate::request::options::{COPIES, write_precondition_failed};
+use crate::headers::{CHALLENGE, CONTEXT, COPIES, SIBLINGS};
 
 /// The maximum length of a request target that is echoed in a problem's `instance` field.
 const INSTANCE_BYTES_MAX: usize = 2_048;
@@ -258,6 +257,19 @@ impl From<ValidationError> for Problem {
     }
 }
 
+impl From<AccessError> for Problem {
+    fn from(error: AccessError) -> Self {
+        let detail = error.to_string();
+        match error {
+            AccessError::Unauthenticated => unauthorized(&detail),
+            AccessError::Forbidden { .. } | AccessError::AccessTokensDisabled => {
+                Problem::new(ProblemKind::Forbidden, detail)
+            }
+            AccessError::ReservedKey => Problem::new(ProblemKind::ReservedKey, detail),
+        }
+    }
+}
+
 impl From<RefusalKind> for ProblemKind {
     fn from(kind: RefusalKind) -> Self {
         match kind {
@@ -429,6 +441,69 @@ fn member_problem(error: &ServiceError) -> Problem {
             "Drills are disabled on this node. Start it with --allow-drills, but only in a test cluster \
              whose HTTP port untrusted clients cannot reach.",
         ),
+    }
+}
+
+/// Hides from non-admins why the node is not serving, because the reason can mention keys and members.
+pub(crate) fn redact_problem(mut problem: Problem, is_admin: bool) -> Problem {
+    if !is_admin && matches!(problem.kind, ProblemKind::NotReady | ProblemKind::WritesStopped) {
+        problem.detail = format!(
+            "This node cannot serve the request now. {REDACTED_DETAIL} Try again, or use another node."
+        )
+        .into();
+    }
+    problem
+}
+
+/// Returns the 401 problem for a missing or invalid access token.
+pub(crate) fn unauthorized(reason: &str) -> Problem {
+    let detail = format!(
+        "{reason}. This node needs an access token: send 'Authorization: Bearer TOKEN', or set \
+         MANGROVE_TOKEN for the command line. `mangrove token operator SECRET-FILE` prints the built-in \
+         admin token of the members, and `mangrove token new` creates more."
+    );
+    Problem::new(ProblemKind::Unauthorized, detail).with_header(header::WWW_AUTHENTICATE, CHALLENGE)
+}
+
+/// Returns the 412 problem for a write whose precondition failed. The response headers describe the key's
+/// current state.
+fn write_precondition_failed(etag: Option<String>, sibling_count: usize, context: Option<String>) -> Problem {
+    let reason = match sibling_count {
+        0 => "There is no value under the key".to_owned(),
+        1 => "The key's value does not satisfy the condition".to_owned(),
+        _ => format!(
+            "The key has {sibling_count} siblings, and If-Match must list them all (GET it with ?siblings=true)"
+        ),
+    };
+    let detail = format!(
+        "{reason}, according to this node. Nothing was stored; GET the key, and write again with the ETag \
+         of the response."
+    );
+    precondition_problem(detail, etag, sibling_count, context)
+}
+
+/// Returns the 412 problem for a read whose `If-Match` failed.
+pub(crate) fn read_precondition_failed(etag: &str, sibling_count: usize) -> Problem {
+    let detail = "The key's value on this node does not match If-Match. GET the key without If-Match to \
+                  read the current value.";
+    precondition_problem(detail.to_owned(), Some(etag.to_owned()), sibling_count, None)
+}
+
+fn precondition_problem(
+    detail: String,
+    etag: Option<String>,
+    sibling_count: usize,
+    context: Option<String>,
+) -> Problem {
+    let to_header_value = |text: String| HeaderValue::from_str(&text).ok();
+    let mut problem = Problem::new(ProblemKind::ConditionFailed, detail)
+        .with_header(SIBLINGS, HeaderValue::from(sibling_count));
+    if let Some(etag) = etag.and_then(|etag| to_header_value(format!("\"{etag}\""))) {
+        problem = problem.with_header(header::ETAG, etag);
+    }
+    match context.and_then(to_header_value) {
+        Some(context_token) => problem.with_header(CONTEXT, context_token),
+        None => problem,
     }
 }
 

@@ -6,7 +6,7 @@ use maud::{Markup, html};
 use service::{Access, AccessToken, Service};
 
 use super::format::{display_name, percent_encode, time_ago, time_until};
-use super::{PageResult, now_ms};
+use super::page::{PageResult, now_ms};
 use crate::request::target::Query;
 use crate::state::app::App;
 

@@ -9,8 +9,8 @@ use maud::{Markup, html};
 use model::Key;
 use service::{Access, ListRequest, ListRow, ReadOptions, ReportCounts, ReportsRequest, Service};
 
-use super::PageResult;
 use super::format::{duration, format_count, percent_encode};
+use super::page::PageResult;
 use crate::request::target::Query;
 use crate::state::app::App;
 

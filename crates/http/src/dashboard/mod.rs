@@ -2,7 +2,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | this file | routing, the page layout, static assets and security headers |
+//! | this file | routing, and loading the data of the pages |
 //! | `overview` | the home page, including its sections on repairs and garbage collection |
 //! | `summary`, `members`, `charts` | the home page's status summary, member tables and charts |
 //! | `followers` | the home page's sections on followers, and on a follower's upstream |
@@ -16,6 +16,7 @@
 //! | `collections` | the tables of hashes and sets |
 //! | `access_tokens` | the list of access tokens, and the forms that create and revoke them |
 //! | `sign_in` | the sign-in form, for nodes that require access tokens |
+//! | `page` | the page layout, static assets and security headers |
 //! | `format` | formatting of numbers, times and keys |
 //!
 //! [`maud`] escapes all content. This matters most for keys and values, which come from untrusted clients.
@@ -39,6 +40,7 @@ mod history;
 mod keys;
 mod members;
 mod overview;
+mod page;
 mod roster;
 mod search;
 mod sign_in;
@@ -46,33 +48,29 @@ mod summary;
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use api::{KeyRange, Show};
 use axum::body::Body;
 use axum::extract::{Request, State};
+use axum::http::StatusCode;
 use axum::http::request::Parts;
-use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use futures_util::future::select;
 use futures_util::stream::unfold;
 use futures_util::{FutureExt, StreamExt};
-use maud::{DOCTYPE, Markup, html};
+use maud::{Markup, html};
 use model::{Key, SiblingSelection};
 use service::{
-    Access, AccessError, ListPage, ListRequest, ListRow, NodeView, ReadOptions, RosterRequest, Service,
-    ServiceHandle,
+    Access, AccessError, ListPage, ListRequest, ListRow, ReadOptions, RosterRequest, Service, ServiceHandle,
 };
 
 use self::overview::{OverviewData, render_overview};
+use self::page::{PageResult, Tab, asset_response, build_response, html_response, now_ms, render_layout};
 pub(crate) use self::sign_in::{handle_unauthenticated, sign_in, sign_in_page};
-use crate::handlers::list::check_key_length;
-use crate::handlers::tree;
-use crate::problem::{Problem, ProblemKind};
-use crate::request::access::redact_problem;
-use crate::request::target::{self, Query};
-use crate::router::middleware::AdmittedRequest;
-use crate::router::routes::route_not_found;
+use crate::problem::{Problem, ProblemKind, redact_problem};
+use crate::request::extensions::AdmittedRequest;
+use crate::request::target::{self, Query, check_key_length, take_parsed};
 use crate::state::app::App;
 
 /// The interval between updates of an open overview page.
@@ -106,7 +104,7 @@ pub(crate) async fn dashboard<S: Service>(
         "key" => (Tab::Keys, key_page(app, parts, access).boxed()),
         "conflicts" => (Tab::Conflicts, conflicts_page(app, parts, access).boxed()),
         "tokens" => (Tab::Tokens, access_tokens::page(app, parts, access).boxed()),
-        name => return asset_response(name).ok_or_else(route_not_found),
+        name => return asset_response(name).ok_or_else(|| app.route_not_found()),
     };
     // The page is rendered last, so that it is not held during a wait before it is charged to the memory budget.
     let node = app.service.cluster_view(access).await?.node;
@@ -123,11 +121,6 @@ pub(crate) async fn dashboard<S: Service>(
 
 fn render_problem(problem: &Problem) -> Markup {
     html! { section { h1 { (problem.kind.title()) } p { (problem.detail) } } }
-}
-
-fn now_ms() -> u64 {
-    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
 async fn load_overview_data<S: Service>(
@@ -186,9 +179,6 @@ fn stream_overview<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> 
     Ok(build_response(StatusCode::OK, body, "text/event-stream", "no-store"))
 }
 
-/// The title and the main content of a page.
-type PageResult = Result<(String, Markup), Problem>;
-
 async fn differences_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
     access.check_admin()?;
     if app.service.is_follower() {
@@ -198,7 +188,7 @@ async fn differences_page<S: Service>(app: &App<S>, parts: &Parts, access: &Acce
     }
     let mut query = Query::parse(parts.uri.query(), &["peer", "range"])?;
     let peer = take_member_name(&mut query, "peer")?;
-    let range = tree::parse_path(&String::from_utf8_lossy(&query.take("range").unwrap_or_default()))?;
+    let range = target::parse_tree_path(&String::from_utf8_lossy(&query.take("range").unwrap_or_default()))?;
     let view = app.service.cluster_view(access).await?;
     let comparison =
         if peer.is_empty() { None } else { Some(app.service.compare(access, peer.clone(), range).await) };
@@ -207,7 +197,7 @@ async fn differences_page<S: Service>(app: &App<S>, parts: &Parts, access: &Acce
 }
 
 async fn followers_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
-    let request = crate::handlers::roster::parse_request(&parts.uri, roster::FOLLOWERS_PER_PAGE)?;
+    let request = crate::request::roster::parse_request(&parts.uri, roster::FOLLOWERS_PER_PAGE)?;
     let view = app.service.list_followers(access, &request)?;
     Ok(("Followers".to_owned(), roster::render_page(&view, &request.filter)))
 }
@@ -255,162 +245,12 @@ async fn conflicts_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access
 async fn key_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
     let mut query = Query::parse(parts.uri.query(), &["key", "start"])?;
     let key: Key = target::key_from_bytes(query.take("key").unwrap_or_default())?;
-    let start =
-        crate::handlers::roster::take_parsed(&mut query, "start", "a number", |text| text.parse().ok())?;
+    let start = take_parsed(&mut query, "start", "a number", |text| text.parse().ok())?;
     // The history comes first, so that the value's memory is not held while other members respond.
     let history = history::section(&app.service, access, &key, start).await;
     let options = ReadOptions { siblings: SiblingSelection::All, ..ReadOptions::default() };
     let entry = app.service.get(access, key.clone(), options).await?;
     Ok((format::display_key(&key), html! { (keys::render_key(&key, entry.as_ref(), now_ms())) (history) }))
-}
-
-// The page layout, static assets and security headers.
-
-const STYLE: &str = include_str!("style.css");
-const SCRIPT: &str = include_str!("script.js");
-const ICON: &str = include_str!("icon.svg");
-
-/// Forbids resources from other origins, inline scripts and styles, and embedding in frames.
-const CONTENT_SECURITY_POLICY: HeaderValue = HeaderValue::from_static(
-    "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; \
-     base-uri 'none'; frame-ancestors 'none'",
-);
-
-/// An item of the navigation bar.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Tab {
-    Overview,
-    Differences,
-    Keys,
-    Conflicts,
-    Followers,
-    Bundles,
-    Tokens,
-}
-
-/// The navigation bar: each tab with its URL path and its label.
-const TABS: [(Tab, &str, &str); 7] = [
-    (Tab::Overview, "/", "Overview"),
-    (Tab::Differences, "/dashboard/differences", "Differences"),
-    (Tab::Keys, "/dashboard/keys", "Keys"),
-    (Tab::Conflicts, "/dashboard/conflicts", "Conflicts"),
-    (Tab::Followers, "/dashboard/followers", "Followers"),
-    (Tab::Bundles, "/dashboard/bundles", "Bundles"),
-    (Tab::Tokens, "/dashboard/tokens", "Tokens"),
-];
-
-fn render_head(title: &str, is_live: bool) -> Markup {
-    html! {
-        head {
-            meta charset="utf-8";
-            meta name="viewport" content="width=device-width";
-            title { (title) }
-            link rel="icon" href=(asset_url("icon.svg", ICON));
-            link rel="stylesheet" href=(asset_url("style.css", STYLE));
-            script src=(asset_url("script.js", SCRIPT)) defer {}
-            @if is_live { noscript { meta http-equiv="refresh" content="10"; } }
-        }
-    }
-}
-
-/// Renders a page for an unauthenticated user. It reveals nothing about the node.
-fn render_anonymous_page(title: &str, main: &Markup) -> Markup {
-    let is_live = false;
-    html! {
-        (DOCTYPE)
-        html lang="en" {
-            (render_head(title, is_live))
-            body { header { p.name { "Mangrove" } } main #main { (main) } }
-        }
-    }
-}
-
-/// Renders a complete page with `main` as its main content. Only the overview updates itself.
-fn render_layout<S: Service>(
-    app: &App<S>,
-    node: &NodeView,
-    access: &Access,
-    tab: Tab,
-    title: &str,
-    main: &Markup,
-) -> Markup {
-    let is_live = tab == Tab::Overview;
-    let tabs = TABS.into_iter().filter(|(item, ..)| match item {
-        Tab::Overview | Tab::Keys | Tab::Conflicts => true,
-        Tab::Tokens if app.service.check_can_manage_access_tokens(access).is_err() => false,
-        _ => !app.service.is_follower(),
-    });
-    html! {
-        (DOCTYPE)
-        html lang="en" {
-            (render_head(&format!("{title} \u{2013} {}", node.name), is_live))
-            body {
-                a.skip href="#main" { "Skip to content" }
-                header {
-                    p.name { "Mangrove on " (node.name) }
-                    nav aria-label="pages" {
-                        @for (item, path, name) in tabs { a href=(path) aria-current=[(item == tab).then_some("page")] { (name) } }
-                    }
-                    // The script shows a warning here if the live updates stop.
-                    p #stale role="status" {}
-                }
-                main #main data-live=[is_live.then_some("/dashboard/live")] { (main) }
-                footer {
-                    "This page shows the cluster as seen by " (node.name) ". All times are based on its clock."
-                    @if let Some(name) = access.name() { (sign_in::render_sign_out(name)) }
-                }
-            }
-        }
-    }
-}
-
-/// Returns the URL of an asset. It includes a hash of the content, so that browsers can cache the asset
-/// indefinitely.
-fn asset_url(name: &str, content: &str) -> String {
-    // This is the 64-bit FNV-1a hash.
-    let hash = content.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
-    });
-    format!("/dashboard/{name}?{hash:016x}")
-}
-
-/// Serves a static asset, or returns `None` if the name is unknown.
-fn asset_response(name: &str) -> Option<Response> {
-    let (content, content_type) = match name {
-        "style.css" => (STYLE, "text/css; charset=utf-8"),
-        "script.js" => (SCRIPT, "text/javascript; charset=utf-8"),
-        "icon.svg" => (ICON, "image/svg+xml"),
-        _ => return None,
-    };
-    Some(build_response(
-        StatusCode::OK,
-        Body::from(content),
-        content_type,
-        "public, max-age=31536000, immutable",
-    ))
-}
-
-fn html_response(status: StatusCode, page: Markup) -> Response {
-    build_response(status, Body::from(page.into_string()), "text/html; charset=utf-8", "no-store")
-}
-
-fn build_response(
-    status: StatusCode,
-    body: Body,
-    content_type: &'static str,
-    cache_control: &'static str,
-) -> Response {
-    let mut response = Response::new(body);
-    *response.status_mut() = status;
-    let headers: [(HeaderName, HeaderValue); 5] = [
-        (header::CONTENT_TYPE, HeaderValue::from_static(content_type)),
-        (header::CACHE_CONTROL, HeaderValue::from_static(cache_control)),
-        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
-        (header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
-        (header::REFERRER_POLICY, HeaderValue::from_static("no-referrer")),
-    ];
-    response.headers_mut().extend(headers);
-    response
 }
 
 #[cfg(test)]

@@ -13,14 +13,14 @@ use axum::response::Response;
 use maud::{Markup, html};
 use service::Service;
 
+use super::page::{TABS, asset_response, html_response, render_anonymous_page};
+use crate::headers::CHALLENGE;
 use crate::problem::{Problem, ProblemKind};
-use crate::request::access::{CHALLENGE, set_cookie_header};
-use crate::request::body::{BodyGuard, BodyLimits};
+use crate::request::access::set_cookie_header;
+use crate::request::body::BodyLimits;
+use crate::request::extensions::BodyGuard;
 use crate::request::target::{NoQuery, Query};
-use crate::router::routes::route_not_found;
 use crate::state::app::App;
-
-use super::{TABS, asset_response, html_response, render_anonymous_page};
 
 /// The size limit for the form data, which is many times the size of an access token.
 const FORM_BYTES_MAX: usize = 1_024;
@@ -81,7 +81,11 @@ fn is_same_origin(headers: &HeaderMap) -> bool {
 
 /// Handles a dashboard request that failed authentication. Pages are replaced by the sign-in form, and static
 /// assets are still served.
-pub(crate) fn handle_unauthenticated(path: &str, problem: Problem) -> Result<Response, Problem> {
+pub(crate) fn handle_unauthenticated<S: Service>(
+    app: &App<S>,
+    path: &str,
+    problem: Problem,
+) -> Result<Response, Problem> {
     let page_name = path.strip_prefix("/dashboard/").unwrap_or_default();
     match (page_name, problem.kind) {
         (_, kind) if kind != ProblemKind::Unauthorized => Err(problem),
@@ -90,7 +94,7 @@ pub(crate) fn handle_unauthenticated(path: &str, problem: Problem) -> Result<Res
         _ if page_name == "key" || TABS.iter().any(|(_, tab_path, _)| *tab_path == path) => {
             Ok(sign_in_prompt(None))
         }
-        _ => asset_response(page_name).ok_or_else(route_not_found),
+        _ => asset_response(page_name).ok_or_else(|| app.route_not_found()),
     }
 }
 
@@ -100,17 +104,6 @@ fn sign_in_prompt(error: Option<&str>) -> Response {
         html_response(StatusCode::UNAUTHORIZED, render_anonymous_page("Sign in", &render_form(error)));
     response.headers_mut().insert(header::WWW_AUTHENTICATE, CHALLENGE);
     response
-}
-
-/// Renders the sign-out form for the page footer.
-pub(super) fn render_sign_out(token_name: &str) -> Markup {
-    html! {
-        form method="post" action="/dashboard/sign-in" {
-            input type="hidden" name="token" value="";
-            p { "You are signed in with the access token " b { (token_name) } "." }
-            button { "Sign out" }
-        }
-    }
 }
 
 fn render_form(error: Option<&str>) -> Markup {

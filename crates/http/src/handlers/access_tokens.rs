@@ -16,11 +16,12 @@ use service::{
 };
 
 use crate::problem::{Problem, ProblemKind, bad_ttl};
-use crate::request::body::{JsonBody, JsonFields, bad_field};
+use crate::request::extensions::AdmittedRequest;
+use crate::request::json::{JsonBody, JsonFields, bad_field};
 use crate::request::options::parse_duration;
 use crate::request::target::NoQuery;
-use crate::router::middleware::AdmittedRequest;
-use crate::state::app::{App, json_response};
+use crate::response::json_response;
+use crate::state::app::App;
 
 /// The fields of a request to create an access token.
 const FIELDS: &[&str] = &["name", "read", "write", "admin", "follow", "report", "ttl"];

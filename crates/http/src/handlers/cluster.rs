@@ -10,10 +10,11 @@ use axum::response::Response;
 use service::{ClusterView, DRILL_DURATION_MAX, DRILL_DURATION_MIN, Readiness, Service, to_sentence};
 
 use crate::problem::{Problem, ProblemKind};
-use crate::request::body::{JsonBody, JsonFields};
+use crate::request::extensions::AdmittedRequest;
+use crate::request::json::{JsonBody, JsonFields};
 use crate::request::target::NoQuery;
-use crate::router::middleware::AdmittedRequest;
-use crate::state::app::{App, json_response};
+use crate::response::json_response;
+use crate::state::app::App;
 
 /// Returns this node's view of the cluster.
 pub(crate) async fn cluster<S: Service>(

@@ -12,10 +12,9 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 use service::{ListRequest, ListRow, Service};
 
-use crate::handlers::list::check_key_length;
 use crate::problem::{Problem, ProblemKind};
-use crate::request::target::Query;
-use crate::router::middleware::AdmittedRequest;
+use crate::request::extensions::AdmittedRequest;
+use crate::request::target::{Query, check_key_length};
 use crate::state::app::App;
 
 const PAGE_KEYS: usize = 256;
@@ -122,12 +121,13 @@ pub(crate) mod spec {
     use utoipa::PartialSchema;
     use utoipa::openapi::ArrayBuilder;
 
+    use crate::handlers::discovery::TargetGroup;
     use crate::openapi::builder::*;
 
     pub(crate) fn operations() -> Vec<Endpoint> {
         let description = "Returns the addresses under a prefix in the format of Prometheus's HTTP service discovery. A value \
                            is `host:port`, an HTTP URL, or a JSON object with such an `address`. Other values are skipped.";
-        let groups = json_with_schema(ArrayBuilder::new().items(super::TargetGroup::schema()));
+        let groups = json_with_schema(ArrayBuilder::new().items(TargetGroup::schema()));
         let operation = OperationSpec::new("discoverTargets", "List Prometheus targets", description)
             .tag(tag::BULK)
             .parameters([params::prefix_param()])

@@ -12,13 +12,14 @@ use hyper_util::rt::TokioIo;
 use service::{FOLLOW_FEATURES_HEADER, FOLLOW_PROTOCOL, Service};
 
 use crate::handlers::forward::describe_seed;
+use crate::headers::list_header_items;
 use crate::problem::{Problem, ProblemKind};
 use crate::request::access::bearer_token;
-use crate::request::body::{JsonBody, JsonFields, bad_field};
-use crate::request::options::list_header_items;
+use crate::request::extensions::AdmittedRequest;
+use crate::request::json::{JsonBody, JsonFields, bad_field};
 use crate::request::target::NoQuery;
-use crate::router::middleware::AdmittedRequest;
-use crate::state::app::{App, json_response};
+use crate::response::json_response;
+use crate::state::app::App;
 use crate::websocket::{self, WebSocket};
 
 const FEATURES_MAX: usize = 64;

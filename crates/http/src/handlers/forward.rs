@@ -20,12 +20,13 @@ use service::{
     Service, ServiceError,
 };
 
+use crate::headers::{CLUSTER, CONTEXT, HOPS, IMPORT, TRACE_PARENT, list_header_items};
 use crate::problem::{Problem, ProblemKind};
 use crate::request::access::extract_access_token;
-use crate::request::body::empty_body_without_length;
-use crate::request::options::{CLUSTER, CONTEXT, HOPS, TRACE_PARENT, list_header_items, single_header};
+use crate::request::extensions::AdmittedRequest;
+use crate::request::options::single_header;
 use crate::request::target::without_param;
-use crate::router::middleware::AdmittedRequest;
+use crate::response::empty_body_without_length;
 use crate::state::app::App;
 
 /// The maximum number of followers that may forward one request. A seed can be a follower too, so wrong
@@ -37,7 +38,7 @@ const DOT: HeaderName = HeaderName::from_static("mangrove-dot");
 
 /// The request headers that are forwarded unchanged.
 const REQUEST_HEADERS: [HeaderName; 8] = [
-    crate::request::access::IMPORT,
+    IMPORT,
     header::IF_MATCH,
     header::IF_NONE_MATCH,
     CONTEXT,

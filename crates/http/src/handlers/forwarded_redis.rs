@@ -9,11 +9,9 @@ use service::{FORWARDED_REDIS_MEDIA_TYPE, Service};
 
 use crate::handlers::forward::Forwarding;
 use crate::problem::{Problem, ProblemKind};
-use crate::request::body::{BodyGuard, BodyLimits};
+use crate::request::body::BodyLimits;
+use crate::request::extensions::{AdmittedRequest, BodyGuard, ClientInfo};
 use crate::request::target::NoQuery;
-use crate::router::middleware::AdmittedRequest;
-use crate::router::routes::route_not_found;
-use crate::router::server::ClientInfo;
 use crate::state::app::App;
 
 /// The largest command fits, together with the smaller ones before it.
@@ -35,8 +33,12 @@ pub(crate) async fn run<S: Service>(
     }
     let limits = BodyLimits { bytes_max: BODY_BYTES_MAX, ..app.body_limits };
     let (bytes, reservation) = app.read_body(&mut body, &limits).await?;
-    let (executor, follower) =
-        app.options.redis_executor.as_ref().zip(ClientInfo::address(&parts)).ok_or_else(route_not_found)?;
+    let (executor, follower) = app
+        .options
+        .redis_executor
+        .as_ref()
+        .zip(ClientInfo::address(&parts))
+        .ok_or_else(|| app.route_not_found())?;
     if let Some(forwarding) = Forwarding::new(&app, &parts) {
         // The seed may require no tokens, and would then run anything.
         if app.service.requires_access_token() {

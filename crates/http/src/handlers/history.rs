@@ -8,14 +8,13 @@ use axum::http::Uri;
 use axum::response::Response;
 use service::Service;
 
-use crate::handlers::list::check_key_length;
-use crate::handlers::roster::take_parsed;
 use crate::problem::{Problem, ProblemKind};
-use crate::request::body::{JsonBody, JsonFields, bad_field};
+use crate::request::extensions::AdmittedRequest;
+use crate::request::json::{JsonBody, JsonFields, bad_field};
 use crate::request::options::{parse_duration, parse_timeout};
-use crate::request::target::{NoQuery, Query, key_from_bytes};
-use crate::router::middleware::AdmittedRequest;
-use crate::state::app::{App, json_response};
+use crate::request::target::{NoQuery, Query, check_key_length, key_from_bytes, take_parsed};
+use crate::response::json_response;
+use crate::state::app::App;
 
 pub(crate) async fn list<S: Service>(
     State(app): State<Arc<App<S>>>,

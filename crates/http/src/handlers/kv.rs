@@ -11,78 +11,34 @@ use std::time::Duration;
 
 use api::{Sibling, SiblingsView};
 use axum::body::Body;
-use axum::extract::{FromRequestParts, Request, State};
+use axum::extract::{Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
 use model::{Key, Part, SiblingSelection};
 use service::{
-    Access, DeleteRequest, GetResponse, Permission, PutRequest, ReadOptions, Service, ServiceError,
-    SiblingData, rfc3339,
+    Access, DeleteRequest, GetResponse, PutRequest, ReadOptions, Service, ServiceError, SiblingData, rfc3339,
 };
 
 use crate::handlers::forward::Forwarding;
 use crate::handlers::update::{self, Update};
 use crate::handlers::watch::{self, LongPoll};
-use crate::problem::{Problem, ProblemKind, bad_ttl, key_not_found};
+use crate::headers::{CONTEXT, EXPIRES, SIBLINGS, TYPE, timestamp_header};
+use crate::problem::{Problem, ProblemKind, bad_ttl, key_not_found, read_precondition_failed};
 use crate::request::accept::{self, with_vary_accept};
 use crate::request::access::AuthRequirement;
-use crate::request::body::{BodyGuard, empty_body_without_length};
-use crate::request::options::{
-    self, CONTEXT, EXPIRES, SIBLINGS, parse_duration, parse_etags, read_precondition_failed,
+use crate::request::extensions::BodyGuard;
+use crate::request::key::KeyRequest;
+use crate::request::options::{self, parse_duration, parse_etags};
+use crate::response::{
+    HEADER_CAPACITY, context_header_value, empty_body_without_length, etag_header, json_response,
+    response_with_status, set_context_header, set_expires_header,
 };
-use crate::request::target::{self, Query};
-use crate::router::middleware::AdmittedRequest;
-use crate::state::app::{App, json_response};
+use crate::state::app::App;
 
-/// The approximate number of headers in a response.
-const HEADER_CAPACITY: usize = 12;
 /// The media type of a value that was stored without one.
 const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
-
-/// Extracts the key from the path or query, along with the remaining query parameters. The request is
-/// rejected here, before its body is read, if its access token does not allow the operation on that key.
-pub(crate) struct KeyRequest {
-    pub access: Access,
-    pub key: Key,
-    pub query: Query,
-}
-
-impl<S: Sync> FromRequestParts<S> for KeyRequest {
-    type Rejection = Problem;
-
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
-        // `w` and `r` are the numbers of members that must acknowledge a write or answer a read.
-        let (permission, allowed_params): (_, &[&str]) = match parts.method {
-            Method::PUT => (Permission::Write, &["key", "ttl", "add", "w", "timeout", "field", "element"]),
-            Method::PATCH => (Permission::Write, &["key", "incr", "ttl", "w", "timeout"]),
-            Method::DELETE => (Permission::Write, &["key", "w", "timeout", "field", "element"]),
-            _ => (Permission::Read, &["key", "siblings", "r", "timeout", "wait", "field", "element", "raw"]),
-        };
-        let (key, query) = match parts.uri.path().strip_prefix("/v1/kv/") {
-            Some(encoded_key) => {
-                // The key is in the path, so the `key` parameter (the first in the list) is not allowed.
-                (
-                    target::key_from_path(encoded_key)?,
-                    Query::parse(parts.uri.query(), allowed_params.get(1..).unwrap_or_default())?,
-                )
-            }
-            None => {
-                let mut query = Query::parse(parts.uri.query(), allowed_params)?;
-                let key = query.take("key").ok_or_else(|| {
-                    let detail =
-                        "The key is missing. Put it after /v1/kv/ or in ?key=. DELETE also accepts ?prefix=.";
-                    Problem::new(ProblemKind::KeyMissing, detail)
-                })?;
-                (target::key_from_bytes(key)?, query)
-            }
-        };
-        let access = AdmittedRequest::from_parts(parts)?.access.clone();
-        access.check_key(permission, &key)?;
-        Ok(KeyRequest { access, key, query })
-    }
-}
 
 /// Handles a PUT of one key.
 pub(crate) async fn put<S: Service>(
@@ -121,7 +77,7 @@ pub(crate) async fn put<S: Service>(
     let status = if put_response.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
     let mut response = empty_response(status);
     let headers = response.headers_mut();
-    headers.insert(header::ETAG, options::etag_header(&put_response.etag)?);
+    headers.insert(header::ETAG, etag_header(&put_response.etag)?);
     headers.insert(SIBLINGS, HeaderValue::from(put_response.sibling_count));
     set_expires_header(headers, put_response.expires_ms);
     set_context_header(headers, put_response.context)?;
@@ -269,7 +225,7 @@ fn wait_with_siblings_error() -> Problem {
 
 /// Returns the winning sibling's value, or 304 if the client already has that version.
 fn value_response(winner: &SiblingData, request_headers: &HeaderMap) -> Result<Response, Problem> {
-    let etag = options::etag_header(&winner.etag)?;
+    let etag = etag_header(&winner.etag)?;
     let mut response = if options::matches_if_none_match(request_headers, &etag) {
         response_with_status(StatusCode::NOT_MODIFIED, empty_body_without_length())
     } else {
@@ -282,7 +238,7 @@ fn value_response(winner: &SiblingData, request_headers: &HeaderMap) -> Result<R
     let headers = response.headers_mut();
     set_expires_header(headers, winner.expires_ms);
     if let Some(name) = winner.content_type.as_deref().and_then(api::type_name) {
-        headers.insert(options::TYPE, HeaderValue::from_static(name));
+        headers.insert(TYPE, HeaderValue::from_static(name));
     }
     headers.insert(header::ETAG, etag);
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
@@ -305,33 +261,8 @@ fn tombstone_response(key: &Key, context: Option<String>) -> Result<Response, Pr
     Err(problem)
 }
 
-pub(crate) fn set_expires_header(headers: &mut HeaderMap, expires_ms: Option<u64>) {
-    if let Some(value) = options::timestamp_header(expires_ms) {
-        headers.insert(EXPIRES, value);
-    }
-}
-
-pub(crate) fn set_context_header(headers: &mut HeaderMap, context: Option<String>) -> Result<(), Problem> {
-    if let Some(context_token) = context {
-        headers.insert(CONTEXT, context_header_value(context_token)?);
-    }
-    Ok(())
-}
-
-fn context_header_value(context_token: String) -> Result<HeaderValue, Problem> {
-    HeaderValue::from_maybe_shared(Bytes::from(context_token))
-        .map_err(|_| Problem::internal("the context token is not a valid header value"))
-}
-
 fn empty_response(status: StatusCode) -> Response {
     response_with_status(status, Body::empty())
-}
-
-pub(crate) fn response_with_status(status: StatusCode, body: Body) -> Response {
-    let mut response = Response::new(body);
-    response.headers_mut().reserve(HEADER_CAPACITY);
-    *response.status_mut() = status;
-    response
 }
 
 /// Returns all siblings, newest first. The body is JSON, or multipart if the client prefers that.
@@ -397,7 +328,7 @@ fn multipart_response(entry: &GetResponse, boundary: u128) -> Result<Response, P
 fn part_headers(boundary: &str, sibling: &SiblingData) -> String {
     let content_type = sibling.content_type.as_deref().unwrap_or("application/octet-stream");
     let mut text = format!("--{boundary}\r\nContent-Type: {content_type}\r\nETag: \"{}\"\r\n", sibling.etag);
-    let expires = options::timestamp_header(sibling.expires_ms);
+    let expires = timestamp_header(sibling.expires_ms);
     if let Some(expires_at) = expires.as_ref().and_then(|expires_at| expires_at.to_str().ok()) {
         text.push_str(&format!("{EXPIRES}: {expires_at}\r\n"));
     }
@@ -410,12 +341,8 @@ pub(crate) mod spec {
     use crate::openapi::builder::*;
     use utoipa::openapi::Required;
 
-    pub(crate) const KEY_PROBLEMS: &[ProblemKind] = &[KeyEmpty, KeyTooLong, BadContext, BadHeader];
-    pub(crate) const QUORUM_PROBLEMS: &[ProblemKind] = &[ClusterTooSmall, TooFewMembers];
     const READ_PROBLEMS: &[ProblemKind] =
         &[KeyNotFound, ConditionFailed, TooFewResponses, ContextNotReplicated, WrongType];
-    pub(crate) const WRITE_PROBLEMS: &[ProblemKind] =
-        &[ConditionFailed, ContextTooLarge, UnsupportedCondition, WritesStopped, TooFewCopies, WrongType];
     const PUT_PROBLEMS: &[ProblemKind] = &[
         BadTtl,
         BadBody,
@@ -427,24 +354,6 @@ pub(crate) mod spec {
         RequestTimeout,
         DiskNearlyFull,
     ];
-    pub(crate) const ETAG: HeaderSpec = ("ETag", "The version of the value.");
-    pub(crate) const SIBLINGS: HeaderSpec =
-        ("Mangrove-Siblings", "The key's number of siblings; 0 if it was deleted.");
-    pub(crate) const CONTEXT: HeaderSpec = (
-        "Mangrove-Context",
-        "The context token for the next write. Present only if the client has seen every sibling.",
-    );
-    pub(crate) const EXPIRES: HeaderSpec = (
-        "Mangrove-Expires",
-        "The expiry time of the value, in RFC 3339. Absent if the value does not expire.",
-    );
-    pub(crate) const TYPE: HeaderSpec =
-        ("Mangrove-Type", "`counter`, `hash` or `set`. Absent for a plain value.");
-    pub(crate) const AS_OF: HeaderSpec = (
-        "Mangrove-As-Of",
-        "The response reflects every write that a majority of members had at this time. Absent if no such \
-         time is known.",
-    );
 
     pub(crate) fn operations() -> Vec<Endpoint> {
         let path = "/v1/kv/{key}";

@@ -6,10 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::history::{RangeDeleteOutcome, UndoMode};
-use api::{
-    Content, CountView, DeletedView, FolderView, ItemView, KeyRange, LastLine, ListView, Listed, NameView,
-    PageView, RowView, Show,
-};
+use api::{CountView, DeletedView, KeyRange, LastLine, ListView, PageView, Show};
 use axum::RequestExt;
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -19,28 +16,26 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream::unfold;
 use listener::{BudgetReservation, MemoryBudget};
-use model::{KEY_BYTES_MAX, Key};
-use serde::Serialize;
+use model::Key;
 use service::{
-    Access, ListItem, ListPage, ListRequest, ListRow, Permission, RangeDeleteRequest, Service, ServiceError,
-    ServiceHandle, rfc3339,
+    Access, ListPage, ListRequest, ListRow, Permission, RangeDeleteRequest, Service, ServiceError,
+    ServiceHandle,
 };
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep};
 
 use crate::handlers::forward::Forwarding;
 use crate::handlers::kv;
-use crate::problem::{Problem, ProblemKind};
+use crate::headers::CONTEXT;
+use crate::problem::{Problem, ProblemKind, redact_problem};
 use crate::request::accept::{self, with_vary_accept};
-use crate::request::access::redact_problem;
-use crate::request::body::empty_body_without_length;
-use crate::request::options::{CONTEXT, parse_write_options};
-use crate::request::target::{Query, has_any_param};
+use crate::request::extensions::{AdmittedRequest, ClientInfo};
+use crate::request::options::{LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX, parse_values, parse_write_options};
+use crate::request::target::{Query, check_key_length, has_any_param};
 use crate::response::budget::{BUDGETED_RESPONSE_BYTES_MIN, budgeted_chunk};
-use crate::router::middleware::AdmittedRequest;
-use crate::router::server::ClientInfo;
-use crate::state::app::{App, json_response};
-use crate::{LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX};
+use crate::response::rows::{NDJSON, append_json_line, to_row_view};
+use crate::response::{empty_body_without_length, json_response};
+use crate::state::app::App;
 
 const LIST_PARAMETERS: [&str; 9] =
     ["prefix", "start", "end", "limit", "reverse", "delimiter", "keys", "values", "count"];
@@ -148,30 +143,6 @@ fn parse_list_options(range: KeyRange, mut query: Query) -> Result<ListOptions, 
         }
     };
     Ok(ListOptions { request: ListRequest { range, reverse, delimiter, show, limit: 1 }, as_text })
-}
-
-/// Consumes `values`. Returns whether to include values, and whether as text.
-pub(crate) fn parse_values(query: &mut Query) -> Result<(bool, bool), Problem> {
-    Ok(match query.take("values").as_deref() {
-        None | Some(b"false") => (false, false),
-        Some(b"true") => (true, false),
-        Some(b"text") => (true, true),
-        Some(_) => {
-            let detail = "'values' must be true (base64), text (plain text if the value is UTF-8) or false.";
-            return Err(Problem::new(ProblemKind::BadParameter, detail));
-        }
-    })
-}
-
-pub(crate) fn check_key_length(name: &str, bytes: Option<Vec<u8>>) -> Result<Option<Vec<u8>>, Problem> {
-    match bytes {
-        Some(bytes) if bytes.len() > KEY_BYTES_MAX => {
-            let detail =
-                format!("'{name}' is limited to {KEY_BYTES_MAX} bytes, like a key. Use a shorter one.");
-            Err(Problem::new(ProblemKind::BadParameter, detail))
-        }
-        bytes => Ok(bytes),
-    }
 }
 
 /// Parses an optional `limit` between 1 and `max`.
@@ -453,52 +424,8 @@ impl StreamedListing {
     }
 }
 
-pub(crate) fn append_json_line(buffer: &mut Vec<u8>, line: &impl Serialize) {
-    // Serializing strings and numbers into memory cannot fail.
-    let result = serde_json::to_writer(&mut *buffer, line);
-    debug_assert!(result.is_ok());
-    buffer.push(b'\n');
-}
-
-/// The media type of newline-delimited JSON.
-pub(crate) const NDJSON: &str = "application/x-ndjson";
-
 fn accepts_ndjson(headers: &HeaderMap) -> bool {
     accept::accepts_explicitly(headers, NDJSON)
-}
-
-/// Returns whether a media type is NDJSON, ignoring its parameters.
-pub(crate) fn is_ndjson(media_type: &str) -> bool {
-    media_type.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(NDJSON)
-}
-
-/// Converts a value for JSON output: to text if `as_text` is set and the value is valid UTF-8, and to base64
-/// otherwise.
-pub(crate) fn to_content(value: Option<&Bytes>, as_text: bool) -> Content {
-    match value.filter(|_| as_text).and_then(|value| str::from_utf8(value).ok()) {
-        Some(text) => Content { value: None, text: Some(text.to_owned()) },
-        None => Content { value: value.cloned(), text: None },
-    }
-}
-
-pub(crate) fn to_row_view(row: ListRow, as_text: bool) -> RowView {
-    match row {
-        // The JSON schema calls a common prefix a "folder", and a key without metadata a "name".
-        ListRow::CommonPrefix(prefix) => RowView::Folder(FolderView { prefix }),
-        ListRow::Key(key, None) => RowView::KeyOnly(NameView { key }),
-        ListRow::Key(key, Some(item)) => {
-            let Content { value, text } = to_content(item.value.as_ref(), as_text);
-            RowView::Item(ItemView { listed: Listed { value, ..to_key_view(key, item) }, text })
-        }
-    }
-}
-
-/// Converts a key and its metadata to `Listed`, the JSON type that describes one key.
-pub(crate) fn to_key_view(key: Key, item: ListItem) -> Listed {
-    let ListItem { size, value, etag, content_type, dot, sibling_count: siblings, expires_ms } = item;
-    // The dot is the ID of the write, and contains its timestamp.
-    let (time, expires) = (rfc3339(dot.hlc.millis()), expires_ms.and_then(rfc3339));
-    Listed { key, size, etag, content_type, dot: dot.to_string(), time, siblings, expires, value }
 }
 
 #[cfg(test)]
@@ -552,20 +479,5 @@ pub(crate) mod spec {
                     TooFewCopies,
                 ],
             ])
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn value_is_text_only_if_requested_and_valid_utf8() {
-        let json = |value: &[u8], as_text| {
-            serde_json::to_string(&to_content(Some(&Bytes::copy_from_slice(value)), as_text)).unwrap()
-        };
-        assert_eq!(json(b"hi\n", true), r#"{"text":"hi\n"}"#);
-        assert_eq!(json(b"hi\n", false), r#"{"value":"aGkK"}"#);
-        assert_eq!(json(b"\xff", true), r#"{"value":"/w=="}"#);
     }
 }

@@ -1,9 +1,16 @@
-//! The handlers of the API, one module for each topic.
+//! The handlers of the API, one module for each topic. The main ones are `kv` and `update` (one key), `list` and `batch`
+//! (many keys), `watch` (change notifications) and `transfer` (export and import). `followers` accepts the connections of
+//! followers.
+//!
+//! A handler uses another only to pass work on: `list` passes a request with `?key=` to `kv`, `kv` passes long polls to
+//! `watch`, and `kv` and `batch` pass partial writes to `update`. Below them all, `forward` sends a follower's requests to
+//! a member.
 
 pub(crate) mod access_tokens;
 pub(crate) mod batch;
 pub(crate) mod cluster;
 pub(crate) mod discovery;
+pub(crate) mod docs;
 pub(crate) mod followers;
 pub(crate) mod forward;
 pub(crate) mod forwarded_redis;

@@ -10,10 +10,11 @@ use service::{ReportsRequest, Service};
 
 use crate::handlers::forward::Forwarding;
 use crate::problem::{Problem, ProblemKind};
-use crate::request::body::{JsonBody, bad_field, strip_bom};
+use crate::request::extensions::AdmittedRequest;
+use crate::request::json::{JsonBody, bad_field, strip_bom};
 use crate::request::target::{NoQuery, Query};
-use crate::router::middleware::AdmittedRequest;
-use crate::state::app::{App, json_response};
+use crate::response::json_response;
+use crate::state::app::App;
 
 /// Returns the name at `position` after `/v1/reports/`.
 fn name_in_path(uri: &Uri, position: usize) -> Result<String, Problem> {

@@ -3,71 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{FollowerState, RosterFilter};
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
-use service::{FollowersWaitRequest, ROSTER_PAGE_MAX, RosterRequest, Service};
+use service::{FollowersWaitRequest, ROSTER_PAGE_MAX, Service};
 
-use crate::problem::{Problem, ProblemKind};
-use crate::request::body::{JsonBody, JsonFields};
+use crate::problem::Problem;
+use crate::request::extensions::AdmittedRequest;
+use crate::request::json::{JsonBody, JsonFields};
 use crate::request::options::parse_duration;
-use crate::request::target::{NoQuery, Query};
-use crate::router::middleware::AdmittedRequest;
-use crate::state::app::{App, json_response};
+use crate::request::roster::{parse_filter, parse_request};
+use crate::request::target::{NoQuery, take_parsed};
+use crate::response::json_response;
+use crate::state::app::App;
 
 const WAIT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 const WAIT_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
-
-/// An empty value counts as absent, because a form sends one for each empty field.
-fn take_text(query: &mut Query, name: &str) -> Option<String> {
-    query
-        .take(name)
-        .filter(|bytes| !bytes.is_empty())
-        .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
-}
-
-pub(crate) fn take_parsed<T>(
-    query: &mut Query,
-    name: &str,
-    expected: &str,
-    parse: impl Fn(&str) -> Option<T>,
-) -> Result<Option<T>, Problem> {
-    let invalid = || Problem::new(ProblemKind::BadParameter, format!("'{name}' must be {expected}."));
-    query.take(name).map(|bytes| parse(&String::from_utf8_lossy(&bytes)).ok_or_else(invalid)).transpose()
-}
-
-/// Parses a query that has a filter, and may have the `other` parameters.
-fn parse_filter(uri: &Uri, other: &[&'static str]) -> Result<(RosterFilter, Query), Problem> {
-    let allowed = [&["name", "zone", "version", "upstream", "state", "warnings"], other].concat();
-    let mut query = Query::parse(uri.query(), &allowed)?;
-    let parse_state =
-        |text: &str| if text == "any" { Some(None) } else { FollowerState::from_name(text).map(Some) };
-    let filter = RosterFilter {
-        name: take_text(&mut query, "name"),
-        zone: take_text(&mut query, "zone"),
-        version: take_text(&mut query, "version"),
-        upstream: take_text(&mut query, "upstream"),
-        state: take_parsed(
-            &mut query,
-            "state",
-            "connected, disconnected, missing, stopped or any",
-            parse_state,
-        )?
-        .flatten(),
-        warnings: query.take_bool("warnings")?,
-    };
-    Ok((filter, query))
-}
-
-pub(crate) fn parse_request(uri: &Uri, default_limit: usize) -> Result<RosterRequest, Problem> {
-    let (filter, mut query) = parse_filter(uri, &["start", "limit"])?;
-    let parse_limit = |text: &str| text.parse().ok().filter(|limit| *limit <= ROSTER_PAGE_MAX);
-    let limit =
-        take_parsed(&mut query, "limit", &format!("a number from 0 to {ROSTER_PAGE_MAX}"), parse_limit)?;
-    let start = take_text(&mut query, "start").unwrap_or_default();
-    Ok(RosterRequest { filter, start, limit: limit.unwrap_or(default_limit) })
-}
 
 pub(crate) async fn list<S: Service>(
     State(app): State<Arc<App<S>>>,

@@ -9,13 +9,12 @@ use axum::response::Response;
 use model::{ExportEntry, ExportHeader, ExportItem, ExportReader, Hlc};
 use service::{Author, ImportRequest, RecoveryRequest, Service};
 
-use crate::handlers::list::check_key_length;
 use crate::problem::{Problem, ProblemKind};
-use crate::request::body::{BodyGuard, BodyLimits, empty_body_without_length};
-use crate::request::target::Query;
-use crate::router::middleware::AdmittedRequest;
-use crate::router::server::TolerateSlowReader;
-use crate::state::app::{App, json_response};
+use crate::request::body::BodyLimits;
+use crate::request::extensions::{AdmittedRequest, BodyGuard};
+use crate::request::target::{Query, check_key_length};
+use crate::response::{TolerateSlowReader, empty_body_without_length, json_response};
+use crate::state::app::App;
 
 /// The media type of an export.
 pub const EXPORT_MEDIA_TYPE: &str = "application/vnd.mangrove.export";
@@ -157,8 +156,7 @@ fn parse_export(bytes: &[u8]) -> Result<(ExportHeader, Vec<ExportEntry>), Proble
 
 #[cfg(test)]
 pub(crate) mod spec {
-    use super::EXPORT_MEDIA_TYPE;
-    use crate::IMPORT_BYTES_MAX;
+    use crate::handlers::transfer::{EXPORT_MEDIA_TYPE, IMPORT_BYTES_MAX};
     use crate::openapi::builder::*;
     use api::{Imported, Recovered};
 
@@ -176,12 +174,7 @@ pub(crate) mod spec {
         OperationSpec::new("export", "Export entries", description)
             .tag(tag::BULK)
             .parameters([params::prefix_param()])
-            .response(
-                StatusCode::OK,
-                "The entries.",
-                &[crate::handlers::kv::spec::AS_OF],
-                [bytes(EXPORT_MEDIA_TYPE)],
-            )
+            .response(StatusCode::OK, "The entries.", &[AS_OF], [bytes(EXPORT_MEDIA_TYPE)])
             .problems(&[COMMON_PROBLEMS])
     }
 

@@ -13,9 +13,11 @@ use model::{Action, Key, Part};
 use service::{Access, KeyState, Service, ServiceError, UpdateRequest, UpdateResponse, WriteOptions};
 
 use crate::handlers::forward::Forwarding;
-use crate::handlers::kv::{KeyRequest, response_with_status, set_context_header, set_expires_header};
+use crate::headers::{SIBLINGS, TYPE};
 use crate::problem::{Problem, ProblemKind, bad_ttl, key_not_found};
-use crate::request::options::{self, SIBLINGS, TYPE, parse_duration};
+use crate::request::key::KeyRequest;
+use crate::request::options::{self, parse_duration};
+use crate::response::{etag_header, response_with_status, set_context_header, set_expires_header};
 use crate::state::app::App;
 
 /// The reason why a context token is refused.
@@ -162,7 +164,7 @@ pub(crate) async fn respond<S: Service>(
         headers.insert(TYPE, HeaderValue::from_static("counter"));
     }
     if let Some(etag) = &key_state.etag {
-        headers.insert(header::ETAG, options::etag_header(etag)?);
+        headers.insert(header::ETAG, etag_header(etag)?);
     }
     headers.insert(SIBLINGS, HeaderValue::from(key_state.sibling_count));
     set_expires_header(headers, key_state.expires_ms);
@@ -175,9 +177,6 @@ pub(crate) async fn respond<S: Service>(
 pub(crate) mod spec {
     use utoipa::openapi::Required;
 
-    use crate::handlers::kv::spec::{
-        CONTEXT, ETAG, EXPIRES, KEY_PROBLEMS, QUORUM_PROBLEMS, SIBLINGS, TYPE, WRITE_PROBLEMS,
-    };
     use crate::openapi::builder::*;
 
     pub(crate) fn operations() -> Vec<Endpoint> {

@@ -22,12 +22,13 @@ use service::{
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::handlers::{forward, list};
+use crate::handlers::forward;
 use crate::problem::{Problem, ProblemKind};
 use crate::request::accept::{accepts_explicitly, with_vary_accept};
-use crate::request::options::{parse_duration, single_header};
-use crate::request::target::Query;
-use crate::router::middleware::AdmittedRequest;
+use crate::request::extensions::AdmittedRequest;
+use crate::request::options::{parse_duration, parse_values, single_header};
+use crate::request::target::{Query, check_key_length};
+use crate::response::rows::{to_content, to_row_view};
 use crate::state::app::App;
 
 /// The maximum `wait` of a long poll.
@@ -55,10 +56,10 @@ pub(crate) async fn watch<S: Service>(
         parts.uri.query(),
         &["prefix", "values", "metadata", "initial", "heartbeat", "timeout", "last_event_id"],
     )?;
-    let prefix = list::check_key_length("prefix", query.take("prefix"))?.unwrap_or_default();
+    let prefix = check_key_length("prefix", query.take("prefix"))?.unwrap_or_default();
     access.check_prefix(Permission::Read, &prefix)?;
     let as_of = app.follower_as_of().for_prefix(&app, &prefix);
-    let (include_values, as_text) = list::parse_values(&mut query)?;
+    let (include_values, as_text) = parse_values(&mut query)?;
     let encoder = sse_encoder(as_text, query.take_optional_bool("metadata")?.unwrap_or(true));
     let request = WatchRequest {
         prefix,
@@ -286,10 +287,10 @@ fn encode_watch_event(event: &WatchEvent<'_>) -> Bytes {
 fn encode_in_format(event: &WatchEvent<'_>, as_text: bool, with_metadata: bool) -> Bytes {
     let put = |id, key: &Key, item: &ListItem| {
         if !with_metadata {
-            let content = list::to_content(item.value.as_ref(), as_text);
+            let content = to_content(item.value.as_ref(), as_text);
             return encode_event("put", id, &KeyContent { key: key.clone(), content });
         }
-        encode_event("put", id, &list::to_row_view(ListRow::Key(key.clone(), Some(item.clone())), as_text))
+        encode_event("put", id, &to_row_view(ListRow::Key(key.clone(), Some(item.clone())), as_text))
     };
     match *event {
         WatchEvent::Put { id, key, ref item } => put(Some(id), key, item),

@@ -46,6 +46,29 @@ pub(crate) const JSON_BODY_PROBLEMS: &[ProblemKind] =
 /// The problems that a follower can return for a request that it forwards to a member.
 pub(crate) const FORWARDING_PROBLEMS: &[ProblemKind] = &[BadHeader, TooManyHops, Timeout];
 
+// The problems and response headers of requests for a single key.
+pub(crate) const KEY_PROBLEMS: &[ProblemKind] = &[KeyEmpty, KeyTooLong, BadContext, BadHeader];
+pub(crate) const QUORUM_PROBLEMS: &[ProblemKind] = &[ClusterTooSmall, TooFewMembers];
+pub(crate) const WRITE_PROBLEMS: &[ProblemKind] =
+    &[ConditionFailed, ContextTooLarge, UnsupportedCondition, WritesStopped, TooFewCopies, WrongType];
+
+pub(crate) const ETAG: HeaderSpec = ("ETag", "The version of the value.");
+pub(crate) const SIBLINGS: HeaderSpec =
+    ("Mangrove-Siblings", "The key's number of siblings; 0 if it was deleted.");
+pub(crate) const CONTEXT: HeaderSpec = (
+    "Mangrove-Context",
+    "The context token for the next write. Present only if the client has seen every sibling.",
+);
+pub(crate) const EXPIRES: HeaderSpec =
+    ("Mangrove-Expires", "The expiry time of the value, in RFC 3339. Absent if the value does not expire.");
+pub(crate) const TYPE: HeaderSpec =
+    ("Mangrove-Type", "`counter`, `hash` or `set`. Absent for a plain value.");
+pub(crate) const AS_OF: HeaderSpec = (
+    "Mangrove-As-Of",
+    "The response reflects every write that a majority of members had at this time. Absent if no such \
+     time is known.",
+);
+
 /// `Mangrove-As-Of` in the responses that have it only on a follower.
 pub(crate) const FOLLOWER_AS_OF: HeaderSpec = (
     "Mangrove-As-Of",

@@ -2,14 +2,13 @@
 //!
 //! *Siblings* are the concurrent values of one key.
 
+use model::KEY_BYTES_MAX;
+use service::{ACCESS_TOKEN_NAME_BYTES_MAX, CONTENT_TYPE_BYTES_MAX, FOLLOW_PROTOCOL};
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::schema::{AnyOfBuilder, ObjectBuilder, Type};
 use utoipa::openapi::{KnownFormat, RefOr, Required, Schema, SchemaFormat};
 
-use crate::LIST_LIMIT_MAX;
-use crate::request::options::REPLICA_COUNT_MAX;
-use model::KEY_BYTES_MAX;
-use service::{ACCESS_TOKEN_NAME_BYTES_MAX, CONTENT_TYPE_BYTES_MAX, FOLLOW_PROTOCOL};
+use crate::request::options::{LIST_LIMIT_MAX, REPLICA_COUNT_MAX};
 
 /// Returns the schema of a duration such as `30s`. The format name is specific to Mangrove.
 pub(crate) fn duration_schema() -> ObjectBuilder {

@@ -11,17 +11,23 @@
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
-use bytes::Bytes;
 use model::{HowMany, KEY_BYTES_MAX, Part, Preconditions, SiblingSelection, SpanRef, Tags, TraceParent};
-use service::{CONTENT_TYPE_BYTES_MAX, ReadOptions, ValidationError, WriteOptions, check_timeout, rfc3339};
+use service::{CONTENT_TYPE_BYTES_MAX, ReadOptions, ValidationError, WriteOptions, check_timeout};
 use thiserror::Error;
 
+use crate::headers::{CONTEXT, TRACE_PARENT};
 use crate::problem::{Problem, ProblemKind};
 use crate::request::target::Query;
 
 /// The maximum value of `w` (the number of members that must store a write) and of `r` (the number that must
 /// respond to a read).
 pub(crate) const REPLICA_COUNT_MAX: u16 = 1_024;
+
+/// The maximum number of keys on one page of a listing.
+pub const LIST_LIMIT_MAX: usize = 1_000;
+
+/// The number of keys on one page of a listing if the client sets no limit.
+pub const LIST_LIMIT_DEFAULT: usize = 100;
 
 pub(crate) fn parse_write_options(query: &mut Query, headers: &HeaderMap) -> Result<WriteOptions, Problem> {
     reject_date_only_condition(headers)?;
@@ -114,6 +120,19 @@ pub(crate) fn parse_timeout(query: &mut Query) -> Result<Option<Duration>, Probl
     Ok(Some(timeout))
 }
 
+/// Consumes `values`. Returns whether to include values, and whether as text.
+pub(crate) fn parse_values(query: &mut Query) -> Result<(bool, bool), Problem> {
+    Ok(match query.take("values").as_deref() {
+        None | Some(b"false") => (false, false),
+        Some(b"true") => (true, false),
+        Some(b"text") => (true, true),
+        Some(_) => {
+            let detail = "'values' must be true (base64), text (plain text if the value is UTF-8) or false.";
+            return Err(Problem::new(ProblemKind::BadParameter, detail));
+        }
+    })
+}
+
 /// Parses the entity tags of a precondition header, if it is present. Repeated headers are combined into one
 /// list.
 pub(crate) fn parse_etags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, Problem> {
@@ -145,85 +164,6 @@ fn reject_date_only_condition(headers: &HeaderMap) -> Result<(), Problem> {
     Err(Problem::new(ProblemKind::UnsupportedCondition, detail))
 }
 
-/// Returns the 412 problem for a write whose precondition failed. The response headers describe the key's
-/// current state.
-pub(crate) fn write_precondition_failed(
-    etag: Option<String>,
-    sibling_count: usize,
-    context: Option<String>,
-) -> Problem {
-    let reason = match sibling_count {
-        0 => "There is no value under the key".to_owned(),
-        1 => "The key's value does not satisfy the condition".to_owned(),
-        _ => format!(
-            "The key has {sibling_count} siblings, and If-Match must list them all (GET it with ?siblings=true)"
-        ),
-    };
-    let detail = format!(
-        "{reason}, according to this node. Nothing was stored; GET the key, and write again with the ETag \
-         of the response."
-    );
-    precondition_problem(detail, etag, sibling_count, context)
-}
-
-/// Returns the 412 problem for a read whose `If-Match` failed.
-pub(crate) fn read_precondition_failed(etag: &str, sibling_count: usize) -> Problem {
-    let detail = "The key's value on this node does not match If-Match. GET the key without If-Match to \
-                  read the current value.";
-    precondition_problem(detail.to_owned(), Some(etag.to_owned()), sibling_count, None)
-}
-
-fn precondition_problem(
-    detail: String,
-    etag: Option<String>,
-    sibling_count: usize,
-    context: Option<String>,
-) -> Problem {
-    let to_header_value = |text: String| HeaderValue::from_str(&text).ok();
-    let mut problem = Problem::new(ProblemKind::ConditionFailed, detail)
-        .with_header(SIBLINGS, HeaderValue::from(sibling_count));
-    if let Some(etag) = etag.and_then(|etag| to_header_value(format!("\"{etag}\""))) {
-        problem = problem.with_header(header::ETAG, etag);
-    }
-    match context.and_then(to_header_value) {
-        Some(context_token) => problem.with_header(CONTEXT, context_token),
-        None => problem,
-    }
-}
-
-/// Returns the items of a header whose value is a comma-separated list.
-pub(crate) fn list_header_items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
-    let lines = headers.get_all(name).into_iter().filter_map(|line| line.to_str().ok());
-    lines.flat_map(|line| line.split(',')).map(str::trim)
-}
-
-/// `Mangrove-Context`: a context token, in requests and responses.
-pub(crate) const CONTEXT: HeaderName = HeaderName::from_static("mangrove-context");
-/// `Mangrove-Siblings`: the key's number of siblings.
-pub(crate) const SIBLINGS: HeaderName = HeaderName::from_static("mangrove-siblings");
-
-/// `Mangrove-Copies`: the number of members that are known to have stored a write. It is sent if fewer than
-/// `w` members confirmed the write in time.
-pub(crate) const COPIES: HeaderName = HeaderName::from_static("mangrove-copies");
-
-/// `Mangrove-Type`: `counter`, `hash` or `set`. A plain value has no such header.
-pub(crate) const TYPE: HeaderName = HeaderName::from_static("mangrove-type");
-/// `Mangrove-Expires`: the expiry time of the returned value, if it has one.
-pub(crate) const EXPIRES: HeaderName = HeaderName::from_static("mangrove-expires");
-
-/// `Mangrove-Stale`: the response may contain catalogue values whose expiry the node delays.
-pub(crate) const STALE: HeaderName = HeaderName::from_static("mangrove-stale");
-/// `Mangrove-As-Of`: the response reflects every write that a majority of members had at this time.
-pub(crate) const AS_OF: HeaderName = HeaderName::from_static("mangrove-as-of");
-
-/// `Mangrove-Hops`: the number of followers that have forwarded the request.
-pub(crate) const HOPS: HeaderName = HeaderName::from_static(service::HOPS_HEADER);
-/// The cluster of the follower that has forwarded a request.
-pub(crate) const CLUSTER: HeaderName = HeaderName::from_static("mangrove-cluster");
-
-/// `traceparent`: the caller's tracing span, as defined by W3C Trace Context.
-pub(crate) const TRACE_PARENT: HeaderName = HeaderName::from_static("traceparent");
-
 /// Returns the request's parent span. A malformed header is ignored, as the standard requires.
 pub(crate) fn parse_trace_parent(headers: &HeaderMap) -> Option<TraceParent> {
     headers.get(&TRACE_PARENT)?.to_str().ok()?.parse().ok()
@@ -232,11 +172,6 @@ pub(crate) fn parse_trace_parent(headers: &HeaderMap) -> Option<TraceParent> {
 /// Returns the span in `traceparent` if the caller has sampled the trace, that is, chosen to record it.
 pub(crate) fn sampled_span(headers: &HeaderMap) -> Option<SpanRef> {
     parse_trace_parent(headers).filter(|parent| parent.sampled).map(|parent| parent.span)
-}
-
-/// Formats Unix milliseconds as an RFC 3339 header value.
-pub(crate) fn timestamp_header(millis: Option<u64>) -> Option<HeaderValue> {
-    HeaderValue::from_str(&rfc3339(millis?)?).ok()
 }
 
 /// Returns the `Content-Type` to store with a value.
@@ -314,12 +249,6 @@ pub(crate) fn reject_partial_or_encoded_body(headers: &HeaderMap) -> Result<(), 
                   the value decoded, or send it unchanged with a Content-Type that describes its format.";
     Err(Problem::new(ProblemKind::UnsupportedEncoding, detail)
         .with_header(header::ACCEPT_ENCODING, HeaderValue::from_static("identity")))
-}
-
-/// Quotes an entity tag for use as a header value.
-pub(crate) fn etag_header(tag: &str) -> Result<HeaderValue, Problem> {
-    HeaderValue::from_maybe_shared(Bytes::from(["\"", tag, "\""].concat()))
-        .map_err(|_| Problem::internal("the entity tag is not a valid header value"))
 }
 
 /// Returns whether `If-None-Match` matches this version, meaning that the client already has it.

@@ -8,11 +8,15 @@ use axum::http::Uri;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use model::{KEY_BYTES_MAX, Key};
+use service::TreePath;
 
 use crate::problem::{Problem, ProblemKind};
 
 /// The maximum length of the path and query together. A percent-encoded key needs at most 3,072 bytes.
 pub(crate) const TARGET_BYTES_MAX: usize = 16 * 1024;
+
+/// The number of hexadecimal digits in a token (a key's 64-bit hash position).
+const TOKEN_HEX_DIGITS: usize = 16;
 
 /// Decodes the key from the raw path after `/v1/kv/`. A plus sign is kept literally.
 pub(crate) fn key_from_path(raw: &str) -> Result<Key, Problem> {
@@ -41,6 +45,29 @@ pub(crate) fn key_from_bytes(bytes: impl Into<Bytes>) -> Result<Key, Problem> {
             Problem::new(ProblemKind::BadParameter, format!("The key is invalid: {error}."))
         }),
     }
+}
+
+pub(crate) fn check_key_length(name: &str, bytes: Option<Vec<u8>>) -> Result<Option<Vec<u8>>, Problem> {
+    match bytes {
+        Some(bytes) if bytes.len() > KEY_BYTES_MAX => {
+            let detail =
+                format!("'{name}' is limited to {KEY_BYTES_MAX} bytes, like a key. Use a shorter one.");
+            Err(Problem::new(ProblemKind::BadParameter, detail))
+        }
+        bytes => Ok(bytes),
+    }
+}
+
+/// Parses the hexadecimal prefix that identifies a range of tokens. An empty prefix means all tokens.
+pub(crate) fn parse_tree_path(digits: &str) -> Result<TreePath, Problem> {
+    let is_hex = digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+    if !is_hex || digits.len() > TOKEN_HEX_DIGITS {
+        let detail = "The path after /v1/tree/ must be 0 to 16 hexadecimal digits, the prefix of a token \
+                      range. Start at /v1/tree, and append the digit of a subrange to descend into it.";
+        return Err(Problem::new(ProblemKind::BadTreePath, detail));
+    }
+    let value = u64::from_str_radix(digits, 16).unwrap_or(0);
+    Ok(TreePath { digit_count: digits.len() as u8, value })
 }
 
 /// The meaning of `+`. It is literal in a path. In a query, URL libraries use it to encode a space.
@@ -138,6 +165,16 @@ impl Query {
     }
 }
 
+pub(crate) fn take_parsed<T>(
+    query: &mut Query,
+    name: &str,
+    expected: &str,
+    parse: impl Fn(&str) -> Option<T>,
+) -> Result<Option<T>, Problem> {
+    let invalid = || Problem::new(ProblemKind::BadParameter, format!("'{name}' must be {expected}."));
+    query.take(name).map(|bytes| parse(&String::from_utf8_lossy(&bytes)).ok_or_else(invalid)).transpose()
+}
+
 /// An extractor that rejects requests with query parameters.
 pub(crate) struct NoQuery;
 
@@ -227,5 +264,15 @@ mod tests {
         assert_eq!(parse_error("start=a&st%61rt=b").kind, ProblemKind::DuplicateParameter);
         assert_eq!(parse_error("start=%4").kind, ProblemKind::BadPercentEncoding);
         assert_eq!(parse_error("%=4").kind, ProblemKind::BadPercentEncoding);
+    }
+
+    #[test]
+    fn tree_path_round_trips_and_rejects_non_hex() {
+        for text in ["", "0", "f", "00a0", "0123456789abcdef", "ffffffffffffffff"] {
+            assert_eq!(parse_tree_path(text).unwrap().to_hex(), text);
+        }
+        for text in ["g", "+1", "0x1", " 1", "00000000000000000", "\u{e9}", "1/2", "-1"] {
+            assert_eq!(parse_tree_path(text).unwrap_err().kind, ProblemKind::BadTreePath, "{text}");
+        }
     }
 }

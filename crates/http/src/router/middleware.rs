@@ -4,42 +4,40 @@
 //! documents (RFC 9457). `admit_and_run` checks size limits, the host name, the concurrency limit and the
 //! access token. It then runs the handler and writes the audit log.
 
-use std::net::{IpAddr, SocketAddr, SocketAddrV4};
+use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, HttpBody};
-use axum::extract::{FromRequestParts, Request};
+use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::http::uri::Authority;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version, header};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::Response;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use listener::LogThrottle;
-use service::{Access, Service, ServiceHandle, TracedRequest};
+use service::{Service, ServiceHandle, TracedRequest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::dashboard;
-use crate::handlers::metrics::RequestKind;
-use crate::handlers::watch;
-use crate::problem::{Problem, ProblemKind, overloaded};
-use crate::request::access::{self, AuditGuard, AuthRequirement};
+use crate::handlers::{forward, watch};
+use crate::headers::TRACE_PARENT;
+use crate::problem::{Problem, ProblemKind, overloaded, redact_problem};
+use crate::request::access::AuthRequirement;
 use crate::request::body::SharedBody;
-use crate::request::options::{self, TRACE_PARENT, single_header};
+use crate::request::extensions::{AdmittedRequest, ClientInfo};
+use crate::request::host::check_single_host_header;
+use crate::request::options;
 use crate::request::target::TARGET_BYTES_MAX;
 use crate::response::budget::reserve_response_memory;
-use crate::router::routes::Route;
-use crate::router::server::ClientInfo;
+use crate::router::route::Route;
 use crate::state::app::App;
+use crate::state::audit::AuditGuard;
+use crate::state::metrics::RequestKind;
 
 /// The maximum total size of a request's headers.
 const HEADER_BYTES_MAX: usize = 32 * 1024;
-
-/// The minimum time between two log lines about rejected access tokens or host names. `/metrics` still counts
-/// every rejection.
-const AUTH_FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The `tracing` target of this module's log lines, which log filters match.
 const LOG_TARGET: &str = "http_api::app";
@@ -73,7 +71,7 @@ pub(crate) async fn handle_request<S: Service>(
         }
         app.metrics.record_problem(problem.kind);
         log_server_error(&problem, &request_info);
-        app.auth_failure_log.log(&problem, &request_info);
+        log_auth_failure(&problem, &request_info, &app.auth_failure_throttle);
         // A browser's `EventSource` stops reconnecting after an error status. A temporary error is therefore
         // sent as an event instead, so that the browser retries.
         let retry_event = if client_is_event_source { watch::retry_event_response(&problem) } else { None };
@@ -94,28 +92,6 @@ pub(crate) async fn handle_request<S: Service>(
     response
 }
 
-/// The request extension through which the middleware passes the client's rights and the body to a handler.
-#[derive(Clone)]
-pub(crate) struct AdmittedRequest {
-    pub access: Access,
-    /// `None` if the body is empty.
-    pub body: Option<SharedBody>,
-}
-
-impl AdmittedRequest {
-    pub fn from_parts(parts: &Parts) -> Result<&Self, Problem> {
-        parts.extensions.get().ok_or_else(|| Problem::internal("the request bypassed the middleware"))
-    }
-}
-
-impl<S: Sync> FromRequestParts<S> for AdmittedRequest {
-    type Rejection = Problem;
-
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
-        AdmittedRequest::from_parts(parts).cloned()
-    }
-}
-
 /// Runs the admission checks and then the handler. A request that fails a check is rejected before its body
 /// is read.
 async fn admit_and_run<S: Service>(
@@ -132,11 +108,8 @@ async fn admit_and_run<S: Service>(
     if route.auth != AuthRequirement::Probe {
         app.options.allowed_hosts.check(&parts)?;
     }
-    crate::handlers::forward::check_cluster(app, &parts.headers)?;
-    crate::handlers::forward::check_majority(
-        app,
-        crate::handlers::forward::requires_majority(&parts.headers),
-    )?;
+    forward::check_cluster(app, &parts.headers)?;
+    forward::check_majority(app, forward::requires_majority(&parts.headers))?;
     let _permit = match route.auth {
         AuthRequirement::Probe => None,
         AuthRequirement::SignIn => Some(try_acquire_permit(&app.sign_in_permits)?),
@@ -155,7 +128,7 @@ async fn admit_and_run<S: Service>(
     let access = match app.authorize(route.auth, &parts).await {
         // The dashboard asks the user to sign in instead of returning an error.
         Err(problem) if route.auth == AuthRequirement::DashboardPage => {
-            return dashboard::handle_unauthenticated(parts.uri.path(), problem);
+            return dashboard::handle_unauthenticated(app, parts.uri.path(), problem);
         }
         access => access?.with_address(ClientInfo::address(&parts)),
     };
@@ -170,7 +143,7 @@ async fn admit_and_run<S: Service>(
         audit_guard.finish(response.status());
     }
     match problem {
-        Some(problem) => Err(access::redact_problem(problem, is_admin)),
+        Some(problem) => Err(redact_problem(problem, is_admin)),
         // A large response counts against a memory budget until it has been sent.
         None if is_get => reserve_response_memory(
             response,
@@ -204,22 +177,12 @@ impl RequestInfo {
 
 /// Logs rejected access tokens and host names. Lines are rate-limited, so that a client cannot flood the log by
 /// guessing tokens.
-pub(crate) struct AuthFailureLog(LogThrottle);
-
-impl Default for AuthFailureLog {
-    fn default() -> Self {
-        Self(LogThrottle::new(AUTH_FAILURE_LOG_INTERVAL))
-    }
-}
-
-impl AuthFailureLog {
-    fn log(&self, problem: &Problem, request_info: &RequestInfo) {
-        use ProblemKind::{Forbidden, Unauthorized, UnknownHost};
-        if matches!(problem.kind, Unauthorized | Forbidden | UnknownHost) && self.0.allows() {
-            let from = request_info.client_addr.map_or_else(String::new, |addr| addr.to_string());
-            let (method, path, reason) = (&request_info.method, request_info.uri.path(), &problem.detail);
-            tracing::warn!(target: LOG_TARGET, from, %method, path, %reason, "a request was refused");
-        }
+fn log_auth_failure(problem: &Problem, request_info: &RequestInfo, throttle: &LogThrottle) {
+    use ProblemKind::{Forbidden, Unauthorized, UnknownHost};
+    if matches!(problem.kind, Unauthorized | Forbidden | UnknownHost) && throttle.allows() {
+        let from = request_info.client_addr.map_or_else(String::new, |addr| addr.to_string());
+        let (method, path, reason) = (&request_info.method, request_info.uri.path(), &problem.detail);
+        tracing::warn!(target: LOG_TARGET, from, %method, path, %reason, "a request was refused");
     }
 }
 
@@ -286,70 +249,6 @@ fn log_server_error(problem: &Problem, request_info: &RequestInfo) {
     }
 }
 
-/// The host names that clients may use to address a node, as a defense against DNS rebinding.
-///
-/// A web page cannot read responses from another origin. However, an attacker can point the page's own host
-/// name at this node after the page has loaded. The browser then treats the page and the node as one origin.
-/// Only the `Host` header then reveals the attack.
-///
-/// IP addresses, `localhost` and names that end in `.localhost` are always allowed, because an attacker
-/// cannot rebind them.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AllowedHosts {
-    /// Allows any name, which disables the protection.
-    Any,
-    /// Allows these names in addition to those that are always allowed. The comparison ignores case.
-    Named(Vec<String>),
-}
-
-impl AllowedHosts {
-    /// Checks the request's host. A request without a host is allowed, because browsers always send one.
-    fn check(&self, parts: &Parts) -> Result<(), Problem> {
-        let AllowedHosts::Named(allowed_names) = self else { return Ok(()) };
-        if let Some(authority) = parts.uri.authority() {
-            return check_host(allowed_names, authority.as_str().as_bytes());
-        }
-        parts
-            .headers
-            .get_all(header::HOST)
-            .iter()
-            .try_for_each(|host| check_host(allowed_names, host.as_bytes()))
-    }
-}
-
-/// Requires exactly one `Host` header (RFC 9112, 3.2). With several, a proxy and this node might not use the
-/// same host. The header is optional before HTTP/1.1.
-fn check_single_host_header(parts: &Parts) -> Result<(), Problem> {
-    if single_header(&parts.headers, &header::HOST)?.is_some() || parts.version < Version::HTTP_11 {
-        return Ok(());
-    }
-    let detail = "The Host header is missing. Set it to the host and port of the request's destination.";
-    Err(Problem::new(ProblemKind::BadHeader, detail))
-}
-
-fn check_host(allowed_names: &[String], raw_host: &[u8]) -> Result<(), Problem> {
-    // An IPv4 address with a port is the most common case, and can be checked without allocating.
-    if str::from_utf8(raw_host).is_ok_and(|text| text.parse::<SocketAddrV4>().is_ok()) {
-        return Ok(());
-    }
-    let authority = Authority::try_from(raw_host).ok();
-    let host = authority.as_ref().map_or("", Authority::host).trim_end_matches('.').to_ascii_lowercase();
-    let address = host.trim_start_matches('[').trim_end_matches(']');
-    let is_allowed = address.parse::<IpAddr>().is_ok()
-        || host == "localhost"
-        || host.ends_with(".localhost")
-        || allowed_names.iter().any(|name| name.eq_ignore_ascii_case(&host));
-    if is_allowed {
-        return Ok(());
-    }
-    let host_excerpt: String = String::from_utf8_lossy(raw_host).chars().take(100).collect();
-    let detail = format!(
-        "The host name {host_excerpt:?} is not allowed, because a web page could use it for DNS rebinding. \
-         Use the node's IP address, or start the node with its names in --http-names."
-    );
-    Err(Problem::new(ProblemKind::UnknownHost, detail))
-}
-
 /// A traced request in progress. Dropping the guard reports the request to the service.
 struct SpanGuard<'a, S: Service> {
     service: &'a ServiceHandle<S>,
@@ -404,50 +303,5 @@ impl<S: Service> Drop for SpanGuard<'_, S> {
         if let Some(request) = self.request.take() {
             self.service.finish_span(TracedRequest { duration: self.started_at.elapsed(), ..request });
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn is_allowed(hosts: &AllowedHosts, target: &str, host_headers: &[&str]) -> bool {
-        let request = axum::http::Request::builder().uri(target);
-        let request = host_headers.iter().fold(request, |request, host| request.header("host", *host));
-        hosts.check(&request.body(()).unwrap().into_parts().0).is_ok()
-    }
-
-    #[test]
-    fn rejects_host_names_vulnerable_to_dns_rebinding() {
-        let hosts = AllowedHosts::Named(vec!["Store.example".to_owned()]);
-        for allowed in [
-            "127.0.0.1:7710",
-            "10.0.0.7",
-            "[::1]:7710",
-            "localhost",
-            "LOCALHOST:7710",
-            "n1.localhost:7710",
-            "store.EXAMPLE.:443",
-        ] {
-            assert!(is_allowed(&hosts, "/", &[allowed]), "{allowed}");
-        }
-        for disallowed in [
-            "evil.example:7710",
-            "127.0.0.1.evil.example",
-            "localhost.evil.example",
-            "notlocalhost",
-            "evil@",
-            "",
-            "a b",
-        ] {
-            assert!(!is_allowed(&hosts, "/", &[disallowed]), "{disallowed}");
-            assert!(is_allowed(&AllowedHosts::Any, "/", &[disallowed]), "{disallowed}");
-        }
-        assert!(is_allowed(&hosts, "/", &[]), "browsers always send a host");
-        assert!(!is_allowed(&hosts, "/", &["127.0.0.1", "evil.example"]));
-        assert!(
-            !is_allowed(&hosts, "http://evil.example/", &["127.0.0.1"]),
-            "the host in the target takes precedence"
-        );
     }
 }

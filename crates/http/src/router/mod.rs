@@ -1,6 +1,13 @@
-//! Takes a request from its connection, through the middleware, to its handler.
+//! Takes a request from its connection to its handler. `server` reads it, the table in `routes` selects the handler, and
+//! `middleware` runs around that handler.
 
-pub(crate) mod middleware;
-pub(crate) mod read_limit;
-pub(crate) mod routes;
-pub(crate) mod server;
+mod middleware;
+#[cfg(test)]
+mod openapi;
+mod read_limit;
+mod route;
+mod routes;
+mod server;
+
+pub use routes::router;
+pub use server::{port, serve};

@@ -4,26 +4,25 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::Request;
+use axum::extract::{Request, State};
 use axum::handler::Handler;
-use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::Response;
 use axum::routing::{MethodFilter, MethodRouter, on};
 use futures_util::future::BoxFuture;
-use service::Service;
+use service::{Service, ServiceHandle};
 
-use crate::handlers::metrics::{self, RequestKind};
+use crate::dashboard;
 use crate::handlers::{
-    access_tokens, batch, cluster, discovery, followers, history, kv, list, reports, roster, transfer, tree,
-    update, watch,
+    access_tokens, batch, cluster, discovery, docs, followers, forwarded_redis, history, kv, list, metrics,
+    reports, roster, transfer, tree, update, watch,
 };
 use crate::problem::{Problem, ProblemKind};
 use crate::request::access::AuthRequirement;
-use crate::request::target::has_any_param;
 use crate::router::middleware::handle_request;
-use crate::state::app::App;
-use crate::{dashboard, openapi};
+use crate::router::route::Route;
+use crate::state::app::{App, RouterOptions};
+use crate::state::metrics::RequestKind;
 
 /// Defines `ROUTES` and `with_handlers`. Each row has a method, a path, an `AuthRequirement`, a `RequestKind`
 /// for metrics, a handler and, optionally, a `Route` builder method.
@@ -81,7 +80,7 @@ routes! {
     POST   "/v1/drills"            Admin          Cluster     cluster::isolate::<S>;
     // A follower upgrades its connection at `/v1/follow`.
     GET    "/v1/follow"            Follower       Cluster     followers::follow::<S>;
-    POST   "/v1/follow/redis"      KeyAccess      Batch       crate::handlers::forwarded_redis::run::<S>, undocumented();
+    POST   "/v1/follow/redis"      KeyAccess      Batch       forwarded_redis::run::<S>, undocumented();
     GET    "/v1/followers"         AnyAccessToken Cluster     followers::followers::<S>;
     GET    "/v1/followers/roster"  AnyAccessToken Cluster     roster::list::<S>;
     GET    "/v1/followers/wait"    AnyAccessToken Wait        roster::wait::<S>;
@@ -107,10 +106,10 @@ routes! {
     GET    "/metrics"              AnyAccessToken Probe       metrics::all_metrics::<S>;
     GET    "/healthz"              Probe          Probe       cluster::health;
     GET    "/readyz"               Probe          Probe       cluster::ready::<S>;
-    GET    "/openapi.json"         Public         Cluster     openapi::serve_document;
-    GET    "/docs"                 Public         Cluster     openapi::serve_docs;
-    GET    "/docs/"                Public         Cluster     openapi::serve_docs, undocumented();
-    GET    "/docs/{file}"          Public         Cluster     openapi::serve_docs, undocumented();
+    GET    "/openapi.json"         Public         Cluster     docs::serve_document;
+    GET    "/docs"                 Public         Cluster     docs::serve_docs;
+    GET    "/docs/"                Public         Cluster     docs::serve_docs, undocumented();
+    GET    "/docs/{file}"          Public         Cluster     docs::serve_docs, undocumented();
 }
 
 /// The route of requests that match no path.
@@ -119,67 +118,17 @@ const FALLBACK_ROUTE: Route = Route::new("", "", AuthRequirement::Public, Reques
 /// The methods that at least one path supports, for the response to `OPTIONS *`.
 const ALL_METHODS: &str = "GET, HEAD, PUT, POST, PATCH, DELETE, OPTIONS";
 
-/// A row of the route table, without its handler.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Route {
-    pub method: &'static str,
-    /// The path in the router's syntax.
-    path: &'static str,
-    /// The path in the OpenAPI document, or `None` if the document omits this route.
-    pub documented_path: Option<&'static str>,
-    pub auth: AuthRequirement,
-    kind: RequestKind,
-}
-
-impl Route {
-    const fn new(
-        method: &'static str,
-        path: &'static str,
-        auth: AuthRequirement,
-        kind: RequestKind,
-    ) -> Route {
-        Route { method, path, documented_path: Some(path), auth, kind }
-    }
-
-    const fn documented_as(self, path: &'static str) -> Route {
-        Route { documented_path: Some(path), ..self }
-    }
-
-    const fn undocumented(self) -> Route {
-        Route { documented_path: None, ..self }
-    }
-
-    /// Returns the path to use in tracing spans.
-    pub fn span_name(&self) -> &'static str {
-        self.documented_path.unwrap_or(self.path)
-    }
-
-    /// Classifies a request for metrics. On key routes the result also depends on the query. For example, a
-    /// long poll (`?wait=`) has its own kind, `Wait`.
-    pub fn kind(&self, parts: &Parts) -> RequestKind {
-        let query = parts.uri.query();
-        match self.kind {
-            // Most requests have no query. The `is_some` check skips the parameter search for them.
-            RequestKind::Get | RequestKind::List if query.is_some() && has_any_param(query, &["wait"]) => {
-                RequestKind::Wait
-            }
-            RequestKind::List if has_any_param(query, &["key"]) => RequestKind::Get,
-            RequestKind::DeleteRange if !list::is_range_delete(query) => RequestKind::Delete,
-            kind => kind,
-        }
-    }
-
-    /// Returns whether browsers may connect to this route with an `EventSource`, which reconnects
-    /// automatically.
-    pub fn serves_event_source(&self) -> bool {
-        self.kind == RequestKind::Watch || self.auth == AuthRequirement::DashboardPage
-    }
+/// Returns a router that serves the API for `service`.
+pub fn router<S: Service>(service: ServiceHandle<S>, options: RouterOptions) -> Router {
+    let mut documented_paths: Vec<&str> = ROUTES.iter().filter_map(|route| route.documented_path).collect();
+    documented_paths.dedup();
+    build_routes().with_state(Arc::new(App::new(service, options, documented_paths)))
 }
 
 /// Builds a router from the route table, with fallbacks for unknown paths and methods.
-pub(crate) fn build_routes<S: Service>() -> Router<Arc<App<S>>> {
+fn build_routes<S: Service>() -> Router<Arc<App<S>>> {
     let mut router =
-        with_handlers(Router::new().fallback(with_middleware(FALLBACK_ROUTE, handle_unknown_path)));
+        with_handlers(Router::new().fallback(with_middleware(FALLBACK_ROUTE, handle_unknown_path::<S>)));
     // Each path also gets a fallback for the methods that have no row in the table.
     let mut one_route_per_path: Vec<Route> = ROUTES.to_vec();
     one_route_per_path.sort_by_key(|route| route.path);
@@ -244,19 +193,16 @@ fn handle_unrouted_method(method: &Method, methods: &str) -> Result<Response, Pr
         .with_header(header::ALLOW, allow_header(methods)?))
 }
 
-async fn handle_unknown_path(method: Method, uri: Uri) -> Result<Response, Problem> {
+async fn handle_unknown_path<S: Service>(
+    State(app): State<Arc<App<S>>>,
+    method: Method,
+    uri: Uri,
+) -> Result<Response, Problem> {
     if method == Method::OPTIONS && uri.path() == "*" {
         options_response(ALL_METHODS)
     } else {
-        Err(route_not_found())
+        Err(app.route_not_found())
     }
-}
-
-pub(crate) fn route_not_found() -> Problem {
-    let mut paths: Vec<&str> = ROUTES.iter().filter_map(|route| route.documented_path).collect();
-    paths.dedup();
-    let detail = format!("Check the path. The valid paths are {}; /docs describes them.", paths.join(", "));
-    Problem::new(ProblemKind::NoSuchRoute, detail)
 }
 
 fn options_response(methods: &str) -> Result<Response, Problem> {

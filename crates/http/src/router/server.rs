@@ -2,14 +2,12 @@
 
 use std::future::Future;
 use std::io;
-use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::Router;
 use axum::body::{Body, HttpBody};
-use axum::http::request::Parts;
 use axum::http::{HeaderValue, Request, StatusCode, header};
 use bytes::Bytes;
 use hyper::body::{Frame, Incoming, SizeHint};
@@ -21,7 +19,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tower::Service;
 
-use crate::problem::{Problem, ProblemKind};
+use crate::request::extensions::ClientInfo;
+use crate::response::TolerateSlowReader;
 use crate::router::read_limit::ReadLimit;
 
 /// The size limit of a connection's read buffer. If the request line and headers do not fit, the response is
@@ -30,38 +29,6 @@ const READ_BUFFER_BYTES_MAX: usize = 72 * 1024;
 
 /// The problem document for a client that sends plain HTTP to an HTTPS port.
 const HTTPS_REQUIRED_PROBLEM: &str = r#"{"type":"about:blank","title":"This node serves HTTPS","status":400,"detail":"This node serves HTTPS. Use https:// instead of http://."}"#;
-
-const TOO_MANY_CONNECTIONS_DETAIL: &str = "Your address has reached its connection limit on this node. Reuse \
-    those connections, or use another node.";
-
-/// A response extension that selects [`ServeOptions::slow_reader_timeout`].
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct TolerateSlowReader;
-
-/// A request extension that describes the client's connection.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct ClientInfo {
-    address: SocketAddr,
-    /// Whether the connection exceeds the per-address limit, in which case every request on it is rejected.
-    over_connection_limit: bool,
-}
-
-impl ClientInfo {
-    /// Returns the client's address, or `None` if the request did not arrive over a socket.
-    pub fn address(parts: &Parts) -> Option<SocketAddr> {
-        parts.extensions.get::<ClientInfo>().map(|client| client.address)
-    }
-
-    /// Rejects the request if its connection exceeds the per-address limit.
-    pub fn check_connection_limit(parts: &Parts) -> Result<(), Problem> {
-        match parts.extensions.get::<ClientInfo>() {
-            Some(ClientInfo { over_connection_limit: true, .. }) => {
-                Err(Problem::retryable(ProblemKind::Overloaded, TOO_MANY_CONNECTIONS_DETAIL))
-            }
-            _ => Ok(()),
-        }
-    }
-}
 
 /// Returns a port that serves `router`.
 pub fn port(listener: TcpListener, router: Router) -> Port {

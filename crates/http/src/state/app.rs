@@ -1,24 +1,23 @@
-//! Builds the router and the state that its handlers share: the service and the resource limits.
+//! The service and the resource limits, which the middleware and all handlers share.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
-use axum::body::Body;
+use axum::extract::FromRef;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
-use listener::{BudgetReservation, ClientDrain, RequestLimits};
+use listener::{BudgetReservation, ClientDrain, LogThrottle, RequestLimits};
 use service::{Access, AccessError, Service, ServiceHandle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::handlers::metrics::RequestMetrics;
-use crate::problem::{Problem, overloaded};
-use crate::request::access::{self, AuditLog, AuthRequirement};
+use crate::headers::{AS_OF, STALE, timestamp_header};
+use crate::problem::{Problem, ProblemKind, overloaded};
+use crate::request::access::{self, AuthRequirement};
 use crate::request::body::{BodyLimits, RequestBody};
-use crate::request::options::{AS_OF, STALE, timestamp_header};
-use crate::router::middleware::{AllowedHosts, AuthFailureLog};
-use crate::router::routes::build_routes;
+use crate::request::host::AllowedHosts;
+use crate::state::audit::AuditLog;
+use crate::state::metrics::RequestMetrics;
 
 /// The maximum number of concurrent sign-in requests. Anyone can send them without authentication, so they
 /// have a separate limit and cannot use up the permits of other requests.
@@ -27,6 +26,10 @@ const SIGN_INS_MAX: usize = 16;
 /// The maximum number of key listings that are streamed concurrently. Each stream buffers a few pages of
 /// keys.
 const STREAMS_MAX: usize = 64;
+
+/// The minimum time between two log lines about rejected access tokens or host names. `/metrics` still counts
+/// every rejection.
+const AUTH_FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Access settings and resource limits of the API. A request that arrives when the node is at capacity gets a
 /// 503 and stores nothing.
@@ -74,31 +77,51 @@ pub(crate) struct App<S> {
     pub service: ServiceHandle<S>,
     pub options: RouterOptions,
     pub body_limits: BodyLimits,
-    pub auth_failure_log: AuthFailureLog,
+    pub auth_failure_throttle: LogThrottle,
     pub audit_log: AuditLog,
     pub sign_in_permits: Arc<Semaphore>,
     stream_permits: Arc<Semaphore>,
     pub metrics: RequestMetrics,
+    /// The paths of the API, which the response to an unknown path lists.
+    documented_paths: Vec<&'static str>,
 }
 
-/// Returns a router that serves the API for `service`.
-pub fn router<S: Service>(service: ServiceHandle<S>, options: RouterOptions) -> Router {
-    let value_bytes_max = service.limits().value_bytes_max;
-    let (idle_timeout, total_timeout) = (options.body_idle_timeout, options.body_total_timeout);
-    let app = Arc::new(App {
-        service,
-        body_limits: BodyLimits { bytes_max: value_bytes_max, idle_timeout, total_timeout },
-        auth_failure_log: AuthFailureLog::default(),
-        audit_log: AuditLog::default(),
-        sign_in_permits: Arc::new(Semaphore::new(SIGN_INS_MAX)),
-        stream_permits: Arc::new(Semaphore::new(STREAMS_MAX)),
-        metrics: RequestMetrics::default(),
-        options,
-    });
-    build_routes().with_state(app)
+impl<S> FromRef<Arc<App<S>>> for BodyLimits {
+    fn from_ref(app: &Arc<App<S>>) -> Self {
+        app.body_limits
+    }
 }
 
 impl<S: Service> App<S> {
+    pub fn new(
+        service: ServiceHandle<S>,
+        options: RouterOptions,
+        documented_paths: Vec<&'static str>,
+    ) -> Self {
+        let body_limits = BodyLimits {
+            bytes_max: service.limits().value_bytes_max,
+            idle_timeout: options.body_idle_timeout,
+            total_timeout: options.body_total_timeout,
+        };
+        App {
+            service,
+            options,
+            body_limits,
+            auth_failure_throttle: LogThrottle::new(AUTH_FAILURE_LOG_INTERVAL),
+            audit_log: AuditLog::default(),
+            sign_in_permits: Arc::new(Semaphore::new(SIGN_INS_MAX)),
+            stream_permits: Arc::new(Semaphore::new(STREAMS_MAX)),
+            metrics: RequestMetrics::default(),
+            documented_paths,
+        }
+    }
+
+    pub fn route_not_found(&self) -> Problem {
+        let paths = self.documented_paths.join(", ");
+        let detail = format!("Check the path. The valid paths are {paths}; /docs describes them.");
+        Problem::new(ProblemKind::NoSuchRoute, detail)
+    }
+
     /// Authenticates the request and checks that the client meets the route's requirement.
     pub async fn authorize(&self, required: AuthRequirement, parts: &Parts) -> Result<Access, Problem> {
         if !self.service.requires_access_token() || required == AuthRequirement::Follower {
@@ -190,12 +213,4 @@ impl AsOf {
         }
         response
     }
-}
-
-pub(crate) fn json_response(value: &impl serde::Serialize) -> Result<Response, Problem> {
-    let body = serde_json::to_vec(value)
-        .map_err(|error| Problem::internal(format!("failed to serialize the response: {error}")))?;
-    let mut response = Response::new(Body::from(body));
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    Ok(response)
 }

@@ -7,6 +7,7 @@ mod parse;
 
 use std::sync::Arc;
 
+use api::operations::BATCH_OPERATIONS_MAX;
 use api::{COUNTER_CONTENT_TYPE, Content, ResultView, ResultsView};
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -21,17 +22,20 @@ use service::{
 
 use self::parse::{deserialize_operations, parse_operation};
 use crate::handlers::forward::Forwarding;
-use crate::handlers::list::{NDJSON, append_json_line, is_ndjson, to_content};
 use crate::handlers::update::{UpdateKind, Updated};
-use crate::problem::{Problem, ProblemKind, key_not_found, overloaded};
-use crate::request::access::redact_problem;
-use crate::request::body::{BodyGuard, BodyLimits};
-use crate::request::options::{self, CONTEXT, COPIES, SIBLINGS, parse_replica_count, parse_timeout};
+use crate::headers::{CONTEXT, COPIES, SIBLINGS};
+use crate::problem::{Problem, ProblemKind, key_not_found, overloaded, redact_problem};
+use crate::request::body::BodyLimits;
+use crate::request::extensions::{AdmittedRequest, BodyGuard};
+use crate::request::options::{self, parse_replica_count, parse_timeout};
 use crate::request::target::Query;
 use crate::response::budget::reserve_response_memory;
-use crate::router::middleware::AdmittedRequest;
-use crate::state::app::{App, json_response};
-use crate::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
+use crate::response::json_response;
+use crate::response::rows::{NDJSON, append_json_line, to_content};
+use crate::state::app::App;
+
+/// The maximum size of a batch request. It is large enough for one base64-encoded value of the maximum size.
+pub const BATCH_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// The approximate memory of a parsed operation and its result, without the key and the value.
 const OPERATION_OVERHEAD_BYTES: usize = 1_024;
@@ -358,10 +362,17 @@ impl OperationResult {
     }
 }
 
+/// Returns whether a media type is NDJSON, ignoring its parameters.
+fn is_ndjson(media_type: &str) -> bool {
+    media_type.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(NDJSON)
+}
+
 #[cfg(test)]
 pub(crate) mod spec {
+    use api::operations::BATCH_OPERATIONS_MAX;
+
+    use crate::handlers::batch::BATCH_BYTES_MAX;
     use crate::openapi::builder::*;
-    use crate::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
     use api::operations::CONDITION_ETAGS_MAX;
     use api::{ResultView, ResultsView};
     use utoipa::openapi::schema::{

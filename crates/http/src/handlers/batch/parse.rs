@@ -14,7 +14,7 @@ use service::{BatchOperation, CONTENT_TYPE_BYTES_MAX, DeleteRequest, PutRequest,
 use super::{BatchFormat, OperationMeta, too_many_operations};
 use crate::handlers::update::{CONTEXT_TOKEN_REFUSAL, InvalidUpdate, Update};
 use crate::problem::{Problem, ProblemKind, bad_ttl};
-use crate::request::body::strip_bom;
+use crate::request::json::strip_bom;
 use crate::request::options::{check_content_type, parse_duration, to_part};
 
 const EXAMPLE_OPERATION: &str = "{\"op\": \"put\", \"key\": \"a\", \"text\": \"1\"}";

@@ -6,7 +6,7 @@ use api::{FleetView, FollowerView, FollowersView, RosterCounts, SlotsView};
 use service::MetricsEncoder;
 
 use super::seconds;
-use super::table::*;
+use crate::state::metrics::table::*;
 
 /// The reasons why an upstream rejects a follower. Each has a series from the start, because Prometheus
 /// cannot detect the first increase of a series that did not exist before.
