@@ -110,37 +110,40 @@ async fn call(handle: &Handle, access: &Access, operation: &str, name: &str) -> 
             .await
             .map(drop),
         "estimate_undo" => handle.estimate_undo(access, range, 9).await.map(drop),
-        "list_changes" => handle.list_changes(access, Default::default(), Duration::ZERO).await.map(drop),
-        "undo" => handle.undo(access, Default::default()).await.map(drop),
-        "restore" => handle.restore(access, Default::default()).await.map(drop),
+        "list_changes" => {
+            handle.admin(access)?.list_changes(Default::default(), Duration::ZERO).await.map(drop)
+        }
+        "undo" => handle.admin(access)?.undo(Default::default()).await.map(drop),
+        "restore" => handle.admin(access)?.restore(Default::default()).await.map(drop),
         "recorded_values" => {
             let key = model::Key::new(b"key".to_vec()).unwrap();
             handle
-                .recorded_values(access, api::history::ValuesQuery { id: String::new(), key, after: false })
+                .admin(access)?
+                .recorded_values(api::history::ValuesQuery { id: String::new(), key, after: false })
                 .await
                 .map(drop)
         }
-        "purge_history" => handle.purge_history(access, name.into()).await.map(drop),
+        "purge_history" => handle.admin(access)?.purge_history(name.into()).await.map(drop),
         "count_deletable" => handle.count_deletable(access, range).await.map(drop),
-        "list_access_tokens" => handle.list_access_tokens(access).await.map(drop),
+        "list_access_tokens" => handle.admin(access)?.list_access_tokens().await.map(drop),
         "create_access_token" => {
             let request = AccessTokenRequest { name: "new".into(), rights: Rights::default(), ttl: None };
-            handle.create_access_token(access, request).await.map(drop)
+            handle.admin(access)?.create_access_token(request).await.map(drop)
         }
         "rotate_access_token" => {
-            handle.rotate_access_token(access, "web".into(), Duration::ZERO, None).await.map(drop)
+            handle.admin(access)?.rotate_access_token("web".into(), Duration::ZERO, None).await.map(drop)
         }
-        "revoke_access_token" => handle.revoke_access_token(access, "web".into()).await.map(drop),
+        "revoke_access_token" => handle.admin(access)?.revoke_access_token("web".into()).await.map(drop),
         "export" => handle.export(access, name.into()).await.map(drop),
-        "import" => handle.import(access, import_request(&[name])).await.map(drop),
-        "tree_range" => handle.tree_range(access, path).await.map(drop),
-        "compare" => handle.compare(access, "b".into(), path).await.map(drop),
-        "start_repair" => handle.start_repair(access, "b".into()).await.map(drop),
-        "leave_status" => handle.leave_status(access).await.map(drop),
-        "leave" => handle.leave(access, true).await.map(drop),
-        "evict" => handle.evict(access, "b".into(), true).await.map(drop),
-        "isolate" => handle.isolate(access, Duration::from_secs(1)).map(drop),
-        "reset_followers" => handle.reset_followers(access, None).await.map(drop),
+        "import" => handle.admin(access)?.import(import_request(&[name])).await.map(drop),
+        "tree_range" => handle.admin(access)?.tree_range(path).await.map(drop),
+        "compare" => handle.admin(access)?.compare("b".into(), path).await.map(drop),
+        "start_repair" => handle.admin(access)?.start_repair("b".into()).await.map(drop),
+        "leave_status" => handle.admin(access)?.leave_status().await.map(drop),
+        "leave" => handle.admin(access)?.leave(true).await.map(drop),
+        "evict" => handle.admin(access)?.evict("b".into(), true).await.map(drop),
+        "isolate" => handle.admin(access)?.isolate(Duration::from_secs(1)).map(drop),
+        "reset_followers" => handle.admin(access)?.reset_followers(None).await.map(drop),
         "followers_view" => Ok(handle.followers_view(access).map(drop)?),
         "cluster_view" => Ok(handle.cluster_view(access).await.map(drop)?),
         "member_pairs" => Ok(handle.member_pairs(access).map(drop)?),
@@ -191,7 +194,8 @@ async fn import_skips_reserved_keys() {
     let (_, handle) = setup();
     let root = handle.authenticate("root").await.unwrap();
     // The fake reports every entry that reaches it as refused.
-    let report = handle.import(&root, import_request(&["a", RESERVED_KEY, "b"])).await.unwrap();
+    let report =
+        handle.admin(&root).unwrap().import(import_request(&["a", RESERVED_KEY, "b"])).await.unwrap();
     assert_eq!(report.refused.iter().map(|refused| refused.key.as_str()).collect::<Vec<_>>(), ["a", "b"]);
 }
 
@@ -298,7 +302,7 @@ async fn invalid_access_token_requests_do_not_reach_the_node() {
         let rights = Rights { read: prefixes(read_count), write: prefixes(write_count), ..Rights::default() };
         let request = AccessTokenRequest { name: name.into(), rights, ttl: None };
         let calls_before = fake.call_count.load(SeqCst);
-        let error = handle.create_access_token(&root, request).await.err();
+        let error = handle.admin(&root).unwrap().create_access_token(request).await.err();
         assert_eq!(error, expected.map(ServiceError::InvalidRequest), "{name:?}");
         assert_eq!(fake.call_count.load(SeqCst) == calls_before, expected.is_some(), "{name:?}");
     }
@@ -352,7 +356,8 @@ async fn token_with_the_right_to_follow_cannot_write() {
         ] {
             let calls_before = fake.call_count.load(SeqCst);
             let request = AccessTokenRequest { name: "new".into(), rights, ttl: None };
-            let result = handle.create_access_token(&root, request).await.map(|token| token.inner.follow);
+            let admin = handle.admin(&root).unwrap();
+            let result = admin.create_access_token(request).await.map(|token| token.inner.follow);
             let invalid = ServiceError::InvalidRequest(ValidationError::FollowWithWriteRights);
             assert_eq!(result, if is_valid { Ok(follow) } else { Err(invalid) });
             assert_eq!(fake.call_count.load(SeqCst) > calls_before, is_valid);

@@ -14,7 +14,7 @@ const TOKENS_PER_PAGE: usize = 100;
 
 pub(super) async fn page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
     let start = Query::parse(parts.uri.query(), &["start"])?.take("start").unwrap_or_default();
-    let mut tokens = app.service.list_access_tokens(access).await?;
+    let mut tokens = app.service.admin(access)?.list_access_tokens().await?;
     tokens.retain(|token| token.inner.token.name.as_bytes() >= start.as_slice());
     let now_ms = now_ms();
     let main = html! {

@@ -25,11 +25,9 @@ pub(super) async fn section<S: Service>(
     key: &Key,
     start: Option<u64>,
 ) -> Markup {
-    if !access.is_admin() {
-        return html! {};
-    }
+    let Ok(admin) = service.admin(access) else { return html! {} };
     let query = HistoryQuery { start, limit: Some(CHANGES_PER_PAGE), ..HistoryQuery::key(key) };
-    let result = service.list_changes(access, query, MEMBER_TIMEOUT).await;
+    let result = admin.list_changes(query, MEMBER_TIMEOUT).await;
     html! {
         section #history {
             h2 { "History" }

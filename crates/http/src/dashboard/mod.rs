@@ -180,7 +180,7 @@ fn stream_overview<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> 
 }
 
 async fn differences_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
-    access.check_admin()?;
+    let admin = app.service.admin(access)?;
     if app.service.is_follower() {
         let detail =
             "This node is a follower, and only members can be compared. Open the dashboard of a member.";
@@ -190,8 +190,7 @@ async fn differences_page<S: Service>(app: &App<S>, parts: &Parts, access: &Acce
     let peer = take_member_name(&mut query, "peer")?;
     let range = target::parse_tree_path(&String::from_utf8_lossy(&query.take("range").unwrap_or_default()))?;
     let view = app.service.cluster_view(access).await?;
-    let comparison =
-        if peer.is_empty() { None } else { Some(app.service.compare(access, peer.clone(), range).await) };
+    let comparison = if peer.is_empty() { None } else { Some(admin.compare(peer.clone(), range).await) };
     let comparison = comparison.map(|comparison| comparison.map_err(Problem::from));
     Ok(("Differences".to_owned(), differences::render_page(&view, comparison.as_ref(), &peer)))
 }

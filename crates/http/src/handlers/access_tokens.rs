@@ -43,7 +43,7 @@ pub(crate) async fn list<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
-    json_response(&TokenList { tokens: app.service.list_access_tokens(&access).await? })
+    json_response(&TokenList { tokens: app.service.admin(&access)?.list_access_tokens().await? })
 }
 
 /// Creates an access token.
@@ -53,8 +53,8 @@ pub(crate) async fn create<S: Service>(
     AdmittedRequest { access, .. }: AdmittedRequest,
     JsonBody(body): JsonBody,
 ) -> Result<Response, Problem> {
-    let fields = JsonFields::parse(&body, FIELDS)?;
-    created_response(&app.service.create_access_token(&access, parse_request(fields)?).await?)
+    let request = parse_request(JsonFields::parse(&body, FIELDS)?)?;
+    created_response(&app.service.admin(&access)?.create_access_token(request).await?)
 }
 
 /// Gives an access token a new secret.
@@ -69,7 +69,8 @@ pub(crate) async fn rotate<S: Service>(
     let mut fields = JsonFields::parse(&body, &["overlap", "ttl"])?;
     let overlap = take_duration(&mut fields, "overlap")?.unwrap_or(DEFAULT_OVERLAP);
     let ttl = take_duration(&mut fields, "ttl")?;
-    let result = app.service.rotate_access_token(&access, name.unwrap_or_default().to_owned(), overlap, ttl);
+    let admin = app.service.admin(&access)?;
+    let result = admin.rotate_access_token(name.unwrap_or_default().to_owned(), overlap, ttl);
     created_response(&result.await.map_err(rotation_problem)?)
 }
 
@@ -106,7 +107,7 @@ pub(crate) async fn revoke<S: Service>(
 ) -> Result<Response, Problem> {
     let name = uri.path().strip_prefix("/v1/tokens/").unwrap_or_default();
     let is_confirmed =
-        app.service.revoke_access_token(&access, name.to_owned()).await.map_err(revocation_problem)?;
+        app.service.admin(&access)?.revoke_access_token(name.to_owned()).await.map_err(revocation_problem)?;
     let warning = (!is_confirmed).then_some([("mangrove-warning", UNCONFIRMED_REVOCATION)]);
     Ok((StatusCode::NO_CONTENT, warning, ()).into_response())
 }

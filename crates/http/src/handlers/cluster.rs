@@ -81,7 +81,7 @@ pub(crate) async fn leave_status<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
-    json_response(&app.service.leave_status(&access).await?)
+    json_response(&app.service.admin(&access)?.leave_status().await?)
 }
 
 /// Makes this node leave the cluster. Returns 200 once it has left, and 202 while it is still leaving.
@@ -92,7 +92,7 @@ pub(crate) async fn leave<S: Service>(
     JsonBody(body): JsonBody,
 ) -> Result<Response, Problem> {
     let force = JsonFields::parse(&body, &["force"])?.take_bool("force")?;
-    let view = app.service.leave(&access, force).await?;
+    let view = app.service.admin(&access)?.leave(force).await?;
     if view.state == LeaveState::Left { json_response(&view) } else { accepted_response(&view) }
 }
 
@@ -107,7 +107,7 @@ pub(crate) async fn evict<S: Service>(
     // "n3" is the example that the error message shows if the field is missing.
     let member = fields.take_string("member", "n3")?;
     let force = fields.take_bool("force")?;
-    json_response(&app.service.evict(&access, member, force).await?)
+    json_response(&app.service.admin(&access)?.evict(member, force).await?)
 }
 
 /// Returns the active drills.
@@ -132,7 +132,7 @@ pub(crate) async fn isolate<S: Service>(
         DRILL_DURATION_MIN,
         DRILL_DURATION_MAX,
     )?;
-    accepted_response(&app.service.isolate(&access, duration)?)
+    accepted_response(&app.service.admin(&access)?.isolate(duration)?)
 }
 
 /// Returns the running and recent repair sessions.
@@ -152,7 +152,7 @@ pub(crate) async fn start_repair<S: Service>(
     JsonBody(body): JsonBody,
 ) -> Result<Response, Problem> {
     let peer = JsonFields::parse(&body, &["peer"])?.take_string("peer", "n2")?;
-    accepted_response(&app.service.start_repair(&access, peer).await?)
+    accepted_response(&app.service.admin(&access)?.start_repair(peer).await?)
 }
 
 /// Returns a 202 response for an operation that has started but not finished.

@@ -123,7 +123,7 @@ pub(crate) async fn reset<S: Service>(
                       follower shows the ID of the cluster that it follows.";
         bad_field(detail.to_owned())
     })?;
-    json_response(&app.service.reset_followers(&access, replaces).await?)
+    json_response(&app.service.admin(&access)?.reset_followers(replaces).await?)
 }
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ pub(crate) async fn list<S: Service>(
         ..selection
     };
     let timeout = parse_timeout(&mut query)?.unwrap_or(service::TIMEOUT_MAX);
-    json_response(&app.service.list_changes(&access, request, timeout).await?)
+    json_response(&app.service.admin(&access)?.list_changes(request, timeout).await?)
 }
 
 pub(crate) async fn undo<S: Service>(
@@ -60,7 +60,7 @@ pub(crate) async fn undo<S: Service>(
         force: fields.take_bool("force")?,
         start: fields.take_optional_string("start")?,
     };
-    json_response(&app.service.undo(&access, request).await?)
+    json_response(&app.service.admin(&access)?.undo(request).await?)
 }
 
 pub(crate) async fn restore<S: Service>(
@@ -84,7 +84,7 @@ pub(crate) async fn restore<S: Service>(
         force: fields.take_bool("force")?,
         start: fields.take_optional_string("start")?,
     };
-    json_response(&app.service.restore(&access, request).await?)
+    json_response(&app.service.admin(&access)?.restore(request).await?)
 }
 
 pub(crate) async fn values<S: Service>(
@@ -102,7 +102,7 @@ pub(crate) async fn values<S: Service>(
         key: key_from_bytes(key)?,
         after: query.take_bool("after")?,
     };
-    json_response(&app.service.recorded_values(&access, request).await?)
+    json_response(&app.service.admin(&access)?.recorded_values(request).await?)
 }
 
 pub(crate) async fn purge<S: Service>(
@@ -114,7 +114,7 @@ pub(crate) async fn purge<S: Service>(
     let prefix =
         model::prefix_from_percent(&JsonFields::parse(&body, &["prefix"])?.take_string("prefix", "app/")?);
     let prefix = prefix.map_err(|error| bad_field(format!("'prefix' is invalid: {error}.")))?;
-    json_response(&app.service.purge_history(&access, prefix).await?)
+    json_response(&app.service.admin(&access)?.purge_history(prefix).await?)
 }
 
 #[cfg(test)]

@@ -58,7 +58,7 @@ pub(crate) async fn forget<S: Service>(
 ) -> Result<Response, Problem> {
     let mut fields = JsonFields::parse(&body, &["names", "missing"])?;
     let (names, all_missing) = (fields.take_string_list("names")?, fields.take_bool("missing")?);
-    json_response(&app.service.forget_followers(&access, names, all_missing).await?)
+    json_response(&app.service.admin(&access)?.forget_followers(names, all_missing).await?)
 }
 
 #[cfg(test)]

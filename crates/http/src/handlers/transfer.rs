@@ -71,7 +71,7 @@ pub(crate) async fn import<S: Service>(
         dry_run,
         includes_tokens,
     };
-    json_response(&app.service.import(&access, request).await?)
+    json_response(&app.service.admin(&access)?.import(request).await?)
 }
 
 /// Recovers the entries of a quarantine file.
@@ -95,7 +95,7 @@ pub(crate) async fn recover<S: Service>(
     let (header, entries) = parse_export(&bytes)?;
     let request =
         RecoveryRequest { author: Author::default(), header, entries, replicated_until, undelete, dry_run };
-    json_response(&app.service.recover(&access, request).await?)
+    json_response(&app.service.admin(&access)?.recover(request).await?)
 }
 
 /// Requires the export media type. This prevents CSRF, because browsers do not send that type cross-origin

@@ -23,7 +23,7 @@ pub(crate) async fn tree<S: Service>(
     let digits = uri.path().strip_prefix("/v1/tree").unwrap_or_default();
     let path = parse_tree_path(digits.strip_prefix('/').unwrap_or_default())?;
     let as_of = app.follower_as_of();
-    Ok(as_of.add_to(json_response(&app.service.tree_range(&access, path).await?)?))
+    Ok(as_of.add_to(json_response(&app.service.admin(&access)?.tree_range(path).await?)?))
 }
 
 #[cfg(test)]

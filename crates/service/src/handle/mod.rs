@@ -1,30 +1,25 @@
 //! The handle through which front ends, such as the HTTP server, call the node. It enforces all permissions.
 
+mod admin;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::history::{
-    HistoryQuery, HistoryView, Purged, RangeDeleteOutcome, RecordedValues, RestoreRequest, Restored,
-    UndoOffer, UndoRequest, Undone, ValuesQuery,
-};
+use api::history::{RangeDeleteOutcome, UndoOffer};
 use api::reports::{AgentReport, ReportReceipt, ReportsView};
-use api::{
-    Drills, FollowersForgotten, FollowersReset, FollowersView, FollowersWaited, Imported, KeyRange, Leave,
-    RepairBegun, Repairs, RosterView, TreeRange,
-};
+use api::{Drills, FollowersView, FollowersWaited, KeyRange, Repairs, RosterView};
 use futures_util::{FutureExt, StreamExt, TryFutureExt};
 use model::{ClusterId, Key, SpanRef, TraceParent};
 
+pub use self::admin::AdminHandle;
 use crate::Permission::{Read, Write};
 use crate::{
-    Access, AccessError, AccessPolicy, AccessToken, AccessTokenRequest, BatchOperation, BatchRequest,
-    BatchResponse, ChangeStream, ClusterView, DeleteRequest, DeleteResponse, EventEncoder, EventStream,
-    EvictionView, ExportStream, FollowFeatures, FollowerAcceptor, FollowersWaitRequest, Forwarder,
-    GetResponse, ImportRequest, Limits, ListPage, ListRequest, MetricsEncoder, NewAccessToken, PairView,
-    PendingUpdate, PutRequest, PutResponse, ReadOptions, Readiness, ReportCounts, ReportsRequest,
-    RosterRequest, SampleView, ScanPage, Service, ServiceError, TracedRequest, TreeComparison, TreePath,
-    UpdateRequest, WatchRequest, check_access_token_name, check_follow_right, check_prefix_count,
-    check_timeout,
+    Access, AccessError, AccessPolicy, BatchOperation, BatchRequest, BatchResponse, ChangeStream,
+    ClusterView, DeleteRequest, DeleteResponse, EventEncoder, EventStream, ExportStream, FollowFeatures,
+    FollowerAcceptor, FollowersWaitRequest, Forwarder, GetResponse, Limits, ListPage, ListRequest,
+    MetricsEncoder, PairView, PendingUpdate, PutRequest, PutResponse, ReadOptions, Readiness, ReportCounts,
+    ReportsRequest, RosterRequest, SampleView, ScanPage, Service, ServiceError, TracedRequest, UpdateRequest,
+    WatchRequest, check_timeout,
 };
 
 /// How often a stream checks that its access token is still valid.
@@ -34,7 +29,7 @@ const ACCESS_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 ///
 /// Each method checks the client's permissions ([`Access`]), calls the [`Service`] method of the same name,
 /// and removes details that the client may not see. If the check fails, the node is not called. The handle
-/// must never expose the service that it wraps.
+/// must never expose the service that it wraps. [`ServiceHandle::admin`] leads to the operations of admins.
 pub struct ServiceHandle<S> {
     service: Arc<S>,
     policy: AccessPolicy,
@@ -88,22 +83,19 @@ impl<S: Service> ServiceHandle<S> {
         }
     }
 
-    /// Checks that the client may list, create and revoke access tokens.
-    ///
-    /// The check always fails on a node that does not require tokens. Every client of such a node is an
-    /// admin, and could otherwise create a token that is valid on the other members.
-    pub fn check_can_manage_access_tokens(&self, access: &Access) -> Result<(), AccessError> {
+    /// Checks that the client is an admin, and returns the operations that only admins may use.
+    pub fn admin<'a>(&'a self, access: &'a Access) -> Result<AdminHandle<'a, S>, AccessError> {
         access.check_admin()?;
-        // A follower refers every such request to a member.
-        if self.requires_access_token() || self.service.forwarder().is_some() {
-            Ok(())
-        } else {
-            Err(AccessError::AccessTokensDisabled)
-        }
+        Ok(AdminHandle { service: &self.service, policy: self.policy, access })
+    }
+
+    /// Checks that the client may list, create and revoke access tokens.
+    pub fn check_can_manage_access_tokens(&self, access: &Access) -> Result<(), AccessError> {
+        self.admin(access)?.check_access_tokens_enabled()
     }
 }
 
-/// The methods of [`crate::DataService`], which need permissions on keys.
+/// The operations that need permissions on keys.
 impl<S: Service> ServiceHandle<S> {
     pub async fn put(&self, access: &Access, mut request: PutRequest) -> Result<PutResponse, ServiceError> {
         access.check_key(Write, &request.key)?;
@@ -201,6 +193,21 @@ impl<S: Service> ServiceHandle<S> {
         self.service.delete_range(request).await.map_err(|error| access.redact_error(error))
     }
 
+    /// Needs the same permission as the delete.
+    pub async fn estimate_undo(
+        &self,
+        access: &Access,
+        range: KeyRange,
+        key_count: u64,
+    ) -> Result<UndoOffer, ServiceError> {
+        access.check_prefix(Write, &range.prefix)?;
+        self.service
+            .history()?
+            .estimate_undo(range, key_count)
+            .await
+            .map_err(|error| access.redact_error(error))
+    }
+
     /// Rejects the whole batch if the client lacks permission for any of its operations.
     pub async fn batch(
         &self,
@@ -246,57 +253,6 @@ impl<S: Service> ServiceHandle<S> {
         self.service.watch_key(key).await.map_err(|error| access.redact_error(error))
     }
 
-    /// Returns how current this node's data is, as a time in Unix milliseconds. This node has all writes that
-    /// a majority of the members had at that time.
-    pub fn majority_sync_time_ms(&self) -> Option<u64> {
-        self.service.majority_sync_time_ms()
-    }
-
-    pub fn is_catalogue_stale(&self, prefix: &[u8]) -> bool {
-        self.service.is_catalogue_stale(prefix)
-    }
-
-    pub fn limits(&self) -> Limits {
-        self.service.limits()
-    }
-}
-
-/// The methods of [`crate::AdminService`], which need admin rights. An export needs only the right to read.
-impl<S: Service> ServiceHandle<S> {
-    pub async fn list_access_tokens(&self, access: &Access) -> Result<Vec<AccessToken>, ServiceError> {
-        self.check_can_manage_access_tokens(access)?;
-        self.service.list_access_tokens().await
-    }
-
-    pub async fn create_access_token(
-        &self,
-        access: &Access,
-        request: AccessTokenRequest,
-    ) -> Result<NewAccessToken, ServiceError> {
-        self.check_can_manage_access_tokens(access)?;
-        check_access_token_name(&request.name)?;
-        check_prefix_count("read", request.rights.read.len())?;
-        check_prefix_count("write", request.rights.write.len())?;
-        check_follow_right(&request.rights)?;
-        self.service.create_access_token(request).await
-    }
-
-    pub async fn rotate_access_token(
-        &self,
-        access: &Access,
-        name: String,
-        overlap: Duration,
-        ttl: Option<Duration>,
-    ) -> Result<NewAccessToken, ServiceError> {
-        self.check_can_manage_access_tokens(access)?;
-        self.service.rotate_access_token(name, overlap, ttl).await
-    }
-
-    pub async fn revoke_access_token(&self, access: &Access, name: String) -> Result<bool, ServiceError> {
-        self.check_can_manage_access_tokens(access)?;
-        self.service.revoke_access_token(name).await
-    }
-
     /// If the client's access token is revoked, the stream ends early, without the trailer that marks a
     /// complete export.
     pub async fn export(&self, access: &Access, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
@@ -313,131 +269,18 @@ impl<S: Service> ServiceHandle<S> {
             .boxed())
     }
 
-    /// Skips reserved keys, which hold the cluster's internal data, such as access tokens. An export includes
-    /// these keys so that its root hash matches the cluster's Merkle root. Importing them would restore
-    /// revoked access tokens, or make another cluster's tokens valid in this cluster, so the request must ask for them.
-    pub async fn import(
-        &self,
-        access: &Access,
-        mut request: ImportRequest,
-    ) -> Result<Imported, ServiceError> {
-        access.check_admin()?;
-        request.entries.retain(|exported| {
-            !exported.key.is_reserved() || (request.includes_tokens && exported.key.is_access_token())
-        });
-        request.author = access.author();
-        self.service.import(request).await
+    /// Returns how current this node's data is, as a time in Unix milliseconds. This node has all writes that
+    /// a majority of the members had at that time.
+    pub fn majority_sync_time_ms(&self) -> Option<u64> {
+        self.service.majority_sync_time_ms()
     }
 
-    pub async fn recover(
-        &self,
-        access: &Access,
-        mut request: crate::RecoveryRequest,
-    ) -> Result<api::Recovered, ServiceError> {
-        access.check_admin()?;
-        request.entries.retain(|saved| !saved.key.is_reserved());
-        request.author = access.author();
-        self.service.recover(request).await
+    pub fn is_catalogue_stale(&self, prefix: &[u8]) -> bool {
+        self.service.is_catalogue_stale(prefix)
     }
 
-    pub async fn tree_range(&self, access: &Access, path: TreePath) -> Result<TreeRange, ServiceError> {
-        access.check_admin()?;
-        self.service.tree_range(path).await
-    }
-
-    pub async fn compare(
-        &self,
-        access: &Access,
-        peer: String,
-        path: TreePath,
-    ) -> Result<TreeComparison, ServiceError> {
-        access.check_admin()?;
-        self.service.compare(peer, path).await
-    }
-
-    pub async fn start_repair(&self, access: &Access, peer: String) -> Result<RepairBegun, ServiceError> {
-        access.check_admin()?;
-        self.service.start_repair(peer).await
-    }
-
-    /// Returns the status of this node's departure from the cluster.
-    pub async fn leave_status(&self, access: &Access) -> Result<Leave, ServiceError> {
-        access.check_admin()?;
-        self.service.leave_status().await
-    }
-
-    pub async fn leave(&self, access: &Access, force: bool) -> Result<Leave, ServiceError> {
-        access.check_admin()?;
-        self.service.leave(force).await
-    }
-
-    pub async fn evict(
-        &self,
-        access: &Access,
-        member: String,
-        force: bool,
-    ) -> Result<EvictionView, ServiceError> {
-        access.check_admin()?;
-        self.service.evict(member, force).await
-    }
-
-    /// Starts a drill: a simulated network partition that disconnects this node from its peers.
-    pub fn isolate(&self, access: &Access, duration: Duration) -> Result<Drills, ServiceError> {
-        access.check_admin()?;
-        self.service.isolate(duration)
-    }
-}
-
-/// The methods of [`crate::HistoryService`]. Old values need admin rights, because a token that is issued today must not
-/// reveal yesterday's password.
-impl<S: Service> ServiceHandle<S> {
-    pub async fn list_changes(
-        &self,
-        access: &Access,
-        query: HistoryQuery,
-        timeout: Duration,
-    ) -> Result<HistoryView, ServiceError> {
-        access.check_admin()?;
-        self.service.history()?.list_changes(query, timeout).await
-    }
-
-    pub async fn undo(&self, access: &Access, request: UndoRequest) -> Result<Undone, ServiceError> {
-        access.check_admin()?;
-        self.service.history()?.undo(request, access.author()).await
-    }
-
-    pub async fn restore(&self, access: &Access, request: RestoreRequest) -> Result<Restored, ServiceError> {
-        access.check_admin()?;
-        self.service.history()?.restore(request, access.author()).await
-    }
-
-    pub async fn recorded_values(
-        &self,
-        access: &Access,
-        query: ValuesQuery,
-    ) -> Result<RecordedValues, ServiceError> {
-        access.check_admin()?;
-        self.service.history()?.recorded_values(query).await
-    }
-
-    pub async fn purge_history(&self, access: &Access, prefix: Vec<u8>) -> Result<Purged, ServiceError> {
-        access.check_admin()?;
-        self.service.history()?.purge(prefix, access.author()).await
-    }
-
-    /// Needs the same permission as the delete.
-    pub async fn estimate_undo(
-        &self,
-        access: &Access,
-        range: KeyRange,
-        key_count: u64,
-    ) -> Result<UndoOffer, ServiceError> {
-        access.check_prefix(Write, &range.prefix)?;
-        self.service
-            .history()?
-            .estimate_undo(range, key_count)
-            .await
-            .map_err(|error| access.redact_error(error))
+    pub fn limits(&self) -> Limits {
+        self.service.limits()
     }
 }
 
@@ -481,25 +324,6 @@ impl<S: Service> ServiceHandle<S> {
         let mut waited = self.service.roster()?.wait(request).await?;
         access.redact_roster(&mut waited.followers);
         Ok(waited)
-    }
-
-    pub async fn forget_followers(
-        &self,
-        access: &Access,
-        names: Vec<String>,
-        all_missing: bool,
-    ) -> Result<FollowersForgotten, ServiceError> {
-        access.check_admin()?;
-        Ok(self.service.roster()?.forget(names, all_missing).await)
-    }
-
-    pub async fn reset_followers(
-        &self,
-        access: &Access,
-        replaces: Option<ClusterId>,
-    ) -> Result<FollowersReset, ServiceError> {
-        access.check_admin()?;
-        self.service.reset_followers(replaces).await
     }
 
     /// Needs no permission, because the forwarder adds no credentials. The member that receives a request
