@@ -27,6 +27,7 @@
 //! | [`compression`] | compressing the frames of sessions |
 //! | [`capabilities`] | the optional protocol features that members negotiate |
 
+pub mod backoff;
 pub mod bootstrap;
 pub mod capabilities;
 pub mod clock;
@@ -36,6 +37,7 @@ pub mod core;
 #[cfg(test)]
 mod frozen;
 pub mod governor;
+pub mod limits;
 pub mod liveness;
 pub mod membership;
 pub mod meta;
@@ -50,6 +52,3 @@ pub mod session;
 pub mod stability;
 pub mod wire;
 pub mod zones;
-
-/// The maximum number of plain siblings that a client's write may leave. A merge can leave more.
-pub const SIBLINGS_MAX: usize = 64;

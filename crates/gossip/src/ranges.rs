@@ -2,7 +2,7 @@
 //! the Merkle tree and compare two members.
 
 use merkle::{RangeDigest, SnapshotError, SnapshotReader, TokenPrefix};
-use model::{Key, NodeId};
+use model::Key;
 use serde::{Deserialize, Serialize};
 use storage::Store;
 
@@ -95,14 +95,5 @@ fn list_entries(
 pub struct RangeRequest {
     /// An ID chosen by the sender and echoed in the response.
     pub request_id: u64,
-    pub prefix: TokenPrefix,
-}
-
-/// An operator's request to compare a range on this member with the same range on a peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RangeQuery {
-    /// Identifies the caller that is waiting for the result.
-    pub reply: crate::core::ReplyId,
-    pub peer: NodeId,
     pub prefix: TokenPrefix,
 }

@@ -295,22 +295,6 @@ pub fn is_session_frame(bytes: &[u8]) -> bool {
     bytes.starts_with(&[WIRE_VERSION, SESSION_VARIANT])
 }
 
-/// Returns the length that [`encode`] would produce for a session frame, without allocating the bytes.
-pub fn session_frame_len(id: &SessionId, body: &SessionFrame) -> usize {
-    struct ByteCounter(usize);
-    impl bincode::enc::write::Writer for ByteCounter {
-        fn write(&mut self, bytes: &[u8]) -> Result<(), bincode::error::EncodeError> {
-            self.0 += bytes.len();
-            Ok(())
-        }
-    }
-    // The version and the variant tag take one byte each.
-    let mut counter = ByteCounter(2);
-    // A frame that cannot be encoded is never sent, so its length is irrelevant.
-    let _ = bincode::serde::encode_into_writer((id, body), &mut counter, bincode::config::standard());
-    counter.0
-}
-
 /// Decodes a frame. Trailing bytes are an error.
 pub fn decode(bytes: &[u8]) -> Result<Frame, WireError> {
     let (version, body) = bytes.split_first().ok_or_else(|| WireError::Malformed("empty".into()))?;
@@ -329,7 +313,7 @@ pub fn decode(bytes: &[u8]) -> Result<Frame, WireError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::session::AbortReason;
+    use crate::session::{AbortReason, session_frame_len};
 
     #[test]
     fn session_frame_len_matches_encoded_length() {

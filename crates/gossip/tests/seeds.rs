@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use gossip::bootstrap::{JoinRejection, JoinRequest, JoinResponse, WireVersions};
-use gossip::core::{CoreConfig, Event, QuorumRead, ReplyId};
+use gossip::core::{CoreConfig, Event, QuorumRead, RangeQuery, ReplyId};
 use gossip::quorum::{DigestCheck, KeyOperation, KeyRequest};
-use gossip::ranges::{RangeQuery, RangeRequest};
+use gossip::ranges::RangeRequest;
 use gossip::wire::{self, Frame};
 use merkle::TokenPrefix;
 use model::{ClientContext, ClusterId, Entry, ExportHeader, ExportWriter, HowMany, SpanRef, stored};

@@ -64,7 +64,7 @@ impl Default for WriteLimits {
     fn default() -> Self {
         Self {
             value_bytes_max: 1 << 20,
-            siblings_max: gossip::SIBLINGS_MAX,
+            siblings_max: gossip::limits::SIBLINGS_MAX,
             context_writers_max: 256,
             counter_day: Duration::from_secs(24 * 60 * 60),
             compaction_threshold: 16,

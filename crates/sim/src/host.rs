@@ -8,12 +8,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::bootstrap::{Bootstrap, SeedResult, WireVersions};
+use gossip::backoff::Backoff;
+use gossip::bootstrap::{Bootstrap, SeedResult, SeedRotation, WireVersions};
 use gossip::clock::Now;
 use gossip::core::{Core, ReplyId, Status};
 use gossip::meta::Meta;
-use gossip::policy::outgoing::{Backoff, SendQueue};
-use gossip::policy::seeds::SeedRotation;
+use gossip::policy::outgoing::SendQueue;
 use gossip::policy::written_keys::WrittenKeys;
 use model::{ClusterId, Context, ContextTokenKey, DigestKey, Dot, Entry, Key, NodeId, WriterId};
 use rand::rngs::StdRng;

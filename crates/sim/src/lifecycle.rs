@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use gossip::bootstrap::SeedRotation;
 use gossip::core::{Core, CoreConfig, Env, Event};
 use gossip::meta::Meta;
 use gossip::policy::identity::{self, PreviousWriters};
-use gossip::policy::seeds::SeedRotation;
 use gossip::policy::startup::{first_timestamp, open_store, persist_data_loss};
 use gossip::policy::written_keys::WrittenKeys;
 use model::{ContextTokenKey, NodeId, WriterId};

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use gossip::backoff::Backoff;
 use gossip::policy::connections::Connection;
-use gossip::policy::outgoing::{Backoff, OutFrame, QueueFull, SendQueue};
+use gossip::policy::outgoing::{OutFrame, QueueFull, SendQueue};
 use model::{NodeId, WriterId};
 use parking_lot::Mutex;
 use thiserror::Error;

@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use merkle::TokenPrefix;
 use model::{ClientContext, Entry, Hlc, HowMany, Key, NodeId, SpanRef, WriterId};
 use storage::{GcBounds, Seq};
 
@@ -17,7 +18,7 @@ use crate::governor::ForegroundLoad;
 use crate::membership::Membership;
 use crate::meta::Meta;
 use crate::quorum::{BatchItems, QuorumError};
-use crate::ranges::{RangeQuery, RangeSummary};
+use crate::ranges::RangeSummary;
 use crate::session::{FinishedStep, LoadInput, RepairStep, SessionId};
 use crate::wire::Frame;
 
@@ -239,6 +240,15 @@ pub struct QuorumBatch {
     pub quorum: HowMany,
     pub timeout: Duration,
     pub trace: Option<SpanRef>,
+}
+
+/// An operator's request to compare a range on this member with the same range on a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RangeQuery {
+    /// Identifies the caller that is waiting for the result.
+    pub reply: ReplyId,
+    pub peer: NodeId,
+    pub prefix: TokenPrefix,
 }
 
 /// An instruction to the driver, which must execute actions in order. The core persists its state before any

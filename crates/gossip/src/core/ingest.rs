@@ -12,7 +12,7 @@ use model::{Entry, Key, NodeId};
 use super::local::LocalNode;
 use super::peers::Peers;
 use super::{Action, Env, PendingOp};
-use crate::SIBLINGS_MAX;
+use crate::limits::SIBLINGS_MAX;
 use crate::rules::Rule;
 use crate::session::{LoadInput, SessionId};
 use crate::stability::{FilteredRumor, filter_rumor, needs_repair};

@@ -72,7 +72,9 @@ mod type_support;
 mod unreplicated;
 mod zones;
 
-pub use event::{Action, CoreResponse, Event, PendingOp, QuorumBatch, QuorumRead, QuorumWrite, ReplyId};
+pub use event::{
+    Action, CoreResponse, Event, PendingOp, QuorumBatch, QuorumRead, QuorumWrite, RangeQuery, ReplyId,
+};
 pub use eviction::{EvictError, EvictionResult};
 pub use leaving::{LeaveError, LeavingStatus};
 pub use status::{
@@ -115,9 +117,9 @@ use crate::governor::GovernorConfig;
 use crate::liveness::LivenessConfig;
 use crate::membership::{ContactRecord, IDS_MAX, MembershipVersion};
 use crate::meta::Meta;
-use crate::repair::RepairScheduler;
+use crate::repair::{RepairScheduler, SessionConfig};
 use crate::rules::Rules;
-use crate::session::{SessionConfig, SessionId};
+use crate::session::SessionId;
 use crate::wire::WIRE_VERSION;
 
 /// How long a restarted node waits for a peer's response before it serves clients.

@@ -10,7 +10,7 @@
 //! | [`merges`] | ordering events and actions with respect to concurrent merges |
 //! | [`written_keys`] | batching notifications of client writes for the core |
 //! | [`startup`] | opening the store and initializing the clock |
-//! | [`outgoing`] | the per-peer send queue and the reconnect backoff |
+//! | [`outgoing`] | the per-peer send queue |
 //! | [`reopen`] | the backoff before a stopped store is opened again |
 //! | [`runtime`] | executing the core's actions through a trait that each driver implements |
 //! | [`seeds`] | deciding when a member polls its seeds and how it reacts to their responses |

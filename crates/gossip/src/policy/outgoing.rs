@@ -1,4 +1,4 @@
-//! The send queue and the reconnect backoff for one peer.
+//! The send queue for one peer.
 //!
 //! The queue is bounded and never sends a frame twice. When it is full, the connection is
 //! closed, because anti-entropy sessions cannot tolerate a dropped frame, and blocking would stall the
@@ -20,8 +20,6 @@ use crate::capabilities::Capabilities;
 use crate::rules::{Rule, Rules};
 use crate::wire::{self, Frame, Precedence, WireError};
 
-/// The maximum number of frames queued for one peer, including those being written.
-pub const QUEUE_FRAMES_MAX: usize = 1_024;
 /// The maximum number of bytes queued for one peer. An empty queue accepts a frame of any size.
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// How long frames stay queued for an unreachable peer before they are dropped.
@@ -30,12 +28,6 @@ pub const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection is considered dead after receiving no bytes for this long.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(24);
-/// The initial delay after a failed connection attempt.
-pub const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// The maximum delay between connection attempts.
-pub const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// A connection that lasts at least this long resets the backoff.
-const HEALTHY_CONNECTION_LIFETIME: Duration = Duration::from_secs(1);
 
 /// Frames of at most this size are batched into a single write.
 pub const SMALL_FRAME_BYTES: usize = 16 << 10;
@@ -267,54 +259,10 @@ impl<T: Copy> SendQueue<T> {
     }
 }
 
-/// Exponential backoff between connection attempts.
-#[derive(Clone, Copy, Debug)]
-pub struct Backoff {
-    current_delay: Duration,
-    min: Duration,
-    max: Duration,
-}
-
-impl Default for Backoff {
-    fn default() -> Self {
-        Self::new(BACKOFF_MIN, BACKOFF_MAX)
-    }
-}
-
-impl Backoff {
-    pub fn new(min: Duration, max: Duration) -> Self {
-        Self { current_delay: min, min, max }
-    }
-
-    /// Resets the delay to its minimum.
-    pub fn reset(&mut self) {
-        self.current_delay = self.min;
-    }
-
-    /// Resets the backoff if the connection that just closed lasted long enough to count as healthy.
-    pub fn reset_if_long_lived(&mut self, lifetime: Duration) {
-        if lifetime >= HEALTHY_CONNECTION_LIFETIME {
-            self.reset();
-        }
-    }
-
-    /// Sets the delay to its maximum, for a peer that should not be dialed again soon.
-    pub fn set_to_max(&mut self) {
-        self.current_delay = self.max;
-    }
-
-    /// Returns the current delay scaled by `jitter`, and doubles the next delay. `jitter` should be random
-    /// between 0.5 and 1, so that the peers of a restarted node do not all reconnect at the same time.
-    pub fn next_delay(&mut self, jitter: f64) -> Duration {
-        let delay = self.current_delay.mul_f64(jitter);
-        self.current_delay = self.current_delay.saturating_mul(2).min(self.max);
-        delay
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limits::QUEUE_FRAMES_MAX;
 
     fn push(queue: &mut SendQueue<()>, text: &'static str, required_capabilities: Capabilities) {
         let frame = OutFrame {

@@ -62,13 +62,12 @@ use windows::WindowSizer;
 use crate::capabilities::Capabilities;
 use crate::clock::Now;
 use crate::governor::{ForegroundLoad, Governor, GovernorConfig, GovernorStatus};
-use crate::policy::outgoing::QUEUE_FRAMES_MAX;
+use crate::limits::QUEUE_FRAMES_MAX;
 use crate::session::{
     AbortReason, DATA_CREDIT_BATCH, Direction, RepairBudget, Session, SessionError, SessionFrame, SessionId,
-    SessionOutcome, Windows,
+    SessionOutcome, Windows, session_frame_len,
 };
 use crate::stability::MergeMode;
-use crate::wire;
 
 /// The size of the length prefix that the transport adds to each frame.
 const LENGTH_PREFIX_BYTES: u64 = 4;
@@ -494,7 +493,7 @@ impl RepairScheduler {
     /// Records a sent or received frame in the session's counters and in the governor.
     pub fn record_frame(&mut self, id: SessionId, direction: Direction, frame: &SessionFrame, now: Duration) {
         let Some(slot) = self.slots.get_mut(&id) else { return };
-        let bytes = wire::session_frame_len(&id, frame) as u64 + LENGTH_PREFIX_BYTES;
+        let bytes = session_frame_len(&id, frame) as u64 + LENGTH_PREFIX_BYTES;
         slot.session.record_frame(direction, frame, bytes, now);
         slot.throughput.add_frame(direction, bytes, frame.data_bytes());
         slot.window_sizer.record_frame(direction, frame, now);

@@ -102,6 +102,22 @@ impl SessionFrame {
     }
 }
 
+/// Returns the length that [`crate::wire::encode`] would produce for a session frame, without allocating the bytes.
+pub fn session_frame_len(id: &SessionId, body: &SessionFrame) -> usize {
+    struct ByteCounter(usize);
+    impl bincode::enc::write::Writer for ByteCounter {
+        fn write(&mut self, bytes: &[u8]) -> Result<(), bincode::error::EncodeError> {
+            self.0 += bytes.len();
+            Ok(())
+        }
+    }
+    // The version and the variant tag take one byte each.
+    let mut counter = ByteCounter(2);
+    // A frame that cannot be encoded is never sent, so its length is irrelevant.
+    let _ = bincode::serde::encode_into_writer((id, body), &mut counter, bincode::config::standard());
+    counter.0
+}
+
 /// The first frame of a session.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct OpenRequest {

@@ -73,12 +73,12 @@ use thiserror::Error;
 
 use self::packed::ValueHashes;
 use crate::membership::Membership;
-pub use crate::repair::SessionConfig;
 
 pub(crate) use flow::DATA_CREDIT_BATCH;
 pub use flow::{RepairBudget, Windows};
 pub use frames::{
     AbortReason, CloseFrame, Offers, OpenRequest, OpenResponse, SessionFrame, SessionId, StabilityInfo,
+    session_frame_len,
 };
 pub use machine::{Session, SessionEnv, SessionParams};
 pub use merkle::MethodPreference;

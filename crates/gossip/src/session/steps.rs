@@ -14,8 +14,7 @@ use std::fmt;
 use storage::{SnapshotId, Store};
 
 use super::repair::{Repair, RepairEnv, RepairInput, RepairProgress};
-use super::{RepairBudget, SessionAction, SessionError, SessionFrame, SessionId};
-use crate::wire;
+use super::{RepairBudget, SessionAction, SessionError, SessionFrame, SessionId, session_frame_len};
 
 /// The limits on the frames that wait for a step. They exceed what flow control allows a peer to send.
 const QUEUED_FRAMES_MAX: usize = 4_096;
@@ -113,7 +112,7 @@ impl StepQueue {
     }
 
     pub fn push_frame(&mut self, frame: SessionFrame) -> Result<(), SessionError> {
-        let bytes = wire::session_frame_len(&self.session, &frame);
+        let bytes = session_frame_len(&self.session, &frame);
         if self.inputs.len() >= QUEUED_FRAMES_MAX || self.queued_bytes + bytes > QUEUED_BYTES_MAX {
             return Err(SessionError::Protocol("more frames than flow control allows"));
         }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::core::Event;
-use gossip::policy::outgoing::{IDLE_TIMEOUT, OutFrame, QUEUE_BYTES_MAX, QUEUE_FRAMES_MAX, QueueFull};
+use gossip::limits::QUEUE_FRAMES_MAX;
+use gossip::policy::outgoing::{IDLE_TIMEOUT, OutFrame, QUEUE_BYTES_MAX, QueueFull};
 use gossip::wire::{self, Frame};
 use model::{ClusterId, NodeId, WriterId};
 

@@ -14,10 +14,10 @@ use model::{Hlc, NodeId};
 use super::QuorumContext;
 use super::counting::{QuorumRequirement, should_ignore_response};
 use super::targets::{choose_first_targets, network_delay};
+use crate::backoff::Backoff;
 use crate::capabilities::Capabilities;
 use crate::core::local::LocalNode;
 use crate::core::{Action, CoreResponse, QuorumBatch, ReplyId};
-use crate::policy::outgoing::Backoff;
 use crate::quorum::{BatchItems, BatchRequest, QuorumError};
 use crate::wire::Frame;
 

@@ -12,10 +12,8 @@ use storage::Store;
 
 use crate::core::local::LocalNode;
 use crate::core::peers::Peers;
-use crate::core::{Action, CoreResponse, Env, ReplyId};
-use crate::ranges::{
-    LISTED_ENTRIES_MAX, RangeQuery, RangeRequest, RangeSummary, effective_entry_limit, summarize,
-};
+use crate::core::{Action, CoreResponse, Env, RangeQuery, ReplyId};
+use crate::ranges::{LISTED_ENTRIES_MAX, RangeRequest, RangeSummary, effective_entry_limit, summarize};
 use crate::wire::Frame;
 
 /// The maximum number of pending range requests. Above this limit, the oldest request is dropped and its

@@ -12,12 +12,13 @@ use bytes::Bytes;
 use command::exit::FatalError;
 use gossip::bootstrap::{
     Bootstrap, BootstrapSettings, BootstrapStep, ClusterSummary, JoinRequest, JoinResponse, SeedResult,
+    SeedRotation,
 };
 use gossip::core::Event;
 use gossip::meta::Meta;
 use gossip::policy::identity;
 use gossip::policy::seeds::{
-    SEED_POLL_INTERVAL, SEED_REQUEST_TIMEOUT, SeedDecision, SeedRotation, SeedRound, should_poll_seeds,
+    SEED_POLL_INTERVAL, SEED_REQUEST_TIMEOUT, SeedDecision, SeedRound, should_poll_seeds,
 };
 use model::{ClusterId, DigestKey};
 use settings::FoundingPolicy;

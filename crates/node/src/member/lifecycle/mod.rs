@@ -20,7 +20,7 @@ use gossip::meta::Meta;
 use gossip::policy::identity::{self, PreviousWriters};
 use gossip::policy::reopen::ReopenBackoff;
 use gossip::policy::startup::first_timestamp;
-use gossip::session::SessionConfig;
+use gossip::repair::SessionConfig;
 use gossip::wire::WIRE_VERSION;
 use http_api::ClientDrain;
 use model::WriterId;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::core::{CoreResponse, Event};
-use gossip::ranges::{LISTED_ENTRIES_MAX, RangeQuery, RangeSummary};
+use gossip::core::{CoreResponse, Event, RangeQuery};
+use gossip::ranges::{LISTED_ENTRIES_MAX, RangeSummary};
 use merkle::RangeDigest;
 use model::Key;
 use service::{KeyDifference, RangeComparison, ServiceError, TreeComparison, TreePath};
