@@ -12,7 +12,7 @@ use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use gossip::clock::Now;
 use gossip::membership::MembershipVersion;
-use gossip::session::{
+use gossip::repair::session::{
     RepairBudget, Session, SessionAction, SessionEnv, SessionFrame, SessionId, SessionOutcome, SessionParams,
     StabilityInfo, TransferOptions,
 };

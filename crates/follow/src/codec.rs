@@ -3,7 +3,7 @@
 //! ```text
 //! frame       length of the rest (4), then a message, entries, compressed entries, a fragment or a patch
 //! message     0, then the bincode encoding of a ChildFrame or a Control
-//! entries     1, watermark (8), horizon (8), then a data frame of gossip::session::packed with explicit keys
+//! entries     1, watermark (8), horizon (8), then a data frame of gossip::repair::session::packed with explicit keys
 //! compressed  2, then the body of an entries frame without its tag, compressed by gossip::compression
 //! fragment    3, then the next bytes of frames of entries or patches; other frames may come between fragments
 //! patch       4, watermark (8), horizon (8), key length (2), key, then a model::Patch
@@ -12,7 +12,7 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 use gossip::compression::{DecompressError, FrameCompressor, decompress};
-use gossip::session::packed::{self, DataItem, KeyRef, UnpackError, ValueHashes};
+use gossip::repair::session::packed::{self, DataItem, KeyRef, UnpackError, ValueHashes};
 use model::{Entry, EntrySummary, Hlc, Key, Patch};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -7,7 +7,7 @@ use follow::codec::{self, HANDSHAKE_BYTES_MAX, MESSAGE_BYTES_MAX};
 use follow::frames::{Bounds, ChildFrame, Control, Heartbeat, Hello, Path, SessionFrame, Welcome};
 use follow::{Action, Address, Connection, Event, FailureKind, FleetSummary, Lineage, Refusal, WINDOW_BYTES};
 use gossip::compression::FrameCompressor;
-use gossip::session::packed::ValueHashes;
+use gossip::repair::session::packed::ValueHashes;
 
 use crate::support::*;
 

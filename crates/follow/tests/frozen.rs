@@ -233,7 +233,8 @@ fn frame_encoding_is_stable() {
     }
     let UpstreamFrame::Entries { bounds, entries } = entries_frame() else { unreachable!() };
     let decode = |bytes: &[u8]| read_upstream_frames(bytes).pop().ok_or("not a frame");
-    let frame = codec::encode_entries(bounds, entries, gossip::session::packed::ValueHashes::PerFrame);
+    let frame =
+        codec::encode_entries(bounds, entries, gossip::repair::session::packed::ValueHashes::PerFrame);
     golden.check_round_trip("UpstreamFrame::Entries with a frame hash", &entries_frame(), &frame, decode);
     let fragments = [codec::encode_fragment(&frame[..20]), codec::encode_fragment(&frame[20..])].concat();
     golden.check_round_trip("UpstreamFrame::Entries in two fragments", &entries_frame(), &fragments, decode);

@@ -17,9 +17,9 @@ impl Capabilities {
     pub const FLEET_SUMMARY: Self = Self(2);
     /// The node accepts session frames that the transport has compressed.
     pub const COMPRESSION: Self = Self(4);
-    /// The node can decode data frames with [`crate::session::packed::ValueHashes::PerFrame`].
+    /// The node can decode data frames with [`crate::repair::session::packed::ValueHashes::PerFrame`].
     pub const FRAME_HASH: Self = Self(8);
-    /// The node can decode record frames, and [`crate::session::SessionFrame::ResumeLoad`].
+    /// The node can decode record frames, and [`crate::repair::session::SessionFrame::ResumeLoad`].
     pub const BULK_LOAD: Self = Self(16);
     /// The node can store extended siblings: counters, hashes, sets and TTL updates. It can also decode
     /// [`crate::wire::Frame::TypeSupportRequest`] and its response.
@@ -32,7 +32,7 @@ impl Capabilities {
     pub const HISTORY: Self = Self(256);
     /// The node accepts a [`model::Patch`] in place of an entry, and sends the entry if its own patch does not apply.
     pub const PATCHES: Self = Self(512);
-    /// The node accepts sessions with windows up to [`crate::session::Windows::MAX`].
+    /// The node accepts sessions with windows up to [`crate::repair::session::Windows::MAX`].
     pub const LARGE_WINDOWS: Self = Self(1024);
     /// The node can decode [`crate::wire::Frame::BatchRequest`] and its response.
     pub const BATCHES: Self = Self(2048);

@@ -30,11 +30,11 @@ use crate::meta::Meta;
 use crate::promise::{PromiseDecision, PromiseRejection, PromiseRequest, PromiseResponse, Promises};
 use crate::quorum::{self, BatchItems, DigestCheck, KeyRequest, KeyResponse};
 use crate::ranges::{RangeRequest, RangeSummary};
-use crate::session::packed::records::{RecordFrame, pack_records};
-use crate::session::packed::{
+use crate::repair::session::packed::records::{RecordFrame, pack_records};
+use crate::repair::session::packed::{
     DataItem, EntryRequest, KeyRef, Offer, ValueHashes, pack_data, pack_offers, pack_requests,
 };
-use crate::session::{
+use crate::repair::session::{
     AbortReason, CloseFrame, Offers, OpenRequest, OpenResponse, SessionFrame, SessionId, StabilityInfo,
 };
 use crate::stability::{

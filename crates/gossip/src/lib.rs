@@ -4,28 +4,30 @@
 //! A driver passes it an event, the current time and read access to the store, and then executes the returned
 //! actions in order. The same code therefore runs under Tokio and in the simulator.
 //!
+//! Each module imports only from the modules below it in this table.
+//!
 //! | module | contents |
 //! |---|---|
-//! | [`core`] | the state machine of one member, with its events and actions |
 //! | [`policy`] | logic that the server's driver and the simulator's driver share |
-//! | [`session`] | one anti-entropy exchange (a *session*) between two members |
-//! | [`repair`] | scheduling and timeouts of sessions |
+//! | [`core`] | the state machine of one member, with its events and actions |
+//! | [`wire`] | the frames that members exchange, which wrap the messages of the modules below |
+//! | [`repair`] | anti-entropy: the sessions between two members, their scheduling and their rate limits |
 //! | [`rumor`] | pushing new writes to other members (rumor mongering) |
-//! | [`liveness`] | failure detection (SWIM) |
-//! | `quorum` | messages for quorum reads and writes |
+//! | [`quorum`] | messages for quorum reads and writes |
 //! | [`ranges`] | summaries of key hash ranges, with which operators compare members |
-//! | [`membership`] | the set of members and their addresses |
+//! | [`meta`] | the persistent state of a member, apart from its data |
 //! | [`bootstrap`] | creating or joining a cluster |
-//! | [`governor`] | rate limiting of repair |
 //! | [`stability`] | tracking which writes all members have, so that tombstones can be garbage-collected |
 //! | [`promise`] | the votes (*promises*) with which a majority evicts a member that is down |
 //! | [`zones`] | the zone of each member |
+//! | [`liveness`] | failure detection (SWIM) |
+//! | [`membership`] | the set of members and their addresses |
 //! | [`clock`] | the hybrid logical clock |
 //! | [`rules`] | safety rules that only the simulator can disable |
-//! | [`meta`] | the persistent state of a member, apart from its data |
-//! | [`wire`] | the frames that members exchange |
-//! | [`compression`] | compressing the frames of sessions |
 //! | [`capabilities`] | the optional protocol features that members negotiate |
+//! | [`compression`] | compressing the frames of sessions |
+//! | [`backoff`] | exponential backoff |
+//! | [`limits`] | limits on which several layers depend |
 
 pub mod backoff;
 pub mod bootstrap;
@@ -36,7 +38,6 @@ pub mod core;
 // Golden-file tests of the encodings.
 #[cfg(test)]
 mod frozen;
-pub mod governor;
 pub mod limits;
 pub mod liveness;
 pub mod membership;
@@ -48,7 +49,6 @@ pub mod ranges;
 pub mod repair;
 pub mod rules;
 pub mod rumor;
-pub mod session;
 pub mod stability;
 pub mod wire;
 pub mod zones;

@@ -14,7 +14,7 @@ use crate::promise::{PromiseRequest, PromiseResponse};
 use crate::quorum::{BatchRequest, KeyOperation, KeyRequest, KeyResponse};
 use crate::ranges::{RangeRequest, RangeSummary};
 use crate::repair::DownloadClaim;
-use crate::session::{SessionFrame, SessionId};
+use crate::repair::session::{SessionFrame, SessionId};
 use crate::zones::ZoneAnnouncement;
 
 /// The wire protocol version, which is the first byte of every frame.
@@ -313,7 +313,7 @@ pub fn decode(bytes: &[u8]) -> Result<Frame, WireError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::session::{AbortReason, session_frame_len};
+    use crate::repair::session::{AbortReason, session_frame_len};
 
     #[test]
     fn session_frame_len_matches_encoded_length() {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use gossip::bootstrap::{JoinRequest, WireVersions};
 use gossip::capabilities::Capabilities;
 use gossip::core::{Action, CoreConfig, Env, Event, ReplyId, ServingState};
-use gossip::session::{OpenResponse, SessionFrame};
+use gossip::repair::session::{OpenResponse, SessionFrame};
 use gossip::wire::{Frame, WIRE_VERSION};
 use rand::RngExt;
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use gossip::core::{CoreConfig, Event, Status};
-use gossip::session::SessionFrame;
+use gossip::repair::session::SessionFrame;
 use gossip::wire::Frame;
 
 use crate::support::{TestCluster, id, key, sessions_only};

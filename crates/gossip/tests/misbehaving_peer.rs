@@ -7,10 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use gossip::bootstrap::{JoinRequest, WireVersions};
 use gossip::core::{Event, ReplyId, Status};
-use gossip::session::packed::{
+use gossip::repair::session::packed::{
     DataItem, EntryRequest, KeyRef, Offer, ValueHashes, pack_data, pack_offers, pack_requests,
 };
-use gossip::session::{
+use gossip::repair::session::{
     AbortReason, CloseFrame, Offers, OpenRequest, OpenResponse, SessionFrame, SessionId, StabilityInfo,
 };
 use gossip::wire::{Frame, WIRE_VERSION};

@@ -8,7 +8,7 @@ use gossip::core::{CoreConfig, CoreResponse, Event, QuorumRead, QuorumWrite, Rep
 use gossip::liveness::LivenessState;
 use gossip::membership::Addition;
 use gossip::quorum::{DigestCheck, KeyOperation, KeyRequest, KeyResponse, QuorumError, entry_digest};
-use gossip::session::{OpenRequest, SessionFrame, SessionId, StabilityInfo};
+use gossip::repair::session::{OpenRequest, SessionFrame, SessionId, StabilityInfo};
 use gossip::wire::Frame;
 use merkle::TreeSummary;
 use model::{ClientContext, Entry, Hlc, HowMany, Key, NodeId, SpanRef};

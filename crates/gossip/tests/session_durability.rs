@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use gossip::clock::Now;
 use gossip::membership::MembershipVersion;
-use gossip::session::{
+use gossip::repair::session::{
     RepairBudget, Session, SessionAction, SessionEnv, SessionFrame, SessionId, SessionOutcome, SessionParams,
     TransferOptions,
 };

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use client::http::base_url;
-use gossip::session::MethodPreference;
+use gossip::repair::session::MethodPreference;
 use storage::EngineKind;
 use transport::access_token::AccessToken;
 use transport::secret::Secrets;

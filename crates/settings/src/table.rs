@@ -22,8 +22,8 @@ use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use gossip::repair::session::MethodPreference;
 use gossip::rumor::FANOUT;
-use gossip::session::MethodPreference;
 use storage::EngineKind;
 use transport::access_token::AccessToken;
 use transport::secret::Secrets;

@@ -11,7 +11,7 @@ use follow::frames::ChildFrame;
 use follow::{Connection, FailureKind, Follower, Refusal};
 use gossip::core::{Action, Event};
 use gossip::liveness::LivenessState;
-use gossip::session::SessionFrame;
+use gossip::repair::session::SessionFrame;
 use gossip::wire::Frame;
 use model::{Entry, Key};
 use storage::GcBounds;

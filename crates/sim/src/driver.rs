@@ -18,7 +18,7 @@ use gossip::policy::outgoing::{OutFrame, QueueFull};
 use gossip::policy::runtime::{self, Runtime, RuntimeError};
 use gossip::policy::store;
 use gossip::policy::written_keys::{WRITE_BATCH_INTERVAL, WrittenKeys};
-use gossip::session::{LoadInput, RepairStep};
+use gossip::repair::session::{LoadInput, RepairStep};
 use gossip::wire::Frame;
 use model::{Entry, Key, NodeId};
 use rand::RngExt;

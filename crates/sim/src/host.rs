@@ -133,7 +133,7 @@ pub(crate) struct Member {
     /// The time at which the core was last told about written keys.
     pub(crate) last_write_notification: Duration,
     /// The merges that run concurrently with the core, each with its operation ID.
-    pub(crate) pending_merges: Vec<(u64, gossip::session::LoadInput)>,
+    pub(crate) pending_merges: Vec<(u64, gossip::repair::session::LoadInput)>,
     /// The join requests that the core has not answered yet. Maps each reply ID to the simulator's request
     /// ID.
     pub(crate) pending_join_requests: BTreeMap<ReplyId, u64>,

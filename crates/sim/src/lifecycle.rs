@@ -332,7 +332,7 @@ impl World {
 mod tests {
     use gossip::core::ServingState;
     use gossip::liveness::LivenessState;
-    use gossip::session::SessionError;
+    use gossip::repair::session::SessionError;
 
     use super::*;
     use crate::fault::Fault;

@@ -125,7 +125,7 @@ pub(crate) enum SimEvent {
     FlushCompleted { host: HostId, epoch: u64 },
     BackgroundFlush { host: HostId, epoch: u64 },
     MergeCompleted { host: HostId, epoch: u64, merge_id: u64 },
-    RepairStep { host: HostId, epoch: u64, step: Box<gossip::session::RepairStep> },
+    RepairStep { host: HostId, epoch: u64, step: Box<gossip::repair::session::RepairStep> },
     WriteNotification { host: HostId, epoch: u64 },
     Dial { host: HostId, epoch: u64, peer: NodeId },
     DialFailed { host: HostId, epoch: u64, peer: NodeId, refused: bool },

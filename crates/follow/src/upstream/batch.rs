@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gossip::compression::FrameCompressor;
-use gossip::session::packed::ValueHashes;
+use gossip::repair::session::packed::ValueHashes;
 use model::{Entry, Key, Patch};
 use storage::{Seq, StoreError};
 

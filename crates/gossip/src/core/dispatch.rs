@@ -9,7 +9,7 @@ use super::quorum::{ranges, replica};
 use super::rumors::StoredRumor;
 use super::{Core, Env, PendingOp, eviction, rumors};
 use crate::quorum::KeyResponse;
-use crate::session::{AbortReason, SessionFrame};
+use crate::repair::session::{AbortReason, SessionFrame};
 use crate::wire::Frame;
 
 impl Core {

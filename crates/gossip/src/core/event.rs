@@ -14,12 +14,12 @@ use model::{ClientContext, Entry, Hlc, HowMany, Key, NodeId, SpanRef, WriterId};
 use storage::{GcBounds, Seq};
 
 use crate::capabilities::Capabilities;
-use crate::governor::ForegroundLoad;
 use crate::membership::Membership;
 use crate::meta::Meta;
 use crate::quorum::{BatchItems, QuorumError};
 use crate::ranges::RangeSummary;
-use crate::session::{FinishedStep, LoadInput, RepairStep, SessionId};
+use crate::repair::governor::ForegroundLoad;
+use crate::repair::session::{FinishedStep, LoadInput, RepairStep, SessionId};
 use crate::wire::Frame;
 
 use super::{EvictError, EvictionResult, LeaveError, Status};

@@ -13,8 +13,8 @@ use super::local::LocalNode;
 use super::peers::Peers;
 use super::{Action, Env, PendingOp};
 use crate::limits::SIBLINGS_MAX;
+use crate::repair::session::{LoadInput, SessionId};
 use crate::rules::Rule;
-use crate::session::{LoadInput, SessionId};
 use crate::stability::{FilteredRumor, filter_rumor, needs_repair};
 
 /// Removes replaced and deleted values from a rumor's entry, so that they are not resurrected

@@ -37,8 +37,8 @@ use super::{Action, Env};
 use crate::liveness::LivenessState;
 use crate::membership::{Membership, Removal};
 use crate::repair::RepairScheduler;
+use crate::repair::session::{Session, SessionId};
 use crate::rules::Rule;
-use crate::session::{Session, SessionId};
 
 /// The interval at which handover sessions are requested.
 const HANDOVER_RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -113,13 +113,13 @@ use self::type_support::TypeSupport;
 use self::unreplicated::UnreplicatedScan;
 use crate::bootstrap::WireVersions;
 use crate::clock::{ExpiryClockReading, Now, ReservationRequired, Skew};
-use crate::governor::GovernorConfig;
 use crate::liveness::LivenessConfig;
 use crate::membership::{ContactRecord, IDS_MAX, MembershipVersion};
 use crate::meta::Meta;
+use crate::repair::governor::GovernorConfig;
+use crate::repair::session::SessionId;
 use crate::repair::{RepairScheduler, SessionConfig};
 use crate::rules::Rules;
-use crate::session::SessionId;
 use crate::wire::WIRE_VERSION;
 
 /// How long a restarted node waits for a peer's response before it serves clients.

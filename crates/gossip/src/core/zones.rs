@@ -11,8 +11,8 @@ use super::peers::Peers;
 use super::{Core, Env};
 use crate::capabilities::Capabilities;
 use crate::liveness::LivenessState;
+use crate::repair::session::SessionId;
 use crate::repair::{DownloadClaim, RepairScheduler};
-use crate::session::SessionId;
 use crate::wire::Frame;
 use crate::zones::{ZoneAnnouncement, Zones};
 

@@ -11,7 +11,7 @@
 //! because the core relies on merged entries only after [`Event::Stored`].
 
 use crate::core::{Action, Event};
-use crate::session::SessionFrame;
+use crate::repair::session::SessionFrame;
 use crate::wire::Frame;
 
 /// Returns whether the merges in progress must finish before `event` is delivered to the core.

@@ -13,7 +13,7 @@ use super::outgoing::{OutFrame, QueueFull};
 use super::store;
 use crate::core::{Action, CoreResponse, Event, ReplyId, Status};
 use crate::meta::Meta;
-use crate::session::{LoadInput, RepairStep};
+use crate::repair::session::{LoadInput, RepairStep};
 use crate::wire::Frame;
 
 /// A failure after which the node must exit.

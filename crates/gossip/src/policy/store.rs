@@ -5,7 +5,7 @@ use model::{Entry, Hlc, Key};
 use storage::{BatchMergeOutcome, GcBounds, Store, StoreError};
 
 use crate::core::Event;
-use crate::session::LoadInput;
+use crate::repair::session::LoadInput;
 use crate::stability::remove_siblings;
 
 /// Merges entries into the store. Also returns the number of dot collisions: different values with the same

@@ -176,7 +176,7 @@ mod tests {
         let dot = stored_entry(&mut world, &key(1)).siblings()[0].dot();
         assert_eq!(violation_text(&world), "");
         let entries = vec![(key(1), entry_with_value(dot, "another"))];
-        world.load(HOST, /* op */ 1, &gossip::session::LoadInput::Entries(entries));
+        world.load(HOST, /* op */ 1, &gossip::repair::session::LoadInput::Entries(entries));
         assert!(violation_text(&world).contains("different value"), "{}", violation_text(&world));
     }
 

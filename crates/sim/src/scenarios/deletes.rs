@@ -14,8 +14,8 @@
 
 use std::time::Duration;
 
+use gossip::repair::session::SessionFrame;
 use gossip::rules::Rule;
-use gossip::session::SessionFrame;
 use gossip::wire::Frame;
 
 use super::{Scenario, default_config, h, manual_sessions, secs, without_rumors};

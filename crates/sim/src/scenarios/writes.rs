@@ -11,8 +11,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use gossip::repair::session::MethodPreference;
 use gossip::rules::Rule;
-use gossip::session::MethodPreference;
 use model::{Dot, Entry, Hlc, Ttl};
 use requests::coordinator::{self, NewValue};
 

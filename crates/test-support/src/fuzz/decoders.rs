@@ -6,9 +6,9 @@ use bytes::Bytes;
 use gossip::bootstrap::{JoinRequest, JoinResponse};
 use gossip::meta::Meta;
 use gossip::quorum::DigestCheck;
-use gossip::session::SessionFrame;
-use gossip::session::packed::records::RecordFrame;
-use gossip::session::packed::unpack_data;
+use gossip::repair::session::SessionFrame;
+use gossip::repair::session::packed::records::RecordFrame;
+use gossip::repair::session::packed::unpack_data;
 use gossip::wire::{self, Frame};
 use model::{
     ClientContext, ClusterId, ContextTokenKey, DigestKey, ExportFormatError, ExportItem, ExportReader, Key,

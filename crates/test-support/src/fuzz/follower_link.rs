@@ -9,7 +9,7 @@ use bytes::Bytes;
 use follow::codec::{self, ENTRIES_BYTES_MAX, FrameReader, MESSAGE_BYTES_MAX};
 use follow::frames::{ChildFrame, UpstreamFrame};
 use follow::{Action, Connection, Event, FleetSummary, FollowerMeta};
-use gossip::session::packed::ValueHashes;
+use gossip::repair::session::packed::ValueHashes;
 
 use crate::followers::{
     HEARTBEAT_INTERVAL, MemoryDisk, TestFollower, TestMember, at, fill, key, leaf_config,

@@ -1,7 +1,7 @@
 //! Tests of the compression of session frames.
 
 use gossip::compression::FrameCompressor;
-use gossip::session::{SessionFrame, SessionId};
+use gossip::repair::session::{SessionFrame, SessionId};
 use gossip::wire::{self, Frame};
 
 use super::*;

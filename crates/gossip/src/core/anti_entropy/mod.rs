@@ -21,11 +21,11 @@ use super::local::LocalNode;
 use super::timers::Timer;
 use super::{Action, Core, Env, PendingOp, ingest};
 use crate::repair::RepairScheduler;
-use crate::rules::Rule;
-use crate::session::{
+use crate::repair::session::{
     AbortReason, Direction, FinishedStep, OpenResponse, Session, SessionAction, SessionEnv, SessionError,
     SessionFrame, SessionId, SessionOutcome, TransferOptions,
 };
+use crate::rules::Rule;
 use crate::wire::Frame;
 
 /// The pause between two batches of deferred updates to the store's key index (its ordered list of keys). The

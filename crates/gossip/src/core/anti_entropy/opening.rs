@@ -16,7 +16,7 @@ use model::NodeId;
 use rand::RngExt;
 
 use crate::core::{Core, Env};
-use crate::session::{
+use crate::repair::session::{
     AbortReason, Direction, OpenRequest, OpenResponse, Session, SessionError, SessionFrame, SessionId,
     SessionOutcome, SessionParams,
 };

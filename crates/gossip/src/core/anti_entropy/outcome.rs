@@ -18,7 +18,7 @@ use rand::RngExt;
 use crate::core::{Action, Core, Env};
 use crate::liveness::LivenessState;
 use crate::membership::Membership;
-use crate::session::{AbortReason, Session, SessionError, SessionId, SessionOutcome};
+use crate::repair::session::{AbortReason, Session, SessionError, SessionId, SessionOutcome};
 
 /// A repair is logged only if more than this many keys differed. The first repair after a peer comes up is
 /// logged if any key differed.

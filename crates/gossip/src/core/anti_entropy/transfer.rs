@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use model::NodeId;
 
 use crate::capabilities::Capabilities;
-use crate::session::packed::ValueHashes;
-use crate::session::{AbortReason, Session, SessionError, SessionOutcome, TransferOptions};
+use crate::repair::session::packed::ValueHashes;
+use crate::repair::session::{AbortReason, Session, SessionError, SessionOutcome, TransferOptions};
 
 /// What this node has learned from its earlier repairs.
 #[derive(Debug, Default)]

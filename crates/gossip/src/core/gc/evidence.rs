@@ -19,7 +19,7 @@ use crate::core::Env;
 use crate::core::local::LocalNode;
 use crate::membership::Membership;
 use crate::repair::RepairScheduler;
-use crate::session::Session;
+use crate::repair::session::Session;
 use crate::stability::{ConvergenceReport, MemberSyncState, PAIRWISE_MEMBERS_MAX, Publication, SyncTimes};
 
 /// Roughly how long a publication takes to reach all members. Clock skew is measured when a publication

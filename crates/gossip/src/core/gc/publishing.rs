@@ -24,8 +24,8 @@ use crate::core::local::LocalNode;
 use crate::core::peers::Peers;
 use crate::core::{Action, Env, PendingOp, gc};
 use crate::repair::RepairScheduler;
+use crate::repair::session::StabilityInfo;
 use crate::rules::Rule;
-use crate::session::StabilityInfo;
 use crate::stability::{
     MemberNumbering, PUBLICATIONS_PER_OPEN_MAX, PackedPublication, PackedVector, Publication, PublisherState,
     SummaryVector, floor_to_step,

@@ -21,8 +21,8 @@ use crate::liveness::LivenessState;
 use crate::membership::{Membership, Removal};
 use crate::meta::Meta;
 use crate::repair::RepairScheduler;
+use crate::repair::session::Session;
 use crate::rules::Rule;
-use crate::session::Session;
 use crate::stability::{BehindReason, CatchUpOutcome, MergeMode};
 
 /// How long a node that started as the only member waits before it considers its disk validated.

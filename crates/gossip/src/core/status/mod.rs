@@ -18,11 +18,11 @@ use model::{ClusterId, Hlc, NodeId};
 use super::leaving::LeavingStatus;
 use super::unreplicated::ReplicatedBound;
 use crate::clock::Now;
-use crate::governor::GovernorStatus;
 use crate::liveness::LivenessState;
 use crate::membership::MembershipVersion;
 use crate::repair::LastSessionError;
-use crate::session::SessionCounters;
+use crate::repair::governor::GovernorStatus;
+use crate::repair::session::SessionCounters;
 use crate::stability::{BehindReason, MemberPair, WatermarkBlocker};
 
 /// Whether this node serves client requests.

@@ -22,8 +22,8 @@ use crate::core::{Core, unreplicated};
 use crate::liveness::LivenessState;
 use crate::membership::{Membership, Removal};
 use crate::repair::REPORTS_MAX;
+use crate::repair::session::Session;
 use crate::rumor::{AWAITED_RESPONSES_MAX, PENDING_KEYS_MAX};
-use crate::session::Session;
 use crate::stability::ConvergenceReport;
 
 /// The extra time that a session may take before it is reported as overdue.

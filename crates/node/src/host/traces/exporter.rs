@@ -380,7 +380,7 @@ struct ProtoMessage(Vec<u8>);
 
 impl ProtoMessage {
     fn write_varint(&mut self, number: u64) {
-        gossip::session::packed::put_varint(&mut self.0, number);
+        gossip::repair::session::packed::put_varint(&mut self.0, number);
     }
 
     fn uint64(mut self, field: u64, number: u64) -> Self {

@@ -21,7 +21,7 @@ use api::{RepairOutcome, RepairSession};
 pub use exporter::{shutdown_exporter, start_exporter};
 use gossip::core::Status;
 use gossip::quorum::{BatchItems, KeyOperation, KeyRequest};
-use gossip::session::SessionId;
+use gossip::repair::session::SessionId;
 use gossip::wire::Frame;
 use model::{NodeId, SpanRef, TraceParent};
 use service::TracedRequest;
@@ -306,7 +306,7 @@ mod tests {
     use api::RepairPhase;
     use gossip::clock::Now;
     use gossip::quorum::KeyResponse;
-    use gossip::session::SessionReporter;
+    use gossip::repair::session::SessionReporter;
     use model::{Hlc, Key, NodeId};
     use tokio::sync::mpsc::{Receiver, channel};
 

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use command::exit::FatalError;
 use gossip::capabilities::Capabilities;
 use gossip::meta::Meta;
-use gossip::session::Windows;
+use gossip::repair::session::Windows;
 use model::NodeId;
 use settings::Settings;
 use tokio::runtime::{Builder, Runtime};

@@ -18,7 +18,7 @@ use gossip::policy::outgoing::QueueFull;
 use gossip::policy::runtime::{self, Runtime, RuntimeError};
 use gossip::policy::store;
 use gossip::policy::written_keys::WRITE_BATCH_INTERVAL;
-use gossip::session::{LoadInput, RepairStep};
+use gossip::repair::session::{LoadInput, RepairStep};
 use gossip::wire::{self, Frame};
 use model::{Entry, Key, NodeId, WriterId};
 use storage::{Seq, Store, StoreError};

@@ -11,7 +11,7 @@ use std::thread::{self, JoinHandle};
 use gossip::core::Event;
 use gossip::policy::runtime::RuntimeError;
 use gossip::policy::store;
-use gossip::session::{LoadInput, RepairStep};
+use gossip::repair::session::{LoadInput, RepairStep};
 use storage::Store;
 use tokio::sync::mpsc::UnboundedSender;
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use api::{Governor, RepairBegun, Repairs};
 use gossip::core::{Event, ServingState};
-use gossip::governor::GovernorStatus;
 use gossip::liveness::LivenessState;
+use gossip::repair::governor::GovernorStatus;
 use service::{ServiceError, find_node};
 
 use super::leave_evict::no_such_member_error;

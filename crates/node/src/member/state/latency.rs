@@ -9,7 +9,7 @@ use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use gossip::governor::ForegroundLoad;
+use gossip::repair::governor::ForegroundLoad;
 
 /// The p99 latency covers about this time, because a single window has too few requests.
 const P99_PERIOD: Duration = Duration::from_secs(1);

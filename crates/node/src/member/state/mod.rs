@@ -22,8 +22,8 @@ use std::time::{Duration, Instant};
 
 use blake3::Hash;
 use gossip::core::{Event, GcStatus, ReplicatedBound, ServingState, Status};
-use gossip::governor::GovernorStatus;
 use gossip::meta::Meta;
+use gossip::repair::governor::GovernorStatus;
 use model::{Hlc, NodeId, WriterId};
 use parking_lot::RwLock;
 use requests::coordinator::WriteLimits;

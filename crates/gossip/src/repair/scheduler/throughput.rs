@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::session::Direction;
+use crate::repair::session::Direction;
 
 /// The length of a measurement window. A session counts as fast during its first window.
 const WINDOW: Duration = Duration::from_secs(2);

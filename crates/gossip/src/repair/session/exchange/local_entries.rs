@@ -10,7 +10,7 @@ use model::Key;
 use storage::{SnapshotRow, StoreSnapshot};
 
 use super::BYTES_PER_READ;
-use crate::session::{DiffEntry, SessionError};
+use crate::repair::session::{DiffEntry, SessionError};
 
 /// The maximum number of differing keys that one side handles per session. The next session, which starts
 /// immediately, handles the rest. This bounds a session's memory to tens of megabytes.

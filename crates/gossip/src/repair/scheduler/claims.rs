@@ -11,7 +11,7 @@ use model::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::download::Progress;
-use crate::session::SessionId;
+use crate::repair::session::SessionId;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 /// A claim outlives its download by this long, in which the neighbours start to fetch the data from each other.

@@ -7,7 +7,7 @@ use merkle::RangeDigest;
 use model::NodeId;
 
 use crate::clock::Now;
-use crate::session::Session;
+use crate::repair::session::Session;
 
 /// The backoff after the first failed session. It doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);

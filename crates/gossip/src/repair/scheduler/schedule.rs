@@ -7,7 +7,7 @@ use model::NodeId;
 use rand::seq::IteratorRandom;
 use rand::{Rng, RngExt};
 
-use super::config::{IDLE_INTERVAL_FACTOR_MAX, SessionConfig};
+use crate::repair::config::{IDLE_INTERVAL_FACTOR_MAX, SessionConfig};
 
 /// How long a due session is postponed if it cannot start yet.
 const POSTPONE_DELAY: Duration = Duration::from_millis(50);

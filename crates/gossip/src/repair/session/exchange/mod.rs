@@ -42,8 +42,8 @@ use super::flow::FlowControl;
 use super::frames::{CloseFrame, Offers, SessionFrame};
 use super::packed::{DataItem, EntryRequest};
 use super::{SessionCounters, SessionError, TransferOptions};
-use crate::session::packed::records::pack_records;
-use crate::session::packed::{KeyRef, pack_data};
+use crate::repair::session::packed::records::pack_records;
+use crate::repair::session::packed::{KeyRef, pack_data};
 use crate::stability::{MergeFilter, split_siblings};
 
 /// The number of offers or requests sent per frame.

@@ -3,7 +3,7 @@
 //! A download that starts beside another one is a *trial*, and gets little credit. That is enough to finish a short repair,
 //! or to show that its peer is much faster. A trial that does neither ends.
 
-use crate::session::Windows;
+use crate::repair::session::Windows;
 
 /// A trial passes at this multiple of the other download's rate. A smaller gain is not worth the data in flight.
 const SPEEDUP_MIN: f64 = 2.0;

@@ -48,7 +48,7 @@
 //!   without verifying that the sides are in sync, and the next session starts immediately. A partial session
 //!   fails if neither it nor the one before it has made progress.
 //! * A session fails after 15 s without a byte from the peer, or if it transfers less than 2 kB per second
-//!   (see [`crate::repair`]). Data that was already merged is kept.
+//!   (see [`crate::repair::SessionConfig`]). Data that was already merged is kept.
 //! * After a failure, the peer is retried with exponential backoff, from 1 s up to 5 minutes.
 //! * If two nodes open sessions with each other concurrently, only the session opened by the node with the
 //!   smaller ID continues.

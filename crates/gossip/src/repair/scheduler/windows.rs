@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::session::{Direction, SessionFrame, Windows};
+use crate::repair::session::{Direction, SessionFrame, Windows};
 
 /// A window holds the traffic of this many round trips. A window that limits the rate therefore grows, even though
 /// credit returns only after the data is stored.
