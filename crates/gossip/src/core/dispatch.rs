@@ -74,7 +74,7 @@ impl Core {
             | Frame::Roster(_)
             | Frame::Zones(_)
             | Frame::History(_) => {}
-            Frame::DownloadClaim(claim) => self.handle_download_claim(from, claim, env),
+            Frame::DownloadClaim(claim) => self.sessions(env).handle_download_claim(from, claim),
             Frame::MembershipUpdate(update) => {
                 if self.peers.handle_membership_update(&update, &mut self.node, env) {
                     self.poll_membership_updates(env);
@@ -93,7 +93,7 @@ impl Core {
                 eviction::handle_promise_request(from, request, &mut self.node, &self.peers, env)
             }
             Frame::PromiseResponse(response) => self.evictions.handle_promise_response(from, &response),
-            Frame::Session { id, body } => self.handle_session_frame(from, id, body, env),
+            Frame::Session { id, body } => self.sessions(env).handle_session_frame(from, id, body),
             Frame::TypeSupportRequest(members) => {
                 self.type_support.handle_request(from, members, &mut self.node)
             }
@@ -131,7 +131,7 @@ impl Core {
     /// set if the stored entry changed.
     pub(super) fn handle_stored(&mut self, op: u64, changed: &[bool], env: Env<'_>) {
         match self.node.take_op(op) {
-            Some(PendingOp::Session(id)) => self.handle_session_entries_stored(id, env),
+            Some(PendingOp::Session(id)) => self.sessions(env).handle_session_entries_stored(id),
             Some(PendingOp::Rumor { from, batch, wants_response, informed_members, keys }) => {
                 self.rumors.handle_stored_rumor(
                     StoredRumor { from, batch, wants_response, informed_members, keys },
@@ -185,7 +185,7 @@ impl Core {
     /// Continues the operation that was waiting for a flush.
     pub(super) fn handle_durable(&mut self, op: u64, env: Env<'_>) {
         match self.node.take_op(op) {
-            Some(PendingOp::SessionFlush(id, seq)) => self.handle_session_flushed(id, seq, env),
+            Some(PendingOp::SessionFlush(id, seq)) => self.sessions(env).handle_session_flushed(id, seq),
             // The writes up to `timestamp` are durable, so this node may now *publish* (tell its peers) that
             // it has them.
             Some(PendingOp::PublicationFlush(timestamp)) => {

@@ -158,7 +158,7 @@ impl Core {
     pub(super) fn start_leave(&mut self, env: Env<'_>) {
         tracing::info!("leaving the cluster; no longer accepting writes");
         // A peer that is also leaving must not finish handing over its data to this node.
-        self.abort_all_sessions_as_busy(env);
+        self.sessions(env).abort_all_sessions_as_busy();
         self.leave_state.close_writes(&mut self.node);
     }
 

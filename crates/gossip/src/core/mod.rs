@@ -44,12 +44,11 @@
 //! | `dispatch` | routing of frames and completed store operations |
 //! | `reconfiguration` | routing of changes in membership, liveness and connections |
 //! | `lifecycle` | routing of requests to join, evict and leave |
-//! | `anti_entropy` | routing between sessions, their scheduler and the other machines |
+//! | `sessions` | routing between [`crate::repair`] and the other machines |
 //! | `ingest` | filtering and merging the entries that peers send |
-//! | `zones` | exchanging zones and claims, and choosing near peers |
+//! | `zones` | exchanging zones, and choosing near peers |
 //! | `status` | the status snapshot and resource usage |
 
-mod anti_entropy;
 mod auto_eviction;
 mod dispatch;
 mod event;
@@ -66,6 +65,7 @@ mod peers;
 mod quorum;
 mod reconfiguration;
 mod rumors;
+mod sessions;
 mod status;
 mod timers;
 mod type_support;
@@ -91,7 +91,6 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use storage::{Seq, Store};
 
-use self::anti_entropy::TransferPolicy;
 use self::auto_eviction::AutoEviction;
 use self::eviction::Evictions;
 use self::expiry_support::ExpirySupport;
@@ -117,7 +116,6 @@ use crate::liveness::LivenessConfig;
 use crate::membership::{ContactRecord, IDS_MAX, MembershipVersion};
 use crate::meta::Meta;
 use crate::repair::governor::GovernorConfig;
-use crate::repair::session::SessionId;
 use crate::repair::{RepairScheduler, SessionConfig};
 use crate::rules::Rules;
 use crate::wire::WIRE_VERSION;
@@ -250,7 +248,6 @@ pub struct Core {
     unreplicated_scan: UnreplicatedScan,
     gc: GarbageCollector,
     repair: RepairScheduler,
-    transfer_policy: TransferPolicy,
     type_support: TypeSupport,
     expiry_support: ExpirySupport,
     /// The first timestamp of this incarnation.
@@ -263,9 +260,6 @@ pub struct Core {
     display_names: OnceLock<DisplayNames>,
     /// The store's sequence number when the core last polled its timers.
     last_polled_seq: Seq,
-    /// The last unknown session for which this node sent an abort frame. Further frames of that session get
-    /// no second abort.
-    last_rejected_session: Option<SessionId>,
 }
 
 impl Core {
@@ -300,7 +294,6 @@ impl Core {
             unreplicated_scan: UnreplicatedScan::default(),
             gc: GarbageCollector::new(&node.meta.membership, env.now.mono),
             repair,
-            transfer_policy: TransferPolicy::default(),
             type_support: TypeSupport::default(),
             expiry_support: ExpirySupport::default(),
             started_at: contact.stamp,
@@ -311,7 +304,6 @@ impl Core {
             status_timer: StatusTimer::new(env.now.mono),
             display_names: OnceLock::new(),
             last_polled_seq: env.store.last_assigned_seq(),
-            last_rejected_session: None,
             node,
         };
         core.init(contact.stamp, env);
@@ -340,7 +332,7 @@ impl Core {
             Event::Wake => {}
             Event::Heartbeat { bytes } => self.peers.handle_heartbeat(&bytes, env),
             Event::Frame { from, incarnation, frame } => self.handle_frame(from, incarnation, frame, env),
-            Event::PartialFrame { peer, bytes } => self.handle_partial_frame(peer, bytes, env),
+            Event::PartialFrame { peer, bytes } => self.sessions(env).handle_partial_frame(peer, bytes),
             Event::Connected { peer, incarnation, address, capabilities } => {
                 self.expiry_support.handle_connected(peer, capabilities, &mut self.node);
                 let is_outbound = address.is_none();
@@ -354,7 +346,7 @@ impl Core {
                 keys.into_iter().for_each(|key| self.rumors.enqueue(env.now.mono, key, []));
             }
             Event::Stored { op, changed } => self.handle_stored(op, &changed, env),
-            Event::RepairStepFinished(step) => self.handle_repair_step(*step, env),
+            Event::RepairStepFinished(step) => self.sessions(env).handle_repair_step(*step),
             Event::Durable { op } => self.handle_durable(op, env),
             Event::GcAdvanced { op, done } => {
                 self.gc.handle_gc_advanced(op, done, &mut self.node, &self.peers, &mut self.repair, env)
@@ -364,22 +356,13 @@ impl Core {
                 self.handle_join_request(reply, &request, is_address_verified, env)
             }
             Event::StoreStopped { reason } => self.handle_store_stopped(reason, env),
-            Event::ForegroundLoad(load) => {
-                let pause = |repair: &RepairScheduler| repair.governor_status(env.now.mono).paused_percent;
-                let previous_pause = pause(&self.repair);
-                self.repair.record_foreground_load(env.now.mono, load);
-                // The sessions of followers take their pauses from the status. This event is periodic, so it also
-                // serves to refresh the reported progress of running repairs.
-                if pause(&self.repair) != previous_pause || self.repair.is_repairing() {
-                    self.status_timer.record_session_progress();
-                }
-            }
+            Event::ForegroundLoad(load) => self.sessions(env).handle_foreground_load(load),
             Event::HasFollowers(has_followers) => {
                 self.repair.set_has_followers(has_followers, env.now.mono, &mut self.node.rng)
             }
             Event::SeedMembership { membership } => self.merge_membership_and_check_leave(&membership, env),
             Event::RepairRequest { peer } => {
-                anti_entropy::request_repair(peer, &mut self.node, &mut self.repair, env)
+                sessions::request_repair(peer, &mut self.node, &mut self.repair, env)
             }
             Event::LeaveRequest { reply, force } => self.handle_leave_request(reply, force, env),
             Event::EvictRequest { reply, target, force } => {
@@ -450,7 +433,7 @@ impl Core {
         if self.node.store_error.is_none() {
             tracing::error!(%reason, "the store stopped; this node no longer accepts writes");
             self.node.store_error = Some(reason);
-            self.fail_all_sessions(env);
+            self.sessions(env).fail_all_sessions();
             self.node.status_dirty = true;
         }
     }
@@ -462,7 +445,7 @@ impl Core {
         self.dispatch_liveness_changes(env);
         self.quorums.fail_all(&mut self.node);
         self.batches.finish_all(&mut self.node);
-        self.fail_all_sessions(env);
+        self.sessions(env).fail_all_sessions();
         self.node.timers.stop(Timer::Maintenance);
         self.node.stopping = true;
         self.node.status_dirty = true;

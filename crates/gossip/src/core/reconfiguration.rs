@@ -110,7 +110,7 @@ impl Core {
             if !self.node.meta.membership.contains(peer) {
                 // "Roster" means the membership. The docs tell operators to look for this message.
                 tracing::info!(member = %previous.display_name(peer), "removed from the roster");
-                self.end_session_with_peer(peer, env);
+                self.sessions(env).end_session_with_peer(peer);
                 self.gc.resend_all_publications(peer);
                 self.peers.remove_peer(peer, &mut self.node, &mut self.repair, env);
             }
@@ -126,7 +126,7 @@ impl Core {
                     "this node was removed from the cluster; it no longer serves requests, but keeps its data"
                 );
             }
-            self.fail_all_sessions(env);
+            self.sessions(env).fail_all_sessions();
             self.unreplicated_scan.request_if_needed(&mut self.node);
         } else if self.node.is_member() && self.node.is_leaving() && !previous.is_leaving(local_id) {
             self.start_leave(env);
@@ -167,7 +167,7 @@ impl Core {
             else {
                 continue;
             };
-            self.end_session_with_peer(peer, env);
+            self.sessions(env).end_session_with_peer(peer);
             self.repair.cancel_request(peer);
             if peer_down.should_disconnect {
                 self.node.emit(Action::Disconnect { peer, permanent: false });
@@ -201,7 +201,7 @@ impl Core {
         self.peers.record_disconnect(peer, is_outbound, env);
         self.gc.resend_all_publications(peer);
         self.repair.reset_session_interval(env.now.mono, &mut self.node.rng);
-        self.end_session_with_peer(peer, env);
+        self.sessions(env).end_session_with_peer(peer);
     }
 
     /// Resets the state of a peer that has started a new incarnation. The peer may have been restored from a
@@ -211,7 +211,7 @@ impl Core {
         // With sampling, a session often opens the first connection to a peer. That session can continue, because
         // no other incarnation has taken part in it.
         if self.peers.has_known_incarnation(peer) || !self.peers.uses_sampling(&self.node) {
-            self.end_session_with_peer(peer, env);
+            self.sessions(env).end_session_with_peer(peer);
         }
         self.gc.resend_all_publications(peer);
         self.gc.record_incarnation(peer, env.now.mono);
@@ -222,7 +222,7 @@ impl Core {
     pub(super) fn handle_goodbye(&mut self, from: NodeId, env: Env<'_>) {
         self.peers.record_goodbye(from, &self.node);
         self.peers.declare_down(from, env);
-        self.end_session_with_peer(from, env);
+        self.sessions(env).end_session_with_peer(from);
         self.node.emit(Action::Disconnect { peer: from, permanent: false });
     }
 }

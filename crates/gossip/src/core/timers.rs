@@ -9,6 +9,10 @@ use std::time::Duration;
 
 use super::{Action, Core, Env};
 
+/// The pause between two batches of deferred updates to the store's key index (its ordered list of keys). The
+/// pause leaves most of the storage engine's time to clients.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(2);
+
 /// A kind of work that the core does in a poll.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {
@@ -126,9 +130,10 @@ impl Timer {
                     )
                 },
             },
-            Self::Sessions => {
-                TimerEntry { deadline: |core| core.next_session_deadline(), poll: Core::poll_sessions }
-            }
+            Self::Sessions => TimerEntry {
+                deadline: |core| core.repair.next_deadline(core.can_start_sessions()),
+                poll: |core, env| core.sessions(env).poll_sessions(),
+            },
             Self::Maintenance => TimerEntry {
                 deadline: |core| core.node.timers.get(Self::Maintenance),
                 poll: Core::poll_maintenance,
@@ -181,6 +186,27 @@ impl Core {
         {
             // This node may be on the minority side of a partition, where downtime must not count.
             self.auto_eviction.restart_downtime(target);
+        }
+    }
+
+    /// Makes the store write the key index updates that it deferred during repairs. Waits until no repair is
+    /// running, because a running repair would defer more updates.
+    fn poll_maintenance(&mut self, env: Env<'_>) {
+        if !env.store.has_deferred_index_keys() || self.is_repairing() || self.node.store_error.is_some() {
+            self.node.timers.stop(Timer::Maintenance);
+        } else if self.node.timers.get(Timer::Maintenance).is_none_or(|deadline| deadline <= env.now.mono) {
+            self.node.timers.set(Timer::Maintenance, env.now.mono + MAINTENANCE_INTERVAL);
+            self.node.emit(Action::Maintain);
+        }
+    }
+
+    /// Detects writes by polling the store's sequence number. This catches every write, even one whose client
+    /// did not wait for the result.
+    fn poll_store_writes(&mut self, env: Env<'_>) {
+        let seq = env.store.last_assigned_seq();
+        if std::mem::replace(&mut self.last_polled_seq, seq) != seq {
+            self.repair.reset_session_interval(env.now.mono, &mut self.node.rng);
+            self.gc.handle_store_changed(env);
         }
     }
 

@@ -20,7 +20,7 @@ use super::targets::{choose_first_targets, network_delay};
 use crate::core::local::LocalNode;
 use crate::core::patches::{accepts_patches, fits_frame};
 use crate::core::rumors::ENTRY_BYTES_MAX;
-use crate::core::{Action, CoreResponse, PendingOp, QuorumRead, QuorumWrite, ReplyId, anti_entropy, ingest};
+use crate::core::{Action, CoreResponse, PendingOp, QuorumRead, QuorumWrite, ReplyId, ingest, sessions};
 use crate::quorum::{KeyOperation, KeyRequest, KeyResponse, QuorumError, entry_digest};
 use crate::rules::Rule;
 use crate::wire::Frame;
@@ -261,7 +261,7 @@ impl QuorumCoordinator {
             return;
         };
         if entry.estimated_size() > ENTRY_BYTES_MAX {
-            anti_entropy::request_repair(to, cx.node, cx.repair, cx.env);
+            sessions::request_repair(to, cx.node, cx.repair, cx.env);
         } else if deliveries.should_send_whole(to, attempt) {
             let operation =
                 KeyOperation::Write { entry: entry.clone(), informed_members: deliveries.recipients() };
@@ -314,7 +314,7 @@ impl QuorumCoordinator {
                 if stored_entry_includes(&key, &context, cx.env.store) {
                     self.record_response(from, request_id, digest, cx);
                 } else {
-                    anti_entropy::request_repair(from, cx.node, cx.repair, cx.env);
+                    sessions::request_repair(from, cx.node, cx.repair, cx.env);
                 }
             }
         }
@@ -333,7 +333,7 @@ impl QuorumCoordinator {
         if replica_has_write {
             self.record_response(from, request_id, NO_DIGEST, cx);
         } else {
-            anti_entropy::request_repair(from, cx.node, cx.repair, cx.env);
+            sessions::request_repair(from, cx.node, cx.repair, cx.env);
         }
     }
 
@@ -379,7 +379,7 @@ impl QuorumCoordinator {
         }
         let has_space = cx.env.store.admit_from_peer(&key, &entry);
         let Some(entry) = ingest::filter_rumor_entry(&key, entry, cx.node, cx.env) else {
-            return anti_entropy::request_repair(from, cx.node, cx.repair, cx.env);
+            return sessions::request_repair(from, cx.node, cx.repair, cx.env);
         };
         if !has_space {
             return self.record_unstored_response(from, request_id, digest, entry, cx);
@@ -557,7 +557,7 @@ fn read_repair(to: NodeId, key: &Key, replica_digest: u128, cx: &mut QuorumConte
     let operation = match edited.and_then(|edited| edited.patch_from(replica_digest)).filter(fits_frame) {
         Some(patch) => KeyOperation::Patch { patch, informed_members, attempt: 0 },
         None if entry.estimated_size() <= ENTRY_BYTES_MAX => KeyOperation::Write { entry, informed_members },
-        None => return anti_entropy::request_repair(to, cx.node, cx.repair, cx.env),
+        None => return sessions::request_repair(to, cx.node, cx.repair, cx.env),
     };
     // A request ID of zero means that no response is wanted.
     let request = KeyRequest { request_id: 0, key: key.clone(), operation, trace: None };

@@ -8,7 +8,7 @@ use storage::Seq;
 use super::QuorumContext;
 use crate::core::local::LocalNode;
 use crate::core::rumors::ENTRY_BYTES_MAX;
-use crate::core::{Action, Env, PendingOp, anti_entropy, ingest};
+use crate::core::{Action, Env, PendingOp, ingest, sessions};
 use crate::quorum::{BatchItems, BatchRequest, KeyOperation, KeyRequest, KeyResponse, entry_digest};
 use crate::rules::Rule;
 use crate::wire::Frame;
@@ -81,7 +81,7 @@ fn admit_write(from: NodeId, key: &Key, entry: Entry, cx: &mut QuorumContext<'_>
     let newest_timestamp = entry.context().max_timestamp();
     let written_dot = entry.winner().map(Sibling::dot).filter(|dot| dot.hlc == newest_timestamp);
     let Some(entry) = ingest::filter_rumor_entry(key, entry, cx.node, cx.env) else {
-        anti_entropy::request_repair(from, cx.node, cx.repair, cx.env);
+        sessions::request_repair(from, cx.node, cx.repair, cx.env);
         return None;
     };
     let is_accepted =

@@ -1,7 +1,7 @@
 //! Decides which anti-entropy sessions a node runs, when it starts them, and when it aborts them.
 //!
-//! [`RepairScheduler`] owns the open sessions. It knows nothing about membership or garbage collection. Its
-//! caller opens the sessions, passes them frames and executes their actions.
+//! [`RepairScheduler`] owns the open sessions. It knows nothing about membership or garbage collection. The
+//! `runner` module opens the sessions, passes them frames and executes their actions.
 //!
 //! A session is a *check* as long as it has found no difference, and a *repair* afterwards. A node repairs
 //! with up to [`SessionConfig::concurrent_repairs_max`] peers concurrently, so that a slow peer does not
@@ -29,6 +29,7 @@
 //! | `download` | the choice between concurrent downloads |
 //! | `claims` | the same choice between the members of a zone |
 //! | `windows` | how much a session may have in flight |
+//! | `transfer` | the optional features that a repair uses |
 //! | `peers` | the backoff, last completed session and last error of each peer |
 //! | `history` | counters and reports of ended sessions |
 
@@ -38,6 +39,7 @@ mod history;
 mod peers;
 mod schedule;
 mod throughput;
+mod transfer;
 mod windows;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -55,6 +57,7 @@ pub use peers::LastSessionError;
 use peers::PeerRepairStates;
 use schedule::Schedule;
 use throughput::Throughput;
+use transfer::TransferPolicy;
 use windows::WindowSizer;
 
 use crate::capabilities::Capabilities;
@@ -64,7 +67,7 @@ use crate::repair::config::SessionConfig;
 use crate::repair::governor::{ForegroundLoad, Governor, GovernorConfig, GovernorStatus};
 use crate::repair::session::{
     AbortReason, DATA_CREDIT_BATCH, Direction, RepairBudget, Session, SessionError, SessionFrame, SessionId,
-    SessionOutcome, Windows, session_frame_len,
+    SessionOutcome, TransferOptions, Windows, session_frame_len,
 };
 use crate::stability::MergeMode;
 
@@ -148,7 +151,10 @@ pub struct RepairScheduler {
     governor: Governor,
     peers: PeerRepairStates,
     history: SessionHistory,
-    pub claims: Claims,
+    transfer_policy: TransferPolicy,
+    /// The last unknown session for which this node sent an abort frame.
+    last_rejected_session: Option<SessionId>,
+    pub(super) claims: Claims,
 }
 
 // Access to the open sessions.
@@ -165,8 +171,14 @@ impl RepairScheduler {
             governor: Governor::new(governor, now),
             peers: PeerRepairStates::new(now),
             history: SessionHistory::default(),
+            transfer_policy: TransferPolicy::default(),
+            last_rejected_session: None,
             claims: Claims::default(),
         }
+    }
+
+    pub fn config(&self) -> &SessionConfig {
+        &self.config
     }
 
     /// Returns all open sessions.
@@ -235,6 +247,17 @@ impl RepairScheduler {
             self.peers.clear_preemptions();
         }
         Some(session)
+    }
+
+    /// Records that a frame of an unknown session was rejected. Returns false if the previous rejected frame
+    /// belonged to the same session.
+    pub fn record_rejection(&mut self, id: SessionId) -> bool {
+        self.last_rejected_session.replace(id) != Some(id)
+    }
+
+    /// Returns the optional features for a repair with `peer`.
+    pub fn transfer_options(&self, peer: NodeId, capabilities: Capabilities) -> TransferOptions {
+        self.transfer_policy.options(peer, capabilities)
     }
 
     /// Returns the counters and reports of ended sessions.
@@ -644,12 +667,14 @@ impl RepairScheduler {
         }
     }
 
-    /// Returns the next time at which a session times out or can resume.
-    pub fn next_deadline(&self) -> Option<Duration> {
+    /// Returns the next time at which a session times out, can resume or, if `can_start_sessions` is set, is due
+    /// to start.
+    pub fn next_deadline(&self, can_start_sessions: bool) -> Option<Duration> {
         let resume_deadline =
             || self.governor.ready_at(Duration::ZERO).min(self.throttled_keepalive_deadline);
         let timeouts = self.slots.values().map(|slot| self.timeout_deadline(slot));
-        timeouts.chain((!self.runnable.is_empty()).then(resume_deadline)).min()
+        let next_start = if can_start_sessions { self.next_session_start_at() } else { None };
+        timeouts.chain((!self.runnable.is_empty()).then(resume_deadline)).chain(next_start).min()
     }
 
     /// Returns a session that must make way for others. Also backs off from that session's
@@ -709,6 +734,7 @@ impl RepairScheduler {
     /// Records the outcome of a session that was removed, and continues a partial one.
     pub fn record_outcome(&mut self, session: &Session, session_outcome: &SessionOutcome, now: Duration) {
         let peer = session.peer();
+        self.transfer_policy.record_outcome(peer, session, session_outcome);
         let (outcome, failure) = match session_outcome {
             SessionOutcome::Identical => (RepairOutcome::Identical, None),
             // `More` means that differences remain for a later session.

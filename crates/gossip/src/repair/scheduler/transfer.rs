@@ -10,7 +10,7 @@ use crate::repair::session::{AbortReason, Session, SessionError, SessionOutcome,
 
 /// What this node has learned from its earlier repairs.
 #[derive(Debug, Default)]
-pub(in crate::core) struct TransferPolicy {
+pub(super) struct TransferPolicy {
     /// Whether a peer has rejected a session in which this node sent unverified records. One of them may be damaged,
     /// so this node verifies what it sends from then on, which finds the damage.
     must_verify_records: bool,

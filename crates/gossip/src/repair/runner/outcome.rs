@@ -15,9 +15,10 @@ use std::time::Duration;
 use model::NodeId;
 use rand::RngExt;
 
-use crate::core::{Action, Core, Env};
+use super::SessionRunner;
 use crate::liveness::LivenessState;
 use crate::membership::Membership;
+use crate::repair::host::SessionHost;
 use crate::repair::session::{AbortReason, Session, SessionError, SessionId, SessionOutcome};
 
 /// A repair is logged only if more than this many keys differed. The first repair after a peer comes up is
@@ -31,16 +32,14 @@ const SMALL_CLUSTER_MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_millis(250
 /// The delay before a session is retried after a membership mismatch, if changes spread in batches.
 const SAMPLING_MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-impl Core {
-    pub(super) fn end_session(&mut self, id: SessionId, outcome: SessionOutcome, env: Env<'_>) {
-        let may_have_send_backlog = self.repair.is_slow_upload(id);
-        let Some(session) = self.repair.remove(id, env.now.mono) else { return };
-        session.release_snapshot(env.store);
-        let outcome = &self.repair.check_progress(&session, outcome);
-        self.node.status_dirty = true;
-        let (peer, counters) = (session.peer(), session.counters());
-        // An obsolete sibling is a value that was replaced or deleted long ago, and was therefore rejected.
-        self.node.counters.resurrections_blocked += counters.obsolete_siblings;
+impl<H: SessionHost> SessionRunner<'_, H> {
+    pub(super) fn end_session(&mut self, id: SessionId, outcome: SessionOutcome) {
+        let may_have_send_backlog = self.host.scheduler().is_slow_upload(id);
+        let Some(session) = self.host.scheduler_mut().remove(id, self.now.mono) else { return };
+        session.release_snapshot(self.store);
+        let outcome = &self.host.scheduler_mut().check_progress(&session, outcome);
+        self.host.record_session_end(&session);
+        let peer = session.peer();
         // Resend this session's publications, unless the outcome shows that the peer received them.
         if !matches!(
             outcome,
@@ -49,12 +48,10 @@ impl Core {
                 | SessionOutcome::EntriesUnmerged
                 | SessionOutcome::GcBoundsMismatch
         ) {
-            self.gc.resend_all_publications(peer);
+            self.host.resend_all_publications(peer);
         }
-        // The merge mode shows whether the session ran while every member of the cluster was behind.
-        self.gc.record_whether_all_members_were_behind(session.merge_mode());
         if let Some(root) = session.peer_root() {
-            self.peers.record_root(peer, session.is_peer_behind(), root, &mut self.node);
+            self.host.record_root(peer, session.is_peer_behind(), root);
         }
         let is_busy = matches!(outcome, SessionOutcome::Busy | SessionOutcome::Aborted(AbortReason::Busy));
         let was_already_in_sync = matches!(outcome, SessionOutcome::Identical)
@@ -62,162 +59,163 @@ impl Core {
             && !session.is_peer_behind();
         // Sessions become less frequent while they find no differences. Any sign of a change restores the
         // configured interval.
-        if was_already_in_sync && session.is_initiator() && session.peer_root() == Some(env.store.root()) {
-            self.repair.record_identical(peer);
+        if was_already_in_sync && session.is_initiator() && session.peer_root() == Some(self.store.root()) {
+            self.host.scheduler_mut().record_identical(peer);
         } else if !was_already_in_sync && !is_busy && !matches!(outcome, SessionOutcome::GcBoundsMismatch) {
-            self.repair.reset_session_interval(env.now.mono, &mut self.node.rng);
+            let (scheduler, rng) = self.host.scheduler_and_rng();
+            scheduler.reset_session_interval(self.now.mono, rng);
         }
-        self.handle_session_outcome(&session, outcome, env);
-        self.transfer_policy.record_outcome(peer, &session, outcome);
-        self.repair.record_outcome(&session, outcome, env.now.mono);
+        self.handle_session_outcome(&session, outcome);
+        self.host.scheduler_mut().record_outcome(&session, outcome, self.now.mono);
         if matches!(outcome, SessionOutcome::Identical) {
-            let change = self.leave_state.remove_self_if_handed_over(&session, &mut self.node, &self.gc, env);
-            self.handle_optional_membership_change(change, env);
+            self.host.leave_if_handed_over(&session);
         }
-        if self.repair.claims.has_claimed(id) {
-            self.pass_download_on(env);
+        if self.host.scheduler().claims.has_claimed(id) {
+            self.pass_download_on();
         }
-        self.peers.finish_transfer(peer);
+        self.host.finish_transfer(peer);
         // If the session timed out and the peer's heartbeats have stopped too, close the connection. The peer
         // may still count as alive, but only because that connection is open (`connection_only_since`).
         let timed_out =
             matches!(outcome, SessionOutcome::Failed(SessionError::TimedOut | SessionError::TooSlow));
-        let is_down = self.peers.liveness().state(peer) == LivenessState::Down;
+        let is_down = self.host.liveness().state(peer) == LivenessState::Down;
         let is_unreachable =
-            timed_out && (is_down || self.peers.liveness().connection_only_since(peer).is_some());
+            timed_out && (is_down || self.host.liveness().connection_only_since(peer).is_some());
         // A slow upload that ends because one side is busy may leave megabytes of data in the send queue.
         // Only closing the connection discards that data.
-        if self.peers.take_deferred_disconnect(peer) || is_unreachable || (is_busy && may_have_send_backlog) {
-            self.node.emit(Action::Disconnect { peer, permanent: false });
+        if self.host.take_deferred_disconnect(peer) || is_unreachable || (is_busy && may_have_send_backlog) {
+            self.host.disconnect(peer);
         }
     }
 
     /// Logs how a session ended, and schedules what follows.
-    fn handle_session_outcome(&mut self, session: &Session, outcome: &SessionOutcome, env: Env<'_>) {
+    fn handle_session_outcome(&mut self, session: &Session, outcome: &SessionOutcome) {
         let (peer, counters) = (session.peer(), session.counters());
-        let elapsed_ms = (env.now.mono.saturating_sub(session.started_at().mono)).as_millis() as u64;
+        let elapsed_ms = (self.now.mono.saturating_sub(session.started_at().mono)).as_millis() as u64;
         match outcome {
             SessionOutcome::Identical => {
                 // When a repair starts, the store sizes its Merkle tree for the entries that it expects to
                 // receive. The nodes are now in sync, so clear that estimate, which may be left over from an
                 // interrupted repair.
-                env.store.set_expected_entries(0);
+                self.store.set_expected_entries(0);
                 // A few differing keys are normally just writes that were in flight when the snapshots were
                 // taken. They are worth logging only if the peer has just come back.
-                let is_first_session = self.peers.take_first_session_flag(peer);
+                let is_first_session = self.host.take_first_session_flag(peer);
                 let log_threshold = if is_first_session { 0 } else { LOG_KEYS_THRESHOLD };
                 if counters.differing_keys > log_threshold {
                     // In these log lines, `named` is the number of differing keys.
-                    tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, sent = counters.entries_sent, received = counters.entries_received, ms = elapsed_ms, "repaired");
+                    tracing::info!(peer = %self.host.meta().membership.display_name(peer), named = counters.differing_keys, sent = counters.entries_sent, received = counters.entries_received, ms = elapsed_ms, "repaired");
                 }
-                self.handle_verified_in_sync(session, env);
+                self.handle_verified_in_sync(session);
             }
             // The session covered only some of the differing keys, because they were too many or because it
             // resumed a bulk transfer. The scheduler starts another session immediately.
             SessionOutcome::Partial => {
-                tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, sent = counters.entries_sent, received = counters.entries_received, ms = elapsed_ms, "repaired in part, going on");
+                tracing::info!(peer = %self.host.meta().membership.display_name(peer), named = counters.differing_keys, sent = counters.entries_sent, received = counters.entries_received, ms = elapsed_ms, "repaired in part, going on");
             }
             SessionOutcome::EntriesUnmerged if counters.disk_full_keys > 0 => {
-                tracing::warn!(peer = %self.node.meta.membership.display_name(peer), keys = counters.disk_full_keys, "repaired in part: the disk has no space for values");
-                self.repair.back_off_for_full_disk(session, env.now.mono);
-                if self.node.zones.is_neighbour(peer) {
-                    self.repair.back_off_from_other_zones(env.now.mono);
+                tracing::warn!(peer = %self.host.meta().membership.display_name(peer), keys = counters.disk_full_keys, "repaired in part: the disk has no space for values");
+                self.host.scheduler_mut().back_off_for_full_disk(session, self.now.mono);
+                if self.host.zones().is_neighbour(peer) {
+                    self.host.scheduler_mut().back_off_from_other_zones(self.now.mono);
                 }
             }
             SessionOutcome::EntriesUnmerged => {
-                tracing::info!(peer = %self.node.meta.membership.display_name(peer), named = counters.differing_keys, received = counters.entries_received, ms = elapsed_ms,
+                tracing::info!(peer = %self.host.meta().membership.display_name(peer), named = counters.differing_keys, received = counters.entries_received, ms = elapsed_ms,
                     "repaired in part: neither side can determine whether some entries were superseded");
             }
             SessionOutcome::MembershipMismatch(membership) => {
-                self.handle_membership_mismatch(peer, membership, env)
+                self.handle_membership_mismatch(peer, membership)
             }
-            SessionOutcome::GcBoundsMismatch => self.handle_gc_bounds_mismatch(peer, env),
+            SessionOutcome::GcBoundsMismatch => self.handle_gc_bounds_mismatch(peer),
             SessionOutcome::Busy | SessionOutcome::Aborted(AbortReason::Busy) => {
-                self.schedule_retry_after_busy(peer, env)
+                self.schedule_retry_after_busy(peer)
             }
             SessionOutcome::Aborted(reason) => {
-                tracing::info!(peer = %self.node.meta.membership.display_name(peer), %reason, "the peer ended the session");
-                self.handle_peer_abort(peer, *reason, env);
+                tracing::info!(peer = %self.host.meta().membership.display_name(peer), %reason, "the peer ended the session");
+                self.handle_peer_abort(peer, *reason);
             }
             SessionOutcome::Failed(
                 failure @ (SessionError::PeerGone | SessionError::Replaced | SessionError::Stopping),
             ) => {
-                tracing::debug!(peer = %self.node.meta.membership.display_name(peer), %failure, "session ended");
+                tracing::debug!(peer = %self.host.meta().membership.display_name(peer), %failure, "session ended");
             }
             SessionOutcome::Failed(failure) => {
-                tracing::warn!(peer = %self.node.meta.membership.display_name(peer), %failure, ms = elapsed_ms, "session ended");
+                tracing::warn!(peer = %self.host.meta().membership.display_name(peer), %failure, ms = elapsed_ms, "session ended");
                 match failure {
-                    SessionError::TooSlow => self.repair.schedule_session(peer, env.now.mono),
+                    SessionError::TooSlow => self.host.scheduler_mut().schedule_session(peer, self.now.mono),
                     // These failures are local, so the peer is not at fault and its backoff does not grow.
                     SessionError::SnapshotLost
                     | SessionError::Diff(merkle::DiffError::Snapshot(_))
                     | SessionError::Store(_) => {
-                        self.repair.back_off(peer, env.now.mono, false);
+                        self.host.scheduler_mut().back_off(peer, self.now.mono, false);
                     }
-                    _ => self.repair.back_off(peer, env.now.mono, true),
+                    _ => self.host.scheduler_mut().back_off(peer, self.now.mono, true),
                 }
             }
         }
     }
 
     /// Schedules a retry because the peer or this node is busy with another repair.
-    fn schedule_retry_after_busy(&mut self, peer: NodeId, env: Env<'_>) {
+    fn schedule_retry_after_busy(&mut self, peer: NodeId) {
         // A node that is behind retries without a growing backoff.
-        let is_behind = !self.node.meta.caught_up;
-        self.repair.retry_after_busy(peer, is_behind, env.now.mono, &mut self.node.rng);
+        let is_behind = !self.host.meta().caught_up;
+        let (scheduler, rng) = self.host.scheduler_and_rng();
+        scheduler.retry_after_busy(peer, is_behind, self.now.mono, rng);
     }
 
-    fn handle_peer_abort(&mut self, peer: NodeId, reason: AbortReason, env: Env<'_>) {
+    fn handle_peer_abort(&mut self, peer: NodeId, reason: AbortReason) {
         match reason {
-            AbortReason::NotMember => self.node.send_membership(peer),
-            AbortReason::Busy => self.schedule_retry_after_busy(peer, env),
-            AbortReason::TooSlow => self.repair.schedule_session(peer, env.now.mono),
+            AbortReason::NotMember => self.host.send_membership(peer),
+            AbortReason::Busy => self.schedule_retry_after_busy(peer),
+            AbortReason::TooSlow => self.host.scheduler_mut().schedule_session(peer, self.now.mono),
             // A lost snapshot does not count as the peer's fault, so its backoff does not grow.
-            AbortReason::SnapshotLost => self.repair.back_off(peer, env.now.mono, false),
+            AbortReason::SnapshotLost => self.host.scheduler_mut().back_off(peer, self.now.mono, false),
             // These aborts count as the peer's fault, so its backoff grows. A restart of the peer resets the
             // backoff.
             AbortReason::Stopped
             | AbortReason::Protocol
             | AbortReason::TimedOut
             | AbortReason::DiffMissedKeys => {
-                self.repair.back_off(peer, env.now.mono, true);
+                self.host.scheduler_mut().back_off(peer, self.now.mono, true);
             }
         }
     }
 
     /// Records that this node and the peer had the same data in their snapshots.
-    fn handle_verified_in_sync(&mut self, session: &Session, env: Env<'_>) {
+    fn handle_verified_in_sync(&mut self, session: &Session) {
         let peer = session.peer();
-        self.gc.record_verified_in_sync(session, env.now, &mut self.node);
+        self.host.record_verified_in_sync(session);
         // A responder gets no time from the session. It initiates one now, so that its status does not go on to
         // report that a new member was never in sync. A large cluster has too many pairs for that.
-        if !self.node.meta.last_identical_ms.contains_key(&peer) && !self.peers.uses_sampling(&self.node) {
-            self.repair.schedule_session(peer, env.now.mono);
+        if !self.host.meta().last_identical_ms.contains_key(&peer) && !self.host.uses_sampling() {
+            self.host.scheduler_mut().schedule_session(peer, self.now.mono);
         }
-        self.gc.merge_peer_summary_vector(session, &mut self.node, &mut self.repair, env);
+        self.host.merge_peer_summary_vector(session);
     }
 
-    fn handle_membership_mismatch(&mut self, peer: NodeId, membership: &Membership, env: Env<'_>) {
-        let membership_changed = self.merge_membership(membership, env);
-        self.node.send_membership(peer);
+    fn handle_membership_mismatch(&mut self, peer: NodeId, membership: &Membership) {
+        let membership_changed = self.host.merge_membership(membership);
+        self.host.send_membership(peer);
         // One exchange should make the memberships equal. If it does not, the delay prevents a busy loop.
         // `first_retry_delay` returns a short delay for the first retry, and `None` for later ones.
-        let delay = match (membership_changed, self.peers.uses_sampling(&self.node)) {
+        let uses_sampling = self.host.uses_sampling();
+        let (scheduler, rng) = self.host.scheduler_and_rng();
+        let delay = match (membership_changed, uses_sampling) {
             (true, false) => Duration::ZERO,
-            (false, false) => self
-                .repair
-                .first_retry_delay(peer, &mut self.node.rng)
-                .unwrap_or(SMALL_CLUSTER_MEMBERSHIP_RETRY_DELAY),
+            (false, false) => {
+                scheduler.first_retry_delay(peer, rng).unwrap_or(SMALL_CLUSTER_MEMBERSHIP_RETRY_DELAY)
+            }
             // The membership changes continuously while many members start. An immediate retry would fail
             // again.
-            (_, true) => SAMPLING_MEMBERSHIP_RETRY_DELAY.mul_f64(self.node.rng.random_range(1.0..2.0)),
+            (_, true) => SAMPLING_MEMBERSHIP_RETRY_DELAY.mul_f64(rng.random_range(1.0..2.0)),
         };
-        self.repair.retry(peer, env.now.mono + delay);
+        scheduler.retry(peer, self.now.mono + delay);
     }
 
     /// Schedules a retry after a mismatch of GC bounds. Both sides have now adopted the higher bounds.
-    fn handle_gc_bounds_mismatch(&mut self, peer: NodeId, env: Env<'_>) {
-        let delay = GC_BOUNDS_RETRY_DELAY.mul_f64(self.node.rng.random_range(1.0..2.0));
-        self.repair.retry(peer, env.now.mono + delay);
+    fn handle_gc_bounds_mismatch(&mut self, peer: NodeId) {
+        let delay = GC_BOUNDS_RETRY_DELAY.mul_f64(self.host.rng().random_range(1.0..2.0));
+        self.host.scheduler_mut().retry(peer, self.now.mono + delay);
     }
 }
