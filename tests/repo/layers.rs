@@ -5,11 +5,53 @@ use std::path::Path;
 
 use walkdir::WalkDir;
 
-/// Each layered folder, with its layers from top to bottom. The modules of one layer must not import each other.
+/// Each layered folder, with its layers from top to bottom. The modules of one layer must not import each other,
+/// and `*` stands for every module of the folder.
 const LAYERS: &[(&str, &[&str])] = &[
     ("node/src", &["commands", "service", "member follower", "upstream", "replica", "host"]),
     ("node/src/member", &["lifecycle", "service", "runtime", "telemetry", "state", "history", "peers text"]),
     ("storage/src", &["directory", "store", "buffer", "engine"]),
+    (
+        "gossip/src",
+        &[
+            "policy",
+            "core",
+            "wire",
+            "repair rumor quorum ranges",
+            "meta",
+            "bootstrap stability promise zones",
+            "liveness membership",
+            "clock",
+            "rules capabilities compression backoff limits",
+        ],
+    ),
+    ("gossip/src/repair", &["runner", "host", "scheduler", "session governor config"]),
+    (
+        "http/src",
+        &[
+            "router",
+            "handlers dashboard",
+            "state openapi",
+            "request response",
+            "problem",
+            "headers websocket",
+        ],
+    ),
+    ("http/src/router", &["openapi", "routes server", "middleware read_limit", "route"]),
+    (
+        "http/src/handlers",
+        &[
+            "access_tokens batch cluster discovery docs followers forwarded_redis history list metrics reports roster transfer tree",
+            "kv",
+            "update watch",
+            "forward",
+        ],
+    ),
+    (
+        "cli/src",
+        &["doc_pages", "commands", "help operations transfer views", "endpoint", "arguments formats"],
+    ),
+    ("cli/src/commands", &["*"]),
 ];
 
 /// Returns the paths in `code`, with groups such as `a::{b, c}` expanded.
@@ -34,12 +76,14 @@ fn find_paths(code: &str) -> Vec<String> {
 /// Returns what is wrong with the source `text` of `module`, which is a path below `folder` such as `node/src/host/clock`.
 fn find_violations((folder, layers): (&str, &[&str]), module: &str, text: &str) -> Vec<String> {
     let child = |path: &Path| Some(path.strip_prefix(folder).ok()?.iter().next()?.to_str()?.to_owned());
-    let depth = |name: &str| layers.iter().position(|layer| layer.split(' ').any(|listed| listed == name));
+    let depth = |name: &str| {
+        layers.iter().position(|layer| layer.split(' ').any(|listed| listed == name || listed == "*"))
+    };
     let Some(own) = child(Path::new(module)) else { return Vec::new() };
     if depth(&own).is_none() {
         return vec![format!("{folder}/{own} belongs to no layer")];
     }
-    let lines = text.lines().take_while(|line| !line.ends_with("mod tests {"));
+    let lines = text.lines().take_while(|line| !(line.contains("mod ") && line.ends_with("tests {")));
     let code: Vec<&str> = lines.filter(|line| !line.trim_start().starts_with("//")).collect();
     let mut violations = Vec::new();
     for path in find_paths(&code.join("\n")) {
@@ -96,4 +140,8 @@ fn each_form_of_an_upward_import_is_found() {
         );
     }
     assert_eq!(find_violations(LAYERS[0], "node/src/unlisted", "").len(), 1);
+    assert_eq!(
+        find_violations(("cli/src/commands", &["*"]), "cli/src/commands/get", "use super::put::A;").len(),
+        1
+    );
 }

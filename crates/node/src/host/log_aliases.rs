@@ -3,6 +3,10 @@
 
 /// Each former path of a module that logs, with its current path.
 const ALIASES: &[(&str, &str)] = &[
+    ("gossip::core::anti_entropy", "gossip::repair::runner"),
+    ("gossip::session", "gossip::repair::session"),
+    ("http_api::batch", "http_api::handlers::batch"),
+    ("http_api::followers", "http_api::handlers::followers"),
     ("node::cli", "node::commands"),
     ("node::driver", "node::member"),
     ("node::driver::disk", "node::host::disk"),
@@ -80,6 +84,9 @@ mod tests {
                 "storage::engine::sled::log",
             ),
             ("node::driver::startup=debug", "node::member::lifecycle::rejoin", "node::member::lifecycle"),
+            ("gossip::session=debug", "gossip::repair::session::repair", "gossip::repair::runner"),
+            ("gossip::core=debug", "gossip::repair::runner::outcome", "gossip::repair::session"),
+            ("http_api::batch=debug", "http_api::handlers::batch", "http_api::handlers::followers"),
             ("node=debug,node::host=off", "node::member::lifecycle", "node::host::clock"),
         ] {
             let targets: Targets = expand(filter).parse().unwrap();
@@ -93,7 +100,7 @@ mod tests {
         for (_, current) in ALIASES {
             let path = Path::new(env!("CARGO_MANIFEST_DIR"))
                 .join("..")
-                .join(current.replacen("::", "/src/", 1).replace("::", "/"));
+                .join(current.replace("http_api", "http").replacen("::", "/src/", 1).replace("::", "/"));
             assert!(path.is_dir() || path.with_extension("rs").is_file(), "{current} has moved");
         }
     }
