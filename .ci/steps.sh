@@ -58,7 +58,7 @@ step_fmt() { cargo fmt --all --check; }
 
 step_scripts() {
     require shellcheck
-    shellcheck --external-sources --check-sourced .ci/{run,measure-test,release,check-release,site} deploy/debian/build deploy/bundles/run-nginx \
+    shellcheck --external-sources --check-sourced .cargo/run .ci/{run,measure-test,release,check-release,site} deploy/debian/build deploy/bundles/run-nginx \
         tests/cluster/regions/wan deploy/debian/post{inst,rm} deploy/systemd/{back-up,copy-settings,install,run-agent}
     require actionlint
     actionlint

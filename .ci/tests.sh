@@ -40,6 +40,13 @@ select_own_tests() {
     [ -s "$scratch/$step.tests" ] || { echo "the step $step has no tests" >&2; return 1; }
 }
 
+# Usage: threads_for_cores FACTOR. Prints that number of threads for each core. It counts at most four cores, as .cargo/run does.
+threads_for_cores() {
+    local cores
+    cores=$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
+    echo $((cores > 4 ? 4 * $1 : cores * $1))
+}
+
 # Usage: run_listed_tests LIST [NEXTEST_OPTION...]
 run_listed_tests() {
     local binary name host filters=() code=0
@@ -47,6 +54,8 @@ run_listed_tests() {
     host=$(rustc --print host-tuple | tr '[:lower:]-' '[:upper:]_')
     export "CARGO_TARGET_${host}_RUNNER=.ci/measure-test" MEASUREMENTS=$scratch/$step.measurements
     mkdir -p "$MEASUREMENTS"
+    # Most of these tests wait for real nodes. With more of them at once, a node could be delayed beyond its timeouts.
+    export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(threads_for_cores 2)}
     nextest run --retries 0 --no-fail-fast "${filters[@]}" "${@:2}" || code=$?
     echo 'The tests that took the most CPU time:'
     (cd "$MEASUREMENTS" && awk '{ printf "%7.1f s  %s\n", ($3 + $4) / 1000, FILENAME }' [a-z]*) | sort -rn | sed -n 1,30p
