@@ -64,7 +64,7 @@ fn assert_listed_until_current(apis: &[Api]) {
 #[test]
 fn cut_off_member_and_its_follower_keep_services_but_not_sessions() {
     let flags = [CATALOGUE, "--allow-drills", "--followers-max=1", "--transport-delay=50ms"];
-    let mut cluster = Cluster::new(3, &[FAST_REPAIR, &flags].concat());
+    let mut cluster = Cluster::new_for_faults(3, &[FAST_REPAIR, &flags].concat());
     let member_redis = add_redis_ports(&mut cluster)[0];
     cluster.start_all();
     let follower_redis = add_follower(&mut cluster, &[0], &[CATALOGUE]);

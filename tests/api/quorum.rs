@@ -1,10 +1,9 @@
 //! Tests of quorum reads and writes, conditional requests and read-your-writes on three-node clusters.
 
 use std::thread;
+use std::time::Duration;
 
-use crate::support::{
-    Api, Cluster, FAST_REPAIR, Response, WAIT_TIMEOUT, assert_fails, parse_json, run_cli, wait_until,
-};
+use crate::support::{Api, Cluster, FAST_REPAIR, Response, assert_fails, parse_json, run_cli};
 use hyper::Method;
 use serde_json::{Value, json};
 
@@ -13,33 +12,12 @@ const NO_AUTO_REPLICATION: &[&str] = &["--rumors", "off", "--anti-entropy", "off
 
 #[track_caller]
 fn send(api: Api, method: Method, target: &str, headers: &[(&str, &str)], body: &str) -> Response {
-    api.send_retrying_unavailable(method, target, headers, body)
+    api.send(method, target, headers, body.to_owned()).unwrap()
 }
 
 #[track_caller]
 fn get(api: Api, key: &str) -> Response {
     send(api, Method::GET, &format!("/v1/kv/{key}"), &[], "")
-}
-
-/// Isolates n3 and sends it requests before it detects that its peers are down. If n3 detects that first, the
-/// isolation is ended and the attempt is repeated.
-#[track_caller]
-fn send_before_isolation_is_detected<const N: usize>(
-    cluster: &Cluster,
-    requests: impl Fn(Api) -> [Response; N],
-) -> [Response; N] {
-    let node = &cluster.nodes[2];
-    wait_until("requests arrive before the node detects its isolation", 2 * WAIT_TIMEOUT, || {
-        node.wait_view("the others alive", |view| view.all_peers_are("alive"));
-        node.api().isolate("10m");
-        let responses = requests(node.api());
-        let Some(rejection) = responses.iter().find(|response| response.text().contains("too-few-members"))
-        else {
-            return Ok(responses);
-        };
-        node.api().isolate("1s");
-        Err(rejection.text())
-    })
 }
 
 #[track_caller]
@@ -66,7 +44,7 @@ fn write_is_durable_on_requested_number_of_members() {
     assert_eq!(put(cluster.api(0), "/v1/kv/all?w=all", "v").status, 201);
     cluster.assert_everywhere("all", Some("v"));
     assert_eq!(cluster.api(1).get_text("alone"), None);
-    let deletion = send(cluster.api(1), Method::DELETE, "/v1/kv/all?w=3&timeout=10s", &[], "");
+    let deletion = send(cluster.api(1), Method::DELETE, "/v1/kv/all?w=3", &[], "");
     assert_eq!(deletion.status, 204);
     cluster.assert_everywhere("all", None);
     let too_many = put(cluster.api(0), "/v1/kv/k?w=4", "v");
@@ -79,7 +57,7 @@ fn write_is_durable_on_requested_number_of_members() {
     cluster.start_all();
     cluster.assert_everywhere("kept", Some("v"));
 
-    cluster.nodes[2].kill9();
+    cluster.nodes[2].stop();
     cluster.nodes[0].wait_view("n3 down", |view| view.member("n3").is_some_and(|n3| n3.liveness == "down"));
     let rejection = cluster.api(0).send(Method::PUT, "/v1/kv/refused?w=all", &[], "v").unwrap();
     assert_problem(&rejection, 503, "too-few-members");
@@ -96,12 +74,10 @@ fn write_that_misses_quorum_still_replicates_later() {
     let flags = [FAST_REPAIR, &["--allow-drills"]].concat();
     let cluster = Cluster::start(3, &flags);
     let api3 = cluster.api(2);
-    let [write_response, read_response] = send_before_isolation_is_detected(&cluster, |api3| {
-        thread::scope(|scope| {
-            let read = scope.spawn(|| api3.get("k?r=2&timeout=300ms"));
-            [api3.send(Method::PUT, "/v1/kv/k?w=2&timeout=500ms", &[], "v").unwrap(), read.join().unwrap()]
-        })
-    });
+    // The patient failure detector still takes the peers for alive.
+    api3.isolate("10m");
+    let read_response = get(api3, "k?r=2&timeout=300ms");
+    let write_response = put(api3, "/v1/kv/k?w=2&timeout=500ms", "v");
     assert_problem(&write_response, 503, "too-few-copies");
     assert_eq!(
         (write_response.header("mangrove-copies"), write_response.header("retry-after")),
@@ -204,9 +180,8 @@ fn batch_is_durable_on_requested_number_of_members() {
     let api3 = cluster.api(2);
     let two_operations =
         [json!({"op": "put", "key": "k0", "text": "alone"}), json!({"op": "get", "key": "k1", "text": true})];
-    let [write_response] = send_before_isolation_is_detected(&cluster, |api3| {
-        [batch(api3, "?w=2&timeout=500ms", &two_operations)]
-    });
+    api3.isolate("10m");
+    let write_response = batch(api3, "?w=2&timeout=500ms", &two_operations);
     let batch_results = results(&write_response);
     assert_eq!(
         (&batch_results[0]["status"], &batch_results[0]["copies"]),
@@ -268,7 +243,7 @@ fn context_token_gives_read_your_writes_on_any_node() {
     assert_problem(&read(api1, "forged", ""), 400, "bad-context");
     let output = run_cli(
         api3,
-        &["get", "k", "--context", &context_of(&last_write), "--r", "quorum", "--timeout", "10s"],
+        &["get", "k", "--context", &context_of(&last_write), "--r", "quorum", "--timeout", "20s"],
     );
     assert_eq!(output.expect_code(0).stdout_text(), "last");
 }
@@ -320,8 +295,7 @@ fn preconditions_are_checked_atomically_with_write() {
     );
     cluster.assert_everywhere("k", Some("w"));
     let etag = written["etag"].as_str().unwrap();
-    run_cli(cluster.api(2), &["delete", "k", "--if-match", etag, "--w", "quorum", "--timeout", "5s"])
-        .expect_code(0);
+    run_cli(cluster.api(2), &["delete", "k", "--if-match", etag, "--w", "quorum"]).expect_code(0);
     assert_fails(run_cli(cluster.api(2), &["delete", "k", "--if-match", "*"]), 1, "There is no value");
 
     // `If-Match` must list every sibling, so that a client cannot replace a value that it has not read.
@@ -351,7 +325,7 @@ fn repeated_prefix_delete_waits_for_earlier_tombstones() {
     // This leaves the same state as a timeout does: the tombstones are on one member.
     assert_eq!(send(near, Method::DELETE, "/v1/kv?all=true", &[], "").json()["keys"], 4);
     cluster.nodes[0].kill9();
-    cluster.nodes[0].start_and_wait();
+    cluster.start_all();
 
     let repeat = |range: &str| {
         let target = format!("/v1/kv?{range}&w=all&timeout=20s");
@@ -396,4 +370,20 @@ fn batch_prefix_delete_and_undo_need_no_response_for_each_key() {
     // The response for a single key takes at least 13 bytes.
     let bytes_per_key = (near.metric("mangrove_peer_received_bytes_total") - bytes_before) / KEYS as f64;
     assert!(bytes_per_key < 13.0, "{bytes_per_key}");
+}
+
+/// The other tests rely on this when a busy machine delays a node.
+#[test]
+fn test_cluster_outlasts_a_stall_beyond_the_normal_timeouts() {
+    let cluster = Cluster::start(2, &[]);
+    let api = cluster.api(0);
+    api.put("before?w=all", "v");
+    cluster.nodes[1].pause();
+    let write = thread::spawn(move || put(api, "/v1/kv/during?w=all", "v"));
+    // A quorum normally times out after five seconds, and a silent member is down by then.
+    thread::sleep(Duration::from_secs(7));
+    let view = cluster.nodes[0].view();
+    cluster.nodes[1].resume();
+    assert!(!view.all_peers_are("down"), "{}", view.summary());
+    assert_eq!(write.join().unwrap().status, 201);
 }

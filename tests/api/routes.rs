@@ -64,7 +64,7 @@ fn start_cluster() -> Cluster {
     cluster
 }
 
-/// Sends a request and asserts its status. Retries on 503 unless 503 is the expected status.
+/// Sends a request and asserts its status.
 #[track_caller]
 fn request(
     api: Api,
@@ -74,10 +74,7 @@ fn request(
     body: &str,
     status: u16,
 ) -> Response {
-    let response = match status {
-        503 => api.send(method.clone(), target, headers, body.to_owned()).unwrap(),
-        _ => api.send_retrying_unavailable(method.clone(), target, headers, body),
-    };
+    let response = api.send(method.clone(), target, headers, body.to_owned()).unwrap();
     assert_eq!(response.status, status, "{method} {target}: {}", response.text());
     response
 }

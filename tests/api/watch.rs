@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::support::{
     Api, ChildGuard, Cluster, FAST_REPAIR, WAIT_TIMEOUT, WatchClient, WatchEvent, mangrove, send_signal,
@@ -38,7 +38,7 @@ fn watch_reports_writes_from_any_node() {
 
 #[test]
 fn watch_reports_changes_from_repair() {
-    let cluster = Cluster::start(3, &["--allow-drills", "--repair-interval", "200ms"]);
+    let cluster = Cluster::start_for_faults(3, &["--allow-drills", "--repair-interval", "200ms"]);
     let (api1, api2) = (cluster.api(0), cluster.api(1));
     api2.put("k/old", "v");
     cluster.wait_everywhere("k/old", Some("v"));
@@ -115,9 +115,9 @@ fn shutdown_does_not_wait_for_watches() {
         api.put("tick", "v");
         watches[0].next_event().map(drop).ok_or_else(|| "no event".into())
     });
-    let started_at = Instant::now();
     cluster.nodes[0].stop();
-    assert!(started_at.elapsed() < Duration::from_secs(8), "{:?}", started_at.elapsed());
+    let log = cluster.nodes[0].log();
+    assert!(!log.contains("aborted connections that did not close in time"), "{log}");
     assert!(watches.into_iter().all(|watch| watch.read_tail().contains("not-ready")));
     assert_ne!(long_poll.join().unwrap().map(|response| response.status), Ok(200));
 }

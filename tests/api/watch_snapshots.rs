@@ -109,7 +109,7 @@ fn wait_event(watch: &mut WatchClient, condition: impl Fn(&WatchEvent) -> bool) 
 
 #[test]
 fn cut_shows_in_heartbeats_and_ends_the_watches_that_have_a_limit() {
-    let mut cluster = Cluster::start(2, &[FAST_REPAIR, &["--followers-max=1"]].concat());
+    let mut cluster = Cluster::start_for_faults(2, &[FAST_REPAIR, &["--followers-max=1"]].concat());
     cluster.add_follower("f1", &[0], &["--staleness-max=8s"]);
     cluster.nodes[2].start_and_wait();
     let api = cluster.api(0);
@@ -135,7 +135,7 @@ fn cut_shows_in_heartbeats_and_ends_the_watches_that_have_a_limit() {
 
 #[test]
 fn node_that_leaves_its_balancer_ends_earlier_watches_but_serves_new_ones() {
-    let mut cluster = Cluster::start(2, &[FAST_REPAIR, &["--ready-isolated=off"]].concat());
+    let mut cluster = Cluster::start_for_faults(2, &[FAST_REPAIR, &["--ready-isolated=off"]].concat());
     let mut watch = WatchClient::open(cluster.api(0), "heartbeat=1s", None);
     cluster.nodes[1].kill9();
     assert!((0..120).any(|_| watch.next_event().unwrap().name == "cut"));

@@ -133,7 +133,7 @@ fn agent_keeps_and_repairs_its_files_while_offline() {
 
 #[test]
 fn publishers_on_both_sides_of_a_partition_converge() {
-    let cluster = Cluster::start(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
+    let cluster = Cluster::start_for_faults(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
     let agents = Agent::start_many(&cluster, 3);
     publish(cluster.api(0), "one", &["--w=all"]).expect_code(0);
     cluster.api(2).isolate("10m");
@@ -149,7 +149,7 @@ fn publishers_on_both_sides_of_a_partition_converge() {
 
 #[test]
 fn agent_leaves_an_isolated_member() {
-    let cluster = Cluster::start(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
+    let cluster = Cluster::start_for_faults(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
     let endpoints = format!("{},{}", cluster.nodes[2].url(), cluster.nodes[0].url());
     let mut agent = Agent::new(cluster.temp_dir(), "shop-0", &endpoints);
     publish(cluster.api(0), "one", &["--w=all"]).expect_code(0);

@@ -78,13 +78,9 @@ fn agent_reports_through_a_follower_with_a_token_that_cannot_write() {
     ] {
         let headers = [("authorization", &*format!("Bearer {token}")), ("content-type", "application/json")];
         for node in cluster.apis() {
-            let response = node.send_retrying_unavailable(
-                Method::PUT,
-                target,
-                &headers,
-                r#"{"run":1,"uptime_ms":1,"state":"failed"}"#,
-            );
-            assert_eq!(response.status, 403, "{target}");
+            let response =
+                node.send(Method::PUT, target, &headers, r#"{"run":1,"uptime_ms":1,"state":"failed"}"#);
+            assert_eq!(response.unwrap().status, 403, "{target}");
         }
     }
     // The health check fails if it inherits the token.

@@ -86,7 +86,7 @@ fn shows_siblings_and_resolves_them_with_context_token() {
 
 #[test]
 fn status_and_members_report_cluster_state_as_text_and_json() {
-    let mut cluster = Cluster::start(3, FAST_REPAIR);
+    let mut cluster = Cluster::start_for_faults(3, FAST_REPAIR);
     let started_at = Timestamp::now();
     cluster.api(0).put("a", "1");
     let root = cluster.wait_in_sync(started_at);

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::time::Duration;
 
 use crate::support::{
     Api, Cluster, FAST_REPAIR, PortBlock, assert_fails, mangrove, parse_json, random_bytes, run, run_cli,
@@ -127,7 +126,7 @@ fn upload_fails_fast_when_no_node_is_running() {
     {
         let mut command = mangrove();
         command.args(upload).args(["--endpoint", &unused_address]);
-        assert_fails(run(&mut command, Duration::from_secs(20)), 1, "is a node running?");
+        assert_fails(run(&mut command, WAIT_TIMEOUT), 1, "is a node running?");
     }
 }
 

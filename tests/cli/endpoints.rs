@@ -79,7 +79,7 @@ fn health_check_works_when_node_serves_https() {
 
 #[test]
 fn fails_over_from_hung_endpoint_without_duplicating_writes() {
-    let cluster = Cluster::start(2, FAST_REPAIR);
+    let cluster = Cluster::start_for_faults(2, FAST_REPAIR);
     let [first, second]: [&Node; 2] = [&cluster.nodes[0], &cluster.nodes[1]];
     let endpoints = format!("http://{},http://{}", first.http, second.http);
     let run_with_failover = |arguments: &[&str]| {
@@ -103,7 +103,7 @@ fn fails_over_from_hung_endpoint_without_duplicating_writes() {
 
 /// Starts three members that have the key `flags/a`, and returns them with their endpoints.
 fn start_three_members() -> (Cluster, String) {
-    let cluster = Cluster::start(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
+    let cluster = Cluster::start_for_faults(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
     cluster.api(0).put("flags/a", "first");
     cluster.wait_everywhere("flags/a", Some("first"));
     let endpoints = Vec::from_iter(cluster.nodes.iter().map(Node::url)).join(",");

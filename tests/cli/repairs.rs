@@ -38,7 +38,7 @@ fn is_successful_transfer(session: &Value) -> bool {
 
 #[test]
 fn repairs_command_reports_catch_up_and_its_cost() {
-    let mut cluster = Cluster::start(3, FAST_REPAIR);
+    let mut cluster = Cluster::start_for_faults(3, FAST_REPAIR);
     cluster.nodes[2].kill9();
     // Until n3 is marked down, rumors for it are queued and would deliver the writes without a repair.
     for node in &cluster.nodes[..2] {
@@ -90,7 +90,7 @@ fn repairs_command_reports_catch_up_and_its_cost() {
 
 #[test]
 fn manual_repair_runs_to_completion() {
-    let mut cluster = Cluster::start(3, NO_AUTO_REPLICATION);
+    let mut cluster = Cluster::start_for_faults(3, NO_AUTO_REPLICATION);
     let (api1, api2, api3) = (cluster.api(0), cluster.api(1), cluster.api(2));
     write_keys(api1, "of-one", 300, b"one");
     write_keys(api2, "of-two", 200, b"two");
@@ -148,7 +148,7 @@ fn manual_repair_runs_to_completion() {
 
 #[test]
 fn isolation_drill_partitions_node_and_ends_automatically() {
-    let mut cluster = Cluster::new(3, FAST_REPAIR);
+    let mut cluster = Cluster::new_for_faults(3, FAST_REPAIR);
     // Only n3 allows drills.
     cluster.nodes[2].flags.push("--allow-drills".to_owned());
     cluster.start_all();
@@ -195,7 +195,7 @@ fn isolation_drill_partitions_node_and_ends_automatically() {
 
 #[test]
 fn interrupted_repair_resumes_without_resending_data() {
-    let mut cluster = Cluster::start(2, FAST_REPAIR);
+    let mut cluster = Cluster::start_for_faults(2, FAST_REPAIR);
     cluster.nodes[1].kill9();
     cluster.nodes[0].wait_view("n2 down", |view| view.all_peers_are("down"));
     write_keys(cluster.api(0), "big", 4_000, &random_bytes(4, 4_096));

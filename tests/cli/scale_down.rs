@@ -3,7 +3,7 @@
 use crate::support::{Cluster, FAST_REPAIR, assert_fails, parse_json, run_cli, wait_status_text};
 
 fn start_named(names: &[&str]) -> Cluster {
-    let mut cluster = Cluster::new(names.len(), FAST_REPAIR);
+    let mut cluster = Cluster::new_for_faults(names.len(), FAST_REPAIR);
     for (node, name) in cluster.nodes.iter_mut().zip(names) {
         (*name).clone_into(&mut node.name);
     }

@@ -22,7 +22,7 @@ fn random_faults_lose_no_acknowledged_writes() {
     let rounds = from_environment("CHAOS_ROUNDS").unwrap_or(3);
     println!("CHAOS_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut cluster = Cluster::start(NODES, FAST_REPAIR);
+    let mut cluster = Cluster::start_for_faults(NODES, FAST_REPAIR);
     for round in 0..rounds {
         println!("--- round {round}");
         run_round(&mut cluster, &mut rng, &format!("r{round}"));

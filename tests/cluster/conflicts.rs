@@ -155,7 +155,7 @@ fn delete_does_not_remove_concurrent_write() {
 
 #[test]
 fn paused_node_catches_up_without_resurrecting_deletes() {
-    let cluster = Cluster::start(3, FAST_REPAIR);
+    let cluster = Cluster::start_for_faults(3, FAST_REPAIR);
     for number in 0..90 {
         cluster.api(number % 3).put(&format!("k/{number}"), "before");
     }

@@ -34,7 +34,7 @@ fn forward(mut from: TcpStream, mut to: TcpStream) {
 /// Only n3 can receive UDP datagrams, so no heartbeat reaches n1 or n2.
 #[test]
 fn replication_and_failure_detection_work_without_udp() {
-    let mut cluster = Cluster::new(3, FAST_REPAIR);
+    let mut cluster = Cluster::new_for_faults(3, FAST_REPAIR);
     put_behind_tcp_proxy(&mut cluster, 0);
     put_behind_tcp_proxy(&mut cluster, 1);
     cluster.start_all();
@@ -55,7 +55,7 @@ fn replication_and_failure_detection_work_without_udp() {
 /// address.
 #[test]
 fn unreachable_node_reports_same_cause_everywhere() {
-    let mut cluster = Cluster::new(2, FAST_REPAIR);
+    let mut cluster = Cluster::new_for_faults(2, FAST_REPAIR);
     let unreachable = cluster.ports.next_address().to_string();
     cluster.nodes[1].flags.extend(["--advertise".to_owned(), unreachable.clone()]);
     cluster.nodes[0].seeds.clear();
@@ -78,7 +78,7 @@ fn ipv6_socket_sends_heartbeats_to_ipv4_addresses() {
     if TcpListener::bind("[::]:0").is_err() {
         return println!("this machine has no IPv6");
     }
-    let mut cluster = Cluster::new(2, FAST_REPAIR);
+    let mut cluster = Cluster::new_for_faults(2, FAST_REPAIR);
     for node in &mut cluster.nodes {
         node.flags.extend(["--advertise".to_owned(), node.gossip.to_string(), "--insecure".to_owned()]);
         node.gossip = SocketAddr::from((Ipv6Addr::UNSPECIFIED, node.gossip.port()));

@@ -51,7 +51,7 @@ fn interval_durability_never_replicates_unflushed_writes() {
     let seed = std::env::var("TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut cluster = Cluster::start(2, &["--durability", "interval"]);
+    let mut cluster = Cluster::start_for_faults(2, &["--durability", "interval"]);
     let (api1, api2) = (cluster.api(0), cluster.api(1));
     for round in 0..6 {
         let prefix = format!("round{round}/");
@@ -90,7 +90,7 @@ fn full_disk_stops_one_node_without_data_loss() {
         );
         return;
     };
-    let mut cluster = Cluster::new(3, FAST_REPAIR);
+    let mut cluster = Cluster::new_for_faults(3, FAST_REPAIR);
     cluster.nodes[2].data_dir = disk.path().join("n3");
     // Disable the free-space threshold, which would reject client writes before the disk is full.
     cluster.nodes[2].flags.extend(["--disk-kept-free", "0"].map(str::to_owned));
@@ -174,7 +174,7 @@ fn nearly_full_disk_rejects_puts_but_accepts_deletes_and_repair() {
         println!("SKIPPED: cannot mount a small disk here");
         return;
     };
-    let mut cluster = Cluster::new(2, FAST_REPAIR);
+    let mut cluster = Cluster::new_for_faults(2, FAST_REPAIR);
     cluster.nodes[1].data_dir = disk.path().join("n2");
     cluster.nodes[1].flags.extend(["--disk-kept-free", "25MiB"].map(str::to_owned));
     cluster.start_all();
@@ -293,7 +293,7 @@ fn full_member_applies_peer_deletes_and_catches_up() {
         let Some(disk) = SmallDisk::with_size(80) else {
             return println!("SKIPPED: cannot mount a small disk here");
         };
-        let mut cluster = Cluster::new(2, &["--engine", engine]);
+        let mut cluster = Cluster::new_for_faults(2, &["--engine", engine]);
         cluster.nodes[1].data_dir = disk.path().join("n2");
         cluster.start_all();
         let (api, value) = (cluster.api(0), random_bytes(1, 100_000));
@@ -404,7 +404,7 @@ fn deletes_free_disk_space_while_table_merge_is_paused() {
 
 #[test]
 fn rolling_restart_under_load_keeps_data_and_availability() {
-    let mut cluster = Cluster::start(3, FAST_REPAIR);
+    let mut cluster = Cluster::start_for_faults(3, FAST_REPAIR);
     let apis = cluster.apis();
     let workload = cluster.start_workload(2, "w");
     let mut restarted_at = Timestamp::now();
@@ -427,7 +427,7 @@ fn rolling_restart_under_load_keeps_data_and_availability() {
 #[test]
 #[ignore = "heavy: .ci/run heavy runs it"]
 fn rotating_partitions_lose_no_acknowledged_writes() {
-    let mut cluster = Cluster::start(3, &["--repair-interval", "200ms", "--allow-drills"]);
+    let mut cluster = Cluster::start_for_faults(3, &["--repair-interval", "200ms", "--allow-drills"]);
     let apis = cluster.apis();
     let workload = cluster.start_workload(2, "w");
     for (isolated, seconds) in [(vec![2], 4), (vec![0], 4), (vec![0, 1], 3), (vec![1], 6)] {

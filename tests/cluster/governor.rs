@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::support::{Api, Cluster, random_bytes, wait_until};
+use crate::support::{Api, Cluster, WAIT_TIMEOUT, random_bytes, wait_until};
 use serde_json::Value;
 
 /// Disables rumors and automatic anti-entropy, so that only the requested repair transfers data.
@@ -45,7 +45,7 @@ fn repair_respects_rate_limit_and_completes() {
     assert_eq!(governor["brake"], "cap");
     let started_at = Instant::now();
     start_repair(target, "n1");
-    let session = wait_until("the repair completes", Duration::from_secs(60), || {
+    let session = wait_until("the repair completes", WAIT_TIMEOUT, || {
         let document = get_repairs(target);
         let session = document["repairs"].as_array().unwrap().iter().find(|session| session["peer"] == "n1");
         let session = session.cloned().unwrap_or_default();
@@ -71,7 +71,7 @@ fn repair_respects_rate_limit_and_completes() {
 fn clients_alone_set_no_limit() {
     let cluster = Cluster::start(2, NO_AUTO_REPLICATION);
     let api = cluster.api(1);
-    let governor = wait_until("the governor has seen the clients", Duration::from_secs(30), || {
+    let governor = wait_until("the governor has seen the clients", WAIT_TIMEOUT, || {
         (0..10).for_each(|_| drop(api.get("k")));
         start_repair(api, "n1");
         let governor = get_repairs(api)["governor"].clone();

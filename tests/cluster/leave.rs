@@ -26,7 +26,7 @@ fn evict_once_down(api: Api, name: &str) -> CommandOutput {
 
 #[test]
 fn leave_under_load_loses_no_writes() {
-    let mut cluster = Cluster::start(3, FLAGS);
+    let mut cluster = Cluster::start_for_faults(3, FLAGS);
     let apis = cluster.apis();
     let workload = cluster.start_workload(2, "leave");
     workload.wait_more_writes(&apis, 30);
@@ -48,7 +48,7 @@ fn leave_under_load_loses_no_writes() {
 
 #[test]
 fn member_that_stays_down_is_evicted_automatically() {
-    let mut cluster = Cluster::start(3, FLAGS);
+    let mut cluster = Cluster::start_for_faults(3, FLAGS);
     cluster.api(2).put("k", "v");
     cluster.wait_equal_roots();
     // Only n1 gets the setting, and only now, so that a slow start cannot evict anyone.
@@ -71,7 +71,7 @@ fn member_that_stays_down_is_evicted_automatically() {
 
 #[test]
 fn rejects_unsafe_evict_and_leave_requests() {
-    let mut cluster = Cluster::start(2, FLAGS);
+    let mut cluster = Cluster::start_for_faults(2, FLAGS);
     let (api1, api2) = (cluster.api(0), cluster.api(1));
     let evict_live = run_cli(api1, &["evict", "n2"]);
     assert!(evict_live.stderr.contains("may then be lost to the others"), "{}", evict_live.stderr);
@@ -139,7 +139,7 @@ fn rejects_unsafe_evict_and_leave_requests() {
 /// The leave continues after a restart.
 #[test]
 fn leaving_node_waits_for_peer_to_hand_over_data() {
-    let mut cluster = Cluster::start(2, FLAGS);
+    let mut cluster = Cluster::start_for_faults(2, FLAGS);
     let (api1, api2) = (cluster.api(0), cluster.api(1));
     cluster.nodes[1].kill9();
     cluster.nodes[0].wait_view("n2 is down", |view| view.all_peers_are("down"));
@@ -177,7 +177,7 @@ fn leaving_node_waits_for_peer_to_hand_over_data() {
 #[test]
 fn leaving_node_exits_once_it_learns_of_its_eviction() {
     for has_unreplicated_write in [false, true] {
-        let mut cluster = Cluster::start(2, FLAGS);
+        let mut cluster = Cluster::start_for_faults(2, FLAGS);
         let api = cluster.api(1);
         api.isolate("5m");
         if has_unreplicated_write {
@@ -200,7 +200,7 @@ fn leaving_node_exits_once_it_learns_of_its_eviction() {
 
 /// Returns a cluster in which n3 accepted writes while it was isolated, was evicted, and has restarted.
 fn cluster_with_evicted_node() -> Cluster {
-    let mut cluster = Cluster::start(3, FLAGS);
+    let mut cluster = Cluster::start_for_faults(3, FLAGS);
     let (api1, api3) = (cluster.api(0), cluster.api(2));
     for number in 0..50 {
         api1.put(&format!("known/{number}"), "known to all");
@@ -372,7 +372,7 @@ fn quarantined_values_of_evicted_node_can_be_imported() {
 /// operator might delete the data directory and lose the values.
 #[test]
 fn failed_quarantine_write_is_reported() {
-    let mut cluster = Cluster::start(3, FLAGS);
+    let mut cluster = Cluster::start_for_faults(3, FLAGS);
     let (api1, api3) = (cluster.api(0), cluster.api(2));
     let data_dir = cluster.nodes[2].data_dir.clone();
     run_cli(api3, &["drill", "isolate", "--node", "n3", "--for", "5m"]).expect_code(0);
@@ -455,7 +455,7 @@ fn acknowledged_during(api: Api, action: impl FnOnce()) -> BTreeSet<String> {
 #[test]
 fn writes_acknowledged_during_removal_are_replicated_or_quarantined() {
     for method in ["evict", "leave"] {
-        let mut cluster = Cluster::start(3, FLAGS);
+        let mut cluster = Cluster::start_for_faults(3, FLAGS);
         let (api1, api2, api3) = (cluster.api(0), cluster.api(1), cluster.api(2));
         let acknowledged = acknowledged_during(api3, || match method {
             "evict" => drop(run_cli(api1, &["evict", "n3", "--force", "--yes"]).expect_code(0)),
@@ -484,7 +484,7 @@ fn tombstone_gc_waits_for_down_member_until_evicted() {
     let mut flags = FLAGS.to_vec();
     flags.extend(["--forget-deletes", "on"]);
     let started_at = Timestamp::now();
-    let mut cluster = Cluster::start(3, &flags);
+    let mut cluster = Cluster::start_for_faults(3, &flags);
     let api1 = cluster.api(0);
     cluster.wait_in_sync(Timestamp::now());
     cluster.nodes[2].kill9();

@@ -67,7 +67,7 @@ fn wiped_node_rejoins_under_same_name_and_recovers_all_data() {
 
 #[test]
 fn cluster_survives_loss_of_its_only_seed() {
-    let mut cluster = Cluster::new(5, FAST_REPAIR);
+    let mut cluster = Cluster::new_for_faults(5, FAST_REPAIR);
     let seed = cluster.nodes[0].gossip;
     cluster.nodes[0].seeds.clear();
     cluster.nodes[1..].iter_mut().for_each(|node| node.seeds = vec![seed]);
@@ -143,7 +143,7 @@ fn node_keeps_identity_after_address_change() {
 /// node.
 #[test]
 fn node_at_another_members_address_is_not_mistaken_for_it() {
-    let mut cluster = Cluster::start(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
+    let mut cluster = Cluster::start_for_faults(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
     cluster.nodes[1].stop();
     cluster.nodes[0].stop();
     cluster.nodes[0].http = cluster.nodes[1].http;
@@ -181,16 +181,12 @@ fn cluster_reconnects_through_seed_after_all_addresses_change() {
 
 #[test]
 fn killed_node_is_detected_as_down() {
-    // With default settings, detection should take five seconds. The assertion allows for a loaded machine.
-    let mut cluster = Cluster::start(3, &[]);
+    // `detects_killed_member_within_five_seconds` in the gossip crate checks how long this takes.
+    let mut cluster = Cluster::start_for_faults(3, &[]);
     cluster.nodes[1].kill9();
-    let killed_at = Instant::now();
     for node in [&cluster.nodes[0], &cluster.nodes[2]] {
         node.wait_view("n2 down", |view| view.member("n2").is_some_and(|n2| n2.liveness == "down"));
     }
-    let elapsed = killed_at.elapsed();
-    println!("both others saw the killed node as down after {elapsed:.2?}");
-    assert!(elapsed < Duration::from_secs(12), "down was detected only after {elapsed:?}");
     cluster.nodes[1].start_and_wait();
     for node in &cluster.nodes {
         node.wait_view("all alive", |view| view.all_peers_are("alive"));

@@ -15,7 +15,10 @@ const CHANGES: usize = 8;
 /// Starts three members, a relay below the second, and a leaf below the relay.
 /// All have a hash of 1,000 fields and a value of 50 kB.
 pub fn start(command: impl Fn(&Node) -> Command) -> Cluster {
-    let mut cluster = Cluster::new(3, MEMBER_FLAGS);
+    start_nodes(Cluster::new(3, MEMBER_FLAGS), command)
+}
+
+fn start_nodes(mut cluster: Cluster, command: impl Fn(&Node) -> Command) -> Cluster {
     let redis = cluster.ports.next_address();
     cluster.nodes[0].flags.push(format!("--redis={redis}"));
     cluster.nodes[0].seeds.clear();
@@ -91,7 +94,7 @@ fn change_costs_its_size_and_at_most_a_kilobyte_on_each_link() {
 
 #[test]
 fn member_that_missed_a_change_fetches_the_entry_without_a_session() {
-    let cluster = start(Node::command);
+    let cluster = start_nodes(Cluster::new_for_faults(3, MEMBER_FLAGS), Node::command);
     for w in ["1", "all"] {
         cluster.api(2).isolate("5m");
         cluster.nodes[0]

@@ -6,7 +6,8 @@ use crate::support::{Cluster, WAIT_TIMEOUT, quarantined_keys, run_cli, wait_unti
 
 /// Starts three nodes, of which n3 has `--rejoin`, with the keys `kept` and `deleted`.
 fn start_cluster(engine: &str) -> Cluster {
-    let mut cluster = Cluster::new(3, &["--repair-interval", "200ms", "--allow-drills", "--engine", engine]);
+    let mut cluster =
+        Cluster::new_for_faults(3, &["--repair-interval", "200ms", "--allow-drills", "--engine", engine]);
     cluster.nodes[2].flags.push("--rejoin".to_owned());
     cluster.start_all();
     cluster.api(2).put("kept", "v");

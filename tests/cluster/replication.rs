@@ -4,8 +4,7 @@ use std::thread;
 use std::time::Duration;
 
 use crate::support::{
-    Api, Cluster, FAST_REPAIR, Input, WAIT_TIMEOUT, percent_encode, random_bytes, real_files, run_cli,
-    wait_until,
+    Api, Cluster, FAST_REPAIR, Input, WAIT_TIMEOUT, percent_encode, random_bytes, real_files, wait_until,
 };
 use jiff::Timestamp;
 
@@ -84,25 +83,6 @@ fn write_just_before_clean_stop_is_replicated() {
     cluster.wait_everywhere("last", Some(&value));
 }
 
-/// Waits until all roots are equal.
-///
-/// A member that stalls for a few seconds is marked down and misses rumors. Because anti-entropy may be off,
-/// this function starts manual repairs, but only if a node has logged that a member is down.
-fn wait_converged(cluster: &Cluster) {
-    wait_until("equal roots", WAIT_TIMEOUT, || {
-        let views = cluster.apis().iter().map(|api| api.view()).collect::<Result<Vec<_>, _>>()?;
-        if views.iter().all(|view| view.root == views[0].root) {
-            return Ok(());
-        }
-        if cluster.nodes.iter().any(|node| node.log().contains(": down")) {
-            for peer in &cluster.nodes[1..] {
-                run_cli(cluster.api(0), &["repair", "--peer", &peer.name]);
-            }
-        }
-        Err(views.iter().map(|view| view.summary() + "\n").collect())
-    });
-}
-
 /// Writes, overwrites and deletes keys through all nodes, and asserts that every node has the final state.
 fn assert_converges(flags: &[&str]) -> Cluster {
     let cluster = Cluster::start(3, flags);
@@ -110,13 +90,13 @@ fn assert_converges(flags: &[&str]) -> Cluster {
     for_each_concurrently(&numbers, |number| {
         drop(cluster.api(number % 3).put(&format!("k/{number}"), "first"))
     });
-    wait_converged(&cluster);
+    cluster.wait_equal_roots();
     for_each_concurrently(&numbers, |number| match number % 3 {
         0 => drop(cluster.api((number + 1) % 3).put(&format!("k/{number}"), format!("second {number}"))),
         1 => drop(cluster.api((number + 2) % 3).delete(&format!("k/{number}"))),
         _ => {}
     });
-    wait_converged(&cluster);
+    cluster.wait_equal_roots();
     for number in &numbers {
         let expected = match number % 3 {
             0 => Some(format!("second {number}")),

@@ -61,7 +61,7 @@ fn restore_old_backup(
     flags: &[&str],
     before_restore: impl Fn(&Cluster),
 ) -> (Cluster, Vec<String>, BTreeSet<u16>) {
-    let mut cluster = Cluster::start(3, flags);
+    let mut cluster = Cluster::start_for_faults(3, flags);
     let (api1, api3) = (cluster.api(0), cluster.api(2));
     let deleted_keys: Vec<String> = (0..20).map(|number| format!("gone/{number:02}")).collect();
     deleted_keys.iter().for_each(|key| drop(api1.put(key, "deleted since")));

@@ -57,7 +57,7 @@ fn secret_file_is_private_and_never_printed() {
 #[test]
 fn secret_protects_against_eavesdropping_and_replay() {
     for is_encrypted in [false, true] {
-        let mut cluster = Cluster::new(2, FAST_REPAIR);
+        let mut cluster = Cluster::new_for_faults(2, FAST_REPAIR);
         let file = create_secret_file(cluster.temp_dir(), "secret");
         let tap = NetworkTap::start(cluster.nodes[1].gossip, cluster.ports.next_address());
         cluster.nodes[0].seeds = vec![tap.address];

@@ -5,7 +5,7 @@ use crate::support::{
 };
 
 fn start(zones: &[&str]) -> Cluster {
-    let mut cluster = Cluster::new(zones.len(), &[FAST_REPAIR, &["--followers-max=4"]].concat());
+    let mut cluster = Cluster::new_for_faults(zones.len(), &[FAST_REPAIR, &["--followers-max=4"]].concat());
     for (node, zone) in cluster.nodes.iter_mut().zip(zones) {
         node.flags.push(format!("--zone={zone}"));
         node.start_and_wait();

@@ -113,7 +113,7 @@ fn graceful_stop_notifies_peers_and_keeps_acknowledged_writes() {
 
 #[test]
 fn node_stops_while_peer_hangs() {
-    let mut cluster = Cluster::start(3, FAST_REPAIR);
+    let mut cluster = Cluster::start_for_faults(3, FAST_REPAIR);
     cluster.nodes[2].pause();
     // Write more data than the socket buffers can hold for a peer that is not reading.
     for number in 0..16 {

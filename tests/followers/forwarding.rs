@@ -9,7 +9,7 @@ use crate::support::{Cluster, WAIT_TIMEOUT, wait_until};
 
 /// Starts three members, and a follower (index 3) that has them all as its seeds.
 fn start_cluster() -> Cluster {
-    let mut cluster = Cluster::start(3, &[MEMBER_FLAGS, &["--allow-drills"]].concat());
+    let mut cluster = Cluster::start_for_faults(3, &[MEMBER_FLAGS, &["--allow-drills"]].concat());
     let follower = cluster.add_follower("f1", &[0, 1, 2], &[]);
     cluster.nodes[follower].start_and_wait();
     cluster

@@ -97,7 +97,7 @@ pub fn collect_field_paths(mut cluster: Cluster) -> BTreeSet<String> {
         collect_from_json(&format!("mangrove {}", arguments[..2].join(" ")), &output.stdout, &mut lines);
     }
 
-    cluster.nodes[2].kill9();
+    cluster.nodes[2].stop();
     cluster.nodes[0].wait_view("n3 down", |view| view.member("n3").is_some_and(|n3| n3.liveness == "down"));
     ["evict | n3 --yes --json", "leave | --yes --json"]
         .iter()

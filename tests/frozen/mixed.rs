@@ -54,7 +54,7 @@ fn command_with_binary(program: &str, node: &Node) -> Command {
 #[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
 fn rolling_upgrade_from_earlier_version() {
     let old_binary = old_binary();
-    let mut cluster = Cluster::new(3, FAST_REPAIR);
+    let mut cluster = Cluster::new_for_faults(3, FAST_REPAIR);
     for node in &mut cluster.nodes {
         let command = command_with_binary(&old_binary, node);
         node.start_with(command);
@@ -481,7 +481,7 @@ fn edits_reach_members_and_followers_of_an_earlier_version() {
 #[test]
 #[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
 fn members_with_zones_converge_with_an_earlier_version() {
-    let mut cluster = Cluster::new(4, FAST_REPAIR);
+    let mut cluster = Cluster::new_for_faults(4, FAST_REPAIR);
     let command = command_with_binary(&old_binary(), &cluster.nodes[0]);
     cluster.nodes[0].start_with(command);
     for (node, zone) in cluster.nodes[1..].iter_mut().zip(["east", "east", "west"]) {

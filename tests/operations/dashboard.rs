@@ -47,7 +47,7 @@ fn last_identical(api: Api, names: [&str; 2]) -> String {
 #[test]
 #[ignore = "needs Chromium: .ci/run browser"]
 fn page_shows_partition_and_recovery() {
-    let cluster = Cluster::start(3, FLAGS);
+    let cluster = Cluster::start_for_faults(3, FLAGS);
     let browser = Browser::start();
     for number in 0..300 {
         cluster.api(0).put(&format!("service/{number:03}"), "up");
@@ -417,7 +417,7 @@ fn search_finds_keys_in_all_folders() {
 #[test]
 #[ignore = "needs Chromium: .ci/run browser"]
 fn conflicts_of_a_partition_are_counted_listed_and_resolved() {
-    let cluster = Cluster::start(2, FLAGS);
+    let cluster = Cluster::start_for_faults(2, FLAGS);
     let (api, browser) = (cluster.api(0), Browser::start());
     browser.open(api, "/");
     assert_eq!(browser.text("#conflict-note"), "");

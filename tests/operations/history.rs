@@ -24,14 +24,18 @@ pub fn cli(api: Api, command: &str, code: i32) -> Value {
 
 #[track_caller]
 fn send(api: Api, method: Method, target: &str, body: &str) -> Value {
-    let response = api.send_retrying_unavailable(method, target, &[JSON], body);
+    let response = api.send(method, target, &[JSON], body.to_owned()).unwrap();
     assert!(response.is_success(), "{target}: {}", response.text());
     serde_json::from_slice(&response.body).unwrap_or_default()
 }
 
 /// A member counts as alive from its first heartbeat, which can precede the connection that carries questions.
 fn wait_connected(api: Api) {
-    send(api, Method::PUT, "/v1/kv/marker?w=all&timeout=20s", "0");
+    wait_until("all members are alive", WAIT_TIMEOUT, || match api.view()? {
+        view if view.all_peers_are("alive") => Ok(()),
+        view => Err(view.summary()),
+    });
+    send(api, Method::PUT, "/v1/kv/marker?w=all", "0");
 }
 
 fn fill(api: Api, prefix: &str, count: usize) {
@@ -133,7 +137,7 @@ fn range_delete_is_undone_at_another_member_and_later_changes_stay() {
 
 #[test]
 fn undo_sees_a_write_that_has_not_replicated_and_names_a_member_that_is_down() {
-    let mut cluster = Cluster::start(2, &["--rumors=off", "--anti-entropy=off"]);
+    let mut cluster = Cluster::start_for_faults(2, &["--rumors=off", "--anti-entropy=off"]);
     let (first, second) = (cluster.api(0), cluster.api(1));
     for key in ["a/1", "a/2", "b/1"] {
         first.put(&format!("{key}?w=all"), "old");
@@ -827,7 +831,8 @@ fn undo_keeps_later_fields_elements_and_increments() {
 
 #[test]
 fn forced_undo_leaves_the_other_components_to_a_member_that_is_down() {
-    let mut cluster = Cluster::start(2, &["--history-prefix=*", "--rumors=off", "--anti-entropy=off"]);
+    let mut cluster =
+        Cluster::start_for_faults(2, &["--history-prefix=*", "--rumors=off", "--anti-entropy=off"]);
     let (first, second) = (cluster.api(0), cluster.api(1));
     for (target, value) in [
         ("h?field=limit", "old"),
@@ -923,7 +928,7 @@ fn range_delete_blocks_an_undo_only_as_far_as_it_has_got() {
 
 #[test]
 fn range_delete_counts_the_values_that_a_stale_catalogue_keeps() {
-    let cluster = Cluster::start(3, &["--catalogue-prefix=services/", "--allow-drills"]);
+    let cluster = Cluster::start_for_faults(3, &["--catalogue-prefix=services/", "--allow-drills"]);
     let api = cluster.api(0);
     api.isolate("10m");
     cluster.nodes[0].wait_view("the others are down", |view| view.all_peers_are("down"));

@@ -143,7 +143,7 @@ fn member_serves_all_declared_metrics() {
     api.put("a", "1");
     let (headers, report) =
         ([("content-type", "application/json")], r#"{"run":1,"uptime_ms":1,"state":"failed"}"#);
-    api.send_retrying_unavailable(hyper::Method::PUT, "/v1/reports/web/shop-1", &headers, report);
+    api.send(hyper::Method::PUT, "/v1/reports/web/shop-1", &headers, report).unwrap();
     cluster.wait_equal_roots();
     let declared: BTreeSet<&str> =
         METRICS.iter().flat_map(|group| group.metrics).map(|metric| metric.name).collect();

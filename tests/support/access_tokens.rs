@@ -6,7 +6,7 @@ use super::cluster::Cluster;
 use super::http::Api;
 use super::node::{FAST_REPAIR, Node};
 use super::process::{CommandOutput, mangrove, run};
-use super::wait::WAIT_TIMEOUT;
+use super::timing::WAIT_TIMEOUT;
 
 /// Starts a cluster that requires access tokens. Returns the cluster and the path of its secret file.
 #[track_caller]

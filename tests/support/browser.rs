@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 
 use super::http::Api;
 use super::process::ChildGuard;
-use super::wait::{WAIT_TIMEOUT, wait_until};
+use super::timing::WAIT_TIMEOUT;
+use super::wait::wait_until;
 
 /// A browser with one window. It is closed on drop.
 #[derive(Debug)]

@@ -9,7 +9,8 @@ use tempfile::TempDir;
 use super::PortBlock;
 use super::http::Api;
 use super::node::Node;
-use super::wait::{WAIT_TIMEOUT, wait_until};
+use super::timing::{FailureDetector, WAIT_TIMEOUT};
+use super::wait::wait_until;
 use super::workload::Workload;
 
 /// If the test fails, dropping the cluster prints the logs and keeps the temporary directory.
@@ -40,16 +41,36 @@ impl Cluster {
         Self { nodes, ports, temp_dir: Some(temp_dir) }
     }
 
-    /// Starts a cluster and waits until every node is ready and sees all others as alive. The founder first
-    /// starts without seeds, because that is faster. It uses its seeds when it restarts.
+    /// Configures nodes as [`Cluster::new`] does, but with the normal failure detector. This is for the tests in
+    /// which members must notice that a peer was killed, frozen or cut off.
+    pub fn new_for_faults(count: usize, flags: &[&str]) -> Self {
+        let mut cluster = Self::new(count, flags);
+        for node in &mut cluster.nodes {
+            node.detector = FailureDetector::Normal;
+        }
+        cluster
+    }
+
+    /// Starts a cluster and waits until every node is ready and sees all others as alive.
     #[track_caller]
     pub fn start(count: usize, flags: &[&str]) -> Self {
-        let mut cluster = Self::new(count, flags);
-        let seeds = std::mem::take(&mut cluster.nodes[0].seeds);
-        cluster.nodes[0].start_and_wait();
-        cluster.nodes[0].seeds = seeds;
-        cluster.start_all();
-        cluster
+        Self::new(count, flags).found()
+    }
+
+    /// Starts the nodes of [`Cluster::new_for_faults`], and waits as [`Cluster::start`] does.
+    #[track_caller]
+    pub fn start_for_faults(count: usize, flags: &[&str]) -> Self {
+        Self::new_for_faults(count, flags).found()
+    }
+
+    /// The founder first starts without seeds, because that is faster. It uses its seeds when it restarts.
+    #[track_caller]
+    fn found(mut self) -> Self {
+        let seeds = std::mem::take(&mut self.nodes[0].seeds);
+        self.nodes[0].start_and_wait();
+        self.nodes[0].seeds = seeds;
+        self.start_all();
+        self
     }
 
     /// Starts every node that is not running, and waits until all see each other.
@@ -67,11 +88,14 @@ impl Cluster {
         }
     }
 
-    /// Adds a node without starting it. All existing nodes are its seeds.
+    /// Adds a node without starting it. All existing nodes are its seeds, and it has the first one's failure detector.
     pub fn add_node(&mut self, name: &str, flags: &[&str]) -> &mut Node {
         let (http, gossip) = (self.ports.next_address(), self.ports.next_address());
         let mut node = Node::new(self.temp_dir(), name, http, gossip, flags);
         node.seeds = self.nodes.iter().map(|node| node.gossip).collect();
+        if let Some(first) = self.nodes.first() {
+            node.detector = first.detector;
+        }
         self.nodes.push(node);
         self.nodes.last_mut().unwrap()
     }

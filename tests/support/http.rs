@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::LazyLock;
-use std::time::Duration;
 
 use base64::Engine;
 use bytes::Bytes;
@@ -17,12 +16,11 @@ use serde_json::Value;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
+use super::timing::REQUEST_TIMEOUT;
 use super::view::ClusterView;
-use super::wait::{WAIT_TIMEOUT, wait_until};
 
 /// The prefix of the error message for a request that was never sent because connecting failed.
 pub const NOT_SENT_PREFIX: &str = "no connection to";
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 static CLIENT: LazyLock<(Runtime, Client<HttpConnector, Full<Bytes>>)> = LazyLock::new(|| {
     let mut connector = HttpConnector::new();
@@ -101,28 +99,6 @@ impl Api {
             request = request.header(*name, *value);
         }
         send_request(self.address, request.body(Full::new(body.into())).unwrap())
-    }
-
-    /// Sends a request that needs other members, and retries while the node rejects it because too few of
-    /// them are reachable. A member that stalls for a few seconds is briefly considered down. The retry is
-    /// safe because a rejected request stores nothing.
-    #[track_caller]
-    pub fn send_retrying_unavailable(
-        self,
-        method: Method,
-        target: &str,
-        headers: &[(&str, &str)],
-        body: &str,
-    ) -> Response {
-        wait_until(format!("enough members answer for {method} {target}"), WAIT_TIMEOUT, || {
-            let response = self
-                .send(method.clone(), target, headers, body.to_owned())
-                .unwrap_or_else(|error| panic!("{error}"));
-            // The response to HEAD has no problem document.
-            let is_refused = response.status == 503
-                && (method == Method::HEAD || response.text().contains("too-few-members"));
-            if is_refused { Err(response.text()) } else { Ok(response) }
-        })
     }
 
     pub fn fetch(self, target: &str) -> Result<Response, String> {

@@ -4,17 +4,18 @@ use std::fs::{self, OpenOptions};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::Duration;
+
+use command::test_timeouts::SUSPICION_VARIABLE;
 
 use super::http::Api;
 use super::process::{self, mangrove, send_signal};
+use super::timing::{FailureDetector, WAIT_TIMEOUT};
 use super::view::ClusterView;
-use super::wait::{WAIT_TIMEOUT, wait_until};
+use super::wait::wait_until;
 
 /// Flags that shorten the repair interval, for tests that wait for a repair.
 pub const FAST_REPAIR: &[&str] = &["--repair-interval", "200ms"];
 
-const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const LOG_TAIL_LINES: usize = 60;
 
 /// A node that may or may not be running. Its process is killed on drop.
@@ -26,6 +27,7 @@ pub struct Node {
     pub seeds: Vec<SocketAddr>,
     pub is_founder: bool,
     pub flags: Vec<String>,
+    pub detector: FailureDetector,
     pub data_dir: PathBuf,
     log_path: PathBuf,
     child: Option<Child>,
@@ -41,6 +43,7 @@ impl Node {
             seeds: Vec::new(),
             is_founder: false,
             flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),
+            detector: FailureDetector::Patient,
             data_dir: temp_dir.join(name),
             log_path: temp_dir.join(format!("{name}.log")),
             child: None,
@@ -68,6 +71,9 @@ impl Node {
         }
         if self.is_founder {
             command.arg("--found");
+        }
+        if self.detector == FailureDetector::Normal {
+            command.env_remove(SUSPICION_VARIABLE);
         }
         // `TEST_ENGINE` replaces the default engine. A test's own `--engine` flag takes precedence.
         command.envs(std::env::var_os("TEST_ENGINE").map(|engine| ("MANGROVE_ENGINE", engine)));
@@ -151,12 +157,12 @@ impl Node {
     #[track_caller]
     pub fn wait_exit(&mut self) -> ExitStatus {
         let mut child = self.child.take().unwrap();
-        let exit_status = process::wait_for_exit(&mut child, STOP_TIMEOUT);
+        let exit_status = process::wait_for_exit(&mut child, WAIT_TIMEOUT);
         if exit_status.is_none() {
             let _ = child.kill();
             let _ = child.wait();
         }
-        exit_status.unwrap_or_else(|| panic!("{} did not exit within {STOP_TIMEOUT:?}", self.name))
+        exit_status.unwrap_or_else(|| panic!("{} did not exit within {WAIT_TIMEOUT:?}", self.name))
     }
 
     /// Returns whether the process has been started and has not exited.

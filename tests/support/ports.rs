@@ -2,7 +2,8 @@
 
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 
-use super::wait::{WAIT_TIMEOUT, wait_until};
+use super::timing::WAIT_TIMEOUT;
+use super::wait::wait_until;
 
 /// Binds a TCP listener to an address from a `PortBlock`. It retries because a child process of another test
 /// may briefly inherit the socket with which the block probed the port.

@@ -5,7 +5,12 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Returns a command for the `mangrove` binary that inherits no settings from the test's environment.
+use command::test_timeouts::{RESPONSE_VARIABLE, SUSPICION_VARIABLE};
+
+use super::timing::STALL_TIMEOUT;
+
+/// Returns a command for the `mangrove` binary that inherits no settings from the test's environment. The process,
+/// and any node that it starts, tolerates a stall of up to [`STALL_TIMEOUT`].
 pub fn mangrove() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_mangrove"));
     for (name, _) in std::env::vars_os() {
@@ -13,6 +18,9 @@ pub fn mangrove() -> Command {
         if text.starts_with("MANGROVE_") || text == "RUST_LOG" {
             command.env_remove(&name);
         }
+    }
+    for variable in [RESPONSE_VARIABLE, SUSPICION_VARIABLE] {
+        command.env(variable, STALL_TIMEOUT.as_secs().to_string());
     }
     command.env("NO_COLOR", "1").stdin(Stdio::null());
     command

@@ -3,7 +3,8 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use super::wait::{WAIT_TIMEOUT, wait_until};
+use super::timing::WAIT_TIMEOUT;
+use super::wait::wait_until;
 
 /// A RESP2 or RESP3 reply. The byte is its type marker.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

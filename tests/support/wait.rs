@@ -3,8 +3,7 @@
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-/// A generous timeout for operations that take a second or two on an idle machine.
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+use super::timing::WAIT_TIMEOUT;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
 

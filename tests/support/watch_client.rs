@@ -7,7 +7,7 @@ use std::time::Instant;
 use serde_json::Value;
 
 use super::http::Api;
-use super::wait::WAIT_TIMEOUT;
+use super::timing::WAIT_TIMEOUT;
 
 /// A server-sent event. A heartbeat has neither a name nor data.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use super::http::Api;
 use super::ledger::{Ledger, WriteOutcome};
-use super::wait::{WAIT_TIMEOUT, wait_until};
+use super::timing::WAIT_TIMEOUT;
+use super::wait::wait_until;
 
 const EXCLUSIVE_KEYS: usize = 40;
 const SET_KEYS: usize = 4;

@@ -12,6 +12,7 @@
 //! | `signals` | SIGINT and SIGTERM handling |
 //! | `cluster` | local clusters of child processes, for `mangrove dev` and the benchmarks |
 //! | `usage` | CPU time, memory and loopback traffic, read from `/proc` |
+//! | `test_timeouts` | longer timeouts for the system tests |
 
 pub mod cluster;
 pub mod error;
@@ -21,4 +22,5 @@ pub mod output;
 pub mod output_file;
 pub mod progress;
 pub mod signals;
+pub mod test_timeouts;
 pub mod usage;

@@ -127,7 +127,7 @@ const RECOVERED: &[(&str, &str)] = &[
 
 #[test]
 fn import_applies_every_kind_of_write_once_and_keeps_later_writes() {
-    let mut cluster = Cluster::start(3, FLAGS);
+    let mut cluster = Cluster::start_for_faults(3, FLAGS);
     let (api1, api3) = (cluster.api(0), cluster.api(2));
     send(api1, &["PATCH hits?incr=100", "PATCH reset?incr=20"]);
     send(api3, BEFORE_THE_PARTITION);
@@ -189,7 +189,7 @@ fn import_applies_every_kind_of_write_once_and_keeps_later_writes() {
 
 #[test]
 fn bring_back_completes_values_that_expired_despite_an_extension() {
-    let mut cluster = Cluster::start(3, FLAGS);
+    let mut cluster = Cluster::start_for_faults(3, FLAGS);
     let (api1, api3) = (cluster.api(0), cluster.api(2));
     send(api1, &["PUT hash?field=old 1", "PATCH hits?incr=10"]);
     wait_watermark_passes(api3, Timestamp::now());

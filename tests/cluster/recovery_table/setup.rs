@@ -36,7 +36,7 @@ impl Setup {
     /// Returns `None` if this user may not mount a disk.
     pub fn new(case @ Case(fault, role, engine, _): Case, shim: &Path) -> Option<Self> {
         let disk = SmallDisk::with_size(if fault == Fault::MemoryLimit { 2_000 } else { 200 })?;
-        let mut cluster = Cluster::new(1, &[FAST_REPAIR, &["--followers-max=4"]].concat());
+        let mut cluster = Cluster::new_for_faults(1, &[FAST_REPAIR, &["--followers-max=4"]].concat());
         match role {
             // By default, a member that cannot start soon exits, and its service manager starts it again.
             Role::Member => drop(cluster.add_node("subject", &[FAST_REPAIR, &["--start-wait=1h"]].concat())),

@@ -15,6 +15,7 @@ use client::{Client, ClientCertificate, ClientOptions, ClusterView, MemberView, 
 use command::error::CliError;
 use command::explain::explain_client_setup;
 use command::output::{print_stderr, sanitize};
+use command::test_timeouts::response_timeout;
 use futures_util::future::join_all;
 use service::find_node;
 use settings::values::expand_path;
@@ -404,7 +405,7 @@ fn unknown_member_error(view: &ClusterView, name_or_id: &str) -> CliError {
 
 /// Returns whether the node at `address` (`host:port`) reports that it is ready.
 pub(crate) async fn is_ready(address: &str) -> bool {
-    match RemoteClient::anonymous(address, READINESS_TIMEOUT) {
+    match RemoteClient::anonymous(address, response_timeout(READINESS_TIMEOUT)) {
         Ok(remote) => remote.ensure_ready().await.is_ok(),
         Err(_) => false,
     }
@@ -485,7 +486,12 @@ impl RemoteClient {
         })?;
         // If every machine serves HTTP on 127.0.0.1, the member's advertised address reaches the node on this
         // machine instead.
-        let responder = self.connect_to_peer(address, TARGET_NODE_TIMEOUT)?.client.cluster().await?.node;
+        let responder = self
+            .connect_to_peer(address, response_timeout(TARGET_NODE_TIMEOUT))?
+            .client
+            .cluster()
+            .await?
+            .node;
         if responder.id != member.id {
             return Err(CliError::Failed(format!(
                 "{name} advertises {}, but from here that address reaches {}; run the command on {name}'s machine, or \

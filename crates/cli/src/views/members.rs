@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use client::ClusterView;
 use command::explain::tls_error_message;
+use command::test_timeouts::response_timeout;
 use futures_util::StreamExt;
 
 use super::member_row::MemberRow;
@@ -41,7 +42,7 @@ async fn fetch_peer_views(remote: &RemoteClient, rows: &mut [MemberRow]) -> BTre
             } else {
                 MEMBER_TIMEOUT
             };
-            let peer = remote.connect_to_peer(row.http.as_ref()?, timeout).ok()?;
+            let peer = remote.connect_to_peer(row.http.as_ref()?, response_timeout(timeout)).ok()?;
             let response = peer.client.cluster().await;
             row.refuses_token =
                 matches!(&response, Err(client::Error::Problem(problem)) if problem.status == 401);

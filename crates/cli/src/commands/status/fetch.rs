@@ -2,6 +2,7 @@
 
 use client::{ClusterView, FleetView, FollowersView};
 use command::error::CliError;
+use command::test_timeouts::response_timeout;
 
 use super::credentials::expiring_soon;
 use super::follower::FollowerStatus;
@@ -19,7 +20,7 @@ pub(super) async fn fetch_report(remote: &RemoteClient) -> Result<StatusReport, 
     if is_follower(&view) {
         return fetch_follower_report(remote, view).await;
     }
-    let fetch_roster = tokio::time::timeout(MEMBER_TIMEOUT, RosterSummary::fetch(remote));
+    let fetch_roster = tokio::time::timeout(response_timeout(MEMBER_TIMEOUT), RosterSummary::fetch(remote));
     let ((mut rows, _), fleet, roster) =
         tokio::join!(collect_member_rows(remote, &view), fetch_fleet(remote), fetch_roster);
     if rows.iter().any(|row| row.repair_state.is_some()) {
@@ -39,7 +40,8 @@ pub(super) async fn fetch_report(remote: &RemoteClient) -> Result<StatusReport, 
 /// Returns the counts of the cluster's followers. Returns `None` if there are none or the request fails, as it
 /// does on a node that runs an older version.
 async fn fetch_fleet(remote: &RemoteClient) -> Option<FleetView> {
-    let view = tokio::time::timeout(MEMBER_TIMEOUT, remote.client.followers()).await.ok()?.ok()?;
+    let view =
+        tokio::time::timeout(response_timeout(MEMBER_TIMEOUT), remote.client.followers()).await.ok()?.ok()?;
     // The client may have failed over to a follower, which counts only the followers below it.
     (view.follower.is_none() && view.fleet.followers > 0).then_some(view.fleet)
 }

@@ -13,8 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use command::exit::FatalError;
+use command::test_timeouts::suspicion_timeout;
 use gossip::bootstrap::{JoinRequest, WireVersions};
 use gossip::core::{Core, CoreConfig, Env};
+use gossip::liveness::LivenessConfig;
 use gossip::meta::Meta;
 use gossip::policy::identity::{self, PreviousWriters};
 use gossip::policy::reopen::ReopenBackoff;
@@ -472,10 +474,13 @@ impl Node {
         };
         // The `forget_*` settings control the garbage collection of tombstones.
         let (gc_enabled, purge_grace) = (settings.forget_deletes, settings.forget_grace);
+        let mut liveness = LivenessConfig::default();
+        liveness.suspect_to_down_after = suspicion_timeout(liveness.suspect_to_down_after);
         CoreConfig {
             zone: settings.zone.as_ref().map(ToString::to_string),
             fanout,
             sessions,
+            liveness,
             governor,
             gc_enabled,
             purge_grace,

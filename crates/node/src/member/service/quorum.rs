@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use command::test_timeouts::response_timeout;
 use gossip::core::{CoreResponse, Event, QuorumBatch, QuorumRead, QuorumWrite, ReplyId};
 use gossip::membership::MembershipVersion;
 use gossip::policy::digest_reads::{DigestRead, DigestReadProgress, DigestResponder};
@@ -98,7 +99,7 @@ impl ActiveMember {
     ) -> Result<Quorum, ServiceError> {
         let status = self.status.borrow();
         let membership_version = status.membership_version;
-        let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
+        let timeout = timeout.unwrap_or_else(|| response_timeout(DEFAULT_TIMEOUT));
         let required = required_members(&status, consistency_level).map_err(
             |TooFewMembers { required, live, members }| {
                 if consistency_level == HowMany::TwoZones {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use command::test_timeouts::response_timeout;
 use gossip::core::{CoreResponse, Event, RangeQuery};
 use gossip::ranges::{LISTED_ENTRIES_MAX, RangeSummary};
 use merkle::RangeDigest;
@@ -25,7 +26,8 @@ pub async fn compare(
     let range = to_token_prefix(path)?;
     let (peer_id, peer) = member.find_live_peer(peer)?;
     let request = |reply| Event::RangeQuery(RangeQuery { reply, peer: peer_id, prefix: range });
-    let response = member.pending_requests.request(&member.events, PEER_TIMEOUT, request).await;
+    let timeout = response_timeout(PEER_TIMEOUT);
+    let response = member.pending_requests.request(&member.events, timeout, request).await;
     let Ok(CoreResponse::Range(Some(remote))) = response else {
         return Err(ServiceError::NotReady {
             reason: format!("{peer} did not return a summary of the range"),
