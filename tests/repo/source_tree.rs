@@ -81,3 +81,42 @@ fn no_file_mentions_a_path_on_a_developer_machine() {
     }
     assert!(matches.is_empty(), "{matches:#?}");
 }
+
+/// The tests' profile enables debug assertions only where they are used, so a new one could be skipped silently.
+#[test]
+fn crates_that_use_debug_assertions_enable_them() {
+    let manifest = fs::read_to_string(repo_root().join("Cargo.toml")).unwrap();
+    let mut skipped = Vec::new();
+    for (path, text) in read_text_files(&["crates"]) {
+        let uses = ["debug_assert!", "debug_assert_eq!", "debug_assert_ne!", "debug_assertions"];
+        let setting = format!("\n{}.debug-assertions = true", package_of(&path));
+        if uses.iter().any(|name| text.contains(name)) && !manifest.contains(&setting) {
+            skipped.push(path);
+        }
+    }
+    assert!(skipped.is_empty(), "enable debug assertions in [profile.dev.package] for {skipped:#?}");
+}
+
+/// Returns the name of the package that contains a path below `crates`.
+fn package_of(path: &Path) -> String {
+    match path.iter().nth(1).unwrap().to_str().unwrap() {
+        "node" => "mangrove".to_owned(),
+        folder => format!("mangrove-{folder}"),
+    }
+}
+
+/// Most crates skip rustdoc's pass over their source, so a new example there would never run.
+#[test]
+fn crates_with_examples_run_their_doctests() {
+    let mut skipped = Vec::new();
+    for (path, text) in read_text_files(&["crates"]) {
+        let fences = text.lines().filter_map(|line| line.trim().strip_prefix("//")?.split_once("```"));
+        let has_example = fences.step_by(2).any(|(_, language)| ["", "rust", "no_run"].contains(&language));
+        let manifest: PathBuf = path.iter().take(2).chain(["Cargo.toml".as_ref()]).collect();
+        if has_example && fs::read_to_string(repo_root().join(manifest)).unwrap().contains("doctest = false")
+        {
+            skipped.push(path);
+        }
+    }
+    assert!(skipped.is_empty(), "remove `doctest = false` from the crates of {skipped:#?}");
+}
