@@ -67,7 +67,7 @@ pub const RELEASE_1F2289B: Release = Release {
 /// Version 0.10.0 adds the log of removals to the history, and the lists of paths to the agent's directory.
 pub const RELEASE_72FAA77: Release = Release {
     commit: "72faa77",
-    root: "6967ac7ffd657110de5c83c3bacba1c1",
+    root: "e02450a0d07b8890f60e9cffd2f05446",
     value_count: 223,
     has_older_format: false,
 };
