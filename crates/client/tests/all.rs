@@ -10,6 +10,7 @@ mod mirror;
 mod newer_nodes;
 mod ranges;
 mod register;
+mod send;
 mod slow_links;
 mod support;
 mod transfers;

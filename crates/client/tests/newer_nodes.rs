@@ -100,7 +100,9 @@ async fn cluster_view_accepts_unknown_warnings_and_states() {
 
 #[tokio::test]
 async fn token_ignores_added_fields() {
-    let view = client_of_current_node().await.tokens_with_report_rights().await.unwrap().remove(0);
+    let token =
+        json!({ "name": "web", "read": ["a/"], "write": [], "admin": false, "made": null, "expires": null });
+    let view = WithReportRight::<AccessToken>::deserialize(token).unwrap();
     let details = TokenDetails { view: view.clone(), added: 1 };
     let client = client_of_newer_node(&json!({ "tokens": [details] })).await;
     assert_eq!(client.tokens_with_report_rights().await.unwrap(), [view]);
