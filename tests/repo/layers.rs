@@ -73,6 +73,22 @@ fn find_paths(code: &str) -> Vec<String> {
     paths
 }
 
+/// Returns `text` without its comments and its modules of tests.
+fn production_code(text: &str) -> String {
+    let mut code = Vec::new();
+    let mut is_in_tests = false;
+    for line in text.lines() {
+        if is_in_tests {
+            is_in_tests = line != "}";
+        } else if line.contains("mod ") && line.ends_with("tests {") {
+            is_in_tests = true;
+        } else if !line.trim_start().starts_with("//") {
+            code.push(line);
+        }
+    }
+    code.join("\n")
+}
+
 /// Returns what is wrong with the source `text` of `module`, which is a path below `folder` such as `node/src/host/clock`.
 fn find_violations((folder, layers): (&str, &[&str]), module: &str, text: &str) -> Vec<String> {
     let child = |path: &Path| Some(path.strip_prefix(folder).ok()?.iter().next()?.to_str()?.to_owned());
@@ -83,10 +99,8 @@ fn find_violations((folder, layers): (&str, &[&str]), module: &str, text: &str) 
     if depth(&own).is_none() {
         return vec![format!("{folder}/{own} belongs to no layer")];
     }
-    let lines = text.lines().take_while(|line| !(line.contains("mod ") && line.ends_with("tests {")));
-    let code: Vec<&str> = lines.filter(|line| !line.trim_start().starts_with("//")).collect();
     let mut violations = Vec::new();
-    for path in find_paths(&code.join("\n")) {
+    for path in find_paths(&production_code(text)) {
         let target = path.split("::").fold(Path::new(module).to_owned(), |target, segment| match segment {
             "crate" => target.iter().take(2).collect(),
             "super" => target.parent().unwrap().to_owned(),
@@ -127,6 +141,7 @@ fn each_form_of_an_upward_import_is_found() {
         ("use crate::service::NodeService;", 1),
         ("use crate::{\n    host::{clock, ports},\n    member,\n};", 1),
         ("fn f() { super::super::commands::run(); }", 1),
+        ("mod unit_tests {\n    use crate::member::A;\n}\nuse crate::member::B;", 1),
         ("use crate::run;\nuse crate::*;", 2),
         (
             "pub(crate) use super::service::A;\nuse service::B;\nuse crate::replica::C;\n// See crate::member.",

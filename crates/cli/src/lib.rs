@@ -1,4 +1,4 @@
-//! The command-line interface. Each row uses only the rows below it, which `tests/layers.rs` enforces.
+//! The command-line interface. Each row uses only the rows below it, which `tests/repo/layers.rs` enforces.
 //!
 //! | module | responsibility |
 //! |---|---|

@@ -2,7 +2,7 @@
 //! the results to responses.
 //!
 //! The requests are documented in docs/reference/http.md and docs/reference/http-cluster.md. Each row of this table uses
-//! only the rows below it, which `tests/layers.rs` enforces.
+//! only the rows below it, which `tests/repo/layers.rs` enforces.
 //!
 //! | module | responsibility |
 //! |---|---|
