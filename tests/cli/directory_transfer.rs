@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
+use std::time::Duration;
 
 use crate::support::{
     Api, Cluster, FAST_REPAIR, PortBlock, assert_fails, mangrove, parse_json, random_bytes, run, run_cli,
@@ -126,7 +127,8 @@ fn upload_fails_fast_when_no_node_is_running() {
     {
         let mut command = mangrove();
         command.args(upload).args(["--endpoint", &unused_address]);
-        assert_fails(run(&mut command, WAIT_TIMEOUT), 1, "is a node running?");
+        // A command that went through its retries would take more than 28 seconds.
+        assert_fails(run(&mut command, Duration::from_secs(20)), 1, "is a node running?");
     }
 }
 

@@ -85,6 +85,8 @@ fn fails_over_from_hung_endpoint_without_duplicating_writes() {
     let run_with_failover = |arguments: &[&str]| {
         let mut command: Command = mangrove();
         command.args(arguments).args(["--next-after", "1s"]).env("MANGROVE_ENDPOINTS", &endpoints);
+        // `status` and `members` must give up on the hung member with their own timeout.
+        command.env_remove(command::test_timeouts::RESPONSE_VARIABLE);
         run(&mut command, WAIT_TIMEOUT)
     };
     run_with_failover(&["put", "k", "old"]).expect_code(0);

@@ -36,7 +36,7 @@ pub use proxy::{LinkLimits, forward_datagrams, start_proxy};
 pub use redis_client::{RedisClient, RedisReply};
 pub use test_support::ports::{PortBlock, unused_address};
 pub use test_support::small_disk::SmallDisk;
-pub use timing::{FailureDetector, WAIT_TIMEOUT};
+pub use timing::WAIT_TIMEOUT;
 pub use wait::{wait_until, with_timeout};
 pub use watch_client::{WatchClient, WatchEvent};
 pub use workload::Workload;

@@ -10,7 +10,7 @@ use command::test_timeouts::{RESPONSE_VARIABLE, SUSPICION_VARIABLE};
 use super::timing::STALL_TIMEOUT;
 
 /// Returns a command for the `mangrove` binary that inherits no settings from the test's environment. The process,
-/// and any node that it starts, tolerates a stall of up to [`STALL_TIMEOUT`].
+/// and any node that it starts, waits for a stalled member for [`STALL_TIMEOUT`].
 pub fn mangrove() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_mangrove"));
     for (name, _) in std::env::vars_os() {

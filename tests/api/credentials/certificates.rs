@@ -163,6 +163,7 @@ fn curl_and_commands_need_a_valid_certificate_and_a_token() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn followers_and_agents_take_a_renewed_certificate_without_a_restart() {
     let mut setup = Setup::start(1);
     let (valid, source, dir) = (Some("valid.pem"), write_source("one"), setup.cluster.temp_dir().to_owned());

@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
+use command::test_timeouts::{RESPONSE_VARIABLE, SUSPICION_VARIABLE};
 use hyper::Method;
 use jiff::Timestamp;
 
@@ -64,7 +65,11 @@ fn previous_tokens_last_for_the_overlap_and_a_revoked_one_never_returns() {
     let operate = |api, arguments: &[&str]| run_cli_with_token(&operator, api, arguments);
     cluster.nodes[2].stop();
     cluster.nodes[2].flags.push("--allow-drills".to_owned());
-    cluster.nodes[2].start_and_wait();
+    // The node will be cut off, and must then give up on the others before a command gives up on the node.
+    let mut impatient = cluster.nodes[2].command();
+    impatient.env_remove(RESPONSE_VARIABLE).env_remove(SUSPICION_VARIABLE);
+    cluster.nodes[2].start_with(impatient);
+    cluster.nodes[2].wait_ready();
     let leaked = operate(n1, &["token", "new", "leaked", "--read"]).expect_code(0).stdout_text();
     let stolen = operate(n1, &["token", "new", "stolen", "--read"]).expect_code(0).stdout_text();
     wait_for_status(n3, &leaked, 200);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use client::{ClusterView, FollowerView};
 use command::error::CliError;
 use command::output::sanitize;
+use command::test_timeouts::response_timeout;
 
 use super::RemoteClient;
 
@@ -61,7 +62,7 @@ impl RemoteClient {
         address: &str,
         follower_view: &ClusterView,
     ) -> Result<(Self, ClusterView), CliError> {
-        let remote = self.connect_to_peer(address, MEMBER_TIMEOUT)?;
+        let remote = self.connect_to_peer(address, response_timeout(MEMBER_TIMEOUT))?;
         let view = remote.client.cluster().await?;
         if view.own().is_none() {
             return Err(CliError::Failed(format!("{address} is not a member")));

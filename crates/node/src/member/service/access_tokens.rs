@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use api::WithFollowRight;
+use command::test_timeouts::response_timeout;
 use gossip::clock::ExpiryClockReading;
 use model::{Hlc, HowMany, Preconditions, Sibling, Tags};
 use requests::WriteOp;
@@ -116,8 +117,11 @@ pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<bool, 
     let single_node_options = WriteOptions { conditions, ..WriteOptions::default() };
     // Use a quorum if enough members are reachable, so that the revocation survives the loss of any node. `w`
     // is the consistency level of the write.
-    let quorum_options =
-        WriteOptions { w: HowMany::Quorum, timeout: Some(REVOKE_TIMEOUT), ..single_node_options.clone() };
+    let quorum_options = WriteOptions {
+        w: HowMany::Quorum,
+        timeout: Some(response_timeout(REVOKE_TIMEOUT)),
+        ..single_node_options.clone()
+    };
     // A successful result says whether a quorum has the delete.
     let mut result = match service.write(&key, None, &quorum_options, &WriteOp::Delete, |_, _, _| true).await
     {
@@ -128,8 +132,11 @@ pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<bool, 
     };
     // The delete does not cover a rotation that this member has missed. A quorum read fetches that for a second
     // delete. It comes last, so that slow members cannot delay the first one.
-    let read_options =
-        ReadOptions { r: HowMany::Quorum, timeout: Some(REVOKE_TIMEOUT), ..ReadOptions::default() };
+    let read_options = ReadOptions {
+        r: HowMany::Quorum,
+        timeout: Some(response_timeout(REVOKE_TIMEOUT)),
+        ..ReadOptions::default()
+    };
     let read = service.get(key.clone(), read_options);
     let has_read_quorum = match result {
         Ok(_) => read.await.is_ok(),

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use command::test_timeouts::response_timeout;
 use model::{Entry, HowMany, Preconditions, Sibling};
 use requests::operations::EntryEditor;
 use requests::{WriteOp, WriteRejection};
@@ -29,7 +30,7 @@ pub(crate) async fn rotate(
     let key = storage_key(name).ok_or_else(no_such_token_error)?;
     service.check_disk_space()?;
     // Rewriting a secret would undo a revocation that this member has missed. The quorum read fetches that first.
-    let (quorum, timeout) = (HowMany::Quorum, Some(QUORUM_TIMEOUT));
+    let (quorum, timeout) = (HowMany::Quorum, Some(response_timeout(QUORUM_TIMEOUT)));
     service.get(key.clone(), ReadOptions { r: quorum, timeout, ..ReadOptions::default() }).await?;
     let access_token = AccessToken::random(name);
     let result = service.abort_on_disk_hang(async {
