@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use super::timing::WAIT_TIMEOUT;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(40);
+/// A probe costs CPU time, so the pause after it grows to a fifth of the time waited, within these limits.
+const POLL_PAUSE_MIN: Duration = Duration::from_millis(40);
+const POLL_PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// Calls `probe` until it returns `Ok`, and returns that value. An `Err` describes the current state. After
 /// `timeout`, this function panics with the last such description.
@@ -33,7 +35,7 @@ pub fn wait_until<T>(
             }
         }
         waited = true;
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep((started_at.elapsed() / 5).clamp(POLL_PAUSE_MIN, POLL_PAUSE_MAX));
     }
 }
 
