@@ -22,7 +22,8 @@ choose_target_directory() {
 # Calls Cargo only once in a run of the gate, because a lint in the background may hold the build lock later.
 build_tests() {
     if [ -e "$scratch/built" ]; then return; fi
-    if [ -e "$scratch/unbuildable" ] || ! cargo test --workspace --locked --no-run; then
+    # The first command includes the unit tests that the second leaves out, and the second builds the examples.
+    if [ -e "$scratch/unbuildable" ] || ! cargo test --workspace --locked --no-run --lib --tests || ! cargo test --workspace --locked --no-run; then
         echo 'the tests do not compile' | tee "$scratch/unbuildable" >&2
         return 1
     fi

@@ -4,7 +4,7 @@
 source .ci/tests.sh
 
 # Each tier also includes the steps of the tiers above it.
-quick_steps=(fmt scripts build tiers test clippy)
+quick_steps=(fmt scripts build tiers test slow clippy)
 default_steps=(deny advisories site package clients recipes large api redis migration nginx metrics chart browser containers simulate doc semver)
 release_steps=(heavy seeds fuzz optimized)
 # Each released commit has an archive of its data.
@@ -21,8 +21,8 @@ export CARGO_TERM_COLOR="${CARGO_TERM_COLOR:-never}" INSTA_UPDATE=no
 # Usage: test_patterns STEP. Prints regular expressions for the ignored tests of a step.
 test_patterns() {
     case $1 in
-    large | heavy) marked "$1" ;;
-    search) marked large && marked heavy ;;
+    slow | large | heavy) marked "$1" ;;
+    search) marked slow && marked large && marked heavy ;;
     clients) system repo::docs::{caches,clients}_page_ ;;
     api) system api::openapi:: ;;
     redis) system redis::{programs,tools,differential}:: ;;
@@ -35,12 +35,12 @@ test_patterns() {
     containers) system 'deploy::containers::[^:]+$' ;;
     memory:*) system "deploy::containers::memory::${1#*:}_" ;;
     upgrade*) system frozen::mixed:: ;;
-    recovery) system cluster::recovery_table:: disk::last_copy::campaign:: ;;
+    recovery) system 'cluster::recovery_table::.*(every_fault|each_disk_fault|reset_ends_)' disk::last_copy::campaign::hundred_ ;;
     long:sim) printf '%s\n' ::default_id_limit_ ::collects_tombstones_with_more_ _no_violations_in_many_seeds ;;
     long:month) echo ::month_long_outage_ ;;
     long:storage) printf '%s\n' ::survives_300_kills_ ::open_survives_every_amount_ ;;
     long:power) echo ::power_cuts_over_busy_hour_ ;;
-    long:system) system cli::bench::deletes_scenario_ disk::file_damage:: operations::history::later_deletes_ cluster::restored::restored_keys_ ;;
+    long:system) system cli::bench::deletes_scenario_ disk::file_damage::any_ operations::history::later_deletes_ cluster::restored::restored_keys_ ;;
     esac
 }
 
@@ -83,6 +83,13 @@ tools_large() {
     require_fault_injection
 }
 step_large() { add_to_pool; }
+
+tools_slow() { tools_large; }
+step_slow() {
+    export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(threads_for_cores 4)}
+    run_own_tests --profile pool
+    run_unit_tests_left_out
+}
 
 tools_heavy() { tools_large; }
 step_heavy() { run_own_tests; }
@@ -433,6 +440,7 @@ step_search() {
     tools_large
     step_test
     (run_own_tests)
+    run_unit_tests_left_out
     # A release build is worth its compile time only for a long fuzzing run.
     local profile=${FUZZ_SECONDS:+--release}
     fuzz "${profile:---dev}" fuzz/corpus "-max_total_time=${FUZZ_SECONDS:-30}"

@@ -5,7 +5,7 @@ source .ci/builds.sh
 
 # With the saved metadata, nextest does not call Cargo, whose build lock a lint in the background may hold.
 nextest() {
-    cargo nextest "$@" --run-ignored only --binaries-metadata "$scratch/binaries.json" --cargo-metadata "$scratch/cargo.json"
+    cargo nextest "$@" --binaries-metadata "$scratch/binaries.json" --cargo-metadata "$scratch/cargo.json"
 }
 
 # Provides the list $scratch/ignored.
@@ -14,8 +14,8 @@ list_ignored_tests() {
     require cargo-nextest
     build_tests
     cargo metadata --format-version 1 --no-deps >"$scratch/cargo.json"
-    cargo nextest list --workspace --locked --cargo-quiet --list-type binaries-only --message-format json >"$scratch/binaries.json"
-    nextest list --color never --message-format oneline >"$scratch/ignored"
+    cargo nextest list --workspace --lib --tests --locked --cargo-quiet --list-type binaries-only --message-format json >"$scratch/binaries.json"
+    nextest list --run-ignored only --color never --message-format oneline >"$scratch/ignored"
 }
 
 # Usage: marked WORD. Prints a pattern for each test that has `#[ignore = "WORD: ..."]` on the line above its name.
@@ -56,7 +56,7 @@ run_listed_tests() {
     mkdir -p "$MEASUREMENTS"
     # Most of these tests wait for real nodes. With more of them at once, a node could be delayed beyond its timeouts.
     export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(threads_for_cores 2)}
-    nextest run --retries 0 --no-fail-fast "${filters[@]}" "${@:2}" || code=$?
+    nextest run --run-ignored only --retries 0 --no-fail-fast "${filters[@]}" "${@:2}" || code=$?
     echo 'The tests that took the most CPU time:'
     (cd "$MEASUREMENTS" && awk '{ printf "%7.1f s  %s\n", ($3 + $4) / 1000, FILENAME }' [a-z]*) | sort -rn | sed -n 1,30p
     return "$code"
@@ -66,6 +66,18 @@ run_listed_tests() {
 run_own_tests() {
     select_own_tests
     run_listed_tests "$scratch/$step.tests" "$@"
+}
+
+# Runs the unit tests that `cargo test` builds only with `--lib`, because their crate has `test = false` in its section [lib].
+run_unit_tests_left_out() {
+    local manifest filters=()
+    list_ignored_tests
+    for manifest in crates/*/Cargo.toml; do
+        if sed -n '/^\[lib\]/,/^$/p' "$manifest" | grep -qx 'test = false'; then
+            filters+=(-E "kind(lib) & package(=$(sed -n '1,/^name/s/^name = "\(.*\)"$/\1/p' "$manifest"))")
+        fi
+    done
+    nextest run --profile pool --retries 0 --no-fail-fast --status-level slow "${filters[@]}"
 }
 
 # Usage: add_to_pool [NAME=VALUE...]. Ends a step by leaving its tests to the pool, which gets these environment variables.

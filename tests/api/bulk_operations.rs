@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{Read, Write};
 
 use crate::support::{
-    Api, Cluster, FAST_REPAIR, Response, assert_fails, connect, parse_json, run_cli, wait_until,
+    Api, Cluster, FAST_REPAIR, Response, WAIT_TIMEOUT, assert_fails, connect, parse_json, run_cli, wait_until,
 };
 use hyper::Method;
 use serde_json::{Value, json};
@@ -87,6 +87,7 @@ fn all_listing_formats_agree_on_every_node() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn stalled_listing_reader_does_not_block_other_clients() {
     let cluster = Cluster::start(1, &[]);
     let api = cluster.api(0);
@@ -166,6 +167,7 @@ fn acknowledged_batch_survives_kill_and_replicates() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn batch_response_size_is_bounded() {
     let cluster = Cluster::start(1, &[]);
     let api = cluster.api(0);
@@ -177,6 +179,7 @@ fn batch_response_size_is_bounded() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn prefix_delete_replicates_and_is_not_undone_by_returning_node() {
     let mut cluster = Cluster::start(3, FAST_REPAIR);
     fill(cluster.api(0), &key_names(3, 1_500));

@@ -62,6 +62,7 @@ fn assert_listed_until_current(apis: &[Api]) {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn cut_off_member_and_its_follower_keep_services_but_not_sessions() {
     let flags = [CATALOGUE, "--allow-drills", "--followers-max=1", "--transport-delay=50ms"];
     let mut cluster = Cluster::new_for_faults(3, &[FAST_REPAIR, &flags].concat());
@@ -102,6 +103,7 @@ fn cut_off_member_and_its_follower_keep_services_but_not_sessions() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn restarted_member_keeps_services_until_it_has_synced() {
     let mut cluster = Cluster::start(3, &[FAST_REPAIR, &[CATALOGUE, "--transport-delay=50ms"]].concat());
     register(&cluster);
@@ -143,6 +145,7 @@ fn follower_of_a_slow_relay_becomes_current() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn returning_follower_gives_services_time_to_renew() {
     let mut cluster = Cluster::start(1, &["--followers-max=1"]);
     cluster.add_follower("f1", &[0], &[CATALOGUE]);

@@ -346,6 +346,7 @@ fn repeated_prefix_delete_waits_for_earlier_tombstones() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn batch_prefix_delete_and_undo_need_no_response_for_each_key() {
     const KEYS: u64 = 2_500;
     let cluster = Cluster::start(2, &[NO_AUTO_REPLICATION, &["--transport-delay", "100ms"]].concat());

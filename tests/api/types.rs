@@ -156,6 +156,7 @@ fn restored_counter_keeps_only_concurrent_increments() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn elements_that_two_members_have_added_count_once() {
     let cluster = start_cluster(2);
     cluster.api(0).isolate("10m");

@@ -159,6 +159,7 @@ fn slow_watcher_is_served_until_it_lags_too_far() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn thousand_watches_each_receive_only_their_prefix() {
     let cluster = Cluster::start(3, FAST_REPAIR);
     let api = cluster.api(0);
@@ -302,6 +303,7 @@ fn watch_command_fails_over_and_exits_cleanly() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn repeatedly_reconnecting_watcher_mirrors_node() {
     let cluster = Cluster::start(3, FAST_REPAIR);
     let api = cluster.api(0);

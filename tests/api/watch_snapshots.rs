@@ -50,6 +50,7 @@ fn start_large_snapshot(api: Api, copy: &mut BTreeMap<String, String>) -> WatchC
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn writes_during_a_snapshot_leave_no_gap() {
     let (cluster, mut copy) = (Cluster::start(1, &[]), BTreeMap::new());
     let api = cluster.api(0);
@@ -65,6 +66,7 @@ fn writes_during_a_snapshot_leave_no_gap() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn client_that_falls_out_of_the_change_log_gets_a_new_snapshot() {
     let (cluster, mut copy) = (Cluster::start(1, &[]), BTreeMap::new());
     let api = cluster.api(0);
@@ -144,6 +146,7 @@ fn node_that_leaves_its_balancer_ends_earlier_watches_but_serves_new_ones() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn stalled_snapshots_leave_memory_for_other_watches() {
     let (cluster, mut copy) = (Cluster::start(1, &["--response-memory-max=32MiB"]), BTreeMap::new());
     let (api, value) = (cluster.api(0), "v".repeat(1 << 20));

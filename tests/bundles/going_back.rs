@@ -129,6 +129,7 @@ fn agent_goes_back_on_a_full_xfs_disk() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn revision_that_fails_on_servers_with_different_files_is_not_good() {
     let cluster = Cluster::start(1, &[]);
     let (api, mut agents) = (cluster.api(0), Agent::start_many(&cluster, 2));

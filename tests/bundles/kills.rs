@@ -48,6 +48,7 @@ fn kill_at_each_step(old: Option<&str>, new: &str, stride: usize) {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn agent_survives_a_sample_of_kills() {
     kill_at_each_step(Some("one"), "two", 5);
 }

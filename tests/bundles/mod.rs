@@ -16,6 +16,7 @@ use self::setup::{Agent, publish, run_bundle, wait_agent, wait_count, write_sour
 use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, parse_json, run_cli, wait_until};
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn publishes_compares_lists_and_rolls_back() {
     let cluster = Cluster::start(3, FAST_REPAIR);
     let (api, agents) = (cluster.api(0), Agent::start_many(&cluster, 3));
@@ -132,6 +133,7 @@ fn agent_keeps_and_repairs_its_files_while_offline() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn publishers_on_both_sides_of_a_partition_converge() {
     let cluster = Cluster::start_for_faults(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
     let agents = Agent::start_many(&cluster, 3);
@@ -302,6 +304,7 @@ fn failed_agent_reports_again_to_a_restarted_member() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn agent_reports_again_after_moving_to_another_endpoint() {
     let mut cluster = Cluster::start(3, FAST_REPAIR);
     let _agents = [1, 2].map(|member| {

@@ -35,6 +35,7 @@ fn good_revision_passes_each_stage_in_turn() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn bad_revision_reaches_only_the_first_stage_and_is_reverted() {
     let (cluster, mut agents) = start_fleet(1);
     for (version, flag, cause, loads) in [
@@ -66,6 +67,7 @@ fn bad_revision_reaches_only_the_first_stage_and_is_reverted() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn gate_tolerates_failures_and_excuses_a_clean_stop() {
     let (cluster, agents) = start_fleet(1);
     let pid = agents[2].process.as_ref().unwrap().0.id();
@@ -81,6 +83,7 @@ fn gate_tolerates_failures_and_excuses_a_clean_stop() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn stopped_publisher_reverts_and_a_killed_one_leaves_its_rollout() {
     let (cluster, agents) = start_fleet(1);
     for (signal, version) in [("TERM", "stopped"), ("KILL", "killed"), ("KILL", "replaced")] {
@@ -123,6 +126,7 @@ fn rollout_without_agents_does_not_start() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn revert_at_the_second_stage_holds_during_an_outage_and_skips_a_rejected_revision() {
     let (cluster, agents) = start_fleet(1);
     let (api, outage) = (cluster.api(0), agents[0].path("outage"));
@@ -252,6 +256,7 @@ fn revert_and_rollback_avoid_a_member_whose_disk_has_filled_up() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn rollout_names_a_dead_agent_and_continues_without_it() {
     let (cluster, agents) = start_fleet(1);
     let gate = format!("--gate=kill -s KILL {}", agents[1].process.as_ref().unwrap().0.id());

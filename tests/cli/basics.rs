@@ -138,6 +138,7 @@ fn health_fails_before_node_has_joined() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn directory_import_reports_skipped_files() {
     let cluster = Cluster::start(3, FAST_REPAIR);
     let dir = cluster.temp_dir().join("folder");

@@ -84,6 +84,7 @@ fn load_benchmark_runs_on_temporary_nodes() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn load_benchmark_measures_clients_during_a_repair() {
     let temp_dir = tempfile::tempdir().unwrap();
     let arguments = "load --with-repair --seconds 1 --keys 2000 --clients 4 --rate 50 --json";
@@ -142,6 +143,7 @@ fn repair_benchmark_runs_on_temporary_nodes() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn repair_benchmark_reports_latency_of_clients() {
     let temp_dir = tempfile::tempdir().unwrap();
     let case = ["repair", "--keys", "500", "--differ", "100", "--repeat", "1"];
@@ -161,7 +163,7 @@ fn repair_benchmark_reports_latency_of_clients() {
 
 #[test]
 fn repair_benchmark_runs_against_existing_cluster() {
-    let cluster = Cluster::start(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
+    let cluster = Cluster::start_for_faults(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
     let urls: Vec<String> = (0..3).map(|index| format!("http://{}", cluster.api(index).address)).collect();
     let arguments = [
         "bench",
@@ -187,6 +189,7 @@ fn repair_benchmark_runs_against_existing_cluster() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn ttl_scenario_frees_expired_keys_while_node_is_down() {
     let temp_dir = tempfile::tempdir().unwrap();
     let output =
@@ -213,6 +216,7 @@ fn ttl_scenario_frees_expired_keys_while_node_is_down() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn many_scenario_measures_listings_and_batches() {
     let temp_dir = tempfile::tempdir().unwrap();
     let arguments = ["load", "--scenario", "many", "--keys", "3000", "--seconds", "1", "--json"];
@@ -271,6 +275,7 @@ fn watch_scenario_measures_watch_overhead() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn history_benchmark_compares_variants_and_searches_a_full_history() {
     let temp_dir = tempfile::tempdir().unwrap();
     let arguments = ["history", "--keys=100", "--rounds=1", "--history-mib=1", "--json"];

@@ -99,6 +99,7 @@ fn idle_reports_the_usage_of_followers() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn load_compares_put_rates_or_says_why_it_cannot() {
     let results = Results::of("--part load --slots 1 --keys 100 --clients 3 --load-seconds 1 --rounds 1");
     if results.rows.is_empty() {
@@ -169,6 +170,7 @@ fn all_members_list_a_roster_of_several_pages() {
 
 #[test]
 #[cfg(target_os = "linux")]
+#[ignore = "slow: .ci/run slow runs it"]
 fn bundle_parts_measure_agents_and_reports() {
     let results =
         Results::of("--part bundle,idle-agent,reports --agents 3 --reports 30 --rounds 1 --idle-seconds 1");

@@ -89,6 +89,7 @@ const GET_ARGS: &[&str] = &["get", "k"];
 const PUT_ARGS: &[&str] = &["put", "k", "v"];
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn explains_certificate_errors() {
     let (trusted, untrusted) = (TestAuthority::new(), TestAuthority::new());
     let temp_dir = tempfile::tempdir().unwrap();

@@ -66,6 +66,7 @@ fn number_after(text: &str, label: &str) -> usize {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn import_restores_deleted_keys_only_with_bring_back() {
     let cluster = Cluster::start(3, FAST_REPAIR);
     let (api1, api2, file) = (cluster.api(0), cluster.api(1), cluster.temp_dir().join("export"));
@@ -289,6 +290,7 @@ fn import_fills_each_request_without_exceeding_a_mebibyte() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn distant_import_overlaps_its_requests_and_resumes_at_the_first_that_failed() {
     let mut cluster = Cluster::start(1, FAST_REPAIR);
     let (api, file, address) =
@@ -321,6 +323,7 @@ fn distant_import_overlaps_its_requests_and_resumes_at_the_first_that_failed() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn import_continues_after_node_restart() {
     let mut cluster = Cluster::start(1, FAST_REPAIR);
     let (api, file) = (cluster.api(0), cluster.temp_dir().join("export"));
@@ -486,6 +489,7 @@ fn access_tokens_do_not_count_as_keys() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn read_token_exports_its_keys_but_no_access_tokens() {
     let (cluster, secret) = start_with_access_tokens(1);
     let (api, operator) = (cluster.api(0), operator_token(&secret));

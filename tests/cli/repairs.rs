@@ -37,6 +37,7 @@ fn is_successful_transfer(session: &Value) -> bool {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn repairs_command_reports_catch_up_and_its_cost() {
     let mut cluster = Cluster::start_for_faults(3, FAST_REPAIR);
     cluster.nodes[2].kill9();
@@ -194,6 +195,7 @@ fn isolation_drill_partitions_node_and_ends_automatically() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn interrupted_repair_resumes_without_resending_data() {
     let mut cluster = Cluster::start_for_faults(2, FAST_REPAIR);
     cluster.nodes[1].kill9();

@@ -24,6 +24,7 @@ fn runs_seed_range_and_reports_counts() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn failure_prints_replay_command_that_reproduces_it() {
     let output = simulate(&["--seeds", "0..400", "--rule-off", "h31"]);
     assert_eq!(output.status.code(), Some(1));
@@ -38,6 +39,7 @@ fn failure_prints_replay_command_that_reproduces_it() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn search_reports_how_often_each_exemption_applied() {
     let arguments = ["--seeds", "0..10"];
     let text = String::from_utf8_lossy(&simulate(&arguments).stdout).into_owned();
@@ -51,6 +53,7 @@ fn search_reports_how_often_each_exemption_applied() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn scenario_fails_only_with_its_rule_disabled() {
     let passed = simulate(&["--scenario", "H31"]);
     assert_eq!(passed.status.code(), Some(0));
@@ -70,6 +73,7 @@ fn scenario_fails_only_with_its_rule_disabled() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn experiment_produces_json_report_and_chart() {
     let dir = tempfile::tempdir().unwrap();
     let chart = dir.path().join("out.svg");

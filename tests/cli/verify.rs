@@ -33,6 +33,7 @@ fn merkle_tree_is_identical_on_all_members() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn diff_lists_keys_that_differ_during_partition() {
     let cluster = Cluster::start(3, FLAGS);
     let (api1, api3) = (cluster.api(0), cluster.api(2));

@@ -44,6 +44,7 @@ fn write_and_get_dots(api: Api, count: usize) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn dots_are_never_reused_after_disk_or_clock_rollback() {
     let mut cluster = Cluster::start(1, FAST_REPAIR);
     let (api, dir) = (cluster.api(0), cluster.nodes[0].data_dir.clone());

@@ -57,6 +57,7 @@ fn concurrent_writes_stay_siblings_until_resolved() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn conflicts_are_counted_across_restarts_until_resolved() {
     let mut cluster = Cluster::start(3, &[FAST_REPAIR, &["--followers-max", "1"]].concat());
     let write = |api: Api, method, target: &str| {
@@ -154,6 +155,7 @@ fn delete_does_not_remove_concurrent_write() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn paused_node_catches_up_without_resurrecting_deletes() {
     let cluster = Cluster::start_for_faults(3, FAST_REPAIR);
     for number in 0..90 {

@@ -100,6 +100,7 @@ fn ipv6_socket_sends_heartbeats_to_ipv4_addresses() {
 
 /// The node logs at trace level into a pipe that is not being read.
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn blocked_log_pipe_does_not_stall_node_and_drops_are_reported() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut ports = PortBlock::reserve();

@@ -115,6 +115,7 @@ fn original_started_after_copy_exits_and_rejoins_once_copy_stops() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn one_of_two_concurrently_started_duplicates_survives() {
     let mut cluster = start_cluster();
     for round in 0..4 {

@@ -83,6 +83,7 @@ fn interval_durability_never_replicates_unflushed_writes() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn full_disk_stops_one_node_without_data_loss() {
     let Some(disk) = SmallDisk::with_size(40) else {
         println!(
@@ -256,6 +257,7 @@ fn wait_for_accepted_write(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn full_node_accepts_values_again_after_deletes() {
     // The smaller disk cannot hold a full fjall journal.
     for (engine, mib) in [("sled", 130), ("fjall", 130), ("sled", 40), ("fjall", 40)] {
@@ -314,6 +316,7 @@ fn full_member_applies_peer_deletes_and_catches_up() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn deletes_and_restarts_work_on_disk_filled_by_another_process() {
     for engine in ["sled", "fjall"] {
         let Some((mut cluster, disk)) = node_on_small_disk(256, &["--engine", engine]) else { return };
@@ -363,6 +366,7 @@ fn write_until_merge_is_paused(cluster: &Cluster) -> usize {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn table_merge_waits_for_disk_space() {
     // Disable the free-space threshold, so that client writes continue until a merge runs out of space.
     let flags = ["--engine", "fjall", "--cache-memory", "8MiB", "--disk-kept-free", "0"];
@@ -383,6 +387,7 @@ fn table_merge_waits_for_disk_space() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn deletes_free_disk_space_while_table_merge_is_paused() {
     let flags = ["--engine", "fjall", "--cache-memory", "8MiB", "--disk-kept-free", "0"];
     let Some((mut cluster, _disk)) = node_on_small_disk(200, &flags) else { return };
@@ -403,6 +408,7 @@ fn deletes_free_disk_space_while_table_merge_is_paused() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn rolling_restart_under_load_keeps_data_and_availability() {
     let mut cluster = Cluster::start_for_faults(3, FAST_REPAIR);
     let apis = cluster.apis();

@@ -66,6 +66,7 @@ fn wiped_node_rejoins_under_same_name_and_recovers_all_data() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn cluster_survives_loss_of_its_only_seed() {
     let mut cluster = Cluster::new_for_faults(5, FAST_REPAIR);
     let seed = cluster.nodes[0].gossip;
@@ -268,6 +269,7 @@ fn joiner_receives_existing_data_and_empty_singleton_joins_seed_cluster() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn singleton_loses_no_acknowledged_writes_when_it_finds_another_cluster() {
     let mut cluster = Cluster::new(1, FAST_REPAIR);
     cluster.nodes[0].start_and_wait();

@@ -93,6 +93,7 @@ fn change_costs_its_size_and_at_most_a_kilobyte_on_each_link() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn member_that_missed_a_change_fetches_the_entry_without_a_session() {
     let cluster = start_nodes(Cluster::new_for_faults(3, MEMBER_FLAGS), Node::command);
     for w in ["1", "all"] {

@@ -310,6 +310,7 @@ fn check_all<C: Copy + Debug + RefUnwindSafe + Send>(cases: Vec<C>, check: fn(C,
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn nodes_recover_from_a_sample_of_the_faults() {
     use {Fault::*, Moment::*, Role::*};
     let cases = vec![

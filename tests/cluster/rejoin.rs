@@ -33,6 +33,7 @@ fn assert_rejoins(cluster: &mut Cluster, old_id: &str) {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn node_that_has_left_waits_to_be_stopped_and_rejoins_at_its_next_start() {
     for engine in ["sled", "fjall"] {
         let mut cluster = start_cluster(engine);
@@ -127,6 +128,7 @@ fn start_after_a_crash_finishes_deleting_the_old_store() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn evicted_node_rejoins_although_its_binary_was_replaced_or_deleted() {
     for is_replaced in [true, false] {
         let mut cluster = start_cluster("sled");

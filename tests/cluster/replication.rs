@@ -4,7 +4,7 @@ use std::thread;
 use std::time::Duration;
 
 use crate::support::{
-    Api, Cluster, FAST_REPAIR, Input, WAIT_TIMEOUT, percent_encode, random_bytes, real_files, wait_until,
+    Api, Cluster, FAST_REPAIR, Input, percent_encode, random_bytes, real_files, wait_until,
 };
 use jiff::Timestamp;
 
@@ -12,6 +12,7 @@ use jiff::Timestamp;
 const CLIENTS: usize = 4;
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn thousand_real_files_replicate_byte_for_byte() {
     let cluster = Cluster::start(3, FAST_REPAIR);
     let files = real_files(1_000);
@@ -116,6 +117,7 @@ fn replicates_maximum_size_value_and_rejects_larger() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn replicates_16_mib_values_when_configured() {
     assert_value_size_limit(&["--repair-interval", "200ms", "--value-bytes-max", "16MiB"], 16 << 20);
 }

@@ -140,6 +140,7 @@ fn mismatched_secret_prevents_join_and_both_sides_report_it() {
 
 /// Runs the three rotation commands from `docs/operate/credentials.md`. Each command runs on all nodes before the next.
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn secret_rotation_does_not_interrupt_cluster() {
     let page =
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operate/credentials.md"))

@@ -68,6 +68,7 @@ fn changed_zone_takes_effect_and_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn follower_returns_to_the_member_in_its_zone() {
     let mut cluster = start(&["east", "west", "north"]);
     let index = cluster.add_follower("f1", &[0, 1, 2], &["--zone=west", "--memory"]);

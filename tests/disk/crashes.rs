@@ -6,6 +6,7 @@ use crate::support::{Cluster, FAST_REPAIR, connect, random_bytes};
 use jiff::Timestamp;
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn killing_one_node_under_load_loses_no_acknowledged_writes() {
     let mut cluster = Cluster::start(3, FAST_REPAIR);
     let apis = cluster.apis();
@@ -42,6 +43,7 @@ fn killing_all_nodes_under_load_loses_no_acknowledged_writes() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn clean_restart_of_all_nodes_preserves_data() {
     let mut cluster = Cluster::start(3, FAST_REPAIR);
     for number in 0..150 {
@@ -112,6 +114,7 @@ fn graceful_stop_notifies_peers_and_keeps_acknowledged_writes() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn node_stops_while_peer_hangs() {
     let mut cluster = Cluster::start_for_faults(3, FAST_REPAIR);
     cluster.nodes[2].pause();

@@ -64,6 +64,7 @@ fn convert_preserves_all_data() {
 /// Follows the procedure in docs/operate/disks.md while clients write to the other nodes. Finally, all nodes are
 /// killed together.
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn rolling_engine_change_loses_no_acknowledged_writes() {
     let mut cluster = Cluster::start(3, FAST_REPAIR);
     let mut ledgers = Vec::new();

@@ -183,11 +183,13 @@ fn run_campaign(engine: &str, seed: u64, rounds: Option<usize>) {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn sampled_sled_file_damage_causes_no_silent_loss() {
     run_campaign("sled", 1, None);
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn sampled_fjall_file_damage_causes_no_silent_loss() {
     run_campaign("fjall", 1, None);
 }

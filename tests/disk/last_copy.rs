@@ -117,6 +117,7 @@ fn start_member_and_follower(engine: &str, follower_flags: &[&str]) -> (Cluster,
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn loss_reaches_neither_followers_nor_backups_until_it_is_accepted() {
     for engine in ["sled", "fjall"] {
         let (mut cluster, values) = start_member_and_follower(engine, &[]);
@@ -160,6 +161,7 @@ fn loss_reaches_neither_followers_nor_backups_until_it_is_accepted() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn offline_follower_keeps_its_damaged_copy_until_it_has_a_new_one() {
     for (engine, is_linked) in [("sled", false), ("fjall", false), ("fjall", true)] {
         let (mut cluster, values) = start_member_and_follower(engine, &[]);

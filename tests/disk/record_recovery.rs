@@ -113,6 +113,7 @@ fn read_of_damaged_record_triggers_recovery() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn scrub_finds_and_repairs_damage_under_load() {
     let mut cluster = Cluster::start(3, &[FAST_REPAIR, &["--scrub-bytes-per-second", "1GB"]].concat());
     for number in 0..KEYS {
@@ -164,6 +165,7 @@ fn single_node_continues_without_damaged_record_and_reports_it() {
 
 /// A node that is killed at any point during recovery must still know that a record is missing.
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn recovery_resumes_after_kill() {
     let mut cluster = Cluster::start(3, NO_SCRUB);
     for number in 0..KEYS {

@@ -150,7 +150,7 @@ fn member_responds_and_reports_a_hung_read() {
 }
 
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+#[ignore = "slow: .ci/run slow runs it"]
 fn follower_responds_and_reports_a_hung_read() {
     let mut cluster = Cluster::start(1, &["--followers-max", "1"]);
     cluster.add_follower("f1", &[0], &[]);
@@ -167,6 +167,7 @@ fn put_behind_proxy(cluster: &mut Cluster, node: usize) -> Arc<LinkLimits> {
 
 /// The value is sent as a single frame, which takes longer to arrive than the session's idle timeout.
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn large_value_crosses_slow_link_without_timeout() {
     let mut cluster = Cluster::new_for_faults(2, &["--rumors", "off"]);
     let link = put_behind_proxy(&mut cluster, 1);

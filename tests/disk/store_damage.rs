@@ -83,12 +83,14 @@ fn removed_store_is_refilled() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn removed_store_is_refilled_despite_kills_during_startup() {
     // Wherever a start is interrupted, the next start must still detect that data is missing.
     assert_recovers_with(|engine| fs::remove_dir_all(engine).unwrap(), start_with_repeated_kills);
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn wiped_node_joins_once_despite_kills_during_join() {
     assert_recovers_with(
         |engine| fs::remove_dir_all(engine.parent().unwrap()).unwrap(),
@@ -97,6 +99,7 @@ fn wiped_node_joins_once_despite_kills_during_join() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn recovers_from_partly_overwritten_store() {
     assert_recovers(|engine| {
         let path = sled_db_path(engine);
@@ -108,6 +111,7 @@ fn recovers_from_partly_overwritten_store() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn recovers_from_truncated_store() {
     assert_recovers(|engine| {
         let file = OpenOptions::new().write(true).open(sled_db_path(engine)).unwrap();
@@ -116,6 +120,7 @@ fn recovers_from_truncated_store() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn silently_missing_records_are_fetched_again() {
     assert_recovers(|engine| {
         let engine = SledEngine::open(engine, &EngineOptions::default()).unwrap().engine;
@@ -143,6 +148,7 @@ fn leftovers_of_interrupted_start_are_harmless() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn stop_during_store_open_exits_cleanly_and_keeps_data() {
     let mut cluster = Cluster::start(1, FAST_REPAIR);
     for number in 0..KEYS {
@@ -237,6 +243,7 @@ fn store_with_many_damaged_records_is_moved_aside_once() {
 
 /// After a clean stop, startup reads only the digests. The scrub verifies the rest and reports its progress.
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn scrub_verifies_whole_store_after_clean_stop() {
     let flags = [FAST_REPAIR, &["--scrub-bytes-per-second", "1GB"]].concat();
     let mut cluster = Cluster::start(1, &flags);

@@ -178,6 +178,7 @@ fn children_that_send_garbage_or_nothing_are_disconnected() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn stalled_child_is_dropped_while_the_other_keeps_up() {
     let mut cluster = start_pair(&[]);
     let stalled = cluster.add_follower("stalled", &[0], FAST_HEARTBEAT);

@@ -113,6 +113,7 @@ fn wait_json(node: Api, command: &str, condition: impl Fn(&Value) -> bool) -> Va
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn dev_stops_its_followers_and_reuses_their_directories() {
     let mut fleet = DevFleet::start();
     fleet.member().put("a", "1");

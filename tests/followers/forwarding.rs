@@ -98,6 +98,7 @@ fn writes_without_a_context_token_name_their_dot_and_can_be_read_back() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn forwarded_read_above_the_size_limit_names_the_limit() {
     let mut cluster = Cluster::start(1, &[MEMBER_FLAGS, &["--value-bytes-max", "16MiB"]].concat());
     let follower = cluster.add_follower("f1", &[0], &[]);

@@ -154,6 +154,7 @@ fn undo_sees_a_write_that_has_not_replicated_and_names_a_member_that_is_down() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn range_delete_that_a_kill_interrupted_is_found_and_undone() {
     let mut cluster = Cluster::start(2, FAST_REPAIR);
     let api = cluster.api(0);
@@ -232,6 +233,7 @@ fn undo_survives_a_kill_with_interval_durability() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn history_and_undo_cross_a_thin_link_in_several_requests() {
     let mut cluster = Cluster::new(2, &["--history-prefix=flags/"]);
     let (link, first, second) = (put_behind_proxy(&mut cluster, 1), cluster.api(0), cluster.api(1));
@@ -346,6 +348,7 @@ fn every_way_to_write_is_recorded_and_listed_at_any_member() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn undo_restores_every_type_of_value() {
     let mut cluster = Cluster::new(1, RECORD);
     let (mut redis, api) = (start_with_redis(&mut cluster, 0), cluster.api(0));
@@ -398,6 +401,7 @@ fn undo_restores_every_type_of_value() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn incomplete_history_names_its_reason() {
     let mut cluster = Cluster::start(2, RECORD);
     let api = cluster.api(0);
@@ -434,6 +438,7 @@ fn incomplete_history_names_its_reason() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn restored_data_directory_has_a_gap() {
     let mut cluster = Cluster::start(2, RECORD);
     let (api, dir, copy) =
@@ -632,6 +637,7 @@ fn changes_are_undone_one_after_another() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn any_recorded_value_is_read_whole_and_restored() {
     let cluster = Cluster::start(2, RECORD);
     let (first, second) = (cluster.api(0), cluster.api(1));

@@ -132,6 +132,7 @@ fn resident_mib(node: &Node) -> u64 {
 
 #[test]
 #[cfg(target_os = "linux")]
+#[ignore = "slow: .ci/run slow runs it"]
 fn reads_do_not_grow_memory_beyond_cache() {
     const VALUES: u64 = 300;
     let mut cluster = Cluster::start(1, &["--cache-memory", "8MiB"]);

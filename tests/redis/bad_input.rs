@@ -75,6 +75,7 @@ fn broken_frames_and_http_requests_close_the_connection() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn requests_and_replies_are_limited_in_size() {
     let (_cluster, address, mut client) =
         start_node(&["--value-bytes-max", "1MiB", "--body-memory-max", "72MiB"]);

@@ -62,6 +62,7 @@ fn http_page_runs_as_written() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn backup_page_runs_as_written() {
     run_page_on_cluster("docs/operate/backup.md");
 }
@@ -88,6 +89,7 @@ fn tour_page_runs_as_written() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn other_pages_run_as_written() {
     let has_runnable_blocks = |page: &String| {
         parse_blocks(&read_page(page)).iter().any(|block| !matches!(block.mode, RunMode::Skip(_)))

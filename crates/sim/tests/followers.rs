@@ -54,6 +54,7 @@ fn every_rule_has_a_scenario_that_fails_only_without_it() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn seed_range_has_no_violations() {
     assert_exemptions("followers", (0..20).map(|seed| run_passing(&plan(seed), "five followers")));
 }
@@ -76,6 +77,7 @@ fn random_runs_detect_a_disabled_rule() {
 
 /// The fleet is larger than the members' slots, so it needs relays. All times are simulated.
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn fleet_of_300_meets_the_targets() {
     let report = measure(300, 1, &mut |_| {}).unwrap();
     assert!(report.depth_max >= 2 && report.online > 240, "{report:?}");

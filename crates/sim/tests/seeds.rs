@@ -10,6 +10,7 @@ use sim::{Rule, Rules, RunStats};
 use crate::exemptions::{assert_exemptions, run_passing};
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn seed_range_has_no_violations() {
     let runs =
         (0..60).map(|seed| run_passing(&Plan::random(seed, PlanOptions::default()), "default options"));
@@ -19,6 +20,7 @@ fn seed_range_has_no_violations() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn typed_operations_cause_no_violations() {
     let runs = (0..40).map(|seed| (seed, 0)).chain([(1, 2)]).map(|(seed, followers)| {
         let options = PlanOptions { use_types: true, followers, ..PlanOptions::default() };
@@ -34,6 +36,7 @@ fn plan_with_batches(seed: u64) -> Plan {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn quorum_batches_cause_no_violations() {
     assert_exemptions("batches", (0..40).map(|seed| run_passing(&plan_with_batches(seed), "batches")));
     let is_detected = (0..40).map(plan_with_batches).any(|mut plan| {
@@ -60,6 +63,7 @@ fn plan_with_patches(index: u64) -> Plan {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn patches_and_their_fallbacks_cause_no_violations() {
     let mut unseen = vec!["PatchedRumor", "EntryRequest", "operation: Patch", "NeedsEntry"];
     let mut runs = Vec::new();
@@ -103,6 +107,7 @@ fn run_with_sampling(seed: u64) -> RunStats {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn incremental_membership_gossip_causes_no_violations() {
     assert_exemptions("sampling", (0..30).map(run_with_sampling));
 }
@@ -127,6 +132,7 @@ fn same_seed_gives_same_trace() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn random_runs_complete_quorum_reads_on_both_paths() {
     let (mut digest_reads, mut full_reads) = (0, 0);
     for seed in 0..6 {
@@ -141,6 +147,7 @@ fn random_runs_complete_quorum_reads_on_both_paths() {
 /// With a rule disabled, random runs find a violation, and shrinking removes most of the plan's faults and
 /// operations.
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn shrinks_failing_plan() {
     let rules = Rules::default().without(Rule::ContextDeleteMakesDot);
     let options = PlanOptions { rules, ..PlanOptions::default() };
@@ -241,6 +248,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
 ];
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn regression_seeds_pass() {
     let options = PlanOptions { use_request_options: false, ..PlanOptions::default() };
     let runs = REGRESSION_SEEDS
@@ -280,6 +288,7 @@ fn regression_seeds_without_gc_pass() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn quorum_regression_seeds_pass() {
     let runs = QUORUM_REGRESSION_SEEDS.iter().flat_map(|(seed, description)| {
         assert_passes_on_both_read_paths(*seed, PlanOptions::default(), description)
@@ -328,6 +337,7 @@ const UNKNOWN_OPTIONS_REGRESSION_SEEDS: &[u64] = &[
 ];
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn regression_seeds_with_unknown_options_pass_in_every_mode() {
     let default = PlanOptions::default();
     let mut runs = Vec::new();

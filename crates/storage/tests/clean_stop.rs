@@ -122,6 +122,7 @@ fn rejects_writes_after_clean_stop() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn ignores_corrupt_clean_stop_marker() {
     let (engine, expected) = cleanly_stopped_engine();
     let valid = read_marker(&engine).unwrap();
@@ -182,7 +183,10 @@ fn verifies_records_that_do_not_match_marker() {
     assert!(store.get(&key("70")).is_err() && store.stop_reason().is_some());
 }
 
-on_each_engine!(marker_from_different_engine_state_forces_verification);
+on_each_engine! {
+    #[ignore = "slow: .ci/run slow runs it"]
+    marker_from_different_engine_state_forces_verification,
+}
 
 /// Combines an older copy of the engine directory with a newer marker, and a newer copy with an older marker.
 fn marker_from_different_engine_state_forces_verification(kind: EngineKind) {

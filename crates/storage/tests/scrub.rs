@@ -134,7 +134,10 @@ fn progress_survives_restart() {
     assert!(matches!(scheduler.next_action(6_000_000), ScrubAction::Read { after, .. } if after == last_key));
 }
 
-on_each_engine!(detects_bit_flips_in_engine_files);
+on_each_engine! {
+    #[ignore = "slow: .ci/run slow runs it"]
+    detects_bit_flips_in_engine_files,
+}
 
 /// After a clean stop, opening the store reads only the digests, so the scrub has to find damage in the rest
 /// of each record.

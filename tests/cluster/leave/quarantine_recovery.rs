@@ -126,6 +126,7 @@ const RECOVERED: &[(&str, &str)] = &[
 ];
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn import_applies_every_kind_of_write_once_and_keeps_later_writes() {
     let mut cluster = Cluster::start_for_faults(3, FLAGS);
     let (api1, api3) = (cluster.api(0), cluster.api(2));

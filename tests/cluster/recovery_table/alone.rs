@@ -110,6 +110,7 @@ fn offline_follower_keeps_a_journal_that_has_a_bad_sector() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn only_member_survives_a_sample_of_the_faults() {
     let cases = [(Fault::BadSector, "sled"), (Fault::FlippedBit, "fjall"), (Fault::DiskUnreadable, "sled")];
     let to_case = |(fault, engine)| AloneCase {

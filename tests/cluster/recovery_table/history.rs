@@ -94,6 +94,7 @@ fn check(case @ (fault, moment): (Fault, Moment), shim: &Path) {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn faults_of_history_files_block_nothing() {
     let faults = [Fault::DiskFull, Fault::DiskHung, Fault::DiskFailing, Fault::FlippedBit, Fault::ClockAhead];
     let cases = faults.into_iter().flat_map(|fault| [(fault, WhileRunning), (fault, AtStart)]);
@@ -101,6 +102,7 @@ fn faults_of_history_files_block_nothing() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn history_files_go_before_writes_are_refused() {
     let Some(disk) = SmallDisk::with_size(400) else {
         return println!("SKIPPED: cannot mount a small disk here");

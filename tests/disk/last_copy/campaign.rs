@@ -137,6 +137,7 @@ fn run_campaign(engine: &str, key_count: u64, trials: usize) {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn zeroed_block_causes_no_silent_loss() {
     run_campaign("sled", 8_000, 2);
     run_campaign("fjall", 8_000, 2);
