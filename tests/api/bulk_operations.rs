@@ -280,6 +280,7 @@ fn rejects_malformed_bulk_requests_without_changes() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn batch_and_list_commands_handle_many_keys() {
     let cluster = Cluster::start(1, &[]);
     let api = cluster.api(0);

@@ -17,6 +17,7 @@ use crate::support::{
 };
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn bad_source_gets_one_sentence_and_publishes_nothing() {
     type Spoil = fn(&Path) -> std::io::Result<()>;
     let cluster = Cluster::start(1, &[]);
@@ -138,6 +139,7 @@ fn store(api: Api, number: u64, Archive { content, bytes }: Archive) {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn agent_reports_a_bad_archive_or_index_and_keeps_its_files() {
     let cluster = Cluster::start(1, &[]);
     let (api, agent) = (cluster.api(0), Agent::start_with_revision(&cluster, &[]));
@@ -164,6 +166,7 @@ fn agent_reports_a_bad_archive_or_index_and_keeps_its_files() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn command_that_hangs_ends_with_its_children_at_the_timeout_or_with_the_agent() {
     let cluster = Cluster::start(1, &[]);
     let mut agent = Agent::start_with_revision(&cluster, &["--timeout=5s"]);
@@ -185,6 +188,7 @@ fn command_that_hangs_ends_with_its_children_at_the_timeout_or_with_the_agent() 
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn agent_refuses_a_foreign_directory_and_survives_a_damaged_state() {
     let cluster = Cluster::start(1, &[]);
     let mut agent = Agent::start_with_revision(&cluster, &[]);
@@ -201,6 +205,7 @@ fn agent_refuses_a_foreign_directory_and_survives_a_damaged_state() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn removed_directory_gets_exactly_one_agent() {
     let cluster = Cluster::start(1, &[]);
     let mut first = Agent::start_with_revision(&cluster, &[]);

@@ -16,6 +16,7 @@ fn wait_counted_as(api: Api, state: &str) {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn advice_is_safe_to_repeat_while_a_server_is_dead() {
     let cluster = Cluster::start(1, &[]);
     let (api, mut agents) = (cluster.api(0), Agent::start_many(&cluster, 2));

@@ -113,6 +113,7 @@ fn agent_returns_to_its_last_good_revision() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn agent_keeps_and_repairs_its_files_while_offline() {
     let mut cluster = Cluster::start(1, &[]);
     let mut agent = Agent::start_with_revision(&cluster, &["--verify-interval=200ms"]);
@@ -150,6 +151,7 @@ fn publishers_on_both_sides_of_a_partition_converge() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn agent_leaves_an_isolated_member() {
     let cluster = Cluster::start_for_faults(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
     let endpoints = format!("{},{}", cluster.nodes[2].url(), cluster.nodes[0].url());
@@ -279,6 +281,7 @@ fn log_has_times_and_does_not_call_a_restart_an_installation() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn clean_restarts_during_the_bake_time_do_not_reject_a_revision() {
     let cluster = Cluster::start(1, &[]);
     let mut agent = Agent::start_with_revision(&cluster, &[]);

@@ -47,6 +47,7 @@ fn agent_and_revert_use_only_signed_revisions() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn agent_reports_through_a_follower_with_a_token_that_cannot_write() {
     let (mut cluster, secret) = start_with_access_tokens(1);
     cluster.nodes[0].stop();

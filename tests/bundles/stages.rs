@@ -150,6 +150,7 @@ fn revert_at_the_second_stage_holds_during_an_outage_and_skips_a_rejected_revisi
 
 #[test]
 #[cfg(target_os = "linux")]
+#[ignore = "slow: .ci/run slow runs it"]
 fn publisher_reverts_when_its_terminal_closes() {
     use std::process::{Command, Stdio};
     let ((cluster, agents), source) = (start_fleet(1), write_source("two"));
@@ -195,6 +196,7 @@ fn rollout_that_could_not_be_reverted_does_not_start() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn each_failed_agent_has_its_own_line() {
     let (cluster, _agents) = start_fleet(1);
     let output = publish(cluster.api(0), "bad-check", &["--wait", "--tolerate=3", "--json"]).expect_code(1);
@@ -207,6 +209,7 @@ fn each_failed_agent_has_its_own_line() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn publisher_names_an_agent_that_cannot_go_back() {
     let cluster = Cluster::start(1, &[]);
     let mut agent = Agent::start_with_revision(&cluster, &[]);
@@ -230,12 +233,14 @@ fn assert_reverts_after(cluster: &Cluster, fault: &str, level: &str) {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn revert_outlasts_the_death_of_its_member() {
     let cluster = Cluster::start(3, FAST_REPAIR);
     assert_reverts_after(&cluster, &format!("kill -s KILL {}", cluster.nodes[2].pid()), "--w=all");
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn revert_and_rollback_avoid_a_member_whose_disk_has_filled_up() {
     let Some(disk) = SmallDisk::with_size(60) else {
         return println!("SKIPPED: cannot mount a small disk here");

@@ -162,6 +162,7 @@ fn repair_benchmark_reports_latency_of_clients() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn repair_benchmark_runs_against_existing_cluster() {
     let cluster = Cluster::start_for_faults(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
     let urls: Vec<String> = (0..3).map(|index| format!("http://{}", cluster.api(index).address)).collect();
@@ -230,6 +231,7 @@ fn many_scenario_measures_listings_and_batches() {
 
 #[test]
 #[cfg(target_os = "linux")]
+#[ignore = "slow: .ci/run slow runs it"]
 fn ranges_scenario_compares_two_sizes() {
     let temp_dir = tempfile::tempdir().unwrap();
     let arguments = ["load", "--scenario", "ranges", "--engine", "fjall", "--keys", "3000", "--json"];

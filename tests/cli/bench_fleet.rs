@@ -71,6 +71,7 @@ fn rejects_sizes_that_cannot_work() {
 
 /// The members have six slots, so at least one follower replicates through the relay.
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn fill_times_followers_behind_a_relay() {
     let results = Results::of("--part fill --followers 7 --slots 2 --keys 100 --writes 5");
     assert_eq!(results.rows.len(), 4, "{results:#?}");
@@ -137,6 +138,7 @@ fn members_compares_two_cluster_sizes() {
 
 #[test]
 #[cfg(target_os = "linux")]
+#[ignore = "slow: .ci/run slow runs it"]
 fn memory_reports_the_peaks_of_a_relay_and_a_leaf() {
     let results = Results::of("--part memory --keys 10 --large-values 2");
     for name in ["peak memory of a relay", "peak memory of a leaf"] {
@@ -145,6 +147,7 @@ fn memory_reports_the_peaks_of_a_relay_and_a_leaf() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn thin_link_times_a_small_write_or_reports_a_lower_bound() {
     let results = Results::of("--part thin-link --fault-seconds 1");
     for name in ["small write behind 20 kB values", "small write behind 1 MB values"] {

@@ -197,6 +197,7 @@ fn data_persists_until_fresh_flag_is_given() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn nodes_exit_when_dev_is_killed() {
     let mut dev = DevCluster::start();
     let pids: Vec<u32> = (1..=3).map(|number| dev.node_info(number).pid).collect();

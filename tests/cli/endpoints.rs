@@ -162,6 +162,7 @@ fn health_shows_the_warnings_of_a_ready_node() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn watch_with_snapshots_moves_to_the_majority_and_back_from_a_fallback() {
     let (mut cluster, endpoints) = start_three_members();
     let (path, mut command) = (cluster.temp_dir().join("events"), mangrove());

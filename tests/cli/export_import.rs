@@ -230,6 +230,7 @@ pub fn synthetic_export(count: u64, bytes: usize) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn import_stops_at_damaged_entry_and_can_resume() {
     let cluster = Cluster::start(1, FAST_REPAIR);
     let (api, file) = (cluster.api(0), cluster.temp_dir().join("export"));

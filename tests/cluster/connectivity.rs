@@ -54,6 +54,7 @@ fn replication_and_failure_detection_work_without_udp() {
 /// The node can join, because it initiates that connection, but no peer can connect to its advertised
 /// address.
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn unreachable_node_reports_same_cause_everywhere() {
     let mut cluster = Cluster::new_for_faults(2, FAST_REPAIR);
     let unreachable = cluster.ports.next_address().to_string();

@@ -70,6 +70,7 @@ fn member_that_stays_down_is_evicted_automatically() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn rejects_unsafe_evict_and_leave_requests() {
     let mut cluster = Cluster::start_for_faults(2, FLAGS);
     let (api1, api2) = (cluster.api(0), cluster.api(1));
@@ -371,6 +372,7 @@ fn quarantined_values_of_evicted_node_can_be_imported() {
 /// If the quarantine file cannot be written, the node must report that the file is incomplete. Otherwise an
 /// operator might delete the data directory and lose the values.
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn failed_quarantine_write_is_reported() {
     let mut cluster = Cluster::start_for_faults(3, FLAGS);
     let (api1, api3) = (cluster.api(0), cluster.api(2));
@@ -453,6 +455,7 @@ fn acknowledged_during(api: Api, action: impl FnOnce()) -> BTreeSet<String> {
 
 /// Each acknowledged write must reach the store before the removed node scans it for unreplicated values.
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn writes_acknowledged_during_removal_are_replicated_or_quarantined() {
     for method in ["evict", "leave"] {
         let mut cluster = Cluster::start_for_faults(3, FLAGS);

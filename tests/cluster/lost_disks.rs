@@ -29,6 +29,7 @@ fn members_keep_their_cluster_when_wiped_founder_starts_another() {
 /// With `--found=together`, as used by nodes that share a configuration file, a wiped node does not found a
 /// new cluster even if it starts first. It waits for its peers and receives the data from them.
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn wiped_founder_waits_for_peers_when_founding_together() {
     let mut cluster = Cluster::new(3, FAST_REPAIR);
     for node in &mut cluster.nodes {

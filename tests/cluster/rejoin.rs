@@ -72,6 +72,7 @@ fn evicted_node_quarantines_its_own_writes_before_it_rejoins() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn evicted_node_quarantines_a_write_whose_only_other_copy_may_be_lost() {
     let mut cluster = start_cluster("sled");
     cluster.nodes[0].stop();
@@ -92,6 +93,7 @@ fn evicted_node_quarantines_a_write_whose_only_other_copy_may_be_lost() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn node_that_has_left_keeps_its_store_until_a_member_responds() {
     let mut cluster = start_cluster("sled");
     let old_id = cluster.nodes[2].view().node.id;

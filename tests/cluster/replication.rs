@@ -75,6 +75,7 @@ fn converges_with_rumors_only() {
 
 /// The write's rumor waits for a flush, but the goodbye datagram does not and can overtake it.
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn write_just_before_clean_stop_is_replicated() {
     let mut cluster = Cluster::start(3, &["--durability", "interval"]);
     cluster.wait_in_sync(jiff::Timestamp::now());

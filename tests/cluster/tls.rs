@@ -251,6 +251,7 @@ fn assert_connection_rejected(node: &Node, certificate: &IssuedCertificate, ca: 
 /// A node may start with a slow clock, or while its certificate is being renewed. It must join once the
 /// certificate is valid.
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn node_joins_once_its_certificate_becomes_valid() {
     let trusted = TestAuthority::new();
     let mut cluster = Cluster::new(2, FAST_REPAIR);

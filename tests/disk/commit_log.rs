@@ -57,6 +57,7 @@ fn with_each_segment_file(member_count: usize) -> impl Iterator<Item = (Cluster,
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn short_read_fault_is_no_damage() {
     for (cluster, name) in with_each_segment_file(1) {
         assert!(!reports_bad_reads(cluster, name, 1), "{name}");
@@ -65,6 +66,7 @@ fn short_read_fault_is_no_damage() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn bad_sector_in_a_segment_is_repaired_from_a_peer() {
     for (cluster, name) in with_each_segment_file(2) {
         assert!(reports_bad_reads(cluster, name, 1_000), "{name}");

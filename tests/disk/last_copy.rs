@@ -235,6 +235,7 @@ fn follower_exports_although_it_is_too_stale_for_reads() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn export_prefers_the_majority_and_otherwise_warns() {
     let cluster = Cluster::start_for_faults(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
     cluster.wait_in_sync(jiff::Timestamp::now());

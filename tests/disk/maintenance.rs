@@ -86,6 +86,7 @@ fn corrupt_journal(engine: &Path) {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn store_with_symlink_or_mount_point_is_not_converted_or_moved() {
     for (name, use_mount) in
         [("engine", false), ("engine/keyspaces", false), ("engine", true), ("engine/keyspaces", true)]

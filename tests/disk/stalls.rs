@@ -49,7 +49,7 @@ fn hung_disk_fails_waiting_writes_and_rejects_new_ones() {
 }
 
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+#[ignore = "slow: .ci/run slow runs it"]
 fn stalled_export_does_not_keep_a_stopped_store_from_reopening() {
     use std::io::{Read, Write};
     let mut cluster = Cluster::new(1, &[]);
@@ -143,7 +143,7 @@ fn assert_hung_read_leaves_node_responsive(mut cluster: Cluster) {
 }
 
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+#[ignore = "slow: .ci/run slow runs it"]
 fn member_responds_and_reports_a_hung_read() {
     let flags = ["--engine", "fjall", "--cache-memory", "8MiB"];
     assert_hung_read_leaves_node_responsive(Cluster::start(1, &flags));

@@ -155,6 +155,7 @@ fn status_and_followers_describe_the_tree() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn verify_and_diff_compare_a_follower_with_the_members() {
     let fleet = DevFleet::start();
     let (member, leaf) = (fleet.member(), fleet.follower(FOLLOWER_COUNT));
@@ -170,6 +171,7 @@ fn verify_and_diff_compare_a_follower_with_the_members() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn member_commands_at_a_follower_name_a_member() {
     let fleet = DevFleet::start();
     let (member, leaf) = (fleet.member(), fleet.follower(FOLLOWER_COUNT));
@@ -236,6 +238,7 @@ fn follow_tokens_are_listed_and_cannot_write() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn followers_that_stop_with_dev_are_not_missing() {
     let mut fleet = DevFleet::start();
     fleet.stop();

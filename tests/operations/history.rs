@@ -199,6 +199,7 @@ fn undo_ignores_the_keys_that_a_failed_delete_saved_but_did_not_reach() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn undo_is_refused_while_its_delete_runs() {
     let mut cluster = Cluster::new(2, FAST_REPAIR);
     let (link, api) = (put_behind_proxy(&mut cluster, 1), cluster.api(0));
@@ -742,6 +743,7 @@ fn going_back_across_a_gap_needs_force() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn undo_respects_deletes_that_leave_no_tombstone() {
     let mut cluster = Cluster::new(2, FAST_REPAIR);
     cluster.nodes[0].start_and_wait();

@@ -91,6 +91,7 @@ fn previous_tokens_last_for_the_overlap_and_a_revoked_one_never_returns() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn revocation_covers_a_rotation_that_the_member_has_missed() {
     let (mut cluster, secret) = start_with_access_tokens(3);
     let (operator, n1, n3) = (operator_token(&secret), cluster.api(0), cluster.api(2));
@@ -150,6 +151,7 @@ fn command_warns_if_a_token_file_in_the_environment_overrides_the_token() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn expiry_is_announced_until_the_token_is_rotated_and_a_follower_takes_the_new_one() {
     let (mut cluster, secret) = start_with_access_tokens(1);
     cluster.nodes[0].stop();

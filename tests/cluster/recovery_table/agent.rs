@@ -148,6 +148,7 @@ fn check((fault, moment): (Fault, Moment), shim: &Path) {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn agent_recovers_from_a_sample_of_the_faults() {
     use {Fault::*, Moment::*};
     check_all(vec![(DiskFull, WhileRunning), (DiskReadOnly, AtStart), (LinkFlaky, WhileRunning)], check);
