@@ -4,7 +4,7 @@
 //! A background thread writes the checkpoint of each full memtable.
 //!
 //! Otherwise each batch is *sealed*: it is queued for that thread as it is, and a flush applies the queue and flushes the
-//! engine. A member starts the log when it flushes ordinary writes, and stops it for bulk data (see `queue`). A follower
+//! engine. A member starts the log when it flushes ordinary writes or repairs scattered keys, and stops it for bulk data (see `queue`). A follower
 //! does not wait for flushes, and has no log.
 //!
 //! The batches of a bulk load may stay sealed for longer, until they are worth a file (see `ingestion`). A
@@ -42,8 +42,8 @@ use self::writer::Shared;
 use crate::engine::disk::EngineOptions;
 use crate::engine::reserve::{self, Reserve};
 use crate::engine::{
-    BaseEngine, Batch, BufferControl, DamagedPage, DiskUsage, Engine, EngineError, EngineProperties,
-    KeyVisitor, MaintenanceContext, Space, ValuePart, Visitor, WriteOp,
+    BaseEngine, Batch, BatchKind, BufferControl, DamagedPage, DiskUsage, Engine, EngineError,
+    EngineProperties, KeyVisitor, MaintenanceContext, Space, ValuePart, Visitor, WriteOp,
 };
 
 /// A batch with this many writes or bytes of values is not cached. Such batches come from repairs and loads, whose
@@ -233,14 +233,19 @@ impl<E: BaseEngine + 'static> Engine for WriteBuffer<E> {
         let spaces = space_mask(batch.writes().iter());
         let is_large =
             |write: &WriteOp| write.as_parts().2.is_some_and(|value| value.len() >= BULK_VALUE_BYTES_MIN);
+        let weight = memtable::weight(batch);
+        let is_logged_load = batch.kind == BatchKind::ScatteredLoad
+            && ingestion_bytes.is_none()
+            && self.shared.try_log_load(weight);
+        let bypasses_log = batch.is_load() && !is_logged_load;
         let profile = BatchProfile {
-            weight: memtable::weight(batch),
-            is_bulk: batch.is_load() || batch.writes().iter().any(is_large),
+            weight,
+            is_bulk: bypasses_log || batch.writes().iter().any(is_large),
             has_records: spaces & space_bit(Space::Entries) != 0,
         };
         let seal = || SealedBatch::new(batch.clone(), ingestion_bytes);
         // A load is usually sealed, and is sorted before readers have to wait for the lock.
-        let sealed_batch = batch.is_load().then(seal);
+        let sealed_batch = bypasses_log.then(seal);
         let mut state = self.shared.lock_when_not_full();
         state.ensure_not_failed()?;
         if batch.is_empty() {

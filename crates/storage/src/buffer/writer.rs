@@ -20,6 +20,9 @@ use crate::engine::{BaseEngine, EngineError, Space, catch_panic};
 const FLUSHES_PER_ENGINE_FLUSH: u64 = 2;
 /// A checkpoint that has time to spare pauses this long between batches, so that requests do not wait for its core.
 const CHECKPOINT_PAUSE: Duration = Duration::from_millis(1);
+/// A load goes through the log only if a memtable holds this many of its batches. The checkpoints of a smaller one, as on
+/// a nearly full disk, would cost more than they save.
+const LOGGED_BATCHES_PER_MEMTABLE_MIN: usize = 16;
 
 /// The part of a write buffer that its thread shares.
 pub(super) struct Shared<E> {
@@ -171,6 +174,20 @@ impl<E: BaseEngine> Shared<E> {
             true => self.engine.flush(),
             false => memtables.iter().try_for_each(|memtable| self.append_to_log(memtable)),
         })
+    }
+
+    /// Returns whether a batch of a scattered load should go through the log, and starts the log if necessary.
+    pub fn try_log_load(&self, weight: usize) -> bool {
+        let state = self.lock();
+        if weight.saturating_mul(LOGGED_BATCHES_PER_MEMTABLE_MIN) > state.queue.memtable_weight_max {
+            return false;
+        }
+        if state.queue.active.is_some() {
+            return true;
+        }
+        drop(state);
+        self.start_log();
+        self.lock().queue.active.is_some()
     }
 
     fn start_log(&self) {

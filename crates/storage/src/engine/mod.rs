@@ -144,8 +144,17 @@ pub(crate) enum BatchKind {
     Ordinary,
     /// The batch is part of a bulk load, for which throughput matters more than latency.
     Load,
+    /// The batch is part of a load that changes few of the records in its range. Writing those to the engine's pages
+    /// costs as much as the writes of clients, so it should wait for a checkpoint too.
+    ScatteredLoad,
     /// No client waits for the batch's flush. During a load, it may be written like a batch of that load.
     Background,
+}
+
+impl BatchKind {
+    pub(crate) fn is_load(self) -> bool {
+        matches!(self, BatchKind::Load | BatchKind::ScatteredLoad)
+    }
 }
 
 impl Batch {
@@ -168,7 +177,7 @@ impl Batch {
     }
 
     pub(crate) fn is_load(&self) -> bool {
-        self.kind == BatchKind::Load
+        self.kind.is_load()
     }
 
     /// Appends a put.

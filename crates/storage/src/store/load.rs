@@ -7,6 +7,9 @@
 //! - The key index is written later, in key order (see `key_index`).
 //! - The engine may write the records without logging them (see [`crate::engine::Ingest`]).
 //!
+//! A load is *scattered* if it changes few of the records in its range, as most repairs do. Its records go to the commit
+//! log and the write buffer instead, because the engine would rewrite a page for almost each of them.
+//!
 //! A load keeps no state of its own. Each chunk is an ordinary transaction, so reads and writes continue during a
 //! load, and an interrupted load leaves a valid store that lacks only the remaining entries.
 
@@ -17,7 +20,7 @@ use model::{Entry, Key};
 use super::merge::{ChunkAccess, IncomingEntry, PointAccess};
 use super::record_batch::{BatchRow, RecordBatch};
 use super::txn::{PreviousRecord, WriteTxn};
-use super::{BatchMergeOutcome, LoadedRecord, Store, StoreError, may_be_large};
+use super::{BatchMergeOutcome, LoadedRecord, Store, StoreError, StoreState, may_be_large};
 use crate::engine::bulk_work::yield_core;
 use crate::engine::{Space, ValuePart};
 
@@ -26,6 +29,8 @@ const LOAD_ENTRIES_MIN: usize = 256;
 const FILL_ENTRIES_MIN: usize = 16;
 /// The number of encoded records per transaction. They hold the lock for about as long as a chunk of a merge.
 const RECORDS_PER_TXN: usize = 256;
+/// A load is scattered if the store has more than this many entries in its range for each of its own.
+const SCATTERED_ENTRIES_MIN: u128 = 2;
 /// Limits the stored records that one range scan copies.
 const PREFETCH_BYTES_MAX: usize = 2 << 20;
 
@@ -46,6 +51,19 @@ impl ChunkAccess for LoadAccess {
 
     fn begin<'a>(keys: usize) -> WriteTxn<'a> {
         WriteTxn::for_load(keys)
+    }
+}
+
+/// Like [`LoadAccess`], for a scattered load.
+struct ScatteredAccess;
+
+impl ChunkAccess for ScatteredAccess {
+    fn read(store: &Store, keys: &[&IncomingEntry<'_>]) -> Result<Vec<Option<LoadedRecord>>, StoreError> {
+        LoadAccess::read(store, keys)
+    }
+
+    fn begin<'a>(keys: usize) -> WriteTxn<'a> {
+        WriteTxn::for_scattered_load(keys)
     }
 }
 
@@ -78,11 +96,20 @@ impl Store {
     /// # Errors
     /// See [`Store::merge`].
     pub fn load(&self, batch: &[(Key, Entry)]) -> Result<BatchMergeOutcome, StoreError> {
-        if batch.len() < LOAD_ENTRIES_MIN {
-            self.merge_unawaited(batch)
-        } else {
-            self.merge_with::<LoadAccess>(batch)
+        let ([(first, _), .., (last, _)], LOAD_ENTRIES_MIN..) = (batch, batch.len()) else {
+            return self.merge_unawaited(batch);
+        };
+        match self.is_scattered(first.token().0, last.token().0, batch.len()) {
+            true => self.merge_with::<ScatteredAccess>(batch),
+            false => self.merge_with::<LoadAccess>(batch),
         }
+    }
+
+    /// Estimates from the uniform distribution of tokens whether a load of `count` entries is scattered.
+    fn is_scattered(&self, first_token: u64, last_token: u64, count: usize) -> bool {
+        let stored_count =
+            (u128::from(last_token.abs_diff(first_token)) * u128::from(self.root().count)) >> 64;
+        stored_count > count as u128 * SCATTERED_ENTRIES_MIN
     }
 
     /// Loads entries as [`Store::load`] does, but with the same result as [`Store::update_many`]. `resolve` also
@@ -123,6 +150,9 @@ impl Store {
     /// # Errors
     /// See [`Store::merge`].
     pub fn load_records(&self, batch: &RecordBatch) -> Result<BatchMergeOutcome, StoreError> {
+        if batch.bounds().is_some_and(|[(first, _), (last, _)]| self.is_scattered(first, last, batch.len())) {
+            return self.load_scattered_records(batch);
+        }
         let (mut changed, mut dot_collisions) = (Vec::with_capacity(batch.len()), 0);
         for rows in batch.rows().chunks(RECORDS_PER_TXN) {
             yield_core(rows.len());
@@ -138,23 +168,64 @@ impl Store {
         Ok(BatchMergeOutcome { changed, dot_collisions, seq: self.last_assigned_seq() })
     }
 
+    /// Writes the records of new keys as they are, and merges the others.
+    fn load_scattered_records(&self, batch: &RecordBatch) -> Result<BatchMergeOutcome, StoreError> {
+        let mut changed = Vec::with_capacity(batch.len());
+        for rows in batch.rows().chunks(RECORDS_PER_TXN) {
+            yield_core(rows.len());
+            let mut state = self.lock_for_write()?;
+            let are_new: Vec<bool> = rows
+                .iter()
+                .map(|row| self.is_known_absent(batch.engine_key(row)) && !self.has_expired_value(row))
+                .collect();
+            let new_rows = rows.iter().zip(&are_new).filter(|(_, is_new)| **is_new).map(|(row, _)| row);
+            if are_new.contains(&true) {
+                self.insert_records(&mut state, WriteTxn::for_scattered_load(rows.len()), batch, new_rows)?;
+            }
+            drop(state);
+            self.write_excess_index_keys()?;
+            changed.extend(are_new);
+        }
+        let other_rows =
+            batch.rows().iter().zip(&changed).filter(|(_, is_new)| !**is_new).map(|(row, _)| row);
+        let merged = self.merge_with::<ScatteredAccess>(&batch.decode(other_rows))?;
+        for (slot, is_changed) in changed.iter_mut().filter(|is_new| !**is_new).zip(merged.changed) {
+            *slot = is_changed;
+        }
+        Ok(BatchMergeOutcome { changed, ..merged })
+    }
+
     /// Writes the rows in one transaction. Returns false, and writes nothing, if they may need to be merged:
     /// either the store has a key in their range, or a value has expired.
     fn try_insert_records(&self, batch: &RecordBatch, rows: &[BatchRow]) -> Result<bool, StoreError> {
         let (Some(first), Some(last)) = (rows.first(), rows.last()) else { return Ok(true) };
-        let (mut txn, mut state) = (WriteTxn::for_load(rows.len()), self.lock_for_write()?);
-        let horizon = self.gc_bounds().horizon;
-        if rows.iter().any(|row| row.summary.times.expiry.is_some_and(|expiry| expiry <= horizon))
+        let (txn, mut state) = (WriteTxn::for_load(rows.len()), self.lock_for_write()?);
+        if rows.iter().any(|row| self.has_expired_value(row))
             || self.has_records_between(batch.engine_key(first), batch.engine_key(last))?
         {
             return Ok(false);
         }
+        self.insert_records(&mut state, txn, batch, rows).map(|()| true)
+    }
+
+    fn has_expired_value(&self, row: &BatchRow) -> bool {
+        row.summary.times.expiry.is_some_and(|expiry| expiry <= self.gc_bounds().horizon)
+    }
+
+    /// Commits rows whose keys have no record.
+    fn insert_records<'a>(
+        &self,
+        state: &mut StoreState,
+        mut txn: WriteTxn<'a>,
+        batch: &'a RecordBatch,
+        rows: impl IntoIterator<Item = &'a BatchRow>,
+    ) -> Result<(), StoreError> {
         let absent = PreviousRecord::new(&LoadedRecord::absent(), &[], &state.gc_cursor);
         for row in rows {
             let (engine_key, record) = (batch.engine_key(row), Some((row.summary, batch.record(row))));
             txn.replace_encoded(batch.key(row), row.token, engine_key, absent, record, &state.gc_cursor);
         }
-        self.commit(&mut state, txn).map(|_| true)
+        self.commit(state, txn).map(drop)
     }
 
     fn has_records_between(&self, first: &[u8], last: &[u8]) -> Result<bool, StoreError> {

@@ -140,13 +140,13 @@ impl RecordBatch {
         self.decode(&self.rows)
     }
 
-    pub(super) fn decode(&self, rows: &[BatchRow]) -> Vec<(Key, Entry)> {
+    pub(super) fn decode<'a>(&self, rows: impl IntoIterator<Item = &'a BatchRow>) -> Vec<(Key, Entry)> {
         // Decoding cannot fail, because the builder encoded valid keys and entries.
         let decode_row = |row: &BatchRow| {
             let key = Key::new(self.bytes.slice_ref(self.key(row))).ok()?;
             Some((key, record::decode_trusted(&self.record(row))?))
         };
-        rows.iter().filter_map(decode_row).collect()
+        rows.into_iter().filter_map(decode_row).collect()
     }
 
     pub(super) fn estimated_bytes(&self) -> u64 {

@@ -192,6 +192,10 @@ impl<'a> WriteTxn<'a> {
         WriteTxn { kind: BatchKind::Load, ..WriteTxn::with_capacity(keys) }
     }
 
+    pub(super) fn for_scattered_load(keys: usize) -> WriteTxn<'a> {
+        WriteTxn { kind: BatchKind::ScatteredLoad, ..WriteTxn::with_capacity(keys) }
+    }
+
     pub(super) fn for_background(keys: usize) -> WriteTxn<'a> {
         WriteTxn { kind: BatchKind::Background, ..WriteTxn::with_capacity(keys) }
     }
@@ -278,11 +282,8 @@ impl<'a> WriteTxn<'a> {
     /// Builds the engine batch, ordered so that a crash may safely truncate it anywhere (see [`Store`]).
     /// Index rows are sorted, and records keep the order in which they were added.
     fn build_batch(&mut self, checksum: Option<&mut Checksum>) -> Batch {
-        let mut added_keys: Vec<_> = if self.kind == BatchKind::Load {
-            Vec::new()
-        } else {
-            self.keys_whose_live_state_becomes(true).collect()
-        };
+        let mut added_keys: Vec<_> =
+            if self.kind.is_load() { Vec::new() } else { self.keys_whose_live_state_becomes(true).collect() };
         let mut removed_keys: Vec<_> = self.keys_whose_live_state_becomes(false).collect();
         added_keys.sort_unstable();
         removed_keys.sort_unstable();
