@@ -18,6 +18,7 @@
 //! * [`RootRemainder`] is the root digest without the keys that the diff reported. The sides compare their
 //!   remainders at the end of a session, to check that the diff missed nothing.
 
+mod builder;
 mod diff;
 mod estimator;
 mod sketch;
@@ -26,6 +27,7 @@ mod snapshot;
 mod tests;
 mod tree;
 
+pub use builder::{TreeBuilder, sketch_bytes_max};
 pub use diff::{
     ChoiceReason, DiffError, DiffMessage, DiffMethod, DiffSearch, DiffStep, DifferingUnits, DigestWidth,
     MESSAGE_BYTES_MAX, MethodChoice, MethodPreference, NextAction,

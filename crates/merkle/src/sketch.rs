@@ -195,6 +195,16 @@ impl Sketch {
         Sketch { field, chunks: vec![SketchCells::empty(field, 0, sketch_cell_count(leaf_bits))] }
     }
 
+    /// Creates the sketch of a tree with `2^leaf_bits` leaves from all of its cells.
+    pub(crate) fn from_cells(leaf_bits: u8, cells: Vec<[u32; 3]>) -> Sketch {
+        let field = SketchField::for_leaf_bits(leaf_bits);
+        Sketch { field, chunks: vec![SketchCells { field, start: 0, cells }] }
+    }
+
+    pub(crate) fn cells(&self) -> impl Iterator<Item = &[u32; 3]> {
+        self.chunks.iter().flat_map(SketchCells::as_slice)
+    }
+
     pub(crate) fn field(&self) -> SketchField {
         self.field
     }

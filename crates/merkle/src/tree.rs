@@ -28,7 +28,7 @@ const EXPECTED_KEYS_MAX: u64 = 1 << 24;
 const LEVEL_BITS: u8 = 4;
 
 /// Returns the prefix length of the leaves for a tree with `key_count` keys.
-fn leaf_bits_for(key_count: u64) -> u8 {
+pub(crate) fn leaf_bits_for(key_count: u64) -> u8 {
     let fits = |bits: &u8| key_count <= KEYS_PER_LEAF_MAX << bits;
     (LEAF_BITS_MIN..LEAF_BITS_MAX).find(fits).unwrap_or(LEAF_BITS_MAX)
 }
@@ -98,7 +98,7 @@ impl Tree {
         self.min_leaf_bits = leaf_bits;
     }
 
-    fn with_leaf_bits(leaf_bits: u8) -> Tree {
+    pub(crate) fn with_leaf_bits(leaf_bits: u8) -> Tree {
         let inner_levels = (LEVEL_BITS..leaf_bits).step_by(usize::from(LEVEL_BITS)).map(Level::new).collect();
         Tree {
             root: RangeDigest::ZERO,
@@ -135,7 +135,7 @@ impl Tree {
     }
 
     /// Updates everything except the sketch and a resize in progress.
-    fn update_digests(&mut self, token: u64, old: Option<u128>, new: Option<u128>) {
+    pub(crate) fn update_digests(&mut self, token: u64, old: Option<u128>, new: Option<u128>) {
         let delta = RangeDigest::delta(old, new);
         self.root = self.root.add(delta);
         self.estimator.update(token, old, new);

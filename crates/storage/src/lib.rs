@@ -44,6 +44,7 @@ pub use directory::quarantine::{
 };
 pub use directory::recovery::{DamagedDir, list_damaged_dirs, remove_loss_marker};
 pub use directory::salvage::{KeySample, SalvageDamage, salvage};
+pub use engine::cache_files::{CacheFile, CacheFiles};
 pub use engine::disk::{EngineKind, EngineOptions, EngineProfile};
 pub use engine::fjall::FjallEngine;
 pub use engine::memory::MemoryEngine;
@@ -57,6 +58,7 @@ pub use engine::{
 };
 pub use store::change_log::ChangedKeys;
 pub use store::flusher::{DurabilityCallback, DurabilityWaiters, FLUSH_DELAY_MAX, Flusher};
+pub use store::hints::{HINT_BYTES_MAX, HintPage, HintReader, Hints};
 pub use store::scrub::{SCRUB_INTERVAL, ScrubAction, ScrubCounts, ScrubProgress, ScrubScheduler};
 pub use store::{
     BatchMergeOutcome, CompactionScheduler, DEFERRED_INDEX_BYTES_MAX, DamagedRecord, DamagedRecordInfo,

@@ -39,6 +39,7 @@ use self::queue::{BULK_WEIGHT_MIN, BatchProfile, Layer};
 use self::record_cache::RecordCache;
 use self::sealed::SealedBatch;
 use self::writer::Shared;
+use crate::engine::cache_files::{CacheDir, CacheFiles};
 use crate::engine::disk::EngineOptions;
 use crate::engine::reserve::{self, Reserve};
 use crate::engine::{
@@ -69,6 +70,7 @@ pub(crate) struct WriteBuffer<E: BaseEngine + 'static> {
     cache_bytes: u64,
     thread: Option<JoinHandle<()>>,
     is_write_through: bool,
+    cache_dir: Option<CacheDir>,
 }
 
 impl<E: BaseEngine + 'static> WriteBuffer<E> {
@@ -99,9 +101,10 @@ impl<E: BaseEngine + 'static> WriteBuffer<E> {
     }
 
     fn new(engine: E, record_cache_bytes: u64, log_dir: Option<PathBuf>) -> WriteBuffer<E> {
+        let cache_dir = log_dir.clone().map(CacheDir);
         let (shared, record_cache) =
             (Arc::new(Shared::new(engine, log_dir)), RecordCache::new(record_cache_bytes));
-        WriteBuffer { shared, record_cache, cache_bytes: 0, thread: None, is_write_through: false }
+        WriteBuffer { shared, record_cache, cache_bytes: 0, thread: None, is_write_through: false, cache_dir }
     }
 
     /// Starts the background thread, which every buffer needs unless it is write-through.
@@ -347,6 +350,10 @@ impl<E: BaseEngine + 'static> Engine for WriteBuffer<E> {
 
     fn as_buffer(&self) -> Option<&dyn BufferControl> {
         Some(self)
+    }
+
+    fn cache_files(&self) -> Option<&dyn CacheFiles> {
+        Some(self.cache_dir.as_ref()?)
     }
 }
 

@@ -8,6 +8,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::engine::cache_files::{CacheFiles, MemoryCacheFiles};
 use crate::engine::chunks::INLINE_BYTES_MAX;
 use crate::engine::{
     Batch, BufferControl, DamagedPage, DiskUsage, Engine, EngineError, EngineProperties, INLINE_PREFIX_BYTES,
@@ -21,6 +22,7 @@ use crate::engine::{
 pub struct MemoryEngine {
     state: Mutex<MemoryState>,
     may_lose_writes_out_of_order: bool,
+    cache_files: MemoryCacheFiles,
 }
 
 #[derive(Debug, Default)]
@@ -134,6 +136,7 @@ impl MemoryEngine {
         }
         MemoryEngine {
             state: Mutex::new(copy),
+            cache_files: self.cache_files.clone(),
             may_lose_writes_out_of_order: self.may_lose_writes_out_of_order,
         }
     }
@@ -335,6 +338,10 @@ impl Engine for MemoryEngine {
 
     fn as_buffer(&self) -> Option<&dyn BufferControl> {
         None
+    }
+
+    fn cache_files(&self) -> Option<&dyn CacheFiles> {
+        Some(&self.cache_files)
     }
 }
 

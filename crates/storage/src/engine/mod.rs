@@ -15,6 +15,7 @@
 //! | `small_file`, `paths` | small files that are replaced atomically, and paths in messages |
 
 pub(crate) mod bulk_work;
+pub(crate) mod cache_files;
 pub(crate) mod checksum;
 pub(crate) mod chunks;
 pub(crate) mod copy;
@@ -41,6 +42,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
+use crate::engine::cache_files::CacheFiles;
 use crate::engine::reserve::Reserve;
 
 /// A keyspace of an engine. Each space is an independent ordered map from bytes to bytes.
@@ -399,6 +401,11 @@ pub trait Engine: Send + Sync {
 
     /// Returns the write buffer, if this engine has one.
     fn as_buffer(&self) -> Option<&dyn BufferControl>;
+
+    /// Returns the place for the store's cache files, if the engine has one. Only members' engines do.
+    fn cache_files(&self) -> Option<&dyn CacheFiles> {
+        None
+    }
 }
 
 /// The operations that exist only below the write buffer.

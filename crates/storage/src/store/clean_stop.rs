@@ -1,7 +1,7 @@
 //! A clean stop (an orderly shutdown) saves a marker that summarizes the store's contents. The marker lets
 //! the next start skip the verification of every record (stored entry).
 //!
-//! The Merkle tree itself is never saved. It is rebuilt from the digests of all records. The marker is
+//! Of the Merkle tree, only the sketch is saved (see `saved_sketch`). The rest is rebuilt from the digests of all records. The marker is
 //! trusted only if those digests add up to the root that the marker contains. This check detects lost, added
 //! and replaced records. The marker is durably removed before the reopened store accepts a write.
 
@@ -9,6 +9,7 @@ use merkle::RangeDigest;
 use model::{DigestKey, Hlc, KEY_BYTES_MAX};
 
 use super::conflicts::CONFLICTS_KEY;
+use super::seal::Sealer;
 use super::{EntryStats, GcCursor, Store, StoreError, TombstoneStats};
 use crate::engine::checksum;
 use crate::engine::{Batch, Engine, Space};
@@ -149,10 +150,17 @@ impl Store {
         self.flush_engine(last_seq)
     }
 
-    /// Shortens the next start, if the store has stopped cleanly. This is optional, so it comes last in a shutdown.
+    /// Shortens the next start and keeps the hints for it, if the store has stopped cleanly. This is optional, so it comes last in a shutdown.
     pub fn prepare_for_restart(&self) {
         let has_stopped_cleanly = self.ensure_not_stopped().is_ok() && self.lock().closed;
-        if let Some(buffer) = self.engine.as_buffer().filter(|_| has_stopped_cleanly) {
+        if !has_stopped_cleanly {
+            return;
+        }
+        self.hints().save(Sealer { root: self.root(), digest_key: &self.digest_key });
+        if let Err(error) = self.save_sketch() {
+            tracing::warn!(%error, "the sketch cannot be saved, so the next start will take longer");
+        }
+        if let Some(buffer) = self.engine.as_buffer() {
             buffer.prepare_for_restart();
         }
     }

@@ -24,9 +24,15 @@ impl Store {
     pub fn flush(&self) -> Result<Seq, StoreError> {
         let _flush_lock = self.flush_lock.lock();
         self.ensure_not_stopped()?;
+        let hints_end = self.hints().prepare_flush();
         let last_seq = self.last_seq();
         if self.durable_seq() < last_seq {
             self.flush_engine(last_seq)?;
+        }
+        if let Some(end) = hints_end {
+            // This counts as a flush, so that the node notices if the write hangs.
+            let _flush_guard = self.flush_observer.start_flush();
+            self.hints().write_durable(end);
         }
         Ok(last_seq)
     }

@@ -24,6 +24,8 @@
 //! | `open`, `open_report` | opening a store, and the report of what was found |
 //! | `scan` | full scans of an engine, including the parallel scan at startup |
 //! | `clean_stop` | the shutdown marker that lets the next start skip verification |
+//! | `saved_sketch`, `seal` | the sketch that a clean stop saves, and the proof that a saved file belongs to the store |
+//! | `hints` | the entries that absent members have missed |
 //! | `conflicts` | counting and locating the keys that have more than one value |
 //! | `flush`, `flusher` | flushing, and group commit |
 //! | `change_log`, `changes` | the log of changed keys, and access to it |
@@ -55,6 +57,7 @@ mod flush;
 pub(crate) mod flusher;
 mod gc;
 mod gc_bounds;
+pub(crate) mod hints;
 mod key_buffer;
 mod key_index;
 mod list;
@@ -67,8 +70,10 @@ mod reclaim;
 pub(crate) mod record;
 mod record_batch;
 mod replication_log;
+mod saved_sketch;
 mod scan;
 pub(crate) mod scrub;
+mod seal;
 mod snapshot;
 mod snapshot_page;
 mod token_filter;
@@ -205,6 +210,7 @@ pub struct Store {
     /// Unset until a follower connects.
     replication_log: OnceLock<SharedChangeLog>,
     edit_log: Mutex<EditLog>,
+    hints: hints::SharedHints,
     /// Counts the bytes written and replaced, for the scheduling of compactions.
     churn: ChurnCounters,
     peer_data_budget: budget::PeerBudget,

@@ -5,17 +5,20 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use merkle::TreeBuilder;
 use model::DigestKey;
 use parking_lot::Mutex;
 
 use super::clean_stop::{CLEAN_STOP_KEY, CleanStopMarker};
 use super::conflicts::ConflictCounts;
 use super::damage::{DataLoss, LossHandler, clear_damaged_pages, remove_damaged_records};
+use super::hints::SharedHints;
 use super::scan::{ScanMode, StartupScanResult, scan_all};
+use super::seal::Sealer;
 use super::token_filter::TokenFilter;
 use super::{
     AtomicGcBounds, GapStatus, GcBounds, GcCursor, Seq, Store, StoreError, StoreState, StripedWriteCounters,
-    key_index, record, txn,
+    key_index, record, saved_sketch, txn,
 };
 use crate::engine::checksum;
 use crate::engine::checksum::Checksum;
@@ -124,6 +127,9 @@ impl Store {
             verified = report.fully_verified,
             "the store is open"
         );
+        saved_sketch::remove(&*engine);
+        let sealer = Sealer { root: tree.root(), digest_key: &digest_key };
+        let hints = SharedHints::open(&*engine, (!report.fully_verified).then_some(sealer));
         let store = Store {
             engine,
             digest_key,
@@ -153,6 +159,7 @@ impl Store {
             change_log: Default::default(),
             replication_log: Default::default(),
             edit_log: Default::default(),
+            hints,
             churn: Default::default(),
             peer_data_budget: Default::default(),
             conflicts: Mutex::new(conflicts),
@@ -218,8 +225,11 @@ fn scan_records(
     if let Some(clean_stop) = CleanStopMarker::read(engine, digest_key) {
         let saved_conflicts = ConflictCounts::read(engine, clean_stop.root, digest_key);
         let mode = if saved_conflicts.is_some() { ScanMode::DigestsOnly } else { ScanMode::CountConflicts };
+        let count = clean_stop.root.count;
+        let tree_builder = saved_sketch::load(engine, Sealer { root: clean_stop.root, digest_key })
+            .unwrap_or_else(|| TreeBuilder::with_capacity(count));
         let scan_result =
-            scan_all(engine, digest_key, mode, clean_stop.root.count, &clean_stop.gc_cursor, progress);
+            scan_all(engine, digest_key, mode, count, tree_builder, &clean_stop.gc_cursor, progress);
         matches_clean_stop =
             scan_result.tree.root() == clean_stop.root && scan_result.report.damaged_count == 0;
         let key_index_intact = !engine.properties().may_lose_writes_out_of_order
@@ -234,7 +244,9 @@ fn scan_records(
         tracing::warn!("the store does not match its clean stop marker; verifying every record");
     }
     let (estimate, gc_cursor) = (estimate_entries(engine), GcCursor::up_to(gc_bounds.watermark));
-    let mut scan_result = scan_all(engine, digest_key, ScanMode::Verify, estimate, &gc_cursor, progress);
+    let tree_builder = TreeBuilder::with_capacity(estimate);
+    let mut scan_result =
+        scan_all(engine, digest_key, ScanMode::Verify, estimate, tree_builder, &gc_cursor, progress);
     // Damaged records already count as data loss, and would explain any checksum mismatch.
     if scan_result.report.damaged_count == 0 {
         match checksum::matches_checkpoint(engine, scan_result.checksum) {

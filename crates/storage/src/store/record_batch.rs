@@ -27,6 +27,8 @@ struct Totals {
     digest_sum: u128,
     newest: Hlc,
     oldest_tombstone: Option<Hlc>,
+    /// The oldest time at which an entry has a sibling, or at which its causal context ends.
+    oldest_write: Option<Hlc>,
     estimated_bytes: u64,
 }
 
@@ -75,6 +77,8 @@ impl RecordBatchBuilder<'_> {
         totals.digest_sum = totals.digest_sum.wrapping_add(digest);
         totals.newest = totals.newest.max(entry.context().max_timestamp());
         totals.oldest_tombstone = totals.oldest_tombstone.into_iter().chain(summary.times.gc_time).min();
+        let dots = entry.siblings().iter().map(|sibling| sibling.dot().hlc);
+        totals.oldest_write = dots.chain([entry.context().max_timestamp()]).chain(totals.oldest_write).min();
         totals.estimated_bytes += (key.as_bytes().len() + entry.estimated_size()) as u64;
         self.rows.push(BatchRow { token, summary, offsets: [start, record_start, self.bytes.len()] });
         if self.rows.len().is_multiple_of(ROWS_PER_YIELD) {
@@ -126,6 +130,12 @@ impl RecordBatch {
     #[must_use]
     pub fn has_tombstone_up_to(&self, time: Hlc) -> bool {
         self.totals.oldest_tombstone.is_some_and(|oldest| oldest <= time)
+    }
+
+    /// Returns whether the batch has a sibling, or an entry's whole context, at or below `time`.
+    #[must_use]
+    pub fn has_write_up_to(&self, time: Hlc) -> bool {
+        self.totals.oldest_write.is_some_and(|oldest| oldest <= time)
     }
 
     /// Returns the token and the key of the first and of the last entry.

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::thread;
 
-use merkle::Tree;
+use merkle::{Tree, TreeBuilder};
 use model::{DigestKey, Entry, Key};
 
 use super::conflicts::{ConflictCounts, has_conflict};
@@ -106,7 +106,7 @@ struct Scanner<'a> {
     read_failed: AtomicBool,
 }
 
-/// Scans all entries into a Merkle tree for `expected_count` of them. `gc_cursor` marks how far garbage collection has
+/// Scans all entries, about `expected_count` of them, into `tree_builder`. `gc_cursor` marks how far garbage collection has
 /// progressed. Tombstones that the cursor has passed are left out of the tree. Calls `progress` periodically
 /// with the number of entries read so far.
 pub(super) fn scan_all(
@@ -114,6 +114,7 @@ pub(super) fn scan_all(
     digest_key: &DigestKey,
     mode: ScanMode,
     expected_count: u64,
+    mut tree_builder: TreeBuilder,
     gc_cursor: &GcCursor,
     progress: &mut dyn FnMut(u64),
 ) -> StartupScanResult {
@@ -121,7 +122,7 @@ pub(super) fn scan_all(
     let (expected_fingerprints, stored_fingerprints) =
         (IndexFingerprints::default(), IndexFingerprints::default());
     let mut scan_result = StartupScanResult {
-        tree: Tree::with_capacity(expected_count),
+        tree: Tree::new(),
         tokens: BloomFilter::for_records(expected_count),
         checksum: 0,
         stats: EntryStats::default(),
@@ -136,6 +137,7 @@ pub(super) fn scan_all(
     let mut read_failure = None;
     let mut handle_message = |message| match message {
         ScanMessage::Entries(chunk) => {
+            tree_builder.add(&chunk.digests);
             scan_result.merge_chunk(&chunk);
             scan_result.damaged_records.extend(chunk.damaged_records);
             progress(scan_result.report.intact_record_count);
@@ -169,6 +171,7 @@ pub(super) fn scan_all(
             receiver.into_iter().for_each(handle_message);
         }),
     }
+    scan_result.tree = tree_builder.finish();
     scan_result.damaged_records.sort();
     scan_result
         .damaged_records
@@ -182,7 +185,6 @@ pub(super) fn scan_all(
 
 impl StartupScanResult {
     fn merge_chunk(&mut self, chunk: &ScanChunk) {
-        self.tree.update_many(chunk.digests.iter().map(|(token, digest)| (*token, None, Some(*digest))));
         self.checksum = self.checksum.wrapping_add(chunk.checksum);
         self.report.intact_record_count += chunk.tokens.len() as u64;
         chunk.tokens.iter().for_each(|token| self.tokens.add(*token));

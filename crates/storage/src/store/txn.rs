@@ -377,6 +377,7 @@ impl Store {
         self.append_to_change_log(&txn, write_count, seq);
         self.append_to_replication_log(&txn, write_count, seq);
         if !txn.is_gc {
+            self.hints().record(&batch);
             let dropped = self.drop_retained(txn.changes.iter().map(|change| change.key));
             self.append_unwritten_changes(state, dropped.iter());
         }
