@@ -38,6 +38,8 @@ impl Capabilities {
     pub const BATCHES: Self = Self(2048);
     /// The node can decode [`crate::wire::Frame::Zones`] and [`crate::wire::Frame::DownloadClaim`].
     pub const ZONES: Self = Self(4096);
+    /// The node can decode [`crate::wire::Frame::CatchingUp`] and [`crate::repair::session::SessionFrame::Handoff`].
+    pub const CATCH_UP: Self = Self(8192);
     /// Every capability of this version.
     pub const ALL: Self = Self(
         Self::MEMBER_GC.0
@@ -52,7 +54,8 @@ impl Capabilities {
             | Self::PATCHES.0
             | Self::LARGE_WINDOWS.0
             | Self::BATCHES.0
-            | Self::ZONES.0,
+            | Self::ZONES.0
+            | Self::CATCH_UP.0,
     );
 
     /// Creates a set from its wire encoding, ignoring the bits that this version does not know.

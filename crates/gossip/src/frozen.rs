@@ -189,6 +189,7 @@ fn session_frames() -> Vec<(&'static str, SessionFrame)> {
         Data "SessionFrame::Data with a frame hash" = SessionFrame::Data(pack_data(&data, ValueHashes::PerFrame).0),
         Data "SessionFrame::Data with records" = SessionFrame::Data(record_frame()),
         ResumeLoad "SessionFrame::ResumeLoad" = SessionFrame::ResumeLoad { first_token: 3 << 56 },
+        Handoff "SessionFrame::Handoff" = SessionFrame::Handoff,
         Chunk "SessionFrame::Chunk" =
             SessionFrame::Chunk { remaining: 70_000, bytes: Bytes::from_static(b"piece") },
         Credit "SessionFrame::Credit" = SessionFrame::Credit { offer_frames: 3, data_bytes: 1 << 20 },
@@ -325,6 +326,7 @@ fn frame_encoding_is_stable() {
         }),
         DownloadClaim "Frame::DownloadClaim" =
             Frame::DownloadClaim(crate::repair::DownloadClaim { bytes: 1, age_ms: 2 }),
+        CatchingUp "Frame::CatchingUp" = Frame::CatchingUp(true),
         BatchRequest "Frame::BatchRequest" = batch_frame(BatchItems::Writes(Vec::new())),
         BatchResponse "Frame::BatchResponse" =
             Frame::BatchResponse { request_id: 7, watermark: at(0), confirmed: vec![true, false] },

@@ -207,6 +207,15 @@ define_rules! {
     /// added before a cutoff time counts as removed. If the cutoff were the node's current time, a member
     /// that was added on the other side of a partition would count as removed.
     CollectRemovedMembers(H49) = "records of removed members are dropped only up to a cutoff before which every member knows all additions",
+    /// A *hint* is an earlier state of an entry, which a member has kept for an absent peer. The value may since have been
+    /// deleted, and its tombstone purged, so merging it would resurrect it.
+    FilterHints(H50) = "hints pass the same filter as rumors",
+    /// A node that is behind would take a hint's old sibling, which it merely lacks, for one that was replaced. It would
+    /// store the hint's context without that sibling, and thereby delete the sibling everywhere.
+    HandoffOnlyIfUpToDate(H51) = "hints are sent only if neither side is behind",
+    /// Hints may be lost. If their delivery counted as being in sync, the receiver would claim deletes that it lacks, and
+    /// would keep values whose tombstones the others then collect.
+    HandoffProvesNothing(H52) = "a session that delivers hints never verifies that the sides are in sync",
     /// A restored or cloned member would otherwise continue a stale total, and replace its own later increments.
     ContributionPerIncarnation(T1) = "a counter's contribution belongs to one incarnation, not to a member",
     /// An import assigns new dots, so importing a counter at two members would otherwise count it twice.

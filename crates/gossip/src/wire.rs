@@ -108,6 +108,8 @@ pub enum Frame {
     },
     Zones(ZoneAnnouncement),
     DownloadClaim(DownloadClaim),
+    /// Whether the sender has returned and may still lack newer data. See [`crate::core::CatchUpStatus`].
+    CatchingUp(bool),
 }
 
 /// Whether a frame may change places with others in the send queue.
@@ -147,6 +149,7 @@ impl Frame {
             | Self::TypeSupportRequest(_)
             | Self::TypeSupportResponse { .. }
             | Self::FleetSummary(_)
+            | Self::CatchingUp(_)
             | Self::Roster(_) => Precedence::Ordinary,
             Self::Membership(_)
             | Self::MembershipVersions { .. }
@@ -175,6 +178,7 @@ impl Frame {
             _ if self.has_extended_siblings() => Capabilities::TYPES,
             Self::TypeSupportRequest(_) | Self::TypeSupportResponse { .. } => Capabilities::TYPES,
             Self::Session { body: SessionFrame::ResumeLoad { .. }, .. } => Capabilities::BULK_LOAD,
+            Self::Session { body: SessionFrame::Handoff, .. } | Self::CatchingUp(_) => Capabilities::CATCH_UP,
             // Every peer that speaks `WIRE_VERSION` can decode these frames.
             Self::Membership(_)
             | Self::Rumor(_)

@@ -75,6 +75,10 @@ impl Core {
             | Frame::Zones(_)
             | Frame::History(_) => {}
             Frame::DownloadClaim(claim) => self.sessions(env).handle_download_claim(from, claim),
+            Frame::CatchingUp(is_catching_up) => {
+                self.catch_up.handle_announcement(from, is_catching_up, env.now.mono);
+                self.node.status_dirty = true;
+            }
             Frame::MembershipUpdate(update) => {
                 if self.peers.handle_membership_update(&update, &mut self.node, env) {
                     self.poll_membership_updates(env);
@@ -131,7 +135,12 @@ impl Core {
     /// set if the stored entry changed.
     pub(super) fn handle_stored(&mut self, op: u64, changed: &[bool], env: Env<'_>) {
         match self.node.take_op(op) {
-            Some(PendingOp::Session(id)) => self.sessions(env).handle_session_entries_stored(id),
+            Some(PendingOp::Session(id)) => {
+                if let Some(session) = self.repair.session(id).filter(|_| changed.contains(&true)) {
+                    self.catch_up.handle_new_data(session.peer());
+                }
+                self.sessions(env).handle_session_entries_stored(id);
+            }
             Some(PendingOp::Rumor { from, batch, wants_response, informed_members, keys }) => {
                 self.rumors.handle_stored_rumor(
                     StoredRumor { from, batch, wants_response, informed_members, keys },

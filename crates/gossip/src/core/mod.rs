@@ -30,6 +30,8 @@
 //! | `leaving` | `LeaveState` | leaving the cluster |
 //! | `unreplicated` | `UnreplicatedScan` | after a removal, saving values that only this node may have |
 //! | `gc` | `GarbageCollector` | publishing, the GC bounds, purging tombstones, and detecting restores |
+//! | `catch_up` | `CatchUp` | whether this member has returned and still lacks newer data |
+//! | `absences` | `Absences` | the peers for which the store records hints |
 //! | `rumors` | `Rumors` | sending and receiving rumors |
 //! | `patches` | `PatchSender` | choosing the changes that rumors and quorum writes send in place of entries |
 //! | `quorum` | `QuorumCoordinator`, `BatchCoordinator`, `RangeRequests` | quorum reads and writes, and range queries |
@@ -49,7 +51,9 @@
 //! | `zones` | exchanging zones, and choosing near peers |
 //! | `status` | the status snapshot and resource usage |
 
+mod absences;
 mod auto_eviction;
+mod catch_up;
 mod dispatch;
 mod event;
 mod eviction;
@@ -78,8 +82,8 @@ pub use event::{
 pub use eviction::{EvictError, EvictionResult};
 pub use leaving::{LeaveError, LeavingStatus};
 pub use status::{
-    GcStatus, LastExchange, MajorityRepairStatus, MemberStatus, RemovedStatus, ResourceUsage, ServingState,
-    SessionStatus, Status, WaitsWhy,
+    CatchUpStatus, GcStatus, LastExchange, MajorityRepairStatus, MemberStatus, RemovedStatus, ResourceUsage,
+    ServingState, SessionStatus, Status, WaitsWhy,
 };
 pub use unreplicated::ReplicatedBound;
 
@@ -91,7 +95,9 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use storage::{Seq, Store};
 
+use self::absences::Absences;
 use self::auto_eviction::AutoEviction;
+use self::catch_up::CatchUp;
 use self::eviction::Evictions;
 use self::expiry_support::ExpirySupport;
 use self::gc::GarbageCollector;
@@ -155,6 +161,8 @@ pub struct CoreConfig {
     pub membership_broadcast_peers_max: usize,
     /// How long a member may be down before this node evicts it. `None` leaves that to an operator.
     pub evict_after: Option<Duration>,
+    /// How long a member that has started is not ready while it catches up. See [`CatchUpStatus`].
+    pub catch_up_wait: Duration,
     /// Whether the store is deleted after this node was removed. The node then quarantines every value that not
     /// all members are known to have, because the one member that has a copy may have lost its disk.
     pub deletes_store_after_removal: bool,
@@ -177,6 +185,7 @@ impl Default for CoreConfig {
             membership_gc_threshold: IDS_MAX / 4 * 3,
             membership_broadcast_peers_max: 16,
             evict_after: None,
+            catch_up_wait: Duration::from_secs(300),
             deletes_store_after_removal: false,
             wire_versions: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
             rules: Rules::default(),
@@ -248,6 +257,8 @@ pub struct Core {
     unreplicated_scan: UnreplicatedScan,
     gc: GarbageCollector,
     repair: RepairScheduler,
+    catch_up: CatchUp,
+    absences: Absences,
     type_support: TypeSupport,
     expiry_support: ExpirySupport,
     /// The first timestamp of this incarnation.
@@ -294,6 +305,8 @@ impl Core {
             unreplicated_scan: UnreplicatedScan::default(),
             gc: GarbageCollector::new(&node.meta.membership, env.now.mono),
             repair,
+            catch_up: CatchUp::new(should_wait_for_peer, &node, env.now.mono),
+            absences: Absences::new(&node, env),
             type_support: TypeSupport::default(),
             expiry_support: ExpirySupport::default(),
             started_at: contact.stamp,

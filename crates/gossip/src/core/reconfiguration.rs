@@ -112,6 +112,8 @@ impl Core {
                 tracing::info!(member = %previous.display_name(peer), "removed from the roster");
                 self.sessions(env).end_session_with_peer(peer);
                 self.gc.resend_all_publications(peer);
+                self.catch_up.remove_peer(peer);
+                self.absences.forget(peer, env);
                 self.peers.remove_peer(peer, &mut self.node, &mut self.repair, env);
             }
         }
@@ -148,6 +150,7 @@ impl Core {
             let change = self.peers.refresh_own_contact_record(&mut self.node, env);
             self.handle_optional_membership_change(change, env);
             self.peers.retry_down_members(&mut self.node, env);
+            self.absences.poll(&self.peers, env);
         }
     }
 
@@ -162,6 +165,10 @@ impl Core {
             self.gc.handle_liveness_change();
             // The peer may have been up only between two of the periodic checks.
             self.auto_eviction.restart_downtime(peer);
+            match state {
+                LivenessState::Alive => self.absences.record_return(peer, env),
+                _ => self.absences.record_absence(peer, &self.node, env),
+            }
             let Some(peer_down) =
                 self.peers.handle_liveness_change(peer, state, &mut self.node, &mut self.repair, env)
             else {
@@ -169,6 +176,7 @@ impl Core {
             };
             self.sessions(env).end_session_with_peer(peer);
             self.repair.cancel_request(peer);
+            self.catch_up.handle_peer_down(peer, &self.node, &self.peers);
             if peer_down.should_disconnect {
                 self.node.emit(Action::Disconnect { peer, permanent: false });
             }
@@ -182,6 +190,7 @@ impl Core {
         address: Option<String>,
         env: Env<'_>,
     ) {
+        let is_outbound = address.is_none();
         if !self.peers.accept_connection(peer, incarnation, address, &mut self.node, env) {
             return;
         }
@@ -195,10 +204,15 @@ impl Core {
             // Sending opens an outbound connection, which shows whether the peer is reachable from here.
             self.peers.ensure_membership_sent(peer, &mut self.node);
         }
+        self.catch_up.handle_connected(peer, is_outbound, &mut self.node, &mut self.repair, env.now.mono);
+        if is_outbound {
+            self.absences.record_return(peer, env);
+        }
     }
 
     pub(super) fn handle_disconnected(&mut self, peer: NodeId, is_outbound: bool, env: Env<'_>) {
         self.peers.record_disconnect(peer, is_outbound, env);
+        self.absences.record_absence(peer, &self.node, env);
         self.gc.resend_all_publications(peer);
         self.repair.reset_session_interval(env.now.mono, &mut self.node.rng);
         self.sessions(env).end_session_with_peer(peer);
@@ -215,6 +229,7 @@ impl Core {
         }
         self.gc.resend_all_publications(peer);
         self.gc.record_incarnation(peer, env.now.mono);
+        self.catch_up.handle_peer_start(peer);
         self.peers.reset_peer(peer, incarnation, &mut self.node, &mut self.repair, env);
     }
 

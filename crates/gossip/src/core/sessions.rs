@@ -13,7 +13,9 @@ use crate::capabilities::Capabilities;
 use crate::liveness::Liveness;
 use crate::membership::{Membership, MembershipVersion};
 use crate::meta::Meta;
-use crate::repair::session::{LoadInput, RepairStep, Session, SessionFrame, SessionId, StabilityInfo};
+use crate::repair::session::{
+    LoadInput, RepairStep, Session, SessionFrame, SessionId, SessionOutcome, StabilityInfo,
+};
 use crate::repair::{DownloadClaim, RepairScheduler, SessionHost, SessionRunner};
 use crate::rules::Rules;
 use crate::stability::SummaryVector;
@@ -110,6 +112,9 @@ impl SessionHost for CoreHost<'_> {
     }
 
     fn send_frame(&mut self, peer: NodeId, id: SessionId, frame: SessionFrame, required_seq: Seq) {
+        if matches!(frame, SessionFrame::Open(_) | SessionFrame::Opened(_)) {
+            self.core.catch_up.announce_to(peer, &mut self.core.node);
+        }
         self.core.node.send_when_durable(peer, Frame::Session { id, body: frame }, required_seq);
     }
 
@@ -217,7 +222,11 @@ impl SessionHost for CoreHost<'_> {
         self.core.peers.record_root(peer, is_behind, root, &mut self.core.node);
     }
 
-    fn record_session_end(&mut self, session: &Session) {
+    fn record_session_end(&mut self, session: &Session, outcome: &SessionOutcome) {
+        self.core.catch_up.handle_session_end(session, outcome, &mut self.core.repair, self.env.now.mono);
+        if matches!(outcome, SessionOutcome::Identical) {
+            self.core.absences.forget(session.peer(), self.env);
+        }
         self.core.node.status_dirty = true;
         // An obsolete sibling is a value that was replaced or deleted long ago, and was therefore rejected.
         self.core.node.counters.resurrections_blocked += session.counters().obsolete_siblings;

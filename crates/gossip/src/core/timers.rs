@@ -42,6 +42,8 @@ pub(super) enum Timer {
     Leave,
     /// An anti-entropy session starts, resumes or times out.
     Sessions,
+    /// This node starts or finishes catching up, or stops waiting for that.
+    CatchUp,
     /// The store updates its ordered key index. It defers these updates during a repair.
     Maintenance,
     /// Quorum requests are retried or time out.
@@ -63,7 +65,7 @@ struct TimerEntry {
 
 impl Timer {
     /// All timers, in the order in which they are polled.
-    const ALL: [Self; 17] = [
+    const ALL: [Self; 18] = [
         Self::StartupWait,
         Self::Liveness,
         Self::RetryDownMembers,
@@ -76,6 +78,7 @@ impl Timer {
         Self::UnreplicatedScan,
         Self::Leave,
         Self::Sessions,
+        Self::CatchUp,
         Self::Maintenance,
         Self::Quorums,
         Self::Rumors,
@@ -133,6 +136,10 @@ impl Timer {
             Self::Sessions => TimerEntry {
                 deadline: |core| core.repair.next_deadline(core.can_start_sessions()),
                 poll: |core, env| core.sessions(env).poll_sessions(),
+            },
+            Self::CatchUp => TimerEntry {
+                deadline: |core| core.catch_up.next_deadline().filter(|_| !core.node.stopping),
+                poll: |core, env| core.catch_up.poll(&mut core.node, &core.peers, &core.repair, env.now.mono),
             },
             Self::Maintenance => TimerEntry {
                 deadline: |core| core.node.timers.get(Self::Maintenance),
@@ -232,7 +239,7 @@ impl Core {
     }
 
     fn poll_status(&mut self, env: Env<'_>) {
-        if self.status_timer.poll(env.now.mono, &mut self.node, &self.peers) {
+        if self.status_timer.poll(env.now.mono, self.catch_up.is_waiting(), &mut self.node, &self.peers) {
             let convergence = self.gc.build_convergence_report(&mut self.node, &self.repair, env);
             let status = Box::new(self.build_status(convergence, env.now.mono));
             self.node.emit(Action::UpdateStatus(status));

@@ -37,6 +37,8 @@ pub struct SessionConfig {
     pub open_sessions_max: usize,
     /// The maximum number of sessions that repair differences concurrently.
     pub concurrent_repairs_max: usize,
+    /// The number of keys from which hints are worth a session of their own. A diff finds fewer keys in less time.
+    pub hints_min: u64,
 }
 
 impl Default for SessionConfig {
@@ -51,6 +53,7 @@ impl Default for SessionConfig {
             diff_preference: MethodPreference::Auto,
             open_sessions_max: 8,
             concurrent_repairs_max: 4,
+            hints_min: 256,
         }
     }
 }

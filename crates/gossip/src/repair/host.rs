@@ -8,7 +8,9 @@ use rand::rngs::StdRng;
 use storage::{GcBounds, Seq};
 
 use super::scheduler::{DownloadClaim, RepairScheduler};
-use super::session::{LoadInput, RepairStep, Session, SessionFrame, SessionId, StabilityInfo};
+use super::session::{
+    LoadInput, RepairStep, Session, SessionFrame, SessionId, SessionOutcome, StabilityInfo,
+};
 use crate::capabilities::Capabilities;
 use crate::liveness::Liveness;
 use crate::membership::{Membership, MembershipVersion};
@@ -126,5 +128,5 @@ pub trait SessionHost {
     fn record_progress(&mut self);
     /// Records the Merkle root that `peer` has reported, and whether that peer is behind.
     fn record_root(&mut self, peer: NodeId, is_behind: bool, root: RangeDigest);
-    fn record_session_end(&mut self, session: &Session);
+    fn record_session_end(&mut self, session: &Session, outcome: &SessionOutcome);
 }

@@ -45,6 +45,19 @@ pub enum ServingState {
     Stopping,
 }
 
+/// Describes a member that is *catching up*: it has returned from a restart or a partition, and a peer that it reaches
+/// may have newer data. The member serves all requests meanwhile, but its local reads may be stale.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CatchUpStatus {
+    /// The start of the catch-up, as a [`crate::clock::Now::mono`] value.
+    pub since: Duration,
+    /// Whether the member has just started, and must not report that it is ready. This lasts at most
+    /// [`crate::core::CoreConfig::catch_up_wait`], and only a start sets it.
+    pub is_waiting: bool,
+    /// The peers that may have newer data. The list is empty while a member that has started has reached none.
+    pub sources: Vec<NodeId>,
+}
+
 /// A running session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionStatus {
@@ -72,6 +85,8 @@ pub struct MemberStatus {
     pub connection_only_since: Option<Duration>,
     /// Whether the member is leaving.
     pub leaving: bool,
+    /// Whether the member has announced that it is catching up.
+    pub is_catching_up: bool,
     /// When the member was admitted, in Unix milliseconds on the admitting member's clock.
     pub joined_ms: Option<u64>,
     /// The start of the member's last known incarnation (run), in Unix milliseconds on its own clock.
@@ -170,6 +185,8 @@ pub struct Status {
     pub members_without_types: Vec<String>,
     /// Whether this node serves client requests.
     pub serving: ServingState,
+    /// Set while this node is catching up.
+    pub catch_up: Option<CatchUpStatus>,
     /// Whether this node, as far as it knows, still has all data that it ever acknowledged. False while the
     /// node is behind or is still recovering lost records.
     pub has_complete_data: bool,

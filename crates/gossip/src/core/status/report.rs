@@ -83,6 +83,7 @@ impl Core {
                 .map(|member| member.name.clone())
                 .collect(),
             serving: self.node.serving_state(),
+            catch_up: self.catch_up.status(),
             membership_version: self.node.meta.membership.member_set_hash(),
             repairs: self.session_reports(&members, now),
             members,
@@ -173,6 +174,7 @@ impl Core {
             // Set if the member's connection works but its heartbeats do not arrive.
             connection_only_since: self.peers.liveness().connection_only_since(id),
             leaving: self.node.meta.membership.is_leaving(id),
+            is_catching_up: self.catch_up.is_catching_up(id, &self.node),
             joined_ms: self.node.meta.membership.addition(id).map(|add| add.added_at.millis()),
             started_ms: contact.map(|contact| contact.stamp.millis()),
             gossip: contact.map(|contact| contact.gossip.clone()),

@@ -23,6 +23,7 @@ const STATUS_INTERVAL_BASE_MEMBERS: u32 = 256;
 #[derive(Debug, PartialEq)]
 struct RequestState {
     serving: ServingState,
+    is_waiting_to_catch_up: bool,
     has_complete_data: bool,
     membership_version: MembershipVersion,
 }
@@ -46,9 +47,16 @@ impl StatusTimer {
     }
 
     /// Returns whether a status update is due, and if so restarts the timer.
-    pub(in crate::core) fn poll(&mut self, now: Duration, node: &mut LocalNode, peers: &Peers) -> bool {
+    pub(in crate::core) fn poll(
+        &mut self,
+        now: Duration,
+        is_waiting_to_catch_up: bool,
+        node: &mut LocalNode,
+        peers: &Peers,
+    ) -> bool {
         let request_state = RequestState {
             serving: node.serving_state(),
+            is_waiting_to_catch_up,
             has_complete_data: node.has_complete_data(),
             membership_version: node.membership_version,
         };

@@ -38,7 +38,7 @@ impl<H: SessionHost> SessionRunner<'_, H> {
         let Some(session) = self.host.scheduler_mut().remove(id, self.now.mono) else { return };
         session.release_snapshot(self.store);
         let outcome = &self.host.scheduler_mut().check_progress(&session, outcome);
-        self.host.record_session_end(&session);
+        self.host.record_session_end(&session, outcome);
         let peer = session.peer();
         // Resend this session's publications, unless the outcome shows that the peer received them.
         if !matches!(
@@ -108,8 +108,8 @@ impl<H: SessionHost> SessionRunner<'_, H> {
                 }
                 self.handle_verified_in_sync(session);
             }
-            // The session covered only some of the differing keys, because they were too many or because it
-            // resumed a bulk transfer. The scheduler starts another session immediately.
+            // The session covered only some of the differing keys, because they were too many, because it
+            // resumed a bulk transfer, or because it delivered hints. The scheduler starts another session immediately.
             SessionOutcome::Partial => {
                 tracing::info!(peer = %self.host.meta().membership.display_name(peer), named = counters.differing_keys, sent = counters.entries_sent, received = counters.entries_received, ms = elapsed_ms, "repaired in part, going on");
             }

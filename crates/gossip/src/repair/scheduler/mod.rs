@@ -86,6 +86,8 @@ const BYTES_PER_SEC_MIN: u64 = 2_000;
 /// The maximum number of sent bytes that the timeouts assume to be in transit. A receiver sends flow-control
 /// credit at least once per this many bytes.
 const UNACKNOWLEDGED_BYTES_MAX: u64 = 1 << 20;
+/// An upload of this size has needed more than the initial credit, and thus a response from the peer.
+const LONG_UPLOAD_BYTES: u64 = 2 << 20;
 /// How long a session runs before it can be preempted.
 const TIME_SLICE: Duration = Duration::from_secs(10);
 
@@ -216,6 +218,14 @@ impl RepairScheduler {
         self.slots.get(&id).is_some_and(|slot| slot.throughput.is_upload() && !slot.throughput.is_fast())
     }
 
+    /// Returns whether this node has sent so much to `peer` in their session that the peer's own data, if it had
+    /// any to send, has started to arrive.
+    pub fn is_long_upload_to(&self, peer: NodeId) -> bool {
+        (self.slots.values()).any(|slot| {
+            slot.session.peer() == peer && slot.throughput.entry_bytes_sent() >= LONG_UPLOAD_BYTES
+        })
+    }
+
     fn repairs(&self) -> impl Iterator<Item = &SessionSlot> + Clone {
         self.slots.values().filter(|slot| !slot.session.has_only_compared_roots())
     }
@@ -257,7 +267,9 @@ impl RepairScheduler {
 
     /// Returns the optional features for a repair with `peer`.
     pub fn transfer_options(&self, peer: NodeId, capabilities: Capabilities) -> TransferOptions {
-        self.transfer_policy.options(peer, capabilities)
+        let options = self.transfer_policy.options(peer, capabilities);
+        let may_send_hints = options.sends_records && capabilities.contains(Capabilities::CATCH_UP);
+        TransferOptions { hints_min: may_send_hints.then_some(self.config.hints_min), ..options }
     }
 
     /// Returns the counters and reports of ended sessions.

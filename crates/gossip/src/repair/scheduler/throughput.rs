@@ -115,6 +115,10 @@ impl Throughput {
             > self.entry_bytes_sent.max(TRANSFER_BYTES_MIN)
     }
 
+    pub fn entry_bytes_sent(&self) -> u64 {
+        self.entry_bytes_sent
+    }
+
     /// Returns whether most of the data flows to the peer.
     pub fn is_upload(&self) -> bool {
         self.entry_bytes_sent > self.entry_bytes_received.max(TRANSFER_BYTES_MIN)

@@ -87,6 +87,9 @@ pub enum SessionFrame {
     /// Replaces the diff with a bulk transfer of the tokens from `first_token` on, of which the sender has almost
     /// none. The sender sends this in place of its first diff message.
     ResumeLoad { first_token: u64 },
+    /// Replaces the diff with the delivery of hints. A side that has hints sends this as its first frame of the
+    /// repair, and the other side responds with the same frame.
+    Handoff,
 }
 
 impl SessionFrame {

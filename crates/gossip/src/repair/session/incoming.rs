@@ -3,12 +3,12 @@
 //! already stores.
 
 use bytes::Bytes;
-use model::{Entry, Key, stored};
+use model::{Entry, Hlc, Key, stored};
 use storage::Store;
 
 use super::SessionError;
 use super::exchange::ReceivedDelta;
-use crate::stability::{MergeDecision, MergeFilter, MergeMode, split_siblings};
+use crate::stability::{MergeDecision, MergeFilter, MergeMode, filter_rumor, needs_repair, split_siblings};
 
 /// Resolves received deltas against the store, and reassembles chunked frames.
 #[derive(Debug, Default)]
@@ -71,6 +71,31 @@ impl DeltaReceiver {
                     tracing::warn!(%key, %error, "skipping an entry whose delta cannot be applied");
                     self.invalid_deltas += 1;
                 }
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Returns the parts of hints that may be merged. A hint can be much older than its session, so it passes the
+    /// filter for rumors (`Rule::FilterHints`).
+    pub fn filter_hints(
+        &mut self,
+        hints: Vec<(Key, Entry)>,
+        watermark: Hlc,
+        store: &Store,
+    ) -> Result<Vec<(Key, Entry)>, SessionError> {
+        let mut entries = Vec::with_capacity(hints.len());
+        for (key, entry) in hints {
+            if needs_repair(&entry, watermark, || store.get(&key)).map_err(SessionError::Store)? {
+                continue;
+            }
+            let filtered = filter_rumor(entry, watermark, || store.get(&key)).map_err(SessionError::Store)?;
+            self.obsolete_siblings += filtered.obsolete_siblings as u64;
+            if !store.admit_from_peer(&key, &filtered.entry) {
+                self.disk_full_keys += 1;
+                self.unmerged_keys += 1;
+            } else if !filtered.entry.is_blank() {
+                entries.push((key, filtered.entry));
             }
         }
         Ok(entries)

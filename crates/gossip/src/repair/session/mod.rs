@@ -11,6 +11,7 @@
 //! *  Diff      The messages of the diff, until both sides know which keys or token ranges differ.
 //! O  ResumeLoad
 //!              Replaces the diff if a bulk transfer was interrupted. It names the token at which to continue.
+//! *  Handoff   Replaces the diff, the offers and the requests if a side has hints for the other.
 //! O  Offers    The differing keys, each with a summary of the offerer's entry.
 //! Q  Requests  The offered keys for which the requester lacks data.
 //! *  Data      The data that the other side lacks, in both directions concurrently.
@@ -34,7 +35,7 @@
 //! | `repair` | The part of that state machine that runs if the roots differ |
 //! | `steps` | The queue that runs a repair outside the protocol's thread |
 //! | `bulk` | The choice of a bulk transfer, which replaces the diff |
-//! | `exchange` | The phase after the diff: offers, requests and data |
+//! | `exchange` | The phase after the diff: offers, requests and data, or the handoff of hints |
 //! | `packed` | The encoding of offers, requests and data |
 //! | `flow` | Credit-based flow control |
 //! | `incoming` | The conversion of received deltas (partial entries) into entries |
@@ -98,6 +99,8 @@ pub struct TransferOptions {
     pub sends_extended: bool,
     /// Whether a sibling is sent in full if the peer lacks only its TTL update (`Rule::DeltaCarriesTtlUpdate`).
     pub sends_ttl_updates: bool,
+    /// The number of keys from which this side sends its hints, or `None` if the peer cannot receive any.
+    pub hints_min: Option<u64>,
 }
 
 impl TransferOptions {
@@ -108,6 +111,7 @@ impl TransferOptions {
         may_resume_load: true,
         sends_extended: true,
         sends_ttl_updates: true,
+        hints_min: Some(1),
     };
 }
 

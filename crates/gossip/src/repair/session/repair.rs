@@ -16,8 +16,8 @@ use storage::{Seq, SnapshotId, Store, StoreSnapshot};
 
 use super::bulk;
 use super::exchange::{
-    DIFF_ENTRIES_MAX, Exchange, ExchangeEnv, ExchangePoll, LocalEntries, Offerer, ReceivedDelta, Requester,
-    UnitScan,
+    DIFF_ENTRIES_MAX, Exchange, ExchangeEnv, ExchangePoll, Handoff, LocalEntries, Offerer, ReceivedDelta,
+    Requester, UnitScan,
 };
 use super::flow::{FlowControl, RepairBudget};
 use super::frames::{CloseFrame, SessionFrame};
@@ -55,7 +55,7 @@ struct PeerDone {
 
 /// What the open handshake has determined about a repair.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RepairParams {
+pub struct RepairParams {
     pub peer: NodeId,
     pub is_initiator: bool,
     pub options: TransferOptions,
@@ -137,6 +137,7 @@ pub(super) struct Repair {
     method: Option<(RepairMethod, String, u64)>,
     /// Whether this side has sent [`SessionFrame::ResumeLoad`].
     is_resumed_load: bool,
+    has_received_frames: bool,
 }
 
 impl Repair {
@@ -159,6 +160,7 @@ impl Repair {
             counters: SessionCounters { diff_attempts: 1, ..SessionCounters::default() },
             method: None,
             is_resumed_load: false,
+            has_received_frames: false,
         }
     }
 
@@ -227,13 +229,16 @@ impl Repair {
     }
 }
 
-// The start of a repair, and the diff. If one side is nearly empty, a bulk transfer replaces the diff.
+// The start of a repair, and the diff. A bulk transfer or a handoff may replace the diff.
 impl Repair {
     fn start(&mut self, env: RepairEnv<'_>) -> Result<Vec<SessionAction>, SessionError> {
         let RepairParams { local_tree, remote_tree, snapshot_id, options, .. } = self.params;
         let (local_count, remote_count) = (local_tree.root.count, remote_tree.root.count);
         if bulk::is_worthwhile(local_count.min(remote_count), local_count.max(remote_count)) {
             return self.start_bulk_transfer(0, env);
+        }
+        if let Some(handoff) = Handoff::with_hints(&self.params, env.store) {
+            return self.start_handoff(handoff, env);
         }
         let snapshot = env.store.snapshot(snapshot_id);
         let missing_tail = options.may_resume_load.then(|| bulk::find_missing_tail(&snapshot, remote_count));
@@ -285,6 +290,24 @@ impl Repair {
             Exchange::Requester(Box::new(Requester::new(local_entries, local_root, expects_offers)))
         });
         self.poll_exchange(env)
+    }
+
+    fn start_handoff(
+        &mut self,
+        handoff: Handoff,
+        env: RepairEnv<'_>,
+    ) -> Result<Vec<SessionAction>, SessionError> {
+        let estimate = handoff
+            .remaining_entries()
+            .unwrap_or_else(|| self.params.local_tree.estimate_diff(&self.params.remote_tree));
+        let reason = "one side has kept hints of what the other has missed, and sends them in order";
+        self.method = Some((RepairMethod::Bulk, reason.into(), estimate));
+        self.is_resumed_load = false;
+        self.phase = Phase::Exchanging(Exchange::Handoff(Box::new(handoff)));
+        env.store.release_snapshot(self.params.snapshot_id);
+        let mut actions = self.build_send_actions(vec![SessionFrame::Handoff]);
+        actions.extend(self.poll_exchange(env)?);
+        Ok(actions)
     }
 
     fn handle_resume_load(
@@ -444,8 +467,18 @@ impl Repair {
         frame: SessionFrame,
         env: RepairEnv<'_>,
     ) -> Result<Vec<SessionAction>, SessionError> {
+        let is_first_frame = !std::mem::replace(&mut self.has_received_frames, true);
+        if let Phase::Exchanging(Exchange::Handoff(handoff)) = &mut self.phase
+            && !handoff.has_peer_joined
+        {
+            return handoff.handle_early_frame(&frame).map(|()| Vec::new());
+        }
         let frame_data_bytes = frame.data_bytes();
         match frame {
+            SessionFrame::Handoff if is_first_frame && Handoff::is_allowed(&self.params) => {
+                self.start_handoff(Handoff::for_receiver(&self.params), env)
+            }
+            SessionFrame::Handoff => Err(SessionError::Protocol("unexpected handoff")),
             SessionFrame::Open(_) => Err(SessionError::Protocol("duplicate open request")),
             SessionFrame::Opened(_) => Err(SessionError::Protocol("unexpected open response")),
             SessionFrame::Abort(_) => Err(SessionError::Protocol("abort queued for a repair step")),
@@ -518,6 +551,9 @@ impl Repair {
         }
         let items = match RecordFrame::unpack(&data, env.store).map_err(SessionError::Unpack)? {
             None => unpack_data(data),
+            Some(frame) if matches!(exchange, Exchange::Handoff(_)) => {
+                return self.load_hints(frame, credit_bytes, env);
+            }
             Some(frame) => {
                 let admit = || {
                     self.params.merge_filter.accepts_all(&frame.batch)
@@ -553,7 +589,7 @@ impl Repair {
         Ok(actions)
     }
 
-    /// Loads a whole record frame. The snapshot has none of its keys, so they have no orphans.
+    /// Loads a whole record frame. Its keys have no orphans, because the snapshot lacks them or this node is not behind.
     fn load_records(
         &mut self,
         frame: RecordFrame,
@@ -565,6 +601,30 @@ impl Repair {
         self.counters.ideal_bytes += frame.payload_bytes as u64;
         self.pending_merge_sizes.push_back(credit_bytes);
         let mut actions = vec![SessionAction::Load(LoadInput::Records(frame.batch))];
+        actions.extend(self.poll_exchange(env)?);
+        Ok(actions)
+    }
+
+    fn load_hints(
+        &mut self,
+        frame: RecordFrame,
+        credit_bytes: u64,
+        env: RepairEnv<'_>,
+    ) -> Result<Vec<SessionAction>, SessionError> {
+        let watermark = self.params.merge_filter.watermark;
+        let needs_filter =
+            frame.batch.has_write_up_to(watermark) && self.params.rules.is_enabled(Rule::FilterHints);
+        if !needs_filter && env.store.admit_batch_from_peer(&frame.batch) {
+            return self.load_records(frame, credit_bytes, env);
+        }
+        let entries = self.delta_receiver.filter_hints(frame.batch.to_entries(), watermark, env.store)?;
+        self.counters.differing_keys += frame.batch.len() as u64;
+        self.counters.entries_received += entries.len() as u64;
+        self.counters.ideal_bytes += frame.payload_bytes as u64;
+        self.counters.obsolete_siblings = self.delta_receiver.obsolete_siblings;
+        self.counters.disk_full_keys = self.delta_receiver.disk_full_keys;
+        self.pending_merge_sizes.push_back(credit_bytes);
+        let mut actions = vec![SessionAction::Load(LoadInput::Entries(entries))];
         actions.extend(self.poll_exchange(env)?);
         Ok(actions)
     }

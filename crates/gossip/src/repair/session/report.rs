@@ -92,6 +92,7 @@ impl SessionReporter {
             SessionFrame::Open(_)
             | SessionFrame::Opened(_)
             | SessionFrame::Diff(_)
+            | SessionFrame::Handoff
             | SessionFrame::ResumeLoad { .. } => {
                 report.bytes_find += bytes;
                 if self.last_diff_direction.replace(direction) != Some(direction) {

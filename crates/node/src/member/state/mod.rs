@@ -282,6 +282,7 @@ pub fn initial_status(meta: &Meta) -> Status {
         members_without_types: Vec::new(),
         // `Behind` means that the node may lack data, so it answers 503.
         serving: ServingState::Behind,
+        catch_up: None,
         membership_version: meta.membership.member_set_hash(),
         members: Vec::new(),
         last_exchange: gossip::core::LastExchange::default(),

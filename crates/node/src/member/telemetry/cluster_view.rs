@@ -249,6 +249,7 @@ mod tests {
             state: api::Liveness::Alive,
             connection_only_since: None,
             leaving: false,
+            is_catching_up: false,
             joined_ms: Some(NOW - 7_000_000 - id),
             started_ms: Some(NOW - 5_000_000 - id),
             gossip: None,

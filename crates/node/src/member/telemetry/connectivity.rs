@@ -236,6 +236,7 @@ mod tests {
             state,
             connection_only_since: None,
             leaving: false,
+            is_catching_up: false,
             joined_ms: None,
             started_ms: None,
             gossip: None,

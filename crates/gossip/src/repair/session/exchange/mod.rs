@@ -17,6 +17,7 @@
 //! |---|---|
 //! | `offerer` | The side that sends offers and answers requests |
 //! | `requester` | The side that receives offers and sends requests |
+//! | `handoff` | Both sides of the delivery of hints, which needs no diff |
 //! | `local_entries` | Iterates over the local entries that take part in the exchange |
 //! | `entry_cache` | Keeps the offered entries until they are requested |
 //! | This module | Shared code: framing data and batched reads |
@@ -25,6 +26,7 @@
 //! the size of the data.
 
 mod entry_cache;
+mod handoff;
 mod local_entries;
 mod offerer;
 mod requester;
@@ -32,6 +34,7 @@ mod requester;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+pub use handoff::Handoff;
 pub use local_entries::{DIFF_ENTRIES_MAX, LocalEntries, UnitScan};
 use model::{Delta, DeltaSibling, Entry, EntrySummary, Key};
 pub use offerer::Offerer;
@@ -246,6 +249,7 @@ pub enum ExchangePoll {
 pub enum Exchange {
     Offerer(Box<Offerer>),
     Requester(Box<Requester>),
+    Handoff(Box<Handoff>),
 }
 
 impl Exchange {
@@ -255,6 +259,7 @@ impl Exchange {
         match self {
             Self::Offerer(offerer) => offerer.poll(env),
             Self::Requester(requester) => requester.poll(env),
+            Self::Handoff(handoff) => Ok(handoff.poll(env)),
         }
     }
 
@@ -263,6 +268,7 @@ impl Exchange {
         match self {
             Self::Offerer(offerer) => offerer.close_frame(),
             Self::Requester(requester) => requester.close_frame(),
+            Self::Handoff(handoff) => handoff.close_frame(),
         }
     }
 
@@ -270,6 +276,7 @@ impl Exchange {
         match self {
             Self::Offerer(_) => Err(SessionError::Protocol("offers from the requester")),
             Self::Requester(requester) => requester.handle_offers(offers, flow),
+            Self::Handoff(_) => Err(SessionError::Protocol("offers in a handoff")),
         }
     }
 
@@ -277,6 +284,7 @@ impl Exchange {
         match self {
             Self::Offerer(offerer) => offerer.handle_requests(requests),
             Self::Requester(_) => Err(SessionError::Protocol("requests from the offerer")),
+            Self::Handoff(_) => Err(SessionError::Protocol("requests in a handoff")),
         }
     }
 
@@ -292,6 +300,7 @@ impl Exchange {
         let received = match self {
             Self::Offerer(offerer) => offerer.handle_data(items, snapshot, merge_filter, counters)?,
             Self::Requester(requester) => requester.handle_data(items, snapshot)?,
+            Self::Handoff(_) => return Err(SessionError::Protocol("hints that are not records")),
         };
         let non_empty = received.iter().filter(|item| item.delta != Delta::default());
         let key_bytes: usize = non_empty.map(|item| item.key.as_bytes().len()).sum();
@@ -304,6 +313,7 @@ impl Exchange {
         match self {
             Self::Offerer(offerer) => offerer.handle_peer_close(),
             Self::Requester(requester) => requester.handle_peer_close(),
+            Self::Handoff(_) => Ok(()),
         }
     }
 
@@ -312,6 +322,7 @@ impl Exchange {
         match self {
             Self::Offerer(offerer) => offerer.remaining_entries(),
             Self::Requester(requester) => requester.remaining_entries(),
+            Self::Handoff(handoff) => handoff.remaining_entries(),
         }
     }
 }
