@@ -1,4 +1,4 @@
-//! Builds the tree of existing entries, and reuses their sketch if that was saved.
+//! Builds the tree of existing entries, and reuses their sketch if that was saved. Otherwise several threads can build it.
 //!
 //! A saved sketch is the prefix length of the leaves in one byte, followed by the elements of all cells as little-endian
 //! 32-bit numbers.
@@ -17,6 +17,18 @@ pub struct TreeBuilder {
     tree: Tree,
     /// Whether the tree's sketch already includes all entries.
     has_sketch: bool,
+}
+
+/// The sketch of some of a builder's entries. Sketches are sums, so each thread can fill a part of its own.
+#[derive(Debug)]
+pub struct SketchPart(Sketch);
+
+impl SketchPart {
+    /// Adds entries, each as its token and digest. They must also be passed to [`TreeBuilder::add_without_sketch`].
+    pub fn add(&mut self, entries: &[(u64, u128)]) {
+        let updates: Vec<_> = entries.iter().map(|(token, digest)| (*token, None, Some(*digest))).collect();
+        self.0.update_many(&updates);
+    }
 }
 
 impl TreeBuilder {
@@ -41,16 +53,31 @@ impl TreeBuilder {
         Some(TreeBuilder { tree, has_sketch: true })
     }
 
+    /// Returns up to `count` empty parts that together take at most `bytes_max`, or none if the sketch is complete.
+    pub fn sketch_parts(&self, count: usize, bytes_max: usize) -> Vec<SketchPart> {
+        let affordable_count = if self.has_sketch { 0 } else { bytes_max / self.tree.sketch.memory_bytes() };
+        (0..count.min(affordable_count)).map(|_| SketchPart(Sketch::new(self.tree.leaf_bits()))).collect()
+    }
+
     /// Adds entries, each as its token and digest.
     pub fn add(&mut self, entries: &[(u64, u128)]) {
         match self.has_sketch {
-            true => entries
-                .iter()
-                .for_each(|(token, digest)| self.tree.update_digests(*token, None, Some(*digest))),
+            true => self.add_without_sketch(entries),
             false => {
                 self.tree.update_many(entries.iter().map(|(token, digest)| (*token, None, Some(*digest))))
             }
         }
+    }
+
+    /// Adds entries that are in a [`SketchPart`].
+    pub fn add_without_sketch(&mut self, entries: &[(u64, u128)]) {
+        for (token, digest) in entries {
+            self.tree.update_digests(*token, None, Some(*digest));
+        }
+    }
+
+    pub fn add_part(&mut self, part: &SketchPart) {
+        self.tree.sketch.add_sketch(&part.0);
     }
 
     pub fn finish(self) -> Tree {

@@ -27,7 +27,7 @@ mod snapshot;
 mod tests;
 mod tree;
 
-pub use builder::{TreeBuilder, sketch_bytes_max};
+pub use builder::{SketchPart, TreeBuilder, sketch_bytes_max};
 pub use diff::{
     ChoiceReason, DiffError, DiffMessage, DiffMethod, DiffSearch, DiffStep, DifferingUnits, DigestWidth,
     MESSAGE_BYTES_MAX, MethodChoice, MethodPreference, NextAction,

@@ -201,6 +201,18 @@ impl Sketch {
         Sketch { field, chunks: vec![SketchCells { field, start: 0, cells }] }
     }
 
+    /// Adds the entries of a sketch of the same size.
+    pub(crate) fn add_sketch(&mut self, other: &Sketch) {
+        let add = match self.field {
+            SketchField::Small => add::<P24>,
+            SketchField::Large => add::<P30>,
+        };
+        let elements = self.chunks.iter_mut().flat_map(|chunk| &mut chunk.cells).flatten();
+        for (element, addend) in elements.zip(other.cells().flatten()) {
+            *element = add(*element, *addend);
+        }
+    }
+
     pub(crate) fn cells(&self) -> impl Iterator<Item = &[u32; 3]> {
         self.chunks.iter().flat_map(SketchCells::as_slice)
     }

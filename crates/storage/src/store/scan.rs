@@ -8,10 +8,10 @@
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::mpsc::sync_channel;
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 
-use merkle::{Tree, TreeBuilder};
+use merkle::{SketchPart, Tree, TreeBuilder};
 use model::{DigestKey, Entry, Key};
 
 use super::conflicts::{ConflictCounts, has_conflict};
@@ -26,6 +26,8 @@ use crate::engine::{Engine, EngineError, Space, ValuePart};
 const SLICE_COUNT: usize = 256;
 /// The maximum number of reader threads. More do not help, because a single thread merges their results.
 const THREADS_MAX: usize = 8;
+/// The readers build the sketch, each in a copy of its own, as far as those fit in this fraction of the cache's size.
+const SKETCH_PARTS_CACHE_DIVISOR: u64 = 8;
 /// The number of entries that a reader sends at a time. Progress is reported once per chunk.
 const ENTRIES_PER_CHUNK: usize = 1024;
 /// The maximum number of chunks that wait to be merged.
@@ -89,6 +91,10 @@ struct ScanChunk {
 
 enum ScanMessage {
     Entries(ScanChunk),
+    /// Entries that the reader has added to its part of the sketch.
+    SketchedEntries(ScanChunk),
+    /// The reader has finished.
+    SketchPart(SketchPart),
     IndexFingerprints(IndexFingerprints),
     /// The engine failed to read past this engine key.
     ReadFailed(Box<[u8]>, EngineError),
@@ -134,14 +140,21 @@ pub(super) fn scan_all(
     };
     let (next_slice, read_failed) = (AtomicUsize::new(0), AtomicBool::new(false));
     let scanner = Scanner { engine, digest_key, mode, gc_cursor, next_slice, read_failed };
+    let thread_count = reader_count(engine);
+    let part_bytes_max = (engine.properties().cache_bytes / SKETCH_PARTS_CACHE_DIVISOR) as usize;
+    let mut sketch_parts =
+        tree_builder.sketch_parts(if thread_count > 1 { thread_count } else { 0 }, part_bytes_max);
     let mut read_failure = None;
     let mut handle_message = |message| match message {
         ScanMessage::Entries(chunk) => {
             tree_builder.add(&chunk.digests);
-            scan_result.merge_chunk(&chunk);
-            scan_result.damaged_records.extend(chunk.damaged_records);
-            progress(scan_result.report.intact_record_count);
+            progress(scan_result.merge_chunk(chunk));
         }
+        ScanMessage::SketchedEntries(chunk) => {
+            tree_builder.add_without_sketch(&chunk.digests);
+            progress(scan_result.merge_chunk(chunk));
+        }
+        ScanMessage::SketchPart(part) => tree_builder.add_part(&part),
         ScanMessage::IndexFingerprints(stored_fingerprints) => {
             scan_result.stored_fingerprints = stored_fingerprints
         }
@@ -150,9 +163,6 @@ pub(super) fn scan_all(
             read_failure = Some(earliest.unwrap_or((engine_key, error)));
         }
     };
-    let cpu_count = || thread::available_parallelism().map_or(1, usize::from);
-    let max_threads = engine.properties().max_reader_threads.min(THREADS_MAX);
-    let thread_count = if max_threads > 1 { max_threads.min(cpu_count()) } else { 1 };
     match thread_count {
         // The only reader also fingerprints the indexes.
         0 | 1 => scanner.run(true, &mut |message| {
@@ -163,9 +173,8 @@ pub(super) fn scan_all(
             let (sender, receiver) = sync_channel(CHUNK_QUEUE_CAPACITY);
             for thread_index in 0..threads {
                 let (scanner, sender) = (&scanner, sender.clone());
-                scope.spawn(move || {
-                    scanner.run(thread_index == 0, &mut |message| sender.send(message).map_err(drop))
-                });
+                let sketch_part = sketch_parts.pop();
+                scope.spawn(move || scanner.run_thread(thread_index == 0, sketch_part, &sender));
             }
             drop(sender);
             receiver.into_iter().for_each(handle_message);
@@ -183,8 +192,16 @@ pub(super) fn scan_all(
     scan_result
 }
 
+fn reader_count(engine: &dyn Engine) -> usize {
+    match engine.properties().max_reader_threads.min(THREADS_MAX) {
+        0 | 1 => 1,
+        threads_max => threads_max.min(thread::available_parallelism().map_or(1, usize::from)),
+    }
+}
+
 impl StartupScanResult {
-    fn merge_chunk(&mut self, chunk: &ScanChunk) {
+    /// Adds everything but the digests, and returns the number of intact records so far.
+    fn merge_chunk(&mut self, chunk: ScanChunk) -> u64 {
         self.checksum = self.checksum.wrapping_add(chunk.checksum);
         self.report.intact_record_count += chunk.tokens.len() as u64;
         chunk.tokens.iter().for_each(|token| self.tokens.add(*token));
@@ -192,10 +209,34 @@ impl StartupScanResult {
         chunk.conflict_tokens.iter().for_each(|token| self.conflicts.add(*token));
         self.expected_fingerprints.key_index.merge(&chunk.expected_fingerprints.key_index);
         self.expected_fingerprints.time_indexes.merge(&chunk.expected_fingerprints.time_indexes);
+        self.damaged_records.extend(chunk.damaged_records);
+        self.report.intact_record_count
     }
 }
 
 impl Scanner<'_> {
+    /// Runs one of several readers, which adds its entries to `sketch_part` if it has one.
+    fn run_thread(
+        &self,
+        should_fingerprint_indexes: bool,
+        mut sketch_part: Option<SketchPart>,
+        sender: &SyncSender<ScanMessage>,
+    ) {
+        self.run(should_fingerprint_indexes, &mut |message| {
+            let message = match (message, &mut sketch_part) {
+                (ScanMessage::Entries(chunk), Some(part)) => {
+                    part.add(&chunk.digests);
+                    ScanMessage::SketchedEntries(chunk)
+                }
+                (message, _) => message,
+            };
+            sender.send(message).map_err(drop)
+        });
+        if let Some(part) = sketch_part {
+            let _ = sender.send(ScanMessage::SketchPart(part));
+        }
+    }
+
     /// Scans slices until none remain, a read fails or the receiver disconnects. Exactly one reader has
     /// `should_fingerprint_indexes` set. That reader first fingerprints the stored indexes.
     fn run(&self, should_fingerprint_indexes: bool, send: ScanSink<'_>) {
