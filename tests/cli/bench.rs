@@ -32,6 +32,7 @@ fn rejects_invalid_arguments_without_starting_nodes() {
         (&["repair", "--keys", "0", "--differ", "0"], "--keys is 0"),
         (&["repair", "--nodes", "1"], "--nodes is 1"),
         (&["repair", "--shape", "round"], "--shape is \"round\""),
+        (&["repair", "--shape", "changed"], "requires --restart"),
         (&["repair", "--keys", "900000000", "--value-size", "1048576"], "may need"),
         (&["repair", "--plot", "nowhere/at/all.svg"], "--plot is nowhere/at/all.svg"),
         (&["repair", "--cluster", "http://127.0.0.1:1"], "--cluster lists only one node"),
@@ -139,6 +140,51 @@ fn repair_benchmark_runs_on_temporary_nodes() {
         }
     }
     assert!(fs::read_to_string(&chart).unwrap().contains("<polyline"));
+    assert_dir_empty(temp_dir.path());
+}
+
+/// Checks that the phases of a single restart add up, and that the node received what it had missed.
+#[track_caller]
+fn assert_restart_is_accounted_for(row: &Value) {
+    let number = |name: &str| row[name].as_f64().unwrap_or_else(|| panic!("no {name} in {row:#}"));
+    let phases = ["open_ms", "connect_ms", "hints_ms", "search_ms", "proof_ms"].map(number);
+    let total = number("current_ms").max(number("ready_ms"));
+    assert!((phases.iter().sum::<f64>() - total).abs() < 0.01, "{row:#}");
+    assert!(number("open_ms") > 0.0 && number("open_ms") <= number("current_ms"), "{row:#}");
+    assert!(number("hints_ms") + number("search_ms") > 0.0, "{row:#}");
+    assert!(number("received") >= number("differ"), "{row:#}");
+    assert!(
+        !cfg!(target_os = "linux") || number("cpu_peers_ms") + number("cpu_restarted_ms") > 0.0,
+        "{row:#}"
+    );
+}
+
+#[test]
+fn repair_benchmark_measures_a_member_that_restarts() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let arguments = "repair --restart --keys 1000 --differ 400 --shape changed --repeat 1 --json";
+    let output = run_bench(temp_dir.path(), &Vec::from_iter(arguments.split(' '))).expect_code(0);
+    let rows = parse_json_lines(&output);
+    let [row] = rows.as_slice() else { panic!("{}", output.stdout_text()) };
+    assert!(row["restart"] == "clean" && row["shape"] == "changed" && row["differ"] == 400, "{row:#}");
+    assert_restart_is_accounted_for(row);
+    assert_dir_empty(temp_dir.path());
+}
+
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn repair_benchmark_measures_a_killed_member_beside_clients() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let arguments = "repair --restart kill --keys 1000 --differ 400 --shape missing,changed --nodes 3 \
+                     --engine fjall --rtt 40ms --rate 200 --repeat 1 --json";
+    let output = run_bench(temp_dir.path(), &Vec::from_iter(arguments.split(' '))).expect_code(0);
+    let rows = parse_json_lines(&output);
+    assert_eq!(rows.len(), 2, "{}", output.stdout_text());
+    for row in &rows {
+        assert!(row["restart"] == "kill" && row["client_failures"] == 0, "{row:#}");
+        assert!(row["client_requests"].as_u64().unwrap() > 0, "{row:#}");
+        assert_restart_is_accounted_for(row);
+    }
     assert_dir_empty(temp_dir.path());
 }
 

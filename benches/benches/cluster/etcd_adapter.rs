@@ -13,7 +13,7 @@ use h2::client::SendRequest;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use crate::system::{Acks, Client, Durability, System, request_json};
+use crate::system::{Acks, Client, Durability, System, Target, request_json};
 
 pub struct Etcd {
     version: String,
@@ -104,6 +104,10 @@ impl System for Etcd {
         self.state_fingerprint(slot).await?.as_str().unwrap_or_default().parse().map_err(io::Error::other)
     }
 
+    async fn has_reached(&self, slot: &NodeSlot, target: &Target) -> io::Result<bool> {
+        Ok(self.progress(slot).await? >= target.progress)
+    }
+
     async fn connect(&self, slot: &NodeSlot, _: Acks) -> io::Result<GrpcClient> {
         let stream = TcpStream::connect(slot.client_address).await?;
         stream.set_nodelay(true)?;
@@ -169,6 +173,12 @@ impl Client for GrpcClient {
         put_bytes_field(&mut message, 1, key.as_bytes());
         put_bytes_field(&mut message, 2, value);
         self.call("Put", &message).await.map(|_| 0)
+    }
+
+    async fn delete(&mut self, key: &str) -> io::Result<()> {
+        let mut message = Vec::with_capacity(128);
+        put_bytes_field(&mut message, 1, key.as_bytes());
+        self.call("DeleteRange", &message).await.map(drop)
     }
 
     async fn get(&mut self, key: &str) -> io::Result<bool> {

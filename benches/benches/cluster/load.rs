@@ -9,6 +9,7 @@ use bench::bench::foreground::{ForegroundRequest, ForegroundStats, with_foregrou
 use command::cluster::NodeSlot;
 use tokio::time::timeout;
 
+use crate::changes::Change;
 use crate::options::Options;
 use crate::system::{Acks, Client, System};
 
@@ -30,10 +31,7 @@ pub async fn write_rows<S: System>(
     batch_rows: u64,
     duration: Duration,
 ) -> io::Result<(u64, Duration)> {
-    let mut connections = Vec::new();
-    for _ in 0..options.clients {
-        connections.push(system.connect(slot, acks).await?);
-    }
+    let connections = connect_clients(system, slot, acks, options).await?;
     let started_at = Instant::now();
     let first_row = |batch: u64| rows.end.min(rows.start + batch * batch_rows);
     let send = async |client: &mut S::Client, batch| {
@@ -43,6 +41,41 @@ pub async fn write_rows<S: System>(
     };
     let should_send = |batch| first_row(batch) < rows.end && started_at.elapsed() < duration;
     Ok((run_clients(connections, should_send, send).await?, started_at.elapsed()))
+}
+
+/// Overwrites and deletes the rows of [`Options::changes`], with one request for each.
+pub async fn change_rows<S: System>(
+    system: &S,
+    slot: &NodeSlot,
+    acks: Acks,
+    options: &Options,
+) -> io::Result<()> {
+    let changes = options.changes();
+    let connections = connect_clients(system, slot, acks, options).await?;
+    let send = async |client: &mut S::Client, index| {
+        timeout(STALL_TIMEOUT, apply_change(client, changes.get(index, options.row_source()))).await?
+    };
+    run_clients(connections, |index| index < changes.count(), send).await.map(drop)
+}
+
+async fn apply_change(client: &mut impl Client, change: Change) -> io::Result<()> {
+    match change {
+        Change::Overwrite(key, value) => client.put(&key, &value).await.map(drop),
+        Change::Delete(key) => client.delete(&key).await,
+    }
+}
+
+async fn connect_clients<S: System>(
+    system: &S,
+    slot: &NodeSlot,
+    acks: Acks,
+    options: &Options,
+) -> io::Result<Vec<S::Client>> {
+    let mut connections = Vec::new();
+    for _ in 0..options.clients {
+        connections.push(system.connect(slot, acks).await?);
+    }
+    Ok(connections)
 }
 
 /// Runs `work` under the foreground load, which is spread over `slots`.
@@ -63,7 +96,8 @@ pub async fn run_beside_clients<S: System, T>(
         let Some(mut client) = idle_client.take() else { return false };
         let has_succeeded = match request {
             ForegroundRequest::Read(random) => {
-                let (key, _) = options.row_source().get(random % options.rows);
+                let (key, _) =
+                    options.row_source().get(options.changes().surviving_row(random % options.rows));
                 client.get(&key).await.unwrap_or(false)
             }
             ForegroundRequest::Write(random) => {

@@ -5,6 +5,7 @@
 //! Each node is a separate process on 127.0.0.1, with its data in a temporary directory.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
+mod changes;
 mod etcd_adapter;
 mod link;
 mod load;

@@ -9,7 +9,7 @@ use bench::bench::connection::Connection;
 use command::cluster::NodeSlot;
 use serde_json::{Value, json};
 
-use crate::system::{Acks, Client, Durability, System, request_json};
+use crate::system::{Acks, Client, Durability, System, Target, request_json};
 
 pub struct Mangrove {
     binary: PathBuf,
@@ -94,6 +94,21 @@ impl System for Mangrove {
         Ok(request_json(slot.client_address, "/v1/cluster", None).await?["keys"].as_u64().unwrap_or(0))
     }
 
+    /// The key count proves the new rows or the deletes, because a node never misses both. The overwrites are
+    /// interleaved with the deletes, both in time and by key, so the sample is read only once the count is right.
+    async fn has_reached(&self, slot: &NodeSlot, target: &Target) -> io::Result<bool> {
+        if self.progress(slot).await? != target.progress {
+            return Ok(false);
+        }
+        let mut connection = Connection::to_address(slot.client_address);
+        for (key, value) in &target.overwritten_rows {
+            if connection.request("GET", &format!("/v1/kv/{key}"), b"").await?.body != value {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     async fn connect(&self, slot: &NodeSlot, acks: Acks) -> io::Result<HttpClient> {
         let connection = Connection::to_address(slot.client_address);
         let query = if acks == Acks::Majority { "?w=quorum" } else { "" };
@@ -125,6 +140,13 @@ impl Client for HttpClient {
         match self.connection.request("POST", &target, body.as_bytes()).await?.status {
             200 => Ok(()),
             status => Err(io::Error::other(format!("a batch returned status {status}"))),
+        }
+    }
+
+    async fn delete(&mut self, key: &str) -> io::Result<()> {
+        match self.connection.request("DELETE", &format!("/v1/kv/{key}{}", self.query), b"").await?.status {
+            200 | 204 => Ok(()),
+            status => Err(io::Error::other(format!("DELETE returned status {status}"))),
         }
     }
 

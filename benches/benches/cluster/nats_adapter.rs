@@ -11,10 +11,13 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-use crate::system::{Acks, Client, Durability, System, request_json};
+use crate::system::{Acks, Client, Durability, System, Target, request_json};
 
 /// The monitoring path that reports the state of each stream.
 const STREAMS_PATH: &str = "/jsz?accounts=true&streams=true";
+
+/// The headers of the empty message with which a key-value client deletes a key.
+const DELETE_HEADERS: &str = "NATS/1.0\r\nKV-Operation: DEL\r\n\r\n";
 
 pub struct Nats {
     version: String,
@@ -84,7 +87,7 @@ impl System for Nats {
             "allow_direct": true, "max_msgs": -1, "max_bytes": -1, "max_msg_size": -1, "max_age": 0,
         });
         let mut client = self.connect(&slots[0], Acks::Majority).await?;
-        client.request("$JS.API.STREAM.CREATE.KV_bench", bucket.to_string().as_bytes()).await?;
+        client.request("$JS.API.STREAM.CREATE.KV_bench", "", bucket.to_string().as_bytes()).await?;
         self.find_leader(slots).await.map(|_| ())
     }
 
@@ -109,6 +112,13 @@ impl System for Nats {
     /// Returns the number of messages, because the bucket keeps one for each key.
     async fn progress(&self, slot: &NodeSlot) -> io::Result<u64> {
         Ok(self.state_fingerprint(slot).await?[0].as_u64().unwrap_or(0))
+    }
+
+    /// An overwrite or a delete replaces a message, so only the last sequence number shows it. A node stores the
+    /// messages in order.
+    async fn has_reached(&self, slot: &NodeSlot, target: &Target) -> io::Result<bool> {
+        let state = self.state_fingerprint(slot).await?;
+        Ok(state[0].as_u64() >= Some(target.progress) && state[1].as_u64() >= target.fingerprint[1].as_u64())
     }
 
     async fn connect(&self, slot: &NodeSlot, _: Acks) -> io::Result<NatsClient> {
@@ -138,9 +148,16 @@ pub struct NatsClient {
 }
 
 impl NatsClient {
-    /// Publishes a message and returns the reply, including its headers.
-    async fn round_trip(&mut self, subject: &str, message: &[u8]) -> io::Result<Vec<u8>> {
-        let mut frame = format!("PUB {subject} {} {}\r\n", self.inbox, message.len()).into_bytes();
+    /// Publishes a message and returns the reply, including its headers. `headers` may be empty.
+    async fn round_trip(&mut self, subject: &str, headers: &str, message: &[u8]) -> io::Result<Vec<u8>> {
+        let total_bytes = headers.len() + message.len();
+        let head = match headers.len() {
+            0 => format!("PUB {subject} {} {total_bytes}\r\n", self.inbox),
+            header_bytes => {
+                format!("HPUB {subject} {} {header_bytes} {total_bytes}\r\n{headers}", self.inbox)
+            }
+        };
+        let mut frame = head.into_bytes();
         frame.extend_from_slice(message);
         frame.extend_from_slice(b"\r\n");
         self.stream.write_all(&frame).await?;
@@ -162,8 +179,8 @@ impl NatsClient {
     }
 
     /// Publishes a message and parses the reply as JSON.
-    async fn request(&mut self, subject: &str, message: &[u8]) -> io::Result<Value> {
-        let payload = self.round_trip(subject, message).await?;
+    async fn request(&mut self, subject: &str, headers: &str, message: &[u8]) -> io::Result<Value> {
+        let payload = self.round_trip(subject, headers, message).await?;
         let response: Value = serde_json::from_slice(&payload).map_err(|_| {
             io::Error::other(format!("unexpected NATS reply {:?}", String::from_utf8_lossy(&payload)))
         })?;
@@ -176,14 +193,19 @@ impl NatsClient {
 
 impl Client for NatsClient {
     async fn put(&mut self, key: &str, value: &[u8]) -> io::Result<u64> {
-        let response = self.request(&format!("$KV.bench.{key}"), value).await?;
+        let response = self.request(&format!("$KV.bench.{key}"), "", value).await?;
         response["seq"].as_u64().ok_or_else(|| io::Error::other("the reply has no sequence number"))
+    }
+
+    async fn delete(&mut self, key: &str) -> io::Result<()> {
+        self.request(&format!("$KV.bench.{key}"), DELETE_HEADERS, b"").await.map(drop)
     }
 
     /// Uses a direct get, as NATS clients do. The first header line has a status code only if the read failed.
     async fn get(&mut self, key: &str) -> io::Result<bool> {
-        let reply = self.round_trip(&format!("$JS.API.DIRECT.GET.KV_bench.$KV.bench.{key}"), b"").await?;
-        Ok(reply.starts_with(b"NATS/1.0\r\n"))
+        let reply = self.round_trip(&format!("$JS.API.DIRECT.GET.KV_bench.$KV.bench.{key}"), "", b"").await?;
+        let is_deleted = String::from_utf8_lossy(&reply).contains("\r\nKV-Operation: DEL\r\n");
+        Ok(reply.starts_with(b"NATS/1.0\r\n") && !is_deleted)
     }
 
     async fn has_row(&mut self, _: &str, seq: u64) -> io::Result<bool> {

@@ -75,9 +75,15 @@ pub fn resident_bytes(nodes: &LocalCluster) -> u64 {
     nodes.pids().filter_map(usage::resident_bytes).sum()
 }
 
-/// Returns the total size of the data in the nodes' files, excluding holes and preallocated space.
+/// Returns the total size of the data in the nodes' files, excluding holes and preallocated space. Mangrove's
+/// hints are excluded too, because they exist only while a node is down.
 pub fn disk_bytes(nodes: &LocalCluster) -> u64 {
-    nodes.slots().iter().map(|slot| data_bytes_under(&slot.data_dir)).sum()
+    let mut bytes = 0;
+    for slot in nodes.slots() {
+        let hint_bytes = data_bytes_under(&slot.data_dir.join("engine/hints"));
+        bytes += data_bytes_under(&slot.data_dir).saturating_sub(hint_bytes);
+    }
+    bytes
 }
 
 /// Returns the data size of a file or directory tree. A file that is deleted during the scan counts as empty.

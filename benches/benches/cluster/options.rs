@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Parser;
+use clap::{Parser, ValueEnum};
 use mangrove_benches::{NameFilter, number_in};
 
+use crate::changes::Changes;
 use crate::rows::Rows;
 use crate::table::Recovery;
 
@@ -16,7 +17,7 @@ pub struct Options {
     #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = number_in::<u64>(1..=10_000_000))]
     #[arg(default_value_if("quick", "true", "2000"))]
     pub rows: u64,
-    /// Rows that a node misses when it already has --rows [default: a tenth of --rows]
+    /// Writes that a node misses when it already has --rows [default: a tenth of --rows]
     #[arg(long, value_name = "N", value_parser = number_in::<u64>(1..=10_000_000))]
     missed: Option<u64>,
     /// Client requests per second while a node recovers, a tenth of them writes. 0 runs no clients. Each of
@@ -24,7 +25,7 @@ pub struct Options {
     #[arg(long = "rate", value_name = "N,...", default_value = "500", value_delimiter = ',')]
     #[arg(value_parser = number_in::<u32>(0..=1_000_000))]
     pub rates: Vec<u32>,
-    /// Repeat each recovery and write rate N times, and show the median
+    /// Repeat each recovery, clean start and write rate N times, and show the median
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = number_in::<usize>(1..=99))]
     pub repeat: usize,
     /// Duration of each write rate measurement
@@ -54,9 +55,12 @@ pub struct Options {
     /// Add this round-trip time between the nodes. Only Mangrove can simulate it, so the other systems are skipped
     #[arg(long = "rtt", value_name = "MILLISECONDS", default_value_t = 0, value_parser = number_in::<u64>(0..=1_000))]
     pub round_trip_ms: u64,
-    /// Measure only the loading, the recoveries, the clean start and the disk usage
+    /// Measure only the loading, the disk usage and the steps that --steps lists
     #[arg(long = "recovery")]
-    pub recovery_only: bool,
+    recovery_only: bool,
+    /// Measure only these steps, which always run in the order below. Implies --recovery [default: all]
+    #[arg(long, value_name = "STEP,...", value_delimiter = ',')]
+    steps: Vec<Step>,
     /// Measure this `mangrove` executable instead of the code that the benchmark was built with
     #[arg(long, value_name = "FILE")]
     pub binary: Option<PathBuf>,
@@ -65,6 +69,25 @@ pub struct Options {
     quick: bool,
     #[command(flatten)]
     filter: NameFilter,
+}
+
+/// A measurement in which one node is down or returns.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Step {
+    /// The node was down while all rows were loaded
+    CatchUp,
+    /// The node has lost its disk
+    Refill,
+    /// The node is stopped and started, and has missed nothing
+    Start,
+    /// The node was stopped, and has missed new rows
+    Return,
+    /// The node was killed, and has missed new rows
+    Killed,
+    /// The node was stopped, and has missed overwrites and deletes
+    Changed,
+    /// The write rate while the node is down
+    PutWhileDown,
 }
 
 fn parse_seconds(text: &str) -> Result<Duration, String> {
@@ -76,9 +99,33 @@ impl Options {
         self.missed.unwrap_or(self.rows.div_ceil(10))
     }
 
-    /// Returns the client rates of a recovery. The node with most rows is measured only at the last one.
+    pub fn changes(&self) -> Changes {
+        Changes::new(self.missed_rows(), self.rows)
+    }
+
+    /// Returns the number of rows that the node fetches in a recovery.
+    pub fn rows_of(&self, recovery: Recovery) -> u64 {
+        match recovery {
+            Recovery::CatchUp | Recovery::Refill => self.rows,
+            Recovery::Return | Recovery::Killed => self.missed_rows(),
+            Recovery::Changed => self.changes().count(),
+        }
+    }
+
+    /// Returns the client rates of a recovery. A node with most rows is measured only at the last one.
     pub fn rates_of(&self, recovery: Recovery) -> &[u32] {
-        &self.rates[if recovery == Recovery::Return { self.rates.len() - 1 } else { 0 }..]
+        match recovery {
+            Recovery::CatchUp | Recovery::Refill => &self.rates,
+            Recovery::Return | Recovery::Killed | Recovery::Changed => &self.rates[self.rates.len() - 1..],
+        }
+    }
+
+    pub fn is_recovery_only(&self) -> bool {
+        self.recovery_only || !self.steps.is_empty()
+    }
+
+    pub fn has_step(&self, step: Step) -> bool {
+        self.steps.is_empty() || self.steps.contains(&step)
     }
 
     pub fn row_source(&self) -> &Rows {

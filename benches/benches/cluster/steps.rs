@@ -1,5 +1,7 @@
 //! The sequence of measurements that runs against each system.
 
+mod recovery;
+
 use std::io;
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -9,14 +11,11 @@ use command::cluster::{LocalCluster, NodeCommand};
 use command::usage::loopback_bytes;
 use tokio::time::{sleep, timeout};
 
-use crate::link::LinkLimit;
-use crate::load::{FOREGROUND_ROWS, run_beside_clients, write_rows};
-use crate::nodes::{
-    DataCopy, NODES, cpu_time, create_cluster, disk_bytes, resident_bytes, to_io_error, wait_until_quiet,
-};
-use crate::options::Options;
-use crate::system::{Acks, Client, Durability, System};
-use crate::table::{Column, Metric, Recovery};
+use crate::load::write_rows;
+use crate::nodes::{NODES, cpu_time, create_cluster, resident_bytes, to_io_error};
+use crate::options::{Options, Step};
+use crate::system::{Acks, Client, Durability, System, Target};
+use crate::table::{Column, Metric};
 
 /// The time limit for every wait in this module. A wait for data gets another millisecond for each row.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
@@ -46,7 +45,7 @@ pub async fn run_all<S: System>(system: &S, options: &Options) -> Column {
 
 async fn measure<S: System>(system: &S, options: &Options, column: &mut Column) -> io::Result<()> {
     let durabilities = system.durabilities();
-    if durabilities.contains(&Durability::Deferred) && !options.recovery_only {
+    if durabilities.contains(&Durability::Deferred) && !options.is_recovery_only() {
         with_cluster(system, Durability::Deferred, options, async |cluster| {
             cluster.measure_write_rates(options, column).await
         })
@@ -54,13 +53,16 @@ async fn measure<S: System>(system: &S, options: &Options, column: &mut Column) 
     }
     with_cluster(system, durabilities[0], options, async |cluster| {
         cluster.measure_recovery(options, column).await?;
-        if options.recovery_only {
-            return Ok(());
+        if !options.is_recovery_only() {
+            cluster.measure_visibility(options, column).await?;
+            cluster.measure_idle(options, column).await;
+            if durabilities[0] == Durability::Fsync {
+                cluster.measure_write_rates(options, column).await?;
+            }
         }
-        cluster.measure_visibility(options, column).await?;
-        cluster.measure_idle(options, column).await;
-        if durabilities[0] == Durability::Fsync {
-            cluster.measure_write_rates(options, column).await?;
+        // This step is last, because a faster system stores more rows in it, which would distort the other results.
+        if options.has_step(Step::PutWhileDown) {
+            cluster.measure_write_rate_with_node_down(options, column).await?;
         }
         Ok(())
     })
@@ -154,16 +156,24 @@ impl<S: System> Cluster<'_, S> {
         self.system.progress(&self.nodes.slots()[self.leader]).await
     }
 
-    /// Starts a node, and returns the time until its progress reaches `target`.
-    async fn time_start(&mut self, node: usize, target: u64) -> io::Result<Duration> {
+    async fn leader_state(&self) -> io::Result<Target> {
+        Ok(Target {
+            progress: self.leader_progress().await?,
+            fingerprint: self.system.state_fingerprint(&self.nodes.slots()[self.leader]).await?,
+            overwritten_rows: Vec::new(),
+        })
+    }
+
+    /// Starts a node, and returns the time until it has reached `target`.
+    async fn time_start(&mut self, node: usize, target: &Target) -> io::Result<Duration> {
         let (slot, started_at) = (self.nodes.slots()[node].clone(), Instant::now());
         self.start_node(node)?;
         loop {
-            let progress = self.system.progress(&slot).await;
-            if progress.as_ref().is_ok_and(|progress| *progress >= target) {
-                return Ok(started_at.elapsed());
-            }
-            let reason = format!("{} reports {progress:?} instead of {target}", slot.name);
+            let reason = match self.system.has_reached(&slot, target).await {
+                Ok(true) => return Ok(started_at.elapsed()),
+                Ok(false) => format!("{} has not caught up", slot.name),
+                Err(error) => format!("{}: {error}", slot.name),
+            };
             self.wait_before_retry(started_at, &reason).await?;
         }
     }
@@ -206,108 +216,6 @@ impl<S: System> Cluster<'_, S> {
         Ok(())
     }
 
-    /// Measures each [`Recovery`] of one node, and between them the disk usage, the CPU times and a clean start.
-    async fn measure_recovery(&mut self, options: &Options, column: &mut Column) -> io::Result<()> {
-        let (rows, node) = (options.rows, (self.leader + 1) % NODES);
-        self.load_rows(FOREGROUND_ROWS, options).await?;
-        self.nodes.stop(node, WAIT_TIMEOUT).await.map_err(to_io_error)?;
-        let (disk_before, cpu_before) = (disk_bytes(&self.nodes), cpu_time(&self.nodes));
-        self.load_rows(0..rows, options).await?;
-        column.set(Metric::LoadCpu, cpu_time(&self.nodes).saturating_sub(cpu_before).as_secs_f64());
-        let written = disk_bytes(&self.nodes).saturating_sub(disk_before);
-        column.set(Metric::DiskPerRow, written as f64 / (NODES - 1) as f64 / rows as f64);
-        self.catch_up(node, Recovery::CatchUp, options, column).await?;
-
-        for rate in options.rates.repeat(options.repeat) {
-            self.nodes.kill(node).await.map_err(to_io_error)?;
-            self.nodes.wipe(node).map_err(to_io_error)?;
-            let started_at = Instant::now();
-            while let Err(error) = self.system.prepare_wiped_node(self.nodes.slots(), node).await {
-                self.wait_before_retry(started_at, &error.to_string()).await?;
-            }
-            let cpu_before = cpu_time(&self.nodes);
-            self.recover(node, Recovery::Refill, rate, options, column).await?;
-            if rate == options.rates[0] {
-                column.set(Metric::RefillCpu, cpu_time(&self.nodes).saturating_sub(cpu_before).as_secs_f64());
-            }
-        }
-
-        self.nodes.stop(node, WAIT_TIMEOUT).await.map_err(to_io_error)?;
-        let target = self.leader_progress().await?;
-        let elapsed = self.time_start(node, target).await? + self.wait_ready(node).await?;
-        column.set(Metric::CleanStart, elapsed.as_secs_f64() * 1_000.0);
-
-        self.settle().await?;
-        self.nodes.stop(node, WAIT_TIMEOUT).await.map_err(to_io_error)?;
-        self.load_rows(rows..rows + options.missed_rows(), options).await?;
-        self.catch_up(node, Recovery::Return, options, column).await
-    }
-
-    /// Measures the catch-up of a stopped node. Repetitions start from a copy of all three directories, because loading
-    /// takes much longer than a catch-up, and because etcd does not allow one node alone to return to an earlier state.
-    async fn catch_up(
-        &mut self,
-        node: usize,
-        recovery: Recovery,
-        options: &Options,
-        column: &mut Column,
-    ) -> io::Result<()> {
-        let rates = options.rates_of(recovery).repeat(options.repeat);
-        if let [rate] = rates[..] {
-            return self.recover(node, recovery, rate, options, column).await;
-        }
-        let (target, sources) = (self.leader_progress().await?, [1, 2].map(|offset| (node + offset) % NODES));
-        for source in sources {
-            self.nodes.stop(source, WAIT_TIMEOUT).await.map_err(to_io_error)?;
-        }
-        let copy = DataCopy::save(&self.nodes)?;
-        for rate in rates {
-            self.nodes.kill_all().await;
-            copy.restore(&self.nodes)?;
-            self.start_node(sources[0])?;
-            self.time_start(sources[1], target).await?;
-            for source in sources {
-                self.wait_ready(source).await?;
-            }
-            self.wait_converged().await?;
-            wait_until_quiet(&self.nodes).await;
-            self.leader = sources[0];
-            self.recover(node, recovery, rate, options, column).await?;
-        }
-        self.leader = self.system.find_leader(self.nodes.slots()).await?;
-        match self.leader == node {
-            true => Err(io::Error::other("the recovered node has become the leader")),
-            false => Ok(()),
-        }
-    }
-
-    /// Starts `node` and measures its recovery while clients use the other two nodes, either of which may be the
-    /// source. Fails unless all nodes converge after the clients have stopped.
-    async fn recover(
-        &mut self,
-        node: usize,
-        recovery: Recovery,
-        rate: u32,
-        options: &Options,
-        column: &mut Column,
-    ) -> io::Result<()> {
-        let (system, acks) = (self.system, self.system.ack_levels(self.durability)[0]);
-        let mut sources = self.nodes.slots().to_vec();
-        sources.remove(node);
-        let target = self.leader_progress().await?;
-        let _link_limit = options.link_megabits.map(LinkLimit::apply).transpose()?;
-        let (elapsed, clients) =
-            run_beside_clients(system, &sources, acks, options, rate, self.time_start(node, target)).await?;
-        let rows = if recovery == Recovery::Return { options.missed_rows() } else { options.rows };
-        column.set(Metric::RecoveryRate(recovery, rate), rows as f64 / elapsed.as_secs_f64());
-        if let Some(p99) = clients.p99 {
-            column.set(Metric::ClientP99(recovery, rate), p99.as_secs_f64() * 1_000.0);
-            column.set(Metric::ClientFailures(recovery, rate), clients.failures as f64);
-        }
-        self.wait_ready(node).await?;
-        self.settle().await
-    }
-
     /// Measures replication latency by writing rows to the leader and polling the other two nodes until both
     /// have each row.
     async fn measure_visibility(&mut self, options: &Options, column: &mut Column) -> io::Result<()> {
@@ -320,7 +228,7 @@ impl<S: System> Cluster<'_, S> {
             system.connect(&slots[(self.leader + 2) % NODES], acks).await?,
         ];
         let mut latencies = Vec::new();
-        let first = options.rows + options.missed_rows();
+        let first = options.rows + 2 * options.missed_rows();
         for number in first..first + options.visibility_samples() {
             let ((key, value), started_at) = (options.row_source().get(number), Instant::now());
             let seq = writer.put(&key, &value).await?;

@@ -32,6 +32,14 @@ pub enum Acks {
     Majority,
 }
 
+/// The state of a cluster at one moment, which a starting node must reach.
+pub struct Target {
+    pub progress: u64,
+    pub fingerprint: Value,
+    /// A sample of the overwrites that the node has missed, as keys with their new values.
+    pub overwritten_rows: Vec<(String, Vec<u8>)>,
+}
+
 /// An adapter for a key-value store that runs as a three-node cluster.
 pub trait System {
     type Client: Client + 'static;
@@ -66,9 +74,11 @@ pub trait System {
     /// data is equal.
     async fn state_fingerprint(&self, slot: &NodeSlot) -> io::Result<Value>;
 
-    /// Returns the node's *progress*, a number that grows by one with each new row. A node that reaches another's
-    /// earlier progress has every key that the other had then, even if clients have overwritten rows since.
+    /// Returns the node's *progress*, a number that grows by one with each new row.
     async fn progress(&self, slot: &NodeSlot) -> io::Result<u64>;
+
+    /// Returns whether the node has applied the writes up to `target`. Clients may have overwritten other rows since.
+    async fn has_reached(&self, slot: &NodeSlot, target: &Target) -> io::Result<bool>;
 
     /// Prepares the cluster for a node that will restart with an empty disk, if the system requires it. The
     /// caller retries until this succeeds.
@@ -91,6 +101,9 @@ pub trait Client {
         }
         Ok(())
     }
+
+    /// Deletes a row that exists.
+    async fn delete(&mut self, key: &str) -> io::Result<()>;
 
     /// Reads a row without a quorum, and returns whether it exists.
     async fn get(&mut self, key: &str) -> io::Result<bool>;

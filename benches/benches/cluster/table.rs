@@ -15,6 +15,10 @@ pub enum Recovery {
     Refill,
     /// The node has the loaded rows, and was down while more were written.
     Return,
+    /// Like `Return`, but the node was killed.
+    Killed,
+    /// The node has the loaded rows, and was down while some of them were overwritten or deleted.
+    Changed,
 }
 
 /// One row of the table.
@@ -24,10 +28,12 @@ pub enum Metric {
     FsyncOneRate,
     DeferredMajorityRate,
     DeferredOneRate,
+    OneDownRate,
     VisibilityMedian,
     VisibilityP99,
     /// A recovery beside this many client requests per second.
     RecoveryRate(Recovery, u32),
+    TimeUntilReady(Recovery, u32),
     ClientP99(Recovery, u32),
     ClientFailures(Recovery, u32),
     LoadCpu,
@@ -42,18 +48,19 @@ pub enum Metric {
 /// A metric, its label, its unit, and whether higher is better.
 type Row<Label> = (Metric, Label, &'static str, bool);
 
-const WRITE_ROWS: [Row<&str>; 6] = [
+const WRITE_ROWS: [Row<&str>; 7] = [
     (Metric::FsyncMajorityRate, "PUT, fsync, acknowledged by two nodes", "/s", true),
     (Metric::FsyncOneRate, "PUT, fsync, acknowledged by one", "/s", true),
     (Metric::DeferredMajorityRate, "PUT, no fsync, acknowledged by two", "/s", true),
     (Metric::DeferredOneRate, "PUT, no fsync, acknowledged by one", "/s", true),
+    (Metric::OneDownRate, "PUT while one node is down", "/s", true),
     (Metric::VisibilityMedian, "seen on all nodes, median", "ms", false),
     (Metric::VisibilityP99, "seen on all nodes, p99", "ms", false),
 ];
 const RESOURCE_ROWS: [Row<&str>; 7] = [
     (Metric::LoadCpu, "loading, processor time of two nodes", "s", false),
     (Metric::RefillCpu, "refill, processor time of all nodes", "s", false),
-    (Metric::CleanStart, "clean start after the refill", "ms", false),
+    (Metric::CleanStart, "clean start", "ms", false),
     (Metric::DiskPerRow, "disk of a node, for each row", "B", false),
     (Metric::IdleCpu, "idle, processor time of all nodes", "ms/s", false),
     (Metric::IdleBytes, "idle, traffic between all nodes", "B/s", false),
@@ -70,6 +77,8 @@ fn rows(options: &Options) -> Vec<Row<String>> {
         (Recovery::CatchUp, "catch-up"),
         (Recovery::Refill, "refill"),
         (Recovery::Return, "catch-up with most rows"),
+        (Recovery::Killed, "catch-up after kill -9"),
+        (Recovery::Changed, "catch-up of changed rows"),
     ] {
         for &rate in options.rates_of(recovery) {
             rows.extend(
@@ -80,6 +89,7 @@ fn rows(options: &Options) -> Vec<Row<String>> {
                         "rows/s",
                         true,
                     ),
+                    (Metric::TimeUntilReady(recovery, rate), "  time until ready", "ms", false),
                     (Metric::ClientP99(recovery, rate), "  clients' p99", "ms", false),
                     (
                         Metric::ClientFailures(recovery, rate),
@@ -159,7 +169,7 @@ impl Table {
         let link = options.link_megabits.map_or(String::new(), |rate| format!(", recovery at {rate} Mbit/s"));
         let mut text = format!(
             "Three nodes on one machine, {} clients on one node, {} rows, {}{link}.\n\
-             Rates are medians of {}. The node with most rows lacks {} more.\n\
+             Rates and times are medians of {}. A node with most rows has missed {} writes.\n\
              In brackets: performance relative to the best non-Mangrove system (higher is better).\n\n{:44}",
             options.clients,
             options.rows,

@@ -128,7 +128,8 @@ impl From<RequestError> for std::io::Error {
 pub struct Response<'a> {
     /// The HTTP status code.
     pub status: u16,
-    pub(crate) body: &'a [u8],
+    /// The whole response body.
+    pub body: &'a [u8],
 }
 
 /// A connection to one node. It connects lazily and is reused across requests.

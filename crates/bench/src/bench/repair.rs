@@ -11,6 +11,7 @@ mod external;
 mod fixed_segments;
 mod local;
 mod report;
+mod restart;
 mod results;
 mod session;
 #[cfg(test)]
@@ -49,8 +50,12 @@ pub(crate) async fn run(
             cluster.enable_secret()?;
         }
         let mut emit = |row: CaseResult| emit_row(&arguments, &mut rows, row);
-        let result =
-            run_until_interrupted(stop_signal, run_on_local_cluster(&mut cluster, &plan, &mut emit)).await;
+        let result = match arguments.restart {
+            Some(stop_kind) => restart::run(&mut cluster, &plan, stop_kind, &arguments, stop_signal).await,
+            None => {
+                run_until_interrupted(stop_signal, run_on_local_cluster(&mut cluster, &plan, &mut emit)).await
+            }
+        };
         cluster.kill_all().await;
         result
     } else {

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 
 use super::divergence::DivergencePattern;
 use crate::bench::dataset::{self, Dataset};
@@ -38,10 +38,16 @@ pub(crate) struct RepairArgs {
     value_size: u64,
 
     /// How the keys differ: random (half are updated, a quarter are missing on each side), cluster (like
-    /// random, but adjacent in the Merkle tree), missing (all are missing on one side) or updated (all are
-    /// updated)
+    /// random, but adjacent in the Merkle tree), missing (all are missing on one side), updated (all are
+    /// updated) or, with --restart, changed (half are updated, and half are deleted)
     #[arg(long, value_name = "SHAPE", value_delimiter = ',', default_value = "random")]
     pub(super) shape: Vec<String>,
+
+    /// Measure a member that restarts, and show where the time goes. The last node is stopped (clean, the default)
+    /// or killed (kill), misses the differing keys, and starts again. All nodes run with rumors and anti-entropy on
+    #[arg(long, value_name = "STOP", num_args = 0..=1, default_missing_value = "clean")]
+    #[arg(conflicts_with_all = ["cluster", "plot"])]
+    pub(super) restart: Option<StopKind>,
 
     /// Round-trip times to simulate in the transport between nodes, comma-separated. The copy to an empty node uses the first
     #[arg(long, value_name = "DURATION", value_delimiter = ',', default_value = "0")]
@@ -143,6 +149,22 @@ impl Method {
     }
 }
 
+/// How `--restart` stops the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum StopKind {
+    Clean,
+    Kill,
+}
+
+impl StopKind {
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Clean => "clean",
+            Self::Kill => "kill",
+        }
+    }
+}
+
 /// The validated arguments. The benchmark runs one case for each combination of method, round-trip time,
 /// shape (the pattern in which keys differ) and number of differing keys.
 #[derive(Debug, Clone)]
@@ -209,9 +231,13 @@ fn parse_plan(arguments: &RepairArgs) -> Result<BenchPlan, String> {
     };
     let find_shape = |text: &str| DivergencePattern::ALL.into_iter().find(|shape| shape.as_str() == text);
     let divergence_patterns = parse_list(&arguments.shape, "--shape", |text| {
-        find_shape(text)
-            .ok_or_else(|| format!("--shape is {text:?}: expected random, cluster, missing or updated"))
+        find_shape(text).ok_or_else(|| {
+            format!("--shape is {text:?}: expected random, cluster, missing, updated or changed")
+        })
     })?;
+    if arguments.restart.is_none() && divergence_patterns.contains(&DivergencePattern::Changed) {
+        return Err("--shape changed requires --restart".to_owned());
+    }
     let find_method = |text: &str| Method::ALL.into_iter().find(|method| method.as_str() == text);
     let methods = parse_list(&arguments.method, "--method", |text| {
         find_method(text).ok_or_else(|| format!("--method is {text:?}: expected auto, tree or sketch"))
@@ -340,6 +366,7 @@ mod tests {
             (&["--nodes", "1"], "--nodes is 1 but must be between 2 and 5"),
             (&["--nodes", "6"], "--nodes is 6"),
             (&["--shape", "round"], "--shape is \"round\""),
+            (&["--shape", "changed"], "--shape changed requires --restart"),
             (&["--method", "magic"], "--method is \"magic\""),
             (&["--rtt", "50"], "--rtt is \"50\""),
             (&["--rtt", "1m"], "--rtt is \"1m\""),

@@ -18,10 +18,13 @@ pub(super) enum DivergencePattern {
     Missing,
     /// The differing keys exist on all nodes, but one node has a newer value.
     Updated,
+    /// Like `Updated`, but the caller turns half of the writes into deletes.
+    Changed,
 }
 
 impl DivergencePattern {
-    pub(super) const ALL: [Self; 4] = [Self::Random, Self::Clustered, Self::Missing, Self::Updated];
+    pub(super) const ALL: [Self; 5] =
+        [Self::Random, Self::Clustered, Self::Missing, Self::Updated, Self::Changed];
 
     pub(super) fn as_str(self) -> &'static str {
         match self {
@@ -29,6 +32,7 @@ impl DivergencePattern {
             Self::Clustered => "cluster",
             Self::Missing => "missing",
             Self::Updated => "updated",
+            Self::Changed => "changed",
         }
     }
 }
@@ -73,7 +77,7 @@ impl KeySet {
         let create_count = match pattern {
             DivergencePattern::Random | DivergencePattern::Clustered => differing_count / 4 * 2,
             DivergencePattern::Missing => differing_count,
-            DivergencePattern::Updated => 0,
+            DivergencePattern::Updated | DivergencePattern::Changed => 0,
         };
         let update_count =
             usize::try_from(differing_count - create_count).unwrap_or(usize::MAX).min(self.key_numbers.len());

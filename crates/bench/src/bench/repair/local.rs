@@ -76,7 +76,7 @@ pub(super) async fn run_on_local_cluster(
     Ok(())
 }
 
-fn local_case(
+pub(super) fn local_case(
     plan: &BenchPlan,
     differing_count: u64,
     pattern: &'static str,
@@ -111,7 +111,7 @@ fn node_flags(method: Method, rtt: Duration, durability: &str) -> Vec<String> {
 }
 
 /// Writes all keys to the first node. This step is not measured, so it does not wait for an fsync per write.
-async fn preload_keys(nodes: &mut BenchCluster, plan: &BenchPlan) -> Result<(), CliError> {
+pub(super) async fn preload_keys(nodes: &mut BenchCluster, plan: &BenchPlan) -> Result<(), CliError> {
     nodes.start_and_wait(0, &node_flags(Method::Auto, Duration::ZERO, "interval")).await?;
     let writer = KeyWriter::new(&[nodes.host(0)?], plan.dataset, plan.client_count);
     writer.with_action(KeyAction::BatchedPut).preload(plan.key_count).await
@@ -258,13 +258,14 @@ async fn measure_case(
 }
 
 /// Runs `work` under the plan's foreground load, which is spread over `hosts` and adds no keys.
-async fn run_beside_clients<T>(
+pub(super) async fn run_beside_clients<T>(
     plan: &BenchPlan,
     hosts: &[Arc<Host>],
     work: impl Future<Output = Result<T, CliError>>,
 ) -> Result<(T, ForegroundStats), CliError> {
     let connections =
         hosts.iter().cycle().take(plan.client_count.max(hosts.len())).cloned().map(Connection::new);
+    let has_deleted_keys = plan.divergence_patterns.contains(&DivergencePattern::Changed);
     let send = async |connection: &mut Connection, request| {
         let mut value = Vec::new();
         let (method, key_number) = match request {
@@ -276,7 +277,8 @@ async fn run_beside_clients<T>(
             }
         };
         let target = format!("/v1/kv/{}", plan.dataset.key(key_number));
-        connection.request(method, &target, &value).await.is_ok_and(|response| response.status < 300)
+        let response = connection.request(method, &target, &value).await;
+        response.is_ok_and(|response| response.status < 300 || (has_deleted_keys && response.status == 404))
     };
     let (result, stats) = with_foreground_load(plan.request_rate, connections, send, work).await;
     Ok((result?, stats))

@@ -33,7 +33,10 @@ pub(super) fn emit_row(
 
 /// Formats a row as one CSV line, optionally preceded by the header line.
 fn format_csv(row: &CaseResult, with_header: bool) -> String {
-    let columns = row.columns();
+    format_csv_columns(&row.columns(), with_header)
+}
+
+pub(super) fn format_csv_columns(columns: &[(String, Value)], with_header: bool) -> String {
     let mut text = String::new();
     if with_header {
         let names: Vec<&str> = columns.iter().map(|(name, _)| name.as_str()).collect();
@@ -82,7 +85,7 @@ pub(super) fn format_table(screen: Screen, rows: &[CaseResult]) -> String {
     text + &screen.wrap(&legend, LEGEND_WIDTH) + "\n"
 }
 
-const LEGEND_WIDTH: usize = 97;
+pub(super) const LEGEND_WIDTH: usize = 97;
 const LEGEND: &str = "\
 differ: the number of differing keys
 shape: the pattern of the differences (\"empty\" is the initial copy to a node without data)
@@ -127,7 +130,7 @@ fn table_cells(row: &CaseResult) -> Vec<TableCell> {
     cells
 }
 
-fn format_duration(millis: f64) -> String {
+pub(super) fn format_duration(millis: f64) -> String {
     if millis < 10_000.0 { format!("{millis:.1} ms") } else { format!("{:.1} s", millis / 1000.0) }
 }
 

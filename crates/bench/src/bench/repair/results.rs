@@ -60,7 +60,7 @@ pub(super) struct SampleSummary {
 
 impl SampleSummary {
     /// Returns `None` if `values` is empty. The median of an even count is the mean of the two middle values.
-    fn from_values(values: Vec<f64>) -> Option<Self> {
+    pub(super) fn from_values(values: Vec<f64>) -> Option<Self> {
         let samples = (!values.is_empty()).then(|| Samples::from_iter(values))?;
         let median = samples.interpolated_median();
         Some(Self { median, min: samples.percentile(0), max: samples.percentile(100) })
@@ -164,16 +164,20 @@ impl CaseResult {
             metrics.extend(FOREGROUND_METRICS);
         }
         for metric in metrics {
-            let summary = self.summary(metric);
-            let column_value = |pick: fn(SampleSummary) -> f64| {
-                summary.map_or(Value::Null, |summary| json_number(pick(summary)))
-            };
-            add_column(metric, column_value(|summary| summary.median));
-            add_column(&format!("{metric}_min"), column_value(|summary| summary.min));
-            add_column(&format!("{metric}_max"), column_value(|summary| summary.max));
+            columns.extend(metric_columns(metric, self.summary(metric)));
         }
         columns
     }
+}
+
+/// Returns the columns for a metric's median, minimum and maximum, which are null if it was not measured.
+pub(super) fn metric_columns(metric: &str, summary: Option<SampleSummary>) -> [(String, Value); 3] {
+    [
+        (metric.to_owned(), summary.map(|summary| summary.median)),
+        (format!("{metric}_min"), summary.map(|summary| summary.min)),
+        (format!("{metric}_max"), summary.map(|summary| summary.max)),
+    ]
+    .map(|(name, number)| (name, number.map_or(Value::Null, json_number)))
 }
 
 impl Serialize for CaseResult {
@@ -186,12 +190,12 @@ impl Serialize for CaseResult {
     }
 }
 
-fn to_millis(duration: Duration) -> f64 {
+pub(super) fn to_millis(duration: Duration) -> f64 {
     (duration.as_secs_f64() * 1_000_000.0).round() / 1000.0
 }
 
 /// Rounds `number` to three decimal places, and encodes whole numbers as JSON integers.
-fn json_number(number: f64) -> Value {
+pub(super) fn json_number(number: f64) -> Value {
     let number = (number * 1000.0).round() / 1000.0;
     // An `f64` represents integers exactly only up to 2^53, which is about 9e15.
     if number.fract() == 0.0 && number.abs() < 9e15 {
