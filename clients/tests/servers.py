@@ -81,10 +81,11 @@ class Cluster:
             cert = self.environment["MANGROVE_CLIENT_CERT"] = str(directory / "web.crt")
             key = self.environment["MANGROVE_CLIENT_KEY"] = str(directory / "web.key")
             flags += " --http-client-ca clients-ca.crt"
-        self.nodes = []
-        for i, port in enumerate(self.ports):
-            command = f"mangrove serve --name n{i} --data-dir n{i} --http 127.0.0.1:{port} --gossip {peers[i]} {flags}"
-            self.nodes.append(spawn(cleanup, command.split(), directory))
+        self.commands = [
+            f"mangrove serve --name n{i} --data-dir n{i} --http 127.0.0.1:{port} --gossip {peers[i]} {flags}".split()
+            for i, port in enumerate(self.ports)
+        ]
+        self.nodes = [spawn(cleanup, command, directory) for command in self.commands]
         token, ca = self.environment.get("MANGROVE_TOKEN"), self.environment.get("MANGROVE_CA")
         self.clients = [mangrove.Client(url, token=token, ca=ca, cert=cert, key=key) for url in self.urls]
         wait_until(self.is_ready)

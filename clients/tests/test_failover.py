@@ -1,15 +1,16 @@
 """Tests the choice of an endpoint while real nodes fail."""
 
 import math
+import os
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
 import urllib3
 
 import mangrove
-from servers import Balancer, Cluster, Connect, reserve_port, start_nginx, text, wait_until
+from servers import Balancer, Cluster, Connect, reserve_port, spawn, start_nginx, text, wait_until
 
 
 def cut_off_first_node(cluster: Cluster) -> None:
@@ -98,6 +99,34 @@ def test_requests_prefer_the_majority_and_fall_back(connect: Connect, cleanup: E
     assert {text(kv, "side") for _ in range(100)} == {"minority"}
     uplink.turn_on()
     wait_until(lambda: text(kv, "side") == "majority")
+
+
+def is_catching_up(url: str) -> bool:
+    with suppress(urllib3.exceptions.HTTPError):
+        return b"atching up" in urllib3.request("GET", f"{url}/readyz", retries=False, timeout=30).data
+    return False
+
+
+@pytest.mark.parametrize("wait", ["5m", "0s"])
+def test_requests_prefer_a_current_member_and_fall_back(
+    connect: Connect, cleanup: ExitStack, tmp_path: Path, wait: str
+) -> None:
+    cluster = Cluster(cleanup, tmp_path, 3)
+    cluster.nodes[0].terminate()
+    cluster.nodes[0].wait()
+    keys = [f"data/{number}" for number in range(24)]
+    for key in keys:
+        cluster.clients[1].put(key, os.urandom(512 * 1024), w=2)
+    # At this rate, the repair takes more than a minute.
+    flags = ["--repair-max-bytes-per-second", "128KiB", "--catch-up-wait", wait]
+    spawn(cleanup, cluster.commands[0] + flags, tmp_path)
+    wait_until(lambda: is_catching_up(cluster.urls[0]))
+
+    assert len(list(connect(endpoints=cluster.urls).list("data/"))) == len(keys)
+    kv = connect(endpoints=[cluster.urls[0], f"127.0.0.1:{reserve_port(cleanup)}"])
+    assert len(list(kv.list("data/"))) < len(keys)
+    kv.put("direct", "answered")
+    assert text(kv, "direct") == "answered"
 
 
 def test_mirror_prefers_the_majority_and_falls_back(connect: Connect, cleanup: ExitStack, tmp_path: Path) -> None:

@@ -200,6 +200,25 @@ tests:
           - labels: ALERTS{alertname="MangroveForeignSeed", alertstate="firing", severity="ticket", job="mangrove", instance="n1", type="foreign-seed"}
             value: 1
 
+  - name: one member catches up within minutes, and another does not
+    interval: 1m
+    input_series:
+      - series: mangrove_serving{job="mangrove", instance="n1"}
+        values: 1x20
+      - series: mangrove_warning{job="mangrove", instance="n1", type="catching-up"}
+        values: 0x5 1x4 0x10
+      - series: mangrove_warning{job="mangrove", instance="n2", type="catching-up"}
+        values: 1x20
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 9m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 10m
+        exp_samples:
+          - labels: ALERTS{alertname="MangroveCatchUpSlow", alertstate="firing", severity="ticket", job="mangrove", instance="n2", type="catching-up"}
+            value: 1
+
   - name: a removed node returns and sees all members as down
     interval: 1m
     input_series:

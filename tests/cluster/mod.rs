@@ -1,5 +1,6 @@
 //! Tests of replication and membership, and of clusters under faults.
 
+mod catching_up;
 mod chaos;
 mod clocks;
 mod conflicts;
@@ -7,6 +8,7 @@ mod connectivity;
 mod duplicate_node;
 mod faults;
 mod governor;
+mod hints;
 mod leave;
 mod lost_disks;
 mod membership;

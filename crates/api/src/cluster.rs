@@ -70,7 +70,7 @@ pub struct ClusterView<Time = String> {
     #[cfg_attr(feature = "schema", schema(required))]
     pub disk_nearly_full: bool,
     /// All members of the cluster, including the responding node.
-    #[cfg_attr(feature = "schema", schema(value_type = Vec<MemberView>))]
+    #[cfg_attr(feature = "schema", schema(value_type = Vec<crate::MemberDetails>))]
     pub members: Vec<MemberView<Time>>,
     /// The members that were evicted or have left, most recent first. The cluster eventually drops them from
     /// this list.
@@ -162,7 +162,7 @@ pub struct ScrubView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct NodeView<Time = String> {
-    /// Whether the node serves reads and writes.
+    /// Whether the node is ready for clients. A member that is catching up after a start is not, although it answers them.
     #[cfg_attr(feature = "schema", schema(value_type = bool))]
     pub ready: Option<bool>,
     /// A sentence that explains why the node is not ready, or null if it is ready.
@@ -348,6 +348,26 @@ impl WarningType {
             WarningType::ReplicaDamaged => "replica-damaged",
             WarningType::ClockDiffers => "clock-differs",
             WarningType::DataLost => "data-lost",
+        }
+    }
+}
+
+/// The type of a warning that [`WarningType`] lacks, because that enum is exhaustive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum ExtraWarningType {
+    /// The member is fetching writes that it missed while it was stopped or cut off, so its reads may be stale.
+    CatchingUp,
+}
+
+impl ExtraWarningType {
+    /// All of these warning types.
+    pub const ALL: &[Self] = &[Self::CatchingUp];
+
+    /// Returns the name used in JSON and in metric labels.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::CatchingUp => "catching-up",
         }
     }
 }

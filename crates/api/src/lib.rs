@@ -19,6 +19,7 @@
 #![deny(missing_docs)]
 
 mod cluster;
+mod cluster_details;
 mod followers;
 pub mod format;
 pub mod history;
@@ -36,10 +37,11 @@ mod tree;
 mod types;
 
 pub use cluster::{
-    AgreementView, ClusterView, DamageView, Evicted, Forgetting, Health, Leave, LeaveState, Liveness,
-    MemberView, NodeView, PairView, Ready, RemovedView, ScrubView, SecretsView, TokenExpiry,
+    AgreementView, ClusterView, DamageView, Evicted, ExtraWarningType, Forgetting, Health, Leave, LeaveState,
+    Liveness, MemberView, NodeView, PairView, Ready, RemovedView, ScrubView, SecretsView, TokenExpiry,
     WaitingTombstones, WaitsFor, WaitsWhy, Warning, WarningType,
 };
+pub use cluster_details::{ClusterDetails, MemberDetails};
 pub use followers::{
     FleetView, FollowRight, FollowerView, FollowersReset, FollowersView, SlotsView, StalenessBucket,
     StalestFollower, UpstreamFailure,

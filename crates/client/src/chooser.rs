@@ -2,8 +2,9 @@
 //!
 //! Requests keep to one endpoint, because two members that receive successive writes to a key could keep both values as
 //! siblings. They move on if that endpoint fails, or if it is *cut off*, which means that it cannot reach a majority of the
-//! members. If no other endpoint reaches one either, they *fall back* to any endpoint. The search for a better one then
-//! continues in the background, so that silent endpoints delay only the first requests of a partition.
+//! members or is still catching up with them. If the other endpoints are cut off too, they *fall back* to any endpoint. The
+//! search for a better one then continues in the background, so that silent endpoints delay only the first requests of a
+//! partition.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

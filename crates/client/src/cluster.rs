@@ -15,6 +15,10 @@ use crate::{Client, Error};
 
 /// The state of the cluster, as seen by the responding node.
 pub type ClusterView = api::ClusterView<String>;
+/// A [`ClusterView`] that also tells which members are catching up.
+pub type ClusterDetails = api::ClusterDetails<String>;
+/// A [`MemberView`] that also tells whether the member is catching up.
+pub type MemberDetails = api::MemberDetails<String>;
 /// Details of the responding node.
 pub type NodeView = api::NodeView<String>;
 /// A member of the cluster, as seen by the responding node.
@@ -60,7 +64,12 @@ pub(crate) fn has_warning(ready: &Ready, kind: WarningType) -> bool {
 impl Client {
     /// Returns the state of the cluster, as seen by the responding node.
     pub async fn cluster(&self) -> Result<ClusterView, Error> {
-        decode_cluster_view(&self.send(PreparedRequest::new(Method::GET, "/v1/cluster")).await?)
+        Ok(self.cluster_details().await?.into_view())
+    }
+
+    /// Like [`Client::cluster`], but also tells which members are catching up.
+    pub async fn cluster_details(&self) -> Result<ClusterDetails, Error> {
+        decode_cluster_details(&self.send(PreparedRequest::new(Method::GET, "/v1/cluster")).await?)
     }
 
     /// Returns the time at which each pair of members was last verified to be in sync, as far as the
@@ -104,7 +113,7 @@ impl Client {
 
 /// This decoder is large and several crates need it, so it is compiled only here.
 #[inline(never)]
-fn decode_cluster_view(response: &BufferedResponse) -> Result<ClusterView, Error> {
+fn decode_cluster_details(response: &BufferedResponse) -> Result<ClusterDetails, Error> {
     response.json()
 }
 

@@ -8,8 +8,8 @@
 //! - A write moves to the next endpoint only if it was definitely not stored, because a write that is stored
 //!   twice creates two siblings (concurrent values). To avoid sending a write to a hung node, the client
 //!   first probes the endpoints, unless one has responded recently.
-//! - A request for data prefers a node that reaches a majority of the members, and falls back to any node. A request
-//!   about the responding node, such as [`Client::cluster`], has no such preference.
+//! - A request for data prefers a node that reaches a majority of the members and is not catching up, and falls back to
+//!   any node. A request about the responding node, such as [`Client::cluster`], has no such preference.
 //!
 //! The programs in `examples/` demonstrate most of the API.
 //!
@@ -100,8 +100,8 @@ pub use api::{
 pub use batch::{Operation, Outcome};
 pub use certificate::{ClientCertificate, describe_certificate_refusal};
 pub use cluster::{
-    AgreementView, ClusterView, DamageView, Evicted, Forgetting, MemberView, NodeView, PairView, Readiness,
-    RemovedView, WaitsFor, Warning, is_cut_off,
+    AgreementView, ClusterDetails, ClusterView, DamageView, Evicted, Forgetting, MemberDetails, MemberView,
+    NodeView, PairView, Readiness, RemovedView, WaitsFor, Warning, is_cut_off,
 };
 pub use error::{Error, with_causes};
 pub use kv::{

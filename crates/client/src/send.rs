@@ -730,7 +730,7 @@ impl Client {
         ready.await.is_ok_and(|ready| !is_cut_off(&ready) && !has_warning(&ready, WarningType::Stale))
     }
 
-    /// Returns whether the node in use is ready, and is neither stale nor cut off from the majority of the members.
+    /// Returns whether the node in use is ready, and is not stale, catching up or cut off from the majority of the members.
     pub async fn reaches_majority(&self) -> bool {
         self.check_majority(self.chooser.current()).await
     }

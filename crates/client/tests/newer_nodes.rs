@@ -142,3 +142,20 @@ async fn schema_has_the_frozen_and_the_added_fields_inline() {
 fn field_names(object: &Value) -> BTreeSet<&String> {
     object.as_object().unwrap().keys().collect()
 }
+
+#[tokio::test]
+async fn cluster_details_keep_every_field_of_the_view_and_accept_older_nodes() {
+    let view = client_of_current_node().await.cluster().await.unwrap();
+    let id = view.members[1].id;
+    let mut response = json!(api::ClusterDetails::new(view.clone(), &[id]));
+    let details = client_of_newer_node(&response).await.cluster_details().await.unwrap();
+    assert_eq!(details.members_catching_up(), [id]);
+
+    for member in response["members"].as_array_mut().unwrap() {
+        member.as_object_mut().unwrap().remove("catching_up").unwrap();
+    }
+    assert_eq!(response, json!(view));
+    let details = client_of_newer_node(&response).await.cluster_details().await.unwrap();
+    assert_eq!(details.members_catching_up(), []);
+    assert_eq!(details.into_view(), view);
+}

@@ -18,6 +18,7 @@ fn futures_are_send() {
     assert_send(Client::batch_lines(any(), any::<Bytes>(), any()));
     assert_send(Client::batch_with(any(), any(), any()));
     assert_send(Client::cluster(any()));
+    assert_send(Client::cluster_details(any()));
     assert_send(Client::count(any(), any()));
     assert_send(Client::delete(any(), any(), any()));
     assert_send(Client::delete_prefix(any(), any()));

@@ -300,6 +300,10 @@ impl FollowerService for NodeService {
         }
     }
 
+    fn is_catching_up(&self) -> bool {
+        matches!(self, Self::Member(member) if member.node_state.is_catching_up())
+    }
+
     fn forwarder(&self) -> Option<Arc<dyn Forwarder>> {
         let Self::Follower(follower) = self else { return None };
         Some(Arc::clone(&follower.forwarder) as Arc<dyn Forwarder>)
@@ -328,6 +332,10 @@ impl TelemetryService for NodeService {
             view.expiring_tokens = internal_keys.expiring_tokens;
         }
         view
+    }
+
+    fn members_catching_up(&self) -> Vec<NodeId> {
+        self.member().map(|member| member.node_state.members_catching_up()).unwrap_or_default()
     }
 
     fn member_pairs(&self) -> Vec<PairView> {
@@ -370,9 +378,7 @@ impl TelemetryService for NodeService {
 
     fn readiness(&self) -> Readiness {
         match self {
-            Self::Member(MemberService { node_state, .. }) => node_state
-                .not_ready_reason()
-                .map_or_else(|| Readiness::Ready(node_state.warnings()), Readiness::NotReady),
+            Self::Member(MemberService { node_state, .. }) => node_state.readiness(),
             Self::Follower(FollowerNodeService { state, .. }) => state
                 .not_ready_reason()
                 .map_or_else(|| Readiness::Ready(state.warnings()), Readiness::NotReady),

@@ -43,7 +43,7 @@ pub(crate) fn hello(protocol: Protocol, client_id: i64) -> Reply {
 /// Fails whenever `/readyz` does. Load balancers avoid a Redis server that is loading, so the error has that prefix.
 pub(crate) fn check_ready<S: Service>(server: &Server<S>, access: &Access) -> Result<(), CommandError> {
     let reason = match server.service.readiness(access) {
-        Readiness::NotReady(reason) => reason,
+        Readiness::CatchingUp(reason) | Readiness::NotReady(reason) => reason,
         Readiness::Ready(_) if server.options.client_drain.is_active() => {
             "it still serves commands, but is about to stop or leave".to_owned()
         }

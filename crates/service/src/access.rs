@@ -296,7 +296,7 @@ impl Access {
     pub(crate) fn redact_readiness(&self, mut readiness: Readiness) -> Readiness {
         match &mut readiness {
             Readiness::Ready(warnings) => self.redact_warnings(warnings),
-            Readiness::NotReady(reason) => self.redact(reason),
+            Readiness::CatchingUp(reason) | Readiness::NotReady(reason) => self.redact(reason),
         }
         readiness
     }

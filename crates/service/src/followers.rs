@@ -71,13 +71,16 @@ pub trait FollowerService {
 
     /// Returns whether a write to this node is expected to reach a majority of the members.
     fn reaches_majority(&self) -> bool;
+
+    /// Returns whether this node is a member that is fetching writes that it missed. This must be cheap.
+    fn is_catching_up(&self) -> bool;
 }
 
 /// The header with which a follower avoids a seed that is cut off from the majority of the members.
 pub const MAJORITY_HEADER: &str = "mangrove-majority";
-/// In a request, this value makes a node that is cut off refuse the request.
+/// In a request, this value makes a node that is cut off or catching up refuse the request.
 pub const MAJORITY_REQUIRED: &str = "required";
-/// In a response, this value states that the node is cut off.
+/// In a response, this value states that the node is cut off or catching up.
 pub const MAJORITY_UNREACHABLE: &str = "unreachable";
 
 /// The number of followers that have forwarded a request. In the response to a probe, it marks a seed as a follower.

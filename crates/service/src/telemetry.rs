@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::{Drills, Repairs};
-use model::{SpanRef, TraceParent};
+use model::{NodeId, SpanRef, TraceParent};
 
 use crate::{ClusterView, MetricsEncoder, PairView, Readiness, SampleView};
 
@@ -11,6 +11,9 @@ use crate::{ClusterView, MetricsEncoder, PairView, Readiness, SampleView};
 pub trait TelemetryService {
     /// Returns this node's view of the cluster, even if the node is not ready.
     fn cluster_view(&self) -> impl Future<Output = ClusterView> + Send;
+
+    /// Returns the members that are fetching writes that they missed, as far as this node knows.
+    fn members_catching_up(&self) -> Vec<NodeId>;
 
     /// Returns, for each pair of members, when they were last verified to have the same data. The list is
     /// empty in a cluster of more than 50 members.

@@ -53,6 +53,8 @@ pub type NewAccessToken = api::WithReportRight<api::NewAccessToken<UnixMillis>>;
 pub enum Readiness {
     /// The node serves clients, with these warnings.
     Ready(Vec<Warning>),
+    /// The node answers the clients that reach it, but has just started and may lack writes. The text says what it awaits.
+    CatchingUp(String),
     /// The node does not serve clients, for this human-readable reason.
     NotReady(String),
 }

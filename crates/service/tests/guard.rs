@@ -45,8 +45,16 @@ const ADMIN_OPERATIONS: &[&str] = &[
     "isolate",
     "reset_followers",
 ];
-const STATUS_READS: &[&str] =
-    &["cluster_view", "member_pairs", "repairs", "history", "drills", "write_metrics", "followers_view"];
+const STATUS_READS: &[&str] = &[
+    "cluster_view",
+    "members_catching_up",
+    "member_pairs",
+    "repairs",
+    "history",
+    "drills",
+    "write_metrics",
+    "followers_view",
+];
 
 /// The fake accepts four tokens: `root` is an admin, `none` has no rights, `edge` may follow, and `web` may
 /// read `app/` and write `app/web/`.
@@ -146,6 +154,7 @@ async fn call(handle: &Handle, access: &Access, operation: &str, name: &str) -> 
         "reset_followers" => handle.admin(access)?.reset_followers(None).await.map(drop),
         "followers_view" => Ok(handle.followers_view(access).map(drop)?),
         "cluster_view" => Ok(handle.cluster_view(access).await.map(drop)?),
+        "members_catching_up" => Ok(handle.members_catching_up(access).map(drop)?),
         "member_pairs" => Ok(handle.member_pairs(access).map(drop)?),
         "repairs" => Ok(handle.repairs(access).await.map(drop)?),
         "history" => Ok(handle.status_history(access).map(drop)?),

@@ -222,6 +222,16 @@ define_settings! {
             default: true,
         }
 
+        catch_up_wait: Duration {
+            summary: "How long a member that has started stays not ready while it fetches the writes that it missed",
+            details: "Meanwhile it fails /readyz, but answers the requests that reach it. After this time it reports \
+                ready, with the warning `catching-up` until it is current.",
+            syntax: DURATION,
+            range: Duration::ZERO..=YEAR,
+            expected: "a duration from 0s (only warn) to 1y, with its unit",
+            default: 5 * MINUTE,
+        }
+
         catalogue_prefix: Vec<Vec<u8>> {
             summary: "Keep the last known values under these prefixes while this node may have missed their renewals",
             details: "A member or follower that is cut off or has just started does not let these values expire, \
@@ -743,6 +753,16 @@ define_settings! {
             details: "Two nodes compress only if both have this on. Data that does not shrink is sent as it is.",
             syntax: SWITCH,
             default: true,
+        }
+
+        hint_bytes_max: u64 {
+            summary: "Disk space for hints, the changes that a member keeps for members that are away",
+            details: "Hints only speed up the repair of a returning member. They get less space if the disk is \
+                filling up. `0` keeps none.",
+            syntax: SIZE,
+            range: 0..=256 << 20,
+            expected: "a size from 0 to 256MiB",
+            default: 64 << 20,
         }
 
         scrub_bytes_per_second: u64 {

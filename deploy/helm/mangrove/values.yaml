@@ -25,6 +25,8 @@ settings:
   # At most 15s. The drain must outlast two readiness probes, so that a leaving member is out of the Service in time.
   drain_time: 10s
   followers_max: 16
+  # A rollout waits at most this long for a restarted member to fetch the writes that it missed.
+  # catch_up_wait: 5m
   # evict_after: 1h
   # engine: fjall
   # zone: eu-west

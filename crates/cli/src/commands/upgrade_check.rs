@@ -142,6 +142,9 @@ fn member_obstacle(row: &MemberRow, member_views: &BTreeMap<String, ClusterView>
         let reason = row.not_ready_reason.as_deref().unwrap_or("no reason given").trim_end_matches('.');
         return Some(format!("{name} is not ready: {}", sanitize(reason)));
     }
+    if row.warns_of_catching_up() {
+        return Some(format!("{name} is catching up: wait until it is current"));
+    }
     let [oldest, newest] = member_view.node.wire?;
     let is_compatible = (oldest..=newest).contains(&WIRE_VERSION);
     (!is_compatible).then(|| {

@@ -53,8 +53,8 @@ const ENDPOINT_OPTIONS_FOOTER: &str = "\
 - Without `--endpoint` a command connects to the node on this machine. It finds the address in `MANGROVE_HTTP`, `MANGROVE_HTTP_CERT` and the
   settings file that `MANGROVE_CONFIG` names. If none of them is set, it uses `http://127.0.0.1:7710`.
 - With several endpoints, a command tries the next one if a node fails or takes longer than `--next-after`.
-- Commands that read or write data prefer a node that reaches a majority of the members, and otherwise use any. Commands about nodes, such as
-  `status`, `health`, `drill` and `evict`, use the first node that responds, even if it is cut off.
+- Commands that read or write data prefer a node that reaches a majority of the members and is not catching up, and otherwise use any.
+  Commands about nodes, such as `status`, `health`, `drill` and `evict`, use the first node that responds, even if it is cut off.
 - A command uses [the proxy in `HTTPS_PROXY`](proxies.md#a-forward-proxy) for the nodes that it cannot reach directly.
 ";
 

@@ -230,16 +230,16 @@ impl EndpointArgs {
         tokio::time::timeout(self.next_after, response).await.map_err(|_| timeout_error())?.map_err(E::into)
     }
 
-    /// Returns a client for the first endpoint that is ready. The client does not fail over, so use it for a
-    /// series of requests that must all go to one node.
+    /// Returns a client for the first endpoint that is ready, or else for one that is catching up. The client does not fail
+    /// over, so use it for a series of requests that must all go to one node.
     pub(crate) async fn connect_to_first_ready(&self) -> Result<RemoteClient, CliError> {
-        self.connect_to_first(RemoteClient::ensure_ready).await
+        self.connect_to_first(RemoteClient::ensure_serving).await
     }
 
     /// Like `connect_to_first_ready`, but skips followers.
     pub(crate) async fn connect_to_first_ready_member(&self) -> Result<RemoteClient, CliError> {
         self.connect_to_first(async |remote: &RemoteClient| {
-            remote.ensure_ready().await?;
+            remote.ensure_serving().await?;
             remote.refuse_follower().await
         })
         .await
@@ -403,6 +403,11 @@ fn unknown_member_error(view: &ClusterView, name_or_id: &str) -> CliError {
     CliError::Failed(format!("{message}; the members are: {}", names.join(", ")))
 }
 
+/// Returns whether the responding node is a member that is catching up. Unlike one that is behind, it answers requests.
+pub(crate) fn is_catching_up(details: &client::ClusterDetails) -> bool {
+    details.members_catching_up().contains(&details.node.id) && details.forgetting.behind.is_none()
+}
+
 /// Returns whether the node at `address` (`host:port`) reports that it is ready.
 pub(crate) async fn is_ready(address: &str) -> bool {
     match RemoteClient::anonymous(address, response_timeout(READINESS_TIMEOUT)) {
@@ -511,6 +516,18 @@ impl RemoteClient {
     /// Returns an error with the node's reason if the node is not ready.
     pub(crate) async fn ensure_ready(&self) -> Result<(), CliError> {
         self.warnings_if_ready().await.map(drop)
+    }
+
+    /// Like `ensure_ready`, but also accepts a member that is waiting to catch up, because it answers requests.
+    async fn ensure_serving(&self) -> Result<(), CliError> {
+        let (readiness, _) = self.client.ready_with_warnings().await?;
+        if readiness.ready
+            || self.client.cluster_details().await.is_ok_and(|details| is_catching_up(&details))
+        {
+            return Ok(());
+        }
+        // The member may have caught up between the two requests.
+        self.ensure_ready().await
     }
 
     /// Like `ensure_ready`, but returns the node's warnings.

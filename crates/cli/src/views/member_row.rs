@@ -1,7 +1,7 @@
 //! The status of one member. It combines the member's own report with what the *queried node* knows. The
 //! queried node is the node from which the command fetched the membership.
 
-use api::{SecretsView, WarningType};
+use api::{ExtraWarningType, SecretsView, WarningType};
 use client::{ClusterView, DamageView, Forgetting, Liveness, MemberView, ScrubView, Warning};
 use command::output::{TableCell, sanitize};
 use jiff::Timestamp;
@@ -24,6 +24,8 @@ pub(crate) struct MemberRow {
     pub(crate) zone: Option<String>,
     pub(crate) liveness: String,
     pub(crate) leaving: bool,
+    /// Whether the member is fetching the writes that it missed.
+    pub(crate) catching_up: bool,
     /// Whether the member responded. If not, `root` is the last root hash that the queried node saw for the
     /// member.
     #[serde(rename = "answered")]
@@ -165,6 +167,16 @@ impl MemberRow {
     /// Returns the root if the member itself reported it, and `None` if the member did not respond.
     pub(crate) fn reported_root(&self) -> Option<&str> {
         self.root.as_deref().filter(|_| self.responded)
+    }
+
+    /// Decides whether the member is catching up. `is_announced` is what the queried node has last heard, so the report of
+    /// a ready member takes precedence.
+    pub(crate) fn set_catching_up(&mut self, is_announced: bool) {
+        self.catching_up = if self.ready == Some(true) { self.warns_of_catching_up() } else { is_announced };
+    }
+
+    pub(crate) fn warns_of_catching_up(&self) -> bool {
+        self.warnings.iter().any(|warning| warning.kind == ExtraWarningType::CatchingUp.name())
     }
 
     /// Returns whether the member has had no contact with any other member for a while.

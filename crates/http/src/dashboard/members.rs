@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 use api::Liveness;
 use maud::{Markup, PreEscaped, html};
+use model::NodeId;
 use service::{ClusterView, MemberView, PairView, UnixMillis};
 
 use super::format::{duration, format_count, pluralize, time_ago};
@@ -27,7 +28,12 @@ const IN_SYNC_PER_MEMBER_MS: u64 = 10_000;
 const STALEST_PAIRS_MAX: usize = 8;
 
 /// Renders the table of the members whose names contain `member_filter`.
-pub(super) fn render_members(view: &ClusterView, now_ms: u64, member_filter: &str) -> Markup {
+pub(super) fn render_members(
+    view: &ClusterView,
+    catching_up: &[NodeId],
+    now_ms: u64,
+    member_filter: &str,
+) -> Markup {
     let mut matching: Vec<&MemberView> = view
         .members
         .iter()
@@ -35,10 +41,11 @@ pub(super) fn render_members(view: &ClusterView, now_ms: u64, member_filter: &st
         .collect();
     let is_large_cluster = view.members.len() > MEMBER_ROWS_MAX;
     if is_large_cluster {
-        // Unreachable members come first, then suspect ones. Within each group, the member that lags most is
-        // first.
+        // Unreachable members come first, then those that are suspect or catching up. Within each group, the member
+        // that lags most is first.
         matching.sort_by_key(|member| {
-            (!is_unreachable(member), member.liveness == Liveness::Alive, member.holds_until)
+            let is_healthy = member.liveness == Liveness::Alive && !catching_up.contains(&member.id);
+            (!is_unreachable(member), is_healthy, member.holds_until)
         });
     }
     let reachable_count = view.members.iter().filter(|member| !is_unreachable(member)).count();
@@ -59,7 +66,7 @@ pub(super) fn render_members(view: &ClusterView, now_ms: u64, member_filter: &st
             div.scrolls {
                 table {
                     thead { tr { th { "name" } th { "state" } th { "has all writes up to" } th { "last in sync with " (view.node.name) } } }
-                    tbody { @for member in matching.iter().take(MEMBER_ROWS_MAX) { (render_member_row(member, view, now_ms)) } }
+                    tbody { @for member in matching.iter().take(MEMBER_ROWS_MAX) { (render_member_row(member, view, catching_up, now_ms)) } }
                 }
             }
             @if matching.len() > MEMBER_ROWS_MAX {
@@ -75,9 +82,10 @@ fn dashboard_url(http_address: &str) -> String {
     if http_address.contains("://") { format!("{http_address}/") } else { format!("http://{http_address}/") }
 }
 
-fn render_member_row(member: &MemberView, view: &ClusterView, now_ms: u64) -> Markup {
+fn render_member_row(member: &MemberView, view: &ClusterView, catching_up: &[NodeId], now_ms: u64) -> Markup {
     let is_local = member.id == view.node.id;
     let (class, state) = match member.liveness {
+        Liveness::Alive if catching_up.contains(&member.id) => ("differs", "catching up"),
         Liveness::Alive if is_local && view.node.ready != Some(true) => ("away", "not ready"),
         Liveness::Alive => ("same", "alive"),
         Liveness::Suspect => ("differs", "suspect"),

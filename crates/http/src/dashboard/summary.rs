@@ -12,6 +12,7 @@
 //! | `converged_at` | The time up to which all writes are known to be on every member |
 
 use api::{Liveness, RepairPhase, RepairSession, Repairs};
+use model::NodeId;
 use service::{ClusterView, MemberView, divergence_grace_ms, may_differ};
 
 use super::format::{duration, format_bytes, format_count, join_names, pluralize, utc_time};
@@ -59,7 +60,11 @@ pub(super) fn sample_severity(
     }
 }
 
-pub(super) fn summarize_status(view: &ClusterView, repairs: &Repairs) -> StatusSummary {
+pub(super) fn summarize_status(
+    view: &ClusterView,
+    catching_up: &[NodeId],
+    repairs: &Repairs,
+) -> StatusSummary {
     let now_ms = repairs.now_ms;
     // `own` returns this node's entry in the member list.
     let local = view.own();
@@ -81,7 +86,17 @@ pub(super) fn summarize_status(view: &ClusterView, repairs: &Repairs) -> StatusS
         [] => summarize_all_reachable(view, now_ms),
         unreachable => summarize_some_unreachable(view, unreachable, now_ms),
     };
-    if view.node.ready != Some(true) {
+    if let Some(sentence) = describe_catching_up(view, catching_up) {
+        if summary.severity == Severity::Unavailable {
+            summary.detail.push(sentence);
+        } else {
+            // The usual sentences would call the members in sync during the grace period.
+            summary = StatusSummary { severity: Severity::Diverged, title: sentence, detail: Vec::new() };
+        }
+    }
+    if catching_up.contains(&view.node.id) {
+        summary.detail.splice(0..0, not_ready_details);
+    } else if view.node.ready != Some(true) {
         // This node's own readiness takes precedence over the state of the cluster.
         let title = format!("{} is not serving clients.", view.node.name);
         let cluster_title = std::mem::replace(&mut summary.title, title);
@@ -93,6 +108,14 @@ pub(super) fn summarize_status(view: &ClusterView, repairs: &Repairs) -> StatusS
         repairs.repairs.iter().find(|session| session.outcome.is_none()).map(describe_running_repair),
     );
     summary
+}
+
+fn describe_catching_up(view: &ClusterView, catching_up: &[NodeId]) -> Option<String> {
+    let members = view.members.iter().filter(|member| catching_up.contains(&member.id));
+    let names: Vec<&str> = members.map(|member| member.name.as_str()).collect();
+    let verb = if names.len() == 1 { "is" } else { "are" };
+    (!names.is_empty())
+        .then(|| format!("{} {verb} catching up, and may serve stale data.", join_names(&names)))
 }
 
 pub(super) fn is_unreachable(member: &MemberView) -> bool {
@@ -252,7 +275,7 @@ mod tests {
     use crate::dashboard::fixtures::{cluster_view, member, repairs_view, running_session};
 
     fn summary_text(view: &ClusterView, session: Option<RepairSession>) -> String {
-        let summary = summarize_status(view, &repairs_view(session));
+        let summary = summarize_status(view, &[], &repairs_view(session));
         format!("{:?}: {}\n{}", summary.severity, summary.title, summary.detail.join("\n"))
     }
 

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use api::{AgreementView, Health, LeaveState, Ready, WarningType};
+use api::{AgreementView, ClusterDetails, Health, LeaveState, Ready, WarningType};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -22,7 +22,8 @@ pub(crate) async fn cluster<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
-    json_response(&app.service.cluster_view(&access).await?)
+    let view = app.service.cluster_view(&access).await?;
+    json_response(&ClusterDetails::new(view, &app.service.members_catching_up(&access)?))
 }
 
 /// Serves `/v1/cluster/agreement`, which reports when each pair of members was last verified in sync.
@@ -46,7 +47,7 @@ pub(crate) async fn health(_: NoQuery) -> Result<Response, Problem> {
     json_response(&Health { healthy: true })
 }
 
-/// The readiness probe, which succeeds if the node serves reads and writes.
+/// The readiness probe, which succeeds if a load balancer should send clients to the node.
 pub(crate) async fn ready<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -68,7 +69,7 @@ pub(crate) async fn ready<S: Service>(
                 Some(isolation_warning) => isolation_warning.detail.clone(),
             }
         }
-        Readiness::NotReady(reason) => reason,
+        Readiness::CatchingUp(reason) | Readiness::NotReady(reason) => reason,
     };
     let detail = format!("{} Try again, or use another node.", to_sentence(&not_ready_reason));
     Err(Problem::retryable(ProblemKind::NotReady, detail))
@@ -169,7 +170,8 @@ pub(crate) mod spec {
 
     pub(crate) fn operations() -> Vec<Endpoint> {
         let ready_description = "A readiness probe for load balancers. Returns 503 with the reason while the \
-            node has not joined, is catching up on missing data, is leaving or is stopping. It can be \
+            node has not joined, is catching up on missing data, is leaving or is stopping. A member that \
+            catches up after a restart still answers other requests. The probe can be \
             configured to also return 503 while the node cannot reach any other member. `warnings` is \
             omitted if there are none.";
         vec![

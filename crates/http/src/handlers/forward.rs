@@ -194,6 +194,17 @@ pub(crate) fn requires_majority(headers: &HeaderMap) -> bool {
     headers.get(MAJORITY).is_some_and(|value| value == MAJORITY_REQUIRED)
 }
 
+/// Rejects a new request that requires a majority if this node is cut off or catching up. An open watch outlasts a
+/// catch-up, because it receives the missing writes.
+pub(crate) fn check_current<S: Service>(app: &App<S>, is_required: bool) -> Result<(), Problem> {
+    check_majority(app, is_required)?;
+    if !is_required || !app.service.is_catching_up() {
+        return Ok(());
+    }
+    let reason = "this node is catching up with the other members".to_owned();
+    Err(with_majority_header(ServiceError::NotReady { reason }.into(), false))
+}
+
 /// Rejects a request that requires a majority if this node is cut off.
 pub(crate) fn check_majority<S: Service>(app: &App<S>, is_required: bool) -> Result<(), Problem> {
     if !is_required || app.service.reaches_majority() {
@@ -205,7 +216,8 @@ pub(crate) fn check_majority<S: Service>(app: &App<S>, is_required: bool) -> Res
 
 /// Adds the headers by which a follower chooses among its seeds.
 pub(crate) fn describe_seed<S: Service>(problem: Problem, app: &App<S>) -> Problem {
-    let mut problem = with_majority_header(problem, app.service.reaches_majority());
+    let is_current = app.service.reaches_majority() && !app.service.is_catching_up();
+    let mut problem = with_majority_header(problem, is_current);
     if app.service.is_follower() {
         problem = problem.with_header(HOPS, HeaderValue::from(1));
     }

@@ -109,7 +109,7 @@ async fn admit_and_run<S: Service>(
         app.options.allowed_hosts.check(&parts)?;
     }
     forward::check_cluster(app, &parts.headers)?;
-    forward::check_majority(app, forward::requires_majority(&parts.headers))?;
+    forward::check_current(app, forward::requires_majority(&parts.headers))?;
     let _permit = match route.auth {
         AuthRequirement::Probe => None,
         AuthRequirement::SignIn => Some(try_acquire_permit(&app.sign_in_permits)?),

@@ -14,7 +14,10 @@ use follow::{Address, DialError, LinkFeatures};
 use http_api::websocket::{self, WebSocket};
 use hyper::http::request::Builder;
 use hyper::{Request, StatusCode, header};
-use service::{FOLLOW_FEATURES_HEADER, FOLLOW_PROTOCOL, FollowerConnection};
+use service::{
+    FOLLOW_FEATURES_HEADER, FOLLOW_PROTOCOL, FollowerConnection, MAJORITY_HEADER, MAJORITY_REQUIRED,
+    MAJORITY_UNREACHABLE,
+};
 use settings::Settings;
 use tokio::sync::watch;
 use transport::access_token::AccessToken;
@@ -23,12 +26,16 @@ use super::seed_client::{CONNECT_TIMEOUT, SeedClient};
 use crate::host::security::credentials::{read_setting_file, warn_if_world_accessible};
 
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The dial of a seed that is cut off or catching up takes this much longer. The search tries other seeds meanwhile, and
+/// takes the first that accepts the follower.
+const OUTDATED_SEED_DELAY: Duration = Duration::from_secs(3);
 /// The limits on an error response, and on the part of it that is shown.
 const PROBLEM_BYTES_MAX: usize = 16 << 10;
 const DETAIL_CHARS_MAX: usize = 300;
 
 pub(super) struct Dialer {
     seed_client: Arc<SeedClient>,
+    seeds: Vec<String>,
     token_file: Option<PathBuf>,
     access_token: watch::Sender<Option<AccessToken>>,
     accepts_compression: bool,
@@ -38,6 +45,7 @@ impl Dialer {
     pub fn new(settings: &Settings) -> Result<Self, FatalError> {
         let dialer = Self {
             seed_client: SeedClient::new(settings)?,
+            seeds: settings.follow.clone(),
             token_file: settings.follow_token_file.clone(),
             access_token: watch::Sender::new(settings.follow_token.clone()),
             accepts_compression: settings.repair_compression,
@@ -93,6 +101,7 @@ impl Dialer {
             LinkFeatures { compression: self.accepts_compression, ..LinkFeatures::ALL }.names().join(", ");
         let authorization =
             self.access_token.borrow().as_ref().map(|token| format!("Bearer {}", token.encode()));
+        let has_alternative = self.seeds.len() > 1 && self.seeds.contains(&address.url);
         let request = move |protocol: &str| {
             let request = Request::get(format!("{}/v1/follow", address.url))
                 .header(header::CONNECTION, "upgrade")
@@ -103,7 +112,15 @@ impl Dialer {
         let seed_client = self.seed_client();
         async move {
             let client = client.map_err(|error| unreachable_error(&error))?;
-            let result = upgrade(&client, request(FOLLOW_PROTOCOL)).await;
+            let mut first_request = request(FOLLOW_PROTOCOL);
+            if has_alternative {
+                first_request = first_request.header(MAJORITY_HEADER, MAJORITY_REQUIRED);
+            }
+            let mut result = upgrade(&client, first_request).await;
+            if has_alternative && matches!(&result, Ok(Err(refusal)) if refusal.is_outdated) {
+                tokio::time::sleep(OUTDATED_SEED_DELAY).await;
+                result = upgrade(&client, request(FOLLOW_PROTOCOL)).await;
+            }
             let mut refusal = match result.inspect_err(|_| seed_client.handle_failure())? {
                 Ok(stream) => return Ok(Box::new(stream) as Box<dyn FollowerConnection>),
                 Err(refusal) => refusal,
@@ -156,6 +173,8 @@ struct Refusal {
     status: StatusCode,
     /// `None` if the response does not come from a node.
     problem: Option<Problem>,
+    /// Whether the node states that it is cut off or catching up.
+    is_outdated: bool,
 }
 
 impl Refusal {
@@ -166,7 +185,9 @@ impl Refusal {
         {
             body.extend_from_slice(&chunk);
         }
-        Self { status: response.status, problem: serde_json::from_slice(&body).ok() }
+        let majority = response.headers.get(MAJORITY_HEADER);
+        let is_outdated = majority.is_some_and(|value| value == MAJORITY_UNREACHABLE);
+        Self { status: response.status, problem: serde_json::from_slice(&body).ok(), is_outdated }
     }
 
     /// A proxy either rejects an upgrade that it does not know, or removes the header before the node sees it.
@@ -175,7 +196,7 @@ impl Refusal {
     }
 }
 
-fn to_dial_error(Refusal { status, problem }: Refusal) -> DialError {
+fn to_dial_error(Refusal { status, problem, .. }: Refusal) -> DialError {
     let is_from_node = problem.is_some();
     let detail = problem.as_ref().map_or_else(
         || format!("it answered {status}"),

@@ -9,7 +9,7 @@ use api::history::{RangeDeleteOutcome, UndoOffer};
 use api::reports::{AgentReport, ReportReceipt, ReportsView};
 use api::{Drills, FollowersView, FollowersWaited, KeyRange, Repairs, RosterView};
 use futures_util::{FutureExt, StreamExt, TryFutureExt};
-use model::{ClusterId, Key, SpanRef, TraceParent};
+use model::{ClusterId, Key, NodeId, SpanRef, TraceParent};
 
 pub use self::admin::AdminHandle;
 use crate::Permission::{Read, Write};
@@ -340,6 +340,10 @@ impl<S: Service> ServiceHandle<S> {
         self.service.reaches_majority()
     }
 
+    pub fn is_catching_up(&self) -> bool {
+        self.service.is_catching_up()
+    }
+
     pub fn is_follower(&self) -> bool {
         self.forwarder().is_some()
     }
@@ -379,6 +383,11 @@ impl<S: Service> ServiceHandle<S> {
     pub async fn cluster_view(&self, access: &Access) -> Result<ClusterView, AccessError> {
         access.check_authenticated()?;
         Ok(access.redact_cluster_view(self.service.cluster_view().await))
+    }
+
+    pub fn members_catching_up(&self, access: &Access) -> Result<Vec<NodeId>, AccessError> {
+        access.check_authenticated()?;
+        Ok(self.service.members_catching_up())
     }
 
     /// Returns, for each pair of members, when they were last verified to have the same data.

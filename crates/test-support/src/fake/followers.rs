@@ -145,6 +145,10 @@ impl FollowerService for FakeService {
         true
     }
 
+    fn is_catching_up(&self) -> bool {
+        false
+    }
+
     fn forwarder(&self) -> Option<Arc<dyn Forwarder>> {
         self.forwarder.get().map(|forwarder| Arc::clone(forwarder) as _)
     }

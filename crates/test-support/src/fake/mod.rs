@@ -551,6 +551,10 @@ impl TelemetryService for FakeService {
         view
     }
 
+    fn members_catching_up(&self) -> Vec<model::NodeId> {
+        Vec::new()
+    }
+
     fn member_pairs(&self) -> Vec<PairView> {
         members::sample_pairs()
     }

@@ -97,7 +97,7 @@ groups:
           severity: ticket
         annotations:
           summary: "{{ $labels.instance }} is running but not serving clients."
-          description: It has not joined yet, is behind, is leaving or was removed, or is a follower that is empty or too stale. Its /readyz gives the reason.
+          description: It has not joined yet, is behind or catching up, is leaving or was removed, or is a follower that is empty or too stale. Its /readyz gives the reason.
           runbook: docs/operate/runbook.md#mangrovenotserving
 
       - alert: MangroveRestarts
@@ -119,6 +119,16 @@ groups:
           summary: "{{ $labels.instance }} has been out of sync with another member for {{ $value | humanizeDuration }}."
           description: Both are reachable, but their data differs and repair has not synchronised them. Clients may read stale values.
           runbook: docs/operate/runbook.md#mangrovereplicasdiffer
+
+      - alert: MangroveCatchUpSlow
+        expr: mangrove_warning{type="catching-up"} == 1
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }} is still fetching the writes that it missed."
+          description: It reports ready, so clients may read stale values from it. Its /readyz gives the progress.
+          runbook: docs/operate/runbook.md#mangrovecatchupslow
 
       - alert: MangroveRepairStalled
         # The metric is already a duration, so `for` is unnecessary. A change of the `last_error` label would also reset it.

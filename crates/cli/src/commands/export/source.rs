@@ -5,7 +5,7 @@ use client::ClusterView;
 use command::error::CliError;
 use command::output::sanitize;
 
-use crate::endpoint::{EndpointArgs, RemoteClient, is_follower};
+use crate::endpoint::{EndpointArgs, RemoteClient, is_catching_up, is_follower};
 
 /// A reason to prefer another node. Later variants are worse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,7 +17,7 @@ pub(super) enum Doubt {
 }
 
 impl Doubt {
-    fn of(view: &ClusterView) -> Option<Self> {
+    fn of(view: &ClusterView, is_catching_up: bool) -> Option<Self> {
         use WarningType::{
             DataLost, Isolated, NoUpstream, RepairStalled, ReplicaDamaged, ReplicaDiffers, Stale,
         };
@@ -26,13 +26,13 @@ impl Doubt {
         };
         let down = view.members.iter().filter(|member| member.liveness == Liveness::Down).count();
         let is_unready = view.node.ready == Some(false);
-        // A follower that is too stale for reads still exports the copy that it has.
-        let has_stale_copy = is_follower(view) && !view.root.is_empty();
+        // A member that is catching up, or a follower that is too stale for reads, still exports the copy that it has.
+        let has_stale_copy = is_catching_up || (is_follower(view) && !view.root.is_empty());
         let doubts = [
             (Self::NotServing, (is_unready && !has_stale_copy) || warns(&[ReplicaDamaged])),
             (Self::DataLost, warns(&[DataLost]) || view.damage.as_ref().is_some_and(|damage| !damage.healed)),
             (Self::CutOff, warns(&[Isolated, NoUpstream]) || (down > 0 && 2 * down >= view.members.len())),
-            (Self::Stale, is_unready || warns(&[RepairStalled, ReplicaDiffers, Stale])),
+            (Self::Stale, is_unready || is_catching_up || warns(&[RepairStalled, ReplicaDiffers, Stale])),
         ];
         doubts.into_iter().find_map(|(doubt, applies)| applies.then_some(doubt))
     }
@@ -73,8 +73,10 @@ pub(super) async fn choose(endpoints: &EndpointArgs) -> Result<Source, CliError>
 }
 
 async fn inspect(remote: RemoteClient) -> Result<Source, CliError> {
-    let view = remote.client.cluster().await?;
-    let doubt = Doubt::of(&view);
+    let details = remote.client.cluster_details().await?;
+    let is_catching_up = is_catching_up(&details);
+    let view = details.into_view();
+    let doubt = Doubt::of(&view, is_catching_up);
     // An older node does not state its readiness in the view.
     if doubt == Some(Doubt::NotServing) || view.node.ready.is_none() {
         remote.ensure_ready().await?;

@@ -16,13 +16,18 @@ use crate::views::roster::RosterSummary;
 /// Fetches the membership from one node, and then asks each member for its key count and Merkle root. The
 /// roots are sampled at different times, so they can differ in a healthy cluster that is accepting writes.
 pub(super) async fn fetch_report(remote: &RemoteClient) -> Result<StatusReport, CliError> {
-    let view = remote.client.cluster().await?;
+    let details = remote.client.cluster_details().await?;
+    let catching_up = details.members_catching_up();
+    let view = details.into_view();
     if is_follower(&view) {
         return fetch_follower_report(remote, view).await;
     }
     let fetch_roster = tokio::time::timeout(response_timeout(MEMBER_TIMEOUT), RosterSummary::fetch(remote));
     let ((mut rows, _), fleet, roster) =
         tokio::join!(collect_member_rows(remote, &view), fetch_fleet(remote), fetch_roster);
+    for row in &mut rows {
+        row.set_catching_up(catching_up.iter().any(|id| id.to_string() == row.id));
+    }
     if rows.iter().any(|row| row.repair_state.is_some()) {
         add_repair_progress(remote, &view, &mut rows).await;
     }

@@ -250,11 +250,21 @@ impl StatusReport {
             Some((_, equal_count)) => format!("{equal_count} of {total} roots are equal"),
             None => format!("the {total} roots differ"),
         };
+        let catching_up: Vec<String> =
+            self.current_members().filter(|row| row.catching_up).map(|row| sanitize(&row.name)).collect();
+        let roots_summary = match catching_up.as_slice() {
+            [] => roots_summary,
+            [name] => format!("{roots_summary}; {name} is catching up"),
+            names => format!("{roots_summary}; {} are catching up", names.join(", ")),
+        };
         if unreachable.is_empty() && self.current_members().any(|row| row.ready == Some(false)) {
             return (Colour::Red, roots_summary);
         }
         if unreachable.is_empty() && self.current_members().any(MemberRow::is_isolated) {
             return (Colour::Red, format!("{roots_summary}, and repair cannot reach an isolated member"));
+        }
+        if unreachable.is_empty() && !catching_up.is_empty() {
+            return (Colour::Yellow, roots_summary);
         }
         if unreachable.is_empty() {
             return (Colour::Yellow, format!("{roots_summary}; repair will bring them in sync"));
@@ -296,6 +306,9 @@ impl MemberRow {
             match self.ready {
                 _ if self.leaving => {
                     TableCell::coloured(Colour::Yellow, format!("{}, leaving", sanitize(&self.liveness)))
+                }
+                _ if self.catching_up => {
+                    TableCell::coloured(Colour::Yellow, format!("{}, catching up", sanitize(&self.liveness)))
                 }
                 Some(false) => {
                     TableCell::coloured(Colour::Red, format!("{}, not ready", sanitize(&self.liveness)))

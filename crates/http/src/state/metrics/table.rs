@@ -65,10 +65,12 @@ table! {
     }
     "Which nodes are available?" {
         SERVING Gauge "mangrove_serving" []
-            "1 while the node serves reads and writes. Otherwise /readyz gives the reason.";
+            "1 while the node serves reads and writes, and is not waiting to catch up after a start. Otherwise \
+             /readyz gives the reason.";
         WARNING Gauge "mangrove_warning" ["type"]
             "1 for each condition that needs attention although the node is serving: isolated (no recent \
              contact with another member), no-datagrams (heartbeats arrive over TCP but not UDP), \
+             catching-up (a member is fetching the writes that it missed), \
              data-lost (no member could heal a loss of data), \
              store-moved-aside (a store that could not be opened is still on disk), repair-stalled (no \
              repair with a majority has completed recently), foreign-seed (a seed belongs to another \
@@ -128,6 +130,8 @@ table! {
         DATA_BYTES Gauge "mangrove_data_bytes" ["part"]
             "Disk usage of the data directory, by part: the engine's directory, and data that was moved \
              aside (damaged directories and records, and the quarantine).";
+        HINT_BYTES Gauge "mangrove_hint_bytes" []
+            "The size of a member's hints, which are the changes that it keeps for members that are away.";
         FLUSH_DURATION Histogram "mangrove_flush_duration_seconds" []
             "Time taken to make writes durable. One flush commits all waiting writes.";
         FLUSH_AGE Gauge "mangrove_flush_age_seconds" []

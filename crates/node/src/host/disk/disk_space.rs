@@ -45,6 +45,9 @@ const PEER_MIN_FREE_BYTES: u64 = 4 << 20;
 /// The history leaves at least this much space above the threshold, for the writes between two measurements.
 const HISTORY_MARGIN_BYTES: u64 = 8 << 20;
 
+/// Hints may take the spare space divided by this number.
+const HINT_SHARE_DIVISOR: u64 = 4;
+
 /// A disk *has room* if a store on it would accept this many bytes from peers.
 pub const ROOM_BYTES_MIN: u64 = 256 << 10;
 
@@ -126,6 +129,11 @@ impl DiskMeasurement {
         let needed = threshold.saturating_sub(self.engine.reusable).max(min_free);
         let margin = min_free.clamp(HISTORY_MARGIN_BYTES, DEFAULT_MIN_FREE_CAP_BYTES);
         i64::try_from(self.free).unwrap_or(i64::MAX).saturating_sub_unsigned(needed.saturating_add(margin))
+    }
+
+    /// Returns the space that hints may take. The measurement must count the present hints as free space.
+    pub fn hint_budget(self, configured_min_free: Option<u64>) -> u64 {
+        u64::try_from(self.spare_bytes(configured_min_free)).unwrap_or(0) / HINT_SHARE_DIVISOR
     }
 
     /// Returns what the measurement would be if the engine needed only half of its headroom.
@@ -285,6 +293,13 @@ mod tests {
             space.apply_measurement(disk(free, 0, 0, 5_000), Some(1_000));
             assert_eq!(space.check_free_space().is_ok(), accepts_writes, "{free}");
         }
+    }
+
+    #[test]
+    fn hints_get_a_quarter_of_the_space_above_the_threshold_and_its_margin() {
+        let budget_mib =
+            |free_mib: u64| disk(free_mib << 20, 1 << 40, 10 << 20, 0).hint_budget(Some(20 << 20)) >> 20;
+        assert_eq!([0, 30, 50, 90].map(budget_mib), [0, 0, 0, 10]);
     }
 
     #[test]

@@ -485,6 +485,7 @@ impl Node {
             gc_enabled,
             purge_grace,
             evict_after: settings.evict_after,
+            catch_up_wait: settings.catch_up_wait,
             deletes_store_after_removal: settings.rejoin,
             ..CoreConfig::default()
         }

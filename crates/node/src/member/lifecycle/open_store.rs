@@ -27,6 +27,7 @@ use crate::host::clock::wall_ms;
 use crate::host::disk::files::{NODE_FILE, NodeFiles, StoreUse};
 use crate::host::retry::Retry;
 use crate::host::systemd;
+use crate::member::runtime::disk_monitor;
 use crate::member::state::NodeState;
 
 /// An open store and the member's metadata. If data loss was found while opening the store, the metadata
@@ -91,6 +92,7 @@ impl Node {
                 result = opener.open();
             };
             opener.node_state.supervisor.add_store(opener.files.engine_dir(), &store);
+            disk_monitor::measure_and_limit_hints(&opener.node_state.supervisor);
             Ok(OpenedStore { store, meta: opener.meta, open_started_ms })
         });
         let Some(result) = shutdown.run_until_cancelled(task).await else {

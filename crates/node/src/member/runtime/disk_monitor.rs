@@ -8,6 +8,21 @@ use tokio_util::sync::CancellationToken;
 use crate::host::disk::disk_space::{DiskMeasurement, MEASURE_INTERVAL, log_low_space_transition};
 use crate::host::tasks;
 use crate::member::state::NodeState;
+use crate::replica::Supervisor;
+
+/// Measures the disk of a member's open store, and limits the store's hints. This may block on the disk.
+///
+/// The result counts the hints as free space. The store discards them before that space is needed, so they never cause the
+/// refusal of a write.
+pub fn measure_and_limit_hints(supervisor: &Supervisor) -> Option<DiskMeasurement> {
+    let measured = supervisor.refresh_budgets();
+    let (_, store) = supervisor.open_stores().pop()?;
+    let measured = measured.map(|measured| measured.after_freeing(store.hint_bytes()));
+    let budget =
+        measured.map_or(u64::MAX, |measured| measured.hint_budget(supervisor.settings.disk_kept_free));
+    store.set_hint_limit(budget.min(supervisor.settings.hint_bytes_max));
+    measured
+}
 
 /// Spawns a task that checks and measures a member's disk until `stop` is cancelled.
 pub fn spawn_monitor(node_state: &Arc<NodeState>, settings: &Settings, stop: CancellationToken) {
@@ -21,7 +36,8 @@ pub fn spawn_monitor(node_state: &Arc<NodeState>, settings: &Settings, stop: Can
         if let Some(member) = node_state.member() {
             node_state.damage.forget_if_accepted(&member);
         }
-        let measure = || supervisor.refresh_budgets().or_else(|| DiskMeasurement::measure(&engine_dir, None));
+        let measure =
+            || measure_and_limit_hints(supervisor).or_else(|| DiskMeasurement::measure(&engine_dir, None));
         let mut measured = measure();
         // The engine's needs count only if it shares the history's disk.
         let history_disk = DiskMeasurement::measure(&data_dir, None)

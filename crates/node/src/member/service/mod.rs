@@ -112,7 +112,7 @@ impl MemberService {
 
     pub(crate) fn not_ready_error(&self) -> ServiceError {
         ServiceError::NotReady {
-            reason: self.node_state.not_ready_reason().unwrap_or_else(|| "starting".into()),
+            reason: self.node_state.not_serving_reason().unwrap_or_else(|| "starting".into()),
         }
     }
 }

@@ -20,6 +20,8 @@ impl NodeState {
             .map_or((NO_ERROR_LABEL, Duration::ZERO), |stall| (&stall.error_kind, stall.duration));
         encoder.write_series(&metric::REPAIR_STALLED, [([error_label], stall_duration.as_secs_f64())]);
         let member = self.member();
+        let hint_bytes = member.as_ref().map_or(0, |member| member.replica.store.hint_bytes());
+        encoder.write_value(&metric::HINT_BYTES, hint_bytes);
         self.metrics
             .encode(
                 encoder,

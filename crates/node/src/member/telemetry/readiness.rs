@@ -6,19 +6,33 @@ use gossip::core::{LeavingStatus, MemberStatus, ServingState, Status};
 use gossip::liveness::LivenessState;
 use gossip::meta::Meta;
 use gossip::stability::BehindReason;
-use service::{UnixMillis, Warning, to_sentence};
+use service::{Readiness, UnixMillis, Warning, to_sentence};
 use storage::DamagedDir;
 
 use crate::host::disk::disk_space::ROOM_BYTES_MIN;
 use crate::member::state::{ActiveMember, NodeState};
 
 impl NodeState {
-    /// Returns a sentence that explains why the node is not serving clients, or `None` if it is serving.
-    pub fn not_ready_reason(&self) -> Option<String> {
-        self.find_not_ready_reason().map(|reason| if reason.ends_with('.') { reason } else { reason + "." })
+    pub fn readiness(&self) -> Readiness {
+        match self.not_serving_reason() {
+            Some(reason) => Readiness::NotReady(reason),
+            None => self
+                .catch_up_wait_reason()
+                .map_or_else(|| Readiness::Ready(self.warnings()), Readiness::CatchingUp),
+        }
     }
 
-    fn find_not_ready_reason(&self) -> Option<String> {
+    /// Returns a sentence that explains why load balancers should avoid the node, or `None` if it is ready.
+    pub fn not_ready_reason(&self) -> Option<String> {
+        self.not_serving_reason().or_else(|| self.catch_up_wait_reason())
+    }
+
+    /// Returns a sentence that explains why the node is not serving clients, or `None` if it is serving.
+    pub fn not_serving_reason(&self) -> Option<String> {
+        self.find_not_serving_reason().map(|reason| if reason.ends_with('.') { reason } else { reason + "." })
+    }
+
+    fn find_not_serving_reason(&self) -> Option<String> {
         let Some(member) = self.member() else {
             return Some(self.watchdog.hang_reason().unwrap_or_else(|| self.startup_status()));
         };
@@ -139,9 +153,17 @@ impl NodeState {
         let loss = self
             .member()
             .and_then(|member| self.damage.loss.warning(member.status.borrow().members.len() != 1));
-        let warnings = [loss, isolated, self.full_disk_warning(), stalled, heartbeats_blocked, foreign_seeds]
-            .into_iter()
-            .flatten();
+        let warnings = [
+            loss,
+            isolated,
+            self.full_disk_warning(),
+            stalled,
+            self.catch_up_warning(),
+            heartbeats_blocked,
+            foreign_seeds,
+        ]
+        .into_iter()
+        .flatten();
         warnings.chain(damaged_dirs.iter().map(damaged_store_warning)).collect()
     }
 
