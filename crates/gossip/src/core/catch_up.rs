@@ -133,8 +133,8 @@ impl CatchUp {
         }
     }
 
-    /// A peer that has started while this node was serving is the one that was away.
-    pub(super) fn handle_peer_start(&mut self, peer: NodeId) {
+    /// A peer that has restarted while this node was serving is the one that was away.
+    pub(super) fn handle_peer_restart(&mut self, peer: NodeId) {
         if self.reach_deadline.is_none() && !self.is_waiting() {
             self.presumed.remove(&peer);
         }

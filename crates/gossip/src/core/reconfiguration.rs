@@ -229,7 +229,9 @@ impl Core {
         }
         self.gc.resend_all_publications(peer);
         self.gc.record_incarnation(peer, env.now.mono);
-        self.catch_up.handle_peer_start(peer);
+        if self.peers.has_known_incarnation(peer) {
+            self.catch_up.handle_peer_restart(peer);
+        }
         self.peers.reset_peer(peer, incarnation, &mut self.node, &mut self.repair, env);
     }
 
