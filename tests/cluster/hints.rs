@@ -9,7 +9,7 @@ use crate::support::{Api, Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, wait_until};
 
 const BATCH_SIZE: usize = 500;
 
-fn run_batches(api: Api, numbers: Range<usize>, operation: impl Fn(String) -> Value) {
+pub fn run_batches(api: Api, numbers: Range<usize>, operation: impl Fn(String) -> Value) {
     let operations: Vec<Value> = numbers.map(|number| operation(format!("k/{number}"))).collect();
     for batch in operations.chunks(BATCH_SIZE) {
         let body = json!({ "operations": batch }).to_string();
@@ -19,11 +19,11 @@ fn run_batches(api: Api, numbers: Range<usize>, operation: impl Fn(String) -> Va
     }
 }
 
-fn put_all(api: Api, numbers: Range<usize>, text: &str) {
+pub fn put_all(api: Api, numbers: Range<usize>, text: &str) {
     run_batches(api, numbers, |key| json!({"op": "put", "key": key, "text": text}));
 }
 
-fn has_hint_file(node: &Node) -> bool {
+pub fn has_hint_file(node: &Node) -> bool {
     node.data_dir.join("engine/hints").exists()
 }
 
@@ -35,7 +35,7 @@ fn stop_last_member(cluster: &mut Cluster) {
 }
 
 #[track_caller]
-fn wait_hints(node: &Node) {
+pub fn wait_hints(node: &Node) {
     wait_until(format!("{} has hints", node.name), WAIT_TIMEOUT, || {
         let has_hints = node.api().metric("mangrove_hint_bytes") > 0.0 && has_hint_file(node);
         if has_hints { Ok(()) } else { Err("it has none".to_owned()) }

@@ -11,6 +11,7 @@
 
 mod agent;
 mod alone;
+mod cache_files;
 mod history;
 mod setup;
 

@@ -12,6 +12,7 @@ use std::process::Command;
 /// `$FAIL_STORE` fails only the syncs of the store's files. `$READ_ONLY` fails all changes of files, as after the kernel
 /// has remounted a faulty disk; `mount` cannot do that while files are open for writing.
 /// `$HANG_HISTORY` and `$FAIL_HISTORY` affect only the syncs of the history files.
+/// `$HANG_CACHE` blocks the writes of the hints and the saved sketch, and `$FAIL_CACHE` fails their reads and writes.
 /// While that named by `$CLOCK_AHEAD` does, the clock is two hours ahead. `$CLOCK_OFFSET` shifts it by that many seconds.
 /// The first `$BAD_READS` reads at the start of a file whose path contains `$BAD_FILE` fail, and print `bad read`.
 /// If the file named by `$BAD_SECTOR` contains an inode number and an offset, every read of that byte fails.
@@ -41,13 +42,18 @@ static int is_in(int fd, const char *one, const char *other) {
 static int is_in_bundle(int fd) { return is_in(fd, "/unpacking/", "/versions/"); }
 static int is_in_store(int fd) { return is_in(fd, "/engine/", "/replicas/") || is_in_bundle(fd); }
 static int is_in_history(int fd) { return is_in(fd, "/history/writes", "/history/deletes"); }
+static int is_cache_file(int fd) { return is_in(fd, "/engine/hints", "/engine/sketch"); }
 static int is_mangrove(void) { return strcmp(program_invocation_short_name, "mangrove") == 0; }
 static int count_change(void) { static int count; return is_mangrove() && ++count == atoi(getenv("KILL_AT")) && raise(SIGKILL); }
 static int is_data_file(int fd) { struct stat file; return fd > 2 && fstat(fd, &file) == 0 && S_ISREG(file.st_mode); }
 #define CHANGE(applies, ...) (getenv("KILL_AT") && (applies) && count_change(), \
     is_on("READ_ONLY") && (applies) ? (errno = EROFS, -1) : syscall(__VA_ARGS__))
 ssize_t write(int fd, const void *data, size_t count) { return CHANGE(is_data_file(fd), SYS_write, fd, data, count); }
-ssize_t pwrite64(int fd, const void *data, size_t count, off64_t at) { return CHANGE(1, SYS_pwrite64, fd, data, count, at); }
+ssize_t pwrite64(int fd, const void *data, size_t count, off64_t at) {
+    if (is_on("HANG_CACHE") && is_cache_file(fd)) hold("HANG_CACHE");
+    if (is_on("FAIL_CACHE") && is_cache_file(fd)) return errno = EIO, -1;
+    return CHANGE(1, SYS_pwrite64, fd, data, count, at);
+}
 int ftruncate64(int fd, off64_t length) { return CHANGE(1, SYS_ftruncate, fd, length); }
 int mkdir(const char *path, mode_t mode) { return CHANGE(1, SYS_mkdirat, AT_FDCWD, path, mode); }
 int unlink(const char *path) { return CHANGE(1, SYS_unlinkat, AT_FDCWD, path, 0); }
@@ -102,6 +108,7 @@ ssize_t pread64(int fd, void *buffer, size_t count, off64_t offset) {
     if (count > 10000 && getenv("HANG_READ") && rename(getenv("HANG_READ"), getenv("HELD_READ")) == 0) hold("HELD_READ");
     if (has_bad_sector(fd, offset, count)) return errno = EIO, -1;
     if (offset == 0 && is_bad_read(fd)) return errno = EIO, -1;
+    if (is_on("FAIL_CACHE") && is_cache_file(fd)) return errno = EIO, -1;
     if (count > 10000 && is_on("FAIL_READ")) return errno = EIO, -1;
     return syscall(SYS_pread64, fd, buffer, count, offset);
 }

@@ -10,6 +10,7 @@ mod cost;
 mod digest_reads;
 mod expiry_rules;
 mod freshness;
+mod handoff;
 mod joining;
 mod leaving;
 mod misbehaving_peer;

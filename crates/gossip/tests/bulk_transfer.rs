@@ -21,14 +21,14 @@ fn entries_in_token_order() -> Vec<(Key, Entry)> {
 }
 
 /// Returns two members that know each other's capabilities. The second has the first `second_count` entries.
-fn connected_cluster(entries: &[(Key, Entry)], second_count: usize) -> TestCluster {
+pub fn connected_cluster(entries: &[(Key, Entry)], second_count: usize) -> TestCluster {
     let mut cluster = two_member_cluster(entries, second_count);
     cluster.connect(id(1), id(2));
     cluster
 }
 
 /// Returns the repairs that member 2 has finished, oldest first.
-fn finished_repairs(cluster: &TestCluster) -> Vec<RepairSession> {
+pub fn finished_repairs(cluster: &TestCluster) -> Vec<RepairSession> {
     let mut repairs = cluster.nodes[&id(2)].status.clone().unwrap().repairs;
     repairs.retain(|repair| repair.outcome.is_some());
     repairs.sort_by_key(|repair| repair.started_ms);
