@@ -68,7 +68,7 @@ pub struct SimulateArgs {
     /// Print a round-by-round walkthrough of how a write spreads
     #[arg(long, value_name = "SCENE", value_enum, conflicts_with_all = ["seeds", "scenario", "nodes", "json", "writes", "loss", "partition",
           "fanout", "simulated", "rumors_only", "spread_only", "node_hours", "epidemics", "plot", "rules_off", "jobs",
-          "time", "keep_deletes", "plain_clients", "types", "words", "followers"])]
+          "time", "keep_deletes", "plain_clients", "types", "hints", "words", "followers"])]
     story: Option<StoryKind>,
 
     #[command(flatten)]
@@ -110,6 +110,10 @@ pub struct SimulateArgs {
     #[arg(long)]
     types: bool,
 
+    /// Add outages to each run, and lose, damage and replay the hints that members keep for absent peers
+    #[arg(long)]
+    hints: bool,
+
     /// Print the full event log of a --seed or --scenario run
     #[arg(id = "words")]
     #[arg(long)]
@@ -150,6 +154,7 @@ impl SimulateArgs {
             || self.keep_deletes
             || self.plain_clients
             || self.types
+            || self.hints
     }
 
     fn plan_options(&self) -> PlanOptions {
@@ -162,6 +167,7 @@ impl SimulateArgs {
             use_request_options: !self.plain_clients,
             use_types: self.types,
             use_zones: self.experiments.zones,
+            use_hints: self.hints,
         }
     }
 
@@ -172,9 +178,12 @@ impl SimulateArgs {
         let plain_clients_flag = if self.plain_clients { " --plain-clients" } else { "" };
         let types_flag = if self.types { " --types" } else { "" };
         let zones_flag = if self.experiments.zones { " --zones" } else { "" };
+        let hints_flag = if self.hints { " --hints" } else { "" };
         let followers = self.checked_followers().filter(|count| *count > 0);
         let followers_flag = followers.map(|count| format!(" --followers {count}")).unwrap_or_default();
-        format!("{followers_flag}{rule_flags}{keep_deletes_flag}{plain_clients_flag}{types_flag}{zones_flag}")
+        format!(
+            "{followers_flag}{rule_flags}{keep_deletes_flag}{plain_clients_flag}{types_flag}{zones_flag}{hints_flag}"
+        )
     }
 }
 

@@ -12,6 +12,7 @@ use gossip::wire::WIRE_VERSION;
 
 use crate::disk::SurvivingWrites;
 use crate::fleet::{FollowerFault, FollowerId};
+use crate::hints::HintFault;
 use crate::host::{HostId, ScheduledCrash};
 use crate::network::{ConnectionId, DatagramDirections};
 use crate::throttle::ThrottledLink;
@@ -264,6 +265,13 @@ pub enum Fault {
         /// Whether to evict without the consent of a majority of the members.
         force: bool,
     },
+    /// A fault of the hints that a member keeps for its peers.
+    Hints {
+        /// The affected host.
+        host: HostId,
+        /// What happens to its hints.
+        fault: HintFault,
+    },
     /// A fault of a follower.
     Follower {
         /// The affected follower.
@@ -359,6 +367,7 @@ impl World {
             Fault::Join { host } => self.start(*host),
             Fault::Leave { host, force } => self.request_removal(*host, *host, *force),
             Fault::Evict { host, target, force } => self.request_removal(*host, *target, *force),
+            Fault::Hints { host, fault } => self.inject_hint_fault(*host, *fault),
             Fault::Follower { follower, fault } => self.inject_follower_fault(*follower, fault),
             Fault::ResetFollowers { host } => self.reset_followers(*host, None),
             _ => self.inject_network_fault(fault),

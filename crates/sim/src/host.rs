@@ -146,6 +146,8 @@ pub(crate) struct Member {
     pub(crate) polled_seed_count: usize,
     pub(crate) seed_results: Vec<(String, SeedResult)>,
     pub(crate) observed_store: ObservedState,
+    /// The records that [`crate::hints::HintFault::Copy`] has saved.
+    pub(crate) earlier_records: storage::Batch,
 }
 
 /// The group commit state. One flush runs at a time, and it serves all waiters whose writes it covers.

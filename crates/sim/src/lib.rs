@@ -17,6 +17,7 @@
 //! | `checks`, `exemption` | the invariant checks, and the situations in which they accept a violation |
 //! | `zones` | the placement of hosts in zones, and the loss of a zone |
 //! | `fault` | fault injection |
+//! | `hints` | outages in which members keep hints, and the faults of those hints |
 //! | `fleet` | followers, with their connections, faults and checks |
 //! | `plan`, `run` | generating a random run, executing it, and shrinking it if it fails |
 //! | `experiments` | measurements on large clusters, and a narrated demonstration |
@@ -52,6 +53,7 @@ mod exemption;
 pub mod experiments;
 pub mod fault;
 pub mod fleet;
+pub mod hints;
 mod host;
 mod ledger;
 mod lifecycle;

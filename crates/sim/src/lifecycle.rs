@@ -20,7 +20,7 @@ use gossip::policy::startup::{first_timestamp, open_store, persist_data_loss};
 use gossip::policy::written_keys::WrittenKeys;
 use model::{ContextTokenKey, NodeId, WriterId};
 use rand::RngExt;
-use storage::{DataLoss, LossHandlerError, MemoryEngine, Store};
+use storage::{Batch, DataLoss, HINT_BYTES_MAX, LossHandlerError, MemoryEngine, Store};
 
 use crate::clock::NodeClock;
 use crate::disk::SurvivingWrites;
@@ -125,6 +125,7 @@ impl World {
             polled_seed_count: 0,
             seed_results: Vec::new(),
             observed_store: ObservedState::default(),
+            earlier_records: Batch::new(),
         };
         self.install_member(id, member, initial_actions, is_behind);
     }
@@ -170,6 +171,7 @@ impl World {
         if damaged_count > 0 {
             self.trace.log(self.now, || format!("{id} has lost {damaged_count} records"));
         }
+        store.set_hint_limit(HINT_BYTES_MAX);
         let stopped = Arc::clone(&self.store_stopped);
         store.on_stop(Box::new(move || stopped.store(true, Ordering::Relaxed)));
         Some(store)
@@ -250,6 +252,7 @@ impl World {
         if let Some(member) = self.hosts.get(&id).and_then(|host| host.member()) {
             // If this fails, the next start verifies the whole store.
             let _ = member.store.record_clean_stop();
+            member.store.prepare_for_restart();
         }
         self.terminate_process(id, /* power_loss */ false);
     }

@@ -46,6 +46,8 @@ pub struct PlanOptions {
     pub use_types: bool,
     /// Whether the members are in zones, of which one fails.
     pub use_zones: bool,
+    /// Whether members send even a single hint, and have more outages, in which their hints are damaged and replayed.
+    pub use_hints: bool,
     /// The number of followers.
     pub followers: u16,
     /// The safety rules of followers that are enabled.
@@ -60,6 +62,7 @@ impl Default for PlanOptions {
             use_request_options: true,
             use_types: false,
             use_zones: false,
+            use_hints: false,
             followers: 0,
             follower_rules: fleet::Rules::default(),
         }
@@ -171,6 +174,9 @@ impl Plan {
         }
         if options.use_zones {
             crate::zones::add_zones(&mut plan, &mut rng_source.derive("zones", [0, 0]));
+        }
+        if options.use_hints {
+            crate::hints::add_hint_faults(&mut plan, &mut rng_source.derive("hints", [0, 0]));
         }
         if options.followers > 0 {
             fleet::plan::add_fleet(&mut plan, options);

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use sim::plan::{Plan, PlanOptions};
-use sim::run::{run, shrink};
+use sim::run::{run, run_untraced, shrink};
 use sim::{Rule, Rules, RunStats};
 
 use crate::exemptions::{assert_exemptions, run_passing};
@@ -75,6 +75,24 @@ fn patches_and_their_fallbacks_cause_no_violations() {
     }
     assert!(unseen.is_empty(), "no run had {unseen:?}");
     assert_exemptions("patches", runs);
+}
+
+fn plan_with_hints(seed: u64, rules: Rules) -> Plan {
+    Plan::random(
+        seed,
+        PlanOptions { rules, use_hints: true, use_types: seed % 2 == 1, ..PlanOptions::default() },
+    )
+}
+
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn lost_and_replayed_hints_cause_no_violations() {
+    let runs = (0..30).map(|seed| run_passing(&plan_with_hints(seed, Rules::default()), "hints"));
+    assert_exemptions("hints", runs);
+    for rule in [Rule::FilterHints, Rule::HandoffProvesNothing] {
+        let mut plans = (0..300).map(|seed| plan_with_hints(seed, Rules::default().without(rule)));
+        assert!(plans.any(|plan| run_untraced(&plan).0.is_some()), "no seed needs {rule}");
+    }
 }
 
 /// The delay is so short that many of the simulated crashes and partitions end in an eviction.

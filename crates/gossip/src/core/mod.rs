@@ -131,7 +131,7 @@ use crate::wire::WIRE_VERSION;
 /// The node may have been removed while it was down, and only a peer can tell it so. A removed node's writes
 /// never replicate. They end up in its quarantine file, for an operator to inspect. The wait is limited
 /// because a partitioned node must still start.
-const STARTUP_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
+pub const STARTUP_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configuration of a `Core`.
 #[derive(Clone, Debug)]

@@ -122,6 +122,9 @@ impl World {
                     if serving != Some(&ServingState::Ready) {
                         return Err(format!("{id} is not serving: {serving:?}"));
                     }
+                    if member.status.as_ref().is_some_and(|status| status.catch_up.is_some()) {
+                        return Err(format!("{id} is still catching up"));
+                    }
                     let root = member.store.root();
                     let (reference_host, reference_meta, reference_root) =
                         reference_by_cluster.entry(meta.cluster).or_insert((*id, meta, root));

@@ -10,19 +10,24 @@
 //! | `expiry` | values with a TTL, and when they may be removed |
 //! | `types` | counters, hashes, sets and TTL updates |
 //! | `behind` | nodes that may lack data because they lost a record or have just joined |
+//! | `hints` | the writes that a member keeps for an absent peer |
 //! | `leaving` | members that leave or are evicted |
 //! | `quorum` | reads and writes that wait for several members |
 //! | `membership` | joining, replacing members and failure detection |
 //! | [`followers`] | the rules of followers |
+//! | `catching_up` | tests of what a member that returns reports, and of how it gets its data |
 //! | `limitations` | tests that demonstrate known limitations |
 //! | `regressions` | tests that must reach a rare situation |
 //! | `stalls` | tests of slow or stalled links, hung disks and idle clusters |
 //! | `violations` | tests that no exemption hides a known violation |
 
 mod behind;
+#[cfg(test)]
+mod catching_up;
 mod deletes;
 mod expiry;
 pub mod followers;
+mod hints;
 mod leaving;
 #[cfg(test)]
 mod limitations;
@@ -68,6 +73,7 @@ pub fn all() -> Vec<Scenario> {
         behind::SCENARIOS,
         deletes::SCENARIOS,
         expiry::SCENARIOS,
+        hints::SCENARIOS,
         leaving::SCENARIOS,
         membership::SCENARIOS,
         quorum::SCENARIOS,

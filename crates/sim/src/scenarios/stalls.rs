@@ -35,7 +35,7 @@ fn start_cluster_with_fanout(member_count: u16, fanout: usize) -> World {
 }
 
 impl World {
-    fn status(&self, host: HostId) -> &Status {
+    pub(super) fn status(&self, host: HostId) -> &Status {
         self.hosts[&host].member().unwrap().status.as_ref().unwrap()
     }
 
@@ -54,7 +54,7 @@ impl World {
         self.run_for(secs(1)).unwrap();
     }
 
-    fn key_count(&self, host: HostId) -> u64 {
+    pub(super) fn key_count(&self, host: HostId) -> u64 {
         self.hosts[&host].member().map_or(0, |member| member.store.counts().keys)
     }
 

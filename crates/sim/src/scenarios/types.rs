@@ -368,6 +368,8 @@ fn stale_copy_is_merged(world: &mut World) -> Result<(), Violation> {
 fn member_misses_extension(world: &mut World) -> Result<(), Violation> {
     start(world)?;
     write(world, 1, &[SetField('a'), UpdateTtl(Some(secs(10)))])?;
+    // Only a session makes sure that the hash survives the crash.
+    world.sync_all_pairs(&ALL)?;
     crash_third(world, secs(50));
     write(world, 1, &[UpdateTtl(HOUR)])?;
     world.run_for(secs(70))?;

@@ -118,8 +118,8 @@ impl Hints<'_> {
         self.shared.update(|log| log.expire(now_ms));
     }
 
-    /// Records the records of a batch that the engine has accepted.
-    pub(super) fn record(self, batch: &Batch) {
+    /// Records the records of a batch that the engine has accepted. The store calls this for each of its writes.
+    pub fn record(self, batch: &Batch) {
         if !self.shared.is_recording.load(Ordering::Relaxed) {
             return;
         }

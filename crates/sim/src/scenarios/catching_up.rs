@@ -1,0 +1,195 @@
+//! Tests what a member reports when it returns, and how it gets the writes that it has missed. All settings are the
+//! defaults, unless a test says otherwise.
+
+use std::time::Duration;
+
+use gossip::core::STARTUP_WAIT_TIMEOUT;
+
+use super::{h, partition, secs};
+use crate::client::{OpResult, key};
+use crate::disk::SurvivingWrites;
+use crate::fault::Fault;
+use crate::hints::HintFault;
+use crate::host::HostId;
+use crate::throttle::ThrottledLink;
+use crate::world::{SimConfig, World};
+
+const STORED_KEYS: u16 = 50;
+/// These are enough for a handoff.
+const MISSED_KEYS: u16 = 400;
+const ALL_KEYS: u64 = (STORED_KEYS + MISSED_KEYS) as u64;
+const THIN_LINK: ThrottledLink =
+    ThrottledLink { bytes_per_second: 8_000, round_trip: Duration::from_millis(100), loss_permille: 0 };
+
+fn start_cluster(member_count: u16, config: &SimConfig) -> World {
+    let mut world = World::new(config);
+    world.start_cluster(member_count).unwrap();
+    world.write_keys(h(1), 0..STORED_KEYS);
+    world
+}
+
+/// Returns a cluster whose host 3 is stopped, and has missed writes.
+fn cluster_with_stopped_member(config: &SimConfig) -> World {
+    let mut world = start_cluster(3, config);
+    world.stop(h(3));
+    world.run_for(secs(1)).unwrap();
+    world.write_missed_keys(h(1));
+    world
+}
+
+impl World {
+    fn write_keys(&mut self, host: HostId, key_numbers: std::ops::Range<u16>) {
+        for key_number in key_numbers {
+            let result = self.put(host, &key(key_number), vec![7; 200].into(), None);
+            assert!(matches!(result, OpResult::Written(_)), "{result}");
+        }
+        // The rumors for an absent member are dropped meanwhile.
+        self.run_for(secs(10)).unwrap();
+    }
+
+    fn write_missed_keys(&mut self, host: HostId) {
+        self.write_keys(host, STORED_KEYS..STORED_KEYS + MISSED_KEYS);
+    }
+
+    fn is_catching_up(&self, host: HostId) -> bool {
+        self.status(host).catch_up.is_some()
+    }
+
+    fn is_waiting(&self, host: HostId) -> bool {
+        self.status(host).catch_up.as_ref().is_some_and(|catch_up| catch_up.is_waiting)
+    }
+
+    /// Starts a host, and returns the time for which it was not ready.
+    fn time_start(&mut self, host: HostId) -> Duration {
+        let started_at = self.now();
+        self.start(host);
+        assert!(self.run_until(secs(600), |world| !world.is_waiting(host)).unwrap(), "{host} still waits");
+        self.now() - started_at
+    }
+
+    fn hints_received_by(&self, host: HostId) -> u64 {
+        let handoffs = self.status(host).repairs.iter().filter(|repair| repair.reason.contains("hints"));
+        handoffs.map(|repair| repair.received).sum()
+    }
+
+    fn throttle_links_of_third_host(&mut self) {
+        for peer in [h(1), h(2)] {
+            self.inject(&Fault::Throttle { a: peer, b: h(3), link: THIN_LINK, duration: secs(600) });
+        }
+    }
+}
+
+#[test]
+fn member_is_ready_as_soon_as_it_has_its_hints() {
+    let mut world = cluster_with_stopped_member(&SimConfig::default());
+    assert!(world.time_start(h(3)) < Duration::from_millis(200));
+    assert_eq!(world.key_count(h(3)), ALL_KEYS);
+    world.run_for(secs(60)).unwrap();
+    assert_eq!(world.hints_received_by(h(3)), u64::from(MISSED_KEYS));
+    assert_eq!([1, 2, 3].map(|host| world.hint_bytes(h(host))), [0; 3]);
+}
+
+#[test]
+fn members_keep_no_hints_while_all_are_up() {
+    let mut world = start_cluster(3, &SimConfig::default());
+    world.write_missed_keys(h(1));
+    world.put_acked(h(2), 0, "overwritten", None).unwrap();
+    assert_eq!([1, 2, 3].map(|host| world.hint_bytes(h(host))), [0; 3]);
+}
+
+#[test]
+fn hints_survive_only_a_clean_restart_with_an_intact_file() {
+    let cases = [
+        (true, None, MISSED_KEYS),
+        (false, None, 0),
+        (true, Some(HintFault::FlipBit(999)), 0),
+        (true, Some(HintFault::Truncate(500)), 0),
+    ];
+    for (is_clean, fault, expected_hints) in cases {
+        let mut world = cluster_with_stopped_member(&SimConfig::default());
+        for host in [h(1), h(2)] {
+            match is_clean {
+                true => world.stop(host),
+                false => world.crash(host, SurvivingWrites::Nothing, false),
+            }
+            fault.into_iter().for_each(|fault| world.inject(&Fault::Hints { host, fault }));
+            world.start(host);
+            world.run_for(secs(5)).unwrap();
+        }
+        world.time_start(h(3));
+        assert_eq!(world.key_count(h(3)), ALL_KEYS, "{is_clean}, {fault:?}");
+        world.run_for(secs(2)).unwrap();
+        assert_eq!(world.hints_received_by(h(3)), u64::from(expected_hints), "{is_clean}, {fault:?}");
+    }
+}
+
+#[test]
+fn member_on_thin_link_waits_until_it_has_everything() {
+    let mut world = cluster_with_stopped_member(&SimConfig::default());
+    world.throttle_links_of_third_host();
+    assert!(world.time_start(h(3)) > STARTUP_WAIT_TIMEOUT);
+    assert_eq!(world.key_count(h(3)), ALL_KEYS);
+}
+
+#[test]
+fn member_stops_waiting_at_its_limit_but_still_reports_the_catch_up() {
+    let mut config = SimConfig::default();
+    config.core.catch_up_wait = secs(4);
+    let mut world = cluster_with_stopped_member(&config);
+    world.throttle_links_of_third_host();
+    assert_eq!(world.time_start(h(3)).as_secs(), 4);
+    assert!(world.is_catching_up(h(3)) && world.key_count(h(3)) < ALL_KEYS);
+    assert!(!world.is_catching_up(h(1)) && !world.is_catching_up(h(2)));
+    world.wait_until("the member is current", |world| !world.is_catching_up(h(3))).unwrap();
+    assert_eq!(world.key_count(h(3)), ALL_KEYS);
+}
+
+#[test]
+fn member_that_reaches_no_peer_is_ready_and_warns_once_it_does() {
+    let mut world = cluster_with_stopped_member(&SimConfig::default());
+    world.throttle_links_of_third_host();
+    world.inject(&partition(&[3], secs(20)));
+    assert!(world.time_start(h(3)) <= STARTUP_WAIT_TIMEOUT + secs(1));
+    assert!(!world.is_catching_up(h(3)));
+    world.wait_until("the member warns", |world| world.is_catching_up(h(3))).unwrap();
+    assert!(!world.is_waiting(h(3)) && world.key_count(h(3)) < ALL_KEYS);
+}
+
+#[test]
+fn only_the_side_that_was_cut_off_catches_up() {
+    let mut world = start_cluster(3, &SimConfig::default());
+    world.throttle_links_of_third_host();
+    world.inject(&partition(&[3], secs(30)));
+    world.run_for(secs(10)).unwrap();
+    world.write_missed_keys(h(1));
+    world.wait_until("the member warns", |world| world.is_catching_up(h(3))).unwrap();
+    while world.is_catching_up(h(3)) {
+        assert!(!world.is_waiting(h(3)));
+        assert!(!world.is_catching_up(h(1)) && !world.is_catching_up(h(2)));
+        world.run_for(Duration::from_millis(100)).unwrap();
+    }
+    assert_eq!(world.key_count(h(3)), ALL_KEYS);
+}
+
+#[test]
+fn cluster_that_restarts_as_a_whole_becomes_ready_with_all_data() {
+    for member_count in [2, 3, 5] {
+        let mut world = start_cluster(member_count, &SimConfig::default());
+        let hosts: Vec<HostId> = (1..=member_count).map(h).collect();
+        for host in &hosts[1..] {
+            world.stop(*host);
+        }
+        world.write_missed_keys(h(1));
+        world.stop(h(1));
+        hosts.iter().for_each(|host| world.start(*host));
+        let mut waiting = hosts;
+        let deadline = world.now() + secs(5);
+        while !waiting.is_empty() {
+            assert!(world.now() < deadline, "{waiting:?} of {member_count} members still wait");
+            for host in waiting.extract_if(.., |host| !world.is_waiting(*host)) {
+                assert_eq!(world.key_count(host), ALL_KEYS, "{host} of {member_count} members");
+            }
+            world.run_for(Duration::from_millis(1)).unwrap();
+        }
+    }
+}
