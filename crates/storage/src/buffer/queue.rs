@@ -121,9 +121,13 @@ impl Queue {
         self.active.as_deref()
     }
 
+    pub fn has_unflushed_bulk_data(&self) -> bool {
+        self.unflushed_bulk_weight >= BULK_WEIGHT_MIN
+    }
+
     /// Notes the start of a flush. Returns whether the log should start, because the flush is for ordinary writes.
     pub fn start_flush(&mut self) -> bool {
-        let is_ordinary = self.has_unflushed_ordinary_records && self.unflushed_bulk_weight < BULK_WEIGHT_MIN;
+        let is_ordinary = self.has_unflushed_ordinary_records && !self.has_unflushed_bulk_data();
         (self.has_unflushed_ordinary_records, self.unflushed_bulk_weight) = (false, 0);
         is_ordinary && self.active.is_none()
     }

@@ -185,6 +185,10 @@ impl<E: BaseEngine> Shared<E> {
         if state.queue.active.is_some() {
             return true;
         }
+        // The next batch of bulk data would stop the log again, and each stop costs a checkpoint.
+        if state.queue.has_unflushed_bulk_data() {
+            return false;
+        }
         drop(state);
         self.start_log();
         self.lock().queue.active.is_some()
