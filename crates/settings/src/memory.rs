@@ -8,6 +8,7 @@ use std::sync::OnceLock;
 /// The upper limits of the defaults for the cache and for the bodies of requests and responses.
 const DEFAULT_CACHE_BYTES_MAX: u64 = 256 << 20;
 const DEFAULT_BODY_MEMORY_BYTES_MAX: u64 = 256 << 20;
+const DEFAULT_HINT_BYTES_MAX: u64 = 64 << 20;
 /// The smallest accepted sizes. The minimum for request bodies is enough for one import request.
 pub(super) const CACHE_BYTES_MIN: u64 = 8 << 20;
 pub(super) const BODY_MEMORY_BYTES_MIN: u64 = 72 << 20;
@@ -27,6 +28,11 @@ pub(super) fn default_body_memory() -> u64 {
 /// because the allocator keeps the memory of the reads that have produced them.
 pub(super) fn default_response_memory() -> u64 {
     memory_share(memory_limit(), 8, RESPONSE_MEMORY_BYTES_MIN, DEFAULT_BODY_MEMORY_BYTES_MAX)
+}
+
+/// Returns the default limit on hints, an eighth of the memory limit. They are on disk, but a handoff indexes them in memory.
+pub(super) fn default_hint_bytes() -> u64 {
+    memory_share(memory_limit(), 8, 0, DEFAULT_HINT_BYTES_MAX)
 }
 
 /// Returns this process's memory limit. The result is cached, because every load of the settings starts from

@@ -30,7 +30,7 @@ use transport::secret::Secrets;
 
 use super::memory::{
     BODY_MEMORY_BYTES_MIN, CACHE_BYTES_MIN, RESPONSE_MEMORY_BYTES_MIN, default_body_memory,
-    default_cache_memory, default_response_memory,
+    default_cache_memory, default_hint_bytes, default_response_memory,
 };
 use super::setting::{ImplicitDefault, Setting, SettingGroup};
 use super::syntax::{
@@ -762,7 +762,9 @@ define_settings! {
             syntax: SIZE,
             range: 0..=256 << 20,
             expected: "a size from 0 to 256MiB",
-            default: 64 << 20,
+            default: default_hint_bytes(),
+            default_help: "an eighth of the memory available to the process, at most 64MiB",
+            example: "64MiB",
         }
 
         scrub_bytes_per_second: u64 {

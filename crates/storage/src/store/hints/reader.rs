@@ -121,6 +121,7 @@ impl HintReader {
         // If two keys share a token, one of them is left to the session.
         self.locations.sort_unstable_by_key(|location| Reverse((location.token, location.offset)));
         self.locations.dedup_by_key(|location| location.token);
+        self.locations.shrink_to_fit();
         Ok(())
     }
 
