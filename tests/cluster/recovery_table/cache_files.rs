@@ -3,8 +3,8 @@
 
 use std::fs;
 use std::path::Path;
-use std::thread;
 
+use hyper::Method;
 use serde_json::json;
 
 use super::Moment::{self, AtStart, WhileRunning};
@@ -60,17 +60,15 @@ fn check(case @ (fault, moment): (Fault, Moment), shim: &Path) {
     if moment == AtStart {
         start_with_shim(node, shim, variable, &switch);
     }
-    thread::scope(|scope| {
-        scope.spawn(|| put_all(api, OLD_KEYS + MISSED_KEYS..OLD_KEYS + 2 * MISSED_KEYS, "new"));
-        if fault == Fault::DiskHung {
-            wait_until(format!("{case:?}: the member reports its disk"), WAIT_TIMEOUT, || {
-                let readiness = api.fetch("/readyz")?.text();
-                if readiness.contains(" hangs: ") { Ok(()) } else { Err(readiness) }
-            });
-            fs::remove_file(&switch).unwrap();
-        }
-    });
-    node.wait_ready();
+    if fault == Fault::DiskHung {
+        wait_until(format!("{case:?}: the member reports its disk"), WAIT_TIMEOUT, || {
+            let text = api.send(Method::PUT, "/v1/kv/k/0", &[], vec![b'v'; 4_000])?.text();
+            if text.contains(" hangs: ") { Ok(()) } else { Err(text) }
+        });
+        fs::remove_file(&switch).unwrap();
+        node.wait_ready();
+    }
+    put_all(api, OLD_KEYS + MISSED_KEYS..OLD_KEYS + 2 * MISSED_KEYS, "new");
     run_batches(api, 0..DELETED_KEYS, |key| json!({"op": "delete", "key": key}));
 
     cluster.nodes[1].start_and_wait();
