@@ -9,7 +9,7 @@ use sim::{Rule, Rules};
 /// the protocol or to plan generation invalidates a row, the test prints a replacement seed.
 const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::DeleteMakesDot, 1, "purged"),
-    (Rule::NoDotReuse, 12, "vector"),
+    (Rule::NoDotReuse, 6, "dots"),
     (Rule::ExactContexts, 0, "covered"),
     (Rule::ContextCoversOnlyReturnedSiblings, 0, "covered"),
     (Rule::MergeAcceptsAnySize, 34, "vector"),
@@ -24,7 +24,7 @@ const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::DigestKeyFromCluster, 0, "quiet"),
     (Rule::BehindNodeRejectsClients, 4, "knowing"),
     (Rule::JoinReplacesDownMember, 9, "roster"),
-    (Rule::CapOwnComponentUntilValidated, 78, "purged"),
+    (Rule::CapOwnComponentUntilValidated, 52, "purged"),
     (Rule::MarkBehindIfBelowWatermark, 1, "watermark"),
     (Rule::ContextDeleteMakesDot, 1, "knowing"),
     (Rule::ReplacementIsEviction, 9, "roster"),

@@ -76,7 +76,7 @@ impl Core {
             | Frame::History(_) => {}
             Frame::DownloadClaim(claim) => self.sessions(env).handle_download_claim(from, claim),
             Frame::CatchingUp(is_catching_up) => {
-                self.catch_up.handle_announcement(from, is_catching_up, env.now.mono);
+                self.catch_up.handle_announcement(from, is_catching_up, &mut self.repair, env.now.mono);
                 self.node.status_dirty = true;
             }
             Frame::MembershipUpdate(update) => {
@@ -136,8 +136,8 @@ impl Core {
     pub(super) fn handle_stored(&mut self, op: u64, changed: &[bool], env: Env<'_>) {
         match self.node.take_op(op) {
             Some(PendingOp::Session(id)) => {
-                if let Some(session) = self.repair.session(id).filter(|_| changed.contains(&true)) {
-                    self.catch_up.handle_new_data(session.peer());
+                if let Some(session) = self.repair.session(id) {
+                    self.catch_up.handle_entries(session.peer(), changed.contains(&true));
                 }
                 self.sessions(env).handle_session_entries_stored(id);
             }

@@ -17,9 +17,11 @@ use crate::world::{SimConfig, World};
 const STORED_KEYS: u16 = 50;
 /// These are enough for a handoff.
 const MISSED_KEYS: u16 = 400;
+/// The missed values fill several frames.
+const VALUE_BYTES: usize = 2_000;
 const ALL_KEYS: u64 = (STORED_KEYS + MISSED_KEYS) as u64;
 const THIN_LINK: ThrottledLink =
-    ThrottledLink { bytes_per_second: 8_000, round_trip: Duration::from_millis(100), loss_permille: 0 };
+    ThrottledLink { bytes_per_second: 32_000, round_trip: Duration::from_millis(100), loss_permille: 0 };
 
 fn start_cluster(member_count: u16, config: &SimConfig) -> World {
     let mut world = World::new(config);
@@ -40,7 +42,7 @@ fn cluster_with_stopped_member(config: &SimConfig) -> World {
 impl World {
     fn write_keys(&mut self, host: HostId, key_numbers: std::ops::Range<u16>) {
         for key_number in key_numbers {
-            let result = self.put(host, &key(key_number), vec![7; 200].into(), None);
+            let result = self.put(host, &key(key_number), vec![7; VALUE_BYTES].into(), None);
             assert!(matches!(result, OpResult::Written(_)), "{result}");
         }
         // The rumors for an absent member are dropped meanwhile.
@@ -49,6 +51,24 @@ impl World {
 
     fn write_missed_keys(&mut self, host: HostId) {
         self.write_keys(host, STORED_KEYS..STORED_KEYS + MISSED_KEYS);
+    }
+
+    fn overwrite_with_large_values(&mut self, host: HostId) {
+        for key_number in 0..MISSED_KEYS {
+            self.put(host, &key(key_number), vec![7; 20_000].into(), None);
+        }
+        self.run_for(secs(10)).unwrap();
+    }
+
+    fn assert_ready_only_with_all_keys(&mut self, mut waiting: Vec<HostId>, timeout: Duration) {
+        let deadline = self.now() + timeout;
+        while !waiting.is_empty() {
+            assert!(self.now() < deadline, "{waiting:?} still wait");
+            for host in waiting.extract_if(.., |host| !self.is_waiting(*host)) {
+                assert_eq!(self.key_count(host), ALL_KEYS, "{host}");
+            }
+            self.run_for(Duration::from_millis(1)).unwrap();
+        }
     }
 
     fn is_catching_up(&self, host: HostId) -> bool {
@@ -145,14 +165,15 @@ fn member_stops_waiting_at_its_limit_but_still_reports_the_catch_up() {
 }
 
 #[test]
-fn member_that_reaches_no_peer_is_ready_and_warns_once_it_does() {
+fn member_that_reaches_no_peer_is_ready_until_one_has_newer_data() {
     let mut world = cluster_with_stopped_member(&SimConfig::default());
     world.throttle_links_of_third_host();
     world.inject(&partition(&[3], secs(20)));
     assert!(world.time_start(h(3)) <= STARTUP_WAIT_TIMEOUT + secs(1));
     assert!(!world.is_catching_up(h(3)));
-    world.wait_until("the member warns", |world| world.is_catching_up(h(3))).unwrap();
-    assert!(!world.is_waiting(h(3)) && world.key_count(h(3)) < ALL_KEYS);
+    world.wait_until("the member waits", |world| world.is_waiting(h(3))).unwrap();
+    assert!(world.key_count(h(3)) < ALL_KEYS);
+    world.assert_ready_only_with_all_keys(vec![h(3)], secs(60));
 }
 
 #[test]
@@ -172,8 +193,21 @@ fn only_the_side_that_was_cut_off_catches_up() {
 }
 
 #[test]
+fn member_that_was_paused_warns_until_it_is_current() {
+    let mut world = start_cluster(3, &SimConfig::default());
+    world.throttle_links_of_third_host();
+    world.inject(&Fault::Pause { host: h(3), duration: secs(40) });
+    world.run_for(secs(15)).unwrap();
+    world.write_missed_keys(h(1));
+    world.wait_until("the member warns", |world| world.is_catching_up(h(3))).unwrap();
+    assert!(!world.is_waiting(h(3)) && world.key_count(h(3)) < ALL_KEYS);
+    world.wait_until("the member is current", |world| !world.is_catching_up(h(3))).unwrap();
+    assert_eq!(world.key_count(h(3)), ALL_KEYS);
+}
+
+#[test]
 fn cluster_that_restarts_as_a_whole_becomes_ready_with_all_data() {
-    for member_count in [2, 3, 5] {
+    for member_count in [2, 3, 5, 8] {
         let mut world = start_cluster(member_count, &SimConfig::default());
         let hosts: Vec<HostId> = (1..=member_count).map(h).collect();
         for host in &hosts[1..] {
@@ -182,14 +216,91 @@ fn cluster_that_restarts_as_a_whole_becomes_ready_with_all_data() {
         world.write_missed_keys(h(1));
         world.stop(h(1));
         hosts.iter().for_each(|host| world.start(*host));
-        let mut waiting = hosts;
-        let deadline = world.now() + secs(5);
-        while !waiting.is_empty() {
-            assert!(world.now() < deadline, "{waiting:?} of {member_count} members still wait");
-            for host in waiting.extract_if(.., |host| !world.is_waiting(*host)) {
-                assert_eq!(world.key_count(host), ALL_KEYS, "{host} of {member_count} members");
-            }
-            world.run_for(Duration::from_millis(1)).unwrap();
-        }
+        world.assert_ready_only_with_all_keys(hosts, secs(5));
     }
+}
+
+#[test]
+fn only_the_stale_member_waits_for_a_slow_repair_after_a_restart_of_all() {
+    for head_start in [secs(0), secs(5)] {
+        let mut world = cluster_with_stopped_member(&SimConfig::default());
+        world.write_keys(h(1), 1_000..2_000);
+        world.throttle_links_of_third_host();
+        world.stop(h(1));
+        world.stop(h(2));
+        world.start(h(3));
+        world.run_for(head_start).unwrap();
+        world.start(h(1));
+        world.start(h(2));
+        world.run_for(secs(25)).unwrap();
+        assert_eq!([1, 2, 3].map(|host| world.is_waiting(h(host))), [false, false, true], "{head_start:?}");
+    }
+}
+
+#[test]
+fn members_that_return_together_wait_for_one_that_stayed_up() {
+    let mut world = start_cluster(7, &SimConfig::default());
+    let returning: Vec<HostId> = (2..=7).map(h).collect();
+    returning.iter().for_each(|host| world.stop(*host));
+    world.write_missed_keys(h(1));
+    for host in &returning {
+        world.inject(&Fault::Throttle { a: h(1), b: *host, link: THIN_LINK, duration: secs(600) });
+        world.start(*host);
+    }
+    world.assert_ready_only_with_all_keys(returning, secs(300));
+}
+
+#[test]
+fn member_keeps_waiting_for_a_download_after_it_has_met_a_stale_peer() {
+    let mut world = start_cluster(5, &SimConfig::default());
+    world.stop(h(3));
+    world.inject(&partition(&[1], secs(20)));
+    world.write_missed_keys(h(1));
+    for peer in [2, 4, 5].map(h) {
+        world.inject(&Fault::PartitionPair { a: h(1), b: peer, duration: secs(600) });
+    }
+    world.run_for(secs(20)).unwrap();
+    for peer in [2, 4, 5].map(h) {
+        world.inject(&Fault::PartitionPair { a: h(3), b: peer, duration: secs(20) });
+    }
+    let link = ThrottledLink { bytes_per_second: 16_000, ..THIN_LINK };
+    world.inject(&Fault::Throttle { a: h(1), b: h(3), link, duration: secs(600) });
+    world.start(h(3));
+    world.assert_ready_only_with_all_keys(vec![h(3)], secs(300));
+}
+
+#[test]
+fn member_with_one_thin_link_is_ready_once_another_peer_has_supplied_it() {
+    let mut world = cluster_with_stopped_member(&SimConfig::default());
+    world.overwrite_with_large_values(h(1));
+    world.inject(&Fault::Throttle { a: h(1), b: h(3), link: THIN_LINK, duration: secs(600) });
+    world.inject(&Fault::PartitionPair { a: h(2), b: h(3), duration: secs(5) });
+    assert!(world.time_start(h(3)) < secs(30));
+    assert_eq!(world.key_count(h(3)), ALL_KEYS);
+}
+
+#[test]
+fn member_that_sends_many_hints_waits_for_the_few_writes_that_it_lacks() {
+    let mut world = start_cluster(2, &SimConfig::default());
+    world.stop(h(2));
+    world.run_for(secs(1)).unwrap();
+    for key_number in 0..1_500 {
+        world.put(h(1), &key(1_000 + key_number), vec![7; 3_000].into(), None);
+    }
+    world.stop(h(1));
+    world.time_start(h(2));
+    world.write_keys(h(2), STORED_KEYS..STORED_KEYS + 10);
+    let link = ThrottledLink { bytes_per_second: 125_000, ..THIN_LINK };
+    world.inject(&Fault::Throttle { a: h(1), b: h(2), link, duration: secs(600) });
+    world.time_start(h(1));
+    assert_eq!(world.key_count(h(1)), u64::from(STORED_KEYS) + 1_500 + 10);
+}
+
+#[test]
+fn member_waits_for_a_connection_to_peers_whose_heartbeats_arrive() {
+    let mut world = cluster_with_stopped_member(&SimConfig::default());
+    // The first attempts to connect are lost, and the next begin only after their timeout.
+    world.inject(&partition(&[3], Duration::from_millis(100)));
+    assert!(world.time_start(h(3)) > STARTUP_WAIT_TIMEOUT);
+    assert_eq!(world.key_count(h(3)), ALL_KEYS);
 }

@@ -44,7 +44,7 @@ fn seeds_reach_their_cases_without_violations() {
     let runs = [
         (Case::SyncAbandoned, plain(4_858, 5)),
         (Case::SyncAbandoned, retimed(plain(5_282, 5), 2)),
-        (Case::LastCopyOnEvictedNode, plain(101_430, 5)),
+        (Case::LastCopyOnEvictedNode, retimed(plain(101_430, 5), 3)),
         (Case::ExpiredWriteWhileGcBlocked, plain(423_816, 5)),
         (Case::HorizonAtLimit, retimed(plain(444_467, 5), 1)),
         (Case::AddressSuperseded, plain(446_448, 5)),

@@ -86,8 +86,6 @@ const BYTES_PER_SEC_MIN: u64 = 2_000;
 /// The maximum number of sent bytes that the timeouts assume to be in transit. A receiver sends flow-control
 /// credit at least once per this many bytes.
 const UNACKNOWLEDGED_BYTES_MAX: u64 = 1 << 20;
-/// An upload of this size has needed more than the initial credit, and thus a response from the peer.
-const LONG_UPLOAD_BYTES: u64 = 2 << 20;
 /// How long a session runs before it can be preempted.
 const TIME_SLICE: Duration = Duration::from_secs(10);
 
@@ -218,12 +216,10 @@ impl RepairScheduler {
         self.slots.get(&id).is_some_and(|slot| slot.throughput.is_upload() && !slot.throughput.is_fast())
     }
 
-    /// Returns whether this node has sent so much to `peer` in their session that the peer's own data, if it had
-    /// any to send, has started to arrive.
-    pub fn is_long_upload_to(&self, peer: NodeId) -> bool {
-        (self.slots.values()).any(|slot| {
-            slot.session.peer() == peer && slot.throughput.entry_bytes_sent() >= LONG_UPLOAD_BYTES
-        })
+    /// Returns whether most of the data of the session with `peer` flows to that peer, and no frame from it is arriving.
+    pub fn is_uploading_to(&self, peer: NodeId) -> bool {
+        let slot = self.slots.values().find(|slot| slot.session.peer() == peer);
+        slot.is_some_and(|slot| slot.throughput.is_upload() && !slot.throughput.has_partial_frame())
     }
 
     fn repairs(&self) -> impl Iterator<Item = &SessionSlot> + Clone {

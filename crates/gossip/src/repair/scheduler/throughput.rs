@@ -115,8 +115,8 @@ impl Throughput {
             > self.entry_bytes_sent.max(TRANSFER_BYTES_MIN)
     }
 
-    pub fn entry_bytes_sent(&self) -> u64 {
-        self.entry_bytes_sent
+    pub fn has_partial_frame(&self) -> bool {
+        self.partial_frame_bytes > 0
     }
 
     /// Returns whether most of the data flows to the peer.

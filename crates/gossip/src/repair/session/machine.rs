@@ -262,6 +262,11 @@ impl Session {
         self.steps().is_some_and(|steps| steps.progress().is_resumed_load)
     }
 
+    /// Returns whether the session delivers hints.
+    pub fn is_handoff(&self) -> bool {
+        self.steps().is_some_and(|steps| steps.progress().is_handoff)
+    }
+
     fn steps(&self) -> Option<&StepQueue> {
         if let State::Repairing(steps) = &self.state { Some(steps) } else { None }
     }

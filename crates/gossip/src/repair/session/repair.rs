@@ -99,6 +99,7 @@ pub(super) struct RepairProgress {
     /// The method, the reason for choosing it, and the estimated number of differences.
     pub method: Option<(RepairMethod, String, u64)>,
     pub is_resumed_load: bool,
+    pub is_handoff: bool,
 }
 
 /// The event that advances a diff.
@@ -137,6 +138,7 @@ pub(super) struct Repair {
     method: Option<(RepairMethod, String, u64)>,
     /// Whether this side has sent [`SessionFrame::ResumeLoad`].
     is_resumed_load: bool,
+    is_handoff: bool,
     has_received_frames: bool,
 }
 
@@ -160,6 +162,7 @@ impl Repair {
             counters: SessionCounters { diff_attempts: 1, ..SessionCounters::default() },
             method: None,
             is_resumed_load: false,
+            is_handoff: false,
             has_received_frames: false,
         }
     }
@@ -191,7 +194,14 @@ impl Repair {
             Phase::Closing => (RepairPhase::Closing, None),
         };
         let (counters, method, is_resumed_load) = (self.counters, self.method.clone(), self.is_resumed_load);
-        RepairProgress { phase, counters, remaining_entries, method, is_resumed_load }
+        RepairProgress {
+            phase,
+            counters,
+            remaining_entries,
+            method,
+            is_resumed_load,
+            is_handoff: self.is_handoff,
+        }
     }
 
     /// Returns the number of entries still to be exchanged, if known. If the local node started empty, this
@@ -299,10 +309,12 @@ impl Repair {
     ) -> Result<Vec<SessionAction>, SessionError> {
         let estimate = handoff
             .remaining_entries()
+            .filter(|_| !handoff.has_peer_joined)
             .unwrap_or_else(|| self.params.local_tree.estimate_diff(&self.params.remote_tree));
         let reason = "one side has kept hints of what the other has missed, and sends them in order";
         self.method = Some((RepairMethod::Bulk, reason.into(), estimate));
         self.is_resumed_load = false;
+        self.is_handoff = true;
         self.phase = Phase::Exchanging(Exchange::Handoff(Box::new(handoff)));
         env.store.release_snapshot(self.params.snapshot_id);
         let mut actions = self.build_send_actions(vec![SessionFrame::Handoff]);
@@ -476,7 +488,7 @@ impl Repair {
         let frame_data_bytes = frame.data_bytes();
         match frame {
             SessionFrame::Handoff if is_first_frame && Handoff::is_allowed(&self.params) => {
-                self.start_handoff(Handoff::for_receiver(&self.params), env)
+                self.start_handoff(Handoff::join(&self.params, env.store), env)
             }
             SessionFrame::Handoff => Err(SessionError::Protocol("unexpected handoff")),
             SessionFrame::Open(_) => Err(SessionError::Protocol("duplicate open request")),

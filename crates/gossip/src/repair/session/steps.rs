@@ -40,7 +40,7 @@ pub struct FinishedStep {
 }
 
 impl RepairStep {
-    /// Runs the step, which does a bounded amount of work and does not write to the store.
+    /// Runs the step, which does a bounded amount of work and changes no entry in the store.
     pub fn run(self, store: &Store) -> FinishedStep {
         let Self { session, span, mut repair, input, budget } = self;
         let actions = span.in_scope(|| repair.handle(input, RepairEnv { store, budget }));

@@ -37,30 +37,26 @@ impl Handoff {
             || !params.rules.is_enabled(Rule::HandoffOnlyIfUpToDate)
     }
 
-    /// Returns a handoff if this node has hints for the peer that are worth sending.
+    /// Returns a handoff if this node has hints for the peer that are worth a session.
     pub fn with_hints(params: &RepairParams, store: &Store) -> Option<Self> {
         let hints_min = params.options.hints_min?;
-        let hints_max =
-            params.local_tree.estimate_diff(&params.remote_tree).saturating_mul(HINTS_PER_DIFFERENCE_MAX);
-        if hints_max < hints_min || !Self::is_allowed(params) {
+        if hints_max(params) < hints_min || !Self::is_allowed(params) {
             return None;
         }
-        let reader = store.hints().open_reader(params.peer)?;
-        if !(hints_min..=hints_max).contains(&reader.remaining()) {
-            store.hints().remove_peer(params.peer);
-            return None;
-        }
-        Some(Self { reader: Some(reader), has_peer_joined: false, ..Self::for_receiver(params) })
+        let reader = open_reader(params, store).filter(|reader| reader.remaining() >= hints_min)?;
+        Some(Self::new(params, Some(reader), false))
     }
 
-    /// Returns the side that only receives, because the peer has started the handoff.
-    pub fn for_receiver(params: &RepairParams) -> Self {
-        Self {
-            reader: None,
-            outbox: Outbox::default(),
-            is_partial: params.rules.is_enabled(Rule::HandoffProvesNothing),
-            has_peer_joined: true,
-        }
+    /// Returns this side of a handoff that the peer has started. It sends even a few hints, so that the peer learns early
+    /// that it lacks data too.
+    pub fn join(params: &RepairParams, store: &Store) -> Self {
+        let reader = params.options.hints_min.and_then(|_| open_reader(params, store));
+        Self::new(params, reader, true)
+    }
+
+    fn new(params: &RepairParams, reader: Option<HintReader>, has_peer_joined: bool) -> Self {
+        let is_partial = params.rules.is_enabled(Rule::HandoffProvesNothing);
+        Self { reader, outbox: Outbox::default(), is_partial, has_peer_joined }
     }
 
     /// Handles a frame that arrives before the peer has joined.
@@ -109,4 +105,18 @@ impl Handoff {
             false => ExchangePoll::WaitingForPeer,
         }
     }
+}
+
+fn hints_max(params: &RepairParams) -> u64 {
+    params.local_tree.estimate_diff(&params.remote_tree).saturating_mul(HINTS_PER_DIFFERENCE_MAX)
+}
+
+/// Returns the hints for the peer, or drops them if it already has most of their entries.
+fn open_reader(params: &RepairParams, store: &Store) -> Option<HintReader> {
+    let reader = store.hints().open_reader(params.peer)?;
+    if reader.remaining() > hints_max(params) {
+        store.hints().remove_peer(params.peer);
+        return None;
+    }
+    Some(reader)
 }
