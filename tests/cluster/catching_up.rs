@@ -102,6 +102,7 @@ fn waiting_member_is_not_ready_but_answers_direct_requests() {
     }
     assert_eq!(stale.fetch("/v1/cluster").unwrap().json()["node"]["ready"], false);
     assert_eq!(stale.metric("mangrove_serving"), 0.0);
+    assert_eq!(stale.metric("mangrove_catching_up"), 1.0);
     assert_fails(run_cli(stale, &["health"]), 1, "Catching up");
     assert_fails(run_cli(stale, &["status", "--wait", "1s"]), 1, "Catching up");
 
@@ -177,13 +178,10 @@ fn only_the_stale_member_waits_after_a_restart_of_the_whole_cluster() {
     let mut cluster = cluster_with_stale_member(MANY_VALUES, SLOW_REPAIR);
     cluster.nodes[0].stop();
     cluster.nodes[1].stop();
-    // The stale member starts last, because it would be ready if it found no peer for two seconds.
+    // The stale member finds no peer, so it is ready until it does.
+    cluster.nodes[2].start_and_wait();
     cluster.nodes[0].start();
     cluster.nodes[1].start();
-    for index in 0..2 {
-        wait_until("the process responds", WAIT_TIMEOUT, || cluster.api(index).fetch("/healthz"));
-    }
-    cluster.nodes[2].start();
     wait_readiness(cluster.api(2), 503, "has fetched");
     cluster.nodes[0].wait_ready();
     cluster.nodes[1].wait_ready();

@@ -93,6 +93,9 @@ fn explain_gc_blocker(members: &[MemberRow], blocker: &WaitsFor) -> String {
         Some(WaitsWhy::Behind) => {
             "; it is behind: it needs a repair session with an up-to-date member; see its log".to_owned()
         }
+        Some(WaitsWhy::Silent) if members.iter().any(|row| row.name == blocker.name && row.catching_up) => {
+            "; it is catching up".to_owned()
+        }
         // `--forget-deletes off` disables garbage collection of tombstones.
         Some(WaitsWhy::Silent) => format!(
             "; it is reachable, but does not publish which writes it has: if it runs with \

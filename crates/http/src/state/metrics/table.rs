@@ -67,6 +67,8 @@ table! {
         SERVING Gauge "mangrove_serving" []
             "1 while the node serves reads and writes, and is not waiting to catch up after a start. Otherwise \
              /readyz gives the reason.";
+        CATCHING_UP Gauge "mangrove_catching_up" []
+            "1 while a member is fetching the writes that it missed, whether it is ready or not.";
         WARNING Gauge "mangrove_warning" ["type"]
             "1 for each condition that needs attention although the node is serving: isolated (no recent \
              contact with another member), no-datagrams (heartbeats arrive over TCP but not UDP), \

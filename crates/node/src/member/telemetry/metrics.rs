@@ -19,6 +19,7 @@ impl NodeState {
             .as_ref()
             .map_or((NO_ERROR_LABEL, Duration::ZERO), |stall| (&stall.error_kind, stall.duration));
         encoder.write_series(&metric::REPAIR_STALLED, [([error_label], stall_duration.as_secs_f64())]);
+        encoder.write_value(&metric::CATCHING_UP, u64::from(self.is_catching_up()));
         let member = self.member();
         let hint_bytes = member.as_ref().map_or(0, |member| member.replica.store.hint_bytes());
         encoder.write_value(&metric::HINT_BYTES, hint_bytes);

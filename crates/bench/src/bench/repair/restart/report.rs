@@ -61,10 +61,10 @@ fn client_p99_ms(sample: &RestartSample) -> Option<f64> {
 const LEGEND: &str = "\
 differ: the number of keys that were written while the node was down
 current: from the start of the process until the node had all of those writes
-ready: from the start of the process until /readyz succeeded
+ready: from the start of the process until /readyz succeeded; the following phases add up to this
 open: starting the process and opening the store
 connect: from then until the first repair started
-hints: receiving the writes that a peer had kept for the node
+hints: receiving the writes that a peer had kept for the node, unless they were only a few
 search: searching for differences and exchanging them
 proof: from the last repair, or from the opening if none was needed, until the node was current and ready
 own CPU, peer CPU: the CPU time of the restarted node, and the total of the others";
