@@ -12,7 +12,7 @@ use std::process::Command;
 /// `$FAIL_STORE` fails only the syncs of the store's files. `$READ_ONLY` fails all changes of files, as after the kernel
 /// has remounted a faulty disk; `mount` cannot do that while files are open for writing.
 /// `$HANG_HISTORY` and `$FAIL_HISTORY` affect only the syncs of the history files.
-/// `$HANG_CACHE` blocks the writes of the hints and the saved sketch, and `$FAIL_CACHE` fails their reads and writes.
+/// `$HANG_CACHE` blocks the writes of the hints and the saved sketch, and `$FAIL_CACHE` fails their reads, writes and syncs.
 /// While that named by `$CLOCK_AHEAD` does, the clock is two hours ahead. `$CLOCK_OFFSET` shifts it by that many seconds.
 /// The first `$BAD_READS` reads at the start of a file whose path contains `$BAD_FILE` fail, and print `bad read`.
 /// If the file named by `$BAD_SECTOR` contains an inode number and an offset, every read of that byte fails.
@@ -70,6 +70,7 @@ static int is_failing_directory(int fd) {
     return is_on("FAIL_DIRECTORY") && faccessat(fd, basename(getenv("FAIL_DIRECTORY")), F_OK, 0) == 0;
 }
 static int sync_file(long call, int fd) {
+    if (is_on("FAIL_CACHE") && is_cache_file(fd)) return errno = EIO, -1;
     hold("HANG");
     if (is_failing_directory(fd)) return errno = EIO, -1;
     if (is_on("HANG_HISTORY") && is_in_history(fd)) hold("HANG_HISTORY");

@@ -106,9 +106,14 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
 
 /// Syncs every regular file directly in `dir`, and then `dir` itself.
 pub fn sync_files_in(dir: &Path) -> io::Result<()> {
+    sync_files_except(dir, &[])
+}
+
+/// Like [`sync_files_in`], but does not touch the files with these names.
+pub fn sync_files_except(dir: &Path, names: &[&str]) -> io::Result<()> {
     for file in fs::read_dir(dir)? {
         let file = file?;
-        if file.file_type()?.is_file() {
+        if file.file_type()?.is_file() && !names.iter().any(|name| file.file_name() == *name) {
             sync(&file.path())?;
         }
     }

@@ -19,6 +19,17 @@ pub enum CacheFile {
     Sketch,
 }
 
+impl CacheFile {
+    pub(crate) const ALL: [Self; 2] = [Self::Hints, Self::Sketch];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Hints => "hints",
+            Self::Sketch => "sketch",
+        }
+    }
+}
+
 /// The place where an engine keeps each [`CacheFile`]. A missing file is empty.
 pub trait CacheFiles: Send + Sync {
     /// Returns the size of a file.
@@ -39,10 +50,7 @@ pub(crate) struct CacheDir(pub PathBuf);
 
 impl CacheDir {
     fn path(&self, file: CacheFile) -> PathBuf {
-        self.0.join(match file {
-            CacheFile::Hints => "hints",
-            CacheFile::Sketch => "sketch",
-        })
+        self.0.join(file.name())
     }
 }
 

@@ -9,10 +9,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::{fs, io};
 
-use files::{sync_files_in, sync_parent};
+use files::{sync_files_except, sync_files_in, sync_parent};
 use sled::{Db, LogKind};
 
 use super::SEGMENT_BYTES;
+use crate::engine::cache_files::CacheFile;
 use crate::engine::marker::FlushMarker;
 use crate::engine::sync_thread::SyncThread;
 
@@ -133,7 +134,7 @@ impl FlushState {
         let log_file = File::open(log_path)?;
         let (marker, flush_count) = FlushMarker::open(&dir.join("mark"))?;
         sync_files_in(&blobs_dir)?;
-        sync_files_in(dir)?;
+        sync_files_except(dir, &CacheFile::ALL.map(CacheFile::name))?;
         sync_parent(dir)?;
         Ok((
             FlushState { log_file, blobs_dir, synced_blobs: BTreeSet::new(), marker, flush_count },
