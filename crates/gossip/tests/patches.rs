@@ -11,7 +11,7 @@ use test_support::fuzz::patch::{example, fuzz_patch};
 use test_support::golden::GoldenFile;
 use test_support::hashes::{extend_ttl, remove_field, set_field};
 
-use crate::quorum::{no_replication, start_quorum_read, start_quorum_write, take_response};
+use crate::quorum::{no_replication, replicate_entry, start_quorum_read, start_quorum_write, take_response};
 use crate::support::{TestCluster, id, key, rumors_only};
 
 const MS: Duration = Duration::from_millis(1);
@@ -97,6 +97,25 @@ fn concurrent_edits_never_need_the_whole_entry() {
             cluster.trace.iter().find(|line| line.contains("EntryRequest") || line.contains("NeedsEntry"));
         assert_eq!(miss, None, "{members} members, quorum: {is_quorum}");
         assert!(bytes < 60 * members * (members - 1) * 500, "{bytes}");
+    }
+}
+
+#[test]
+fn quorum_writes_that_overtake_each_other_need_no_whole_entry() {
+    let changes: [fn(&mut Entry, Dot); 2] = [extend_ttl, |entry, dot| set_field(entry, 0, dot)];
+    for change in changes {
+        let mut cluster = start(3, rumors_only());
+        let mut versions = Vec::new();
+        for _ in 0..3 {
+            edit(&cluster, 1, change);
+            versions.push(cluster.get(id(1), &key("h")).unwrap());
+        }
+        let bytes = cost(&mut cluster, |cluster| {
+            for entry in versions.into_iter().rev() {
+                replicate_entry(cluster, id(1), &key("h"), entry, 2);
+            }
+        });
+        assert!(bytes < HASH_BYTES, "{bytes}");
     }
 }
 

@@ -39,6 +39,10 @@ fn quorum_of(count: u16) -> HowMany {
 /// Starts replicating the entry that `node` has already stored for `k`, with a quorum of `required` members.
 pub fn start_quorum_write(cluster: &mut TestCluster, node: NodeId, k: &Key, required: u16) {
     let entry = cluster.get(node, k).unwrap();
+    replicate_entry(cluster, node, k, entry, required);
+}
+
+pub fn replicate_entry(cluster: &mut TestCluster, node: NodeId, k: &Key, entry: Entry, required: u16) {
     let request = QuorumWrite {
         reply: ReplyId(7),
         key: k.clone(),

@@ -63,8 +63,11 @@ impl PatchSender {
         let mut since = self.settled.min(Seq(edited.seq.0 - 1));
         let pair = (peer, key.token().0);
         if let Some(sent) = self.sent.get_mut(&pair) {
-            since = sent.last_edit;
-            sent.last_edit = since.max(edited.seq);
+            // If a later edit has overtaken this one, it may have replaced siblings that the peer has thus never received.
+            if sent.last_edit <= edited.seq {
+                since = sent.last_edit;
+                sent.last_edit = edited.seq;
+            }
         } else if self.sent.len() < TRACKED_PAIRS_MAX {
             self.sent.insert(pair, Sent { last_edit: edited.seq, whole_after_batch: 0 });
         }
