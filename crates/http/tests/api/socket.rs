@@ -400,7 +400,8 @@ async fn slow_but_steady_reader_gets_whole_response() {
     .await;
     server.fake.add_sibling(b"long", &vec![7; 16 << 20], None);
     let socket = TcpSocket::new_v4().unwrap();
-    socket.set_recv_buffer_size(32 * 1024).unwrap();
+    // A segment on loopback has 64 KiB. The kernel counts a smaller window as closed, although data trickles through.
+    socket.set_recv_buffer_size(128 * 1024).unwrap();
     let mut connection = RawConnection::from(socket.connect(server.address).await.unwrap());
     connection.send("GET /v1/kv/long HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await;
     let (started_at, mut bytes_read) = (Instant::now(), 0);
