@@ -412,9 +412,10 @@ step_kubernetes() {
 
 build_test_images() {
     build_image release
-    build_old_image 2b7d561
+    local old=${TEST_OLD_RELEASE:-2b7d561}
+    build_old_image "$old"
     quietly docker build --tag mangrove-nginx:local deploy/bundles
-    export TEST_IMAGE=mangrove:local TEST_OLD_IMAGE=mangrove:2b7d561 TEST_NGINX_IMAGE=mangrove-nginx:local
+    export TEST_IMAGE=mangrove:local TEST_OLD_IMAGE=mangrove:$old TEST_NGINX_IMAGE=mangrove-nginx:local
 }
 
 load_test_images_into_kind() {
