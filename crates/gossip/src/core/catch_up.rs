@@ -227,8 +227,11 @@ impl CatchUp {
         now: Duration,
     ) {
         let peer = session.peer();
-        let Some(&standing) = self.standings.get(&peer) else { return };
         let is_identical = matches!(outcome, SessionOutcome::Identical);
+        if is_identical && !self.is_waiting {
+            self.wait_deadline = None;
+        }
+        let Some(&standing) = self.standings.get(&peer) else { return };
         match standing {
             // A peer's session can find equal roots before this node has connected to it.
             Standing::Source { .. } | Standing::Unreached if is_identical => {

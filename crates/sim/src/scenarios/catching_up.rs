@@ -193,6 +193,24 @@ fn only_the_side_that_was_cut_off_catches_up() {
 }
 
 #[test]
+fn member_that_started_alone_stays_ready_after_it_was_once_in_sync() {
+    let mut world = start_cluster(1, &SimConfig::default());
+    world.stop(h(1));
+    world.time_start(h(1));
+    for host in [h(2), h(3)] {
+        world.add_and_start_host(host, &host.to_string(), &[h(1)]);
+        world.run_for(secs(10)).unwrap();
+        world.inject(&Fault::Throttle { a: h(1), b: host, link: THIN_LINK, duration: secs(600) });
+    }
+    world.inject(&partition(&[1], secs(30)));
+    world.run_for(secs(10)).unwrap();
+    world.write_missed_keys(h(2));
+    world.wait_until("entries arrive", |world| world.key_count(h(1)) > u64::from(STORED_KEYS)).unwrap();
+    world.run_for(secs(1)).unwrap();
+    assert!(world.is_catching_up(h(1)) && !world.is_waiting(h(1)));
+}
+
+#[test]
 fn member_that_was_paused_warns_until_it_is_current() {
     let mut world = start_cluster(3, &SimConfig::default());
     world.throttle_links_of_third_host();
