@@ -102,7 +102,11 @@ pub fn collect_field_paths(mut cluster: Cluster) -> BTreeSet<String> {
     ["evict | n3 --yes --json", "leave | --yes --json"]
         .iter()
         .for_each(|spec| run_and_collect(spec, &temp_dir, &endpoint(&cluster), &mut lines));
-    let log = cluster.nodes[0].log();
+    // The node logs the repeats of its last import only as it exits.
+    let log = wait_until("the repeats are logged", WAIT_TIMEOUT, || {
+        let log = cluster.nodes[0].log();
+        if log.contains("\"more\":") { Ok(log) } else { Err(log) }
+    });
     let audit: String = log.lines().filter(|line| line.contains("\"audit\"")).collect();
     collect_from_json("the audit log", audit.as_bytes(), &mut lines);
     lines
