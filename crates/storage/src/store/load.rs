@@ -96,12 +96,14 @@ impl Store {
     /// # Errors
     /// See [`Store::merge`].
     pub fn load(&self, batch: &[(Key, Entry)]) -> Result<BatchMergeOutcome, StoreError> {
-        let ([(first, _), .., (last, _)], LOAD_ENTRIES_MIN..) = (batch, batch.len()) else {
-            return self.merge_unawaited(batch);
-        };
-        match self.is_scattered(first.token().0, last.token().0, batch.len()) {
-            true => self.merge_with::<ScatteredAccess>(batch),
-            false => self.merge_with::<LoadAccess>(batch),
+        match batch {
+            _ if batch.len() < LOAD_ENTRIES_MIN => self.merge_unawaited(batch),
+            [(first, _), .., (last, _)]
+                if self.is_scattered(first.token().0, last.token().0, batch.len()) =>
+            {
+                self.merge_with::<ScatteredAccess>(batch)
+            }
+            _ => self.merge_with::<LoadAccess>(batch),
         }
     }
 
@@ -199,7 +201,8 @@ impl Store {
     /// either the store has a key in their range, or a value has expired.
     fn try_insert_records(&self, batch: &RecordBatch, rows: &[BatchRow]) -> Result<bool, StoreError> {
         let (Some(first), Some(last)) = (rows.first(), rows.last()) else { return Ok(true) };
-        let (txn, mut state) = (WriteTxn::for_load(rows.len()), self.lock_for_write()?);
+        let txn = WriteTxn::for_load(rows.len());
+        let mut state = self.lock_for_write()?;
         if rows.iter().any(|row| self.has_expired_value(row))
             || self.has_records_between(batch.engine_key(first), batch.engine_key(last))?
         {
