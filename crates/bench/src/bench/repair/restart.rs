@@ -8,7 +8,7 @@ mod watch;
 use std::future::Future;
 use std::time::Duration;
 
-use client::Client;
+use client::{Client, Liveness};
 use tokio::time::{Instant, sleep};
 
 use self::report::{RestartResult, RestartSample};
@@ -98,6 +98,7 @@ impl RestartBench<'_> {
             StopKind::Clean => self.nodes.stop(last_node).await?,
             StopKind::Kill => self.nodes.kill(last_node).await?,
         }
+        self.wait_until_seen_down(last_node).await?;
         let mut puts = self.key_set.diverge(differing_count, pattern, 1)?;
         let delete_count = if pattern == DivergencePattern::Changed { puts.len() / 2 } else { 0 };
         let deletes = puts.split_off(puts.len() - delete_count);
@@ -122,6 +123,22 @@ impl RestartBench<'_> {
         Ok(RestartSample { restart, foreground })
     }
 
+    /// Waits until the other nodes regard the last one as down. Until then they queue rumors for it, so it would miss nothing.
+    async fn wait_until_seen_down(&mut self, last_node: usize) -> Result<(), CliError> {
+        let name = self.nodes.name(last_node)?;
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        for index in 0..last_node {
+            let client = self.nodes.client(index)?;
+            while !is_seen_down(&client, &name).await? {
+                if Instant::now() >= deadline {
+                    return Err(CliError::Failed(format!("{name} is not down after {CATCH_UP_TIMEOUT:?}")));
+                }
+                sleep(CONVERGENCE_POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+
     /// Waits until the first `node_count` nodes have equal roots and are quiet. Returns their key count.
     async fn settle(&mut self, node_count: usize) -> Result<u64, CliError> {
         let clients: Vec<Client> =
@@ -137,6 +154,11 @@ impl RestartBench<'_> {
         }
         Err(CliError::Failed(format!("the nodes still differ after {CATCH_UP_TIMEOUT:?}")))
     }
+}
+
+async fn is_seen_down(observer: &Client, name: &str) -> Result<bool, CliError> {
+    let members = observer.cluster().await?.members;
+    Ok(members.iter().any(|member| member.name == name && member.liveness == Liveness::Down))
 }
 
 fn node_flags(method: Method, rtt: Duration) -> Vec<String> {
