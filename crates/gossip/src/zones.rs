@@ -1,6 +1,6 @@
 //! Tracks the zone of each member.
 //!
-//! A *zone* is a group of nodes that are near each other and can fail together. A *neighbour* is a peer in this node's
+//! A *zone* is a group of nodes that are near each other and can fail together. A *near* peer is in this node's
 //! zone, and a *distant* peer is in another one. A peer is neither if one of the two has no zone.
 //!
 //! Zones are not stored, so a restart can change one. Each member states its own on every connection that it opens. It adds
@@ -65,7 +65,7 @@ impl Zones {
         self.of(peer).filter(|zone| *zone != own)
     }
 
-    pub fn is_neighbour(&self, peer: NodeId) -> bool {
+    pub fn is_near(&self, peer: NodeId) -> bool {
         self.own.is_some() && self.of(peer) == self.own()
     }
 

@@ -8,14 +8,14 @@ use crate::repair::host::SessionHost;
 use crate::repair::scheduler::DownloadClaim;
 use crate::repair::session::SessionId;
 
-/// The number of neighbours to which a node passes a download without waiting for the interval of sessions.
+/// The number of near peers to which a node passes a download without waiting for the interval of sessions.
 const DOWNLOAD_FANOUT: usize = 3;
 
 impl<H: SessionHost> SessionRunner<'_, H> {
     /// Call this after the host has recorded the zones that `from` announced.
     pub fn handle_zones_recorded(&mut self, from: NodeId) {
         self.host.scheduler_mut().claims.distant_peers = self.host.zones().distant_peers().collect();
-        if self.host.zones().is_neighbour(from) {
+        if self.host.zones().is_near(from) {
             self.host.scheduler_mut().claims.await_first_session(from, self.now.mono);
         }
     }
@@ -23,7 +23,7 @@ impl<H: SessionHost> SessionRunner<'_, H> {
     pub fn handle_download_claim(&mut self, from: NodeId, claim: DownloadClaim) {
         // A node that has its data must not wait for one that is being refilled.
         let is_refill = self.host.meta().caught_up && self.host.is_peer_behind(from);
-        if self.host.zones().is_neighbour(from) && !is_refill {
+        if self.host.zones().is_near(from) && !is_refill {
             let wins_tie = from < self.host.meta().node;
             self.host.scheduler_mut().claims.record(from, claim, wins_tie, self.now.mono);
         }
@@ -31,21 +31,21 @@ impl<H: SessionHost> SessionRunner<'_, H> {
 
     pub(super) fn send_claim_if_due(&mut self, id: SessionId) {
         let Some(claim) = self.host.scheduler_mut().poll_claim(id, self.now.mono) else { return };
-        for peer in self.connected_neighbours() {
+        for peer in self.connected_near_peers() {
             self.host.send_claim(peer, claim);
         }
     }
 
-    /// Schedules sessions with neighbours, after a claimed download has ended.
+    /// Schedules sessions with near peers, after a claimed download has ended.
     pub(super) fn pass_download_on(&mut self) {
-        for peer in self.connected_neighbours().sample(self.host.rng(), DOWNLOAD_FANOUT) {
+        for peer in self.connected_near_peers().sample(self.host.rng(), DOWNLOAD_FANOUT) {
             self.host.scheduler_mut().schedule_session(*peer, self.now.mono);
         }
     }
 
-    fn connected_neighbours(&self) -> Vec<NodeId> {
+    fn connected_near_peers(&self) -> Vec<NodeId> {
         let is_included =
-            |peer: &NodeId| self.host.zones().is_neighbour(*peer) && self.host.liveness().is_connected(*peer);
+            |peer: &NodeId| self.host.zones().is_near(*peer) && self.host.liveness().is_connected(*peer);
         self.host.live_peers().iter().copied().filter(is_included).collect()
     }
 }

@@ -116,7 +116,7 @@ impl<H: SessionHost> SessionRunner<'_, H> {
             SessionOutcome::EntriesUnmerged if counters.disk_full_keys > 0 => {
                 tracing::warn!(peer = %self.host.meta().membership.display_name(peer), keys = counters.disk_full_keys, "repaired in part: the disk has no space for values");
                 self.host.scheduler_mut().back_off_for_full_disk(session, self.now.mono);
-                if self.host.zones().is_neighbour(peer) {
+                if self.host.zones().is_near(peer) {
                     self.host.scheduler_mut().back_off_from_other_zones(self.now.mono);
                 }
             }

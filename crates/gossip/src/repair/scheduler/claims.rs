@@ -1,8 +1,8 @@
 //! Keeps the members of a [zone](crate::zones) from downloading the same entries from other zones.
 //!
-//! A member that downloads from a distant peer sends *claims* to its neighbours. Their own distant downloads are then only
+//! A member that downloads from a distant peer sends *claims* to its near peers. Their own distant downloads are then only
 //! trials, as beside a download of their own. A member whose trial ends *yields*: for a while, it repairs only within its
-//! zone. Claims and yields expire, and each trial makes progress, so no neighbour can keep data from it.
+//! zone. Claims and yields expire, and each trial makes progress, so no near peer can keep data from it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::download::Progress;
 use crate::repair::session::SessionId;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
-/// A claim outlives its download by this long, in which the neighbours start to fetch the data from each other.
+/// A claim outlives its download by this long, in which the near peers start to fetch the data from each other.
 const LIFETIME: Duration = Duration::from_secs(5);
 /// A download is *young* for this long. Its rate says little, because of TCP's slow start, so no trial can beat it.
 const YOUTH: Duration = Duration::from_secs(10);
@@ -71,10 +71,10 @@ impl Claims {
         }
     }
 
-    /// A neighbour that has just connected may have what this node lacks, so it gets an empty claim.
-    pub fn await_first_session(&mut self, neighbour: NodeId, now: Duration) {
+    /// A near peer that has just connected may have what this node lacks, so it gets an empty claim.
+    pub fn await_first_session(&mut self, near_peer: NodeId, now: Duration) {
         if self.current(now).is_none() {
-            self.record(neighbour, DownloadClaim::default(), /* wins_tie */ false, now);
+            self.record(near_peer, DownloadClaim::default(), /* wins_tie */ false, now);
         }
     }
 
@@ -85,7 +85,7 @@ impl Claims {
         }
     }
 
-    /// Returns the neighbour's download with which one from `peer` competes.
+    /// Returns the near peer's download with which one from `peer` competes.
     pub(super) fn rival(&self, peer: NodeId, now: Duration) -> Option<Progress> {
         let Received { claim, .. } = self.current(now).filter(|_| self.distant_peers.contains(&peer))?;
         let bytes_per_second = match claim.is_young() {
@@ -116,7 +116,7 @@ impl Claims {
         self.sent.is_some_and(|(claimed, _)| claimed == id)
     }
 
-    /// Yields after a trial with `peer`, if a neighbour has a claim. Returns that neighbour.
+    /// Yields after a trial with `peer`, if a near peer has a claim. Returns that near peer.
     pub(super) fn start_yielding(&mut self, peer: NodeId, now: Duration) -> Option<NodeId> {
         self.rival(peer, now).filter(|_| !self.is_yielding(peer, now))?;
         let Received { from, claim, .. } = self.current(now)?;
@@ -138,7 +138,7 @@ mod tests {
     const DISTANT: NodeId = NodeId(2);
 
     #[test]
-    fn neither_a_dead_nor_a_busy_neighbour_blocks_repair() {
+    fn neither_a_dead_nor_a_busy_near_peer_blocks_repair() {
         let mut claims = Claims { distant_peers: [DISTANT].into(), ..Claims::default() };
         for round in 0..5 {
             let now = YOUTH * u32::from(round);

@@ -346,7 +346,7 @@ impl RepairScheduler {
         self.peers.back_off_until(session.peer(), now + delay.max(DISK_FULL_BACKOFF_MIN));
     }
 
-    /// Keeps values that a neighbour has, and that do not fit on the disk, from crossing between zones again and again.
+    /// Keeps values that a near peer has, and that do not fit on the disk, from crossing between zones again and again.
     pub fn back_off_from_other_zones(&mut self, now: Duration) {
         for peer in &self.claims.distant_peers {
             self.peers.back_off_until(*peer, now + 3 * DISK_FULL_BACKOFF_MIN);
@@ -715,8 +715,8 @@ impl RepairScheduler {
         if !is_trial || self.rival_of(id, now).is_some() {
             self.peers.back_off_after_preemption(peer, now);
         }
-        if is_trial && let Some(neighbour) = self.claims.start_yielding(peer, now) {
-            self.schedule_session(neighbour, now);
+        if is_trial && let Some(near_peer) = self.claims.start_yielding(peer, now) {
+            self.schedule_session(near_peer, now);
         }
         Some(id)
     }
