@@ -234,8 +234,8 @@ impl CatchUp {
         let Some(&standing) = self.standings.get(&peer) else { return };
         match standing {
             // A peer's session can find equal roots before this node has connected to it.
-            Standing::Source { .. } | Standing::Unreached if is_identical => {
-                self.record_verification(session)
+            Standing::Source { .. } | Standing::Unreached | Standing::Compared if is_identical => {
+                self.record_verification(session, repair, now)
             }
             Standing::Source { .. } if is_futile(session, outcome) => {
                 self.standings.insert(peer, Standing::Returning);
@@ -256,8 +256,9 @@ impl CatchUp {
         }
     }
 
-    fn record_verification(&mut self, session: &Session) {
+    fn record_verification(&mut self, session: &Session, repair: &mut RepairScheduler, now: Duration) {
         let peer = session.peer();
+        let is_catching_up = self.peer_progress.get(&peer) == Some(&PeerProgress::CatchingUp);
         let was_current = match self.peer_progress.get(&peer) {
             Some(PeerProgress::CatchingUp) => false,
             Some(PeerProgress::CurrentSince(since)) => *since <= session.started_at().mono,
@@ -266,6 +267,10 @@ impl CatchUp {
         self.standings.remove(&peer);
         if was_current && !session.is_peer_behind() {
             self.is_confirmed = true;
+        } else if self.since.is_some() && !was_current && !is_catching_up {
+            // The peer has become current during the session, so its announcement cannot start the next one.
+            self.standings.insert(peer, Standing::PRESUMED_SOURCE);
+            repair.schedule_session(peer, now);
         } else if self.since.is_some() {
             self.standings.insert(peer, Standing::Compared);
         }
