@@ -1,4 +1,4 @@
-//! Runs the background work of a store's engine. On a follower, the thread exists only while the store changes.
+//! Runs the background work of a store's engine. The thread exists only while the store changes.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -11,7 +11,7 @@ use super::Supervisor;
 use crate::host::disk::disk_space::free_and_total_bytes;
 
 const STEP_INTERVAL: Duration = Duration::from_millis(250);
-/// A follower's thread exits after this many steps without a change to the store. By then the engine has freed its
+/// The thread exits after this many steps without a change to the store. By then the engine has freed its
 /// memtables, and the exit of a thread makes the allocator return free memory to the OS.
 const IDLE_STEPS_MAX: u32 = 16;
 
@@ -65,7 +65,7 @@ fn run(
             space.measurement_request.notify_one();
         }
         let has_changed = std::mem::replace(&mut last_seq, store.last_assigned_seq()) != last_seq;
-        idle_steps = if has_changed || !supervisor.settings.is_follower() { 0 } else { idle_steps + 1 };
+        idle_steps = if has_changed { 0 } else { idle_steps + 1 };
     }
     Some(scheduler)
 }

@@ -23,6 +23,8 @@ use tokio::sync::Notify;
 /// How often the disk is measured. The next measurement comes early if clients spend half of
 /// `DiskSpace::client_budget`.
 pub const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a member measures its disk while the store does not change. The first write ends that wait.
+const IDLE_MEASURE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// By default, `min_free` is the disk size divided by this number, but at most `DEFAULT_MIN_FREE_CAP_BYTES`.
 const MIN_FREE_DIVISOR: u64 = 20;
@@ -67,6 +69,10 @@ pub struct DiskSpace {
     spent: AtomicU64,
     /// Whether a write exceeded the budget. Compaction then runs as if free space were low.
     was_over_budget: AtomicBool,
+    /// Whether the next measurement waits for `IDLE_MEASURE_INTERVAL`.
+    is_idle: AtomicBool,
+    /// Whether the store has changed since the last wait for a measurement began.
+    has_store_changed: AtomicBool,
     pub measurement_request: Notify,
 }
 
@@ -79,6 +85,8 @@ impl Default for DiskSpace {
             client_budget: u64::MAX.into(),
             spent: 0.into(),
             was_over_budget: false.into(),
+            is_idle: false.into(),
+            has_store_changed: true.into(),
             measurement_request: Notify::new(),
         }
     }
@@ -148,6 +156,22 @@ impl DiskMeasurement {
 }
 
 impl DiskSpace {
+    /// Waits until the next measurement is due.
+    pub async fn wait_for_measurement(&self) {
+        self.is_idle.store(true, Ordering::SeqCst);
+        let is_idle = !self.has_store_changed.swap(false, Ordering::SeqCst) && !self.is_low();
+        self.is_idle.fetch_and(is_idle, Ordering::SeqCst);
+        let interval = if is_idle { IDLE_MEASURE_INTERVAL } else { MEASURE_INTERVAL };
+        let _ = tokio::time::timeout(interval, self.measurement_request.notified()).await;
+    }
+
+    pub fn record_store_change(&self) {
+        self.has_store_changed.store(true, Ordering::SeqCst);
+        if self.is_idle.swap(false, Ordering::SeqCst) {
+            self.measurement_request.notify_one();
+        }
+    }
+
     /// Returns whether the node refuses new values.
     pub fn is_low(&self) -> bool {
         self.is_low.load(Ordering::Relaxed)

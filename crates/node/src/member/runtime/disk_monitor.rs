@@ -5,7 +5,7 @@ use std::sync::Arc;
 use settings::Settings;
 use tokio_util::sync::CancellationToken;
 
-use crate::host::disk::disk_space::{DiskMeasurement, MEASURE_INTERVAL, log_low_space_transition};
+use crate::host::disk::disk_space::{DiskMeasurement, log_low_space_transition};
 use crate::host::tasks;
 use crate::member::state::NodeState;
 use crate::replica::Supervisor;
@@ -54,9 +54,7 @@ pub fn spawn_monitor(node_state: &Arc<NodeState>, settings: &Settings, stop: Can
         loop {
             // Each check is awaited, so a hung disk ties up only one blocking thread.
             let _ = tokio::task::spawn_blocking(check.clone()).await;
-            let _ =
-                tokio::time::timeout(MEASURE_INTERVAL, supervisor.disk_space.measurement_request.notified())
-                    .await;
+            supervisor.disk_space.wait_for_measurement().await;
         }
     }));
 }

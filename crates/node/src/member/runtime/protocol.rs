@@ -12,6 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use follow::FleetSummary;
 use gossip::core::{Action, Core, CoreResponse, Env, Event, ReplyId, ServingState, Status};
+use gossip::liveness::LivenessState;
 use gossip::meta::Meta;
 use gossip::policy::merges::event_waits_for_merges;
 use gossip::policy::outgoing::QueueFull;
@@ -76,6 +77,8 @@ struct BackgroundWork {
     /// Reports each step of the protocol to the watchdog, which measures how long the step takes. A step
     /// blocks only on the disk, so a step that hangs indicates a hung disk.
     tracker: OperationTracker,
+    /// The store's sequence number after the last step.
+    last_seq: Seq,
 }
 
 impl ProtocolDriver {
@@ -105,6 +108,7 @@ impl ProtocolDriver {
             repair_pool,
             completion_tx,
             tracker: self.node_state.watchdog.tracker(DiskOperation::ProtocolStep),
+            last_seq: Seq::default(),
         };
         background.tracker.clone().track(|| self.execute(initial_actions, &mut background))?;
         let mut load_sampler = LoadSampler::new(Instant::now().into());
@@ -169,6 +173,10 @@ impl ProtocolDriver {
             };
             let actions = self.core.handle(event, env);
             self.rollback_detector.poll(self.core.meta(), &self.node_state.changes);
+            let seq = self.member.replica.store.last_assigned_seq();
+            if std::mem::replace(&mut background.last_seq, seq) != seq {
+                self.node_state.supervisor.disk_space.record_store_change();
+            }
             self.execute(actions, background)
         })
     }
@@ -390,6 +398,11 @@ impl Runtime for NodeRuntime<'_> {
             .member
             .was_leaving
             .fetch_or(status.leaving.is_some(), std::sync::atomic::Ordering::SeqCst);
+        // Every member counts as down until its first heartbeat.
+        if status.serving != ServingState::Starting {
+            let down = status.members.iter().filter(|member| member.state == LivenessState::Down);
+            self.driver.node_state.history.record_down_count(down.count());
+        }
         self.driver.status.send_replace(status);
     }
 

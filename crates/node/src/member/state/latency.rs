@@ -13,6 +13,8 @@ use gossip::repair::governor::ForegroundLoad;
 
 /// The p99 latency covers about this time, because a single window has too few requests.
 const P99_PERIOD: Duration = Duration::from_secs(1);
+/// The length of a window after a period without requests.
+const IDLE_WINDOW: Duration = Duration::from_secs(5);
 
 /// The base-2 logarithm of the number of buckets per power of two.
 const SUB_BUCKET_BITS: u32 = 4;
@@ -93,7 +95,7 @@ impl LoadSampler {
             + match (is_repairing, self.p99_us) {
                 (true, _) => Duration::from_millis(25),
                 (false, Some(_)) => Duration::from_millis(250),
-                (false, None) => P99_PERIOD,
+                (false, None) => IDLE_WINDOW,
             }
     }
 

@@ -7,16 +7,38 @@ use service::{SAMPLES_MAX, SampleView};
 
 /// A ring buffer of the most recent samples.
 #[derive(Debug, Default)]
-pub struct History(Mutex<VecDeque<SampleView>>);
+pub struct History {
+    samples: Mutex<VecDeque<SampleView>>,
+    down_counts: Mutex<DownCounts>,
+}
+
+/// The number of members that are down now, and the highest one since the last sample.
+#[derive(Debug, Default)]
+struct DownCounts {
+    current: usize,
+    peak: usize,
+}
 
 impl History {
     /// Returns the samples, oldest first.
     pub fn samples(&self) -> Vec<SampleView> {
-        self.0.lock().iter().copied().collect()
+        self.samples.lock().iter().copied().collect()
+    }
+
+    pub fn record_down_count(&self, count: usize) {
+        let mut counts = self.down_counts.lock();
+        *counts = DownCounts { current: count, peak: counts.peak.max(count) };
+    }
+
+    /// Returns the highest number of members that were down at the same time since the last call, so that a sample shows
+    /// short outages too.
+    pub fn take_peak_down_count(&self) -> usize {
+        let counts = &mut *self.down_counts.lock();
+        std::mem::replace(&mut counts.peak, counts.current)
     }
 
     pub fn push(&self, sample: SampleView) {
-        let mut samples = self.0.lock();
+        let mut samples = self.samples.lock();
         if samples.len() >= SAMPLES_MAX {
             samples.pop_front();
         }
@@ -27,6 +49,14 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn records_outage_between_samples() {
+        let history = History::default();
+        history.record_down_count(2);
+        history.record_down_count(1);
+        assert_eq!([history.take_peak_down_count(), history.take_peak_down_count()], [2, 1]);
+    }
 
     #[test]
     fn retains_one_hour_of_samples() {

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use api::Liveness;
 use gossip::core::Status;
 use service::{ClusterView, SAMPLE_INTERVAL, SampleView};
 use tokio_util::sync::CancellationToken;
@@ -10,9 +9,6 @@ use tokio_util::sync::CancellationToken;
 use crate::host::clock::wall_ms;
 use crate::host::tasks;
 use crate::member::state::NodeState;
-
-/// The number of liveness checks per sample, so that short outages are recorded too.
-const CHECKS_PER_SAMPLE: u32 = 10;
 
 /// The counters from which a sample's rates are computed.
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,9 +22,8 @@ pub fn spawn_sampler(node_state: &Arc<NodeState>, stop: CancellationToken) {
     let node_state = Arc::clone(node_state);
     tasks::spawn(async move {
         let mut previous = CumulativeCounters::default();
-        while let Some(down_count) =
-            stop.run_until_cancelled(peak_down_count(|| node_state.down_member_count())).await
-        {
+        while stop.run_until_cancelled(tokio::time::sleep(SAMPLE_INTERVAL)).await.is_some() {
+            let down_count = node_state.history.take_peak_down_count();
             let current = node_state.cumulative_counters();
             let task_state = Arc::clone(&node_state);
             let result = tokio::task::spawn_blocking(move || task_state.cluster_view()).await;
@@ -40,23 +35,7 @@ pub fn spawn_sampler(node_state: &Arc<NodeState>, stop: CancellationToken) {
     });
 }
 
-/// Waits for one sample interval, and returns the highest number of members that were down at the same time.
-async fn peak_down_count(mut count_down_members: impl FnMut() -> usize) -> usize {
-    let mut peak = 0;
-    for _ in 0..CHECKS_PER_SAMPLE {
-        tokio::time::sleep(SAMPLE_INTERVAL / CHECKS_PER_SAMPLE).await;
-        peak = peak.max(count_down_members());
-    }
-    peak
-}
-
 impl NodeState {
-    fn down_member_count(&self) -> usize {
-        let count_down_members =
-            |status: &Status| status.members.iter().filter(|member| member.state == Liveness::Down).count();
-        self.member().map_or(0, |member| count_down_members(&member.status.borrow()))
-    }
-
     fn cumulative_counters(&self) -> CumulativeCounters {
         let repair_bytes = self.member().map_or(0, |member| total_repair_bytes(&member.status.borrow()));
         CumulativeCounters { requests: self.latency.total_requests(), repair_bytes }
@@ -88,17 +67,5 @@ fn build_sample(
         difference_age_ms: view.difference_age_ms,
         requests_per_second: rate(previous.requests, current.requests),
         repair_bytes_per_second: rate(previous.repair_bytes, current.repair_bytes),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn records_outage_between_samples() {
-        let start = tokio::time::Instant::now();
-        assert_eq!(peak_down_count(|| usize::from((3..5).contains(&start.elapsed().as_secs()))).await, 1);
-        assert_eq!(start.elapsed(), SAMPLE_INTERVAL);
     }
 }
