@@ -129,11 +129,19 @@ fn catch_up_compares_a_follower_with_a_restored_member() {
 
 #[test]
 #[cfg(target_os = "linux")]
+#[ignore = "slow: .ci/run slow runs it"]
 fn members_compares_two_cluster_sizes() {
-    let results = Results::of("--part members --members 2 --rounds 1");
+    let results = Results::of(
+        "--part members --members 2 --rounds 1 --large-cluster 4 --idle-seconds 1 --writes 3 --restart-seconds 1",
+    );
     assert!(results.note("start of members").starts_with("2 members"), "{results:#?}");
     assert!(results.note("start of twice as many members").starts_with("4 members"), "{results:#?}");
     results.assert_ratio("start CPU ratio", "start of twice as many members", "start of members");
+    results.assert_ratio("sockets ratio", "sockets, large cluster", "sockets, small cluster");
+    assert_eq!(results.value("sockets, large cluster") - results.value("sockets, small cluster"), 4.0);
+    assert_eq!(results.note("write on all members, large cluster"), "4 members");
+    assert_eq!(results.note("equal roots after restarts"), "4 members, after 100 writes and 1 restarts");
+    assert_eq!(results.value("running members declared down"), 0.0);
 }
 
 #[test]

@@ -79,6 +79,15 @@ fn status_bytes(pid: u32, label: &str) -> Option<u64> {
     line.split_whitespace().next()?.parse::<u64>().ok().map(|kib| kib << 10)
 }
 
+/// Counts the open sockets of a process, including those on which it listens.
+pub fn socket_count(pid: u32) -> Option<usize> {
+    let targets = std::fs::read_dir(format!("/proc/{pid}/fd"))
+        .ok()?
+        .flatten()
+        .flat_map(|entry| entry.path().read_link());
+    Some(targets.filter(|target| target.to_string_lossy().starts_with("socket:")).count())
+}
+
 /// Returns the total number of bytes received on the loopback interface, including other programs' traffic.
 pub fn loopback_bytes() -> Option<u64> {
     let text = std::fs::read_to_string("/proc/net/dev").ok()?;

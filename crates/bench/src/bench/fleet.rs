@@ -7,6 +7,7 @@ mod affinity;
 mod agents;
 mod args;
 mod catch_up;
+mod cluster_size;
 mod fill;
 mod idle;
 mod load;

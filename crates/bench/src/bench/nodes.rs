@@ -97,7 +97,19 @@ impl BenchCluster {
     /// Starts a node without waiting for it to become ready. When node 0 starts and no other node responds,
     /// it creates a new cluster.
     pub(crate) fn start(&mut self, index: usize, flags: &[String]) -> Result<(), CliError> {
-        self.spawn(index, self.cluster.slot(index)?.serve_arguments(self.cluster.slots()), flags)
+        self.start_with_seeds(index, usize::MAX, flags)
+    }
+
+    /// Like `start`, but only the first `seed_count` nodes are seeds.
+    pub(crate) fn start_with_seeds(
+        &mut self,
+        index: usize,
+        seed_count: usize,
+        flags: &[String],
+    ) -> Result<(), CliError> {
+        let slots = self.cluster.slots();
+        let seeds = slots.get(..seed_count).unwrap_or(slots);
+        self.spawn(index, self.cluster.slot(index)?.serve_arguments(seeds), flags)
     }
 
     /// Starts a node and waits until it is ready.

@@ -13,7 +13,7 @@ use crate::error::CliError;
 /// The keys and values of all parts. Their sizes are the defaults of `mangrove bench load`.
 pub(super) const DATASET: Dataset = Dataset { prefix: "", key_bytes: 20, value_bytes: 64, seed: 1 };
 
-/// Measure a fleet of followers, and the start of many members
+/// Measure a fleet of followers, and a cluster of many members
 ///
 /// The benchmark starts local members and followers (`mangrove serve`, with data on disk, over loopback) in a
 /// temporary directory and removes them at the end. Keys have 20 bytes and values 64 bytes. CPU time, memory
@@ -40,11 +40,11 @@ pub(crate) struct FleetArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = value_parser!(u64).range(1..))]
     pub(super) keys: u64,
 
-    /// Number of writes that are timed until they are on all followers (fill)
+    /// Number of writes that are timed until they are on all followers or members (fill, members)
     #[arg(long, value_name = "COUNT", default_value_t = 200, value_parser = value_parser!(u64).range(1..=1_000_000))]
     pub(super) writes: u64,
 
-    /// Duration of the idle measurement. A follower verifies its data once a minute (idle, roster, idle-agent, reports)
+    /// Duration of the idle measurement. A follower verifies its data once a minute (idle, members, roster, idle-agent, reports)
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = value_parser!(u64).range(1..=86_400))]
     pub(super) idle_seconds: u64,
 
@@ -67,6 +67,15 @@ pub(crate) struct FleetArgs {
     /// Number of members that start together. They are compared with twice as many (members)
     #[arg(long, value_name = "COUNT", default_value_t = 32, value_parser = value_parser!(u16).range(2..=128))]
     pub(super) members: u16,
+
+    /// Size of the large cluster, from 4 to 1000. It is compared with one of 16 members, or of half its size if that is less (members)
+    /// [default: 8 times --members, at most 256]
+    #[arg(long, value_name = "COUNT", value_parser = value_parser!(u16).range(4..=1_000))]
+    large_cluster: Option<u16>,
+
+    /// Duration of the writes and restarts in the large cluster (members)
+    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = value_parser!(u64).range(0..=86_400))]
+    pub(super) restart_seconds: u64,
 
     /// Number of values of 1 MB, each of which is overwritten twice (memory)
     #[arg(long, value_name = "COUNT", default_value_t = 150, value_parser = value_parser!(u64).range(1..=1_000_000))]
@@ -115,7 +124,7 @@ pub(super) enum Part {
     Load,
     /// Bytes that a follower and a member need after they missed writes and forgotten deletes
     CatchUp,
-    /// CPU time until members that start together are ready and see each other alive
+    /// CPU time until members that start together are ready and see each other alive, and the cost of a large cluster
     Members,
     /// Peak memory of a relay and a leaf while values of 1 MB are overwritten at full speed
     Memory,
@@ -136,6 +145,12 @@ pub(super) enum Part {
 impl FleetArgs {
     pub(super) fn includes(&self, part: Part) -> bool {
         self.parts.is_empty() || self.parts.contains(&part)
+    }
+
+    /// Returns the sizes of the small and the large cluster of the part `members`.
+    pub(super) fn compared_cluster_sizes(&self) -> [usize; 2] {
+        let large = usize::from(self.large_cluster.unwrap_or((8 * self.members).min(256)));
+        [(large / 2).min(16), large]
     }
 
     pub(super) fn member_slot_count(&self) -> usize {
@@ -167,12 +182,13 @@ impl FleetArgs {
     /// Estimates the disk usage of the largest selected part.
     pub(super) fn disk_bytes(&self) -> u64 {
         let fleet_size = MEMBER_COUNT + usize::from(self.followers);
+        let [_, large_cluster_size] = self.compared_cluster_sizes();
         let sizes = [
             (Part::Fill, fleet_size, self.keys),
             (Part::Idle, fleet_size, self.keys),
             (Part::Load, MEMBER_COUNT + self.member_slot_count(), self.keys),
             (Part::CatchUp, catch_up::MEMBER_COUNT + 1, self.keys.max(self.missed_keys)),
-            (Part::Members, 2 * usize::from(self.members), 0),
+            (Part::Members, large_cluster_size.max(2 * usize::from(self.members)), 0),
             (Part::Memory, 3, self.keys),
             (Part::Roster, MEMBER_COUNT, 0),
             (Part::Bundle, MEMBER_COUNT, 0),

@@ -1,5 +1,6 @@
 //! The part `fill`: the time until new followers are identical, and until a write is on all of them.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use client::{Change, WatchEvent, WatchOptions};
@@ -20,6 +21,7 @@ const TIMED_PREFIX: &str = "timed/";
 
 /// The pause before each timed write, which lets the nodes finish the work of the previous one.
 const WRITE_PAUSE: Duration = Duration::from_millis(50);
+const WRITE_PAUSE_PER_MEMBER: Duration = Duration::from_millis(3);
 
 /// Writes the keys to the members, starts all followers, and returns the time until they are identical.
 pub(super) async fn fill_followers(fleet: &mut Fleet, arguments: &FleetArgs) -> Result<ResultRow, CliError> {
@@ -47,8 +49,24 @@ pub(super) async fn measure_write_latency(
     emit: RowSink<'_>,
 ) -> Result<(), CliError> {
     wait_connected(fleet).await?;
+    let latencies = time_writes(fleet, fleet.followers.clone(), arguments.writes).await?;
+    let member = fleet.wait_members_identical().await?;
+    fleet.wait_followers_identical(&member).await?;
+    let depth = fleet.client(0)?.followers().await?.fleet.depth_max;
+    let note = format!("{} writes, from the start of the PUT; tree depth {depth}", arguments.writes);
+    emit(ResultRow::new("write on all followers, p50", latencies.median(), "ms").with_note(note))?;
+    emit(ResultRow::new("write on all followers, p99", latencies.percentile(99), "ms"))?;
+    emit(ResultRow::new("write on all followers, max", latencies.percentile(100), "ms"))
+}
+
+/// Writes `count` keys at the members in turn. Returns the milliseconds until a watch on each node in `watched` has reported them.
+pub(super) async fn time_writes(
+    fleet: &mut Fleet,
+    watched: Range<usize>,
+    count: u64,
+) -> Result<Samples, CliError> {
     let mut watches = Vec::new();
-    for index in fleet.followers.clone() {
+    for index in watched {
         match fleet.client(index)?.watch(TIMED_PREFIX.as_bytes(), WatchOptions::default()).await {
             Ok(watch) => watches.push((index, watch)),
             Err(error) => {
@@ -57,10 +75,10 @@ pub(super) async fn measure_write_latency(
         }
     }
     let members = fleet.members.clone().map(|index| fleet.client(index)).collect::<Result<Vec<_>, _>>()?;
-    let progress = Progress::new("timing writes", arguments.writes);
+    let progress = Progress::new("timing writes", count);
     let (time_limit, mut latencies) = (fleet.wait_timeout, Vec::new());
-    for (number, member) in (0..arguments.writes).zip(members.iter().cycle()) {
-        sleep(WRITE_PAUSE).await;
+    for (number, member) in (0..count).zip(members.iter().cycle()) {
+        sleep(WRITE_PAUSE.max(WRITE_PAUSE_PER_MEMBER * members.len() as u32)).await;
         let key = Key::new(format!("{TIMED_PREFIX}{number}"))
             .map_err(|error| CliError::Failed(error.to_string()))?;
         let (key, mut value) = (&key, Vec::new());
@@ -74,20 +92,12 @@ pub(super) async fn measure_write_latency(
                 .map_err(|reason| (*index, reason))
         });
         if let Err((index, reason)) = try_join_all(arrivals).await {
-            return Err(fleet.node_error(index, &format!("a follower did not report {key}"), &reason).await);
+            return Err(fleet.node_error(index, &format!("a node did not report {key}"), &reason).await);
         }
         latencies.push(started_at.elapsed().as_secs_f64() * 1000.0);
         progress.add(1);
     }
-    drop((progress, watches));
-    let member = fleet.wait_members_identical().await?;
-    fleet.wait_followers_identical(&member).await?;
-    let depth = fleet.client(0)?.followers().await?.fleet.depth_max;
-    let note = format!("{} writes, from the start of the PUT; tree depth {depth}", latencies.len());
-    let latencies = Samples::from_iter(latencies);
-    emit(ResultRow::new("write on all followers, p50", latencies.median(), "ms").with_note(note))?;
-    emit(ResultRow::new("write on all followers, p99", latencies.percentile(99), "ms"))?;
-    emit(ResultRow::new("write on all followers, max", latencies.percentile(100), "ms"))
+    Ok(Samples::from_iter(latencies))
 }
 
 /// Waits until every follower has an upstream. A follower can be identical and have none, because a relay has

@@ -1,11 +1,11 @@
 //! The part `members`: the CPU time until members that start together see each other alive and are ready, for
-//! two cluster sizes.
+//! two cluster sizes. `cluster_size` has the rest of the part.
 
 use command::usage::CpuSample;
 use tokio::time::Instant;
 
-use super::Runner;
 use super::nodes::Fleet;
+use super::{Runner, cluster_size};
 use crate::bench::scenario::report::{ResultRow, RowSink};
 use crate::bench::stats::Samples;
 use crate::error::CliError;
@@ -41,7 +41,8 @@ pub(super) async fn measure(runner: &mut Runner<'_>, emit: RowSink<'_>) -> Resul
     };
     let smaller_cpu = emit_median("start of members", count, &smaller)?;
     let larger_cpu = emit_median("start of twice as many members", 2 * count, &larger)?;
-    emit(ResultRow::new("start CPU ratio", larger_cpu / smaller_cpu, "times"))
+    emit(ResultRow::new("start CPU ratio", larger_cpu / smaller_cpu, "times"))?;
+    cluster_size::measure(runner, emit).await
 }
 
 async fn start_together(fleet: &mut Fleet) -> Result<StartCost, CliError> {

@@ -21,6 +21,8 @@ use crate::error::CliError;
 use crate::output::sanitize;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const START_INTERVAL: Duration = Duration::from_millis(50);
+const FEW_SEEDS: usize = 3;
 
 /// The number of log lines in an error message.
 const LOG_LINES: usize = 5;
@@ -147,6 +149,23 @@ impl Fleet {
         for index in self.members.clone() {
             self.start_member(index)?;
         }
+        self.wait_members_alive().await
+    }
+
+    /// Like `start_members`, but as a deployment would start a large cluster: one member after another, with few seeds.
+    pub(super) async fn start_members_in_turn(&mut self) -> Result<(), CliError> {
+        for index in self.members.clone() {
+            self.start_member_with_few_seeds(index)?;
+            sleep(START_INTERVAL).await;
+        }
+        self.wait_members_alive().await
+    }
+
+    pub(super) fn start_member_with_few_seeds(&mut self, index: usize) -> Result<(), CliError> {
+        self.nodes.start_with_seeds(index, FEW_SEEDS, &self.member_flags)
+    }
+
+    async fn wait_members_alive(&mut self) -> Result<(), CliError> {
         let count = self.members.len();
         self.wait_for(
             "the members to be ready and see each other alive",
