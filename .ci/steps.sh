@@ -259,6 +259,7 @@ fixed_seeds='0 260 2000
 0 260 2000 --types
 0 60 1000 --zones
 0 60 1000 --hints
+0 60 1000 --links
 0 45 300 --types --followers 5
 0 130 1000 --followers 5
 1000 1045 1300 --followers 5 --keep-deletes'
@@ -434,9 +435,9 @@ step_search() {
     local mode seed=${SEARCH_SEED:-$(($(date +%s) * 1000000))}
     echo "SEARCH_SEED=$seed"
     build_program release
-    for mode in "" --plain-clients --keep-deletes --followers=5 --types --zones --hints; do
+    for mode in "" --plain-clients --keep-deletes --followers=5 --types --zones --hints --links; do
         echo "starting at seed $seed${mode:+, with $mode}:"
-        simulate --seeds "$seed..$((seed + 1000000))" --for "$((${SIMULATE_SECONDS:-120} / 7))s" ${mode:+"$mode"}
+        simulate --seeds "$seed..$((seed + 1000000))" --for "$((${SIMULATE_SECONDS:-120} / 8))s" ${mode:+"$mode"}
     done
     export PROPTEST_RNG_SEED=$seed TEST_SEED=$seed
     tools_large

@@ -219,6 +219,25 @@ tests:
           - labels: ALERTS{alertname="MangroveCatchUpSlow", alertstate="firing", severity="ticket", job="mangrove", instance="n2", type="catching-up"}
             value: 1
 
+  - name: one link recovers within minutes, and another stays broken
+    interval: 1m
+    input_series:
+      - series: mangrove_serving{job="mangrove", instance="n1"}
+        values: 1x20
+      - series: mangrove_link_broken{job="mangrove", instance="n1", member="n2"}
+        values: 1x2 stale
+      - series: mangrove_link_broken{job="mangrove", instance="n1", member="n3"}
+        values: 1x20
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 5m
+        exp_samples:
+          - labels: ALERTS{alertname="MangroveLinkBroken", alertstate="firing", severity="ticket", job="mangrove", instance="n1", member="n3"}
+            value: 1
+
   - name: a removed node returns and sees all members as down
     interval: 1m
     input_series:

@@ -112,7 +112,7 @@ fn story_output_is_deterministic() {
     let run_story = || String::from_utf8(simulate(&["--story", "four-servers"]).stdout).unwrap();
     insta::assert_snapshot!(run_story(), @r"
     Four servers store the same files. A client writes a new file of 9000 bytes to server 1. There is no leader.
-    In each round of 100 ms, every server that is still spreading the file sends it to one randomly chosen peer.
+    In each round of 100 ms, every server that is still spreading the file sends it to one more peer.
 
         1 ●         ○ 2
 
@@ -124,44 +124,44 @@ fn story_output_is_deterministic() {
 
     Round 1
 
-        1 ● ──────▶ ● 2
+        1 ●         ○ 2
+          │
+          │
+          ▼
+        3 ●         ○ 4
 
-
-
-        3 ○         ○ 4
-
-    server 1 sends the file to server 2, which stores it and will pass it on.
+    server 1 sends the file to server 3, which stores it and will pass it on.
     2 of 4 have it.
 
     Round 2
 
-        1 ●         ● 2
-            ╲     ╱
-               ╳
-            ▼     ▼
-        3 ●         ● 4
+        1 ● ──────▶ ● 2
 
-    server 2 sends the file to server 3, which stores it and will pass it on.
-    server 1 sends the file to server 4, which stores it and will pass it on.
+
+
+        3 ● ──────▶ ● 4
+
+    server 3 sends the file to server 4, which stores it and will pass it on.
+    server 1 sends the file to server 2, which stores it and will pass it on.
     All four have it.
 
     Round 3
 
         1 ●         ● 2
-          │         │
-          │         │
-          ▼         ▼
-        3 ● ◀────── ● 4
+            ╲     ▲ │
+               ╳    │
+            ╱     ▼ ▼
+        3 ●         ● 4
 
-    server 3 sends the file to server 4, which replies that it already has it.
+    server 4 sends the file to server 2, which replies that it already has it.
     server 2 sends the file to server 4, which replies that it already has it.
-    server 4 sends the file to server 3, which replies that it already has it.
-    server 1 sends the file to server 3, which replies that it already has it.
+    server 3 sends the file to server 2, which replies that it already has it.
+    server 1 sends the file to server 4, which replies that it already has it.
     All four have it.
 
     The gossip has now stopped. A server stops once it has reached all peers, or two peers that already had the
     file. If a message had been lost, a server might still lack the file, so the servers also compare their data.
-    Each keeps a Merkle tree of its files, and equal roots mean equal data. 9.5 s after the write, every pair has
+    Each keeps a Merkle tree of its files, and equal roots mean equal data. 9.7 s after the write, every pair has
     compared roots:
 
       server 1  root e6abfa71...

@@ -4,9 +4,12 @@
 use std::io::Read;
 use std::net::{Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::process::Stdio;
+use std::sync::atomic::Ordering;
 use std::thread;
 
-use crate::support::{ChildGuard, Cluster, FAST_REPAIR, Node, PortBlock, WAIT_TIMEOUT, listen, wait_until};
+use crate::support::{
+    ChildGuard, Cluster, FAST_REPAIR, Node, PortBlock, WAIT_TIMEOUT, listen, put_behind_proxy, wait_until,
+};
 
 /// Makes a node advertise the address of a TCP proxy, which simulates a firewall that blocks inbound UDP.
 fn put_behind_tcp_proxy(cluster: &mut Cluster, node: usize) {
@@ -71,6 +74,33 @@ fn unreachable_node_reports_same_cause_everywhere() {
     });
     assert!(!cluster.nodes[1].log().contains("heartbeat"), "{}", cluster.nodes[1].log());
     cluster.nodes[0].wait_log("cannot connect to a peer", 1);
+}
+
+/// The frames for n2 vanish, while its own frames and all heartbeats arrive.
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn one_way_link_is_reported_with_both_ends_until_it_works_again() {
+    let mut cluster = Cluster::new(2, FAST_REPAIR);
+    let link = put_behind_proxy(&mut cluster, 1);
+    cluster.start_all();
+    let api = cluster.api(0);
+    let signs = [
+        ("/readyz", "broken from n1 to n2"),
+        ("/v1/cluster", "broken from n1 to n2"),
+        ("/metrics", "mangrove_link_broken{member=\"n2\"} 1"),
+    ];
+    for is_broken in [true, false] {
+        link.is_silent.store(is_broken, Ordering::SeqCst);
+        api.put("k", "v");
+        for (path, sign) in signs {
+            wait_until(path, WAIT_TIMEOUT, || {
+                let report = api.fetch(path)?.text();
+                if report.contains(sign) == is_broken { Ok(()) } else { Err(report) }
+            });
+        }
+        assert_eq!(api.fetch("/readyz").unwrap().status, 200);
+    }
+    cluster.wait_equal_roots();
 }
 
 /// The nodes listen on dual-stack sockets and advertise IPv4 addresses.

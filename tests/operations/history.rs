@@ -1,16 +1,15 @@
 //! Tests the history of keys, undo and the audit lines of bulk changes, as an operator uses them.
 
 use std::fs;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::support::{
-    Api, Cluster, FAST_REPAIR, LinkLimits, Node, RedisClient, WAIT_TIMEOUT, assert_fails, copy_dir,
-    forward_datagrams, mangrove, operator_token, parse_json, random_bytes, run, run_cli, run_cli_with_token,
-    start_proxy, start_with_access_tokens, wait_until,
+    Api, Cluster, FAST_REPAIR, Node, RedisClient, WAIT_TIMEOUT, assert_fails, copy_dir, mangrove,
+    operator_token, parse_json, put_behind_proxy, random_bytes, run, run_cli, run_cli_with_token,
+    start_with_access_tokens, wait_until,
 };
 
 const RECORD: &[&str] = &["--history-prefix=flags/", "--repair-interval=200ms"];
@@ -85,14 +84,6 @@ fn wait_audit(node: &Node, fragments: &[&str]) {
 fn files_contain(node: &Node, text: &str) -> bool {
     let mut files = walkdir::WalkDir::new(node.data_dir.join("history")).into_iter().flatten();
     files.any(|file| String::from_utf8_lossy(&fs::read(file.path()).unwrap_or_default()).contains(text))
-}
-
-/// Limits the traffic towards a member, apart from its heartbeats.
-fn put_behind_proxy(cluster: &mut Cluster, index: usize) -> Arc<LinkLimits> {
-    let (address, node) = (cluster.ports.next_address(), &mut cluster.nodes[index]);
-    node.flags.push(format!("--advertise={address}"));
-    forward_datagrams(address, node.gossip, Arc::default());
-    start_proxy(address, node.gossip, /* limits_responses */ false)
 }
 
 fn start_with_redis(cluster: &mut Cluster, index: usize) -> RedisClient {

@@ -16,8 +16,9 @@ use serde_json::Value;
 use service::MetricKind;
 
 /// Metrics that can be absent on a healthy node, or during its first minute.
-const OPTIONAL_METRICS: [&str; 8] = [
+const OPTIONAL_METRICS: [&str; 9] = [
     "mangrove_follower_warning",
+    "mangrove_link_broken",
     "mangrove_certificate_expiry_timestamp_seconds",
     "mangrove_redis_commands_total",
     "mangrove_repair_failures_total",

@@ -18,7 +18,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "core",
             "wire",
             "repair rumor quorum ranges",
-            "meta",
+            "meta links neighbours",
             "bootstrap stability promise zones",
             "liveness membership",
             "clock",

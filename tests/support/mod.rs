@@ -32,7 +32,7 @@ pub use inputs::{Input, random_bytes, real_files, test_seed};
 pub use node::{FAST_REPAIR, Node};
 pub use ports::{connect, listen, listen_udp};
 pub use process::{ChildGuard, CommandOutput, is_running, mangrove, run, send_signal, wait_for_exit};
-pub use proxy::{LinkLimits, forward_datagrams, start_proxy};
+pub use proxy::{LinkLimits, forward_datagrams, put_behind_proxy, start_proxy};
 pub use redis_client::{RedisClient, RedisReply};
 pub use test_support::ports::{PortBlock, unused_address};
 pub use test_support::small_disk::SmallDisk;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use super::{listen, listen_udp};
+use super::{Cluster, listen, listen_udp};
 
 /// The limits that the proxy applies in one direction. Zero means no limit.
 #[derive(Default)]
@@ -37,6 +37,14 @@ pub fn start_proxy(address: SocketAddr, server: SocketAddr, limits_responses: bo
         }
     });
     link
+}
+
+/// Limits the traffic towards a member, apart from its heartbeats.
+pub fn put_behind_proxy(cluster: &mut Cluster, index: usize) -> Arc<LinkLimits> {
+    let (address, node) = (cluster.ports.next_address(), &mut cluster.nodes[index]);
+    node.flags.push(format!("--advertise={address}"));
+    forward_datagrams(address, node.gossip, Arc::default());
+    start_proxy(address, node.gossip, /* limits_responses */ false)
 }
 
 /// Forwards datagrams from `address` to `server`, and drops them while the link is silent.

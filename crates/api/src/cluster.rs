@@ -358,16 +358,19 @@ impl WarningType {
 pub enum ExtraWarningType {
     /// The member is fetching writes that it missed while it was stopped or cut off, so its reads may be stale.
     CatchingUp,
+    /// The member's frames do not reach another member, although both are alive.
+    LinkBroken,
 }
 
 impl ExtraWarningType {
     /// All of these warning types.
-    pub const ALL: &[Self] = &[Self::CatchingUp];
+    pub const ALL: &[Self] = &[Self::CatchingUp, Self::LinkBroken];
 
     /// Returns the name used in JSON and in metric labels.
     pub fn name(self) -> &'static str {
         match self {
             Self::CatchingUp => "catching-up",
+            Self::LinkBroken => "link-broken",
         }
     }
 }

@@ -68,7 +68,7 @@ pub struct SimulateArgs {
     /// Print a round-by-round walkthrough of how a write spreads
     #[arg(long, value_name = "SCENE", value_enum, conflicts_with_all = ["seeds", "scenario", "nodes", "json", "writes", "loss", "partition",
           "fanout", "simulated", "rumors_only", "spread_only", "node_hours", "epidemics", "plot", "rules_off", "jobs",
-          "time", "keep_deletes", "plain_clients", "types", "hints", "words", "followers"])]
+          "time", "keep_deletes", "plain_clients", "types", "hints", "links", "words", "followers"])]
     story: Option<StoryKind>,
 
     #[command(flatten)]
@@ -114,6 +114,11 @@ pub struct SimulateArgs {
     #[arg(long)]
     hints: bool,
 
+    /// Add broken, one-way and slow links. Half of the runs check that rumors go around them and that no healthy member is
+    /// declared down. In the others, each member gossips with only some of its peers
+    #[arg(long, conflicts_with_all = ["followers", "nodes", "scenario"])]
+    links: bool,
+
     /// Print the full event log of a --seed or --scenario run
     #[arg(id = "words")]
     #[arg(long)]
@@ -155,6 +160,7 @@ impl SimulateArgs {
             || self.plain_clients
             || self.types
             || self.hints
+            || self.links
     }
 
     fn plan_options(&self) -> PlanOptions {
@@ -168,6 +174,7 @@ impl SimulateArgs {
             use_types: self.types,
             use_zones: self.experiments.zones,
             use_hints: self.hints,
+            use_links: self.links,
         }
     }
 
@@ -179,10 +186,11 @@ impl SimulateArgs {
         let types_flag = if self.types { " --types" } else { "" };
         let zones_flag = if self.experiments.zones { " --zones" } else { "" };
         let hints_flag = if self.hints { " --hints" } else { "" };
+        let links_flag = if self.links { " --links" } else { "" };
         let followers = self.checked_followers().filter(|count| *count > 0);
         let followers_flag = followers.map(|count| format!(" --followers {count}")).unwrap_or_default();
         format!(
-            "{followers_flag}{rule_flags}{keep_deletes_flag}{plain_clients_flag}{types_flag}{zones_flag}{hints_flag}"
+            "{followers_flag}{rule_flags}{keep_deletes_flag}{plain_clients_flag}{types_flag}{zones_flag}{hints_flag}{links_flag}"
         )
     }
 }

@@ -40,6 +40,9 @@ impl Capabilities {
     pub const ZONES: Self = Self(4096);
     /// The node can decode [`crate::wire::Frame::CatchingUp`] and [`crate::repair::session::SessionFrame::Handoff`].
     pub const CATCH_UP: Self = Self(8192);
+    /// The node can decode [`crate::wire::Frame::Link`] and the frames that follow it. It accepts a session whose summary
+    /// vector [is withheld](crate::repair::session::StabilityInfo::is_vector_withheld).
+    pub const NEIGHBOURS: Self = Self(16_384);
     /// Every capability of this version.
     pub const ALL: Self = Self(
         Self::MEMBER_GC.0
@@ -55,7 +58,8 @@ impl Capabilities {
             | Self::LARGE_WINDOWS.0
             | Self::BATCHES.0
             | Self::ZONES.0
-            | Self::CATCH_UP.0,
+            | Self::CATCH_UP.0
+            | Self::NEIGHBOURS.0,
     );
 
     /// Creates a set from its wire encoding, ignoring the bits that this version does not know.

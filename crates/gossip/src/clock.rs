@@ -294,6 +294,13 @@ impl Now {
         let age_ms = u64::try_from(now.mono.saturating_sub(self.mono).as_millis()).unwrap_or(u64::MAX);
         self.wall_ms.min(now.wall_ms.saturating_sub(age_ms))
     }
+
+    /// Returns the moment that lies `duration` before this one, or `None` if the node had not started then.
+    #[must_use]
+    pub fn checked_sub(self, duration: Duration) -> Option<Self> {
+        let mono = self.mono.checked_sub(duration)?;
+        Some(Self { mono, wall_ms: self.wall_ms.saturating_sub(duration.as_millis() as u64) })
+    }
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ use storage::{GcBounds, MemoryEngine, Store};
 use test_support::golden::{GoldenFile, each};
 
 use crate::bootstrap::{ClusterSummary, JoinRejection, JoinRequest, JoinResponse, WireVersions};
+use crate::links::LinkMessage;
 use crate::membership::{Addition, ContactRecord, Membership, MembershipVersion, Removal};
 use crate::meta::Meta;
 use crate::promise::{PromiseDecision, PromiseRejection, PromiseRequest, PromiseResponse, Promises};
@@ -327,6 +328,17 @@ fn frame_encoding_is_stable() {
         DownloadClaim "Frame::DownloadClaim" =
             Frame::DownloadClaim(crate::repair::DownloadClaim { bytes: 1, age_ms: 2 }),
         CatchingUp "Frame::CatchingUp" = Frame::CatchingUp(true),
+        Link "Frame::Link" = Frame::Link(LinkMessage::Unused),
+        VerificationRequest "Frame::VerificationRequest" = Frame::VerificationRequest(7),
+        VerificationAges "Frame::VerificationAges" = Frame::VerificationAges(Box::new(crate::wire::VerificationAges {
+            session_number: 7,
+            membership_version: crate::membership::MembershipVersion([3; 16]),
+            root: Default::default(),
+            ages: vec![0, 5, 300],
+        })),
+        RelayRequest "Frame::RelayRequest" = Frame::RelayRequest(crate::wire::RelayRequest {
+            to: NodeId(1), already_sent_to: vec![NodeId(2)], keys: vec![Key::new("k").unwrap()],
+        }),
         BatchRequest "Frame::BatchRequest" = batch_frame(BatchItems::Writes(Vec::new())),
         BatchResponse "Frame::BatchResponse" =
             Frame::BatchResponse { request_id: 7, watermark: at(0), confirmed: vec![true, false] },
@@ -344,6 +356,13 @@ fn frame_encoding_is_stable() {
         Digests "BatchItems::Digests" = BatchItems::Digests(vec![(key("a"), u128::MAX)]),
     });
     frames.extend(batches.into_iter().map(|(name, items)| (name, batch_frame(items))));
+    let link_messages = each!(LinkMessage {
+        Probe "LinkMessage::Probe" = LinkMessage::Probe { sent_at_ms: 300 },
+        Receipt "LinkMessage::Receipt" = LinkMessage::Receipt { sent_at_ms: 300 },
+        Progress "LinkMessage::Progress" = LinkMessage::Progress,
+        Unused "LinkMessage::Unused" = LinkMessage::Unused,
+    });
+    frames.extend(link_messages.into_iter().map(|(name, message)| (name, Frame::Link(message))));
     frames.extend(request_frames());
     frames.extend(session_frames().into_iter().map(|(name, body)| (name, Frame::Session { id, body })));
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/frames.txt"));

@@ -19,6 +19,8 @@
 //! | [`bootstrap`] | creating or joining a cluster |
 //! | [`stability`] | tracking which writes all members have, so that tombstones can be garbage-collected |
 //! | [`promise`] | the votes (*promises*) with which a majority evicts a member that is down |
+//! | [`neighbours`] | the few peers with which a member gossips |
+//! | [`links`] | whether frames reach a peer |
 //! | [`zones`] | the zone of each member |
 //! | [`liveness`] | failure detection (SWIM) |
 //! | [`membership`] | the set of members and their addresses |
@@ -39,9 +41,11 @@ pub mod core;
 #[cfg(test)]
 mod frozen;
 pub mod limits;
+pub mod links;
 pub mod liveness;
 pub mod membership;
 pub mod meta;
+pub mod neighbours;
 pub mod policy;
 pub mod promise;
 pub mod quorum;

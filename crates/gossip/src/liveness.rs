@@ -18,6 +18,7 @@
 //!   keepalives, called *beacons*, instead of probes (see `idle`).
 //! * A node with many peers probes more slowly while their responses are late (see `pacing`).
 //! * The timers grow with the measured round trip of each peer (see `round_trips`).
+//! * Another member's report that a member is down only starts a suspicion (see `suspicion`).
 //! * A node that shuts down sends a *goodbye*, so that its peers mark it down immediately.
 //!
 //! This module does not authenticate packets. It trusts any packet that has the right cluster ID prefix.
@@ -27,6 +28,7 @@
 mod idle;
 mod pacing;
 mod round_trips;
+mod suspicion;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -107,6 +109,9 @@ enum LivenessTimer {
     Foca(Timer<Identity>),
     Announce,
     Beacon,
+    DownReport(NodeId),
+    /// Tells a suspect of the suspicion that started at this time.
+    SuspicionNotice(NodeId, Duration),
 }
 
 /// The failure detector of one node. Call [`Liveness::take_output`] after each mutating call, and
@@ -129,6 +134,8 @@ pub struct Liveness {
     idle: idle::IdleState,
     pacing: pacing::ProbePacing,
     round_trips: round_trips::RoundTrips,
+    /// The reports whose suspicion has not expired yet. Each has a timer.
+    down_reports: BTreeMap<NodeId, suspicion::DownReport>,
     connections: PeerConnections,
     /// The next round of announcements starts after this member.
     announce_cursor: NodeId,
@@ -162,6 +169,7 @@ impl Liveness {
             idle: idle::IdleState::default(),
             pacing: pacing::ProbePacing::default(),
             round_trips: round_trips::RoundTrips::default(),
+            down_reports: BTreeMap::new(),
             connections: PeerConnections::default(),
             announce_cursor: NodeId(0),
             unannounced: BTreeSet::new(),
@@ -247,7 +255,7 @@ impl Liveness {
         if let Some(liveness) =
             self.members.get(&node).filter(|liveness| liveness.state != LivenessState::Down)
         {
-            let updates = std::iter::once(Member::down(Identity { node, epoch: liveness.epoch }));
+            let updates = std::iter::once(suspicion::exited(Identity { node, epoch: liveness.epoch }));
             let result = self.foca.apply_many(updates, BROADCAST, &mut self.runtime);
             self.process_foca_output(now, result);
         }
@@ -284,12 +292,16 @@ impl Liveness {
         let Identity { node: sender, epoch } = filtered.header.src;
         let is_live_in_this_epoch =
             |liveness: &MemberLiveness| liveness.epoch == epoch && liveness.state != LivenessState::Down;
-        if !filtered.overflow_updates.is_empty()
+        if !filtered.separate_updates.is_empty()
             && self.members.get(&sender).is_some_and(is_live_in_this_epoch)
         {
-            let updates = filtered.overflow_updates.into_iter();
-            let result = self.foca.apply_many(updates, BROADCAST, &mut self.runtime);
+            let is_news = filtered.header.message != Message::Feed;
+            let result =
+                self.foca.apply_many(filtered.separate_updates.into_iter(), is_news, &mut self.runtime);
             self.process_foca_output(now, result);
+        }
+        for report in filtered.down_reports {
+            self.defer_report(report);
         }
         if filtered.is_goodbye && self.state(sender) == LivenessState::Down {
             self.output.goodbyes.push(sender);
@@ -313,6 +325,8 @@ impl Liveness {
                 None => {}
                 Some(LivenessTimer::Announce) => self.announce_to_down_members(now),
                 Some(LivenessTimer::Beacon) => self.send_beacons(now),
+                Some(LivenessTimer::DownReport(node)) => self.poll_report(now, node),
+                Some(LivenessTimer::SuspicionNotice(node, since)) => self.notify_suspect(now, node, since),
                 // Foca would tell a member that has refuted the suspicion that it is down.
                 Some(LivenessTimer::Foca(Timer::ChangeSuspectToDown { member_id, incarnation, .. }))
                     if self
@@ -474,7 +488,10 @@ impl Liveness {
         self.record_state_changes(now);
         while let Some((delay, timer)) = self.runtime.to_schedule() {
             let delay = if self.has_many_peers() { self.pacing.scale(delay, &timer) } else { delay };
-            let delay = delay.max(self.round_trips.delay_min(&timer));
+            let delay = match timer {
+                Timer::ChangeSuspectToDown { member_id, .. } => self.suspicion_timeout(member_id.node),
+                _ => delay.max(self.round_trips.delay_min(&timer)),
+            };
             self.set_timer(now.mono.saturating_add(delay), LivenessTimer::Foca(timer));
         }
         while let Some(notification) = self.runtime.to_notify() {
@@ -486,6 +503,7 @@ impl Liveness {
     fn record_state_changes(&mut self, now: Now) {
         let foca_members = self.foca.iter_membership_state();
         self.last_foca_states.truncate(foca_members.len());
+        let mut new_suspects = Vec::new();
         for (index, member) in foca_members.enumerate() {
             // Usually nothing has changed. In a large cluster, this comparison is most of the cost of
             // handling a packet.
@@ -507,16 +525,23 @@ impl Liveness {
                 self.down_count += usize::from(state == LivenessState::Down);
                 let (node, previous_state) =
                     (member.id().node, self.connections.effective_state(member.id().node, liveness.state));
+                let suspected_at = (liveness.state == LivenessState::Suspect).then_some(liveness.since);
                 liveness.state = state;
                 if state == LivenessState::Down {
-                    self.connections.forget_unless_in_long_repair(node);
+                    self.connections.forget_unless_working(node, suspected_at);
                 }
                 let current_state = self.connections.effective_state(node, state);
                 if previous_state != current_state {
                     liveness.since = now.mono;
                     self.output.changes.push((node, current_state));
                 }
+                if state == LivenessState::Suspect {
+                    new_suspects.push((node, liveness.since));
+                }
             }
+        }
+        for (node, since) in new_suspects {
+            self.schedule_notice(now, node, since);
         }
     }
 }
@@ -548,7 +573,7 @@ fn foca_config(config: &LivenessConfig) -> foca::Config {
 
 // Configuration.
 
-/// The failure detector's settings. The defaults detect a killed member within 5 s in clusters of 2 to 32
+/// The failure detector's settings. The defaults detect a killed member within 5 s in clusters of 2 to 17
 /// members on a local network. The timeouts are minimums, which grow with the round trip.
 ///
 /// The detection time is the sum of:
@@ -559,7 +584,7 @@ fn foca_config(config: &LivenessConfig) -> foca::Config {
 /// 3. The suspicion timeout.
 /// 4. One or two gossip rounds to inform all members.
 ///
-/// With more than 16 peers, the first two take up to four times as long while responses are late (see `pacing`).
+/// With more than 16 peers, the first three take up to four times as long while responses are late (see `pacing`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LivenessConfig {
     /// How often each node probes one member, in shuffled order. A member becomes suspect if it does not
@@ -582,7 +607,8 @@ pub struct LivenessConfig {
     /// The number of members that are asked to probe indirectly.
     pub indirect_probes: usize,
     /// How long a suspect has to refute the suspicion. A process or network can pause for this long, plus the
-    /// rest of a probe period, without being marked down. This makes up most of the detection time.
+    /// rest of a probe period, without being marked down. This makes up most of the detection time. With
+    /// more than 16 peers, it grows with the logarithm of their number.
     pub suspect_to_down_after: Duration,
     /// The interval at which recent updates are gossiped, in addition to being piggybacked on probes.
     pub gossip_period: Duration,
@@ -718,8 +744,8 @@ fn decode_packet(bytes: &[u8], cluster: ClusterId) -> Result<&[u8], PacketError>
 // Connections as a fallback for when heartbeats do not get through.
 //
 // A member whose heartbeats are missing still counts as alive while it is connected in both directions. When
-// heartbeats stop, only connections opened afterward count, because the existing ones may be half-open
-// connections to a dead machine.
+// heartbeats stop, only the connections count that were opened afterward or have carried a response during the
+// suspicion. The others may be half-open connections to a dead machine.
 //
 // Heartbeats are not sent over the connections, because older releases close a connection when they receive
 // an unknown frame. If datagrams are blocked, a dead machine is therefore detected only when its connections
@@ -740,6 +766,8 @@ struct ConnectionState {
     inbound: bool,
     /// Whether a long-running repair is using the connections. Its traffic can crowd out heartbeats.
     in_long_repair: bool,
+    /// The time at which this node sent the latest frame that the peer has responded to.
+    confirmed_at: Option<Duration>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -760,9 +788,13 @@ impl PeerConnections {
         }
     }
 
-    /// Stops counting a member's current connections as a sign of life, unless a long repair is using them.
-    fn forget_unless_in_long_repair(&mut self, node: NodeId) {
-        if self.by_peer.get(&node).is_some_and(|connection| !connection.in_long_repair) {
+    /// Stops counting a member's current connections as a sign of life, unless a long repair is using them or they
+    /// have worked since `suspected_at`.
+    fn forget_unless_working(&mut self, node: NodeId, suspected_at: Option<Duration>) {
+        let is_working = |connection: &ConnectionState| {
+            connection.in_long_repair || suspected_at.is_some_and(|at| connection.confirmed_at >= Some(at))
+        };
+        if !self.by_peer.get(&node).is_some_and(is_working) {
             self.by_peer.remove(&node);
         }
     }
@@ -782,9 +814,22 @@ impl Liveness {
     /// heartbeats are missing.
     pub fn handle_connected(&mut self, now: Now, node: NodeId, outbound: bool) {
         self.update_connection(now, node, outbound, ConnectionChange::Opened);
+        self.idle.record_connected(node);
         if self.members.get(&node).is_some_and(|liveness| liveness.state == LivenessState::Down) {
             self.announce_to(now, node);
         }
+    }
+
+    /// Records that the member has responded to a frame that this node sent at `sent_at`.
+    pub fn confirm_connections(&mut self, node: NodeId, sent_at: Duration) {
+        if let Some(connection) = self.connections.by_peer.get_mut(&node) {
+            connection.confirmed_at = Some(sent_at);
+        }
+    }
+
+    /// Records that a connection was closed by agreement, which says nothing about the member's health.
+    pub fn handle_released(&mut self, now: Now, node: NodeId, outbound: bool) {
+        self.update_connection(now, node, outbound, ConnectionChange::Closed);
     }
 
     /// Records that a connection was closed. That is the first sign of a process exit, so probing resumes
@@ -817,8 +862,12 @@ impl Liveness {
 
     /// Returns whether datagrams appear to be blocked: a member is connected, but no member's heartbeats arrive.
     pub fn relies_on_connections(&self) -> bool {
-        self.down_count == self.members.len()
-            && self.members.keys().any(|node| self.connection_only_since(*node).is_some())
+        self.down_count == self.members.len() && self.has_connection_only_member()
+    }
+
+    /// Returns whether some member is connected while its heartbeats are missing.
+    pub fn has_connection_only_member(&self) -> bool {
+        self.members.keys().any(|node| self.connection_only_since(*node).is_some())
     }
 
     /// Returns the time of the last state change if the member counts as alive only because it is connected,
@@ -843,7 +892,7 @@ impl Liveness {
 
 impl Liveness {
     /// Decodes a packet, and rejects it unless a member sent it to this node. Removes updates about
-    /// non-members and about other epochs of the local node.
+    /// non-members and about other epochs of the local node, and turns unconfirmed reports into suspicions.
     fn filter_packet(&self, mut body: &[u8]) -> Result<FilteredPacket, PacketError> {
         let malformed = |_| PacketError::Malformed;
         let mut codec = PostcardCodec;
@@ -851,6 +900,7 @@ impl Liveness {
         self.check_header(&header)?;
         let mut highest_own_epoch_in_packet = header.dst.epoch;
         let mut accepted_updates: Vec<Member<Identity>> = Vec::new();
+        let mut down_reports = Vec::new();
         if let Some((count, mut updates)) = body.split_first_chunk::<2>() {
             for _ in 0..u16::from_be_bytes(*count) {
                 let member: Member<Identity> = codec.decode_member(&mut updates).map_err(malformed)?;
@@ -858,7 +908,12 @@ impl Liveness {
                 if id.node == self.local_id {
                     highest_own_epoch_in_packet = highest_own_epoch_in_packet.max(id.epoch);
                 }
-                if id == *self.foca.identity() || self.members.contains_key(&id.node) {
+                if id == header.src && member.state() == State::Down {
+                    accepted_updates.push(suspicion::exited(id));
+                } else if let Some(report) = self.unconfirmed_report(&member) {
+                    accepted_updates.push(report.as_suspicion());
+                    down_reports.push(report);
+                } else if id == *self.foca.identity() || self.members.contains_key(&id.node) {
                     accepted_updates.push(member);
                 }
             }
@@ -873,7 +928,7 @@ impl Liveness {
         codec.encode_header(&header, &mut bytes).map_err(malformed)?;
         let (capacity, mut encoded_updates, mut encoded_count) =
             (BODY_BYTES_MAX.saturating_sub(bytes.len() + 2), Vec::new(), 0_u16);
-        for member in &accepted_updates {
+        for member in accepted_updates.iter().filter(|_| header.message != Message::Feed) {
             let previous_len = encoded_updates.len();
             codec.encode_member(member, &mut encoded_updates).map_err(malformed)?;
             if encoded_updates.len() > capacity {
@@ -888,7 +943,8 @@ impl Liveness {
         }
         Ok(FilteredPacket {
             bytes,
-            overflow_updates: accepted_updates.split_off(encoded_count.into()),
+            separate_updates: accepted_updates.split_off(encoded_count.into()),
+            down_reports,
             header,
             highest_own_epoch_in_packet,
             is_goodbye,
@@ -923,9 +979,11 @@ impl Liveness {
 /// A packet that has been checked and re-encoded for foca.
 pub(crate) struct FilteredPacket {
     bytes: Vec<u8>,
-    /// The updates that do not fit in `bytes`. Foca rejects packets above its configured size limit, but
-    /// older releases send larger ones.
-    overflow_updates: Vec<Member<Identity>>,
+    /// The updates that are not in `bytes`, because they do not fit or must not be gossiped. Foca rejects packets above its
+    /// size limit, but older releases send larger ones. The response to an announcement lists members that the others
+    /// already know, and a node that has restarted would otherwise gossip about all of them.
+    separate_updates: Vec<Member<Identity>>,
+    down_reports: Vec<suspicion::DownReport>,
     header: Header<Identity>,
     /// The highest epoch of the local node that the packet mentions.
     highest_own_epoch_in_packet: u64,

@@ -4,10 +4,14 @@
 //! The algorithm is rumor mongering in the "feedback, counter" variant (Demers et al., "Epidemic Algorithms
 //! for Replicated Database Maintenance", 1987, section 1.4). In addition, each rumor lists the members that
 //! have received it so far. These members are *informed*, and no node forwards the rumor to them. If the
-//! cluster is no larger than the fanout, each member therefore receives the rumor only once.
+//! cluster is no larger than the fanout, each member therefore receives the rumor only once. A rumor does not
+//! list a recipient that the sender's [link](crate::links) may fail to reach, so that another member takes over.
+//!
+//! The recipients are random [neighbours](crate::neighbours), but always include the sender's successor. Random choices alone
+//! would miss about 2 % of the members (Voulgaris and van Steen, "Hybrid Dissemination", 2007).
 //!
 //! With [zones](crate::zones), that algorithm runs within each zone. A rumor reaches another zone through one *gateway*, a
-//! member that is chosen at random for each round, and only if no member of that zone is informed.
+//! neighbour that is chosen for each round, and only if no member of that zone is informed.
 //!
 //! Losing a rumor is harmless, because anti-entropy also delivers every write. The queues in this module can
 //! therefore drop items when they are full.
@@ -44,6 +48,8 @@ const REJECTION_SAMPLING_RATIO: usize = 4;
 #[derive(Clone, Debug, Default)]
 struct PendingKey {
     informed: BTreeSet<NodeId>,
+    /// The members of `informed` that this node's frames may not have reached. Its rumors do not list them.
+    unreached: Vec<NodeId>,
     /// Members whose zones have every pending change, although those changes took different gateways.
     zone_witnesses: Vec<NodeId>,
     duplicate_count: u8,
@@ -54,9 +60,13 @@ struct PendingKey {
 /// The possible recipients of a round.
 #[derive(Clone, Copy)]
 pub struct Routes<'a> {
-    /// The live members that are not in another zone, sorted and free of duplicates.
+    /// The neighbours that are not in another zone, sorted and free of duplicates.
     pub local: &'a [NodeId],
-    /// One live member of each other zone.
+    /// The member of `local` that receives every rumor for which it is not informed.
+    pub successor: Option<NodeId>,
+    /// The members of `local` and `gateways` that a frame may not reach.
+    pub unreached: &'a [NodeId],
+    /// One neighbour of each other zone.
     pub gateways: &'a [NodeId],
     pub zones: &'a Zones,
     pub round_trip: &'a dyn Fn(NodeId) -> Duration,
@@ -114,10 +124,23 @@ impl RumorSpreader {
 
     /// Queues a key whose entry has changed. The members in `informed` already have that change.
     pub fn enqueue(&mut self, now: Duration, key: Key, informed: impl IntoIterator<Item = NodeId>) {
+        self.enqueue_sent(now, key, informed, &[]);
+    }
+
+    /// Like [`Self::enqueue`], for a change that this node has just sent to `informed` in other frames. Those frames may not
+    /// reach the members in `unreached`.
+    pub fn enqueue_sent(
+        &mut self,
+        now: Duration,
+        key: Key,
+        informed: impl IntoIterator<Item = NodeId>,
+        unreached: &[NodeId],
+    ) {
         if self.fanout == 0 || (self.pending.len() >= PENDING_KEYS_MAX && !self.pending.contains_key(&key)) {
             return;
         }
         let mut informed: BTreeSet<NodeId> = informed.into_iter().collect();
+        let mut unreached = unreached.to_vec();
         let mut zone_witnesses = Vec::new();
         // A pending change may be concurrent with this one, so a member is informed only if it has both.
         if !informed.is_empty()
@@ -127,8 +150,11 @@ impl RumorSpreader {
             let earlier = Vec::from_iter(pending.informed.iter().chain(&pending.zone_witnesses).copied());
             zone_witnesses = std::cmp::min_by_key(earlier, informed.iter().copied().collect(), Vec::len);
             informed.retain(|member| pending.informed.contains(member));
+            unreached.extend(&pending.unreached);
+            unreached.sort_unstable();
+            unreached.dedup();
         }
-        self.pending.insert(key, PendingKey { informed, zone_witnesses, ..PendingKey::default() });
+        self.pending.insert(key, PendingKey { informed, unreached, zone_witnesses, ..PendingKey::default() });
         let earliest = self.last_round_at.map_or(now, |last| now.max(last + ROUND_INTERVAL_MIN));
         self.next_round_at = Some(self.next_round_at.map_or(earliest, |deadline| deadline.min(earliest)));
     }
@@ -156,8 +182,14 @@ impl RumorSpreader {
     /// Runs a round if one is due, and returns the rumors to send. `live` must be sorted and free of
     /// duplicates.
     pub fn poll_round(&mut self, now: Duration, live: &[NodeId], rng: &mut impl Rng) -> Vec<RumorPush> {
-        let routes =
-            Routes { local: live, gateways: &[], zones: &Zones::default(), round_trip: &|_| Duration::ZERO };
+        let routes = Routes {
+            local: live,
+            successor: None,
+            unreached: &[],
+            gateways: &[],
+            zones: &Zones::default(),
+            round_trip: &|_| Duration::ZERO,
+        };
         self.poll_routed_round(now, routes, rng)
     }
 
@@ -183,8 +215,7 @@ impl RumorSpreader {
                 return true;
             }
             state.informed.insert(local_id);
-            let (mut chosen, has_more_uninformed) =
-                choose_targets(routes.local, &state.informed, fanout, rng);
+            let (mut chosen, has_more_uninformed) = choose_targets(routes, &state.informed, fanout, rng);
             if has_more_uninformed {
                 let round_trip = chosen.iter().map(|peer| (routes.round_trip)(*peer)).max();
                 state.held_until =
@@ -201,7 +232,9 @@ impl RumorSpreader {
             state.informed.extend(
                 state.zone_witnesses.drain(..).filter(|member| routes.zones.of_distant(*member).is_some()),
             );
-            let informed: Vec<NodeId> = state.informed.iter().copied().collect();
+            state.unreached.extend(chosen.iter().filter(|member| routes.unreached.contains(member)));
+            let informed: Vec<NodeId> =
+                state.informed.iter().copied().filter(|member| !state.unreached.contains(member)).collect();
             for to in chosen {
                 groups.entry((to, informed.clone(), has_more_uninformed)).or_default().push(key.clone());
             }
@@ -256,14 +289,16 @@ impl RumorSpreader {
     }
 }
 
-/// Returns up to `fanout` random live members that are not informed, and whether more such members remain.
+/// Returns up to `fanout` local members that are not informed, and whether more such members remain.
 fn choose_targets(
-    live: &[NodeId],
+    routes: Routes<'_>,
     informed: &BTreeSet<NodeId>,
     fanout: usize,
     rng: &mut impl Rng,
 ) -> (Vec<NodeId>, bool) {
+    let live = routes.local;
     let mut chosen: Vec<NodeId> = Vec::with_capacity(fanout);
+    chosen.extend(routes.successor.filter(|successor| !informed.contains(successor)));
     if live.len() > REJECTION_SAMPLING_RATIO * (informed.len() + fanout) {
         while chosen.len() < fanout {
             let candidate = live.choose(rng).filter(|id| !informed.contains(id) && !chosen.contains(id));
@@ -271,10 +306,11 @@ fn choose_targets(
         }
         return (chosen, true);
     }
-    let uninformed: Vec<NodeId> = live.iter().copied().filter(|id| !informed.contains(id)).collect();
-    chosen.extend(uninformed.sample(rng, fanout));
-    let has_more_uninformed = uninformed.len() > chosen.len();
-    (chosen, has_more_uninformed)
+    let others: Vec<NodeId> =
+        live.iter().copied().filter(|id| !informed.contains(id) && !chosen.contains(id)).collect();
+    let missing_count = fanout - chosen.len();
+    chosen.extend(others.sample(rng, missing_count));
+    (chosen, others.len() > missing_count)
 }
 
 #[cfg(test)]
@@ -320,6 +356,8 @@ mod tests {
         }
         let routes = Routes {
             local: &[NodeId(2)],
+            successor: None,
+            unreached: &[],
             gateways: &[NodeId(3), NodeId(4)],
             zones: &zones,
             round_trip: &|_| Duration::ZERO,

@@ -4,17 +4,19 @@
 //! crate handles length prefixes, handshakes and connections.
 
 use bytes::Bytes;
+use merkle::RangeDigest;
 use model::{Entry, Hlc, Key, NodeId, Patch};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::capabilities::Capabilities;
+use crate::links::LinkMessage;
 use crate::membership::{Membership, MembershipVersion};
 use crate::promise::{PromiseRequest, PromiseResponse};
 use crate::quorum::{BatchRequest, KeyOperation, KeyRequest, KeyResponse};
 use crate::ranges::{RangeRequest, RangeSummary};
 use crate::repair::DownloadClaim;
-use crate::repair::session::{SessionFrame, SessionId};
+use crate::repair::session::{SessionFrame, SessionId, StabilityInfo};
 use crate::zones::ZoneAnnouncement;
 
 /// The wire protocol version, which is the first byte of every frame.
@@ -110,6 +112,11 @@ pub enum Frame {
     DownloadClaim(DownloadClaim),
     /// Whether the sender has returned and may still lack newer data. See [`crate::core::CatchUpStatus`].
     CatchingUp(bool),
+    Link(LinkMessage),
+    /// Asks for [`VerificationAges`]. The frame precedes the open request of the session with this number.
+    VerificationRequest(u64),
+    VerificationAges(Box<VerificationAges>),
+    RelayRequest(RelayRequest),
 }
 
 /// Whether a frame may change places with others in the send queue.
@@ -132,7 +139,10 @@ impl Frame {
                 Precedence::Ordinary
             }
             Self::BatchRequest(request) if request.items.key_count() == 0 => Precedence::Ordinary,
+            // A probe measures the backlog, and the end of a connection must follow its frames.
+            Self::Link(LinkMessage::Probe { .. } | LinkMessage::Unused) => Precedence::Ordinary,
             Self::Rumor(_)
+            | Self::Link(_)
             | Self::RumorResponse { .. }
             | Self::BatchRequest(_)
             | Self::BatchResponse { .. }
@@ -150,6 +160,9 @@ impl Frame {
             | Self::TypeSupportResponse { .. }
             | Self::FleetSummary(_)
             | Self::CatchingUp(_)
+            | Self::VerificationRequest(_)
+            | Self::VerificationAges(_)
+            | Self::RelayRequest(_)
             | Self::Roster(_) => Precedence::Ordinary,
             Self::Membership(_)
             | Self::MembershipVersions { .. }
@@ -179,6 +192,13 @@ impl Frame {
             Self::TypeSupportRequest(_) | Self::TypeSupportResponse { .. } => Capabilities::TYPES,
             Self::Session { body: SessionFrame::ResumeLoad { .. }, .. } => Capabilities::BULK_LOAD,
             Self::Session { body: SessionFrame::Handoff, .. } | Self::CatchingUp(_) => Capabilities::CATCH_UP,
+            Self::Session { body, .. } if body.stability().is_some_and(StabilityInfo::is_vector_withheld) => {
+                Capabilities::NEIGHBOURS
+            }
+            Self::Link(_)
+            | Self::VerificationRequest(_)
+            | Self::VerificationAges(_)
+            | Self::RelayRequest(_) => Capabilities::NEIGHBOURS,
             // Every peer that speaks `WIRE_VERSION` can decode these frames.
             Self::Membership(_)
             | Self::Rumor(_)
@@ -198,6 +218,15 @@ impl Frame {
             Self::Zones(_) | Self::DownloadClaim(_) => Capabilities::ZONES,
             Self::Roster(_) => Capabilities::ROSTER,
             Self::History(_) => Capabilities::HISTORY,
+        }
+    }
+
+    /// Returns whether the frame pushes writes, whose rumor depends on its arrival.
+    pub fn has_writes(&self) -> bool {
+        match self {
+            Self::Rumor(_) | Self::PatchedRumor { .. } | Self::BatchRequest(_) => true,
+            Self::KeyRequest(request) => !matches!(request.operation, KeyOperation::Read { .. }),
+            _ => false,
         }
     }
 
@@ -235,6 +264,10 @@ impl Frame {
                 | Self::Roster(_)
                 | Self::History(_)
                 | Self::DownloadClaim(_)
+                | Self::Link(_)
+                | Self::VerificationRequest(_)
+                | Self::VerificationAges(_)
+                | Self::RelayRequest(_)
                 | Self::ExpiryRulesEnabled
                 | Self::TypeSupportRequest(_)
                 | Self::TypeSupportResponse { .. }
@@ -264,6 +297,27 @@ pub struct EntryRequest {
     /// The `already_sent_to` of that rumor.
     pub already_sent_to: Vec<NodeId>,
     pub keys: Vec<Key>,
+}
+
+/// Asks the receiver, which has been sent these keys, for a rumor to a member that the sender cannot reach.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RelayRequest {
+    pub to: NodeId,
+    pub already_sent_to: Vec<NodeId>,
+    pub keys: Vec<Key>,
+}
+
+/// How recent the sender's copy of the other members' data is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VerificationAges {
+    /// The number from the request.
+    pub session_number: u64,
+    pub membership_version: MembershipVersion,
+    /// The sender's root.
+    pub root: RangeDigest,
+    /// One number for each member except the two of the session, in the order of their IDs. It is 0 if the age is unknown.
+    /// Otherwise it is twice the age in seconds plus 2, and 1 more if the member had `root`.
+    pub ages: Vec<u32>,
 }
 
 /// The error returned when a frame cannot be encoded or decoded. The node closes the connection and keeps

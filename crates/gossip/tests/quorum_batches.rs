@@ -56,10 +56,10 @@ fn take_requests(cluster: &mut TestCluster) -> (Vec<u64>, Vec<usize>) {
 #[test]
 fn batch_takes_one_round_trip_and_two_frames_for_each_replica() {
     let mut cluster = connected_cluster(Capabilities::ALL);
-    let frames_before = cluster.traffic.frames;
+    cluster.traffic = Default::default();
     write(&mut cluster, 500, HowMany::All);
     assert_eq!(results_after(&mut cluster, 1), [Ok(()); 500]);
-    assert_eq!(cluster.traffic.frames - frames_before, 4);
+    assert_eq!(cluster.traffic.frames - cluster.traffic.link_frames, 4);
     cluster.assert_converged();
 }
 

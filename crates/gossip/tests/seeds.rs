@@ -55,6 +55,7 @@ fn frame_kind(frame: &Frame) -> &'static str {
         Frame::KeyResponse { .. } => "key-answer",
         Frame::RangeRequest(_) => "range-ask",
         Frame::RangeResponse { .. } => "range-answer",
+        Frame::Link(_) => "link",
         _ => "other",
     }
 }

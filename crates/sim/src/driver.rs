@@ -63,6 +63,7 @@ impl Runtime for HostRuntime<'_> {
     }
 
     fn merge(&mut self, op: u64, entries: &[(Key, Entry)], is_awaited: bool) {
+        self.world.count_arrivals(self.id, entries, /* is_repair */ false);
         self.world.merge(self.id, entries, |store| store::merge(store, op, entries, is_awaited));
     }
 
@@ -143,6 +144,7 @@ impl Runtime for HostRuntime<'_> {
     }
 
     fn update_status(&mut self, status: Status) {
+        self.world.check_no_false_down(self.id, &status);
         if let Some(member) = self.member() {
             member.status = Some(status);
         }
@@ -337,7 +339,9 @@ impl World {
     }
 
     pub(crate) fn load(&mut self, id: HostId, op: u64, input: &LoadInput) {
-        self.merge(id, &input.clone().into_entries(), |store| store::load(store, op, input));
+        let entries = input.clone().into_entries();
+        self.count_arrivals(id, &entries, /* is_repair */ true);
+        self.merge(id, &entries, |store| store::load(store, op, input));
     }
 
     /// Runs `write`, which merges `entries` into the store, and checks its effects.

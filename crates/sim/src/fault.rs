@@ -14,6 +14,7 @@ use crate::disk::SurvivingWrites;
 use crate::fleet::{FollowerFault, FollowerId};
 use crate::hints::HintFault;
 use crate::host::{HostId, ScheduledCrash};
+use crate::links::OneWayBreak;
 use crate::network::{ConnectionId, DatagramDirections};
 use crate::throttle::ThrottledLink;
 use crate::world::{SimEvent, World};
@@ -104,6 +105,17 @@ pub enum Fault {
         a: HostId,
         /// The other host.
         b: HostId,
+        /// The duration of the fault.
+        duration: Duration,
+    },
+    /// The link between two hosts fails in one direction.
+    BreakOneWay {
+        /// The host whose traffic is dropped.
+        from: HostId,
+        /// The host that does not receive it.
+        to: HostId,
+        /// Which traffic is dropped.
+        kind: OneWayBreak,
         /// The duration of the fault.
         duration: Duration,
     },
@@ -401,7 +413,13 @@ impl World {
 
     fn inject_network_fault(&mut self, fault: &Fault) {
         match fault {
-            Fault::Partition { duration, .. } | Fault::PartitionPair { duration, .. } => {
+            Fault::BreakOneWay { from, to, kind: OneWayBreak::Connections, duration } => {
+                self.net.firewalled_paths.insert((*from, *to));
+                self.schedule_fault_end(*duration, fault);
+            }
+            Fault::Partition { duration, .. }
+            | Fault::PartitionPair { duration, .. }
+            | Fault::BreakOneWay { duration, .. } => {
                 self.blocked_paths(fault).into_iter().for_each(|(from, to)| self.net.block(from, to));
                 self.schedule_fault_end(*duration, fault);
             }
@@ -463,6 +481,7 @@ impl World {
                 outgoing.into_iter().chain(incoming).collect()
             }
             Fault::PartitionPair { a, b, .. } => vec![(*a, *b), (*b, *a)],
+            Fault::BreakOneWay { from, to, .. } => vec![(*from, *to)],
             _ => Vec::new(),
         }
     }
@@ -475,7 +494,11 @@ impl World {
     pub(crate) fn end_fault(&mut self, fault: &Fault) {
         self.trace.log(self.now, || format!("fault ends: {fault}"));
         match fault {
-            Fault::Partition { .. } | Fault::PartitionPair { .. } => {
+            Fault::BreakOneWay { from, to, kind: OneWayBreak::Connections, .. } => {
+                self.net.firewalled_paths.remove(&(*from, *to));
+                self.resume_stalled_connections();
+            }
+            Fault::Partition { .. } | Fault::PartitionPair { .. } | Fault::BreakOneWay { .. } => {
                 self.blocked_paths(fault).into_iter().for_each(|(from, to)| self.net.unblock(from, to));
                 self.resume_stalled_connections();
             }

@@ -57,6 +57,7 @@ pub mod hints;
 mod host;
 mod ledger;
 mod lifecycle;
+pub mod links;
 mod network;
 pub mod plan;
 mod quorum;

@@ -7,7 +7,7 @@
 mod delivery;
 mod handshake;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use gossip::capabilities::Capabilities;
@@ -86,6 +86,8 @@ pub(crate) struct Network {
     pub(crate) config: NetworkConfig,
     /// The number of active faults that block each path.
     block_counts: BTreeMap<NetworkPath, u32>,
+    /// The paths on which a firewall drops the connections that the sender opens.
+    pub(crate) firewalled_paths: BTreeSet<NetworkPath>,
     /// The number of active faults that drop a host's datagrams, as `(outgoing, incoming)`.
     datagram_filters: BTreeMap<HostId, (u32, u32)>,
     /// The factor by which each path's delays are multiplied.
@@ -109,6 +111,7 @@ impl Network {
         Self {
             config,
             block_counts: BTreeMap::new(),
+            firewalled_paths: BTreeSet::new(),
             datagram_filters: BTreeMap::new(),
             slowdowns: BTreeMap::new(),
             throttles: BTreeMap::new(),
@@ -164,9 +167,9 @@ impl Network {
         self.block_counts.get(&(from, to)).is_some_and(|count| *count > 0)
     }
 
-    /// Returns whether either direction between two hosts is blocked. A connection needs both directions.
+    /// Returns whether a connection that `a` opens to `b` is blocked. It needs both directions.
     pub(crate) fn is_partitioned(&self, a: HostId, b: HostId) -> bool {
-        self.is_blocked(a, b) || self.is_blocked(b, a)
+        self.is_blocked(a, b) || self.is_blocked(b, a) || self.firewalled_paths.contains(&(a, b))
     }
 
     /// Starts or stops dropping a host's outgoing or incoming datagrams. Connections are not affected. Calls
@@ -210,6 +213,7 @@ impl Network {
     /// Datagram filters stay active, because the cluster must also converge without datagrams.
     pub(crate) fn clear_faults(&mut self) {
         self.block_counts.clear();
+        self.firewalled_paths.clear();
         self.slowdowns.clear();
         self.frame_size_limits.clear();
         (self.config.loss_permille, self.config.duplicate_permille) = (0, 0);

@@ -48,6 +48,8 @@ pub struct PlanOptions {
     pub use_zones: bool,
     /// Whether members send even a single hint, and have more outages, in which their hints are damaged and replayed.
     pub use_hints: bool,
+    /// Whether links break and are slow. See [`crate::links`].
+    pub use_links: bool,
     /// The number of followers.
     pub followers: u16,
     /// The safety rules of followers that are enabled.
@@ -63,6 +65,7 @@ impl Default for PlanOptions {
             use_types: false,
             use_zones: false,
             use_hints: false,
+            use_links: false,
             followers: 0,
             follower_rules: fleet::Rules::default(),
         }
@@ -120,6 +123,7 @@ impl Plan {
             disable_digest_reads: false,
             pads_values: false,
             uses_batches: false,
+            link_checks: None,
             fleet: FleetConfig::default(),
         };
         let hosts = random_hosts(host_count, &mut rng);
@@ -177,6 +181,9 @@ impl Plan {
         }
         if options.use_hints {
             crate::hints::add_hint_faults(&mut plan, &mut rng_source.derive("hints", [0, 0]));
+        }
+        if options.use_links {
+            crate::links::add_link_faults(&mut plan, &mut rng_source.derive("links", [0, 0]));
         }
         if options.followers > 0 {
             fleet::plan::add_fleet(&mut plan, options);

@@ -64,6 +64,7 @@ fn execute(plan: &Plan, world: &mut World) -> Option<Violation> {
     }
     world
         .run_for(plan.end)
+        .inspect(|()| world.check_delivery_by_rumor())
         .and_then(|()| world.run_until_quiescent())
         .and_then(|()| world.run_until_fleet_converges())
         .err()

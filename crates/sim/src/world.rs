@@ -28,6 +28,7 @@ use crate::fault::Fault;
 use crate::fleet::{Fleet, FleetConfig, FleetEvent};
 use crate::host::{Host, HostId, HostSettings, HostState};
 use crate::ledger::{Ledger, LedgerWrite};
+use crate::links::LinkChecks;
 use crate::network::{ConnectionId, Network, NetworkConfig, Side, SimConnection};
 use crate::quorum::PendingOp;
 use crate::seeds::SeedRequest;
@@ -56,6 +57,8 @@ pub struct SimConfig {
     pub pads_values: bool,
     /// Whether quorum writes are replicated as batches.
     pub uses_batches: bool,
+    /// The checks of a run that measures gossip, if this is one.
+    pub link_checks: Option<LinkChecks>,
     /// The followers, if there are any.
     pub fleet: FleetConfig,
 }
@@ -166,6 +169,7 @@ pub struct World {
     pub(crate) limits: WriteLimits,
     pub(crate) pads_values: bool,
     pub(crate) uses_batches: bool,
+    pub(crate) link_checks: Option<LinkChecks>,
     pub(crate) trace: Trace,
     pub(crate) stats: RunStats,
     pub(crate) violation: Option<Violation>,
@@ -214,6 +218,7 @@ impl World {
             disable_digest_reads: config.disable_digest_reads,
             pads_values: config.pads_values,
             uses_batches: config.uses_batches,
+            link_checks: config.link_checks.clone(),
             pending_write_tokens: BTreeMap::new(),
             last_write_id: 0,
             pending_ops: BTreeMap::new(),

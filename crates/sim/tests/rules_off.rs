@@ -24,11 +24,11 @@ const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::DigestKeyFromCluster, 0, "quiet"),
     (Rule::BehindNodeRejectsClients, 4, "knowing"),
     (Rule::JoinReplacesDownMember, 9, "roster"),
-    (Rule::CapOwnComponentUntilValidated, 52, "purged"),
+    (Rule::CapOwnComponentUntilValidated, 78, "purged"),
     (Rule::MarkBehindIfBelowWatermark, 1, "watermark"),
     (Rule::ContextDeleteMakesDot, 1, "knowing"),
     (Rule::ReplacementIsEviction, 9, "roster"),
-    (Rule::EntryKeepsLatestExpiry, 17, "vector"),
+    (Rule::EntryKeepsLatestExpiry, 32, "vector"),
     (Rule::TtlCountsFromHorizon, 29, "expired"),
     (Rule::TwoMemberHorizon, 25, "expired"),
 ];
@@ -36,7 +36,7 @@ const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
 /// Like `DETECTING_SEEDS`, but for runs in which clients use quorum options.
 const QUORUM_DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::AckWriteOnlyDurable, 0, "copies"),
-    (Rule::MergeBeforeReadQuorum, 13, "shown"),
+    (Rule::MergeBeforeReadQuorum, 18, "shown"),
     (Rule::ReadWaitsForContext, 17, "seen"),
 ];
 

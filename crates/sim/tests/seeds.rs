@@ -117,10 +117,19 @@ fn automatic_evictions_cause_no_violations() {
     }));
 }
 
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn broken_links_and_few_neighbours_cause_no_violations() {
+    let run = |seed| {
+        run_passing(&Plan::random(seed, PlanOptions { use_links: true, ..PlanOptions::default() }), "links")
+    };
+    assert_exemptions("links", (0..30).map(run));
+}
+
 /// Random plans have too few members to reach the default limit for broadcasts of the membership.
 fn run_with_sampling(seed: u64) -> RunStats {
     let mut plan = Plan::random(seed, PlanOptions::default());
-    plan.config.core.membership_broadcast_peers_max = 0;
+    plan.config.core.neighbours_max = 0;
     run_passing(&plan, "sampling")
 }
 

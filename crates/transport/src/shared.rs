@@ -191,7 +191,12 @@ impl Shared {
     /// Counts bad input and logs it, at most once a minute per IP address.
     pub(super) fn report_bad_input(&self, remote: SocketAddr, kind: BadInputKind, detail: impl Display) {
         self.counters.record_bad_input(kind);
-        if self.log_throttle.should_log(remote.ip(), Instant::now()) {
+        if !self.log_throttle.should_log(remote.ip(), Instant::now()) {
+            return;
+        }
+        if kind == BadInputKind::IdleTimeout {
+            tracing::warn!(%remote, "a connection has fallen silent, so its peer or the link has failed: {detail}");
+        } else {
             tracing::warn!(%remote, reason = ?kind, "bad input on the gossip port: {detail}");
         }
     }

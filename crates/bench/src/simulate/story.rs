@@ -27,7 +27,7 @@ fn format_story(screen: Screen, story: &Story) -> String {
     let round_ms = story.round_duration.as_millis();
     let intro = format!(
         "Four servers store the same files. A client writes a new file of {FILE_BYTES} bytes to server 1. There is no leader. In each \
-         round of {round_ms} ms, every server that is still spreading the file sends it to one randomly chosen peer."
+         round of {round_ms} ms, every server that is still spreading the file sends it to one more peer."
     );
     let mut text = screen.wrap(&intro, LINE_WIDTH) + "\n\n";
     text += &draw_diagram(screen, &[1], &[]);

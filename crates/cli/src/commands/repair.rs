@@ -97,7 +97,7 @@ async fn wait_for_completion(
         if last_activity.elapsed() >= INACTIVITY_TIMEOUT {
             return Err(CliError::Failed(format!(
                 "no session with {} started within {} s: the peer may be unreachable or busy with other \
-                 repairs; check the logs and `mangrove repairs`",
+                 repairs; `mangrove status` names a broken link, and `mangrove repairs` shows the sessions",
                 output::sanitize(&accepted_request.peer),
                 INACTIVITY_TIMEOUT.as_secs()
             )));

@@ -1,7 +1,8 @@
 //! Tells the store for which peers it must record hints. [`storage::Hints`] defines them.
 //!
 //! A peer is *away* from the first sign of its failure until it answers again. Each absence starts hints only once, so a
-//! member that never returns costs nothing after its hints have been discarded.
+//! member that never returns costs nothing after its hints have been discarded. Only its regular neighbours keep hints, because it
+//! catches up with them.
 
 use std::collections::BTreeSet;
 
@@ -19,17 +20,17 @@ pub(super) struct Absences {
 
 impl Absences {
     /// Starts with all peers away, because this node has not heard from any yet.
-    pub(super) fn new(node: &LocalNode, env: Env<'_>) -> Self {
+    pub(super) fn new(node: &LocalNode, peers: &Peers, env: Env<'_>) -> Self {
         env.store.hints().expire(env.now.wall_ms);
         let mut absences = Self::default();
         for peer in node.other_members() {
-            absences.record_absence(peer, node, env);
+            absences.record_absence(peer, node, peers, env);
         }
         absences
     }
 
-    pub(super) fn record_absence(&mut self, peer: NodeId, node: &LocalNode, env: Env<'_>) {
-        if node.are_self_and_peer_members(peer) && self.away.insert(peer) {
+    pub(super) fn record_absence(&mut self, peer: NodeId, node: &LocalNode, peers: &Peers, env: Env<'_>) {
+        if node.is_member() && peers.regular_neighbours(node).contains(&peer) && self.away.insert(peer) {
             env.store.hints().start_recording(peer, env.now.wall_ms);
         }
     }

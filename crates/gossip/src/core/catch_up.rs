@@ -108,7 +108,7 @@ impl CatchUp {
         })
     }
 
-    fn sources(&self) -> impl Iterator<Item = NodeId> {
+    pub(super) fn sources(&self) -> impl Iterator<Item = NodeId> {
         self.standings.iter().filter(|(_, standing)| standing.is_source()).map(|(peer, _)| *peer)
     }
 
@@ -290,7 +290,7 @@ impl CatchUp {
         self.notice_own_absence(node, peers);
         self.update_standings(peers, repair, now);
         self.reach_deadline =
-            self.reach_deadline.and_then(|deadline| self.next_reach_deadline(deadline, peers, now));
+            self.reach_deadline.and_then(|deadline| self.next_reach_deadline(deadline, node, peers, now));
         let lacks_data = self.reach_deadline.is_some() || self.sources().next().is_some();
         match self.since {
             None if lacks_data => {
@@ -378,12 +378,18 @@ impl CatchUp {
         });
     }
 
-    /// Returns the time until which this node goes on waiting for the peers that it has not reached.
-    fn next_reach_deadline(&self, deadline: Duration, peers: &Peers, now: Duration) -> Option<Duration> {
+    /// Returns the time until which this node goes on waiting for the neighbours that it has not reached.
+    fn next_reach_deadline(
+        &self,
+        deadline: Duration,
+        node: &LocalNode,
+        peers: &Peers,
+        now: Duration,
+    ) -> Option<Duration> {
         if now < deadline {
             return self.unreached_peers().next().map(|_| deadline);
         }
-        let is_connecting = self.unreached_peers().any(|peer| !is_down(peer, peers));
+        let is_connecting = self.unreached_peers().any(|peer| peers.is_neighbour(peer, node));
         (is_connecting && now < self.started_at + CONNECTION_WAIT_MAX).then(|| now + STARTUP_WAIT_TIMEOUT)
     }
 

@@ -66,6 +66,11 @@ impl Core {
         if !self.peers.is_current_incarnation(from, incarnation) {
             self.handle_peer_incarnation(from, incarnation, env);
         }
+        self.record_received_frame(from, &frame, env.now.mono);
+        self.handle_member_frame(from, frame, env);
+    }
+
+    fn handle_member_frame(&mut self, from: NodeId, frame: Frame, env: Env<'_>) {
         match frame {
             Frame::Membership(_)
             | Frame::MembershipVersions { .. }
@@ -74,6 +79,15 @@ impl Core {
             | Frame::Roster(_)
             | Frame::Zones(_)
             | Frame::History(_) => {}
+            Frame::Link(message) => self.handle_link_message(from, message, env.now.mono),
+            Frame::VerificationRequest(number) => {
+                self.verifications.send_ages(from, number, &mut self.node, env)
+            }
+            Frame::VerificationAges(ages) => {
+                if let Some(session) = self.repair.session_with(from) {
+                    self.verifications.handle_ages(*ages, session, &self.node);
+                }
+            }
             Frame::DownloadClaim(claim) => self.sessions(env).handle_download_claim(from, claim),
             Frame::CatchingUp(is_catching_up) => {
                 self.catch_up.handle_announcement(from, is_catching_up, &mut self.repair, env.now.mono);
@@ -90,6 +104,9 @@ impl Core {
             }
             Frame::EntryRequest(request) => {
                 self.rumors.handle_entry_request(from, request, &mut self.node, &mut self.repair, env)
+            }
+            Frame::RelayRequest(request) => {
+                rumors::handle_relay_request(request, &mut self.node, &mut self.repair, env)
             }
             Frame::RumorResponse { batch, duplicates } => self.rumors.handle_response(batch, &duplicates),
             // A *promise* is a vote for the eviction of a member.

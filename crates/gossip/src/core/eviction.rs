@@ -184,7 +184,7 @@ impl Evictions {
     /// last reconfiguration (a membership change or restart).
     ///
     /// An anti-entropy session runs only between nodes with equal memberships, so every member then knows all
-    /// others.
+    /// others. A publication under the current membership shows the same for a member that is no neighbour.
     ///
     /// A member also becomes established when the GC watermark (the time up to which every member has every
     /// write) passes the time at which it joined. See `established_cutoff_time`. Eviction cannot rely on that
@@ -193,6 +193,7 @@ impl Evictions {
         let (local_id, reconfigured_ms) = (node.meta.node, node.meta.stability.reconfigured_at.millis());
         let is_verified_in_sync = |id: &NodeId| {
             *id == local_id
+                || gc.has_current_publication(*id, node)
                 || node.meta.last_identical_ms.get(id).is_some_and(|in_sync_ms| *in_sync_ms > reconfigured_ms)
         };
         let needs_established_majority = node.config.rules.is_enabled(Rule::EvictionNeedsEstablishedMajority);

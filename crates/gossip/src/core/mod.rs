@@ -23,7 +23,7 @@
 //!
 //! | module | state machine | responsibility |
 //! |---|---|---|
-//! | `peers` | `Peers` | liveness, connections, addresses and membership gossip |
+//! | `peers` | `Peers` | liveness, links, neighbours, addresses and membership gossip |
 //! | `joining` | `Joins` | admitting nodes that request to join |
 //! | `eviction` | `Evictions` | removing a member that is down |
 //! | `auto_eviction` | `AutoEviction` | deciding when a member has been down for too long |
@@ -32,6 +32,7 @@
 //! | `gc` | `GarbageCollector` | publishing, the GC bounds, purging tombstones, and detecting restores |
 //! | `catch_up` | `CatchUp` | whether this member has returned and still lacks newer data |
 //! | `absences` | `Absences` | the peers for which the store records hints |
+//! | `verifications` | `Verifications` | how recent this node's copy of each member's data is |
 //! | `rumors` | `Rumors` | sending and receiving rumors |
 //! | `patches` | `PatchSender` | choosing the changes that rumors and quorum writes send in place of entries |
 //! | `quorum` | `QuorumCoordinator`, `BatchCoordinator`, `RangeRequests` | quorum reads and writes, and range queries |
@@ -47,6 +48,7 @@
 //! | `reconfiguration` | routing of changes in membership, liveness and connections |
 //! | `lifecycle` | routing of requests to join, evict and leave |
 //! | `sessions` | routing between [`crate::repair`] and the other machines |
+//! | `links` | routing between [`crate::links`] and the other machines |
 //! | `ingest` | filtering and merging the entries that peers send |
 //! | `zones` | exchanging zones, and choosing near peers |
 //! | `status` | the status snapshot and resource usage |
@@ -63,6 +65,7 @@ mod ingest;
 mod joining;
 mod leaving;
 mod lifecycle;
+mod links;
 mod local;
 mod patches;
 mod peers;
@@ -74,6 +77,7 @@ mod status;
 mod timers;
 mod type_support;
 mod unreplicated;
+mod verifications;
 mod zones;
 
 pub use event::{
@@ -116,11 +120,13 @@ use self::status::timer::StatusTimer;
 use self::timers::Timer;
 use self::type_support::TypeSupport;
 use self::unreplicated::UnreplicatedScan;
+use self::verifications::Verifications;
 use crate::bootstrap::WireVersions;
 use crate::clock::{ExpiryClockReading, Now, ReservationRequired, Skew};
 use crate::liveness::LivenessConfig;
 use crate::membership::{ContactRecord, IDS_MAX, MembershipVersion};
 use crate::meta::Meta;
+use crate::neighbours::NEIGHBOURS_MAX;
 use crate::repair::governor::GovernorConfig;
 use crate::repair::{RepairScheduler, SessionConfig};
 use crate::rules::Rules;
@@ -155,10 +161,13 @@ pub struct CoreConfig {
     /// both current and removed members. The default is high, because older releases cannot collect these
     /// records. After a collection, a node with an older release may never agree on the membership again.
     pub membership_gc_threshold: usize,
-    /// A node with at most this many peers connects to all of them, and sends them its whole membership after
-    /// each change. With more peers, it contacts only a few. Every recipient repeats a broadcast,
-    /// so the cost of starting N members together would otherwise grow with N⁴.
-    pub membership_broadcast_peers_max: usize,
+    /// The limit on this node's [neighbours](crate::neighbours). A node with at most this many peers also sends them its
+    /// whole membership after each change. Every recipient repeats a broadcast, so the cost of starting N members
+    /// together would otherwise grow with N⁴.
+    pub neighbours_max: usize,
+    /// The traffic that a node with more peers than that may spend on summary vectors and publications. Their size grows
+    /// with the cluster, so garbage collection gets slower instead of more expensive.
+    pub gc_bytes_per_second: u32,
     /// How long a member may be down before this node evicts it. `None` leaves that to an operator.
     pub evict_after: Option<Duration>,
     /// How long a member that has started is not ready while it catches up. See [`CatchUpStatus`].
@@ -183,7 +192,8 @@ impl Default for CoreConfig {
             gc_enabled: true,
             purge_grace: Duration::from_secs(600),
             membership_gc_threshold: IDS_MAX / 4 * 3,
-            membership_broadcast_peers_max: 16,
+            neighbours_max: NEIGHBOURS_MAX,
+            gc_bytes_per_second: 2_500,
             evict_after: None,
             catch_up_wait: Duration::from_secs(300),
             deletes_store_after_removal: false,
@@ -259,6 +269,7 @@ pub struct Core {
     repair: RepairScheduler,
     catch_up: CatchUp,
     absences: Absences,
+    verifications: Verifications,
     type_support: TypeSupport,
     expiry_support: ExpirySupport,
     /// The first timestamp of this incarnation.
@@ -296,8 +307,8 @@ impl Core {
             node.timers.set(Timer::StartupWait, env.now.mono + STARTUP_WAIT_TIMEOUT);
         }
         node.timers.set(Timer::RetryDownMembers, env.now.mono + DOWN_MEMBER_RETRY_INTERVAL);
+        let peers = Peers::new(&contact, rng_seed, &node);
         let mut core = Self {
-            peers: Peers::new(&contact, rng_seed, &node),
             joins: Joins::default(),
             evictions: Evictions::default(),
             auto_eviction: AutoEviction::new(env.now.mono),
@@ -306,7 +317,8 @@ impl Core {
             gc: GarbageCollector::new(&node.meta.membership, env.now.mono),
             repair,
             catch_up: CatchUp::new(should_wait_for_peer, &node, env.now.mono),
-            absences: Absences::new(&node, env),
+            absences: Absences::new(&node, &peers, env),
+            verifications: Verifications::default(),
             type_support: TypeSupport::default(),
             expiry_support: ExpirySupport::default(),
             started_at: contact.stamp,
@@ -317,6 +329,7 @@ impl Core {
             status_timer: StatusTimer::new(env.now.mono),
             display_names: OnceLock::new(),
             last_polled_seq: env.store.last_assigned_seq(),
+            peers,
             node,
         };
         core.init(contact.stamp, env);
@@ -345,10 +358,13 @@ impl Core {
             Event::Wake => {}
             Event::Heartbeat { bytes } => self.peers.handle_heartbeat(&bytes, env),
             Event::Frame { from, incarnation, frame } => self.handle_frame(from, incarnation, frame, env),
-            Event::PartialFrame { peer, bytes } => self.sessions(env).handle_partial_frame(peer, bytes),
+            Event::PartialFrame { peer, bytes } => self.handle_partial_frame(peer, bytes, env),
             Event::Connected { peer, incarnation, address, capabilities } => {
                 self.expiry_support.handle_connected(peer, capabilities, &mut self.node);
                 let is_outbound = address.is_none();
+                if is_outbound {
+                    self.peers.handle_outbound_connection(peer, capabilities, &mut self.node, env.now.mono);
+                }
                 self.handle_connected(peer, incarnation, address, env);
                 self.exchange_zones(peer, incarnation, is_outbound, capabilities, env);
                 self.peers.record_capabilities(peer, incarnation, capabilities);
@@ -404,7 +420,7 @@ impl Core {
         }
         // Polling the timers would delay a client that is waiting for a read. Skipping the poll is safe,
         // because the driver sends `Event::Wake` when a timer is due.
-        if can_skip_poll { self.node.take_actions() } else { self.poll(env) }
+        if can_skip_poll { self.take_actions(env.now.mono) } else { self.poll(env) }
     }
 
     /// Returns the current persistent state of this member.

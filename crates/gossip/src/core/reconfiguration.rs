@@ -114,6 +114,7 @@ impl Core {
                 self.gc.resend_all_publications(peer);
                 self.catch_up.remove_peer(peer);
                 self.absences.forget(peer, env);
+                self.verifications.remove(peer);
                 self.peers.remove_peer(peer, &mut self.node, &mut self.repair, env);
             }
         }
@@ -151,6 +152,7 @@ impl Core {
             self.handle_optional_membership_change(change, env);
             self.peers.retry_down_members(&mut self.node, env);
             self.absences.poll(&self.peers, env);
+            self.poll_links(env.now.mono);
         }
     }
 
@@ -167,7 +169,7 @@ impl Core {
             self.auto_eviction.restart_downtime(peer);
             match state {
                 LivenessState::Alive => self.absences.record_return(peer, env),
-                _ => self.absences.record_absence(peer, &self.node, env),
+                _ => self.absences.record_absence(peer, &self.node, &self.peers, env),
             }
             let Some(peer_down) =
                 self.peers.handle_liveness_change(peer, state, &mut self.node, &mut self.repair, env)
@@ -211,10 +213,15 @@ impl Core {
     }
 
     pub(super) fn handle_disconnected(&mut self, peer: NodeId, is_outbound: bool, env: Env<'_>) {
-        self.peers.record_disconnect(peer, is_outbound, env);
-        self.absences.record_absence(peer, &self.node, env);
+        let is_released = self.peers.links.is_released(peer, env.now.mono);
+        self.peers.record_disconnect(peer, is_outbound, is_released, env);
         self.gc.resend_all_publications(peer);
-        self.repair.reset_session_interval(env.now.mono, &mut self.node.rng);
+        if is_released {
+            self.catch_up.remove_peer(peer);
+        } else {
+            self.absences.record_absence(peer, &self.node, &self.peers, env);
+            self.repair.reset_session_interval(env.now.mono, &mut self.node.rng);
+        }
         self.sessions(env).end_session_with_peer(peer);
     }
 

@@ -7,18 +7,18 @@
 use std::time::Duration;
 
 use model::{Entry, Key, NodeId, Patch};
-use rand::seq::SliceRandom;
 use storage::Store;
 
 use super::local::LocalNode;
 use super::patches::PatchSender;
 use super::peers::Peers;
-use super::zones::{is_doubtful, retain_one_per_zone};
+use super::zones::choose_gateways;
 use super::{Env, PendingOp, ingest};
+use crate::neighbours::successor;
 use crate::repair::RepairScheduler;
 use crate::rules::Rule;
 use crate::rumor::{KEYS_PER_RUMOR_MAX, Routes, RumorPush, RumorSpreader};
-use crate::wire::{EntryRequest, Frame, Rumor};
+use crate::wire::{EntryRequest, Frame, RelayRequest, Rumor};
 
 /// The largest entry that is sent in a rumor. Larger entries are left to anti-entropy, which can send them in
 /// chunks.
@@ -85,6 +85,17 @@ impl Rumors {
         self.spreader.enqueue(now, key, informed_members);
     }
 
+    /// Queues a key whose entry a quorum request has sent to `recipients`, and may have failed to deliver to `unreached`.
+    pub(super) fn enqueue_sent(
+        &mut self,
+        now: Duration,
+        key: Key,
+        recipients: &[NodeId],
+        unreached: &[NodeId],
+    ) {
+        self.spreader.enqueue_sent(now, key, recipients.iter().copied(), unreached);
+    }
+
     pub(super) fn handle_response(&mut self, batch: u64, duplicates: &[u32]) {
         self.spreader.handle_response(batch, duplicates);
     }
@@ -111,19 +122,23 @@ impl Rumors {
         if self.next_deadline(node).is_none_or(|deadline| deadline > env.now.mono) {
             return;
         }
-        let (mut local, mut gateways) = (peers.live_peers(node), Vec::new());
-        if node.zones.own().is_some() {
-            let others: Vec<NodeId>;
-            (gateways, others) = local.iter().partition(|peer| node.zones.of_distant(**peer).is_some());
-            local = others.into();
-            gateways.shuffle(&mut node.rng);
-            gateways.sort_by_cached_key(|peer| is_doubtful(*peer, node, peers, repair));
-            retain_one_per_zone(&mut gateways, 0, &node.zones);
-        }
-        let round_trip = &|peer| peers.liveness().round_trip(peer);
-        let routes = Routes { local: &local, gateways: &gateways, zones: &node.zones, round_trip };
+        let now = env.now.mono;
+        let neighbours = peers.neighbours(node);
+        let (distant, local): (Vec<NodeId>, Vec<NodeId>) =
+            neighbours.iter().partition(|peer| node.zones.of_distant(**peer).is_some());
+        let working = local.iter().copied().filter(|peer| !peers.link_state(*peer, now).is_failing());
+        let routes = Routes {
+            local: &local,
+            successor: successor(node.meta.node, working),
+            unreached: &peers.unreached(&neighbours, now),
+            gateways: &choose_gateways(distant, node, peers, repair, now),
+            zones: &node.zones,
+            round_trip: &|peer| peers.liveness().round_trip(peer),
+        };
         let (mut keys, mut payloads) = (Vec::new(), Vec::new());
-        for push in self.spreader.poll_routed_round(env.now.mono, routes, &mut node.rng) {
+        let pushes = self.spreader.poll_routed_round(env.now.mono, routes, &mut node.rng);
+        let relay_requests = build_relay_requests(&pushes, &local, peers, now);
+        for push in pushes {
             // In a small cluster all peers get the same keys, so the entries are read only once.
             if push.keys != keys {
                 keys.clone_from(&push.keys);
@@ -134,6 +149,9 @@ impl Rumors {
                 self.patches.patch_for(to, key, entry, peers, env.store).filter(|_| !self.is_last_round)
             };
             send_rumor(push, &payloads, make_patch, env.store, node, repair);
+        }
+        for (relay, request) in relay_requests {
+            node.send(relay, Frame::RelayRequest(request));
         }
     }
 
@@ -154,22 +172,8 @@ impl Rumors {
         keys.retain(|key| {
             self.patches.should_send_whole(from, key, batch, self.spreader.last_batch_number())
         });
-        let mut bytes = 0;
-        let read = |key: &Key| {
-            if bytes > ENTRY_BYTES_MAX {
-                return RumorPayload::TooLarge { is_edited: false };
-            }
-            let payload = RumorPayload::read(key, env.store);
-            bytes += match &payload {
-                RumorPayload::Entry(entry) => entry.estimated_size(),
-                RumorPayload::TooLarge { .. } => ENTRY_BYTES_MAX,
-                RumorPayload::Missing => 0,
-            };
-            payload
-        };
-        let payloads: Vec<_> = keys.iter().map(read).collect();
         let push = RumorPush { to: from, batch, wants_response: false, informed, keys };
-        send_rumor(push, &payloads, |_, _| None, env.store, node, repair);
+        send_requested_rumor(push, node, repair, env.store);
     }
 
     /// Pushes the pending rumors before shutdown. The last writes would otherwise stay only on this disk
@@ -209,6 +213,64 @@ impl Rumors {
             node.send(from, Frame::RumorResponse { batch, duplicates });
         }
     }
+}
+
+/// Returns the requests with which members of other zones take over the pushes to `local` peers that this node cannot
+/// reach. They would not do so unasked, because a rumor enters a zone only once. A local recipient needs no request.
+fn build_relay_requests(
+    pushes: &[RumorPush],
+    local: &[NodeId],
+    peers: &Peers,
+    now: Duration,
+) -> Vec<(NodeId, RelayRequest)> {
+    if local.iter().any(|peer| !peers.link_state(*peer, now).is_failing()) {
+        return Vec::new();
+    }
+    let build_request = |push: &RumorPush| {
+        let relay = push.informed.iter().find(|member| peers.link_state(**member, now).delivers())?;
+        Some((
+            *relay,
+            RelayRequest { to: push.to, already_sent_to: push.informed.clone(), keys: push.keys.clone() },
+        ))
+    };
+    pushes.iter().filter(|push| local.contains(&push.to)).filter_map(build_request).collect()
+}
+
+pub(super) fn handle_relay_request(
+    request: RelayRequest,
+    node: &mut LocalNode,
+    repair: &mut RepairScheduler,
+    env: Env<'_>,
+) {
+    let RelayRequest { to, already_sent_to: informed, mut keys } = request;
+    if can_exchange_rumors(node) && to != node.meta.node && node.meta.membership.contains(to) {
+        keys.truncate(KEYS_PER_RUMOR_MAX);
+        send_requested_rumor(
+            RumorPush { to, batch: 0, wants_response: false, informed, keys },
+            node,
+            repair,
+            env.store,
+        );
+    }
+}
+
+/// Sends whole entries at a peer's request. A session carries those that exceed the limit for one request.
+fn send_requested_rumor(push: RumorPush, node: &mut LocalNode, repair: &mut RepairScheduler, store: &Store) {
+    let mut bytes = 0;
+    let read = |key: &Key| {
+        if bytes > ENTRY_BYTES_MAX {
+            return RumorPayload::TooLarge { is_edited: false };
+        }
+        let payload = RumorPayload::read(key, store);
+        bytes += match &payload {
+            RumorPayload::Entry(entry) => entry.estimated_size(),
+            RumorPayload::TooLarge { .. } => ENTRY_BYTES_MAX,
+            RumorPayload::Missing => 0,
+        };
+        payload
+    };
+    let payloads: Vec<_> = push.keys.iter().map(read).collect();
+    send_rumor(push, &payloads, |_, _| None, store, node, repair);
 }
 
 /// Rebuilds the entries of a rumor's patches, and asks for those that it cannot rebuild.

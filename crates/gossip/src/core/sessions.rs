@@ -1,5 +1,6 @@
 //! Routes between [`crate::repair`] and the core's other state machines.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use merkle::RangeDigest;
@@ -14,7 +15,7 @@ use crate::liveness::Liveness;
 use crate::membership::{Membership, MembershipVersion};
 use crate::meta::Meta;
 use crate::repair::session::{
-    LoadInput, RepairStep, Session, SessionFrame, SessionId, SessionOutcome, StabilityInfo,
+    LoadInput, OpenRequest, RepairStep, Session, SessionFrame, SessionId, SessionOutcome, StabilityInfo,
 };
 use crate::repair::{DownloadClaim, RepairScheduler, SessionHost, SessionRunner};
 use crate::rules::Rules;
@@ -30,6 +31,16 @@ impl Core {
 
     pub(super) fn can_start_sessions(&self) -> bool {
         self.node.is_active_member() && self.gc.has_store_applied_gc_bounds(&self.node)
+    }
+
+    /// Returns whether sessions with its neighbours do not suffice for this node. A node may need a session with every
+    /// member to recover lost data. Older releases pass on no verifications, and only a handshake shows their upgrade.
+    pub(super) fn needs_sessions_with_all_peers(&self) -> bool {
+        let is_behind = |peer: &NodeId| self.peers.reported_behind(*peer) == Some(true);
+        self.node.meta.stability.lost_own_writes
+            || (!self.node.meta.caught_up && self.peers.neighbours(&self.node).iter().all(is_behind))
+            || !self.node.meta.has_current_expiry_rules
+            || self.peers.has_older_neighbour(&self.node)
     }
 
     /// Returns whether any session is searching for differences or exchanging data.
@@ -95,6 +106,19 @@ impl SessionHost for CoreHost<'_> {
         self.core.peers.live_peers(&self.core.node)
     }
 
+    fn periodic_peers(&self) -> BTreeSet<NodeId> {
+        let Core { node, peers, catch_up, .. } = &*self.core;
+        let candidates = match self.core.needs_sessions_with_all_peers() {
+            true => peers.live_peers(node),
+            false => peers.neighbours(node),
+        };
+        let candidates: BTreeSet<NodeId> = candidates.iter().copied().chain(catch_up.sources()).collect();
+        // An open request that gets no answer holds up the sessions with all other peers.
+        let is_working = |peer: &NodeId| !peers.link_state(*peer, self.env.now.mono).is_failing();
+        let working: BTreeSet<NodeId> = candidates.iter().copied().filter(is_working).collect();
+        if working.is_empty() { candidates } else { working }
+    }
+
     fn uses_sampling(&self) -> bool {
         self.core.peers.uses_sampling(&self.core.node)
     }
@@ -114,6 +138,9 @@ impl SessionHost for CoreHost<'_> {
     fn send_frame(&mut self, peer: NodeId, id: SessionId, frame: SessionFrame, required_seq: Seq) {
         if matches!(frame, SessionFrame::Open(_) | SessionFrame::Opened(_)) {
             self.core.catch_up.announce_to(peer, &mut self.core.node);
+        }
+        if matches!(frame, SessionFrame::Open(_)) && self.core.peers.skips_some_peers(&self.core.node) {
+            self.core.node.send(peer, Frame::VerificationRequest(id.number));
         }
         self.core.node.send_when_durable(peer, Frame::Session { id, body: frame }, required_seq);
     }
@@ -147,8 +174,14 @@ impl SessionHost for CoreHost<'_> {
         self.core.node.emit(Action::AwaitDurable { op, seq });
     }
 
-    fn build_stability_info(&mut self, peer: NodeId) -> StabilityInfo {
-        self.core.gc.build_stability_info(peer, &mut self.core.node, &self.core.peers)
+    fn build_stability_info(&mut self, peer: NodeId, request: Option<&OpenRequest>) -> StabilityInfo {
+        self.core.gc.build_stability_info(
+            peer,
+            request,
+            &mut self.core.node,
+            &self.core.peers,
+            self.env.now.mono,
+        )
     }
 
     fn resend_all_publications(&mut self, peer: NodeId) {
@@ -178,6 +211,7 @@ impl SessionHost for CoreHost<'_> {
     fn prepare_session(&mut self, peer: NodeId) {
         self.core.peers.ensure_membership_sent(peer, &mut self.core.node);
         self.core.type_support.ask(peer, &mut self.core.node);
+        self.core.announce_new_zones(peer);
     }
 
     fn finish_startup_wait(&mut self) {
@@ -219,12 +253,15 @@ impl SessionHost for CoreHost<'_> {
     }
 
     fn record_root(&mut self, peer: NodeId, is_behind: bool, root: RangeDigest) {
-        self.core.peers.record_root(peer, is_behind, root, &mut self.core.node);
+        self.core.peers.record_root(peer, is_behind, root, &mut self.core.node, self.env.now.mono);
     }
 
     fn record_session_end(&mut self, session: &Session, outcome: &SessionOutcome) {
         self.core.catch_up.handle_session_end(session, outcome, &mut self.core.repair, self.env.now.mono);
-        if matches!(outcome, SessionOutcome::Identical) {
+        let is_verified = matches!(outcome, SessionOutcome::Identical);
+        self.core.verifications.handle_session_end(session, is_verified, &self.core.node);
+        if is_verified {
+            self.core.peers.clear_outdated_reports(|peer| Some(self.core.verifications.get(peer)?.at.mono));
             self.core.absences.forget(session.peer(), self.env);
         }
         self.core.node.status_dirty = true;

@@ -20,7 +20,7 @@ pub(super) enum Timer {
     StartupWait,
     /// The failure detector probes or suspects a peer.
     Liveness,
-    /// This node tries again to reach members that are down.
+    /// This node tries again to reach members that are down, and checks its links.
     RetryDownMembers,
     /// Batched membership updates are merged and forwarded.
     MembershipUpdates,
@@ -184,7 +184,7 @@ impl Core {
                 (timer.deadline_and_handler().poll)(self, env);
             }
         }
-        self.node.take_actions()
+        self.take_actions(env.now.mono)
     }
 
     fn poll_auto_eviction(&mut self, env: Env<'_>) {
@@ -240,8 +240,9 @@ impl Core {
 
     fn poll_status(&mut self, env: Env<'_>) {
         if self.status_timer.poll(env.now.mono, self.catch_up.is_waiting(), &mut self.node, &self.peers) {
-            let convergence = self.gc.build_convergence_report(&mut self.node, &self.repair, env);
-            let status = Box::new(self.build_status(convergence, env.now.mono));
+            let convergence =
+                self.gc.build_convergence_report(&mut self.node, &self.repair, &self.verifications, env);
+            let status = Box::new(self.build_status(convergence, env.now));
             self.node.emit(Action::UpdateStatus(status));
         }
     }

@@ -25,7 +25,7 @@ use crate::liveness;
 pub(super) struct IdleState {
     /// The time at which the last packet from each member arrived.
     last_seen: BTreeMap<NodeId, Duration>,
-    /// The members that have sent no packet since a connection with them closed.
+    /// The members that have neither sent a packet nor connected since a connection with them closed.
     disconnected: BTreeSet<NodeId>,
     /// The target and number of the last probe, until it is acknowledged.
     pending_probe: Option<(NodeId, u8)>,
@@ -39,6 +39,10 @@ impl IdleState {
         if self.pending_probe.is_some_and(|(probed, _)| probed == node) {
             self.pending_probe = None;
         }
+    }
+
+    pub(super) fn record_connected(&mut self, node: NodeId) {
+        self.disconnected.remove(&node);
     }
 
     pub(super) fn clear_timers(&mut self) {
@@ -88,7 +92,7 @@ impl Liveness {
         self.resume_timers(now);
     }
 
-    /// Returns whether no packet from `node` has arrived since a connection with it last closed.
+    /// Returns whether `node` has shown no sign of life since a connection with it last closed.
     pub fn is_silent_since_disconnect(&self, node: NodeId) -> bool {
         self.idle.disconnected.contains(&node)
     }
@@ -168,7 +172,9 @@ impl Liveness {
             LivenessTimer::Foca(Timer::ProbeRandomMember(_)) => {
                 self.probe_needed_at().is_some_and(|needed_at| now.mono < needed_at)
             }
-            LivenessTimer::Foca(_) => false,
+            LivenessTimer::Foca(_) | LivenessTimer::DownReport(_) | LivenessTimer::SuspicionNotice(..) => {
+                false
+            }
         }
     }
 

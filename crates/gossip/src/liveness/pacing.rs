@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::{Identity, Message, Timer};
 
-/// The largest factor by which the probe period and the probe timeout are lengthened.
+/// The largest factor by which the probe period, the probe timeout and a suspicion are lengthened.
 const SLOWDOWN_MAX: u32 = 4;
 /// Probing speeds up once this many probes in a row get no response at all, because the node may be cut off.
 const UNANSWERED_PROBES_MAX: u32 = 3;
@@ -51,6 +51,10 @@ impl ProbePacing {
         } else if elapsed < timeout * (self.slowdown - 1) {
             self.slowdown -= 1;
         }
+    }
+
+    pub(super) fn slowdown(&self) -> u32 {
+        self.slowdown
     }
 
     /// Returns the delay to use for `timer`, whose delay at full speed is `delay`.

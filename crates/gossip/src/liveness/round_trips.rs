@@ -96,16 +96,17 @@ impl RoundTrips {
         self.recent_estimates.truncate(RECENT_ESTIMATES_MAX);
     }
 
-    /// Returns the shortest delay that the distance allows for `timer`.
+    pub(super) fn suspicion_timeout_min(&self, peer: NodeId) -> Duration {
+        self.estimate(peer) * SUSPICION_ROUND_TRIPS
+    }
+
+    /// Returns the shortest delay that the distance allows for a timer of a probe.
     pub(super) fn delay_min(&self, timer: &Timer<Identity>) -> Duration {
         match timer {
             Timer::SendIndirectProbe { probed_id, .. } => self.estimate(probed_id.node) * 3 / 2,
             // The indirect probes take two more round trips.
             Timer::ProbeRandomMember(_) => {
                 self.pending.back().map_or(Duration::ZERO, |(to, ..)| self.estimate(*to) * 4)
-            }
-            Timer::ChangeSuspectToDown { member_id, .. } => {
-                self.estimate(member_id.node) * SUSPICION_ROUND_TRIPS
             }
             _ => Duration::ZERO,
         }

@@ -1,5 +1,6 @@
 //! The interface through which sessions reach the member on which they run.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use merkle::RangeDigest;
@@ -9,7 +10,7 @@ use storage::{GcBounds, Seq};
 
 use super::scheduler::{DownloadClaim, RepairScheduler};
 use super::session::{
-    LoadInput, RepairStep, Session, SessionFrame, SessionId, SessionOutcome, StabilityInfo,
+    LoadInput, OpenRequest, RepairStep, Session, SessionFrame, SessionId, SessionOutcome, StabilityInfo,
 };
 use crate::capabilities::Capabilities;
 use crate::liveness::Liveness;
@@ -56,6 +57,8 @@ pub trait SessionHost {
     fn liveness(&self) -> &Liveness;
     /// Returns the peers that are not down, in ascending order.
     fn live_peers(&self) -> Arc<[NodeId]>;
+    /// Returns the live peers with which this node opens its periodic sessions.
+    fn periodic_peers(&self) -> BTreeSet<NodeId>;
     /// Returns whether this node has too many peers to message all of them after each change.
     fn uses_sampling(&self) -> bool;
     fn capabilities(&self, peer: NodeId) -> Capabilities;
@@ -86,8 +89,8 @@ pub trait SessionHost {
 
     // Garbage collection, whose inputs sessions carry.
 
-    /// Builds the information for an open request or its response, and counts its publications as sent.
-    fn build_stability_info(&mut self, peer: NodeId) -> StabilityInfo;
+    /// Builds the information for an open request, or for the response to `request`. Counts its publications as sent.
+    fn build_stability_info(&mut self, peer: NodeId, request: Option<&OpenRequest>) -> StabilityInfo;
     /// Makes the next session with `peer` carry all publications again.
     fn resend_all_publications(&mut self, peer: NodeId);
     /// Applies the information of a peer with the same membership. Returns its summary vector, if that is valid.

@@ -137,8 +137,12 @@ impl ConvergenceReport {
     ) -> Self {
         let known_time = |time_ms: u64| (time_ms > 0).then_some(time_ms);
         if states.len() > PAIRWISE_MEMBERS_MAX {
-            let complete_until_ms =
-                states.iter().map(|(member, state)| (*member, known_time(state.complete_until_ms))).collect();
+            // `None` is less than any time.
+            let all_matched_at_ms =
+                states.iter().map(|(member, _)| root_matched_at_ms(*member)).min().flatten();
+            let complete_until_ms = (states.iter())
+                .map(|(member, state)| (*member, known_time(state.complete_until_ms).max(all_matched_at_ms)))
+                .collect();
             return Self { pairs: Vec::new(), complete_until_ms };
         }
         // Both members record the sync, but one of their rows may be outdated, so take the later time.

@@ -183,6 +183,11 @@ impl PublicationTable {
         updates.map(|(member, record)| (member, &record.publication))
     }
 
+    /// Returns whether [`Self::updates_for_peer`] would select any publication.
+    pub fn has_updates_for_peer(&self, sent_seq: u64, peer: NodeId) -> bool {
+        self.updates_since(sent_seq, peer).next().is_some()
+    }
+
     /// Selects up to `limit` publications to send to `peer`. The publications up to the sequence number
     /// `sent_seq` were sent to the peer earlier. The returned flag is true if the selection includes all
     /// unsent publications.

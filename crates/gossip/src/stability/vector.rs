@@ -163,6 +163,11 @@ impl SummaryVector {
         self.0.iter().map(|(_, time)| *time).min().unwrap_or_default()
     }
 
+    /// Returns a number that changes whenever a component rises.
+    pub fn checksum(&self) -> u64 {
+        self.0.iter().fold(0, |sum, (_, time)| sum.wrapping_add(time.as_u64()))
+    }
+
     /// Returns the components, sorted by member.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, Hlc)> {
         self.0.iter().copied()

@@ -64,6 +64,7 @@ pub struct Traffic {
     pub bytes: u64,
     pub session_frames: u64,
     pub session_bytes: u64,
+    pub link_frames: u64,
     pub heartbeats: u64,
     pub heartbeat_bytes: u64,
 }
@@ -349,6 +350,7 @@ impl TestCluster {
             }
             self.traffic.frames += 1;
             self.traffic.bytes += bytes.len() as u64;
+            self.traffic.link_frames += u64::from(matches!(frame, Frame::Link(_)));
             if matches!(frame, Frame::Session { .. }) {
                 self.traffic.session_frames += 1;
                 self.traffic.session_bytes += bytes.len() as u64;

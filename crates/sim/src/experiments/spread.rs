@@ -5,7 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use gossip::rumor::{RumorPush, RumorSpreader};
+use gossip::neighbours::{NEIGHBOURS_MAX, choose_neighbours, successor};
+use gossip::rumor::{Routes, RumorPush, RumorSpreader};
+use gossip::zones::Zones;
 use model::{Key, NodeId};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -79,6 +81,8 @@ struct SpreadSim<'a> {
     event_queue: EventQueue<SimEvent>,
     spreaders: Vec<RumorSpreader>,
     live_nodes: Vec<NodeId>,
+    /// For each node, its neighbours.
+    neighbours: Vec<Vec<NodeId>>,
     /// For each node, the writes that have reached it, by `write_number`.
     arrivals: Vec<BTreeMap<u16, Arrival>>,
     /// For each node, the number of rumors and responses that it has sent.
@@ -104,6 +108,7 @@ pub fn measure_spread(config: &SpreadConfig) -> SpreadReport {
         spreaders: live_nodes.iter().map(|id| RumorSpreader::new(*id, config.fanout)).collect(),
         arrivals: vec![BTreeMap::new(); config.nodes],
         messages_sent: vec![0; config.nodes],
+        neighbours: live_nodes.iter().map(|id| neighbours_of(*id, &live_nodes)).collect(),
         live_nodes,
         writes: BTreeMap::new(),
         net: Network::with_rng_per_sender(network, rng_source),
@@ -121,6 +126,11 @@ pub fn measure_spread(config: &SpreadConfig) -> SpreadReport {
         sim.dispatch(event);
     }
     sim.build_report()
+}
+
+fn neighbours_of(node: NodeId, nodes: &[NodeId]) -> Vec<NodeId> {
+    let peers: Vec<NodeId> = nodes.iter().copied().filter(|peer| *peer != node).collect();
+    choose_neighbours(node, &peers, &Zones::default(), NEIGHBOURS_MAX)
 }
 
 impl SpreadSim<'_> {
@@ -166,7 +176,18 @@ impl SpreadSim<'_> {
         if spreader.next_deadline().is_none_or(|at| at > self.now) {
             return;
         }
-        let pushes = spreader.poll_round(self.now, &self.live_nodes, &mut self.rng);
+        let (Some(id), Some(neighbours)) = (self.live_nodes.get(node), self.neighbours.get(node)) else {
+            return;
+        };
+        let routes = Routes {
+            local: neighbours,
+            successor: successor(*id, neighbours.iter().copied()),
+            unreached: &[],
+            gateways: &[],
+            zones: &Zones::default(),
+            round_trip: &|_| Duration::ZERO,
+        };
+        let pushes = spreader.poll_routed_round(self.now, routes, &mut self.rng);
         for push in pushes {
             let to = push.to.0.saturating_sub(1) as usize;
             self.writes_sent += push.keys.len() as u64;

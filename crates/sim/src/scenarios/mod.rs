@@ -16,6 +16,7 @@
 //! | `membership` | joining, replacing members and failure detection |
 //! | [`followers`] | the rules of followers |
 //! | `catching_up` | tests of what a member that returns reports, and of how it gets its data |
+//! | `links` | tests of broken links, and of the neighbours of a large cluster |
 //! | `limitations` | tests that demonstrate known limitations |
 //! | `regressions` | tests that must reach a rare situation |
 //! | `stalls` | tests of slow or stalled links, hung disks and idle clusters |
@@ -31,6 +32,8 @@ mod hints;
 mod leaving;
 #[cfg(test)]
 mod limitations;
+#[cfg(test)]
+mod links;
 mod membership;
 mod quorum;
 #[cfg(test)]

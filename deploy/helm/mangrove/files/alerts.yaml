@@ -70,6 +70,16 @@ groups:
           description: Heartbeats arrive over TCP instead, and data is still replicated. Failed members take longer to detect.
           runbook: docs/operate/runbook.md#mangrovenodatagrams
 
+      - alert: MangroveLinkBroken
+        expr: mangrove_link_broken == 1
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "The link from {{ $labels.instance }} to {{ $labels.member }} is broken."
+          description: Both members are alive, and others pass their writes on. Requests that need both of them fail.
+          runbook: docs/operate/runbook.md#mangrovelinkbroken
+
       - alert: MangroveForeignSeed
         expr: mangrove_warning{type="foreign-seed"} == 1
         for: 5m

@@ -17,6 +17,7 @@ use super::GarbageCollector;
 use crate::clock::{Now, SKEW_MS_MAX};
 use crate::core::Env;
 use crate::core::local::LocalNode;
+use crate::core::verifications::Verifications;
 use crate::membership::Membership;
 use crate::repair::RepairScheduler;
 use crate::repair::session::Session;
@@ -102,6 +103,7 @@ impl GarbageCollector {
         &mut self,
         node: &mut LocalNode,
         repair: &RepairScheduler,
+        verifications: &Verifications,
         env: Env<'_>,
     ) -> ConvergenceReport {
         self.correct_for_clock_set_back(node, env);
@@ -151,8 +153,16 @@ impl GarbageCollector {
         // An idle member publishes rarely, so its published times become stale. This node can supply newer
         // times: if two peers both have this node's current Merkle root, they are also in sync with each
         // other.
-        let verified_at_ms_if_same_root =
-            |peer| node.meta.last_identical_ms.get(&peer).copied().filter(|_| repair.is_identical(peer));
+        let root = env.store.root();
+        let verified_at_ms_if_same_root = |member| {
+            let direct_ms =
+                node.meta.last_identical_ms.get(&member).copied().filter(|_| repair.is_identical(member));
+            let first_seen_ms = self.sync_evidence.incarnation_first_seen_ms.get(&member).copied();
+            let relayed = verifications.get(member).filter(|verification| verification.root == Some(root));
+            let relayed_ms = relayed.map(|verification| verification.at.wall_ms_seen_from(env.now));
+            let own_ms = (member == local_id).then_some(env.now.wall_ms);
+            direct_ms.max(relayed_ms.filter(|at_ms| Some(*at_ms) >= first_seen_ms)).max(own_ms)
+        };
         let report = ConvergenceReport::from_states(&states, verified_at_ms_if_same_root);
         node.meta.converged_ms = node.meta.converged_ms.max(report.converged_ms().unwrap_or(0));
         report

@@ -72,6 +72,11 @@ pub(super) struct GarbageCollector {
     publications: PublicationTable,
     /// For each peer, the sequence number of the last entry of `publications` that was sent to it.
     sent_publication_seq: BTreeMap<NodeId, u64>,
+    /// For each peer, the checksum of the vector in its last session, and of the last one that it has merged.
+    offered_vectors: BTreeMap<NodeId, u64>,
+    merged_vectors: BTreeMap<NodeId, u64>,
+    /// The time at which `CoreConfig::gc_bytes_per_second` has paid for all that was sent.
+    traffic_paid_at: Duration,
     publish_timer: PublishTimer,
     /// Whether a publication is waiting for the writes that it covers to be flushed to disk.
     is_publishing: bool,
@@ -135,6 +140,11 @@ impl GarbageCollector {
     /// yet.
     pub(super) fn members_at_last_reconfiguration(&self) -> Option<&[NodeId]> {
         (!self.reconfiguration_needs_timestamp).then_some(self.members.as_slice())
+    }
+
+    /// Returns whether `member` has published under the current membership, and therefore knows all members.
+    pub(super) fn has_current_publication(&self, member: NodeId, node: &LocalNode) -> bool {
+        self.publications.get_for_version(node.membership_version, member).is_some()
     }
 
     /// Initializes the GC state when this node starts, which counts as a reconfiguration.

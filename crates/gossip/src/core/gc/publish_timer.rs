@@ -23,7 +23,7 @@ use crate::core::local::LocalNode;
 use crate::core::peers::Peers;
 use crate::core::{Action, Env};
 use crate::repair::RepairScheduler;
-use crate::stability::{PAIRWISE_MEMBERS_MAX, STEP_MS};
+use crate::stability::STEP_MS;
 
 /// How often an idle node publishes. The expiry horizon advances only with publications. A restarted node
 /// distrusts its clock if the clock is more than ten minutes ahead of the horizon. The interval must
@@ -41,6 +41,8 @@ pub(super) struct PublishTimer {
     /// The wall-clock step in which the store or the membership last changed. It is `None` once the node has
     /// published in a different step.
     last_change_step: Option<u64>,
+    /// Like `last_change_step`, but it stays set.
+    latest_change_step: u64,
     /// Whether the node skipped its publication in the last step.
     idle: bool,
     /// No publication starts before this time.
@@ -68,7 +70,8 @@ impl PublishTimer {
     }
 
     fn record_change(&mut self, now: Now) {
-        self.last_change_step = Some(now.wall_ms / STEP_MS);
+        self.latest_change_step = now.wall_ms / STEP_MS;
+        self.last_change_step = Some(self.latest_change_step);
     }
 
     /// Postpones a publication that is not possible now.
@@ -144,17 +147,21 @@ impl GarbageCollector {
         // then rises once instead of once per member.
         let is_idle_publication_due =
             env.now.mono + Duration::from_millis(STEP_MS / 2) >= timer.last_published_at + IDLE_INTERVAL;
-        // A large cluster does not track sync times per pair of members. It relies on publications to show
-        // that its members are in sync, so its nodes never skip a step.
-        let is_large_cluster = self.members.len() > PAIRWISE_MEMBERS_MAX;
+        // Every publication raises a component on all other members, so a node that always reported that would never
+        // be idle.
+        let has_reported_change = self.publications.get(node.meta.node).is_some_and(|last| {
+            last.reconfiguration_times_hash.is_some()
+                && last.min_component.millis() / STEP_MS > timer.latest_change_step
+        });
         if timer.requested_deadline.is_some()
             || !timer.has_published_all_changes()
             || is_idle_publication_due
-            || is_large_cluster
+            || (!has_reported_change && self.could_publication_raise_watermark(node))
             || is_publication_needed_for_progress(node, peers, env)
         {
             return self.start_publication(node, peers, repair, env);
         }
+        self.needs_recompute |= !self.is_eager(node);
         let timer = &mut self.publish_timer;
         (timer.next_step_at, timer.idle) = (next_step_start(env.now), true);
         // The store shrinks its Merkle tree a little whenever the GC bounds rise. They do not rise while the

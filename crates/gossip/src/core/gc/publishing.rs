@@ -19,25 +19,27 @@ use rand::RngExt;
 use storage::GcBounds;
 
 use super::{GarbageCollector, validation};
+use crate::capabilities::Capabilities;
 use crate::clock::SKEW_MS_MAX;
 use crate::core::local::LocalNode;
 use crate::core::peers::Peers;
 use crate::core::{Action, Env, PendingOp, gc};
 use crate::repair::RepairScheduler;
-use crate::repair::session::StabilityInfo;
+use crate::repair::session::{OpenRequest, StabilityInfo};
 use crate::rules::Rule;
 use crate::stability::{
-    MemberNumbering, PUBLICATIONS_PER_OPEN_MAX, PackedPublication, PackedVector, Publication, PublisherState,
-    SummaryVector, floor_to_step,
+    MemberNumbering, PAIRWISE_MEMBERS_MAX, PUBLICATIONS_PER_OPEN_MAX, PackedPublication, PackedVector,
+    Publication, PublisherState, SummaryVector, floor_to_step,
 };
 
 /// The delay before a failed publication is retried. A publication needs a new timestamp, and the clock
 /// cannot issue one while its persisted upper bound is being extended.
 const PUBLISH_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// In a cluster of up to this many members, a node publishes early if that could raise the watermark. It also
-/// recomputes the watermark whenever it receives a new publication. In a larger cluster, a node does both
-/// only on its publication timer.
-const EAGER_PUBLISH_MEMBERS_MAX: usize = 64;
+/// For how long a node may save up its allowance of `CoreConfig::gc_bytes_per_second`.
+const TRAFFIC_BURST: Duration = Duration::from_secs(10);
+/// The approximate sizes of one component of a vector, and of one publication without its sync times.
+const COMPONENT_BYTES: usize = 4;
+const PUBLICATION_BYTES: usize = 31;
 
 impl GarbageCollector {
     /// Starts a publication. The node takes a new timestamp and waits until all earlier writes are durable.
@@ -114,24 +116,29 @@ impl GarbageCollector {
         Publication { published_at: timestamp, sync_times: self.local_sync_times(node), ..publication }
     }
 
+    /// Returns whether all peers are neighbours. The node then publishes early if that could raise the watermark, and
+    /// recomputes the watermark whenever it receives a publication. Otherwise it does both only on its timer.
+    pub(super) fn is_eager(&self, node: &LocalNode) -> bool {
+        self.members.len() <= node.config.neighbours_max + 1
+    }
+
     /// Requests an early publication if the cluster is small and the publication could raise the watermark.
     pub(in crate::core) fn request_early_publication(&mut self, node: &LocalNode, env: Env<'_>) {
-        if self.members.len() > EAGER_PUBLISH_MEMBERS_MAX || self.is_publishing {
-            return;
+        if self.is_eager(node) && !self.is_publishing && self.could_publication_raise_watermark(node) {
+            self.publish_timer.request(env.now.mono);
         }
+    }
+
+    pub(super) fn could_publication_raise_watermark(&self, node: &LocalNode) -> bool {
         let candidate = self.publication_at(node.meta.stability.published_at, node);
-        let last_publication = self.publications.get(node.meta.node);
         // The watermark advances in steps of `STEP_MS`, so a rise within one step would have no effect. The
         // watermark also waits until all members publish the same `reconfiguration_times_hash`, which covers
         // the time of each member's last reconfiguration (a membership change or a restart). Publishing a
         // changed hash can therefore raise the watermark too.
-        let could_raise_watermark = |last: &Publication| {
+        self.publications.get(node.meta.node).is_none_or(|last| {
             floor_to_step(candidate.min_component) > floor_to_step(last.min_component)
                 || candidate.reconfiguration_times_hash != last.reconfiguration_times_hash
-        };
-        if last_publication.is_none_or(could_raise_watermark) {
-            self.publish_timer.request(env.now.mono);
-        }
+        })
     }
 
     /// Completes the publication for `timestamp`, now that all earlier writes are durable.
@@ -161,7 +168,7 @@ impl GarbageCollector {
         node.persist();
         // This publication may be the last one before the node goes idle. An idle node rarely opens sessions,
         // so schedule a few now to spread the publication.
-        if self.members.len() <= EAGER_PUBLISH_MEMBERS_MAX && self.publish_timer.has_published_all_changes() {
+        if self.is_eager(node) && self.publish_timer.has_published_all_changes() {
             gc::spread_gc_bounds(node, peers, repair, env);
         }
     }
@@ -170,47 +177,91 @@ impl GarbageCollector {
         MemberNumbering { members: &self.members, version: node.membership_version }
     }
 
-    /// Builds the GC information that this node sends to `peer` when a session opens. It contains this node's
-    /// GC bounds and summary vector, and the publications that this node has not yet sent to the peer. The
-    /// vector covers only data that is durable on this node.
+    /// Builds the GC information that this node sends to `peer` when a session opens, or in response to its `request`.
+    /// It contains this node's GC bounds. Unless they are withheld, it also contains this node's summary vector, and the
+    /// publications that this node has not yet sent to the peer. The vector covers only data that is durable on this node.
     pub(in crate::core) fn build_stability_info(
         &mut self,
         peer: NodeId,
+        request: Option<&OpenRequest>,
         node: &mut LocalNode,
         peers: &Peers,
+        now: Duration,
     ) -> StabilityInfo {
         let local_publication = self.publications.get_for_version(node.membership_version, node.meta.node);
-        let published_at = local_publication.map_or(Hlc::ZERO, |publication| publication.published_at);
-        let vector = local_publication.map(|_| {
-            PackedVector::pack(
-                self.member_numbering(node),
-                published_at,
-                &summary_vector_at(published_at, node),
-            )
-        });
-        let sent_seq = self.sent_publication_seq.get(&peer).copied().unwrap_or_default();
-        let sample_start = NodeId(node.rng.random());
-        let (updates, includes_all_unsent) =
-            self.publications.updates_for_peer(sent_seq, peer, PUBLICATIONS_PER_OPEN_MAX, sample_start);
-        let pack = |(member, publication)| {
-            PackedPublication::pack(self.member_numbering(node), published_at, member, publication)
-        };
-        let packed = updates.into_iter().filter_map(pack).collect();
-        if includes_all_unsent {
-            self.sent_publication_seq.insert(peer, self.publications.last_seq());
-        }
         let GcBounds { watermark, horizon, .. } = node.meta.stability.gc_bounds();
-        let unvalidated = node.meta.stability.cap_while_unvalidated.is_some();
-        StabilityInfo {
+        let mut info = StabilityInfo {
             watermark,
             horizon,
             // A member is *behind* while it may lack data and therefore answers 503.
             all_behind: validation::are_all_members_behind(node, peers),
-            unvalidated,
-            published_at,
-            vector,
-            publications: packed,
+            unvalidated: node.meta.stability.cap_while_unvalidated.is_some(),
+            published_at: local_publication.map_or(Hlc::ZERO, |publication| publication.published_at),
+            vector: None,
+            publications: Vec::new(),
+        };
+        if !self.should_withhold(peer, request, node, peers, now) {
+            let vector = local_publication.map(|_| summary_vector_at(info.published_at, node));
+            info.vector = vector
+                .map(|vector| PackedVector::pack(self.member_numbering(node), info.published_at, &vector));
+            info.publications = self.take_unsent_publications(peer, info.published_at, node);
+            self.offered_vectors.insert(peer, node.meta.stability.vector.checksum());
+            self.charge_traffic(info.publications.len(), node, now);
         }
+        info
+    }
+
+    /// Returns whether to leave out the vector and the publications, whose size grows with the cluster. A session
+    /// that decides whether a node has lost data always needs it.
+    fn should_withhold(
+        &self,
+        peer: NodeId,
+        request: Option<&OpenRequest>,
+        node: &LocalNode,
+        peers: &Peers,
+        now: Duration,
+    ) -> bool {
+        let is_validated = node.meta.stability.cap_while_unvalidated.is_none();
+        let can_validate_peer = is_validated && request.is_some_and(|request| request.stability.unvalidated);
+        let is_needed =
+            can_validate_peer || !node.meta.caught_up || peers.reported_behind(peer) == Some(true);
+        let sent_seq = self.sent_publication_seq.get(&peer).copied().unwrap_or_default();
+        let has_news = self.publications.has_updates_for_peer(sent_seq, peer)
+            || self.merged_vectors.get(&peer) != Some(&node.meta.stability.vector.checksum());
+        !self.is_eager(node)
+            && !is_needed
+            && peers.capabilities(peer).contains(Capabilities::NEIGHBOURS)
+            && (self.traffic_paid_at > now + TRAFFIC_BURST || !has_news)
+    }
+
+    fn take_unsent_publications(
+        &mut self,
+        peer: NodeId,
+        base: Hlc,
+        node: &mut LocalNode,
+    ) -> Vec<PackedPublication> {
+        let sent_seq = self.sent_publication_seq.get(&peer).copied().unwrap_or_default();
+        let sample_start = NodeId(node.rng.random());
+        let (updates, includes_all_unsent) =
+            self.publications.updates_for_peer(sent_seq, peer, PUBLICATIONS_PER_OPEN_MAX, sample_start);
+        let numbering = self.member_numbering(node);
+        let packed = (updates.into_iter())
+            .filter_map(|(member, publication)| PackedPublication::pack(numbering, base, member, publication))
+            .collect();
+        if includes_all_unsent {
+            self.sent_publication_seq.insert(peer, self.publications.last_seq());
+        }
+        packed
+    }
+
+    /// The debt is bounded, so that the sessions that need a vector cannot stop garbage collection for long.
+    fn charge_traffic(&mut self, publication_count: usize, node: &LocalNode, now: Duration) {
+        let member_count = self.members.len();
+        let sync_time_bytes = if member_count <= PAIRWISE_MEMBERS_MAX { member_count } else { 0 };
+        let bytes =
+            member_count * COMPONENT_BYTES + publication_count * (PUBLICATION_BYTES + sync_time_bytes);
+        let cost = Duration::from_secs(bytes as u64) / node.config.gc_bytes_per_second.max(1);
+        self.traffic_paid_at = self.traffic_paid_at.clamp(now, now + TRAFFIC_BURST) + cost;
     }
 
     /// Applies the GC information that a peer sent when a session opened. The peer must have the same
@@ -223,7 +274,7 @@ impl GarbageCollector {
         env: Env<'_>,
     ) -> Option<SummaryVector> {
         let peer_published_at = stability.published_at;
-        let is_small_cluster = self.members.len() <= EAGER_PUBLISH_MEMBERS_MAX;
+        let is_small_cluster = self.is_eager(node);
         for packed in &stability.publications {
             let Some((member, publication)) = packed.unpack(self.member_numbering(node), peer_published_at)
             else {
@@ -237,7 +288,7 @@ impl GarbageCollector {
                 previous.is_some_and(|previous| previous.reconfigured_at != publication.reconfigured_at);
             if self.publications.insert(member, publication.clone(), peer) {
                 self.record_sync_state(member, &publication, has_restarted, env.now.wall_ms, node);
-                // A large cluster defers the recomputation until this node's next publication.
+                // A large cluster defers the recomputation until the next step.
                 self.needs_recompute |= is_small_cluster;
             }
         }
@@ -254,6 +305,8 @@ impl GarbageCollector {
     /// the earlier ones, such as after a disconnect or a restart.
     pub(in crate::core) fn resend_all_publications(&mut self, peer: NodeId) {
         self.sent_publication_seq.remove(&peer);
+        self.offered_vectors.remove(&peer);
+        self.merged_vectors.remove(&peer);
     }
 }
 

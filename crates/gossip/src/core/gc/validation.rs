@@ -255,6 +255,11 @@ impl GarbageCollector {
         if let Some(peer_vector) = peer_vector {
             node.meta.stability.vector.merge(peer_vector, &node.meta.membership);
         }
+        self.merged_vectors.extend(self.offered_vectors.remove_entry(&session.peer()));
+        // Only the vector shows whether the peer has writes that this node has lost.
+        if session.is_peer_vector_withheld() {
+            return;
+        }
         // A session can validate this node only if the peer was up to date, or if every member was behind
         // (`AllBehind`). The peer is up to date in `UpToDate`, and also in `Behind`, which means that only
         // this node is behind.

@@ -88,20 +88,39 @@ impl Peers {
         if let Some(peer_state) =
             self.peer_states.get_mut(&peer).filter(|state| state.incarnation == Some(incarnation))
         {
-            peer_state.capabilities = capabilities;
+            peer_state.capabilities = Some(capabilities);
         }
     }
 
     /// Returns the capabilities that were negotiated with the peer's current incarnation, or none if it is down.
     pub(in crate::core) fn capabilities(&self, peer: NodeId) -> Capabilities {
-        self.peer_states.get(&peer).map_or(Capabilities::NONE, |peer_state| peer_state.capabilities)
+        self.peer_states.get(&peer).and_then(|peer_state| peer_state.capabilities).unwrap_or_default()
     }
 
-    pub(in crate::core) fn record_disconnect(&mut self, peer: NodeId, is_outbound: bool, env: Env<'_>) {
+    /// Returns false for a peer that has not been connected, as most of a large cluster have not.
+    pub(in crate::core) fn is_known_to_lack(&self, peer: NodeId, required: Capabilities) -> bool {
+        let capabilities = self.peer_states.get(&peer).and_then(|peer_state| peer_state.capabilities);
+        capabilities.is_some_and(|capabilities| !capabilities.contains(required))
+    }
+
+    /// `is_released` means that the connection was closed by agreement.
+    pub(in crate::core) fn record_disconnect(
+        &mut self,
+        peer: NodeId,
+        is_outbound: bool,
+        is_released: bool,
+        env: Env<'_>,
+    ) {
         if let Some(peer_state) = self.peer_states.get_mut(&peer) {
             peer_state.membership_sent = false;
         }
-        self.liveness.handle_disconnected(env.now, peer, is_outbound);
+        if is_outbound {
+            self.links.handle_disconnected(peer, env.now.mono);
+        }
+        match is_released {
+            true => self.liveness.handle_released(env.now, peer, is_outbound),
+            false => self.liveness.handle_disconnected(env.now, peer, is_outbound),
+        }
     }
 
     pub(in crate::core) fn has_known_incarnation(&self, peer: NodeId) -> bool {
@@ -140,6 +159,10 @@ impl Peers {
             needs_first_session: true,
             ..PeerState::default()
         };
+        if previous_incarnation.is_some() {
+            self.links.forget_failure(peer);
+            self.handle_link_change(node);
+        }
         if let Some(ahead_ms) = self.skews_ms.get(&incarnation) {
             skew::log_skew_warning(peer, *ahead_ms, node);
         }
@@ -169,8 +192,12 @@ impl Peers {
                 node.emit(Action::Disconnect { peer, permanent: true });
             }
         }
-        // Use a sample, because most members appear down in a cluster that has just started. If datagrams are
-        // blocked, however, only a connection shows that a member is alive.
+        // Only its neighbours dial a member, or each one that is down would cost the whole cluster a connection
+        // attempt. Where datagrams are blocked, however, only a connection shows that a member is alive.
+        let misses_datagrams = self.liveness.has_connection_only_member();
+        let neighbours = self.regular_neighbours(node);
+        let down: Vec<NodeId> =
+            down.into_iter().filter(|peer| misses_datagrams || neighbours.contains(peer)).collect();
         let needs_all = self.liveness.relies_on_connections() && !self.is_large_cluster();
         for peer in if needs_all { down } else { self.sample_peers(&down, node) } {
             self.send_membership_or_version(peer, node);
@@ -231,7 +258,7 @@ impl Peers {
             self.add_peers(&[peer], node, env);
         }
         // With sampling, members learn by heartbeat that the peer is up, so that they do not all dial at once.
-        if !self.uses_sampling(node) || (has_moved && self.is_sampled_for_immediate_contact(node)) {
+        if !self.uses_sampling(node) || (has_moved && self.regular_neighbours(node).contains(&peer)) {
             self.liveness.announce_to(env.now, peer);
             self.peer_states.entry(peer).or_default().membership_sent = false;
             self.ensure_membership_sent(peer, node);

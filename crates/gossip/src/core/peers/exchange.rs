@@ -89,7 +89,7 @@ impl Peers {
         if self.is_large_cluster() || !needs_broadcast {
             self.queue_membership_update(previous, node, env);
         } else {
-            self.live_peers(node).iter().for_each(|peer| node.send_membership(*peer));
+            self.neighbours(node).iter().for_each(|peer| node.send_membership(*peer));
         }
     }
 
@@ -112,10 +112,13 @@ impl Peers {
             return None;
         }
         // A peer without membership GC would retain the IDs, and its membership version would never match
-        // again. A peer that is down could come back with an older release that lacks this feature.
+        // again. A peer that is down could come back with an older release that lacks this feature. Every
+        // release with types has it, which covers the members that have never connected to this node.
         let supports_gc = |id| {
             let is_down = self.liveness.state(id) == LivenessState::Down;
-            !is_down && self.capabilities(id).contains(Capabilities::MEMBER_GC)
+            let is_presumed =
+                node.meta.are_types_enabled && !self.is_known_to_lack(id, Capabilities::MEMBER_GC);
+            !is_down && (is_presumed || self.capabilities(id).contains(Capabilities::MEMBER_GC))
         };
         // With the rule disabled, the time of this node's last progress report replaces the watermark,
         // although it is not a safe cutoff.

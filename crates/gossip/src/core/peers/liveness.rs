@@ -8,7 +8,6 @@ use model::NodeId;
 use rand::RngExt;
 
 use super::Peers;
-use crate::capabilities::Capabilities;
 use crate::core::local::LocalNode;
 use crate::core::timers::Timer;
 use crate::core::{Action, Env};
@@ -51,8 +50,9 @@ impl Peers {
     ) -> Vec<(NodeId, LivenessState)> {
         let output = self.liveness.take_output();
         if !output.changes.is_empty() {
-            // Invalidate the cached list of live peers.
+            // Invalidate the cached lists of live peers.
             self.live_peers.take();
+            self.neighbours.take();
         }
         for (to, bytes) in output.packets {
             if let Some(contact) = node.meta.membership.contact(to) {
@@ -82,16 +82,18 @@ impl Peers {
         let was_suspected = std::mem::replace(&mut peer_state.suspected, state == LivenessState::Suspect);
         if is_up != was_up {
             repair.reset_session_interval(env.now.mono, &mut node.rng);
+            self.links.forget_failure(peer);
+            self.handle_link_change(node);
         }
         match state {
             LivenessState::Alive if !was_up => {
                 tracing::info!(member = %node.meta.membership.display_name(peer), "up");
                 let peer_state = self.peer_states.entry(peer).or_default();
                 (peer_state.needs_first_session, peer_state.goodbye_received) = (true, false);
-                // With sampling, a few random members contact a peer that returns. If this node sees the peer for
+                // With sampling, its neighbours contact a peer that returns. If this node sees the peer for
                 // the first time, one of the two has just started, and has already contacted a sample.
                 let needs_contact = peer_state.has_been_down || !self.uses_sampling(node);
-                if needs_contact && self.is_sampled_for_immediate_contact(node) {
+                if needs_contact && self.is_neighbour(peer, node) {
                     self.ensure_membership_sent(peer, node);
                     let jitter = FIRST_SESSION_JITTER.mul_f64(node.rng.random_range(0.0..1.0));
                     repair.schedule_session(peer, env.now.mono + jitter);
@@ -122,14 +124,18 @@ impl Peers {
                     return None;
                 }
                 // The peer may come back with a different release.
-                peer_state.capabilities = Capabilities::NONE;
+                peer_state.capabilities = None;
                 // After a goodbye datagram, keep the connection open, because the datagram may have overtaken
                 // the peer's last writes. The peer also sends a goodbye frame after those writes, and that
                 // frame closes the connection.
                 return Some(PeerDown { should_disconnect: !peer_state.goodbye_received });
             }
             LivenessState::Suspect => {
-                tracing::debug!(member = %node.meta.membership.display_name(peer), "suspected")
+                tracing::debug!(member = %node.meta.membership.display_name(peer), "suspected");
+                // A receipt keeps the connections open, whatever becomes of the suspicion.
+                if self.link_state(peer, env.now.mono).delivers() {
+                    self.probe_link(peer, node, env.now.mono);
+                }
             }
             _ => {}
         }
@@ -183,7 +189,7 @@ impl Peers {
         if !was_deferred || self.liveness.state(peer) != LivenessState::Down {
             return false;
         }
-        peer_state.capabilities = Capabilities::NONE;
+        peer_state.capabilities = None;
         !peer_state.goodbye_received
     }
 
@@ -197,7 +203,9 @@ impl Peers {
 
     pub(in crate::core) fn send_goodbye(&mut self, node: &mut LocalNode, env: Env<'_>) {
         for peer in self.live_peers(node).iter() {
-            node.send(*peer, Frame::Goodbye);
+            if self.is_neighbour(*peer, node) || self.liveness.is_connected(*peer) {
+                node.send(*peer, Frame::Goodbye);
+            }
         }
         self.liveness.send_goodbye(env.now);
     }

@@ -7,13 +7,14 @@
 //!
 //! | peers | behavior |
 //! |---|---|
-//! | up to `CoreConfig::membership_broadcast_peers_max` | It connects to every peer, and broadcasts the full membership. |
-//! | more | It *uses sampling*: it connects to a few peers, and sends them batches of changes, which they forward. |
+//! | up to `CoreConfig::neighbours_max` | Every peer is its neighbour, and it broadcasts the full membership. |
+//! | more | It *uses sampling*: it connects to its neighbours, and sends some of them batches of changes, which they forward. |
 //! | more than `LARGE_CLUSTER_THRESHOLD` | The cluster is also *large*: restarts are not announced, and a new connection starts with a hash of the membership. |
 
 pub(super) mod connections;
 pub(super) mod exchange;
 mod liveness;
+mod neighbours;
 pub(super) mod skew;
 mod updates;
 
@@ -30,6 +31,7 @@ use super::local::LocalNode;
 use super::timers::Timer;
 use super::{Action, Env};
 use crate::capabilities::Capabilities;
+use crate::links::Links;
 use crate::liveness::{Liveness, LivenessState};
 use crate::membership::{ContactRecord, MembershipVersion};
 use crate::repair::RepairScheduler;
@@ -46,8 +48,8 @@ pub(super) struct PeerState {
     previous_incarnation: Option<WriterId>,
     /// Whether the peer last reported being *behind*, which means that it may lack data and rejects clients.
     reported_behind: Option<bool>,
-    /// The Merkle root that the peer last reported.
-    reported_root: Option<merkle::RangeDigest>,
+    /// The Merkle root that the peer last reported, and the time at which it did.
+    reported_root: Option<(merkle::RangeDigest, Duration)>,
     /// Whether this node has already warned about far-future timestamps that the peer relayed from an unknown
     /// writer.
     relayed_skew_logged: bool,
@@ -65,8 +67,8 @@ pub(super) struct PeerState {
     goodbye_received: bool,
     /// Whether the peer went down during a repair, for which its connections were left open.
     disconnect_deferred: bool,
-    /// The capabilities negotiated with the peer's current incarnation.
-    capabilities: Capabilities,
+    /// The capabilities negotiated with the peer's current incarnation, if it has been connected.
+    capabilities: Option<Capabilities>,
 }
 
 /// This node's view of the other members: their liveness, connections, addresses and clock skew.
@@ -74,11 +76,14 @@ pub(super) struct Peers {
     /// The addresses of this node in this incarnation.
     local_contact: ContactRecord,
     liveness: Liveness,
+    pub(super) links: Links,
     peer_states: BTreeMap<NodeId, PeerState>,
     /// The clock skew of each writer whose timestamps were too far ahead of this node's clock.
     skews_ms: BTreeMap<WriterId, u64>,
     /// A cache of the peers that are not down.
     live_peers: OnceLock<Arc<[NodeId]>>,
+    neighbours: OnceLock<Arc<[NodeId]>>,
+    regular_neighbours: OnceLock<Arc<[NodeId]>>,
     /// The cached version of the members' contact records, which changes whenever any record does.
     contacts_version: OnceLock<MembershipVersion>,
     updates: MembershipUpdates,
@@ -101,9 +106,12 @@ impl Peers {
         Self {
             local_contact: initial_contact(node, contact).unwrap_or_else(|| contact.clone()),
             liveness,
+            links: Links::default(),
             peer_states: BTreeMap::new(),
             skews_ms: BTreeMap::new(),
             live_peers: OnceLock::new(),
+            neighbours: OnceLock::new(),
+            regular_neighbours: OnceLock::new(),
             contacts_version: OnceLock::new(),
             updates: MembershipUpdates::default(),
             alternate_address_attempts: BTreeMap::new(),
@@ -122,8 +130,8 @@ impl Peers {
         self.alternate_address_attempts.len()
     }
 
-    /// Returns the last root that `peer` reported.
-    pub(super) fn root(&self, peer: NodeId) -> Option<merkle::RangeDigest> {
+    /// Returns the last root that `peer` reported, and the time of that report.
+    pub(super) fn root(&self, peer: NodeId) -> Option<(merkle::RangeDigest, Duration)> {
         self.peer_states.get(&peer)?.reported_root
     }
 
@@ -150,7 +158,7 @@ impl Peers {
             }
         }
         self.add_peers(&others, node, env);
-        for peer in self.sample_peers(&others, node) {
+        for peer in self.sample_peers(&self.regular_neighbours(node), node) {
             self.ensure_membership_sent(peer, node);
         }
         if self.uses_sampling(node) {
@@ -185,6 +193,12 @@ impl Peers {
     pub(super) fn clear_caches(&mut self) {
         self.live_peers.take();
         self.contacts_version.take();
+        self.clear_neighbours();
+    }
+
+    pub(super) fn clear_neighbours(&mut self) {
+        self.neighbours.take();
+        self.regular_neighbours.take();
     }
 
     /// Returns the peers that are not down, in ascending order. The list is cached until the membership or a
@@ -197,7 +211,7 @@ impl Peers {
 
     /// Returns whether this node has too many peers to message all of them after each change.
     pub(super) fn uses_sampling(&self, node: &LocalNode) -> bool {
-        self.peer_states.len() > node.config.membership_broadcast_peers_max
+        self.peer_states.len() > node.config.neighbours_max
     }
 
     /// Returns whether the cluster is so large that restarts and full memberships cost too much to gossip.
@@ -216,19 +230,20 @@ impl Peers {
     }
 
     /// Returns up to `count` random live peers. With sampling, connected peers come first, because a new
-    /// connection costs far more than a frame.
+    /// connection costs far more than a frame. Neighbours come next.
     pub(super) fn sample_live_peers(&self, count: usize, node: &mut LocalNode) -> Vec<NodeId> {
-        let is_preferred = |peer: &&NodeId| !self.uses_sampling(node) || self.liveness.is_connected(**peer);
-        let (connected, others): (Vec<NodeId>, Vec<NodeId>) =
-            self.live_peers(node).iter().partition(is_preferred);
+        let is_preferred = |peer: &NodeId| !self.uses_sampling(node) || self.liveness.is_connected(*peer);
+        let connected: Vec<NodeId> = self.live_peers(node).iter().copied().filter(is_preferred).collect();
+        let others: Vec<NodeId> =
+            self.neighbours(node).iter().copied().filter(|peer| !is_preferred(peer)).collect();
         let mut sample: Vec<NodeId> = connected.sample(&mut node.rng, count).copied().collect();
         let missing = count - sample.len();
         sample.extend(others.sample(&mut node.rng, missing));
         sample
     }
 
-    /// Returns whether to connect immediately to a peer that has come up. With sampling, only a few random
-    /// members connect immediately.
+    /// Returns whether to contact a peer immediately that is new to this node. With sampling, only a few random
+    /// members do, because many start together.
     fn is_sampled_for_immediate_contact(&mut self, node: &mut LocalNode) -> bool {
         let peer_count = self.peer_states.len();
         !self.uses_sampling(node) || node.rng.random_range(0..peer_count) < sample_size(node)
@@ -239,18 +254,33 @@ impl Peers {
         self.peer_states.get(&id).and_then(|peer| peer.reported_behind)
     }
 
+    /// Clears the reports of being behind that are older than a verification. A member that is no neighbour may never
+    /// report again.
+    pub(super) fn clear_outdated_reports(&mut self, verified_at: impl Fn(NodeId) -> Option<Duration>) {
+        for (peer, state) in
+            self.peer_states.iter_mut().filter(|(_, state)| state.reported_behind == Some(true))
+        {
+            if verified_at(*peer) > state.reported_root.map(|(_, reported_at)| reported_at) {
+                state.reported_behind = Some(false);
+            }
+        }
+    }
+
     pub(super) fn record_root(
         &mut self,
         peer: NodeId,
         behind: bool,
         root: merkle::RangeDigest,
         node: &mut LocalNode,
+        now: Duration,
     ) {
         let peer_state = self.peer_states.entry(peer).or_default();
-        if peer_state.reported_root != Some(root) || peer_state.reported_behind != Some(behind) {
+        if peer_state.reported_root.map(|(root, _)| root) != Some(root)
+            || peer_state.reported_behind != Some(behind)
+        {
             node.status_dirty = true;
         }
-        (peer_state.reported_root, peer_state.reported_behind) = (Some(root), Some(behind));
+        (peer_state.reported_root, peer_state.reported_behind) = (Some((root, now)), Some(behind));
     }
 
     /// Clears `needs_first_session` after a session has completed. Returns whether that session was the first
@@ -260,10 +290,9 @@ impl Peers {
     }
 }
 
-/// Returns the number of peers that a node notifies when it uses sampling. When a peer returns, about this many
-/// members also connect to it.
+/// Returns the number of peers that a node notifies when it uses sampling.
 fn sample_size(node: &LocalNode) -> usize {
-    (node.config.membership_broadcast_peers_max / 2).max(1)
+    (node.config.neighbours_max / 2).max(1)
 }
 
 /// Returns the contact record with which this node was added to the membership, if the node keeps it for this
@@ -273,7 +302,7 @@ fn sample_size(node: &LocalNode) -> usize {
 /// addresses are unchanged. In a smaller cluster, a new record is cheap and makes all members connect at once.
 fn initial_contact(node: &LocalNode, contact: &ContactRecord) -> Option<ContactRecord> {
     let meta = &node.meta;
-    let uses_sampling = node.other_members().count() > node.config.membership_broadcast_peers_max;
+    let uses_sampling = node.other_members().count() > node.config.neighbours_max;
     let stored = meta.membership.contact(meta.node).filter(|stored| stored.has_same_addresses(contact))?;
     // A member that joins again has lost its disk, which must count as a restart.
     let is_first_admission =

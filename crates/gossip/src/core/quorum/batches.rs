@@ -82,7 +82,8 @@ impl BatchCoordinator {
         self.last_id += 1;
         pending.send(self.last_id, &targets, cx);
         if let BatchItems::Writes(writes) = &pending.batch.items {
-            writes.iter().for_each(|(key, _)| cx.rumors.enqueue(now, key.clone(), targets.iter().copied()));
+            let unreached = cx.peers.unreached(&targets, now);
+            writes.iter().for_each(|(key, _)| cx.rumors.enqueue_sent(now, key.clone(), &targets, &unreached));
         }
         self.pending.insert(self.last_id, pending);
     }
@@ -149,7 +150,7 @@ impl PendingBatch {
         let is_awaited =
             |peer: &NodeId| self.requirement.is_eligible(*peer) && !self.responses.contains_key(peer);
         let peers: Vec<NodeId> = cx.peers.live_peers(cx.node).iter().copied().filter(is_awaited).collect();
-        let accepts_batches = |peer: &NodeId| cx.peers.capabilities(*peer).contains(Capabilities::BATCHES);
+        let accepts_batches = |peer: &NodeId| !cx.peers.is_known_to_lack(*peer, Capabilities::BATCHES);
         (cx.node.can_serve_quorum() && peers.iter().all(accepts_batches)).then_some(peers)
     }
 
@@ -163,7 +164,9 @@ impl PendingBatch {
         self.retry_at = self.deadline.min(cx.env.now.mono + delay);
         for peer in targets {
             let (items, informed_members, trace) = match self.in_flight.insert(*peer) {
-                true => (self.batch.items.clone(), targets.to_vec(), self.batch.trace),
+                true => {
+                    (self.batch.items.clone(), cx.informed_among(targets.iter().copied()), self.batch.trace)
+                }
                 false => (BatchItems::Writes(Vec::new()), Vec::new(), None),
             };
             cx.peers.ensure_membership_sent(*peer, cx.node);

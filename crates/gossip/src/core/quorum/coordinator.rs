@@ -166,7 +166,8 @@ impl QuorumCoordinator {
         let kind = RequestKind::Write(entry);
         let (request_id, contacted_members) =
             self.start_request(NewRequest { reply, key: key.clone(), trace, kind, quorum, timeout }, cx);
-        cx.rumors.enqueue(cx.env.now.mono, key, contacted_members);
+        let unreached = cx.peers.unreached(&contacted_members, cx.env.now.mono);
+        cx.rumors.enqueue_sent(cx.env.now.mono, key, &contacted_members, &unreached);
         self.try_complete_request(request_id, cx);
     }
 
@@ -240,7 +241,7 @@ impl QuorumCoordinator {
             cx.peers.ensure_membership_sent(*peer, cx.node);
             let operation = match kind {
                 RequestKind::Write(entry) => {
-                    let informed = targets.iter().copied().chain([cx.node.meta.node]).collect();
+                    let informed = cx.informed_among(targets.iter().copied().chain([cx.node.meta.node]));
                     deliveries.next_operation(*peer, key, entry, informed, cx)
                 }
                 RequestKind::Read(_) => KeyOperation::Read { known_digest },
@@ -263,8 +264,10 @@ impl QuorumCoordinator {
         if entry.estimated_size() > ENTRY_BYTES_MAX {
             sessions::request_repair(to, cx.node, cx.repair, cx.env);
         } else if deliveries.should_send_whole(to, attempt) {
-            let operation =
-                KeyOperation::Write { entry: entry.clone(), informed_members: deliveries.recipients() };
+            let operation = KeyOperation::Write {
+                entry: entry.clone(),
+                informed_members: cx.informed_among(deliveries.recipients()),
+            };
             let key_request = KeyRequest { request_id, key: key.clone(), operation, trace: *trace };
             cx.node.send(to, Frame::KeyRequest(Box::new(key_request)));
         }

@@ -20,6 +20,8 @@ pub(super) mod ranges;
 pub(super) mod replica;
 mod targets;
 
+use model::NodeId;
+
 use super::Env;
 use super::local::LocalNode;
 use super::peers::Peers;
@@ -35,4 +37,14 @@ pub(super) struct QuorumContext<'a> {
     pub(super) repair: &'a mut RepairScheduler,
     /// Spreads new entries to the members outside the quorum.
     pub(super) rumors: &'a mut Rumors,
+}
+
+impl QuorumContext<'_> {
+    /// Returns the members that a write may list as informed: this node, and the recipients that it can be expected to reach.
+    fn informed_among(&self, members: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
+        let is_informed = |member: &NodeId| {
+            *member == self.node.meta.node || self.peers.link_state(*member, self.env.now.mono).delivers()
+        };
+        members.into_iter().filter(is_informed).collect()
+    }
 }

@@ -8,6 +8,7 @@ use rand::seq::SliceRandom;
 use super::QuorumContext;
 use super::counting::QuorumRequirement;
 use crate::core::zones::{is_doubtful, retain_one_per_zone};
+use crate::links::LinkState;
 
 /// Round trips are compared in steps of this size, so that peers at about the same distance share the load.
 const ROUND_TRIP_STEP: Duration = Duration::from_millis(25);
@@ -27,13 +28,28 @@ pub(super) fn choose_first_targets(
     let required = requirement.progress([], cx.node).required;
     candidates.shuffle(&mut cx.node.rng);
     let zones = &cx.node.zones;
+    let now = cx.env.now.mono;
     let steps = |peer: NodeId| cx.peers.liveness().round_trip(peer).as_millis() / ROUND_TRIP_STEP.as_millis();
     candidates.sort_by_cached_key(|peer| {
-        (is_doubtful(*peer, cx.node, cx.peers, cx.repair), steps(*peer), zones.of_distant(*peer).is_some())
+        let is_distant = zones.of_distant(*peer).is_some();
+        let link = cx.peers.link_state(*peer, now);
+        // One late flush makes a link slow for a while, which must not make a near peer lose to a distant one.
+        let is_slow_gateway = is_distant && link == LinkState::Slow;
+        (
+            is_doubtful(*peer, cx.node, cx.peers, cx.repair, now),
+            is_slow_gateway,
+            steps(*peer),
+            is_distant,
+            !link.delivers(),
+        )
     });
     if requirement.counts_zones() {
-        retain_one_per_zone(candidates, 0, zones);
-    } else if wants_spares && candidates.iter().any(|peer| zones.of_distant(*peer).is_some()) {
+        return retain_one_per_zone(candidates, 0, zones);
+    }
+    // A spare replica behind a failing link gets the write sooner as a rumor, which can take another way.
+    let spares = candidates.split_off(required.min(candidates.len()));
+    candidates.extend(spares.into_iter().filter(|peer| !cx.peers.link_state(*peer, now).is_failing()));
+    if wants_spares && candidates.iter().any(|peer| zones.of_distant(*peer).is_some()) {
         // Over a short distance, one slow disk would dominate the latency.
         let has_near_spare = candidates.get(required).is_some_and(|peer| steps(*peer) == 0);
         retain_one_per_zone(candidates, required + usize::from(has_near_spare), zones);

@@ -83,6 +83,8 @@ pub struct MemberStatus {
     /// Set if the member's heartbeats do not arrive although its connection works. The value is the time at
     /// which that began, as a [`crate::clock::Now::mono`] value.
     pub connection_only_since: Option<Duration>,
+    /// Set if the member is alive, but this node's frames have not reached it since this [`crate::clock::Now::mono`] time.
+    pub link_broken_since: Option<Duration>,
     /// Whether the member is leaving.
     pub leaving: bool,
     /// Whether the member has announced that it is catching up.
@@ -99,7 +101,8 @@ pub struct MemberStatus {
     /// the store.
     pub root: Option<[u8; 16]>,
     /// When the member was last verified in sync with this node, in Unix milliseconds. This is the start time
-    /// of the last completed session that this node initiated.
+    /// of the last completed session that this node initiated, or a later time at which other members have found this
+    /// node's root at the member.
     pub last_identical_ms: Option<u64>,
     /// The time up to which the member is known to have all members' writes, in Unix milliseconds.
     pub has_all_data_until_ms: Option<u64>,
@@ -150,8 +153,8 @@ pub struct MajorityRepairStatus {
     /// [`crate::clock::Now::mono`] value. If it has never synced with that many, this is when it first had a
     /// peer.
     pub completed_at: Duration,
-    /// The input of [`Status::majority_data_as_of`]. `None` in a cluster of one, and until this node has initiated
-    /// and completed sessions with enough peers.
+    /// The input of [`Status::majority_data_as_of`]. `None` in a cluster of one, and until this node has verified
+    /// enough peers, itself or through other members.
     pub has_majority_data_as_of: Option<Now>,
     /// The maximum age of `completed_at` in a healthy cluster. `None` if no session is expected, as in
     /// [`LastExchange::max_expected_gap`].

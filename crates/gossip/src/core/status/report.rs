@@ -13,6 +13,7 @@ use model::NodeId;
 use super::{
     LastExchange, MajorityRepairStatus, MemberStatus, RemovedStatus, ResourceUsage, SessionStatus, Status,
 };
+use crate::clock::Now;
 use crate::core::joining::{NAME_CONFLICTS_MAX, PENDING_JOINS_MAX};
 use crate::core::peers::connections::ALTERNATE_ADDRESSES_MAX;
 use crate::core::peers::skew::UNKNOWN_WRITER_SKEWS_MAX;
@@ -21,6 +22,7 @@ use crate::core::quorum::ranges::PENDING_RANGES_MAX;
 use crate::core::{Core, unreplicated};
 use crate::liveness::LivenessState;
 use crate::membership::{Membership, Removal};
+use crate::neighbours::NEIGHBOURS_MAX;
 use crate::repair::REPORTS_MAX;
 use crate::repair::session::Session;
 use crate::rumor::{AWAITED_RESPONSES_MAX, PENDING_KEYS_MAX};
@@ -60,7 +62,7 @@ impl DisplayNames {
 }
 
 impl Core {
-    pub(in crate::core) fn build_status(&self, convergence: ConvergenceReport, now: Duration) -> Status {
+    pub(in crate::core) fn build_status(&self, convergence: ConvergenceReport, now: Now) -> Status {
         let names = self.display_names.get_or_init(|| DisplayNames::new(&self.node.meta.membership));
         // `complete_until_ms` lists, for each member, the time up to which it has all members' data.
         let has_all_data_until = |id: &NodeId| {
@@ -70,7 +72,7 @@ impl Core {
         let members: Vec<MemberStatus> = names
             .members
             .iter()
-            .map(|(id, name)| self.member_status(*id, name.clone(), has_all_data_until(id)))
+            .map(|(id, name)| self.member_status(*id, name.clone(), has_all_data_until(id), now))
             .collect();
         let (has_complete_data, history) = (self.node.has_complete_data(), self.repair.history());
         Status {
@@ -85,7 +87,7 @@ impl Core {
             serving: self.node.serving_state(),
             catch_up: self.catch_up.status(),
             membership_version: self.node.meta.membership.member_set_hash(),
-            repairs: self.session_reports(&members, now),
+            repairs: self.session_reports(&members, now.mono),
             members,
             last_exchange: self.last_exchange(),
             majority_repair: self.majority_repair_status(),
@@ -94,7 +96,7 @@ impl Core {
             converged_ms: Some(self.node.meta.converged_ms).filter(|at_ms| *at_ms > 0),
             removed: Arc::clone(&names.removed),
             // The governor limits the rate of repair.
-            governor: self.repair.governor_status(now),
+            governor: self.repair.governor_status(now.mono),
             equal_root_sessions: history.equal_root_sessions,
             session_outcomes: history.outcomes.clone(),
             session_failures: history.failures.clone(),
@@ -129,13 +131,18 @@ impl Core {
     /// that should happen.
     fn majority_repair_status(&self) -> MajorityRepairStatus {
         let peers_for_majority = self.node.meta.membership.len() / 2;
-        // An idle node checks its peers round-robin, so reaching a majority takes longer in a larger cluster.
-        let round_robin_time = self.node.config.sessions.idle_interval()
-            * 2
-            * u32::try_from(peers_for_majority).unwrap_or(u32::MAX);
+        // An idle node checks its peers round-robin, and learns about the other members from its neighbours.
+        let session_count = match self.needs_sessions_with_all_peers() {
+            true => peers_for_majority,
+            false => peers_for_majority.min(NEIGHBOURS_MAX),
+        };
+        let round_robin_time =
+            self.node.config.sessions.idle_interval() * 2 * u32::try_from(session_count).unwrap_or(u32::MAX);
+        let as_of = self.verifications.majority_time(&self.node);
+        let synced_at = self.repair.nth_latest_sync_time(peers_for_majority);
         MajorityRepairStatus {
-            completed_at: self.repair.nth_latest_sync_time(peers_for_majority),
-            has_majority_data_as_of: self.repair.has_data_of_peers_as_of(peers_for_majority),
+            completed_at: as_of.map_or(synced_at, |as_of| synced_at.max(as_of.mono)),
+            has_majority_data_as_of: as_of,
             max_expected_age: self.max_expected_session_gap().map(|max_gap| max_gap + round_robin_time),
             last_error: self.repair.last_error().cloned(),
         }
@@ -158,13 +165,24 @@ impl Core {
         running.into_iter().chain(self.repair.history().reports.iter().cloned()).map(with_peer_name).collect()
     }
 
-    fn member_status(&self, id: NodeId, name: String, has_all_data_until_ms: Option<u64>) -> MemberStatus {
+    fn member_status(
+        &self,
+        id: NodeId,
+        name: String,
+        has_all_data_until_ms: Option<u64>,
+        now: Now,
+    ) -> MemberStatus {
         // A contact record holds a member's addresses. The member gives the record a new timestamp (`stamp`)
         // at each start, so `stamp` is also the member's start time.
         let contact = self.node.meta.membership.contact(id);
         let running_session: Option<&Session> =
             self.repair.session_with(id).filter(|session| !session.is_opening());
         let (zones, is_local) = (&self.node.zones, id == self.node.meta.node);
+        let reported = self.peers.root(id);
+        let verified = self.verifications.get(id);
+        let verified_root = verified.and_then(|verified| Some((verified.root?, verified.at.mono)));
+        let root = reported.into_iter().chain(verified_root).max_by_key(|(_, at)| *at);
+        let last_identical_ms = self.node.meta.last_identical_ms.get(&id).copied();
         MemberStatus {
             id,
             name,
@@ -173,14 +191,16 @@ impl Core {
             state: if is_local { LivenessState::Alive } else { self.peers.liveness().state(id) },
             // Set if the member's connection works but its heartbeats do not arrive.
             connection_only_since: self.peers.liveness().connection_only_since(id),
+            link_broken_since: self.peers.links.broken_since(id),
             leaving: self.node.meta.membership.is_leaving(id),
             is_catching_up: self.catch_up.is_catching_up(id, &self.node),
             joined_ms: self.node.meta.membership.addition(id).map(|add| add.added_at.millis()),
             started_ms: contact.map(|contact| contact.stamp.millis()),
             gossip: contact.map(|contact| contact.gossip.clone()),
             http: contact.map(|contact| contact.http.clone()),
-            root: self.peers.root(id).map(|root| root.root_hash(&self.node.meta.digest_key.0)),
-            last_identical_ms: self.node.meta.last_identical_ms.get(&id).copied(),
+            root: root.map(|(root, _)| root.root_hash(&self.node.meta.digest_key.0)),
+            last_identical_ms: last_identical_ms
+                .max(verified.map(|verified| verified.at.wall_ms_seen_from(now))),
             has_all_data_until_ms,
             session: running_session.map(|session| SessionStatus {
                 started_ms: session.started_at().wall_ms,

@@ -59,7 +59,12 @@ fn heartbeat_encoding_is_stable() {
             [1, 3].iter().for_each(|n| receiver.add_members(start, &[identity(*n).node]));
             // The filter drops updates about non-members, but this packet mentions only members.
             let filtered = receiver.filter_packet(decode_packet(bytes, CLUSTER)?)?;
-            assert_eq!(encode_packet(CLUSTER, &filtered.bytes), bytes, "the filter dropped an update");
+            match filtered.header.message {
+                Heartbeat::Feed => assert_eq!(filtered.separate_updates, updates),
+                _ => {
+                    assert_eq!(encode_packet(CLUSTER, &filtered.bytes), bytes, "the filter dropped an update")
+                }
+            }
             Ok::<_, PacketError>(filtered.header)
         });
     }

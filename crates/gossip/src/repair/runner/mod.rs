@@ -71,8 +71,15 @@ impl<'a, H: SessionHost> SessionRunner<'a, H> {
         } else {
             live_peers.iter().copied().filter(|peer| self.host.is_peer_behind(*peer)).collect()
         };
+        let periodic_peers = self.host.periodic_peers();
         let (scheduler, rng) = self.host.scheduler_and_rng();
-        scheduler.pick_peer(self.now.mono, &live_peers, |peer| !exclusive_peers.contains(&peer), rng)
+        scheduler.pick_peer(
+            self.now.mono,
+            &live_peers,
+            &periodic_peers,
+            |peer| !exclusive_peers.contains(&peer),
+            rng,
+        )
     }
 
     /// Passes the client load to the governor.

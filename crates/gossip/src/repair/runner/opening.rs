@@ -30,8 +30,8 @@ impl<H: SessionHost> SessionRunner<'_, H> {
         self.host.scheduler().can_start_repair(may_run_concurrently)
     }
 
-    fn session_params(&mut self, peer: NodeId) -> SessionParams {
-        let stability = self.host.build_stability_info(peer);
+    fn session_params(&mut self, peer: NodeId, request: Option<&OpenRequest>) -> SessionParams {
+        let stability = self.host.build_stability_info(peer, request);
         SessionParams {
             peer,
             membership_version: self.host.membership_version(),
@@ -45,7 +45,7 @@ impl<H: SessionHost> SessionRunner<'_, H> {
     pub(super) fn start_session(&mut self, peer: NodeId) {
         self.host.prepare_session(peer);
         let id = SessionId { initiator: self.host.meta().node, number: self.host.rng().random() };
-        let params = self.session_params(peer);
+        let params = self.session_params(peer, None);
         match Session::initiate(id, params, self.session_env(peer)) {
             Ok((session, actions)) => {
                 self.host.scheduler_mut().insert(session, self.now.mono);
@@ -109,7 +109,7 @@ impl<H: SessionHost> SessionRunner<'_, H> {
         let local_bounds = self.host.meta().stability.gc_bounds();
         if request.stability.gc_bounds() != local_bounds {
             self.host.raise_gc_bounds(request.stability.gc_bounds());
-            let stability = self.host.build_stability_info(from);
+            let stability = self.host.build_stability_info(from, None);
             return self.send(from, id, SessionFrame::Opened(OpenResponse::GcBoundsMismatch(stability)));
         }
         // The Merkle root keeps changing until the store has removed all entries below the GC bounds, so it
@@ -119,7 +119,7 @@ impl<H: SessionHost> SessionRunner<'_, H> {
         }
         self.host.record_root(from, request.behind, request.tree.root);
         let decline_repair = self.should_decline_repair(from, request.behind);
-        let params = self.session_params(from);
+        let params = self.session_params(from, Some(request));
         match Session::respond(id, params, request, peer_vector, decline_repair, self.session_env(from)) {
             Ok(Some((session, actions))) => {
                 self.host.scheduler_mut().insert(session, self.now.mono);

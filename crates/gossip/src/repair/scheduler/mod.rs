@@ -61,7 +61,6 @@ use transfer::TransferPolicy;
 use windows::WindowSizer;
 
 use crate::capabilities::Capabilities;
-use crate::clock::Now;
 use crate::limits::QUEUE_FRAMES_MAX;
 use crate::repair::config::SessionConfig;
 use crate::repair::governor::{ForegroundLoad, Governor, GovernorConfig, GovernorStatus};
@@ -397,12 +396,13 @@ impl RepairScheduler {
         self.schedule.next_deadline()
     }
 
-    /// Returns a live peer with which a session is due. While a repair is running, only peers that satisfy
-    /// `can_repair_concurrently_with` are considered.
+    /// Returns a live peer with which a session is due. A periodic session goes to one of `periodic`. While a repair is
+    /// running, only peers that satisfy `can_repair_concurrently_with` are considered.
     pub fn pick_peer(
         &mut self,
         now: Duration,
         live: &[NodeId],
+        periodic: &BTreeSet<NodeId>,
         can_repair_concurrently_with: impl Fn(NodeId) -> bool,
         rng: &mut impl Rng,
     ) -> Option<NodeId> {
@@ -413,13 +413,12 @@ impl RepairScheduler {
                 && (!is_repairing || can_repair_concurrently_with(*peer))
         };
         let available: BTreeSet<NodeId> = live.iter().copied().filter(is_available).collect();
-        let live: BTreeSet<NodeId> = live.iter().copied().collect();
         let can_run_concurrently = true;
         let is_saturated =
             !self.can_start_repair(can_run_concurrently) || self.has_unanswered_open_request(now);
         // `usize::MAX` exceeds the limit on open sessions, so the schedule postpones all due sessions.
         let open_count = if is_saturated { usize::MAX } else { self.slots.len() };
-        self.schedule.pick_peer(now, &live, &available, open_count, rng)
+        self.schedule.pick_peer(now, periodic, &available, open_count, rng)
     }
 
     /// Returns whether another repair may start. If `can_run_concurrently` is false, it may start only while
@@ -780,11 +779,6 @@ impl RepairScheduler {
             SessionOutcome::Identical => {
                 self.peers.record_in_sync(peer, now);
                 self.claims.record_in_sync(peer);
-                if let Some(as_of) =
-                    session.time_before_both_snapshots().filter(|_| !session.is_peer_behind())
-                {
-                    self.peers.record_data_as_of(peer, as_of);
-                }
             }
             SessionOutcome::Partial | SessionOutcome::EntriesUnmerged if outcome == RepairOutcome::More => {
                 self.peers.record_exchange(peer, now)
@@ -861,11 +855,6 @@ impl RepairScheduler {
     /// T.
     pub fn nth_latest_sync_time(&self, peer_count: usize) -> Duration {
         self.peers.nth_latest_sync_time(peer_count)
-    }
-
-    /// Returns the latest time T such that this node has all data that `peer_count` distinct peers had at T.
-    pub fn has_data_of_peers_as_of(&self, peer_count: usize) -> Option<Now> {
-        self.peers.nth_latest_data_time(peer_count)
     }
 
     /// Returns the latest error among the peers whose last session failed.

@@ -6,7 +6,6 @@ use std::time::Duration;
 use merkle::RangeDigest;
 use model::NodeId;
 
-use crate::clock::Now;
 use crate::repair::session::Session;
 
 /// The backoff after the first failed session. It doubles with each further failure.
@@ -51,8 +50,6 @@ struct PeerRepairState {
     /// differed.
     retry_count: u32,
     last_synced_at: Option<Duration>,
-    /// This node has all data that the peer had at this time.
-    data_as_of: Option<Now>,
     /// `None` if no session was partial since the two nodes were last in sync.
     last_partial: Option<PartialSession>,
     /// The error of the last session, if it failed.
@@ -102,18 +99,6 @@ impl PeerRepairStates {
             && last_partial.is_none_or(|last| last.roots != roots);
         let previous = last_partial.replace(PartialSession { roots, made_progress });
         made_progress || previous.is_none_or(|previous| previous.made_progress)
-    }
-
-    /// Records that this node has all data that `peer` had at the time `as_of`.
-    pub fn record_data_as_of(&mut self, peer: NodeId, as_of: Now) {
-        self.peers.entry(peer).or_default().data_as_of = Some(as_of);
-    }
-
-    /// Returns the `n`th most recent of the times from `record_data_as_of`, counting from 1.
-    pub fn nth_latest_data_time(&self, n: usize) -> Option<Now> {
-        let mut times: Vec<Now> = self.peers.values().filter_map(|peer| peer.data_as_of).collect();
-        times.sort_unstable_by_key(|time| std::cmp::Reverse(time.mono));
-        times.get(n.checked_sub(1)?).copied()
     }
 
     /// Records a session that exchanged data without an error, even if differences remain.

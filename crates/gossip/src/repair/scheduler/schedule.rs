@@ -15,8 +15,8 @@ const POSTPONE_DELAY: Duration = Duration::from_millis(50);
 /// The schedule of the sessions that this node initiates.
 ///
 /// A peer is *identical* if such a session found that it has exactly this node's data. After a local change, the
-/// node starts one session per interval until all live members are identical. The change therefore spreads
-/// even if the peers start few sessions of their own. Once all live members are identical, the node lengthens
+/// node starts one session per interval until all neighbours are identical. The change therefore spreads
+/// even if the peers start few sessions of their own. Once all neighbours are identical, the node lengthens
 /// the interval and checks them round-robin. This order bounds the time between two checks of the same peer.
 ///
 /// Sessions that peers initiate do not affect the order, because they do not tell this node how recent its data is.
@@ -138,12 +138,12 @@ impl Schedule {
         [scheduled.map(|at| at.max(self.paused_until)), requested].into_iter().flatten().min()
     }
 
-    /// Returns the member with which to start a session now, if a session is due. `available` is the subset
-    /// of `live` with which a session can start, and `open_count` is the number of open sessions.
+    /// Returns the member with which to start a session now, if a session is due. `periodic` has the peers
+    /// of periodic sessions, `available` has those with which a session can start, and `open_count` is the number of open sessions.
     pub fn pick_peer(
         &mut self,
         now: Duration,
-        live: &BTreeSet<NodeId>,
+        periodic: &BTreeSet<NodeId>,
         available: &BTreeSet<NodeId>,
         open_count: usize,
         rng: &mut impl Rng,
@@ -185,12 +185,13 @@ impl Schedule {
         if now < self.next_periodic_at {
             return None;
         }
-        let all_identical = live.iter().all(|peer| self.is_identical(*peer));
+        let all_identical = periodic.iter().all(|peer| self.is_identical(*peer));
         self.idle_factor = if all_identical { (self.idle_factor * 2).min(self.idle_factor_max) } else { 1 };
         self.next_periodic_at = self.next_periodic_deadline(now, rng);
         // Skip peers that already have an urgent session scheduled, such as a retry. Otherwise a peer that
         // stays busy would be picked repeatedly, and starve the others.
-        let candidates = || available.iter().copied().filter(|peer| !self.urgent.contains_key(peer));
+        let candidates =
+            || periodic.intersection(available).copied().filter(|peer| !self.urgent.contains_key(peer));
         let possibly_differing_peer = candidates().filter(|peer| !self.is_identical(*peer)).choose(rng);
         possibly_differing_peer.or_else(|| candidates().min_by_key(|peer| self.identical_peers.get(peer)))
     }

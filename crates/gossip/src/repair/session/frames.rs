@@ -93,6 +93,19 @@ pub enum SessionFrame {
 }
 
 impl SessionFrame {
+    /// Returns the stability information of an open request or its response.
+    pub fn stability(&self) -> Option<&StabilityInfo> {
+        match self {
+            Self::Open(request) => Some(&request.stability),
+            Self::Opened(
+                OpenResponse::Identical { stability, .. }
+                | OpenResponse::Different { stability, .. }
+                | OpenResponse::GcBoundsMismatch(stability),
+            ) => Some(stability),
+            _ => None,
+        }
+    }
+
     /// A keepalive, which is a credit frame that grants no credit.
     pub const KEEPALIVE: Self = Self::Credit { offer_frames: 0, data_bytes: 0 };
 
@@ -161,13 +174,18 @@ pub struct StabilityInfo {
     pub published_at: Hlc,
     /// The sender's summary vector, as of just before the sender took its snapshot for this session. The
     /// receiver merges the vector into its own if the session completes. `None` if the sender has made no
-    /// publication since the membership last changed.
+    /// publication since the membership last changed, or if it withholds the vector.
     pub vector: Option<PackedVector>,
     /// The publications that the receiver may not have seen yet, from any member.
     pub publications: Vec<PackedPublication>,
 }
 
 impl StabilityInfo {
+    /// Returns whether the sender has a vector, but has left it out to save traffic.
+    pub fn is_vector_withheld(&self) -> bool {
+        self.vector.is_none() && self.published_at > Hlc::ZERO
+    }
+
     pub fn gc_bounds(&self) -> GcBounds {
         GcBounds { watermark: self.watermark, horizon: self.horizon, ..GcBounds::default() }
     }

@@ -92,6 +92,7 @@ pub struct Session {
     remote_tree: TreeSummary,
     peer_behind: bool,
     peer_unvalidated: bool,
+    is_peer_vector_withheld: bool,
     /// Whether the local node was behind at the start of the session.
     started_behind: bool,
     membership_version: MembershipVersion,
@@ -193,6 +194,7 @@ impl Session {
             remote_tree: TreeSummary::default(),
             peer_behind: false,
             peer_unvalidated: false,
+            is_peer_vector_withheld: false,
             started_behind: params.behind,
             membership_version: params.membership_version,
             stability: params.stability,
@@ -310,6 +312,11 @@ impl Session {
         self.peer_unvalidated
     }
 
+    /// See [`StabilityInfo::is_vector_withheld`].
+    pub fn is_peer_vector_withheld(&self) -> bool {
+        self.is_peer_vector_withheld
+    }
+
     /// Returns the membership version under which the session was opened.
     pub fn membership_version(&self) -> MembershipVersion {
         self.membership_version
@@ -343,6 +350,7 @@ impl Session {
         }
         self.peer_behind = peer_behind;
         self.peer_unvalidated = remote.unvalidated;
+        self.is_peer_vector_withheld = remote.is_vector_withheld();
         let all_behind = self.stability.all_behind && remote.all_behind;
         let mut merge_mode = MergeMode::from_flags(self.started_behind, peer_behind, all_behind);
         // `NoAuthority` means that both sides are behind, so neither can tell whether a missing sibling was

@@ -73,6 +73,7 @@ table! {
             "1 for each condition that needs attention although the node is serving: isolated (no recent \
              contact with another member), no-datagrams (heartbeats arrive over TCP but not UDP), \
              catching-up (a member is fetching the writes that it missed), \
+             link-broken (a live member cannot be reached from this one), \
              data-lost (no member could heal a loss of data), \
              store-moved-aside (a store that could not be opened is still on disk), repair-stalled (no \
              repair with a majority has completed recently), foreign-seed (a seed belongs to another \
@@ -88,6 +89,9 @@ table! {
         MEMBERS Gauge "mangrove_members" ["state"]
             "Members that are alive, suspect, down or leaving, and nodes that were removed or have left.";
         MEMBER_UP Gauge "mangrove_member_up" ["member"] "1 while the member is reachable from this node.";
+        LINK_BROKEN Gauge "mangrove_link_broken" ["member"]
+            "1 for each live member that this node's frames do not reach, and absent for the others. At most 50 are \
+             reported.";
         CLOCK_AHEAD Gauge "mangrove_member_clock_ahead_seconds" ["member"]
             "How far the member's timestamps were ahead of this node's clock when skew was last detected. \
              Skew of up to 5 s is reported as 0.";

@@ -188,39 +188,36 @@ impl ProtocolDriver {
     }
 
     fn handle_frame(&mut self, peer: NodeId, incarnation: WriterId, bytes: &[u8]) -> Option<Event> {
-        match wire::decode(bytes) {
-            Ok(Frame::Roster(message)) => {
-                if self.core.meta().membership.contains(peer) {
-                    self.node_state.fleet.roster.get()?.receive(peer, message);
+        let frame = wire::decode(bytes)
+            .inspect_err(|error| self.transport.report_bad_frame(peer, &error.to_string()))
+            .ok()?;
+        if self.core.meta().membership.contains(peer) {
+            self.handle_service_frame(peer, &frame);
+        }
+        if let Some(tracer) = &self.node_state.tracer {
+            self.replica_spans.handle_request(peer, &frame, tracer);
+        }
+        // `Core` gets every frame, because it closes the connections that carry none.
+        Some(Event::Frame { from: peer, incarnation, frame })
+    }
+
+    /// Handles the frames of a member whose contents `Core` does not interpret.
+    fn handle_service_frame(&self, peer: NodeId, frame: &Frame) {
+        let NodeState { fleet, changes, .. } = &*self.node_state;
+        match frame {
+            Frame::Roster(message) => {
+                if let Some(roster) = fleet.roster.get() {
+                    roster.receive(peer, message.clone());
                 }
-                None
             }
-            Ok(Frame::History(message)) => {
-                if self.core.meta().membership.contains(peer) {
-                    self.node_state.changes.exchange.handle_message(peer, message);
-                }
-                None
+            Frame::History(message) => {
+                changes.exchange.handle_message(peer, message.clone());
             }
-            Ok(Frame::FleetSummary(bytes)) => {
-                match FleetSummary::decode(&bytes) {
-                    Ok(summary) if self.core.meta().membership.contains(peer) => {
-                        self.node_state.fleet.record_peer_summary(peer, summary);
-                    }
-                    Ok(_) => {}
-                    Err(error) => self.transport.report_bad_frame(peer, &error.to_string()),
-                }
-                None
-            }
-            Ok(frame) => {
-                if let Some(tracer) = &self.node_state.tracer {
-                    self.replica_spans.handle_request(peer, &frame, tracer);
-                }
-                Some(Event::Frame { from: peer, incarnation, frame })
-            }
-            Err(error) => {
-                self.transport.report_bad_frame(peer, &error.to_string());
-                None
-            }
+            Frame::FleetSummary(bytes) => match FleetSummary::decode(bytes) {
+                Ok(summary) => fleet.record_peer_summary(peer, summary),
+                Err(error) => self.transport.report_bad_frame(peer, &error.to_string()),
+            },
+            _ => {}
         }
     }
 

@@ -248,6 +248,7 @@ mod tests {
             is_zone_confirmed: true,
             state: api::Liveness::Alive,
             connection_only_since: None,
+            link_broken_since: None,
             leaving: false,
             is_catching_up: false,
             joined_ms: Some(NOW - 7_000_000 - id),

@@ -85,7 +85,7 @@ impl NodeState {
     }
 }
 
-/// Logs isolation, stalled repair and blocked heartbeats when they start and when they end.
+/// Logs isolation, stalled repair, broken links and blocked heartbeats when they start and when they end.
 #[derive(Debug, Default)]
 pub struct ConnectivityLogger {
     last_check: Option<Instant>,
@@ -93,6 +93,7 @@ pub struct ConnectivityLogger {
     last_isolation: Option<(String, Instant)>,
     heartbeats_blocked: bool,
     repair_stalled: bool,
+    has_broken_link: bool,
 }
 
 impl ConnectivityLogger {
@@ -115,6 +116,12 @@ impl ConnectivityLogger {
         match (std::mem::replace(&mut self.repair_stalled, stall.is_some()), stall) {
             (false, Some(stall)) => tracing::warn!("{}", stall.description),
             (true, None) => tracing::info!("repairs with a majority are completing again"),
+            _ => {}
+        }
+        let broken_link = node_state.broken_link_warning();
+        match (std::mem::replace(&mut self.has_broken_link, broken_link.is_some()), broken_link) {
+            (false, Some(warning)) => tracing::warn!("{}", warning.detail),
+            (true, None) => tracing::info!("no link to a live member is broken any longer"),
             _ => {}
         }
         match (self.heartbeats_blocked, node_state.blocked_heartbeats_message()) {
@@ -235,6 +242,7 @@ mod tests {
             name: format!("n{id}"),
             state,
             connection_only_since: None,
+            link_broken_since: None,
             leaving: false,
             is_catching_up: false,
             joined_ms: None,

@@ -20,6 +20,8 @@ impl NodeState {
             .map_or((NO_ERROR_LABEL, Duration::ZERO), |stall| (&stall.error_kind, stall.duration));
         encoder.write_series(&metric::REPAIR_STALLED, [([error_label], stall_duration.as_secs_f64())]);
         encoder.write_value(&metric::CATCHING_UP, u64::from(self.is_catching_up()));
+        let unreached = self.broken_link_members();
+        encoder.write_series(&metric::LINK_BROKEN, unreached.iter().map(|name| ([name.as_str()], true)));
         let member = self.member();
         let hint_bytes = member.as_ref().map_or(0, |member| member.replica.store.hint_bytes());
         encoder.write_value(&metric::HINT_BYTES, hint_bytes);

@@ -1,6 +1,7 @@
 //! The status, readiness and metrics that a member reports.
 
-pub(super) mod catch_up;
+pub(super) mod broken_links;
+mod catch_up;
 pub(super) mod cluster_view;
 pub(super) mod connectivity;
 pub(super) mod history;

@@ -159,6 +159,7 @@ impl NodeState {
             self.full_disk_warning(),
             stalled,
             self.catch_up_warning(),
+            self.broken_link_warning(),
             heartbeats_blocked,
             foreign_seeds,
         ]
