@@ -258,16 +258,14 @@ impl CatchUp {
 
     fn record_verification(&mut self, session: &Session, repair: &mut RepairScheduler, now: Duration) {
         let peer = session.peer();
-        let is_catching_up = self.peer_progress.get(&peer) == Some(&PeerProgress::CatchingUp);
-        let was_current = match self.peer_progress.get(&peer) {
-            Some(PeerProgress::CatchingUp) => false,
-            Some(PeerProgress::CurrentSince(since)) => *since <= session.started_at().mono,
-            None => true,
-        };
+        let progress = self.peer_progress.get(&peer).copied();
+        let has_just_caught_up =
+            matches!(progress, Some(PeerProgress::CurrentSince(since)) if since > session.started_at().mono);
+        let was_current = progress != Some(PeerProgress::CatchingUp) && !has_just_caught_up;
         self.standings.remove(&peer);
         if was_current && !session.is_peer_behind() {
             self.is_confirmed = true;
-        } else if self.since.is_some() && !was_current && !is_catching_up {
+        } else if self.since.is_some() && has_just_caught_up {
             // The peer has become current during the session, so its announcement cannot start the next one.
             self.standings.insert(peer, Standing::PRESUMED_SOURCE);
             repair.schedule_session(peer, now);
