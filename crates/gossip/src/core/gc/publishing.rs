@@ -225,13 +225,16 @@ impl GarbageCollector {
         let can_validate_peer = is_validated && request.is_some_and(|request| request.stability.unvalidated);
         let is_needed =
             can_validate_peer || !node.meta.caught_up || peers.reported_behind(peer) == Some(true);
-        let sent_seq = self.sent_publication_seq.get(&peer).copied().unwrap_or_default();
-        let has_news = self.publications.has_updates_for_peer(sent_seq, peer)
-            || self.merged_vectors.get(&peer) != Some(&node.meta.stability.vector.checksum());
         !self.is_eager(node)
             && !is_needed
             && peers.capabilities(peer).contains(Capabilities::NEIGHBOURS)
-            && (self.traffic_paid_at > now + TRAFFIC_BURST || !has_news)
+            && (self.traffic_paid_at > now + TRAFFIC_BURST || !self.has_news_for(peer, node))
+    }
+
+    fn has_news_for(&self, peer: NodeId, node: &LocalNode) -> bool {
+        let sent_seq = self.sent_publication_seq.get(&peer).copied().unwrap_or_default();
+        self.publications.has_updates_for_peer(sent_seq, peer)
+            || self.merged_vectors.get(&peer) != Some(&node.meta.stability.vector.checksum())
     }
 
     fn take_unsent_publications(
