@@ -2,36 +2,20 @@
 //! blocked log pipe.
 
 use std::io::Read;
-use std::net::{Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv6Addr, SocketAddr, TcpListener};
 use std::process::Stdio;
 use std::sync::atomic::Ordering;
-use std::thread;
 
 use crate::support::{
-    ChildGuard, Cluster, FAST_REPAIR, Node, PortBlock, WAIT_TIMEOUT, listen, put_behind_proxy, wait_until,
+    ChildGuard, Cluster, FAST_REPAIR, Node, PortBlock, WAIT_TIMEOUT, put_behind_proxy, start_proxy,
+    wait_until,
 };
 
 /// Makes a node advertise the address of a TCP proxy, which simulates a firewall that blocks inbound UDP.
 fn put_behind_tcp_proxy(cluster: &mut Cluster, node: usize) {
-    let (listener, upstream) = (listen(cluster.ports.next_address()), cluster.nodes[node].gossip);
-    let address = listener.local_addr().unwrap();
+    let address = cluster.ports.next_address();
     cluster.nodes[node].flags.extend(["--advertise".to_owned(), address.to_string()]);
-    thread::spawn(move || {
-        for client in listener.incoming().map_while(Result::ok) {
-            // If the node is down, the connection is dropped and the peer retries later.
-            let Ok(node) = TcpStream::connect(upstream) else { continue };
-            forward(client.try_clone().unwrap(), node.try_clone().unwrap());
-            forward(node, client);
-        }
-    });
-}
-
-fn forward(mut from: TcpStream, mut to: TcpStream) {
-    thread::spawn(move || {
-        let _ = std::io::copy(&mut from, &mut to);
-        let _ = to.shutdown(Shutdown::Both);
-        let _ = from.shutdown(Shutdown::Both);
-    });
+    start_proxy(address, cluster.nodes[node].gossip, /* limits_responses */ false);
 }
 
 /// Only n3 can receive UDP datagrams, so no heartbeat reaches n1 or n2.

@@ -41,7 +41,8 @@ pub fn start_proxy(address: SocketAddr, server: SocketAddr, limits_responses: bo
 
 /// Limits the traffic towards a member, apart from its heartbeats.
 pub fn put_behind_proxy(cluster: &mut Cluster, index: usize) -> Arc<LinkLimits> {
-    let (address, node) = (cluster.ports.next_address(), &mut cluster.nodes[index]);
+    let address = cluster.ports.next_address();
+    let node = &mut cluster.nodes[index];
     node.flags.push(format!("--advertise={address}"));
     forward_datagrams(address, node.gossip, Arc::default());
     start_proxy(address, node.gossip, /* limits_responses */ false)
