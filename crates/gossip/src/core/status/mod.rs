@@ -101,8 +101,8 @@ pub struct MemberStatus {
     /// the store.
     pub root: Option<[u8; 16]>,
     /// When the member was last verified in sync with this node, in Unix milliseconds. This is the start time
-    /// of the last completed session that this node initiated, or a later time at which other members have found this
-    /// node's root at the member.
+    /// of the last completed session that this node initiated, or a later time as of which other members have passed the
+    /// member's data on to this node.
     pub last_identical_ms: Option<u64>,
     /// The time up to which the member is known to have all members' writes, in Unix milliseconds.
     pub has_all_data_until_ms: Option<u64>,
