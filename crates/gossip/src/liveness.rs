@@ -335,9 +335,9 @@ impl Liveness {
                         .iter_members()
                         .any(|member| *member.id() == member_id && member.incarnation() > incarnation) => {}
                 Some(timer @ LivenessTimer::Foca(Timer::ChangeSuspectToDown { member_id, .. }))
-                    if now.mono < self.round_trips.earliest_failure(member_id.node) =>
+                    if now.mono < self.earliest_failure(member_id.node) =>
                 {
-                    self.set_timer(self.round_trips.earliest_failure(member_id.node), timer);
+                    self.set_timer(self.earliest_failure(member_id.node), timer);
                 }
                 Some(LivenessTimer::Foca(timer)) => {
                     let result = self.foca.handle_timer(timer, &mut self.runtime);

@@ -20,12 +20,14 @@ pub(super) struct ProbePacing {
     last_probe: Option<(u8, Duration)>,
     /// The number of probes that were sent since the last acknowledgement.
     unanswered_count: u32,
+    /// The last time at which that number was at least `UNANSWERED_PROBES_MAX`.
+    unheard_at: Option<Duration>,
 }
 
 impl Default for ProbePacing {
     /// Starts slowly, because the peers of a new member drop its probes until they have learned of it.
     fn default() -> Self {
-        Self { slowdown: SLOWDOWN_MAX, last_probe: None, unanswered_count: 0 }
+        Self { slowdown: SLOWDOWN_MAX, last_probe: None, unanswered_count: 0, unheard_at: None }
     }
 }
 
@@ -34,6 +36,7 @@ impl ProbePacing {
         if let Message::Ping(number) = message {
             if self.unanswered_count >= UNANSWERED_PROBES_MAX {
                 self.slowdown = (self.slowdown - 1).max(1);
+                self.unheard_at = Some(now);
             }
             self.unanswered_count = self.unanswered_count.saturating_add(1);
             self.last_probe = Some((*number, now));
@@ -51,6 +54,13 @@ impl ProbePacing {
         } else if elapsed < timeout * (self.slowdown - 1) {
             self.slowdown -= 1;
         }
+    }
+
+    /// Returns the earliest end of a suspicion that has started at `since`, and lasts `timeout` at full speed. The time
+    /// in which nobody answers this node does not count, up to the longest slowdown.
+    pub(super) fn earliest_failure(&self, since: Duration, timeout: Duration) -> Duration {
+        let counts_from = self.unheard_at.map_or(since, |unheard_at| unheard_at.max(since));
+        (counts_from + timeout).min(since + timeout * SLOWDOWN_MAX)
     }
 
     pub(super) fn slowdown(&self) -> u32 {

@@ -42,10 +42,23 @@ impl Liveness {
     /// Returns how long `node` has to refute a suspicion. The suspicion and the refutation both spread by gossip, so each
     /// doubling of the cluster adds half of the configured time. They also take longer while responses are late.
     pub(super) fn suspicion_timeout(&self, node: NodeId) -> Duration {
-        let doublings = (self.members.len() as f64 / BASE_PEER_COUNT as f64).log2().max(0.0);
-        let timeout = self.config.suspect_to_down_after.mul_f64(1.0 + doublings / 2.0);
         let slowdown = if self.has_many_peers() { self.pacing.slowdown() } else { 1 };
-        (timeout * slowdown).max(self.round_trips.suspicion_timeout_min(node))
+        (self.base_suspicion_timeout() * slowdown).max(self.round_trips.suspicion_timeout_min(node))
+    }
+
+    fn base_suspicion_timeout(&self) -> Duration {
+        let doublings = (self.members.len() as f64 / BASE_PEER_COUNT as f64).log2().max(0.0);
+        self.config.suspect_to_down_after.mul_f64(1.0 + doublings / 2.0)
+    }
+
+    /// Returns the time before which this node's own suspicion of `node` must not expire. A node whose probes of many
+    /// different peers fail is more likely to be overloaded, or unknown to them, than they are to be down.
+    pub(super) fn earliest_failure(&self, node: NodeId) -> Duration {
+        let suspect = self.members.get(&node).filter(|liveness| liveness.state == LivenessState::Suspect);
+        let while_unheard = suspect
+            .filter(|_| self.has_many_peers())
+            .map(|suspect| self.pacing.earliest_failure(suspect.since, self.base_suspicion_timeout()));
+        self.round_trips.earliest_failure(node).max(while_unheard.unwrap_or_default())
     }
 
     pub(super) fn schedule_notice(&mut self, now: Now, node: NodeId, since: Duration) {

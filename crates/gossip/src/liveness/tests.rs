@@ -77,8 +77,29 @@ fn node_that_is_cut_off_after_its_start_probes_at_full_speed() {
     let mut net = TestNetwork::new(32, 1);
     net.run(SECOND);
     net.partition(1);
-    net.run(20 * SECOND);
+    // At the slowest pace, the probes alone would take 37 s.
+    net.run(25 * SECOND);
     assert!((1..32).all(|peer| net.state(0, peer) == LivenessState::Down));
+}
+
+/// A member of a large cluster can miss all responses for this long while it starts on a busy machine.
+#[test]
+fn node_that_briefly_hears_nobody_declares_no_peer_down() {
+    for seed in 0..3 {
+        let mut net = converged_net(32, seed);
+        net.run(10 * SECOND);
+        net.partition(1);
+        for step in 0..140 {
+            if step == 70 {
+                net.heal();
+            }
+            net.run(100 * MS);
+            assert!(
+                (1..32).all(|peer| net.state(0, peer) != LivenessState::Down),
+                "seed {seed}, step {step}"
+            );
+        }
+    }
 }
 
 #[test]
