@@ -8,12 +8,28 @@
 //! Any change to the encoding requires a new `VERSION`. A cluster may use that version only once every member
 //! supports it. Otherwise, identical entries would have different digests on different members.
 
+use std::cell::Cell;
+
 use crate::{Context, DigestKey, Dot, Entry, Expiry, Extension, Hash, Key};
 
 /// The version of the encodings in this module. It is the first byte of a hash input.
 pub const VERSION: u8 = 1;
 /// The version for the hash of an extended sibling.
 const EXTENDED_VERSION: u8 = 2;
+
+thread_local! {
+    /// Holds the input of a hash. Every read and write computes at least two hashes, so the allocation is reused.
+    static HASH_INPUT: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
+
+/// Lends an empty buffer to `hash`.
+fn with_hash_input<T>(hash: impl FnOnce(&mut Vec<u8>) -> T) -> T {
+    let mut input = HASH_INPUT.take();
+    input.clear();
+    let result = hash(&mut input);
+    HASH_INPUT.set(input);
+    result
+}
 
 fn write_dot(out: &mut Vec<u8>, dot: Dot) {
     out.extend_from_slice(&dot.hlc.as_u64().to_be_bytes());
@@ -45,15 +61,31 @@ pub fn sibling_hash(
 ) -> Hash {
     // One call for a contiguous input is faster than two updates of a hasher, so a small value is copied.
     const COPIED_VALUE_BYTES_MAX: usize = 512;
-    let copied_value = Some(value).filter(|value| value.len() <= COPIED_VALUE_BYTES_MAX);
-    let mut header = Vec::with_capacity(64 + copied_value.map_or(0, <[u8]>::len));
+    let hash = with_hash_input(|input| {
+        write_sibling_header(input, dot, content_type, expiry, extension);
+        if value.len() > COPIED_VALUE_BYTES_MAX {
+            return blake3::Hasher::new().update(input).update(value).finalize();
+        }
+        input.extend_from_slice(value);
+        blake3::hash(input)
+    });
+    Hash(*hash.as_bytes())
+}
+
+fn write_sibling_header(
+    header: &mut Vec<u8>,
+    dot: Dot,
+    content_type: Option<&str>,
+    expiry: Expiry,
+    extension: Extension,
+) {
     if extension.is_empty() {
         header.push(VERSION);
     } else {
         header.push(EXTENDED_VERSION);
         header.extend_from_slice(&extension.to_bytes());
     }
-    write_dot(&mut header, dot);
+    write_dot(header, dot);
     header.extend_from_slice(&expiry.as_u64().to_be_bytes());
     match content_type {
         None => header.push(0),
@@ -63,36 +95,35 @@ pub fn sibling_hash(
             header.extend_from_slice(text.as_bytes());
         }
     }
-    if let Some(value) = copied_value {
-        header.extend_from_slice(value);
-        return Hash(*blake3::hash(&header).as_bytes());
-    }
-    let mut hasher = blake3::Hasher::new();
-    hasher.update(&header);
-    hasher.update(value);
-    Hash(*hasher.finalize().as_bytes())
 }
 
 /// Encodes an entry with its key: the version (1), key length (2), key, context, maximum expiry (8), number
 /// of siblings (4), and the dot (16) and hash (32) of each sibling, sorted by dot.
 pub fn encode_entry(key: &Key, entry: &Entry) -> Vec<u8> {
-    let mut out = Vec::with_capacity(80 + key.as_bytes().len() + 48 * entry.siblings().len());
+    let mut out = Vec::new();
+    write_entry(&mut out, key, entry);
+    out
+}
+
+fn write_entry(out: &mut Vec<u8>, key: &Key, entry: &Entry) {
     out.push(VERSION);
     out.extend_from_slice(&(key.as_bytes().len() as u16).to_be_bytes());
     out.extend_from_slice(key.as_bytes());
-    write_context(&mut out, entry.context());
+    write_context(out, entry.context());
     out.extend_from_slice(&entry.max_expiry().as_u64().to_be_bytes());
     out.extend_from_slice(&(entry.siblings().len() as u32).to_be_bytes());
     for sibling in entry.siblings() {
-        write_dot(&mut out, sibling.dot());
+        write_dot(out, sibling.dot());
         out.extend_from_slice(&sibling.hash().0);
     }
-    out
 }
 
 /// Returns an entry's digest in the Merkle tree: the first 128 bits (little-endian) of the BLAKE3 hash of
 /// [`encode_entry`], keyed with the cluster's digest key.
 pub fn digest(key: &Key, entry: &Entry, digest_key: &DigestKey) -> u128 {
-    let hash = blake3::keyed_hash(&digest_key.0, &encode_entry(key, entry));
+    let hash = with_hash_input(|input| {
+        write_entry(input, key, entry);
+        blake3::keyed_hash(&digest_key.0, input)
+    });
     hash.as_bytes().iter().take(16).rev().fold(0, |acc, byte| (acc << 8) | u128::from(*byte))
 }

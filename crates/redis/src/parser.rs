@@ -150,6 +150,10 @@ impl Parser {
         let (bytes, rest) = input.split_at(remaining.min(input.len()));
         *input = rest;
         if self.skipped.is_none() {
+            if bytes.len() == remaining {
+                // Spare capacity would cost a reallocation at the end of the argument.
+                self.argument.reserve_exact(remaining);
+            }
             self.argument.extend_from_slice(bytes);
             self.request_bytes += bytes.len();
         }

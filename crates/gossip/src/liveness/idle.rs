@@ -199,6 +199,7 @@ impl Liveness {
                     .min(self.round_trips.valid_until(*node)?),
             )
         };
-        self.members.iter().map(silence_deadline).collect::<Option<Vec<Duration>>>()?.into_iter().min()
+        // `None` is less than any deadline.
+        self.members.iter().map(silence_deadline).min().flatten()
     }
 }
