@@ -260,6 +260,7 @@ fixed_seeds='0 260 2000
 0 60 1000 --zones
 0 60 1000 --hints
 0 60 1000 --links
+0 60 1000 --bursts
 0 45 300 --types --followers 5
 0 130 1000 --followers 5
 1000 1045 1300 --followers 5 --keep-deletes'
@@ -435,7 +436,7 @@ step_search() {
     local mode seed=${SEARCH_SEED:-$(($(date +%s) * 1000000))}
     echo "SEARCH_SEED=$seed"
     build_program release
-    for mode in "" --plain-clients --keep-deletes --followers=5 --types --zones --hints --links; do
+    for mode in "" --plain-clients --keep-deletes --followers=5 --types --zones --hints --links --bursts; do
         echo "starting at seed $seed${mode:+, with $mode}:"
         simulate --seeds "$seed..$((seed + 1000000))" --for "$((${SIMULATE_SECONDS:-120} / 8))s" ${mode:+"$mode"}
     done

@@ -14,3 +14,4 @@ mod routes;
 mod types;
 mod watch;
 mod watch_snapshots;
+mod write_groups;

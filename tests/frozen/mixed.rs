@@ -558,3 +558,35 @@ fn earlier_member_honours_the_overlap_of_a_rotated_token() {
         assert_fails(run_cli_with_token(&operator, old, &["token", "rotate", "web"]), 1, "upgraded member");
     }
 }
+
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn concurrent_quorum_writes_reach_the_other_version() {
+    let old_binary = old_binary();
+    for old_nodes in [1..3, 0..1] {
+        let mut cluster = Cluster::new_for_faults(3, &[]);
+        for (index, node) in cluster.nodes.iter_mut().enumerate() {
+            let command = if old_nodes.contains(&index) {
+                command_with_binary(&old_binary, node)
+            } else {
+                node.command()
+            };
+            node.start_with(command);
+            node.wait_ready();
+        }
+        cluster.start_all();
+        let api = cluster.api(0);
+        std::thread::scope(|scope| {
+            for client in 0..8 {
+                scope.spawn(move || {
+                    (0..50).for_each(|number| drop(api.put(&format!("k/{client}/{number}?w=quorum"), "v")))
+                });
+            }
+        });
+        // Only the other version has the writes now.
+        cluster.nodes[0].kill9();
+        cluster.nodes[0].wipe();
+        cluster.wait_equal_roots();
+        assert_eq!(cluster.api(1).list_keys("k/").len(), 400);
+    }
+}

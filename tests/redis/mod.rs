@@ -174,6 +174,33 @@ fn pipeline_shares_flushes_and_survives_a_crash() {
 }
 
 #[test]
+fn pipelined_writes_to_different_keys_keep_their_order_and_results() {
+    let (mut cluster, address, mut client) = start_node(&[]);
+    let steps = [
+        ("SET a 1", "OK"),
+        ("SADD b x", "1"),
+        ("INCR b", "WRONGTYPE"),
+        ("SET a 2 NX", "nil"),
+        ("INCR a", "2"),
+        ("INCR a", "3"),
+        ("DEL b", "1"),
+        ("GET a", "3"),
+        ("SET b 7 NX", "OK"),
+        ("DEL c", "0"),
+    ];
+    client.send_bytes(steps.map(|(command, _)| format!("{command}\r\n")).concat());
+    for (command, expected) in steps {
+        let reply = client.read_text();
+        assert!(reply.starts_with(expected), "{command}: {reply}");
+    }
+    client.send_bytes(String::from_iter((0..300).map(|number| format!("SET k{number} {number}\r\n"))));
+    (0..300).for_each(|_| assert_eq!(client.read_text(), "OK"));
+    cluster.nodes[0].kill9();
+    cluster.nodes[0].start_and_wait();
+    RedisClient::connect(address).expect(&[("MGET a b k0 k299", "[3, 7, 0, 299]"), ("DBSIZE", "302")]);
+}
+
+#[test]
 fn client_may_send_a_large_pipeline_before_it_reads() {
     const COUNT: usize = 3_000;
     let (_cluster, _, mut client) = start_node(&[]);

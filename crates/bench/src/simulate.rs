@@ -68,7 +68,7 @@ pub struct SimulateArgs {
     /// Print a round-by-round walkthrough of how a write spreads
     #[arg(long, value_name = "SCENE", value_enum, conflicts_with_all = ["seeds", "scenario", "nodes", "json", "writes", "loss", "partition",
           "fanout", "simulated", "rumors_only", "spread_only", "node_hours", "epidemics", "plot", "rules_off", "jobs",
-          "time", "keep_deletes", "plain_clients", "types", "hints", "links", "words", "followers"])]
+          "time", "keep_deletes", "plain_clients", "types", "hints", "links", "bursts", "words", "followers"])]
     story: Option<StoryKind>,
 
     #[command(flatten)]
@@ -119,6 +119,10 @@ pub struct SimulateArgs {
     #[arg(long, conflicts_with_all = ["followers", "nodes", "scenario"])]
     links: bool,
 
+    /// Add bursts of quorum writes, which travel in groups
+    #[arg(long, conflicts_with_all = ["plain_clients", "links", "nodes", "scenario"])]
+    bursts: bool,
+
     /// Print the full event log of a --seed or --scenario run
     #[arg(id = "words")]
     #[arg(long)]
@@ -161,6 +165,7 @@ impl SimulateArgs {
             || self.types
             || self.hints
             || self.links
+            || self.bursts
     }
 
     fn plan_options(&self) -> PlanOptions {
@@ -175,6 +180,7 @@ impl SimulateArgs {
             use_zones: self.experiments.zones,
             use_hints: self.hints,
             use_links: self.links,
+            use_bursts: self.bursts,
         }
     }
 
@@ -187,10 +193,11 @@ impl SimulateArgs {
         let zones_flag = if self.experiments.zones { " --zones" } else { "" };
         let hints_flag = if self.hints { " --hints" } else { "" };
         let links_flag = if self.links { " --links" } else { "" };
+        let bursts_flag = if self.bursts { " --bursts" } else { "" };
         let followers = self.checked_followers().filter(|count| *count > 0);
         let followers_flag = followers.map(|count| format!(" --followers {count}")).unwrap_or_default();
         format!(
-            "{followers_flag}{rule_flags}{keep_deletes_flag}{plain_clients_flag}{types_flag}{zones_flag}{hints_flag}{links_flag}"
+            "{followers_flag}{rule_flags}{keep_deletes_flag}{plain_clients_flag}{types_flag}{zones_flag}{hints_flag}{links_flag}{bursts_flag}"
         )
     }
 }

@@ -11,6 +11,14 @@ const DIGEST_CHECK_VERSION: u8 = 1;
 /// The first byte of an encoded [`DigestCheck`] with a tracing span.
 const DIGEST_CHECK_TRACED_VERSION: u8 = 2;
 
+/// The maximum size of a [group](crate::policy::write_groups) of writes. Its frame is small enough to overtake a backlog.
+pub const GROUP_BYTES_MAX: usize = 12 << 10;
+
+/// Returns the approximate size of a write in a frame.
+pub fn write_bytes(key: &Key, entry: &Entry) -> usize {
+    key.as_bytes().len() + entry.estimated_size()
+}
+
 /// Returns the digest that members use to compare their entries for a key. An absent entry has the digest 0.
 pub fn entry_digest(key: &Key, stored_entry: Option<&Entry>, digest_key: &DigestKey) -> u128 {
     stored_entry.map_or(0, |entry| entry.digest(key, digest_key))
@@ -174,6 +182,11 @@ impl BatchItems {
             Self::Writes(items) => items.len(),
             Self::Digests(items) => items.len(),
         }
+    }
+
+    /// Returns the writes, of which a batch of digests has none.
+    pub fn writes(&self) -> &[(Key, Entry)] {
+        if let Self::Writes(writes) = self { writes } else { &[] }
     }
 }
 

@@ -68,7 +68,7 @@ fn items_are_sent_again_only_if_they_were_lost() {
     let mut cluster = connected_cluster(Capabilities::ALL);
     cluster.impersonated = Some(id(3));
     write(&mut cluster, 2, HowMany::All);
-    assert_eq!(results_after(&mut cluster, 700), []);
+    assert_eq!(results_after(&mut cluster, 250), []);
     assert_eq!(take_requests(&mut cluster).1, [2, 0]);
     cluster.impersonated = None;
     assert_eq!(results_after(&mut cluster, 700), [Ok(()); 2]);

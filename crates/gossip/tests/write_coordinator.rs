@@ -39,7 +39,6 @@ fn a_write_survives_the_merge_with_a_floor_that_is_ahead_of_the_clock() {
         let clock = TestClock::new(Hlc::ZERO);
         let coordinator = WriteCoordinator {
             store: &store,
-            observe: &|_| {},
             clock: &clock,
             now: &|| Now { mono: Duration::ZERO, wall_ms: WALL_MS },
             incarnation: WriterId(1),

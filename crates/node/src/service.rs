@@ -17,9 +17,9 @@ use service::{
     ClusterView, ConflictPage, DataService, DeleteRequest, DeleteResponse, EventEncoder, EventStream,
     EvictionView, ExportStream, FollowFeatures, FollowerAcceptor, FollowerService, Forwarder, GetResponse,
     HistoryService, Identity, ImportRequest, Limits, ListPage, ListRequest, MetricsEncoder, NewAccessToken,
-    PairView, PendingUpdate, PutRequest, PutResponse, RangeDeleteRequest, ReadOptions, Readiness,
-    RecoveryRequest, ReportService, RosterService, SampleView, ScanPage, ServiceError, TelemetryService,
-    TracedRequest, TreeComparison, TreePath, UpdateRequest, WatchRequest,
+    PairView, PendingUpdate, PendingUpdates, PutRequest, PutResponse, RangeDeleteRequest, ReadOptions,
+    Readiness, RecoveryRequest, ReportService, RosterService, SampleView, ScanPage, ServiceError,
+    TelemetryService, TracedRequest, TreeComparison, TreePath, UpdateRequest, UpdatesRequest, WatchRequest,
 };
 
 use crate::follower::FollowerNodeService;
@@ -103,6 +103,13 @@ impl DataService for NodeService {
             Self::Member(member) => member.start_update(request).await,
             Self::Follower(follower) => follower.start_update(request).await,
         }
+    }
+
+    async fn start_updates(&self, request: UpdatesRequest) -> Result<PendingUpdates, ServiceError> {
+        for update in &request.updates {
+            self.wait_for_catalogue(update.key.as_bytes()).await;
+        }
+        self.member()?.start_updates(request).await
     }
 
     async fn scan(&self, prefix: Vec<u8>, cursor: u64) -> Result<ScanPage, ServiceError> {

@@ -102,6 +102,36 @@ impl<S: Service> Keyspace<'_, S> {
         Ok(replies.map(Reply::from).collect())
     }
 
+    /// Runs the commands of a [`crate::write_group::WriteGroup`].
+    pub async fn run_writes(&mut self, commands: Vec<KeyCommand>) -> Result<Vec<Reply>, CommandError> {
+        let describes_key = self.write_report.is_some();
+        let mut updates = Vec::with_capacity(commands.len());
+        let mut converters = Vec::with_capacity(commands.len());
+        for KeyCommand { key, operation, to_reply } in commands {
+            converters.push((key.clone(), grows_collection(&operation), to_reply));
+            updates.push(UpdateRequest {
+                key,
+                operations: vec![operation],
+                options: WriteOptions::default(),
+                describes_key,
+            });
+        }
+        let pending = self.server.service.start_updates(self.access, updates).await?;
+        self.output.hold_for(pending.acknowledgement);
+        let replies =
+            pending.responses.into_iter().zip(converters).map(|(response, (key, names_key, to_reply))| {
+                let mut response = response?;
+                if let (Some(report), Some(dot)) = (&mut self.write_report, response.key_state.dot) {
+                    report.record_write(key.clone(), dot);
+                }
+                let outcome = response.outcomes.pop().ok_or_else(missing_outcome)?;
+                let outcome =
+                    outcome.map_err(|error| CommandError::from(error).naming(names_key.then_some(&key)))?;
+                self.output.admit(to_reply(outcome))
+            });
+        Ok(replies.map(Reply::from).collect())
+    }
+
     async fn run_on_key(
         &mut self,
         KeyCommand { key, operation, to_reply }: KeyCommand,
@@ -125,7 +155,7 @@ impl<S: Service> Keyspace<'_, S> {
 
     async fn apply(&mut self, key: Key, operation: Operation) -> Result<Outcome, CommandError> {
         let outcome = self.update(key, vec![operation]).await?.pop();
-        outcome.ok_or_else(|| ServiceError::Internal { reason: "an update has no outcome".into() })?
+        outcome.ok_or_else(missing_outcome)?
     }
 
     async fn update(
@@ -305,6 +335,10 @@ impl<S: Service> Keyspace<'_, S> {
         }
         Ok(Reply::OK)
     }
+}
+
+fn missing_outcome() -> ServiceError {
+    ServiceError::Internal { reason: "an update has no outcome".into() }
 }
 
 fn returns_removed_value(operation: &Operation) -> bool {

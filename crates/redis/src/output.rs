@@ -109,7 +109,7 @@ impl Output {
         self.push_all(std::slice::from_ref(reply));
     }
 
-    /// Appends the replies to commands that ran as one update.
+    /// Appends the replies to commands that ran together.
     pub fn push_all(&mut self, replies: &[Reply]) {
         let start = self.buffer.len();
         // Growing in steps would leave several times the size of a large reply to the allocator.

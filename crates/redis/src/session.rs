@@ -244,32 +244,33 @@ impl<S: Service> Session<S> {
     }
 
     async fn defer(&mut self, command: KeyCommand, request_bytes: usize) {
-        if !self.write_group.accepts(&command) {
-            self.run_deferred().await;
-        }
         if !self.write_group.push(command, request_bytes) {
             self.run_deferred().await;
         }
     }
 
-    /// Runs the deferred writes as one update, and appends their replies to the output.
+    /// Runs the deferred writes together, and appends their replies to the output.
     pub async fn run_deferred(&mut self) {
         if self.forward_queue.is_some() {
             Box::pin(self.forward_deferred()).await;
         }
-        if self.write_group.is_empty() {
-            return;
+        if !self.write_group.is_empty() {
+            // This future is large, and every read would otherwise copy it.
+            Box::pin(self.run_write_group()).await;
         }
+    }
+
+    async fn run_write_group(&mut self) {
         match <[KeyCommand; 1]>::try_from(self.write_group.take()) {
-            // Most writes have no neighbor with the same key, and this path allocates less.
+            // Most clients send one command at a time, and this path allocates less.
             Ok([command]) => {
                 let result = async { self.keyspace()?.run(DataCommand::Key(command)).await }.await;
                 self.output.push(&result.into());
             }
-            Err(mut commands) => {
-                let mut replies = Vec::with_capacity(commands.len());
-                Box::pin(self.run_group(&mut commands, &mut replies)).await;
-                self.output.push_all(&replies);
+            Err(commands) => {
+                let count = commands.len();
+                let result = async { self.keyspace()?.run_writes(commands).await }.await;
+                self.output.push_all(&result.unwrap_or_else(|error| vec![Reply::Error(error); count]));
             }
         }
         self.write_group.release_memory();

@@ -1,12 +1,10 @@
-//! Collects the consecutive writes of a pipeline to one key, so that the node stores the key once for all of them.
+//! Collects the consecutive writes of a pipeline, so that the node admits and stores them together.
 
-use model::Operation;
 use service::Access;
 
 use crate::commands::KeyCommand;
 use crate::memory::MemoryCharge;
 
-/// The limits on one group, which holds the store's write lock while it runs.
 const COMMANDS_MAX: usize = 128;
 const BYTES_MAX: usize = 1 << 20;
 
@@ -28,15 +26,6 @@ impl WriteGroup {
         operation.is_write()
             && !operation.returns_previous
             && access.check_operations(&command.key, std::slice::from_ref(operation)).is_ok()
-    }
-
-    /// Returns whether `command` may run together with the commands of this group. A full disk rejects a group as a
-    /// whole, so removals are not mixed with commands that need space.
-    pub fn accepts(&self, command: &KeyCommand) -> bool {
-        let needs_space = |operation: &Operation| operation.action.added_bytes().is_some();
-        self.commands.first().is_none_or(|first| {
-            first.key == command.key && needs_space(&first.operation) == needs_space(&command.operation)
-        })
     }
 
     /// Adds a command whose request had this size. Returns false if the group is full and must run now.

@@ -26,6 +26,7 @@ pub mod undo;
 
 use std::time::Duration;
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -35,7 +36,7 @@ use gossip::liveness::LivenessState;
 use gossip::membership::MembershipVersion;
 use gossip::rules::{Rule, Rules};
 use model::{ClientContext, Dot, Entry, Hlc, HowMany, Key, Operation, Outcome, Preconditions, WriterId};
-use storage::{GcBounds, Store, UpdateError, UpdateOutcome};
+use storage::{GcBounds, PerKey, Store, StoreError, UpdateError, UpdateOutcome};
 use thiserror::Error;
 
 use self::coordinator::{WriteLimitError, WriteLimits};
@@ -166,8 +167,6 @@ pub struct WriteCoordinator<'a> {
     pub incarnation: WriterId,
     pub limits: &'a WriteLimits,
     pub snapshot: ServingSnapshot,
-    /// Sees the stored entry under the store's write lock, before [`Self::edit`] changes it.
-    pub observe: &'a dyn Fn(&Entry),
 }
 
 /// The result of a successful write.
@@ -178,6 +177,13 @@ pub struct WriteOutcome {
     /// Whether the key had no visible value before the write.
     pub created: bool,
     /// The dot assigned to the write. It is unused if a delete had nothing to remove.
+    pub dot: Dot,
+}
+
+/// What a put or a delete has done to an entry. The fields are those of [`WriteOutcome`].
+#[derive(Clone, Copy, Debug)]
+pub struct PlainWriteEffect {
+    pub created: bool,
     pub dot: Dot,
 }
 
@@ -209,6 +215,54 @@ impl From<PlainWriteError> for WriteRejection {
     }
 }
 
+impl EntryEditor<'_> {
+    /// Returns `entry` if it meets the preconditions.
+    ///
+    /// # Errors
+    /// Returns [`WriteRejection::ConditionFailed`] otherwise.
+    pub fn require(&self, conditions: &Preconditions, entry: Entry) -> Result<Entry, WriteRejection> {
+        let is_met = conditions.is_empty() || conditions.are_met_by(&self.visibility().values(&entry));
+        if is_met { Ok(entry) } else { Err(WriteRejection::ConditionFailed(entry)) }
+    }
+
+    /// Like [`Self::write`], but also reports whether the key had a value.
+    ///
+    /// # Errors
+    /// See [`Self::write`].
+    pub fn apply_plain(
+        &self,
+        entry: Entry,
+        operation: &WriteOp,
+        client_context: Option<&ClientContext>,
+    ) -> Result<(Option<Entry>, PlainWriteEffect), WriteRejection> {
+        let created = self.visibility().count(&entry) == 0;
+        let (entry, dot) = self.write(entry, operation, client_context)?;
+        Ok((entry, PlainWriteEffect { created, dot }))
+    }
+
+    /// Applies `operations` in order, and returns their results. A failed operation does not stop the later ones.
+    ///
+    /// # Errors
+    /// Returns an error if the clock needs a reservation. The caller must then discard `entry`.
+    pub fn apply_all<E>(
+        &self,
+        entry: &mut Entry,
+        operations: &[Operation],
+        convert_error: impl Fn(OperationError) -> E,
+    ) -> Result<Vec<Result<Outcome, E>>, WriteRejection> {
+        let mut outcomes = Vec::with_capacity(operations.len());
+        for operation in operations {
+            match self.apply(entry, operation) {
+                Err(OperationError::NeedsReservation(required)) => {
+                    return Err(WriteRejection::NeedsReservation(required));
+                }
+                outcome => outcomes.push(outcome.map_err(&convert_error)),
+            }
+        }
+        Ok(outcomes)
+    }
+}
+
 impl WriteCoordinator<'_> {
     /// Applies `operation` to `key` if the preconditions hold.
     ///
@@ -221,14 +275,14 @@ impl WriteCoordinator<'_> {
         client_context: Option<&ClientContext>,
         conditions: &Preconditions,
     ) -> Result<WriteOutcome, UpdateError<WriteRejection>> {
-        let (mut created, mut dot) = (false, Dot { hlc: Hlc::ZERO, writer: self.incarnation });
+        let mut effect =
+            PlainWriteEffect { created: false, dot: Dot { hlc: Hlc::ZERO, writer: self.incarnation } };
         let updated = self.edit(key, conditions, |stored_entry, editor| {
-            created = editor.visibility().count(&stored_entry) == 0;
-            let (entry, write_dot) = editor.write(stored_entry, operation, client_context)?;
-            dot = write_dot;
+            let (entry, write_effect) = editor.apply_plain(stored_entry, operation, client_context)?;
+            effect = write_effect;
             Ok(entry)
         })?;
-        Ok(WriteOutcome { updated, created, dot })
+        Ok(WriteOutcome { updated, created: effect.created, dot: effect.dot })
     }
 
     /// Applies `operations` to `key` in one update of the store, if the preconditions hold. A failed operation does
@@ -242,16 +296,9 @@ impl WriteCoordinator<'_> {
         operations: &[Operation],
         conditions: &Preconditions,
     ) -> Result<OperationsOutcome, UpdateError<WriteRejection>> {
-        let mut outcomes = Vec::with_capacity(operations.len());
+        let mut outcomes = Vec::new();
         let updated = self.edit(key, conditions, |mut entry, editor| {
-            for operation in operations {
-                match editor.apply(&mut entry, operation) {
-                    Err(OperationError::NeedsReservation(required)) => {
-                        return Err(WriteRejection::NeedsReservation(required));
-                    }
-                    outcome => outcomes.push(outcome),
-                }
-            }
+            outcomes = editor.apply_all(&mut entry, operations, std::convert::identity)?;
             Ok(Some(entry))
         })?;
         Ok(OperationsOutcome { updated, outcomes })
@@ -267,14 +314,34 @@ impl WriteCoordinator<'_> {
         conditions: &Preconditions,
         edit: impl FnOnce(Entry, &EntryEditor<'_>) -> Result<Option<Entry>, WriteRejection>,
     ) -> Result<UpdateOutcome, UpdateError<WriteRejection>> {
-        self.store.update(key, |entry| {
-            (self.observe)(&entry);
-            self.with_editor(|editor| {
-                let is_met =
-                    conditions.is_empty() || conditions.are_met_by(&editor.visibility().values(&entry));
-                if is_met { edit(entry, editor) } else { Err(WriteRejection::ConditionFailed(entry)) }
+        self.store
+            .update(key, |entry| self.with_editor(|editor| edit(editor.require(conditions, entry)?, editor)))
+    }
+
+    /// Like [`Self::edit`] without preconditions, for a group of keys as in [`Store::update_group`]. A key that needs a
+    /// reservation gives all later keys the same rejection, so that a retry keeps their order.
+    ///
+    /// # Errors
+    /// Returns an error if the store fails.
+    pub fn edit_group<'a>(
+        &self,
+        edits: impl IntoIterator<
+            Item = (&'a Key, impl FnOnce(Entry, &EntryEditor<'_>) -> Result<Option<Entry>, WriteRejection>),
+        >,
+    ) -> Result<PerKey<Result<UpdateOutcome, WriteRejection>>, StoreError> {
+        let needed_reservation = &Cell::new(None);
+        self.store.update_group(edits.into_iter().map(|(key, edit)| {
+            (key, move |entry| {
+                if let Some(required) = needed_reservation.get() {
+                    return Err(WriteRejection::NeedsReservation(required));
+                }
+                let result = self.with_editor(|editor| edit(entry, editor));
+                if let Err(WriteRejection::NeedsReservation(required)) = result {
+                    needed_reservation.set(Some(required));
+                }
+                result
             })
-        })
+        }))
     }
 
     /// Lends an editor for the current time to `edit`. The caller must hold the store's write lock, so that dots are

@@ -79,6 +79,15 @@ pub trait DataService {
         request: UpdateRequest,
     ) -> impl Future<Output = Result<PendingUpdate, ServiceError>> + Send;
 
+    /// Applies writes in order, each with the result of [`Self::start_update`]. They are admitted and stored together.
+    ///
+    /// # Errors
+    /// May return any [`ServiceError`]. An update that fails by itself has its error in the result.
+    fn start_updates(
+        &self,
+        request: crate::UpdatesRequest,
+    ) -> impl Future<Output = Result<crate::PendingUpdates, ServiceError>> + Send;
+
     /// Returns some of the live, unexpired keys under a prefix, in no useful order. A scan starts with the cursor 0, and
     /// returns every key that exists throughout.
     ///

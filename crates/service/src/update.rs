@@ -3,7 +3,7 @@
 use futures_util::future::BoxFuture;
 use model::{Key, Operation, Outcome};
 
-use crate::{MemoryPermit, ServiceError, WriteOptions};
+use crate::{Author, MemoryPermit, ServiceError, WriteOptions};
 
 /// Operations on one key, which take effect together.
 #[derive(Debug, Clone)]
@@ -68,4 +68,19 @@ impl PendingUpdate {
         }
         Ok(self.response)
     }
+}
+
+/// The consecutive writes of a pipeline, which need only this node. Their options are ignored, except the preconditions.
+#[derive(Debug, Clone)]
+pub struct UpdatesRequest {
+    pub author: Author,
+    pub updates: Vec<UpdateRequest>,
+}
+
+/// Like [`PendingUpdate`], for an [`UpdatesRequest`].
+pub struct PendingUpdates {
+    /// The result of each update.
+    pub responses: Vec<Result<UpdateResponse, ServiceError>>,
+    /// Covers all updates.
+    pub acknowledgement: Option<Acknowledgement>,
 }

@@ -371,15 +371,8 @@ impl World {
             return Err(Box::new(no_member_running()));
         };
         let (store, clock, incarnation) = (&member.store, &member.clock, member.incarnation);
-        let coordinator = WriteCoordinator {
-            store,
-            clock,
-            now: &|| now,
-            incarnation,
-            limits: &limits,
-            snapshot,
-            observe: &|_| {},
-        };
+        let coordinator =
+            WriteCoordinator { store, clock, now: &|| now, incarnation, limits: &limits, snapshot };
         let stored_entry = store.get(key).ok().flatten().unwrap_or_default();
         #[cfg(test)]
         crate::cases::Case::FloorAheadOfClock.mark_if(|| {

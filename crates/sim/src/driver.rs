@@ -389,7 +389,8 @@ impl World {
             return self.notify_store_stopped(id, &reason);
         }
         if member.is_durable(seq) {
-            return self.wake_waiter(id, waiter);
+            self.wake_waiter(id, waiter);
+            return self.submit_durable_writes(id);
         }
         member.flusher.waiters.push(seq, waiter);
         self.request_flush(id, seq);
@@ -499,6 +500,7 @@ impl World {
         self.trace.hash_event(self.now, id, "flushed", flushed_seq.0);
         self.record_flush(id);
         ready.for_each(|waiter| self.wake_waiter(id, waiter));
+        self.submit_durable_writes(id);
         // Send the frames that were waiting for this flush.
         self.drain_all_queues(id);
         self.notify_fleet_of_flush(id);

@@ -50,6 +50,8 @@ pub struct PlanOptions {
     pub use_hints: bool,
     /// Whether links break and are slow. See [`crate::links`].
     pub use_links: bool,
+    /// Whether several clients send quorum writes at once.
+    pub use_bursts: bool,
     /// The number of followers.
     pub followers: u16,
     /// The safety rules of followers that are enabled.
@@ -66,6 +68,7 @@ impl Default for PlanOptions {
             use_zones: false,
             use_hints: false,
             use_links: false,
+            use_bursts: false,
             followers: 0,
             follower_rules: fleet::Rules::default(),
         }
@@ -122,7 +125,6 @@ impl Plan {
             retain_context_tokens_from_writes,
             disable_digest_reads: false,
             pads_values: false,
-            uses_batches: false,
             link_checks: None,
             fleet: FleetConfig::default(),
         };
@@ -184,6 +186,9 @@ impl Plan {
         }
         if options.use_links {
             crate::links::add_link_faults(&mut plan, &mut rng_source.derive("links", [0, 0]));
+        }
+        if options.use_bursts {
+            options::add_write_bursts(end, &mut plan.ops, &mut rng_source.derive("bursts", [0, 0]));
         }
         if options.followers > 0 {
             fleet::plan::add_fleet(&mut plan, options);

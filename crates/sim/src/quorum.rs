@@ -4,8 +4,9 @@
 
 use std::time::Duration;
 
-use gossip::core::{CoreResponse, Event, QuorumBatch, QuorumWrite, ReplyId};
-use gossip::quorum::{BatchItems, QuorumError};
+use gossip::core::{CoreResponse, Event, QuorumWrite, ReplyId};
+use gossip::policy::write_groups::{DurableWrite, fits_group, form_groups, needs_single_request, results_of};
+use gossip::quorum::QuorumError;
 use model::{Dot, Entry, HowMany, Key};
 use requests::{TooFewMembers, required_members};
 
@@ -30,6 +31,9 @@ pub(crate) struct ReplicationRequirement {
 #[derive(Debug)]
 pub(crate) struct PendingWrite {
     key: Key,
+    entry: Entry,
+    quorum: HowMany,
+    deadline: Duration,
     /// What the checks need in order to verify that as many disks have the write as the response claims.
     expectation: Option<ReplicationExpectation>,
     /// The context token that the client receives if the write succeeds.
@@ -40,6 +44,7 @@ pub(crate) struct PendingWrite {
 #[derive(Debug)]
 pub(crate) enum PendingOp {
     Write(Box<PendingWrite>),
+    Group(Vec<PendingWrite>),
     Read(Box<PendingRead>),
 }
 
@@ -87,41 +92,70 @@ impl World {
         let ReplicationRequirement { quorum, deadline, entry, data_loss_count } = replication;
         let expectation =
             dot.and_then(|dot| self.replication_expectation(host, dot, quorum, data_loss_count));
-        let reply = self.register_pending_op(PendingOp::Write(Box::new(PendingWrite {
-            key: key.clone(),
-            expectation,
-            context_token,
-        })));
-        let remaining = deadline.saturating_sub(self.now);
-        if self.uses_batches {
-            let items = BatchItems::Writes(vec![(key, entry)]);
-            let batch = QuorumBatch { reply, items, quorum, timeout: remaining, trace: None };
-            return self.schedule_core_event(host, Event::QuorumBatch(Box::new(batch)));
+        let pending = PendingWrite { key, entry, quorum, deadline, expectation, context_token };
+        let member = self.hosts.get(&host).and_then(|host| host.member());
+        if member.is_some_and(|member| fits_group(&pending.key, &pending.entry, &member.store)) {
+            self.durable_writes.push(pending);
+        } else {
+            self.send_single_request(host, pending);
         }
-        let request = QuorumWrite { reply, key, entry, quorum, timeout: remaining, trace: None };
+    }
+
+    /// Replicates the writes that have just become durable on `host`, in groups.
+    pub(crate) fn submit_durable_writes(&mut self, host: HostId) {
+        let now = self.now;
+        let writes = self.durable_writes.drain(..).map(|pending| DurableWrite {
+            key: pending.key.clone(),
+            entry: pending.entry.clone(),
+            quorum: pending.quorum,
+            timeout: pending.deadline.saturating_sub(now),
+            trace: None,
+            waiter: pending,
+        });
+        for (group, waiters) in form_groups(writes) {
+            let reply = self.register_pending_op(PendingOp::Group(waiters));
+            self.schedule_core_event(host, group.into_event(reply));
+        }
+    }
+
+    fn send_single_request(&mut self, host: HostId, pending: PendingWrite) {
+        let key = pending.key.clone();
+        let entry = pending.entry.clone();
+        let quorum = pending.quorum;
+        let timeout = pending.deadline.saturating_sub(self.now);
+        let reply = self.register_pending_op(PendingOp::Write(Box::new(pending)));
+        let request = QuorumWrite { reply, key, entry, quorum, timeout, trace: None };
         self.schedule_core_event(host, Event::QuorumWrite(Box::new(request)));
+    }
+
+    fn complete_write(&mut self, host: HostId, pending: PendingWrite, result: Result<(), QuorumError>) {
+        let PendingWrite { key, expectation, context_token, .. } = pending;
+        match result {
+            Ok(()) => {
+                context_token.into_iter().for_each(|context_token| self.remember_context_token(context_token))
+            }
+            // The write has already been sent to the other members, so it needs no rumor.
+            Err(QuorumError::TooFewResponses(_)) => {}
+            // The write may not have been sent to any member, so it must be spread as a rumor.
+            Err(_) => self.queue_written_key(host, key.clone()),
+        }
+        if let Some(expectation) = expectation {
+            self.check_reported_replica_count(host, &key, &expectation, result);
+        }
     }
 
     /// Completes the client request that waits for this response. Responses to operator requests are ignored.
     pub(crate) fn handle_core_response(&mut self, host: HostId, reply: ReplyId, response: CoreResponse) {
-        let response = match response {
-            CoreResponse::Batch(results) => CoreResponse::Write(results.into_iter().collect()),
-            response => response,
-        };
         match (self.pending_ops.remove(&reply), response) {
             (Some(PendingOp::Write(pending)), CoreResponse::Write(result)) => {
-                let PendingWrite { key, expectation, context_token } = *pending;
-                match result {
-                    Ok(()) => context_token
-                        .into_iter()
-                        .for_each(|context_token| self.remember_context_token(context_token)),
-                    // The write has already been sent to the other members, so it needs no rumor.
-                    Err(QuorumError::TooFewResponses(_)) => {}
-                    // The write may not have been sent to any member, so it must be spread as a rumor.
-                    Err(_) => self.queue_written_key(host, key.clone()),
-                }
-                if let Some(expectation) = expectation {
-                    self.check_reported_replica_count(host, &key, &expectation, result);
+                self.complete_write(host, *pending, result);
+            }
+            (Some(PendingOp::Group(waiters)), response) => {
+                for (pending, result) in waiters.into_iter().zip(results_of(response)) {
+                    match needs_single_request(result, pending.deadline.saturating_sub(self.now)) {
+                        true => self.send_single_request(host, pending),
+                        false => self.complete_write(host, pending, result),
+                    }
                 }
             }
             (Some(PendingOp::Read(pending)), CoreResponse::Read(Ok(stored_entry))) => {

@@ -55,8 +55,6 @@ pub struct SimConfig {
     pub disable_digest_reads: bool,
     /// Whether typed writes pad their values, so that later changes are sent as patches.
     pub pads_values: bool,
-    /// Whether quorum writes are replicated as batches.
-    pub uses_batches: bool,
     /// The checks of a run that measures gossip, if this is one.
     pub link_checks: Option<LinkChecks>,
     /// The followers, if there are any.
@@ -168,7 +166,8 @@ pub struct World {
     pub(crate) core_config: CoreConfig,
     pub(crate) limits: WriteLimits,
     pub(crate) pads_values: bool,
-    pub(crate) uses_batches: bool,
+    /// The quorum writes that the current flush has released.
+    pub(crate) durable_writes: Vec<crate::quorum::PendingWrite>,
     pub(crate) link_checks: Option<LinkChecks>,
     pub(crate) trace: Trace,
     pub(crate) stats: RunStats,
@@ -217,7 +216,7 @@ impl World {
             retain_context_tokens_from_writes: config.retain_context_tokens_from_writes,
             disable_digest_reads: config.disable_digest_reads,
             pads_values: config.pads_values,
-            uses_batches: config.uses_batches,
+            durable_writes: Vec::new(),
             link_checks: config.link_checks.clone(),
             pending_write_tokens: BTreeMap::new(),
             last_write_id: 0,

@@ -62,7 +62,7 @@ pub(crate) fn add_zones(plan: &mut Plan, rng: &mut StdRng) {
         round_trip: Duration::from_millis(*[2, 80, 200, 200, 600].choose(rng).unwrap_or(&200)),
         mislabelled: hosts.choose(rng).copied().filter(|_| rng.random_ratio(1, 4)),
     };
-    (plan.config.network.zones, plan.config.uses_batches) = (Some(layout), rng.random_ratio(1, 4));
+    plan.config.network.zones = Some(layout);
     for ((_, op), unique_value) in plan.ops.iter_mut().zip(1 << 40..) {
         if !matches!(op.kind, OpKind::Get | OpKind::GetAll) && op.options.is_none() && rng.random_ratio(1, 3)
         {

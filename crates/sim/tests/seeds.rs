@@ -29,21 +29,19 @@ fn typed_operations_cause_no_violations() {
     assert_exemptions("types", runs);
 }
 
-fn plan_with_batches(seed: u64) -> Plan {
-    let mut plan = Plan::random(seed, PlanOptions { use_types: seed % 2 == 1, ..PlanOptions::default() });
-    plan.config.uses_batches = true;
-    plan
+fn plan_with_bursts(seed: u64) -> Plan {
+    Plan::random(seed, PlanOptions { use_bursts: true, use_zones: seed % 4 == 3, ..PlanOptions::default() })
 }
 
 #[test]
 #[ignore = "slow: .ci/run slow runs it"]
-fn quorum_batches_cause_no_violations() {
-    assert_exemptions("batches", (0..40).map(|seed| run_passing(&plan_with_batches(seed), "batches")));
-    let is_detected = (0..40).map(plan_with_batches).any(|mut plan| {
+fn groups_of_quorum_writes_cause_no_violations() {
+    assert_exemptions("bursts", (0..40).map(|seed| run_passing(&plan_with_bursts(seed), "bursts")));
+    let is_detected = (0..40).map(plan_with_bursts).any(|mut plan| {
         plan.config.rules = Rules::default().without(Rule::AckWriteOnlyDurable);
         run(&plan, false).violation.is_some()
     });
-    assert!(is_detected, "no seed notices a batch that is confirmed before its flush");
+    assert!(is_detected, "no seed notices a group that is confirmed before its flush");
 }
 
 /// Every fourth seed has values that are large enough for patches. The requests for a key come in pairs, so that

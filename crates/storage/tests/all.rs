@@ -36,4 +36,5 @@ mod scrub;
 mod sled_values;
 mod snapshot_scans;
 mod store_model;
+mod update_group;
 mod update_many;

@@ -163,6 +163,7 @@ impl Core {
                     StoredRumor { from, batch, wants_response, informed_members, keys },
                     changed,
                     &mut self.node,
+                    &self.peers,
                     env,
                 );
             }
@@ -191,10 +192,16 @@ impl Core {
                     )
                 });
             }
-            Some(PendingOp::ReplicaBatch { from, request_id, informed_members, keys, confirmed }) => {
-                for (key, _) in keys.into_iter().zip(changed).filter(|(_, changed)| **changed) {
-                    self.rumors.enqueue(env.now.mono, key, informed_members.iter().copied().chain([from]));
-                }
+            Some(PendingOp::ReplicaBatch { from, request_id, mut informed_members, keys, confirmed }) => {
+                informed_members.push(from);
+                let keys = rumors::changed_keys(keys, changed);
+                self.rumors.enqueue_all(
+                    env.now.mono,
+                    keys,
+                    &informed_members,
+                    &[],
+                    &self.peers.neighbours(&self.node),
+                );
                 replica::send_batch_response(from, request_id, confirmed, &mut self.node, env);
             }
             Some(

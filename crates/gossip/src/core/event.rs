@@ -188,6 +188,8 @@ impl Event {
                 frame,
                 Frame::KeyRequest(_)
                     | Frame::KeyResponse { .. }
+                    | Frame::BatchRequest(_)
+                    | Frame::BatchResponse { .. }
                     | Frame::RangeRequest(_)
                     | Frame::RangeResponse { .. }
             ),

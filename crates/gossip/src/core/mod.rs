@@ -372,7 +372,7 @@ impl Core {
             }
             Event::Disconnected { peer, is_outbound } => self.handle_disconnected(peer, is_outbound, env),
             Event::LocalWrites { keys } => {
-                keys.into_iter().for_each(|key| self.rumors.enqueue(env.now.mono, key, []));
+                self.rumors.enqueue_all(env.now.mono, keys, &[], &[], &self.peers.neighbours(&self.node));
             }
             Event::Stored { op, changed } => self.handle_stored(op, &changed, env),
             Event::RepairStepFinished(step) => self.sessions(env).handle_repair_step(*step),

@@ -96,6 +96,21 @@ impl Rumors {
         self.spreader.enqueue_sent(now, key, recipients.iter().copied(), unreached);
     }
 
+    /// Like [`Self::enqueue_sent`] for many keys. In a small cluster, the recipients are usually all `neighbours`, and
+    /// nothing remains to be queued.
+    pub(super) fn enqueue_all(
+        &mut self,
+        now: Duration,
+        keys: impl IntoIterator<Item = Key>,
+        recipients: &[NodeId],
+        unreached: &[NodeId],
+        neighbours: &[NodeId],
+    ) {
+        if !neighbours.iter().all(|neighbour| recipients.contains(neighbour)) {
+            keys.into_iter().for_each(|key| self.enqueue_sent(now, key, recipients, unreached));
+        }
+    }
+
     pub(super) fn handle_response(&mut self, batch: u64, duplicates: &[u32]) {
         self.spreader.handle_response(batch, duplicates);
     }
@@ -197,22 +212,29 @@ impl Rumors {
         rumor: StoredRumor,
         changed: &[bool],
         node: &mut LocalNode,
+        peers: &Peers,
         env: Env<'_>,
     ) {
-        let StoredRumor { from, batch, wants_response, informed_members, keys } = rumor;
-        let mut duplicates = Vec::new();
-        for (index, key) in keys.into_iter().enumerate() {
-            if changed.get(index).copied().unwrap_or(false) {
-                let informed_members = informed_members.iter().copied().chain([from]);
-                self.enqueue(env.now.mono, key, informed_members);
-            } else {
-                duplicates.push(index as u32);
-            }
-        }
+        let StoredRumor { from, batch, wants_response, mut informed_members, keys } = rumor;
+        let duplicates: Vec<u32> =
+            (0..keys.len() as u32).filter(|index| changed.get(*index as usize) != Some(&true)).collect();
+        informed_members.push(from);
+        self.enqueue_all(
+            env.now.mono,
+            changed_keys(keys, changed),
+            &informed_members,
+            &[],
+            &peers.neighbours(node),
+        );
         if wants_response && !duplicates.is_empty() {
             node.send(from, Frame::RumorResponse { batch, duplicates });
         }
     }
+}
+
+/// Returns the keys whose flags in `changed` are set.
+pub(super) fn changed_keys(keys: Vec<Key>, changed: &[bool]) -> impl Iterator<Item = Key> {
+    keys.into_iter().zip(changed).filter_map(|(key, changed)| changed.then_some(key))
 }
 
 /// Returns the requests with which members of other zones take over the pushes to `local` peers that this node cannot
@@ -343,7 +365,7 @@ pub(super) fn handle_rumor(
 /// receiver that lacks the value concludes that it was replaced or deleted. That conclusion is unsafe on a
 /// node that is *behind* (not `caught_up`), which may never have received the value. Such a node therefore
 /// ignores rumors (`Rule::BehindNodeIgnoresRumors`).
-fn can_exchange_rumors(node: &LocalNode) -> bool {
+pub(super) fn can_exchange_rumors(node: &LocalNode) -> bool {
     let is_caught_up = node.meta.caught_up || !node.config.rules.is_enabled(Rule::BehindNodeIgnoresRumors);
     node.is_active_member() && is_caught_up && node.config.fanout > 0
 }

@@ -26,8 +26,6 @@ const CONFLICT_PAGE_ENTRIES: usize = 64 << 10;
 const CONFLICT_PAGE_BYTES: usize = 32 << 20;
 /// The size of each read for such a page.
 const CONFLICT_READ_BYTES: usize = 1 << 20;
-/// The number of writes after which a request yields to other tasks.
-pub(crate) const WRITES_PER_YIELD: usize = 32;
 
 pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<ListPage, ServiceError> {
     let ListRequest { range, reverse, delimiter, show, limit } = request;

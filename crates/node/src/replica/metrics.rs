@@ -188,6 +188,7 @@ fn encode_redis_metrics(encoder: &mut MetricsEncoder, redis: &redis_api::Metrics
 fn encode_transport_metrics(encoder: &mut MetricsEncoder, counters: &CounterSnapshot) {
     encoder.write_value(&metric::PEER_BYTES_SENT, counters.bytes_out);
     encoder.write_value(&metric::PEER_BYTES_RECEIVED, counters.bytes_in);
+    encoder.write_value(&metric::PEER_FRAMES_SENT, counters.frames_out);
     encoder.write_value(&metric::COMPRESSION_SAVED_BYTES, counters.bytes_in_saved);
     encoder.write_value(&metric::PEER_DIAL_FAILURES, counters.dial_failures);
     let dropped = [(["queue_full"], counters.queue_full), (["connection"], counters.frames_dropped)];

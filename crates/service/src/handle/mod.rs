@@ -14,12 +14,12 @@ use model::{ClusterId, Key, NodeId, SpanRef, TraceParent};
 pub use self::admin::AdminHandle;
 use crate::Permission::{Read, Write};
 use crate::{
-    Access, AccessError, AccessPolicy, BatchOperation, BatchRequest, BatchResponse, ChangeStream,
-    ClusterView, DeleteRequest, DeleteResponse, EventEncoder, EventStream, ExportStream, FollowFeatures,
-    FollowerAcceptor, FollowersWaitRequest, Forwarder, GetResponse, Limits, ListPage, ListRequest,
-    MetricsEncoder, PairView, PendingUpdate, PutRequest, PutResponse, ReadOptions, Readiness, ReportCounts,
-    ReportsRequest, RosterRequest, SampleView, ScanPage, Service, ServiceError, TracedRequest, UpdateRequest,
-    WatchRequest, check_timeout,
+    Access, AccessError, AccessPolicy, Acknowledgement, BatchOperation, BatchRequest, BatchResponse,
+    ChangeStream, ClusterView, DeleteRequest, DeleteResponse, EventEncoder, EventStream, ExportStream,
+    FollowFeatures, FollowerAcceptor, FollowersWaitRequest, Forwarder, GetResponse, Limits, ListPage,
+    ListRequest, MetricsEncoder, PairView, PendingUpdate, PendingUpdates, PutRequest, PutResponse,
+    ReadOptions, Readiness, ReportCounts, ReportsRequest, RosterRequest, SampleView, ScanPage, Service,
+    ServiceError, TracedRequest, UpdateRequest, UpdatesRequest, WatchRequest, check_timeout,
 };
 
 /// How often a stream checks that its access token is still valid.
@@ -95,6 +95,13 @@ impl<S: Service> ServiceHandle<S> {
     }
 }
 
+fn redact_acknowledgement(acknowledgement: &mut Option<Acknowledgement>, access: &Access) {
+    if let Some(unredacted) = acknowledgement.take_if(|_| !access.is_admin()) {
+        let access = access.clone();
+        *acknowledgement = Some(unredacted.map_err(move |error| access.redact_error(error)).boxed());
+    }
+}
+
 /// The operations that need permissions on keys.
 impl<S: Service> ServiceHandle<S> {
     pub async fn put(&self, access: &Access, mut request: PutRequest) -> Result<PutResponse, ServiceError> {
@@ -136,12 +143,26 @@ impl<S: Service> ServiceHandle<S> {
         request.options.author = access.author();
         let mut pending =
             self.service.start_update(request).await.map_err(|error| access.redact_error(error))?;
-        if let Some(acknowledgement) = pending.acknowledgement.take_if(|_| !access.is_admin()) {
-            let access = access.clone();
-            pending.acknowledgement =
-                Some(acknowledgement.map_err(move |error| access.redact_error(error)).boxed());
-        }
+        redact_acknowledgement(&mut pending.acknowledgement, access);
         Ok(pending)
+    }
+
+    /// Rejects all updates if the client lacks permission for any of them.
+    pub async fn start_updates(
+        &self,
+        access: &Access,
+        updates: Vec<UpdateRequest>,
+    ) -> Result<PendingUpdates, ServiceError> {
+        for update in &updates {
+            access.check_operations(&update.key, &update.operations)?;
+        }
+        let request = UpdatesRequest { author: access.author(), updates };
+        let PendingUpdates { responses, mut acknowledgement } =
+            self.service.start_updates(request).await.map_err(|error| access.redact_error(error))?;
+        redact_acknowledgement(&mut acknowledgement, access);
+        let responses =
+            responses.into_iter().map(|response| response.map_err(|error| access.redact_error(error)));
+        Ok(PendingUpdates { responses: responses.collect(), acknowledgement })
     }
 
     pub async fn scan(

@@ -12,6 +12,9 @@ use rand::{Rng, RngExt};
 use crate::client::{Condition, Op, OpKind, RequestOptions};
 use crate::host::HostId;
 
+/// The values of bursts differ from those of all other writes, because the checks recognize a refused write by its value.
+const BURST_VALUES_START: u64 = 1 << 41;
+
 /// The lowest value that a racing conditional write stores. It keeps those values distinct from the values of
 /// other writes.
 const RACE_VALUES_START: u64 = 40_000;
@@ -108,4 +111,32 @@ fn quorum_write_then_reads(host_count: u16, workload_end: Duration, rng: &mut St
         build_op(OpKind::Get, 400),
         build_op(OpKind::GetAll, 2_000),
     ]
+}
+
+/// Follows some quorum writes with those of other clients. Several arrive at once, so that they
+/// travel in one group. The groups follow each other closely, so that the later ones have spares.
+pub(super) fn add_write_bursts(end: Duration, ops: &mut Vec<(Duration, Op)>, rng: &mut StdRng) {
+    let mut added = Vec::new();
+    for (start, op) in ops.iter().filter(|(_, op)| matches!(op.kind, OpKind::Put(_) | OpKind::Delete)) {
+        let Some(options) = op.options.filter(|options| options.quorum != HowMany::default()) else {
+            continue;
+        };
+        if !rng.random_ratio(1, 3) {
+            continue;
+        }
+        let options = Some(RequestOptions { condition: None, ..options });
+        for round in 0..3 {
+            let at = *start + Duration::from_millis(round * rng.random_range(1..40));
+            for _ in 0..rng.random_range(1..=5) {
+                let kind = match rng.random_ratio(1, 5) {
+                    true => OpKind::Delete,
+                    false => OpKind::Put(BURST_VALUES_START + added.len() as u64),
+                };
+                let key_number = rng.random_range(0..=op.key_number);
+                added.push((at, Op { host: op.host, key_number, kind, context_token_index: None, options }));
+            }
+        }
+    }
+    ops.extend(added.into_iter().filter(|(at, _)| *at < end));
+    ops.sort_by_key(|(at, _)| *at);
 }

@@ -39,6 +39,8 @@ mod quorum;
 #[cfg(test)]
 mod regressions;
 #[cfg(test)]
+mod spares;
+#[cfg(test)]
 mod stalls;
 mod types;
 mod vectors;

@@ -53,7 +53,7 @@ fn seeds_reach_their_cases_without_violations() {
         (Case::OverwrittenValueHidden, plain(899_014, 5)),
         (Case::PeerNotYetMember, typed(1_006_945, 0)),
         (Case::ReplacedAfterPurge, typed(2_053_660, 0)),
-        (Case::FloorAheadOfClock, retimed(typed(2_077_345, 0), 11)),
+        (Case::FloorAheadOfClock, retimed(typed(2_077_345, 0), 37)),
         (Case::BackupLacksRemovedMember, typed(3_093_636, 0)),
         (Case::TtlUpdateAndDeleteRemoved, typed(3_099_362, 0)),
         (Case::RelaysSwapped, retimed(unpadded(typed(9_001_535, 5)), 128)),

@@ -2,7 +2,7 @@
 
 mod spacing;
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -48,11 +48,11 @@ struct State {
 
 /// The callers that are waiting for their writes to become durable, ordered by the write's sequence number.
 #[derive(Debug)]
-pub struct DurabilityWaiters<T>(BTreeMap<Seq, Vec<T>>);
+pub struct DurabilityWaiters<T>(VecDeque<(Seq, T)>);
 
 impl<T> Default for DurabilityWaiters<T> {
     fn default() -> Self {
-        Self(BTreeMap::new())
+        Self(VecDeque::new())
     }
 }
 
@@ -63,22 +63,24 @@ impl<T> DurabilityWaiters<T> {
         self.0.is_empty()
     }
 
-    /// Returns the number of writes that have waiters.
-    fn write_count(&self) -> usize {
+    fn count(&self) -> usize {
         self.0.len()
     }
 
     /// Adds a waiter for the write with sequence number `seq`.
     pub fn push(&mut self, seq: Seq, waiter: T) {
-        self.0.entry(seq).or_default().push(waiter);
+        self.0.insert(self.count_up_to(seq), (seq, waiter));
+    }
+
+    fn count_up_to(&self, last: Seq) -> usize {
+        self.0.partition_point(|(seq, _)| *seq <= last)
     }
 
     /// Removes and returns the waiters up to `durable_seq`, in sequence order. Pass `None` after a failed
     /// flush to release all waiters.
     pub fn release(&mut self, durable_seq: Option<Seq>) -> impl Iterator<Item = T> + use<T> {
-        let still_waiting =
-            durable_seq.map(|Seq(durable_seq)| self.0.split_off(&Seq(durable_seq.saturating_add(1))));
-        std::mem::replace(&mut self.0, still_waiting.unwrap_or_default()).into_values().flatten()
+        let count = durable_seq.map_or(self.count(), |seq| self.count_up_to(seq));
+        Vec::from_iter(self.0.drain(..count).map(|(_, waiter)| waiter)).into_iter()
     }
 }
 
@@ -123,7 +125,7 @@ impl Flusher {
         // Only the first waiter and the one that fills a group wake the thread, which saves system calls.
         let is_first = state.waiters.is_empty();
         state.waiters.push(seq, callback);
-        let should_wake = is_first || state.waiters.write_count() == FULL_GROUP;
+        let should_wake = is_first || state.waiters.count() == FULL_GROUP;
         drop(state);
         if should_wake {
             self.shared.condvar.notify_one();
@@ -167,7 +169,7 @@ impl Shared {
             let started_at = Instant::now();
             // A failed flush stops the store, so later flushes return the same error.
             let flush_result = self.store.flush();
-            spacing.record_flush(started_at, self.state.lock().waiters.write_count());
+            spacing.record_flush(started_at, self.state.lock().waiters.count());
             self.notify_waiters(flush_result);
             if shutdown {
                 return self.notify_waiters(Err(StoreError::FlusherStopped));
@@ -176,7 +178,7 @@ impl Shared {
     }
 
     fn wait_for_full_group(&self, timeout: Duration) {
-        let is_partial = |state: &mut State| state.waiters.write_count() < FULL_GROUP;
+        let is_partial = |state: &mut State| state.waiters.count() < FULL_GROUP;
         self.condvar.wait_while_for(&mut self.state.lock(), is_partial, timeout);
     }
 

@@ -13,9 +13,9 @@ use crate::store::{GcBounds, GcCursor, LoadedRecord, Seq, Store, StoreError, Wri
 
 /// The maximum number of entries per transaction. A transaction holds the write lock, so this limits how long
 /// a merge can delay a client's write.
-const ENTRIES_PER_TXN: usize = 128;
+pub(super) const ENTRIES_PER_TXN: usize = 128;
 /// The approximate maximum size of the entries in one transaction. A single entry may exceed it.
-const BYTES_PER_TXN: usize = 256 << 10;
+pub(super) const BYTES_PER_TXN: usize = 256 << 10;
 
 /// The result of merging a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]

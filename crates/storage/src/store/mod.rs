@@ -15,6 +15,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `txn` | write transactions, which update records, indexes, the tree, counters and snapshots together |
+//! | `update` | the writes of clients |
 //! | `merge` | merging batches of entries from other nodes |
 //! | `load`, `record_batch` | bulk loads, and their encoded input |
 //! | `write_counters` | detecting whether a record has changed since a writer read it outside the lock |
@@ -78,6 +79,7 @@ mod snapshot;
 mod snapshot_page;
 mod token_filter;
 mod txn;
+mod update;
 mod write_counters;
 
 use std::collections::BTreeMap;
@@ -87,8 +89,8 @@ use std::sync::{Arc, MutexGuard, OnceLock};
 pub use bulk::{RangePage, StoredEntry};
 use bytes::Bytes;
 pub use damage::ScrubBatch;
+use edit_log::EditLog;
 pub use edit_log::EditedEntry;
-use edit_log::{BeforeEdit, EditLog};
 pub use error::{LossHandlerError, StoreError, UpdateError};
 pub use flush::{FlushCallback, FlushEvent};
 use flush::{FlushObserver, IdleSignal};
@@ -111,7 +113,8 @@ pub use replication_log::ReplicationLog;
 pub use scan::read_all;
 pub use snapshot::{SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, SnapshotId, StoreSnapshot};
 pub use snapshot_page::{SnapshotPage, SnapshotRow, UnverifiedRecord};
-use txn::{EntryStats, PreviousRecord, WriteTxn};
+use txn::EntryStats;
+pub use update::PerKey;
 use write_counters::{StripedWriteCounters, WriteCount};
 
 use crate::engine::checksum::Checksum;
@@ -296,50 +299,6 @@ impl Store {
         }
         let loaded = self.verify_record(key, record)?;
         Ok(loaded.digest.map(|_| loaded.entry))
-    }
-
-    /// Atomically reads, modifies and writes the entry of a key.
-    ///
-    /// `compute_new_entry` receives the current entry, which is blank if the key has none, and returns the
-    /// new entry. `Ok(None)` leaves the entry unchanged, and a blank entry removes the record. The closure
-    /// runs in the critical section, so it must not call the store.
-    ///
-    /// # Errors
-    /// Returns the error from the closure or from the store. Nothing has changed, unless the store has
-    /// stopped. In that case the write may or may not be present after a restart.
-    pub fn update<E>(
-        &self,
-        key: &Key,
-        compute_new_entry: impl FnOnce(Entry) -> Result<Option<Entry>, E>,
-    ) -> Result<UpdateOutcome, UpdateError<E>> {
-        self.ensure_not_stopped()?;
-        let token = key.token().0;
-        let engine_key = record::engine_key(token, key.as_bytes());
-        let write_count_at_prefetch = self.write_counters.get(token);
-        let prefetched = self.read_small_record(key, &engine_key)?;
-        let mut state = self.lock_for_write()?;
-        let loaded = self.reload_if_stale(key, token, &engine_key, write_count_at_prefetch, prefetched)?;
-        let previous = PreviousRecord::new(&loaded, &engine_key, &state.gc_cursor);
-        let before_edit = BeforeEdit::of(&loaded);
-        let unchanged = |entry| {
-            // The delete of a retained entry finds nothing to write.
-            let dropped = self.drop_retained(std::iter::once(key.as_bytes()));
-            self.append_unwritten_changes(&state, dropped.iter());
-            UpdateOutcome { entry, seq: self.last_assigned_seq(), changed: false }
-        };
-        let Some(new_entry) = compute_new_entry(loaded.entry).map_err(UpdateError::Rejected)? else {
-            return Ok(unchanged(self.read_record(key, &engine_key)?.entry));
-        };
-        let digest = (!new_entry.is_blank()).then(|| new_entry.digest(key, &self.digest_key));
-        if digest == previous.digest {
-            return Ok(unchanged(new_entry));
-        }
-        self.log_edit(key, before_edit, &new_entry, digest, 0);
-        let new_record = digest.map(|digest| (&new_entry, digest, record::encode(&new_entry, digest).into()));
-        let mut txn = WriteTxn::with_capacity(1);
-        txn.replace(key, token, &engine_key, previous, new_record, &state.gc_cursor);
-        let seq = self.commit(&mut state, txn)?;
-        Ok(UpdateOutcome { entry: new_entry, seq, changed: true })
     }
 
     /// Returns the numbers of live keys and tombstones in the tree.

@@ -310,6 +310,17 @@ impl DataService for FakeService {
         })
     }
 
+    async fn start_updates(
+        &self,
+        request: service::UpdatesRequest,
+    ) -> Result<service::PendingUpdates, ServiceError> {
+        let mut responses = Vec::new();
+        for update in request.updates {
+            responses.push(self.start_update(update).await.map(|pending| pending.response));
+        }
+        Ok(service::PendingUpdates { responses, acknowledgement: None })
+    }
+
     async fn scan(&self, prefix: Vec<u8>, _: u64) -> Result<ScanPage, ServiceError> {
         self.start_call().await?;
         let keys = self.live_keys_in(&KeyRange::prefix(prefix)).into_iter();

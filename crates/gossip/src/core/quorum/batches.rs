@@ -13,16 +13,18 @@ use model::{Hlc, NodeId};
 
 use super::QuorumContext;
 use super::counting::{QuorumRequirement, should_ignore_response};
+use super::spares::SparePolicy;
 use super::targets::{choose_first_targets, network_delay};
 use crate::backoff::Backoff;
 use crate::capabilities::Capabilities;
 use crate::core::local::LocalNode;
+use crate::core::rumors::can_exchange_rumors;
 use crate::core::{Action, CoreResponse, QuorumBatch, ReplyId};
-use crate::quorum::{BatchItems, BatchRequest, QuorumError};
-use crate::wire::Frame;
+use crate::quorum::{BatchItems, BatchRequest, GROUP_BYTES_MAX, QuorumError, write_bytes};
+use crate::wire::{Frame, Rumor};
 
 /// The delay doubles with each retry, because probes queue up behind a backlog.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(4);
 /// Further batches are rejected.
 const PENDING_BATCHES_MAX: usize = 1_024;
@@ -34,6 +36,13 @@ struct PendingBatch {
     /// The replicas to which the items may still be on their way.
     in_flight: BTreeSet<NodeId>,
     responses: BTreeMap<NodeId, Vec<bool>>,
+    /// The recipients of the first attempt, including the spares.
+    recipients: Vec<NodeId>,
+    /// The [spares](super::spares) that have not been asked yet.
+    spares: Vec<NodeId>,
+    ask_spares_at: Duration,
+    /// The start of a batch whose duration shows the response time of near replicas.
+    timed_since: Option<Duration>,
     retry_at: Duration,
     backoff: Backoff,
     deadline: Duration,
@@ -43,21 +52,43 @@ struct PendingBatch {
 pub(in crate::core) struct BatchCoordinator {
     last_id: u64,
     pending: BTreeMap<u64, PendingBatch>,
+    /// The next poll time and the ID of each pending batch.
+    timers: BTreeSet<(Duration, u64)>,
+    spare_policy: SparePolicy,
 }
 
 impl BatchCoordinator {
     /// The IDs differ from those of earlier incarnations, whose responses may still arrive. They also differ from the
     /// IDs of single requests, because a replica's trace spans are keyed by them.
     pub(in crate::core) fn new(incarnation_start: Hlc) -> Self {
-        Self { last_id: incarnation_start.as_u64() ^ (1 << 63), pending: BTreeMap::new() }
+        Self {
+            last_id: incarnation_start.as_u64() ^ (1 << 63),
+            pending: BTreeMap::new(),
+            timers: BTreeSet::new(),
+            spare_policy: SparePolicy::default(),
+        }
     }
 
     pub(in crate::core) fn next_deadline(&self) -> Option<Duration> {
-        self.pending.values().map(|pending| pending.retry_at).min()
+        self.timers.first().map(|(poll_at, _)| *poll_at)
+    }
+
+    fn insert(&mut self, request_id: u64, pending: PendingBatch) {
+        self.timers.insert((pending.poll_at(), request_id));
+        self.pending.insert(request_id, pending);
+    }
+
+    fn remove(&mut self, request_id: u64) -> Option<PendingBatch> {
+        let pending = self.pending.remove(&request_id)?;
+        self.timers.remove(&(pending.poll_at(), request_id));
+        Some(pending)
     }
 
     pub(in crate::core) fn cancel(&mut self, reply: ReplyId) {
-        self.pending.retain(|_, pending| pending.batch.reply != reply);
+        if let Some((&request_id, _)) = self.pending.iter().find(|(_, pending)| pending.batch.reply == reply)
+        {
+            self.remove(request_id);
+        }
     }
 
     pub(in crate::core) fn start(&mut self, batch: QuorumBatch, cx: &mut QuorumContext<'_>) {
@@ -66,6 +97,10 @@ impl BatchCoordinator {
             requirement: QuorumRequirement::new(batch.quorum, is_write, cx.node),
             in_flight: BTreeSet::new(),
             responses: BTreeMap::new(),
+            recipients: Vec::new(),
+            spares: Vec::new(),
+            ask_spares_at: now + self.spare_policy.delay(),
+            timed_since: None,
             retry_at: now,
             backoff: Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX),
             deadline: now + batch.timeout,
@@ -79,13 +114,19 @@ impl BatchCoordinator {
             return cx.node.emit(Action::Respond { reply: pending.batch.reply, response });
         };
         choose_first_targets(&mut targets, &pending.requirement, /* wants_spares */ true, cx);
+        pending.recipients.clone_from(&targets);
+        // A larger batch has little to gain from one sync less, and must not be sent to a spare twice.
+        if is_write && pending.bytes() <= GROUP_BYTES_MAX && can_exchange_rumors(cx.node) {
+            let required = pending.requirement.progress([], cx.node).required;
+            let spares = self.spare_policy.choose(&targets, required, cx);
+            pending.timed_since = spares.as_ref().map(|_| now);
+            pending.spares = spares.unwrap_or_default();
+            targets.retain(|peer| !pending.spares.contains(peer));
+        }
         self.last_id += 1;
         pending.send(self.last_id, &targets, cx);
-        if let BatchItems::Writes(writes) = &pending.batch.items {
-            let unreached = cx.peers.unreached(&targets, now);
-            writes.iter().for_each(|(key, _)| cx.rumors.enqueue_sent(now, key.clone(), &targets, &unreached));
-        }
-        self.pending.insert(self.last_id, pending);
+        pending.spread(cx);
+        self.insert(self.last_id, pending);
     }
 
     pub(in crate::core) fn handle_response(
@@ -96,50 +137,64 @@ impl BatchCoordinator {
         confirmed: Vec<bool>,
         cx: &mut QuorumContext<'_>,
     ) {
-        let Some(pending) = self.pending.get_mut(&request_id) else { return };
+        let Some(mut pending) = self.remove(request_id) else { return };
+        let now = cx.env.now.mono;
         if pending.in_flight.remove(&from) && confirmed.is_empty() {
-            pending.retry_at = pending.retry_at.min(cx.env.now.mono + RETRY_DELAY);
+            pending.retry_at = pending.retry_at.min(now + RETRY_DELAY);
         }
-        if confirmed.len() != pending.batch.items.key_count()
-            || !pending.requirement.is_eligible(from)
-            || should_ignore_response(replica_watermark, cx.node)
-        {
-            return;
+        let counts = confirmed.len() == pending.batch.items.key_count()
+            && pending.requirement.is_eligible(from)
+            && !should_ignore_response(replica_watermark, cx.node);
+        let is_refusal = !counts || confirmed.contains(&false);
+        if is_refusal && pending.timed_since.is_some() {
+            self.spare_policy.record_late(from, now);
         }
-        pending.responses.insert(from, confirmed);
-        if pending.has_enough_responses(cx.node)
-            && (pending.in_flight.is_empty() || pending.is_confirmed(cx.node))
-        {
-            pending.respond(cx.node);
-            self.pending.remove(&request_id);
+        if counts {
+            pending.responses.insert(from, confirmed);
+        }
+        if counts && pending.is_confirmed(cx.node) {
+            self.record_success(&pending, now);
+            return pending.respond(cx.node);
+        }
+        if is_refusal || pending.in_flight.is_empty() {
+            pending.ask_spares(request_id, cx);
+        }
+        if counts && pending.has_enough_responses(cx.node) && pending.in_flight.is_empty() {
+            return pending.respond(cx.node);
+        }
+        self.insert(request_id, pending);
+    }
+
+    fn record_success(&mut self, pending: &PendingBatch, now: Duration) {
+        let Some(started_at) = pending.timed_since else { return };
+        self.spare_policy.record_response_time(now.saturating_sub(started_at));
+        for peer in &pending.in_flight {
+            self.spare_policy.record_late(*peer, now);
         }
     }
 
     pub(in crate::core) fn poll(&mut self, cx: &mut QuorumContext<'_>) {
         let now = cx.env.now.mono;
-        self.pending.retain(|request_id, pending| {
+        while let Some(&(poll_at, request_id)) = self.timers.first()
+            && poll_at <= now
+            && let Some(mut pending) = self.remove(request_id)
+        {
             if now < pending.retry_at {
-                return true;
-            }
-            // If some replicas have refused keys, the others get half of the time to confirm them.
-            let reserve = if pending.has_enough_responses(cx.node) {
-                pending.batch.timeout / 2
+                pending.ask_spares(request_id, cx);
+            } else if let Some(targets) = pending.retry_targets(cx) {
+                pending.spares.clear();
+                pending.send(request_id, &targets, cx);
             } else {
-                Duration::ZERO
-            };
-            let targets = pending
-                .awaited_peers(cx)
-                .filter(|_| now + reserve < pending.deadline && !pending.is_confirmed(cx.node));
-            match &targets {
-                Some(targets) => pending.send(*request_id, targets, cx),
-                None => pending.respond(cx.node),
+                pending.respond(cx.node);
+                continue;
             }
-            targets.is_some()
-        });
+            self.insert(request_id, pending);
+        }
     }
 
     /// Ends all batches because this node is stopping.
     pub(in crate::core) fn finish_all(&mut self, node: &mut LocalNode) {
+        self.timers.clear();
         std::mem::take(&mut self.pending).values().for_each(|pending| pending.respond(node));
     }
 }
@@ -154,18 +209,43 @@ impl PendingBatch {
         (cx.node.can_serve_quorum() && peers.iter().all(accepts_batches)).then_some(peers)
     }
 
+    fn poll_at(&self) -> Duration {
+        if self.spares.is_empty() { self.retry_at } else { self.retry_at.min(self.ask_spares_at) }
+    }
+
+    fn bytes(&self) -> usize {
+        self.batch.items.writes().iter().map(|(key, entry)| write_bytes(key, entry)).sum()
+    }
+
+    /// Returns the recipients of a retry, or `None` if the batch must end.
+    fn retry_targets(&self, cx: &QuorumContext<'_>) -> Option<Vec<NodeId>> {
+        // If some replicas have refused keys, the others get half of the time to confirm them.
+        let reserve =
+            if self.has_enough_responses(cx.node) { self.batch.timeout / 2 } else { Duration::ZERO };
+        self.awaited_peers(cx)
+            .filter(|_| cx.env.now.mono + reserve < self.deadline && !self.is_confirmed(cx.node))
+    }
+
+    /// Sends an attempt, and schedules the next one.
     fn send(&mut self, request_id: u64, targets: &[NodeId], cx: &mut QuorumContext<'_>) {
-        let bytes = match &self.batch.items {
-            BatchItems::Writes(writes) => writes.iter().map(|(_, entry)| entry.estimated_size()).sum(),
-            BatchItems::Digests(_) => 0,
-        };
-        let delay =
-            self.backoff.next_delay(/* jitter */ 1.0) + network_delay(targets, bytes, &self.requirement, cx);
+        let delay = self.backoff.next_delay(/* jitter */ 1.0)
+            + network_delay(targets, self.bytes(), &self.requirement, cx);
         self.retry_at = self.deadline.min(cx.env.now.mono + delay);
+        self.send_requests(request_id, targets, cx);
+    }
+
+    fn ask_spares(&mut self, request_id: u64, cx: &mut QuorumContext<'_>) {
+        let spares = std::mem::take(&mut self.spares);
+        self.send_requests(request_id, &spares, cx);
+    }
+
+    fn send_requests(&mut self, request_id: u64, targets: &[NodeId], cx: &mut QuorumContext<'_>) {
         for peer in targets {
             let (items, informed_members, trace) = match self.in_flight.insert(*peer) {
                 true => {
-                    (self.batch.items.clone(), cx.informed_among(targets.iter().copied()), self.batch.trace)
+                    let later_targets = targets.iter().filter(|target| !self.recipients.contains(target));
+                    let informed = cx.informed_among(self.recipients.iter().chain(later_targets).copied());
+                    (self.batch.items.clone(), informed, self.batch.trace)
                 }
                 false => (BatchItems::Writes(Vec::new()), Vec::new(), None),
             };
@@ -175,12 +255,27 @@ impl PendingBatch {
         }
     }
 
+    /// Sends the writes to the spares as a rumor, and queues them for the members that are no recipients.
+    fn spread(&self, cx: &mut QuorumContext<'_>) {
+        let now = cx.env.now.mono;
+        let writes = self.batch.items.writes();
+        for spare in &self.spares {
+            let mut already_sent_to = cx.informed_among(self.recipients.iter().copied());
+            already_sent_to.sort_unstable();
+            let rumor = Rumor { batch: 0, wants_response: false, already_sent_to, items: writes.to_vec() };
+            cx.node.send(*spare, Frame::Rumor(rumor));
+        }
+        let keys = writes.iter().map(|(key, _)| key.clone());
+        let unreached = cx.peers.unreached(&self.recipients, now);
+        cx.rumors.enqueue_all(now, keys, &self.recipients, &unreached, &cx.peers.neighbours(cx.node));
+    }
+
     fn has_enough_responses(&self, node: &LocalNode) -> bool {
         self.requirement.progress(self.responses.keys(), node).check().is_ok()
     }
 
     fn is_confirmed(&self, node: &LocalNode) -> bool {
-        self.results(node).all(|result| result.is_ok())
+        self.has_enough_responses(node) && self.results(node).all(|result| result.is_ok())
     }
 
     fn results(&self, node: &LocalNode) -> impl Iterator<Item = Result<(), QuorumError>> {

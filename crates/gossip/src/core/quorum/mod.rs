@@ -5,8 +5,8 @@
 //! also include those writes.
 //!
 //! Each request to a replica adds latency. A write therefore first goes to only a few more members than the
-//! quorum needs, and a read goes to exactly the number needed. It goes to the nearest
-//! members. After their round trip and a short delay, the coordinator retries
+//! quorum needs, and a read goes to exactly the number needed. It goes to the nearest members, of which
+//! [some](spares) need not sync it. After their round trip and a short delay, the coordinator retries
 //! with all members that have not responded.
 //!
 //! For a read, the coordinator merges the replicas' entries in the same way as entries that arrive by gossip
@@ -18,6 +18,7 @@ mod counting;
 mod delivery;
 pub(super) mod ranges;
 pub(super) mod replica;
+mod spares;
 mod targets;
 
 use model::NodeId;

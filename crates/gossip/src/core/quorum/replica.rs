@@ -96,7 +96,8 @@ pub(in crate::core) fn handle_batch_request(from: NodeId, request: BatchRequest,
     let confirmed = match items {
         // A probe takes this path too, so that its response follows those of earlier writes.
         BatchItems::Writes(writes) if can_serve && !cx.node.is_leaving() => {
-            let (mut entries, mut confirmed) = (Vec::new(), Vec::new());
+            let mut entries = Vec::with_capacity(writes.len());
+            let mut confirmed = Vec::with_capacity(writes.len());
             for (key, entry) in writes {
                 let admitted = admit_write(from, &key, entry, cx);
                 confirmed.push(matches!(admitted, Some((_, true))));

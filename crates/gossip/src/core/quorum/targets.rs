@@ -58,6 +58,14 @@ pub(super) fn choose_first_targets(
     }
 }
 
+/// Returns whether a peer can be expected to confirm a write within a short round trip.
+pub(super) fn is_near_and_healthy(peer: NodeId, cx: &QuorumContext<'_>) -> bool {
+    let now = cx.env.now.mono;
+    cx.peers.liveness().round_trip(peer) < ROUND_TRIP_STEP
+        && cx.peers.link_state(peer, now).delivers()
+        && !is_doubtful(peer, cx.node, cx.peers, cx.repair, now)
+}
+
 /// Returns the time that the network needs to send `bytes` to enough of `targets`, and for their responses.
 pub(super) fn network_delay(
     targets: &[NodeId],

@@ -224,6 +224,9 @@ table! {
             "Bytes of frames written to other members.";
         PEER_BYTES_RECEIVED Counter "mangrove_peer_received_bytes_total" []
             "Bytes of frames received from other members.";
+        PEER_FRAMES_SENT Counter "mangrove_peer_sent_frames_total" [] "Frames written to other members.";
+        PROTOCOL_EVENTS Counter "mangrove_protocol_events_total" []
+            "Frames, timers and requests that a member's protocol thread has handled.";
         COMPRESSION_SAVED_BYTES Counter "mangrove_compression_saved_bytes_total" []
             "Bytes that compression has saved in the data received from other members, or from a follower's \
              upstreams.";

@@ -361,6 +361,7 @@ impl Node {
             transport: self.transport.clone(),
             events: events_tx,
             written_keys: WrittenKeyQueue::default(),
+            quorum_writes: Default::default(),
             monotonic_clock,
             status: status_rx,
             was_leaving: false.into(),

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use follow::FleetSummary;
@@ -171,6 +172,7 @@ impl ProtocolDriver {
                 store: &self.member.replica.store,
                 clock: &*self.member.clock,
             };
+            self.node_state.protocol_events.fetch_add(1, Ordering::Relaxed);
             let actions = self.core.handle(event, env);
             self.rollback_detector.poll(self.core.meta(), &self.node_state.changes);
             let seq = self.member.replica.store.last_assigned_seq();
@@ -391,10 +393,7 @@ impl Runtime for NodeRuntime<'_> {
         // the request could pass the check of `status` and then be rejected because `serving` is still false.
         let is_serving = matches!(status.serving, ServingState::Ready | ServingState::Leaving);
         self.driver.serving.send_if_modified(|serving| std::mem::replace(serving, is_serving) != is_serving);
-        self.driver
-            .member
-            .was_leaving
-            .fetch_or(status.leaving.is_some(), std::sync::atomic::Ordering::SeqCst);
+        self.driver.member.was_leaving.fetch_or(status.leaving.is_some(), Ordering::SeqCst);
         // Every member counts as down until its first heartbeat.
         if status.serving != ServingState::Starting {
             let down = status.members.iter().filter(|member| member.state == LivenessState::Down);

@@ -83,7 +83,7 @@ pub(crate) async fn create(
         options: options.clone(),
     };
     let write_result = service
-        .write(&key, None, &options, &to_put_op(request), |member, _, entry| {
+        .write(&key, None, &options, to_put_op(request), |member, _, entry| {
             entry
                 .siblings()
                 .last()
@@ -123,10 +123,9 @@ pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<bool, 
         ..single_node_options.clone()
     };
     // A successful result says whether a quorum has the delete.
-    let mut result = match service.write(&key, None, &quorum_options, &WriteOp::Delete, |_, _, _| true).await
-    {
+    let mut result = match service.write(&key, None, &quorum_options, WriteOp::Delete, |_, _, _| true).await {
         Err(ServiceError::TooFewMembers { .. }) => {
-            service.write(&key, None, &single_node_options, &WriteOp::Delete, |_, _, _| false).await
+            service.write(&key, None, &single_node_options, WriteOp::Delete, |_, _, _| false).await
         }
         result => result,
     };
@@ -145,7 +144,7 @@ pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<bool, 
         Err(_) => false,
     };
     if has_read_quorum {
-        let second = service.write(&key, None, &quorum_options, &WriteOp::Delete, |_, _, _| true).await;
+        let second = service.write(&key, None, &quorum_options, WriteOp::Delete, |_, _, _| true).await;
         if !matches!(second, Err(ServiceError::ConditionFailed { .. })) {
             result = second;
         }

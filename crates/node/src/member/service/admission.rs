@@ -95,19 +95,17 @@ impl AdmittedWrite {
 
     /// Waits until the write is durable on enough members.
     pub async fn acknowledge(self, key: &Key, updated: &UpdateOutcome) -> Result<(), ServiceError> {
-        let member = &self.serving.member;
-        if self.needs_replicas(updated) {
-            // This future is large, so boxing it keeps the future of a local write small.
-            Box::pin(member.replicate_when_durable(self.quorum, key, updated, self.local_write)).await?;
-        } else if !self.is_acknowledgeable() {
-            member
-                .replica
-                .flusher
-                .wait_durable(updated.seq)
-                .await
-                .map_err(|error| member.handle_write_error(&error))?;
+        if !self.needs_replicas(updated) {
+            return self.acknowledge_locally(updated.seq).await;
         }
-        Ok(())
+        // This future is large, so boxing it keeps the future of a local write small.
+        Box::pin(self.serving.member.replicate_when_durable(self.quorum, key, updated, self.local_write))
+            .await
+    }
+
+    /// Like `acknowledge`, for the writes up to `seq`, which need no replicas.
+    pub async fn acknowledge_locally(self, seq: Seq) -> Result<(), ServiceError> {
+        if self.is_acknowledgeable() { Ok(()) } else { self.serving.member.wait_durable(seq).await }
     }
 
     /// Turns this into a write to any number of keys. Its duration says nothing about the load, so it does not count
@@ -191,12 +189,7 @@ impl MultiKeyWrite {
         if let Some(seq) =
             self.last_seq.filter(|_| self.needs_replicas() || !member.replica.acknowledges_before_flush)
         {
-            member
-                .replica
-                .flusher
-                .wait_durable(seq)
-                .await
-                .map_err(|error| member.handle_write_error(&error))?;
+            member.wait_durable(seq).await?;
         }
         self.local_write = None;
         Ok(())

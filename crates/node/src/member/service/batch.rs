@@ -1,30 +1,28 @@
 //! Executes batch requests.
 //!
-//! The operations run in order. The batch then waits once for the disk and once for replication, rather than
-//! after each write. Consecutive updates of one key store its entry once.
+//! The operations run in order, and consecutive writes are applied in [groups](super::write_group). The batch then
+//! waits once for the disk and once for replication, rather than after each write.
 
-use std::iter::Peekable;
-use std::vec::IntoIter;
+use std::sync::Arc;
 
 use model::Key;
 use requests::WriteOp;
 use service::{
-    BatchOperation, BatchOutcome, BatchRequest, BatchResponse, DeleteRequest, ServiceError, UpdateRequest,
-    WriteOptions,
+    BatchOperation, BatchRequest, BatchResponse, DeleteRequest, PutRequest, ServiceError, WriteOptions,
 };
-use storage::UpdateOutcome;
 
 use super::MemberService;
 use super::admission::MultiKeyWrite;
-use super::write::{apply_write, to_put_op};
+use super::write::{PlainWrite, to_put_op};
+use super::write_group::{AppliedWrites, KeyWrite, apply_group};
+use crate::member::state::ActiveMember;
 use crate::replica::batch::{BatchProgress, acquire_permit, keys_if_read_only};
-use crate::replica::listing::WRITES_PER_YIELD;
 
 /// The maximum total size of the entries that a batch holds for a quorum. A small update can have a large entry.
 const HELD_BYTES_MAX: usize = 128 << 20;
 
-/// The maximum number of consecutive updates that are stored together. They hold the store's write lock.
-const COMBINED_UPDATES_MAX: usize = 512;
+/// At most this many writes are charged to the budget of the disk before they run. The budget is measured again meanwhile.
+const ADMITTED_WRITES_MAX: usize = 512;
 
 pub(crate) async fn run_batch(
     service: &MemberService,
@@ -62,14 +60,27 @@ async fn run_operations(
     let mut write = service
         .admit_write(&WriteOptions { author, w, timeout, trace, ..WriteOptions::default() })?
         .for_many_keys();
-    let (mut operations, mut operation_count) = (operations.into_iter().peekable(), 0);
-    while let Some(operation) = operations.next() {
-        progress.run(service, &mut write, operation, &mut operations).await;
-        operation_count += 1;
-        if operation_count % WRITES_PER_YIELD == 0 {
-            tokio::task::yield_now().await;
+    let member = Arc::clone(&write.serving.member);
+    let mut admitted = Vec::new();
+    for operation in operations {
+        match operation {
+            BatchOperation::Put(request) => {
+                admitted.push(admit_put(service, &member, request).unwrap_or_else(KeyWrite::Refused))
+            }
+            BatchOperation::Delete(request) => {
+                admitted.push(admit_delete(&member, request).unwrap_or_else(KeyWrite::Refused))
+            }
+            BatchOperation::Update(request) => admitted.push(service.admit_update(request)),
+            BatchOperation::Get(key, part) => {
+                progress.run_writes(&mut write, &mut admitted).await;
+                progress.run_get(&member.replica, member.membership_hash(), &key, part.as_ref()).await;
+            }
+        }
+        if admitted.len() == ADMITTED_WRITES_MAX {
+            progress.run_writes(&mut write, &mut admitted).await;
         }
     }
+    progress.run_writes(&mut write, &mut admitted).await;
     if let Err(error) = write.wait_durable().await {
         progress.fail_writes(|_| Some(error.clone()));
         return Ok((progress, None));
@@ -77,80 +88,60 @@ async fn run_operations(
     Ok((progress, Some(write)))
 }
 
-impl BatchProgress {
-    /// Runs `operation`, and those of the `later` operations that can be stored together with it.
-    async fn run(
-        &mut self,
-        service: &MemberService,
-        write: &mut MultiKeyWrite,
-        operation: BatchOperation,
-        later: &mut Peekable<IntoIter<BatchOperation>>,
-    ) {
-        let (serving, member) = (&write.serving, &write.serving.member);
-        let applied = match operation {
-            BatchOperation::Put(request) => {
-                let bytes = request.key.as_bytes().len() + request.value.len();
-                if let Err(error) = service.node_state.supervisor.disk_space.admit_write(bytes) {
-                    return self.outcomes.push(Err(error));
-                }
-                let (key, context) = (request.key.clone(), request.context.clone());
-                let conditions = request.options.conditions.clone();
-                let applied =
-                    apply_write(serving, &key, context.as_deref(), &conditions, &to_put_op(request)).await;
-                applied.map(|(created, updated)| {
-                    let response = member.build_put_response(&key, created, &updated.entry);
-                    (key, updated, BatchOutcome::Put(response))
-                })
-            }
-            BatchOperation::Delete(DeleteRequest { key, context, options }) => {
-                let applied =
-                    apply_write(serving, &key, context.as_deref(), &options.conditions, &WriteOp::Delete)
-                        .await;
-                applied.map(|(_, updated)| {
-                    let response = member.build_delete_response(&key, &updated.entry);
-                    (key, updated, BatchOutcome::Delete(response))
-                })
-            }
-            BatchOperation::Update(request) => {
-                let (key, mut requests) = (request.key.clone(), vec![request]);
-                while requests.len() < COMBINED_UPDATES_MAX
-                    && let Some(BatchOperation::Update(next)) =
-                        later.next_if(|next| matches!(next, BatchOperation::Update(next) if next.key == key))
-                {
-                    requests.push(next);
-                }
-                return self.run_updates(service, write, key, &requests).await;
-            }
-            BatchOperation::Get(key, part) => {
-                return self.run_get(&member.replica, member.membership_hash(), &key, part.as_ref()).await;
-            }
-        };
-        match applied {
-            Ok((key, updated, outcome)) => self.record_write(write, key, updated, [Ok(outcome)]),
-            Err(error) => self.outcomes.push(Err(error)),
-        }
-    }
+fn admit_put(
+    service: &MemberService,
+    member: &ActiveMember,
+    mut request: PutRequest,
+) -> Result<KeyWrite, ServiceError> {
+    service
+        .node_state
+        .supervisor
+        .disk_space
+        .admit_write(request.key.as_bytes().len() + request.value.len())?;
+    let key = request.key.clone();
+    let context = request.context.take();
+    let conditions = std::mem::take(&mut request.options.conditions);
+    let write = PlainWrite::new(member, &key, to_put_op(request), context.as_deref(), conditions)?;
+    Ok(KeyWrite::Plain(key, write))
+}
 
-    async fn run_updates(
-        &mut self,
-        service: &MemberService,
-        write: &mut MultiKeyWrite,
-        key: Key,
-        mut requests: &[UpdateRequest],
-    ) {
-        while !requests.is_empty() {
-            let applied = match self.reserve_for_update(write, &key).await {
-                Ok(()) => service.apply_updates(&write.serving, &key, requests).await,
-                Err(error) => Err(error),
-            };
-            let (responses, updated) = match applied {
-                Ok(applied) => applied,
-                Err(error) => return self.outcomes.extend(std::iter::repeat_n(Err(error), requests.len())),
-            };
-            requests = requests.get(responses.len()..).unwrap_or_default();
-            let outcomes = responses.into_iter().map(|response| response.map(BatchOutcome::Update));
-            self.record_write(write, key.clone(), updated, outcomes);
+fn admit_delete(member: &ActiveMember, request: DeleteRequest) -> Result<KeyWrite, ServiceError> {
+    let DeleteRequest { key, context, options } = request;
+    let write = PlainWrite::new(member, &key, WriteOp::Delete, context.as_deref(), options.conditions)?;
+    Ok(KeyWrite::Plain(key, write))
+}
+
+/// Returns the writes that may form the next group of a batch which holds its entries for a quorum. An update needs memory
+/// for its entry first, so only the first key of the group may have updates.
+fn until_next_update(writes: &[KeyWrite]) -> &[KeyWrite] {
+    let first_key = writes.first().and_then(KeyWrite::as_update).map(|request| &request.key);
+    let end = writes
+        .iter()
+        .position(|write| write.as_update().is_some_and(|request| Some(&request.key) != first_key));
+    writes.get(..end.unwrap_or(writes.len())).unwrap_or(writes)
+}
+
+impl BatchProgress {
+    /// Runs and removes the `admitted` writes.
+    async fn run_writes(&mut self, write: &mut MultiKeyWrite, admitted: &mut Vec<KeyWrite>) {
+        let start = self.outcomes.len();
+        while let Some(remaining @ [first, ..]) = admitted.get(self.outcomes.len() - start..) {
+            if let Some(request) = first.as_update()
+                && let Err(error) = self.reserve_for_update(write, &request.key).await
+            {
+                self.outcomes.push(Err(error));
+                continue;
+            }
+            let group = if write.needs_replicas() { until_next_update(remaining) } else { remaining };
+            for result in apply_group(&write.serving, group).await {
+                match result {
+                    Ok(applied) => self.record_write(write, applied),
+                    Err(error) => self.outcomes.push(Err(error)),
+                }
+            }
+            tokio::task::yield_now().await;
         }
+        admitted.clear();
     }
 
     /// Reserves memory for the entry that an update leaves, if the batch will hold that entry for a quorum.
@@ -164,23 +155,17 @@ impl BatchProgress {
         Ok(())
     }
 
-    /// Records one update of the store, and the outcomes of the operations that it consists of.
     fn record_write(
         &mut self,
         write: &mut MultiKeyWrite,
-        key: Key,
-        updated: UpdateOutcome,
-        outcomes: impl IntoIterator<Item = Result<BatchOutcome, ServiceError>>,
+        AppliedWrites { key, updated, outcomes }: AppliedWrites,
     ) {
-        let earlier_write_count = self.successful_writes.len();
         for outcome in outcomes {
-            self.successful_writes.extend(outcome.is_ok().then(|| (self.outcomes.len(), key.clone())));
-            self.outcomes.push(outcome);
+            self.successful_writes.push((self.outcomes.len(), key.clone()));
+            self.outcomes.push(Ok(outcome));
         }
-        if self.successful_writes.len() > earlier_write_count {
-            write.record(key, updated);
-            self.held_bytes = write.held_bytes();
-        }
+        write.record(key, updated);
+        self.held_bytes = write.held_bytes();
     }
 
     /// Calls `error_for` with the key of each successful write. If it returns an error, that error replaces

@@ -26,7 +26,7 @@ impl MemberService {
         let options = request.options.clone();
         let respond =
             |member: &ActiveMember, created, entry: &Entry| member.build_put_response(&key, created, entry);
-        self.write(&key, context.as_deref(), &options, &to_put_op(request), respond).await
+        self.write(&key, context.as_deref(), &options, to_put_op(request), respond).await
     }
 
     pub async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
@@ -91,12 +91,13 @@ impl MemberService {
     pub async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
         let DeleteRequest { key, context, options } = request;
         let respond = |member: &ActiveMember, _, entry: &Entry| member.build_delete_response(&key, entry);
-        self.write(&key, context.as_deref(), &options, &WriteOp::Delete, respond).await
+        self.write(&key, context.as_deref(), &options, WriteOp::Delete, respond).await
     }
 
     pub async fn start_update(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
         if request.is_write() {
-            return self.start_write(request).await;
+            // This future is large, so boxing it keeps the future of a read small.
+            return Box::pin(self.start_write(request)).await;
         }
         let _timer = self.node_state.latency.start_timer();
         operations::read(&self.member_for_read()?.replica, &request).await

@@ -61,7 +61,7 @@ impl MemberService {
         let value = reset_value(replaces.or(previous.replaces));
         let put = WriteOp::Put { value, content_type: None, ttl: None, add_as_sibling: false };
         let entry =
-            self.write(&key, None, &WriteOptions::default(), &put, |_, _, entry| entry.clone()).await?;
+            self.write(&key, None, &WriteOptions::default(), put, |_, _, entry| entry.clone()).await?;
         let lineage = Lineage::of_member(replica.cluster, Some(&entry));
         let generation = rfc3339(lineage.generation.millis()).unwrap_or_default();
         Ok(FollowersReset { generation, replaces: lineage.replaces })

@@ -11,7 +11,7 @@ use service::{ImportRequest, ServiceError};
 use storage::{Seq, StoreError};
 
 use super::admission::MultiKeyWrite;
-use super::write::{reserve_clock, with_coordinator};
+use super::edit::{reserve_clock, with_coordinator};
 use crate::replica::export::CHUNK_BYTES;
 use crate::replica::tree::entry_hash;
 

@@ -6,12 +6,14 @@ mod admin;
 mod admission;
 mod batch;
 mod data;
+mod edit;
 mod followers;
 mod history;
 mod import;
 mod leave_evict;
 pub(super) mod quorum;
 mod quorum_batches;
+mod quorum_writes;
 mod range_delete;
 mod recovery;
 mod repairs;
@@ -22,6 +24,7 @@ pub mod token_rotation;
 mod tree;
 mod update;
 mod write;
+mod write_group;
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
-//! Quorum reads and writes: requests that involve other members through the `r` or `w` parameter.
+//! The quorum that a request names with its `r` or `w` parameter, and quorum reads.
 //!
 //! A quorum read first compares the digest of the local entry with the peers' digests. If a digest differs or
-//! a peer is slow, it runs a *full read*, which merges the members' entries. Full reads and quorum writes run
+//! a peer is slow, it runs a *full read*, which merges the members' entries. Full reads run
 //! in the *protocol*, the state machine of the `gossip` crate.
 
 use std::sync::Arc;
@@ -12,18 +12,18 @@ use command::test_timeouts::response_timeout;
 use gossip::core::{CoreResponse, Event, QuorumBatch, QuorumRead, QuorumWrite, ReplyId};
 use gossip::membership::MembershipVersion;
 use gossip::policy::digest_reads::{DigestRead, DigestReadProgress, DigestResponder};
+use gossip::policy::write_groups::DurableWrite;
 use gossip::quorum::{BatchItems, DigestCheck, QuorumError};
 use model::{ClientContext, Entry, HowMany, Key, NodeId, SpanRef};
 use requests::{TooFewMembers, required_members};
 use service::ServiceError;
-use storage::{Seq, StoreError, UpdateOutcome};
-use tokio::runtime::Handle;
+use storage::Seq;
 use tokio::sync::Notify;
-use tokio::sync::mpsc::error::TrySendError;
 use transport::{RpcHandler, RpcReply};
 
 use crate::host::traces::ReplicaSpan;
 use crate::member::state::pending_requests::NoResponseError;
+use crate::member::state::quorum_writes::{QueuedWrite, ResultSender};
 use crate::member::state::{ActiveMember, NodeState};
 use crate::replica::Replica;
 
@@ -62,7 +62,9 @@ impl Quorum {
         self.required <= 1
     }
 
-    pub(super) fn too_few_copies(&self, stored: usize) -> ServiceError {
+    pub(super) fn replication_error(&self, error: QuorumError) -> ServiceError {
+        // If the protocol has not run the request, only the local copy is known to exist.
+        let stored = if let QuorumError::TooFewResponses(stored) = error { stored } else { 1 };
         ServiceError::TooFewCopies {
             stored,
             required: self.required,
@@ -79,7 +81,12 @@ impl Quorum {
         Event::QuorumBatch(Box::new(QuorumBatch { reply, items, quorum, timeout, trace }))
     }
 
-    fn write_event(&self, reply: ReplyId, key: Key, entry: Entry) -> Event {
+    pub(super) fn queued_write(&self, key: Key, entry: Entry, seq: Seq, waiter: ResultSender) -> QueuedWrite {
+        let Self { consistency_level: quorum, started_at, timeout, trace, .. } = *self;
+        QueuedWrite { seq, started_at, write: DurableWrite { key, entry, quorum, timeout, trace, waiter } }
+    }
+
+    pub(super) fn write_event(&self, reply: ReplyId, key: Key, entry: Entry) -> Event {
         let (quorum, timeout, trace) = (self.consistency_level, self.remaining_time(), self.trace);
         Event::QuorumWrite(Box::new(QuorumWrite { reply, key, entry, quorum, timeout, trace }))
     }
@@ -119,86 +126,6 @@ impl ActiveMember {
             timeout,
             trace,
         })
-    }
-
-    /// Replicates an entry and waits until a quorum has stored it. The protocol also spreads the write to the
-    /// remaining members, so the caller need not queue a rumor (a gossip message with the write).
-    ///
-    /// # Errors
-    /// Returns [`ServiceError::TooFewCopies`] if too few members confirm the write in time.
-    pub async fn replicate_write(&self, quorum: Quorum, key: Key, entry: Entry) -> Result<(), ServiceError> {
-        let request = |reply| quorum.write_event(reply, key.clone(), entry);
-        let response = self
-            .pending_requests
-            .request(&self.events, quorum.remaining_time() + TIMEOUT_MARGIN, request)
-            .await;
-        self.finish_replication(quorum, key, response)
-    }
-
-    /// Like [`ActiveMember::replicate_write`], but starts once the write `seq` is durable on this node.
-    /// `local_write` is dropped at that time.
-    ///
-    /// The flusher's thread passes the write to the protocol itself, so the calling task is woken only once, by
-    /// the result.
-    ///
-    /// # Errors
-    /// Also returns an error if the write cannot be made durable.
-    pub async fn replicate_when_durable(
-        self: &Arc<Self>,
-        quorum: Quorum,
-        key: &Key,
-        UpdateOutcome { entry, seq, .. }: &UpdateOutcome,
-        local_write: impl Send + 'static,
-    ) -> Result<(), ServiceError> {
-        let (member, runtime) = (Arc::downgrade(self), Handle::current());
-        let (events, written_key, entry) = (self.events.clone(), key.clone(), entry.clone());
-        let submit = async |reply| {
-            let on_durable = move |result: Result<(), StoreError>| {
-                drop(local_write);
-                let is_submitted = result.is_ok()
-                    && match events.try_send(quorum.write_event(reply, written_key, entry)) {
-                        Ok(()) => true,
-                        Err(TrySendError::Full(event)) => {
-                            runtime.spawn(async move { events.send(event).await.is_ok() });
-                            true
-                        }
-                        Err(TrySendError::Closed(_)) => false,
-                    };
-                if !is_submitted && let Some(member) = member.upgrade() {
-                    member
-                        .pending_requests
-                        .complete(reply, CoreResponse::Write(Err(QuorumError::Unavailable)));
-                }
-            };
-            self.replica.flusher.on_durable(*seq, Box::new(on_durable));
-            true
-        };
-        let time_limit = quorum.remaining_time() + TIMEOUT_MARGIN;
-        let response = self.pending_requests.request_with(&self.events, time_limit, submit).await;
-        // Even an error reports the local copy as stored, so it must be durable.
-        if self.replica.store.durable_seq() < *seq {
-            self.replica.flusher.wait_durable(*seq).await.map_err(|error| self.handle_write_error(&error))?;
-        }
-        self.finish_replication(quorum, key.clone(), response)
-    }
-
-    fn finish_replication(
-        &self,
-        quorum: Quorum,
-        key: Key,
-        response: Result<CoreResponse, NoResponseError>,
-    ) -> Result<(), ServiceError> {
-        let stored_copies = match response {
-            Ok(CoreResponse::Write(Ok(()))) => return Ok(()),
-            Ok(CoreResponse::Write(Err(QuorumError::TooFewResponses(stored_copies)))) => stored_copies,
-            _ => {
-                // The protocol may not have received the write, so queue the key to be gossiped as a rumor.
-                // Only the local copy is known to exist.
-                self.written_keys.push([key]);
-                1
-            }
-        };
-        Err(quorum.too_few_copies(stored_copies))
     }
 
     /// Reads a key from a quorum, given the `digest` of this node's entry.

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, stream};
 use gossip::core::CoreResponse;
-use gossip::quorum::{BatchItems, QuorumError};
+use gossip::policy::write_groups::needs_single_request;
+use gossip::quorum::{BatchItems, QuorumError, write_bytes};
 use model::{Entry, Key};
 use service::ServiceError;
 use tokio::sync::Semaphore;
@@ -32,7 +33,7 @@ impl ActiveMember {
         entries: Vec<(Key, Entry)>,
         permits: &Semaphore,
     ) -> BTreeMap<Key, ServiceError> {
-        let size = |(key, entry): &(Key, Entry)| key.as_bytes().len() + entry.estimated_size();
+        let size = |(key, entry): &(Key, Entry)| write_bytes(key, entry);
         // A large entry travels alone, so that it can be sent as a patch or by a session.
         let (batched, mut singles): (Vec<_>, Vec<_>) = entries.into_iter().partition(|write| {
             size(write) <= BATCH_BYTES / 8
@@ -45,15 +46,13 @@ impl ActiveMember {
         {
             match result {
                 Ok(()) => {}
-                Err(QuorumError::TooFewResponses(stored)) if quorum.remaining_time().is_zero() => {
-                    failures.insert(key, quorum.too_few_copies(stored));
-                }
-                Err(_) => singles.push((key, entry)),
+                Err(_) if needs_single_request(result, quorum.remaining_time()) => singles.push((key, entry)),
+                Err(error) => drop(failures.insert(key, quorum.replication_error(error))),
             }
         }
         let replications = singles.into_iter().map(|(key, entry)| async move {
             let _permit = permits.acquire().await;
-            self.replicate_write(quorum, key.clone(), entry).await.err().map(|error| (key, error))
+            self.replicate_write(quorum, &key, entry).await.err().map(|error| (key, error))
         });
         let results = stream::iter(replications).buffer_unordered(IN_FLIGHT_PER_CALL_MAX);
         failures.extend(results.filter_map(std::future::ready).collect::<Vec<_>>().await);

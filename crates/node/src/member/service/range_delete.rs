@@ -3,7 +3,7 @@
 //! A page that cannot be saved is deleted anyway, because deletes must be able to free a full disk.
 
 use std::ops::Bound::Included;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use api::KeyRange;
@@ -12,21 +12,23 @@ use futures_util::future::OptionFuture;
 use history::ChangeId;
 use history::record::{Body, Page, Record, Stage, push_entry, push_kept_key};
 use history::removals::RangeRemoval;
-use model::{ClusterId, Context, Dot, Entry, Hlc, Key, Preconditions, WriterId, prefix_to_percent};
-use requests::WriteOp;
+use model::{ClusterId, Context, Dot, Entry, Hlc, Key, WriterId, prefix_to_percent};
+use requests::operations::PlainWriteError;
+use requests::{WriteOp, WriteRejection};
 use service::{HistoryFailure, MemoryPermit, RangeDeleteRequest, ServiceError};
-use storage::{ListingPage, ListingQuery, ListingRow, Store, StoreError, UpdateOutcome};
+use storage::{ListingPage, ListingQuery, ListingRow, PerKey, Store, StoreError, UpdateOutcome};
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::admission::MultiKeyWrite;
+use super::edit::edit_group;
 use super::history::audit_fields;
 use super::quorum::DEFAULT_TIMEOUT;
 use super::quorum_batches::next_step_size;
-use super::write::coordinate;
+use super::write_group::GROUP_KEYS_MAX;
 use super::{MemberService, ServingMember};
 use crate::member::history::{ChangeHistory, Recorder, to_client};
 use crate::replica::errors::to_service_error;
-use crate::replica::listing::{WRITES_PER_YIELD, read_page, run_blocking, to_listing_query};
+use crate::replica::listing::{read_page, run_blocking, to_listing_query};
 
 /// A page ends at either limit. A range delete waits for the disk once per page.
 const PAGE_KEYS: u64 = 1_024;
@@ -318,39 +320,19 @@ impl RangeDelete {
         if self.request.undo == UndoMode::Off {
             write.serving.recorder = Recorder::default();
         }
-        for ((key, context), row_number) in page.keys.iter().zip(1..) {
+        while page.deleted_count < page.keys.len() {
             let result = match page.changed_entries.len() < PAGE_BYTES {
-                true => delete_key(&write.serving, key, page.saved_us.and(context.as_ref())).await,
+                true => page.delete_next_group(&mut write, totals).await,
                 false => Err(ServiceError::Overloaded),
             };
-            let (DeletedKey { had_value, changed_entry }, updated) = match result {
-                Ok(deleted) => deleted,
+            match result {
+                Ok(()) => tokio::task::yield_now().await,
                 // Fail if nothing was deleted yet. Otherwise end the page here, so that the next request retries this key.
                 Err(error) if write.key_count() == 0 => return Err(error),
                 Err(_) => {
-                    next = Some(key.clone());
+                    next = page.keys.get(page.deleted_count).map(|(key, _)| key.clone());
                     break;
                 }
-            };
-            changed_entry
-                .iter()
-                .for_each(|entry| push_entry(&mut page.changed_entries, key.as_bytes(), entry));
-            let own_dots = updated
-                .entry
-                .context()
-                .latest_dots()
-                .filter(|dot| dot.writer == write.serving.member.incarnation);
-            page.last_dot = own_dots.fold(page.last_dot, Dot::max);
-            let is_unsaved = had_value && !page.is_saved;
-            page.deleted_count = row_number;
-            page.unsaved_keys += u32::from(is_unsaved);
-            totals.unsaved += u64::from(is_unsaved);
-            totals.keys += u64::from(had_value);
-            totals.has_advanced = true;
-            totals.next = page.keys.get(row_number).map(|(key, _)| key).or(page.next.as_ref()).cloned();
-            write.record(key.clone(), updated);
-            if row_number % WRITES_PER_YIELD == 0 {
-                tokio::task::yield_now().await;
             }
         }
         totals.next.clone_from(&next);
@@ -446,32 +428,81 @@ impl Drop for OpenPage {
     }
 }
 
-#[derive(Default)]
 struct DeletedKey {
     had_value: bool,
     /// The entry that the delete found, if it is not the saved one.
     changed_entry: Option<Entry>,
 }
 
-async fn delete_key(
+impl OpenPage {
+    /// Deletes some more keys in one transaction. An error belongs to the first key that remains.
+    async fn delete_next_group(
+        &mut self,
+        write: &mut MultiKeyWrite,
+        totals: &mut Totals<'_>,
+    ) -> Result<(), ServiceError> {
+        let rows = self.keys.get(self.deleted_count..).unwrap_or_default();
+        let rows = rows.get(..GROUP_KEYS_MAX).unwrap_or(rows);
+        for ((key, _), result) in
+            rows.iter().zip(delete_keys(&write.serving, rows, self.saved_us.is_some()).await)
+        {
+            let (DeletedKey { had_value, changed_entry }, updated) = result?;
+            changed_entry
+                .iter()
+                .for_each(|entry| push_entry(&mut self.changed_entries, key.as_bytes(), entry));
+            let own_dots = updated
+                .entry
+                .context()
+                .latest_dots()
+                .filter(|dot| dot.writer == write.serving.member.incarnation);
+            self.last_dot = own_dots.fold(self.last_dot, Dot::max);
+            let is_unsaved = had_value && !self.is_saved;
+            self.deleted_count += 1;
+            self.unsaved_keys += u32::from(is_unsaved);
+            totals.unsaved += u64::from(is_unsaved);
+            totals.keys += u64::from(had_value);
+            totals.has_advanced = true;
+            totals.next =
+                self.keys.get(self.deleted_count).map(|(key, _)| key).or(self.next.as_ref()).cloned();
+            write.record(key.clone(), updated);
+        }
+        Ok(())
+    }
+}
+
+/// Deletes the first few of `rows`, up to the first one that fails. If `is_saved` is set, each has its saved context.
+async fn delete_keys(
     serving: &ServingMember,
-    key: &Key,
-    saved: Option<&Context>,
-) -> Result<(DeletedKey, UpdateOutcome), ServiceError> {
+    rows: &[(Key, Option<Context>)],
+    is_saved: bool,
+) -> PerKey<Result<(DeletedKey, UpdateOutcome), ServiceError>> {
+    let store = &serving.member.replica.store;
     // A value counts if readers see it, which in a stale catalogue they do after its expiry.
-    let (store, only_key) = (&serving.member.replica.store, Included(key.as_bytes()));
-    let is_retained = !store.retained_keys((only_key, only_key), false, 1).is_empty();
-    coordinate(serving, key, |coordinator| {
-        let mut deleted = DeletedKey::default();
-        let updated = coordinator.edit(key, &Preconditions::default(), |stored, editor| {
-            let mut visibility = editor.visibility();
-            visibility.now_ms = store.read_time(key, Hlc::end_of_millisecond(visibility.now_ms)).millis();
-            deleted.had_value = is_retained || visibility.count(&stored) > 0;
-            deleted.changed_entry =
-                saved.is_some_and(|saved| saved != stored.context()).then(|| stored.clone());
-            Ok(editor.write(stored, &WriteOp::Delete, None)?.0)
-        })?;
-        Ok((deleted, updated))
+    let items = rows
+        .iter()
+        .map(|(key, saved)| (key, (key, saved.as_ref().filter(|_| is_saved), is_retained(store, key))));
+    let failure = OnceLock::new();
+    edit_group(serving, &Vec::from_iter(items), |&(key, saved, is_retained), stored, editor| {
+        // The page continues at a key that fails, so no later key may be deleted.
+        if let Some(error) = failure.get() {
+            return Err(WriteRejection::LimitExceeded(*error));
+        }
+        let mut visibility = editor.visibility();
+        visibility.now_ms = store.read_time(key, Hlc::end_of_millisecond(visibility.now_ms)).millis();
+        let had_value = is_retained || visibility.count(&stored) > 0;
+        let changed_entry = saved.is_some_and(|saved| saved != stored.context()).then(|| stored.clone());
+        match editor.write(stored, &WriteOp::Delete, None) {
+            Ok((entry, _)) => Ok((entry, DeletedKey { had_value, changed_entry })),
+            Err(PlainWriteError::LimitExceeded(error)) => {
+                Err(WriteRejection::LimitExceeded(*failure.get_or_init(|| error)))
+            }
+            Err(error) => Err(error.into()),
+        }
     })
     .await
+}
+
+fn is_retained(store: &Store, key: &Key) -> bool {
+    let only_key = Included(key.as_bytes());
+    !store.retained_keys((only_key, only_key), false, 1).is_empty()
 }

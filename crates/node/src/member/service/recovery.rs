@@ -11,7 +11,7 @@ use storage::{UpdateError, UpdateOutcome};
 
 use super::ServingMember;
 use super::admission::MultiKeyWrite;
-use super::write::{reserve_clock, with_coordinator};
+use super::edit::{reserve_clock, with_coordinator};
 
 /// Recovers each key atomically. Returns once the writes meet the node's durability setting.
 pub(super) async fn recover(

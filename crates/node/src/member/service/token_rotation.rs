@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use command::test_timeouts::response_timeout;
-use model::{Entry, HowMany, Preconditions, Sibling};
+use model::{Entry, HowMany, Sibling};
 use requests::operations::EntryEditor;
 use requests::{WriteOp, WriteRejection};
 use service::{NewAccessToken, ReadOptions, ServiceError, WriteOptions};
@@ -15,7 +15,7 @@ use transport::access_token::AccessToken;
 
 use super::MemberService;
 use super::access_tokens::{to_view, with_secret};
-use super::write::coordinate;
+use super::edit::edit_key;
 use crate::replica::access_tokens::{StoredAccessToken, storage_key, unexpired_tokens};
 
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,11 +35,8 @@ pub(crate) async fn rotate(
     let access_token = AccessToken::random(name);
     let result = service.abort_on_disk_hang(async {
         let write = service.admit_write(&WriteOptions { w: quorum, timeout, ..WriteOptions::default() })?;
-        let ((), updated) = coordinate(&write.serving, &key, |coordinator| {
-            let updated = coordinator.edit(&key, &Preconditions::default(), |entry, editor| {
-                replace_secrets(entry, editor, &access_token, overlap, ttl).map(Some)
-            })?;
-            Ok(((), updated))
+        let ((), updated) = edit_key(&write.serving, &key, |entry, editor| {
+            Ok((Some(replace_secrets(entry, editor, &access_token, overlap, ttl)?), ()))
         })
         .await?;
         write.announce(&key, &updated);

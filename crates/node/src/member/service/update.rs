@@ -3,13 +3,19 @@
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use model::{Action, Entry, Key, Operation, Preconditions};
+use history::removals::{Target, fingerprint};
+use model::{Action, Condition, Entry, Key, Operation, Outcome, ValueType};
 use requests::operations::{EntryEditor, OperationError};
-use requests::{OperationsOutcome, WriteRejection, should_issue_context_token};
-use service::{KeyState, PendingUpdate, ServiceError, UpdateRequest, UpdateResponse};
-use storage::UpdateOutcome;
+use requests::should_issue_context_token;
+use service::{
+    BatchOutcome, KeyState, PendingUpdate, PendingUpdates, ServiceError, UpdateRequest, UpdateResponse,
+    UpdatesRequest, WriteOptions,
+};
+use storage::{PerKey, Seq, UpdateOutcome};
+use tokio::task::coop::consume_budget;
 
-use super::write::{coordinate, record_removals};
+use super::edit::{Edit, edit_key};
+use super::write_group::{KeyWrite, apply_group};
 use super::{MemberService, ServingMember};
 use crate::member::state::ActiveMember;
 use crate::replica::errors::operation_error;
@@ -42,60 +48,37 @@ impl MemberService {
     /// Applies an update to the store, without waiting for the disk or notifying peers.
     async fn apply_update(
         &self,
-        serving_member: &ServingMember,
+        serving: &ServingMember,
         request: &UpdateRequest,
     ) -> Result<(UpdateResponse, UpdateOutcome), ServiceError> {
-        let UpdateRequest { key, operations, options, describes_key } = request;
         self.check_space_for_update(request)?;
-        let (outcomes, updated) = coordinate(serving_member, key, |coordinator| {
-            let OperationsOutcome { updated, outcomes } =
-                coordinator.run_operations(key, operations, &options.conditions)?;
-            record_removals(serving_member, key, operations, &outcomes, &updated);
-            Ok((outcomes, updated))
+        let (mut responses, updated) = edit_key(serving, &request.key, |stored, editor| {
+            apply_updates(&serving.member, &[request], stored, editor)
         })
         .await?;
-        let member = &serving_member.member;
-        let outcomes = outcomes
-            .into_iter()
-            .map(|outcome| outcome.map_err(|error| member.operation_error(error)))
-            .collect();
-        let key_state =
-            if *describes_key { member.describe_key(request, &updated.entry) } else { KeyState::default() };
-        Ok((UpdateResponse { outcomes, key_state }, updated))
+        finish_updates(serving, &[request], &mut responses, &updated);
+        Ok((responses.pop().unwrap_or_default(), updated))
     }
 
-    /// Applies updates of `key` in order, and stores the entry once. Each update has the result that it would have had
-    /// by itself. After `LOCK_TIME_MAX` the remaining updates are skipped, and have no result.
-    pub(super) async fn apply_updates(
-        &self,
-        serving_member: &ServingMember,
-        key: &Key,
-        requests: &[UpdateRequest],
-    ) -> Result<(Vec<Result<UpdateResponse, ServiceError>>, UpdateOutcome), ServiceError> {
-        let member = &serving_member.member;
-        let admissions: Vec<_> =
-            requests.iter().map(|request| self.check_space_for_update(request)).collect();
-        coordinate(serving_member, key, |coordinator| {
-            let (mut responses, started_at) = (Vec::with_capacity(requests.len()), Instant::now());
-            let updated = coordinator.edit(key, &Preconditions::default(), |mut entry, editor| {
-                for (request, admission) in requests.iter().zip(&admissions) {
-                    responses.push(match admission {
-                        Ok(()) => member.edit_entry(&mut entry, request, editor)?,
-                        Err(error) => Err(error.clone()),
-                    });
-                    if started_at.elapsed() > LOCK_TIME_MAX {
-                        break;
-                    }
-                }
-                Ok(Some(entry))
-            })?;
-            for (request, response) in requests.iter().zip(&responses) {
-                let Ok(UpdateResponse { outcomes, .. }) = response else { continue };
-                record_removals(serving_member, key, &request.operations, outcomes, &updated);
-            }
-            Ok((responses, updated))
-        })
-        .await
+    /// Admits the updates of a pipeline once, and applies them in groups.
+    pub async fn start_updates(&self, request: UpdatesRequest) -> Result<PendingUpdates, ServiceError> {
+        let UpdatesRequest { author, updates } = request;
+        let write = self.admit_write(&WriteOptions { author, ..WriteOptions::default() })?;
+        let writes: Vec<KeyWrite> = updates.into_iter().map(|update| self.admit_update(update)).collect();
+        let (responses, last_seq) =
+            self.abort_on_disk_hang(apply_pipeline(&write.serving, &writes).map(Ok)).await?;
+        let acknowledgement = last_seq.filter(|_| !write.is_acknowledgeable()).map(|seq| {
+            let service = self.clone();
+            async move { service.abort_on_disk_hang(write.acknowledge_locally(seq)).await }.boxed()
+        });
+        Ok(PendingUpdates { responses, acknowledgement })
+    }
+
+    pub(super) fn admit_update(&self, request: UpdateRequest) -> KeyWrite {
+        match self.check_space_for_update(&request) {
+            Ok(()) => KeyWrite::Update(request),
+            Err(error) => KeyWrite::Refused(error),
+        }
     }
 
     fn check_space_for_update(&self, request: &UpdateRequest) -> Result<(), ServiceError> {
@@ -106,33 +89,116 @@ impl MemberService {
     }
 }
 
-impl ActiveMember {
-    /// Applies one of several updates to `entry`. The outer error rejects all of them.
-    fn edit_entry(
-        &self,
-        entry: &mut Entry,
-        request: &UpdateRequest,
-        editor: &EntryEditor<'_>,
-    ) -> Result<Result<UpdateResponse, ServiceError>, WriteRejection> {
-        let conditions = &request.options.conditions;
-        if !conditions.is_empty() && !conditions.are_met_by(&editor.visibility().values(entry)) {
-            return Ok(Err(self.condition_failed_error(&request.key, entry)));
-        }
-        let mut outcomes = Vec::with_capacity(request.operations.len());
-        for operation in &request.operations {
-            match editor.apply(entry, operation) {
-                Err(OperationError::NeedsReservation(required)) => {
-                    return Err(WriteRejection::NeedsReservation(required));
+/// Applies updates, and queues their rumors. Returns their results, and the sequence number that covers them.
+async fn apply_pipeline(
+    serving: &ServingMember,
+    writes: &[KeyWrite],
+) -> (Vec<Result<UpdateResponse, ServiceError>>, Option<Seq>) {
+    let mut responses = Vec::with_capacity(writes.len());
+    let mut last_seq = None;
+    while let Some(remaining @ [_, ..]) = writes.get(responses.len()..) {
+        consume_budget().await;
+        let mut changed_keys = Vec::with_capacity(remaining.len());
+        for result in apply_group(serving, remaining).await {
+            let applied = match result {
+                Ok(applied) => applied,
+                Err(error) => {
+                    responses.push(Err(error));
+                    continue;
                 }
-                outcome => outcomes.push(outcome.map_err(|error| self.operation_error(error))),
-            }
+            };
+            last_seq = Some(applied.updated.seq);
+            changed_keys.extend(applied.updated.changed.then_some(applied.key));
+            responses.extend(applied.outcomes.into_iter().map(|outcome| match outcome {
+                BatchOutcome::Update(response) => Ok(response),
+                _ => Err(ServiceError::Internal {
+                    reason: "an update has the outcome of another write".into(),
+                }),
+            }));
         }
-        let key_state =
-            if request.describes_key { self.describe_key(request, entry) } else { KeyState::default() };
-        Ok(Ok(UpdateResponse { outcomes, key_state }))
+        serving.member.written_keys.push(changed_keys);
     }
+    (responses, last_seq)
+}
 
+/// Applies consecutive updates of one key under the store's write lock. Only the first may have preconditions. After
+/// `LOCK_TIME_MAX` the remaining updates are skipped, and have no response.
+pub(super) fn apply_updates(
+    member: &ActiveMember,
+    requests: &[&UpdateRequest],
+    stored: Entry,
+    editor: &EntryEditor<'_>,
+) -> Edit<PerKey<UpdateResponse>> {
+    let Some(first) = requests.first() else { return Ok((None, PerKey::new())) };
+    let mut entry = editor.require(&first.options.conditions, stored)?;
+    let mut responses = PerKey::with_capacity(requests.len());
+    let started_at = (requests.len() > 1).then(Instant::now);
+    for request in requests {
+        let outcomes =
+            editor.apply_all(&mut entry, &request.operations, |error| member.operation_error(error))?;
+        let is_last = responses.len() + 1 == requests.len()
+            || started_at.is_some_and(|started_at| started_at.elapsed() > LOCK_TIME_MAX);
+        // `finish_updates` describes the final state, which needs no lock.
+        if is_last {
+            responses.push(UpdateResponse { outcomes, key_state: KeyState::default() });
+            break;
+        }
+        responses.push(UpdateResponse { outcomes, key_state: member.describe_key(request, &entry) });
+    }
+    Ok((Some(entry), responses))
+}
+
+/// Completes the responses of [`apply_updates`] once the store has accepted the entry, and records the removals.
+pub(super) fn finish_updates(
+    serving: &ServingMember,
+    requests: &[&UpdateRequest],
+    responses: &mut [UpdateResponse],
+    updated: &UpdateOutcome,
+) {
+    for (request, response) in requests.iter().zip(&*responses) {
+        record_removals(serving, &request.key, &request.operations, &response.outcomes, updated);
+    }
+    if let Some((request, response)) = requests.iter().zip(responses).next_back() {
+        response.key_state = serving.member.describe_key(request, &updated.entry);
+    }
+}
+
+/// Records what the successful operations of an update have asked to remove, even if it was absent.
+fn record_removals<E>(
+    serving: &ServingMember,
+    key: &Key,
+    operations: &[Operation],
+    outcomes: &[Result<Outcome, E>],
+    updated: &UpdateOutcome,
+) {
+    for (operation, outcome) in operations.iter().zip(outcomes) {
+        let Ok(Outcome { number, .. }) = outcome else { continue };
+        let record = |target| {
+            if *number > 0 || operation.condition == Condition::Always {
+                let latest = updated.entry.context().max_timestamp();
+                let stamp = if updated.changed { latest } else { serving.member.removal_stamp(latest) };
+                serving.recorder.record_removal(key, target, *number > 0, stamp);
+            }
+        };
+        match &operation.action {
+            Action::Delete => record(Target::Key),
+            // A whole hash or set excludes all other names.
+            Action::Replace { contents, .. } if contents.value_type() != ValueType::String => {
+                record(Target::Key)
+            }
+            Action::RemoveFields(names) | Action::RemoveElements(names) => {
+                names.iter().for_each(|name| record(Target::Name(fingerprint(name))));
+            }
+            _ => {}
+        }
+    }
+}
+
+impl ActiveMember {
     fn describe_key(&self, request: &UpdateRequest, entry: &Entry) -> KeyState {
+        if !request.describes_key {
+            return KeyState::default();
+        }
         let time = self.replica.now_for_expiry();
         let values = self.replica.visibility_at(time).values(entry);
         let is_increment = |operation: &Operation| matches!(operation.action, Action::Increment { .. });

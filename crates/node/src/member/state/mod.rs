@@ -11,13 +11,14 @@ pub mod latency;
 pub mod loss;
 pub mod peer_refusals;
 pub mod pending_requests;
+pub mod quorum_writes;
 pub mod roster;
 pub mod samples;
 pub mod written_keys;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use blake3::Hash;
@@ -37,6 +38,7 @@ use self::foreign_seeds::ForeignSeeds;
 use self::latency::LatencyTracker;
 use self::peer_refusals::PeerRefusals;
 use self::pending_requests::PendingRequests;
+use self::quorum_writes::QuorumWriteQueue;
 use self::samples::History;
 use self::written_keys::WrittenKeyQueue;
 use super::history::ChangeHistory;
@@ -64,6 +66,7 @@ pub struct ActiveMember {
     pub events: mpsc::Sender<Event>,
     /// The keys that clients have written. They wait here until the protocol pushes them to the peers.
     pub written_keys: WrittenKeyQueue,
+    pub quorum_writes: QuorumWriteQueue,
     /// Supplies the protocol's monotonic time.
     pub monotonic_clock: MonotonicClock,
     /// The latest status published by the protocol thread.
@@ -168,6 +171,8 @@ pub struct NodeState {
     /// The storage damage found since the process started.
     pub damage: DamageTracker,
     pub metrics: MetricsCollector,
+    /// The number of events that the protocol thread has handled.
+    pub protocol_events: AtomicU64,
     pub supervisor: Arc<Supervisor>,
     /// The supervisor's watchdog, which detects a disk that hangs.
     pub watchdog: Arc<Watchdog>,
@@ -227,6 +232,7 @@ impl NodeState {
             history,
             damage,
             metrics,
+            protocol_events: AtomicU64::new(0),
             watchdog: Arc::clone(&supervisor.watchdog),
             supervisor,
             fleet: Fleet::default(),

@@ -24,11 +24,14 @@ pub enum NoResponseError {
     TimedOut,
 }
 
-/// The reply channels of the requests that are waiting for the protocol thread.
-#[derive(Debug, Default)]
+/// Receives a response on the protocol thread, so it must not block.
+type Responder = Box<dyn FnOnce(CoreResponse) + Send>;
+
+/// The requests that are waiting for the protocol thread.
+#[derive(Default)]
 pub struct PendingRequests {
     id_counter: AtomicU64,
-    senders: Mutex<BTreeMap<ReplyId, oneshot::Sender<CoreResponse>>>,
+    responders: Mutex<BTreeMap<ReplyId, Responder>>,
 }
 
 /// A guard that tells the protocol thread to cancel the request if the guard is dropped before the response
@@ -43,6 +46,14 @@ impl PendingRequests {
     /// Returns an ID that no other request has.
     pub fn next_id(&self) -> ReplyId {
         ReplyId(self.id_counter.fetch_add(1, Ordering::Relaxed))
+    }
+
+    /// Returns the ID under which `responder` receives a response, or `None` if too many requests are pending.
+    pub fn register(&self, responder: impl FnOnce(CoreResponse) + Send + 'static) -> Option<ReplyId> {
+        let mut responders = self.responders.lock();
+        let reply_id = (responders.len() < PENDING_MAX).then(|| self.next_id())?;
+        responders.insert(reply_id, Box::new(responder));
+        Some(reply_id)
     }
 
     /// Sends a request to the protocol thread, and waits up to `time_limit` for the response. `build_event`
@@ -65,15 +76,9 @@ impl PendingRequests {
         time_limit: Duration,
         submit: impl AsyncFnOnce(ReplyId) -> bool,
     ) -> Result<CoreResponse, NoResponseError> {
-        let reply_id = self.next_id();
         let (reply_tx, reply_rx) = oneshot::channel();
-        {
-            let mut senders = self.senders.lock();
-            if senders.len() >= PENDING_MAX {
-                return Err(NoResponseError::NotSubmitted);
-            }
-            senders.insert(reply_id, reply_tx);
-        }
+        let reply_id =
+            self.register(|response| drop(reply_tx.send(response))).ok_or(NoResponseError::NotSubmitted)?;
         let _cancel_on_drop = CancelOnDrop { pending: self, events, reply_id };
         let response = timeout(time_limit, async {
             if !submit(reply_id).await {
@@ -86,16 +91,16 @@ impl PendingRequests {
 
     /// Delivers a response. It is discarded if the requester is no longer waiting.
     pub fn complete(&self, reply_id: ReplyId, response: CoreResponse) {
-        let reply_tx = self.senders.lock().remove(&reply_id);
-        if let Some(reply_tx) = reply_tx {
-            let _ = reply_tx.send(response);
+        let responder = self.responders.lock().remove(&reply_id);
+        if let Some(responder) = responder {
+            responder(response);
         }
     }
 }
 
 impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
-        if self.pending.senders.lock().remove(&self.reply_id).is_some() {
+        if self.pending.responders.lock().remove(&self.reply_id).is_some() {
             // If the channel is full, the cancellation is lost. That is harmless, because the request soon
             // times out in the protocol thread as well.
             let _ = self.events.try_send(Event::Cancel { reply: self.reply_id });

@@ -1,5 +1,6 @@
 //! The metrics that only a member has.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use http_api::metric;
@@ -20,6 +21,7 @@ impl NodeState {
             .map_or((NO_ERROR_LABEL, Duration::ZERO), |stall| (&stall.error_kind, stall.duration));
         encoder.write_series(&metric::REPAIR_STALLED, [([error_label], stall_duration.as_secs_f64())]);
         encoder.write_value(&metric::CATCHING_UP, u64::from(self.is_catching_up()));
+        encoder.write_value(&metric::PROTOCOL_EVENTS, self.protocol_events.load(Ordering::Relaxed));
         let unreached = self.broken_link_members();
         encoder.write_series(&metric::LINK_BROKEN, unreached.iter().map(|name| ([name.as_str()], true)));
         let member = self.member();

@@ -7,7 +7,7 @@ use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use gossip::liveness::LivenessState;
 use gossip::quorum::entry_digest;
 use history::record::Cause;
-use model::{Entry, HowMany, Key, Preconditions};
+use model::{Entry, HowMany, Key};
 use requests::WriteRejection;
 use requests::coordinator::Visibility;
 use requests::operations::OperationError;
@@ -16,8 +16,8 @@ use service::{Author, ServiceError, WriteOptions};
 
 use super::MemberService;
 use crate::member::service::admission::MultiKeyWrite;
+use crate::member::service::edit::edit_key;
 use crate::member::service::quorum::{Quorum, ReadResult};
-use crate::member::service::write::coordinate;
 use crate::member::state::ActiveMember;
 
 /// A member starts no further step after this time.
@@ -155,22 +155,16 @@ async fn apply(
     let key = reversal.key();
     let bytes = key.as_bytes().len() + reversal.earlier_entry().estimated_size();
     service.node_state.supervisor.disk_space.admit_write(bytes)?;
-    let applied = coordinate(&write.serving, key, |coordinator| {
-        let mut outcome = Ok(Effect::default());
-        let updated = coordinator.edit(key, &Preconditions::default(), |stored, editor| {
-            let plan = reversal.plan(&stored, editor.visibility());
-            outcome = Ok(plan.effect());
-            plan.apply(stored, editor).or_else(|error| {
-                outcome = Err(error);
-                match error {
-                    OperationError::NeedsReservation(required) => {
-                        Err(WriteRejection::NeedsReservation(required))
-                    }
-                    _ => Ok(None),
-                }
-            })
-        })?;
-        Ok((outcome, updated))
+    let applied = edit_key(&write.serving, key, |stored, editor| {
+        let plan = reversal.plan(&stored, editor.visibility());
+        let effect = plan.effect();
+        match plan.apply(stored, editor) {
+            Ok(entry) => Ok((entry, Ok(effect))),
+            Err(OperationError::NeedsReservation(required)) => {
+                Err(WriteRejection::NeedsReservation(required))
+            }
+            Err(error) => Ok((None, Err(error))),
+        }
     });
     let (outcome, updated) = applied.await?;
     if updated.changed {

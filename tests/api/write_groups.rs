@@ -1,0 +1,105 @@
+//! Tests that the writes which a node stores or replicates together keep their own results.
+
+use std::sync::Barrier;
+use std::thread;
+
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::support::{Cluster, Response, WAIT_TIMEOUT, build_fault_shim, wait_until};
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+fn writes_of_one_flush_share_a_frame_and_keep_their_own_terms() {
+    const PLAIN_WRITES: usize = 40;
+    let mut cluster = Cluster::new(3, &["--anti-entropy", "off"]);
+    let hang_file = cluster.temp_dir().join("hang");
+    let mut command = cluster.nodes[0].command();
+    command.env("LD_PRELOAD", build_fault_shim(cluster.temp_dir())).env("HANG", &hang_file);
+    cluster.nodes[0].start_with(command);
+    cluster.start_all();
+    let api = cluster.api(0);
+    api.put("taken?w=all", "first");
+    cluster.nodes[2].pause();
+    let frames_before = api.metric("mangrove_peer_sent_frames_total");
+
+    // All writes wait for the same flush.
+    std::fs::write(&hang_file, "").unwrap();
+    let mut targets: Vec<String> = (0..PLAIN_WRITES).map(|number| format!("k{number}?w=quorum")).collect();
+    targets.extend(["all?w=all&timeout=3s", "taken?w=quorum", "local"].map(String::from));
+    let responses: Vec<Response> = thread::scope(|scope| {
+        let writers = Vec::from_iter(targets.iter().map(|target| {
+            scope.spawn(move || {
+                api.send(Method::PUT, &format!("/v1/kv/{target}"), &[("if-none-match", "*")], "v").unwrap()
+            })
+        }));
+        wait_until("all writes are applied", WAIT_TIMEOUT, || match api.list_keys("").len() {
+            count if count == targets.len() => Ok(()),
+            count => Err(count.to_string()),
+        });
+        std::fs::remove_file(&hang_file).unwrap();
+        writers.into_iter().map(|writer| writer.join().unwrap()).collect()
+    });
+    let statuses: Vec<u16> = responses.iter().map(|response| response.status).collect();
+    assert_eq!(statuses, [&[201; PLAIN_WRITES][..], &[503, 412, 201]].concat());
+    assert_eq!(cluster.api(1).list_keys("k").len(), PLAIN_WRITES);
+    // A request for each write would take twice as many frames as there are writes.
+    let frames = api.metric("mangrove_peer_sent_frames_total") - frames_before;
+    assert!(frames < 1.5 * PLAIN_WRITES as f64, "{frames}");
+    cluster.nodes[2].resume();
+}
+
+#[test]
+fn quorum_writes_succeed_while_either_replica_is_frozen() {
+    const CLIENTS: usize = 4;
+    let cluster = Cluster::start(3, &[]);
+    let api = cluster.api(0);
+    for frozen in [1, 2] {
+        let barrier = Barrier::new(CLIENTS + 1);
+        thread::scope(|scope| {
+            for client in 0..CLIENTS {
+                let barrier = &barrier;
+                scope.spawn(move || {
+                    for number in 0..20 {
+                        if number == 10 {
+                            barrier.wait();
+                        }
+                        api.put(&format!("{frozen}/{client}/{number}?w=quorum"), "v");
+                    }
+                });
+            }
+            barrier.wait();
+            cluster.nodes[frozen].pause();
+        });
+        cluster.nodes[frozen].resume();
+    }
+    cluster.wait_equal_roots();
+}
+
+#[test]
+fn failed_operations_of_a_batch_leave_their_neighbours_alone() {
+    let cluster = Cluster::start(2, &[]);
+    let api = cluster.api(0);
+    for w in ["1", "all"] {
+        let key = |name: &str| format!("{w}/{name}");
+        let operations = [
+            (json!({"op": "put", "key": key("a"), "text": "1"}), 201),
+            (json!({"op": "put", "key": key("b"), "text": "1", "if_match": "*"}), 412),
+            (json!({"op": "put", "key": key("c"), "text": "1", "context": "invalid"}), 400),
+            (json!({"op": "put", "key": key("b"), "text": "2", "if_none_match": "*"}), 201),
+            (json!({"op": "put", "key": key("a"), "text": "2", "if_none_match": "*"}), 412),
+            (json!({"op": "delete", "key": key("a")}), 204),
+            (json!({"op": "get", "key": key("a")}), 404),
+            (json!({"op": "put", "key": key("a"), "text": "3", "if_none_match": "*"}), 201),
+        ];
+        let body = json!({"operations": Value::from_iter(operations.iter().map(|(operation, _)| operation.clone()))});
+        let headers = [("content-type", "application/json")];
+        let response =
+            api.send(Method::POST, &format!("/v1/batch?w={w}"), &headers, body.to_string()).unwrap().json();
+        let statuses = response["results"].as_array().unwrap().iter().map(|result| result["status"].clone());
+        assert_eq!(Value::from_iter(statuses), json!(operations.map(|(_, status)| status)), "{response}");
+        for (name, value) in [("a", Some("3")), ("b", Some("2")), ("c", None)] {
+            cluster.wait_everywhere(&key(name), value);
+        }
+    }
+}
