@@ -29,14 +29,15 @@ server_cpu() {
         END { print total / hz, storage / hz }'
 }
 
-# Usage: measure_command NAME LABEL TEST. Prints the rate, and the microseconds of CPU time per request.
+# Usage: measure_command NAME LABEL TEST [PIPELINE]. Prints the rate, and the microseconds of CPU time per request.
 measure_command() {
-    local TIMEFORMAT='%U %S' before
+    local TIMEFORMAT='%U %S' before pipeline=${4:-1}
+    local count=$((requests * pipeline))
     before=$(server_cpu)
-    { time benchmark -t "$3" -n "$requests" >"$directory/rate" 2>&3; } 3>&2 2>"$directory/time"
+    { time benchmark -t "$3" -P "$pipeline" -n "$count" >"$directory/rate" 2>&3; } 3>&2 2>"$directory/time"
     printf '%s\t%s\t%s\n' "$1" "$2" "$(cat "$directory/rate")"
     echo "$(cat "$directory/time") $before $(server_cpu)" |
-        awk -v label="$1\t$2" -v requests="$requests" '
+        awk -v label="$1\t$2" -v requests="$count" '
             function report(part, seconds) { printf "%s, CPU of %s\t%f\n", label, part, seconds * 1e6 / requests }
             { report("client", $1 + $2); report("server", $5 - $3); report("storage threads", $6 - $4) }'
 }
@@ -53,6 +54,8 @@ measure() {
     benchmark -t set -P 100 -n "$((3 * keys))" >/dev/null
     measure_command "$1" SET set
     measure_command "$1" GET get
+    measure_command "$1" 'SET -P 16' set 16
+    measure_command "$1" 'GET -P 16' get 16
     measure_command "$1" PING ping_mbulk
     if [ "$2" = "$mangrove" ]; then
         for method in PUT GET; do
@@ -67,14 +70,17 @@ measure() {
 }
 
 redis=(redis-server --bind 127.0.0.1 --port "$((port + 2))" --dir "$directory/data" --save '' --appendonly yes --appendfsync)
-node=("$mangrove" serve --data-dir "$directory/data" --http "127.0.0.1:$port" --gossip "127.0.0.1:$((port + 1))" --redis "127.0.0.1:$((port + 2))")
+node=(serve --data-dir "$directory/data" --http "127.0.0.1:$port" --gossip "127.0.0.1:$((port + 1))" --redis "127.0.0.1:$((port + 2))")
 redis-server --version
 for _ in $(seq "$rounds"); do
     measure 'Redis, everysec' "${redis[@]}" everysec
-    for engine in sled fjall; do measure "$engine, interval" "${node[@]}" --engine "$engine" --durability interval; done
+    for engine in sled fjall; do measure "$engine, interval" "$mangrove" "${node[@]}" --engine "$engine" --durability interval; done
     measure 'Redis, always' "${redis[@]}" always
-    for engine in sled fjall; do measure "$engine, durable" "${node[@]}" --engine "$engine"; done
+    for engine in sled fjall; do
+        measure "$engine, durable" "$mangrove" "${node[@]}" --engine "$engine"
+        if [ -n "${BASELINE:-}" ]; then measure "$engine, baseline" "$BASELINE" "${node[@]}" --engine "$engine"; fi
+    done
 done >"$directory/results"
 echo "medians of $rounds rounds, in requests per second and in microseconds of CPU time per request:"
 sort -t $'\t' -k1,2 -k3,3n "$directory/results" |
-    awk -F'\t' -v rounds="$rounds" '(NR - 1) % rounds == int(rounds / 2) { printf "%-16s %-29s %7.0f\n", $1, $2, $3 }'
+    awk -F'\t' -v rounds="$rounds" '(NR - 1) % rounds == int(rounds / 2) { printf "%-16s %-34s %9.1f\n", $1, $2, $3 }'

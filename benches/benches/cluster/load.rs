@@ -65,7 +65,7 @@ async fn apply_change(client: &mut impl Client, change: Change) -> io::Result<()
     }
 }
 
-async fn connect_clients<S: System>(
+pub async fn connect_clients<S: System>(
     system: &S,
     slot: &NodeSlot,
     acks: Acks,

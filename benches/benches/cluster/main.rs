@@ -13,11 +13,13 @@ mod mangrove_adapter;
 mod nats_adapter;
 mod nodes;
 mod options;
+mod replica_fault;
 mod rows;
 mod steps;
 mod system;
 mod table;
 
+use std::io;
 use std::process::ExitCode;
 
 use clap::Parser;
@@ -25,7 +27,9 @@ use etcd_adapter::Etcd;
 use mangrove_adapter::Mangrove;
 use nats_adapter::Nats;
 use options::Options;
-use system::System;
+use replica_fault::ReplicaFault;
+use steps::durable_writes::{self, Run};
+use system::{Durability, System};
 use table::Table;
 
 fn main() -> ExitCode {
@@ -42,15 +46,54 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     }
     let binary = options.binary.clone().unwrap_or_else(|| std::env::current_exe().unwrap());
-    let engines = match Mangrove::for_each_engine(&binary, options.round_trip_ms) {
-        Ok(engines) => engines,
-        Err(error) => {
-            eprintln!("cluster: cannot run {}: {error}", binary.display());
-            return ExitCode::from(2);
+    let mut engines = Vec::new();
+    for binary in [&binary].into_iter().chain(&options.baseline) {
+        match Mangrove::for_each_engine(binary, &options) {
+            Ok(found) => engines.extend(found),
+            Err(error) => {
+                eprintln!("cluster: cannot run {}: {error}", binary.display());
+                return ExitCode::from(2);
+            }
         }
-    };
-    print!("{}", compare(engines, &options).to_text(&options));
+    }
+    if !options.writes_only {
+        print!("{}", compare(engines, &options).to_text(&options));
+        return ExitCode::SUCCESS;
+    }
+    match compare_durable_writes(engines, &options) {
+        Ok(systems) => print!("{}", durable_writes::to_text(&systems, &options)),
+        Err(error) => {
+            eprintln!("cluster: {error}");
+            return ExitCode::FAILURE;
+        }
+    }
     ExitCode::SUCCESS
+}
+
+/// Returns the name and the runs of each selected system.
+fn compare_durable_writes(
+    mut engines: Vec<Mangrove>,
+    options: &Options,
+) -> io::Result<Vec<(String, Vec<Run>)>> {
+    let includes_nats = options.round_trip_ms == 0 && options.fault != Some(ReplicaFault::SlowDisk);
+    let mut nats = Nats::installed().filter(|_| includes_nats).unwrap_or_default();
+    nats.retain(|nats| nats.durabilities().contains(&Durability::Fsync) && options.is_selected(&nats.name()));
+    engines.retain(|engine| options.is_selected(&engine.name()));
+    let names = engines.iter().map(System::name).chain(nats.iter().map(System::name));
+    let mut systems: Vec<(String, Vec<Run>)> = names.map(|name| (name, Vec::new())).collect();
+    for _ in 0..options.repeat {
+        let engine_runs = engines.iter().map(|engine| block_on(durable_writes::run_once(engine, options)));
+        let nats_runs = nats.iter().map(|nats| block_on(durable_writes::run_once(nats, options)));
+        for ((name, runs), run) in systems.iter_mut().zip(engine_runs.chain(nats_runs)) {
+            runs.push(run.map_err(|error| io::Error::other(format!("{name}: {error}")))?);
+        }
+    }
+    Ok(systems)
+}
+
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(tokio::task::LocalSet::new().run_until(future))
 }
 
 fn compare(engines: Vec<Mangrove>, options: &Options) -> Table {
@@ -72,8 +115,6 @@ fn run<S: System>(configurations: Vec<S>, name: &str, options: &Options, table: 
         table.notes.push(format!("{name} is not installed (Debian: apt install {package})"));
     }
     for system in configurations.iter().filter(|system| options.is_selected(&system.name())) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let local = tokio::task::LocalSet::new();
-        table.add(runtime.block_on(local.run_until(steps::run_all(system, options))));
+        table.add(block_on(steps::run_all(system, options)));
     }
 }

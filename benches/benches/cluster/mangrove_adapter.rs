@@ -9,6 +9,8 @@ use bench::bench::connection::Connection;
 use command::cluster::NodeSlot;
 use serde_json::{Value, json};
 
+use crate::options::Options;
+use crate::replica_fault::{ReplicaFault, with_slow_disk};
 use crate::system::{Acks, Client, Durability, System, Target, request_json};
 
 pub struct Mangrove {
@@ -17,11 +19,12 @@ pub struct Mangrove {
     /// The storage engine, or `None` if the binary offers no choice.
     engine: Option<String>,
     round_trip_ms: u64,
+    has_slow_disk: bool,
 }
 
 impl Mangrove {
     /// Returns one adapter for each engine listed in `mangrove serve --help`.
-    pub fn for_each_engine(binary: &Path, round_trip_ms: u64) -> io::Result<Vec<Mangrove>> {
+    pub fn for_each_engine(binary: &Path, options: &Options) -> io::Result<Vec<Mangrove>> {
         let version = Command::new(binary).arg("--version").output()?;
         let version = String::from_utf8_lossy(&version.stdout);
         let version = version.split_whitespace().nth(1).unwrap_or_default();
@@ -34,7 +37,8 @@ impl Mangrove {
                 binary: binary.to_owned(),
                 version: version.to_owned(),
                 engine,
-                round_trip_ms,
+                round_trip_ms: options.round_trip_ms,
+                has_slow_disk: options.fault == Some(ReplicaFault::SlowDisk),
             })
             .collect())
     }
@@ -65,7 +69,11 @@ impl System for Mangrove {
 
     fn node_command(&self, slots: &[NodeSlot], node: usize, durability: Durability) -> io::Result<Command> {
         let durability = if durability == Durability::Fsync { "fsync" } else { "interval" };
-        let mut command = Command::new(&self.binary);
+        let mut command = if self.has_slow_disk {
+            with_slow_disk(&self.binary, &slots[node])?
+        } else {
+            Command::new(&self.binary)
+        };
         command.args(slots[node].serve_arguments(slots));
         command.args(["--log-level", "warn", "--durability", durability]);
         command.args(["--transport-delay", &format!("{}us", self.round_trip_ms * 500)]);

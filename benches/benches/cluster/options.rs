@@ -7,6 +7,7 @@ use clap::{Parser, ValueEnum};
 use mangrove_benches::{NameFilter, number_in};
 
 use crate::changes::Changes;
+use crate::replica_fault::ReplicaFault;
 use crate::rows::Rows;
 use crate::table::Recovery;
 
@@ -29,7 +30,7 @@ pub struct Options {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = number_in::<usize>(1..=99))]
     pub repeat: usize,
     /// Duration of each write rate measurement
-    #[arg(long = "seconds", value_name = "SECONDS", default_value = "4", value_parser = parse_seconds)]
+    #[arg(long = "seconds", value_name = "SECONDS", default_value = "30", value_parser = parse_seconds)]
     #[arg(default_value_if("quick", "true", "1"))]
     pub duration: Duration,
     /// Duration of the idle measurement
@@ -64,6 +65,15 @@ pub struct Options {
     /// Measure this `mangrove` executable instead of the code that the benchmark was built with
     #[arg(long, value_name = "FILE")]
     pub binary: Option<PathBuf>,
+    /// Measure only the writes that are durable on two nodes, with their latency and CPU time. The systems take turns
+    #[arg(long = "writes", conflicts_with_all = ["recovery_only", "steps"])]
+    pub writes_only: bool,
+    /// With --writes, also measure this `mangrove` executable
+    #[arg(long, value_name = "FILE", requires = "writes_only")]
+    pub baseline: Option<PathBuf>,
+    /// With --writes, give one replica this fault after a second
+    #[arg(long, requires = "writes_only")]
+    pub fault: Option<ReplicaFault>,
     /// Shorten all defaults for a smoke test. The latency and the idle cost are then not meaningful
     #[arg(long)]
     quick: bool,

@@ -1,5 +1,6 @@
 //! The sequence of measurements that runs against each system.
 
+pub mod durable_writes;
 mod recovery;
 
 use std::io;
@@ -71,12 +72,12 @@ async fn measure<S: System>(system: &S, options: &Options, column: &mut Column) 
 
 /// Runs `work` on a new cluster. The nodes are killed afterwards, even on failure, so that they cannot affect
 /// the next measurement.
-async fn with_cluster<'a, S: System>(
+async fn with_cluster<'a, S: System, T>(
     system: &'a S,
     durability: Durability,
     options: &Options,
-    work: impl AsyncFnOnce(&mut Cluster<'a, S>) -> io::Result<()>,
-) -> io::Result<()> {
+    work: impl AsyncFnOnce(&mut Cluster<'a, S>) -> io::Result<T>,
+) -> io::Result<T> {
     let data_timeout = WAIT_TIMEOUT + Duration::from_millis(options.rows + options.missed_rows());
     let mut cluster = Cluster { system, nodes: create_cluster()?, durability, leader: 0, data_timeout };
     let result = match cluster.bootstrap().await {
