@@ -1,5 +1,8 @@
 //! Tests that the writes which a node stores or replicates together keep their own results.
 
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpStream};
+use std::path::PathBuf;
 use std::sync::Barrier;
 use std::thread;
 
@@ -8,16 +11,22 @@ use serde_json::{Value, json};
 
 use crate::support::{Cluster, Response, WAIT_TIMEOUT, build_fault_shim, wait_until};
 
-#[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
-fn writes_of_one_flush_share_a_frame_and_keep_their_own_terms() {
-    const PLAIN_WRITES: usize = 40;
-    let mut cluster = Cluster::new(3, &["--anti-entropy", "off"]);
+/// Starts all nodes, and returns a path. The syncs of the first node hang while that file exists.
+fn start_with_hanging_disk(cluster: &mut Cluster) -> PathBuf {
     let hang_file = cluster.temp_dir().join("hang");
     let mut command = cluster.nodes[0].command();
     command.env("LD_PRELOAD", build_fault_shim(cluster.temp_dir())).env("HANG", &hang_file);
     cluster.nodes[0].start_with(command);
     cluster.start_all();
+    hang_file
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+fn writes_of_one_flush_share_a_frame_and_keep_their_own_terms() {
+    const PLAIN_WRITES: usize = 40;
+    let mut cluster = Cluster::new(3, &["--anti-entropy", "off"]);
+    let hang_file = start_with_hanging_disk(&mut cluster);
     let api = cluster.api(0);
     api.put("taken?w=all", "first");
     cluster.nodes[2].pause();
@@ -47,6 +56,24 @@ fn writes_of_one_flush_share_a_frame_and_keep_their_own_terms() {
     let frames = api.metric("mangrove_peer_sent_frames_total") - frames_before;
     assert!(frames < 1.5 * PLAIN_WRITES as f64, "{frames}");
     cluster.nodes[2].resume();
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+fn prefix_delete_spreads_although_its_client_has_disconnected() {
+    let mut cluster = Cluster::new(2, &["--anti-entropy", "off", "--undo-bytes-max", "0"]);
+    let hang_file = start_with_hanging_disk(&mut cluster);
+    let api = cluster.api(0);
+    api.put("p/k?w=all", "v");
+    std::fs::write(&hang_file, "").unwrap();
+    let mut client = TcpStream::connect(api.address).unwrap();
+    client.write_all(b"DELETE /v1/kv?prefix=p/ HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+    wait_until("the key is deleted", WAIT_TIMEOUT, || api.get_text("p/k").map_or(Ok(()), Err));
+    // The node closes its side once it has cancelled the request.
+    client.shutdown(Shutdown::Write).unwrap();
+    let _ = client.read_to_end(&mut Vec::new());
+    std::fs::remove_file(&hang_file).unwrap();
+    cluster.wait_everywhere("p/k", None);
 }
 
 #[test]

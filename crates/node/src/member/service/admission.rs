@@ -125,7 +125,7 @@ impl AdmittedWrite {
 
 /// An admitted write to several keys, which waits only once for the disk and once for replication.
 ///
-/// Once the keys are durable, dropping this value queues the rumors of those that have not been replicated.
+/// Dropping this value queues the rumors of the keys that have not been replicated, even if the client has disconnected.
 pub(super) struct MultiKeyWrite {
     pub serving: ServingMember,
     quorum: Quorum,
@@ -191,7 +191,7 @@ impl MultiKeyWrite {
         {
             member.wait_durable(seq).await?;
         }
-        self.local_write = None;
+        drop(self.local_write.take());
         Ok(())
     }
 
@@ -215,10 +215,7 @@ impl MultiKeyWrite {
 
 impl Drop for MultiKeyWrite {
     fn drop(&mut self) {
-        if self.local_write.is_none() {
-            let changed =
-                std::mem::take(&mut self.written).into_iter().filter(|(_, written)| written.is_changed);
-            self.serving.member.written_keys.push(Vec::from_iter(changed.map(|(key, _)| key)));
-        }
+        let changed = std::mem::take(&mut self.written).into_iter().filter(|(_, written)| written.is_changed);
+        self.serving.member.written_keys.push(Vec::from_iter(changed.map(|(key, _)| key)));
     }
 }
