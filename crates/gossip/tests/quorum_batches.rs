@@ -76,6 +76,37 @@ fn items_are_sent_again_only_if_they_were_lost() {
 }
 
 #[test]
+fn group_reaches_a_replica_that_returns_shortly_before_the_timeout() {
+    let mut cluster = connected_cluster(Capabilities::ALL);
+    cluster.impersonated = Some(id(3));
+    cluster.put_without_rumor(id(1), &key("k"), "value", None);
+    let items = BatchItems::Writes(vec![(key("k"), cluster.get(id(1), &key("k")).unwrap())]);
+    let batch =
+        QuorumBatch { reply: ReplyId(7), items, quorum: HowMany::All, timeout: 5_000 * MS, trace: None };
+    cluster.handle_event(id(1), Event::QuorumBatch(Box::new(batch)));
+    assert_eq!(results_after(&mut cluster, 3_600), []);
+    cluster.impersonated = None;
+    assert_eq!(results_after(&mut cluster, 1_300), [Ok(())]);
+}
+
+#[test]
+fn refusing_replica_gets_the_items_only_as_often_as_the_backoff_allows() {
+    let mut cluster = connected_cluster(Capabilities::ALL);
+    cluster.impersonated = Some(id(3));
+    write(&mut cluster, 2, HowMany::All);
+    let mut request_count = 0;
+    for _ in 0..190 {
+        for request_id in take_requests(&mut cluster).0 {
+            request_count += 1;
+            let refusal = Frame::BatchResponse { request_id, watermark: Hlc::ZERO, confirmed: Vec::new() };
+            cluster.inject_frame(id(3), id(1), refusal);
+        }
+        cluster.run_for(10 * MS);
+    }
+    assert_eq!(request_count, 5);
+}
+
+#[test]
 fn only_confirmed_keys_succeed() {
     let failed = Err(QuorumError::TooFewResponses(2));
     for (confirmed, millis, expected) in [

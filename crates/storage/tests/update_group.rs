@@ -26,12 +26,15 @@ fn apply(change: Change, time: u64, stored: Entry) -> Result<Option<Entry>, Entr
     }
 }
 
-/// Applies all changes, and returns each entry with whether it was written, and the size of each group.
+/// The entry with whether it was written, or the entry that a rejection has found.
+type ChangeResult = Result<(Entry, bool), Entry>;
+
+/// Applies all changes, and returns their results and the size of each group.
 fn update_in_groups(
     store: &Store,
     changes: &[(Key, Change)],
     size_max: usize,
-) -> (Vec<Result<(Entry, bool), Entry>>, Vec<usize>) {
+) -> (Vec<ChangeResult>, Vec<usize>) {
     let mut results = Vec::new();
     let mut sizes = Vec::new();
     while results.len() < changes.len() {

@@ -208,6 +208,7 @@ impl Core {
                 PendingOp::SessionFlush(..)
                 | PendingOp::PublicationFlush(_)
                 | PendingOp::ReplicaWriteFlush { .. }
+                | PendingOp::ReplicaBatchFlush { .. }
                 | PendingOp::AdvanceGc
                 | PendingOp::Purge,
             )
@@ -226,6 +227,10 @@ impl Core {
             }
             Some(PendingOp::ReplicaWriteFlush { from, request_id }) => {
                 replica::send_key_response(from, request_id, KeyResponse::Stored, &mut self.node);
+            }
+            Some(PendingOp::ReplicaBatchFlush { from, request_id, confirmed }) => {
+                let watermark = self.node.meta.stability.watermark;
+                self.node.send(from, Frame::BatchResponse { request_id, watermark, confirmed });
             }
             _ => {}
         }

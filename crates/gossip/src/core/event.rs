@@ -180,7 +180,7 @@ pub enum Event {
 
 impl Event {
     /// Returns whether the core can skip checking its timers after this event. Cancellations skip the check.
-    /// Quorum reads and range queries, including their frames, also skip it to reduce their latency.
+    /// Quorum reads, range queries and all quorum frames also skip it to reduce their latency.
     pub(super) fn can_skip_poll(&self) -> bool {
         match self {
             Self::QuorumRead(_) | Self::RangeQuery(_) | Self::Cancel { .. } => true,
@@ -464,6 +464,8 @@ pub enum PendingOp {
         /// The coordinator's request ID.
         request_id: u64,
     },
+    /// A flush that must complete before this node responds to a batch. The fields are those of `ReplicaBatch`.
+    ReplicaBatchFlush { from: NodeId, request_id: u64, confirmed: Vec<bool> },
     /// Merging the entries of a rumor, which is a push of recent writes.
     Rumor {
         /// The sender.

@@ -56,8 +56,8 @@ impl ProbePacing {
         }
     }
 
-    /// Returns the earliest end of a suspicion that has started at `since`, and lasts `timeout` at full speed. The time
-    /// in which nobody answers this node does not count, up to the longest slowdown.
+    /// Returns the earliest end of a suspicion that has started at `since`, and lasts `timeout` at full speed. That time
+    /// starts again whenever nobody answers this node, up to the longest slowdown.
     pub(super) fn earliest_failure(&self, since: Duration, timeout: Duration) -> Duration {
         let counts_from = self.unheard_at.map_or(since, |unheard_at| unheard_at.max(since));
         (counts_from + timeout).min(since + timeout * SLOWDOWN_MAX)

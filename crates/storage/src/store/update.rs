@@ -61,13 +61,12 @@ impl Store {
         let mut state = self.lock_for_write()?;
         for (mut prepared, compute) in prepared_keys {
             let PreparedKey { key, token, write_count, .. } = prepared;
-            let loaded = self.reload_if_stale(
-                key,
-                token,
-                &prepared.engine_key,
-                write_count,
-                prepared.prefetched.take(),
-            )?;
+            let prefetched = prepared.prefetched.take();
+            let loaded = match self.reload_if_stale(key, token, &prepared.engine_key, write_count, prefetched)
+            {
+                Err(_) if !outcomes.is_empty() && self.ensure_not_stopped().is_ok() => break,
+                result => result?,
+            };
             bytes += loaded.record_len;
             let outcome = self.add_update(&prepared, loaded, compute, &state.gc_cursor, &mut txn)?;
             if let Ok(UpdateOutcome { entry, changed, .. }) = &outcome {

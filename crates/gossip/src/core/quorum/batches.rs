@@ -26,8 +26,10 @@ use crate::wire::{Frame, Rumor};
 /// The delay doubles with each retry, because probes queue up behind a backlog.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(4);
+/// A client waits for a group, which must reach a replica that returns shortly before the timeout.
+const GROUP_RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Further batches are rejected.
-const PENDING_BATCHES_MAX: usize = 1_024;
+pub(in crate::core) const PENDING_BATCHES_MAX: usize = 1_024;
 
 #[derive(Debug)]
 struct PendingBatch {
@@ -35,6 +37,8 @@ struct PendingBatch {
     requirement: QuorumRequirement,
     /// The replicas to which the items may still be on their way.
     in_flight: BTreeSet<NodeId>,
+    /// The replicas that have been sent a probe since their items.
+    probed: BTreeSet<NodeId>,
     responses: BTreeMap<NodeId, Vec<bool>>,
     /// The recipients of the first attempt, including the spares.
     recipients: Vec<NodeId>,
@@ -73,6 +77,10 @@ impl BatchCoordinator {
         self.timers.first().map(|(poll_at, _)| *poll_at)
     }
 
+    pub(in crate::core) fn pending_count(&self) -> usize {
+        self.pending.len()
+    }
+
     fn insert(&mut self, request_id: u64, pending: PendingBatch) {
         self.timers.insert((pending.poll_at(), request_id));
         self.pending.insert(request_id, pending);
@@ -93,16 +101,21 @@ impl BatchCoordinator {
 
     pub(in crate::core) fn start(&mut self, batch: QuorumBatch, cx: &mut QuorumContext<'_>) {
         let (now, is_write) = (cx.env.now.mono, matches!(batch.items, BatchItems::Writes(_)));
+        let is_group = is_write && bytes_of(&batch.items) <= GROUP_BYTES_MAX;
         let mut pending = PendingBatch {
             requirement: QuorumRequirement::new(batch.quorum, is_write, cx.node),
             in_flight: BTreeSet::new(),
+            probed: BTreeSet::new(),
             responses: BTreeMap::new(),
             recipients: Vec::new(),
             spares: Vec::new(),
-            ask_spares_at: now + self.spare_policy.delay(),
+            ask_spares_at: now + self.spare_policy.delay().min(batch.timeout / 4),
             timed_since: None,
             retry_at: now,
-            backoff: Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX),
+            backoff: Backoff::new(
+                RETRY_DELAY,
+                if is_group { GROUP_RETRY_DELAY_MAX } else { RETRY_DELAY_MAX },
+            ),
             deadline: now + batch.timeout,
             batch,
         };
@@ -116,7 +129,7 @@ impl BatchCoordinator {
         choose_first_targets(&mut targets, &pending.requirement, /* wants_spares */ true, cx);
         pending.recipients.clone_from(&targets);
         // A larger batch has little to gain from one sync less, and must not be sent to a spare twice.
-        if is_write && pending.bytes() <= GROUP_BYTES_MAX && can_exchange_rumors(cx.node) {
+        if is_group && can_exchange_rumors(cx.node) {
             let required = pending.requirement.progress([], cx.node).required;
             let spares = self.spare_policy.choose(&targets, required, cx);
             pending.timed_since = spares.as_ref().map(|_| now);
@@ -139,7 +152,9 @@ impl BatchCoordinator {
     ) {
         let Some(mut pending) = self.remove(request_id) else { return };
         let now = cx.env.now.mono;
-        if pending.in_flight.remove(&from) && confirmed.is_empty() {
+        pending.in_flight.remove(&from);
+        // Only items that were lost are sent again soon. A replica that has refused them waits for the backoff.
+        if pending.probed.remove(&from) && confirmed.is_empty() {
             pending.retry_at = pending.retry_at.min(now + RETRY_DELAY);
         }
         let counts = confirmed.len() == pending.batch.items.key_count()
@@ -153,7 +168,7 @@ impl BatchCoordinator {
             pending.responses.insert(from, confirmed);
         }
         if counts && pending.is_confirmed(cx.node) {
-            self.record_success(&pending, now);
+            self.record_end(&pending, now);
             return pending.respond(cx.node);
         }
         if is_refusal || pending.in_flight.is_empty() {
@@ -165,9 +180,11 @@ impl BatchCoordinator {
         self.insert(request_id, pending);
     }
 
-    fn record_success(&mut self, pending: &PendingBatch, now: Duration) {
+    fn record_end(&mut self, pending: &PendingBatch, now: Duration) {
         let Some(started_at) = pending.timed_since else { return };
-        self.spare_policy.record_response_time(now.saturating_sub(started_at));
+        if now < pending.deadline {
+            self.spare_policy.record_response_time(now.saturating_sub(started_at));
+        }
         for peer in &pending.in_flight {
             self.spare_policy.record_late(*peer, now);
         }
@@ -185,6 +202,7 @@ impl BatchCoordinator {
                 pending.spares.clear();
                 pending.send(request_id, &targets, cx);
             } else {
+                self.record_end(&pending, now);
                 pending.respond(cx.node);
                 continue;
             }
@@ -197,6 +215,10 @@ impl BatchCoordinator {
         self.timers.clear();
         std::mem::take(&mut self.pending).values().for_each(|pending| pending.respond(node));
     }
+}
+
+fn bytes_of(items: &BatchItems) -> usize {
+    items.writes().iter().map(|(key, entry)| write_bytes(key, entry)).sum()
 }
 
 impl PendingBatch {
@@ -213,10 +235,6 @@ impl PendingBatch {
         if self.spares.is_empty() { self.retry_at } else { self.retry_at.min(self.ask_spares_at) }
     }
 
-    fn bytes(&self) -> usize {
-        self.batch.items.writes().iter().map(|(key, entry)| write_bytes(key, entry)).sum()
-    }
-
     /// Returns the recipients of a retry, or `None` if the batch must end.
     fn retry_targets(&self, cx: &QuorumContext<'_>) -> Option<Vec<NodeId>> {
         // If some replicas have refused keys, the others get half of the time to confirm them.
@@ -229,7 +247,7 @@ impl PendingBatch {
     /// Sends an attempt, and schedules the next one.
     fn send(&mut self, request_id: u64, targets: &[NodeId], cx: &mut QuorumContext<'_>) {
         let delay = self.backoff.next_delay(/* jitter */ 1.0)
-            + network_delay(targets, self.bytes(), &self.requirement, cx);
+            + network_delay(targets, bytes_of(&self.batch.items), &self.requirement, cx);
         self.retry_at = self.deadline.min(cx.env.now.mono + delay);
         self.send_requests(request_id, targets, cx);
     }
@@ -247,7 +265,10 @@ impl PendingBatch {
                     let informed = cx.informed_among(self.recipients.iter().chain(later_targets).copied());
                     (self.batch.items.clone(), informed, self.batch.trace)
                 }
-                false => (BatchItems::Writes(Vec::new()), Vec::new(), None),
+                false => {
+                    self.probed.insert(*peer);
+                    (BatchItems::Writes(Vec::new()), Vec::new(), None)
+                }
             };
             cx.peers.ensure_membership_sent(*peer, cx.node);
             let request = BatchRequest { request_id, items, informed_members, trace };

@@ -17,6 +17,10 @@ use crate::wire::Frame;
 /// once it is half full.
 const QUEUED_ACKS_MAX: u64 = 128;
 
+fn has_flush_backlog(env: Env<'_>) -> bool {
+    env.store.last_assigned_seq().0.saturating_sub(env.store.durable_seq().0) > QUEUED_ACKS_MAX
+}
+
 /// Handles a coordinator's read or write. A node that is *behind* (it may lack data) rejects both. For a
 /// read, it could return incomplete data (`Rule::BehindNodeRejectsClients`). For a write, it could mistake a
 /// sibling that it lacks for one that was already replaced (`Rule::BehindNodeIgnoresRumors`).
@@ -132,8 +136,13 @@ pub(in crate::core) fn send_batch_response(
     node: &mut LocalNode,
     env: Env<'_>,
 ) {
-    let waits_for_flush =
-        confirmed.contains(&true) && node.config.rules.is_enabled(Rule::AckWriteOnlyDurable);
+    let acks_only_durable = node.config.rules.is_enabled(Rule::AckWriteOnlyDurable);
+    // The response to a probe waits here too, so that it does not overtake that to the items.
+    if acks_only_durable && node.can_serve_quorum() && has_flush_backlog(env) {
+        let op = node.register_op(PendingOp::ReplicaBatchFlush { from: to, request_id, confirmed });
+        return node.emit(Action::AwaitDurable { op, seq: env.store.last_seq() });
+    }
+    let waits_for_flush = acks_only_durable && confirmed.contains(&true);
     let seq = if waits_for_flush { env.store.last_seq() } else { Seq::default() };
     let watermark = node.meta.stability.watermark;
     node.send_when_durable(to, Frame::BatchResponse { request_id, watermark, confirmed }, seq);
@@ -186,7 +195,7 @@ pub(in crate::core) fn handle_write_stored(
     }
     let waits_for_flush = cx.node.config.rules.is_enabled(Rule::AckWriteOnlyDurable);
     let seq = if waits_for_flush { cx.env.store.last_assigned_seq() } else { Seq::default() };
-    if seq.0.saturating_sub(cx.env.store.durable_seq().0) > QUEUED_ACKS_MAX {
+    if waits_for_flush && has_flush_backlog(cx.env) {
         let op = cx.node.register_op(PendingOp::ReplicaWriteFlush { from, request_id });
         return cx.node.emit(Action::AwaitDurable { op, seq });
     }

@@ -17,6 +17,7 @@ use crate::clock::Now;
 use crate::core::joining::{NAME_CONFLICTS_MAX, PENDING_JOINS_MAX};
 use crate::core::peers::connections::ALTERNATE_ADDRESSES_MAX;
 use crate::core::peers::skew::UNKNOWN_WRITER_SKEWS_MAX;
+use crate::core::quorum::batches::PENDING_BATCHES_MAX;
 use crate::core::quorum::coordinator::{LATE_READS_MAX, PENDING_REQUESTS_MAX};
 use crate::core::quorum::ranges::PENDING_RANGES_MAX;
 use crate::core::{Core, unreplicated};
@@ -212,7 +213,7 @@ impl Core {
 
     /// Returns the size and the limit of each collection that can grow because of remote input. Tests and the
     /// simulator use this to check the limits.
-    pub fn resource_usage(&self) -> [ResourceUsage; 13] {
+    pub fn resource_usage(&self) -> [ResourceUsage; 14] {
         let usage = |name, count, limit| ResourceUsage { name, count, limit };
         // At most one session can be requested per node ID. `id_count` includes former members, because a
         // peer may be removed while a session with it is still requested.
@@ -243,6 +244,7 @@ impl Core {
             usage("pending rumor keys", self.rumors.pending_count(), PENDING_KEYS_MAX),
             usage("awaited rumor responses", self.rumors.awaited_response_count(), AWAITED_RESPONSES_MAX),
             usage("pending quorum requests", self.quorums.pending_count(), PENDING_REQUESTS_MAX),
+            usage("pending batches", self.batches.pending_count(), PENDING_BATCHES_MAX),
             usage("pending range requests", self.range_requests.pending_count(), PENDING_RANGES_MAX),
             usage("reads awaiting late responses", self.quorums.late_read_count(), LATE_READS_MAX),
         ]

@@ -14,15 +14,12 @@ use service::{
 use super::MemberService;
 use super::admission::MultiKeyWrite;
 use super::write::{PlainWrite, to_put_op};
-use super::write_group::{AppliedWrites, KeyWrite, apply_group};
+use super::write_group::{AppliedWrites, GROUP_KEYS_MAX, KeyWrite, apply_group, fills_group};
 use crate::member::state::ActiveMember;
 use crate::replica::batch::{BatchProgress, acquire_permit, keys_if_read_only};
 
 /// The maximum total size of the entries that a batch holds for a quorum. A small update can have a large entry.
 const HELD_BYTES_MAX: usize = 128 << 20;
-
-/// At most this many writes are charged to the budget of the disk before they run. The budget is measured again meanwhile.
-const ADMITTED_WRITES_MAX: usize = 512;
 
 pub(crate) async fn run_batch(
     service: &MemberService,
@@ -62,7 +59,7 @@ async fn run_operations(
         .for_many_keys();
     let member = Arc::clone(&write.serving.member);
     let mut admitted = Vec::new();
-    for operation in operations {
+    for (operation, count) in operations.into_iter().zip(1..) {
         match operation {
             BatchOperation::Put(request) => {
                 admitted.push(admit_put(service, &member, request).unwrap_or_else(KeyWrite::Refused))
@@ -76,8 +73,12 @@ async fn run_operations(
                 progress.run_get(&member.replica, member.membership_hash(), &key, part.as_ref()).await;
             }
         }
-        if admitted.len() == ADMITTED_WRITES_MAX {
+        // A measurement of the disk forgets the charges for admitted writes, so those must not pile up.
+        if fills_group(&admitted) {
             progress.run_writes(&mut write, &mut admitted).await;
+        }
+        if count % GROUP_KEYS_MAX == 0 {
+            tokio::task::yield_now().await;
         }
     }
     progress.run_writes(&mut write, &mut admitted).await;
@@ -139,7 +140,7 @@ impl BatchProgress {
                     Err(error) => self.outcomes.push(Err(error)),
                 }
             }
-            tokio::task::yield_now().await;
+            tokio::task::coop::consume_budget().await;
         }
         admitted.clear();
     }

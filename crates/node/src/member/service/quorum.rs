@@ -76,6 +76,11 @@ impl Quorum {
         self.timeout.saturating_sub(self.started_at.elapsed())
     }
 
+    /// Returns whether the margin after the timeout has passed too.
+    pub(super) fn is_overdue(&self) -> bool {
+        self.started_at.elapsed() >= self.timeout + TIMEOUT_MARGIN
+    }
+
     pub(super) fn batch_event(&self, reply: ReplyId, items: BatchItems) -> Event {
         let (quorum, timeout, trace) = (self.consistency_level, self.remaining_time(), self.trace);
         Event::QuorumBatch(Box::new(QuorumBatch { reply, items, quorum, timeout, trace }))

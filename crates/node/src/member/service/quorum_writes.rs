@@ -65,7 +65,8 @@ impl ActiveMember {
         };
         // Even an error reports the local copy as stored, so it must be durable.
         self.wait_durable(updated.seq).await?;
-        if is_grouped && needs_single_request(result, quorum.remaining_time()) {
+        // A write without time left can still be sent, unless the protocol has not even responded.
+        if is_grouped && !quorum.is_overdue() && needs_single_request(result, quorum.remaining_time()) {
             result = Box::pin(self.request_durable(quorum, key.clone(), updated.entry.clone())).await;
         }
         unspread.finish(quorum, result)

@@ -17,6 +17,8 @@ use super::write::PlainWrite;
 /// A group holds the store's write lock, for which all other writes and the protocol wait.
 pub(super) const GROUP_KEYS_MAX: usize = 32;
 const RUN_UPDATES_MAX: usize = 512;
+/// A larger write gains nothing from company.
+const LARGE_WRITE_BYTES: usize = 8 << 10;
 
 /// A write that has passed the checks for which its entry does not matter, or the reason why it has not.
 pub(super) enum KeyWrite {
@@ -26,6 +28,16 @@ pub(super) enum KeyWrite {
 }
 
 impl KeyWrite {
+    fn added_bytes(&self) -> usize {
+        match self {
+            Self::Plain(_, PlainWrite { op: WriteOp::Put { value, .. }, .. }) => value.len(),
+            Self::Update(request) => {
+                request.operations.iter().filter_map(|operation| operation.action.added_bytes()).sum()
+            }
+            Self::Plain(..) | Self::Refused(_) => 0,
+        }
+    }
+
     pub fn as_update(&self) -> Option<&UpdateRequest> {
         if let Self::Update(request) = self { Some(request) } else { None }
     }
@@ -68,6 +80,13 @@ pub(super) async fn apply_group(
         Ok(AppliedWrites { key: key.clone(), updated, outcomes })
     });
     applied.collect()
+}
+
+/// Returns whether `writes` should be applied before any more are collected.
+pub(super) fn fills_group(writes: &[KeyWrite]) -> bool {
+    let ends_in_run = writes.last_chunk().is_some_and(|[previous, last]| continues_run(previous, last));
+    writes.len() >= if ends_in_run { RUN_UPDATES_MAX } else { GROUP_KEYS_MAX }
+        || writes.last().is_some_and(|write| write.added_bytes() >= LARGE_WRITE_BYTES)
 }
 
 fn plan_group(writes: &[KeyWrite]) -> Vec<(&Key, Step<'_>)> {
