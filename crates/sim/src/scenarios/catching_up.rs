@@ -255,6 +255,25 @@ fn only_the_stale_member_waits_for_a_slow_repair_after_a_restart_of_all() {
     }
 }
 
+/// With some of these delays, one current member becomes ready while the other is comparing roots with it.
+#[test]
+fn member_verifies_a_peer_again_that_becomes_current_during_their_session() {
+    for delay_ms in (0..600).step_by(20) {
+        let mut world = cluster_with_stopped_member(&SimConfig::default());
+        world.throttle_links_of_third_host();
+        let link = ThrottledLink { bytes_per_second: 1_000_000, ..THIN_LINK };
+        world.inject(&Fault::Throttle { a: h(1), b: h(2), link, duration: secs(600) });
+        world.stop(h(1));
+        world.stop(h(2));
+        world.start(h(3));
+        world.start(h(1));
+        world.run_for(Duration::from_millis(delay_ms)).unwrap();
+        world.start(h(2));
+        world.run_for(secs(8)).unwrap();
+        assert_eq!([1, 2, 3].map(|host| world.is_waiting(h(host))), [false, false, true], "{delay_ms}");
+    }
+}
+
 #[test]
 fn members_that_return_together_wait_for_one_that_stayed_up() {
     let mut world = start_cluster(7, &SimConfig::default());
