@@ -1,6 +1,6 @@
 //! Changes the entries of clients in the store, once the disk and the clock allow it, and records the changes.
 //!
-//! Every write of a client takes this path, except an import. Neither function waits for the disk or notifies peers.
+//! Every write of a client takes this path, except imports and recoveries. Nothing here waits for a flush or notifies peers.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -119,8 +119,9 @@ pub(crate) async fn reserve_clock(
     member: &Arc<ActiveMember>,
     required_reservation: ReservationRequired,
 ) -> Result<(), ServiceError> {
+    let clock = Arc::clone(&member.clock);
     // Writers queue on this lock, so that only one of them at a time occupies a blocking thread.
-    let (clock, _guard) = (Arc::clone(&member.clock), member.write_gate.disk_wait_lock.lock().await);
+    let _guard = member.write_gate.disk_wait_lock.lock().await;
     let tracker = member.clock_save_tracker.clone();
     let result = tokio::task::spawn_blocking(move || {
         tracker.track(|| clock.reserve(required_reservation.min_reservation))

@@ -82,11 +82,19 @@ impl MemberService {
     }
 
     fn check_space_for_update(&self, request: &UpdateRequest) -> Result<(), ServiceError> {
-        let added_bytes = request.operations.iter().filter_map(|operation| operation.action.added_bytes());
-        added_bytes.reduce(usize::saturating_add).map_or(Ok(()), |bytes| {
+        added_bytes(request).map_or(Ok(()), |bytes| {
             self.node_state.supervisor.disk_space.admit_write(request.key.as_bytes().len() + bytes)
         })
     }
+}
+
+/// Returns the size of what an update adds, or `None` if it only removes.
+pub(super) fn added_bytes(request: &UpdateRequest) -> Option<usize> {
+    request
+        .operations
+        .iter()
+        .filter_map(|operation| operation.action.added_bytes())
+        .reduce(usize::saturating_add)
 }
 
 /// Applies updates, and queues their rumors. Returns their results, and the sequence number that covers them.
@@ -164,11 +172,11 @@ pub(super) fn finish_updates(
 }
 
 /// Records what the successful operations of an update have asked to remove, even if it was absent.
-fn record_removals<E>(
+fn record_removals(
     serving: &ServingMember,
     key: &Key,
     operations: &[Operation],
-    outcomes: &[Result<Outcome, E>],
+    outcomes: &[Result<Outcome, ServiceError>],
     updated: &UpdateOutcome,
 ) {
     for (operation, outcome) in operations.iter().zip(outcomes) {

@@ -11,7 +11,7 @@ use storage::{PerKey, UpdateOutcome};
 
 use super::ServingMember;
 use super::edit::{Edit, edit_group};
-use super::update::{apply_updates, finish_updates};
+use super::update::{added_bytes, apply_updates, finish_updates};
 use super::write::PlainWrite;
 
 /// A group holds the store's write lock, for which all other writes and the protocol wait.
@@ -31,9 +31,7 @@ impl KeyWrite {
     fn added_bytes(&self) -> usize {
         match self {
             Self::Plain(_, PlainWrite { op: WriteOp::Put { value, .. }, .. }) => value.len(),
-            Self::Update(request) => {
-                request.operations.iter().filter_map(|operation| operation.action.added_bytes()).sum()
-            }
+            Self::Update(request) => added_bytes(request).unwrap_or(0),
             Self::Plain(..) | Self::Refused(_) => 0,
         }
     }
