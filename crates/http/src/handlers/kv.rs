@@ -33,7 +33,7 @@ use crate::request::key::KeyRequest;
 use crate::request::options::{self, parse_duration, parse_etags};
 use crate::response::{
     HEADER_CAPACITY, context_header_value, empty_body_without_length, etag_header, json_response,
-    response_with_status, set_context_header, set_expires_header,
+    response_with_status, set_context_header, set_expires_header, set_siblings_header,
 };
 use crate::state::app::App;
 
@@ -78,7 +78,7 @@ pub(crate) async fn put<S: Service>(
     let mut response = empty_response(status);
     let headers = response.headers_mut();
     headers.insert(header::ETAG, etag_header(&put_response.etag)?);
-    headers.insert(SIBLINGS, HeaderValue::from(put_response.sibling_count));
+    set_siblings_header(headers, put_response.sibling_count);
     set_expires_header(headers, put_response.expires_ms);
     set_context_header(headers, put_response.context)?;
     crate::handlers::forward::set_dot_header(headers, put_response.dot);
@@ -113,7 +113,7 @@ pub(crate) async fn delete<S: Service>(
         (result, _) => result?,
     };
     let mut response = empty_response(StatusCode::NO_CONTENT);
-    response.headers_mut().insert(SIBLINGS, HeaderValue::from(delete_response.remaining_sibling_count));
+    set_siblings_header(response.headers_mut(), delete_response.remaining_sibling_count);
     set_context_header(response.headers_mut(), delete_response.context)?;
     Ok(response)
 }
@@ -186,7 +186,7 @@ async fn read_key<S: Service>(
     } else {
         value_response(winner, headers)?
     };
-    response.headers_mut().insert(SIBLINGS, HeaderValue::from(entry.sibling_count));
+    set_siblings_header(response.headers_mut(), entry.sibling_count);
     set_context_header(response.headers_mut(), entry.context)?;
     Ok(response)
 }

@@ -123,11 +123,8 @@ impl Query {
         let mut parameters: Vec<(&'static str, Vec<u8>)> = Vec::new();
         for pair in raw.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let name = percent_decode(name, PlusSign::Space)?;
-            let Some(name) = allowed.iter().find(|allowed| allowed.as_bytes() == name) else {
-                return Err(unknown_parameter(&name, allowed));
-            };
-            if parameters.iter().any(|(existing, _)| existing == name) {
+            let name = find_parameter(name, allowed)?;
+            if parameters.iter().any(|(existing, _)| *existing == name) {
                 let detail = format!("'{name}' appears more than once. Send it once.");
                 return Err(Problem::new(ProblemKind::DuplicateParameter, detail));
             }
@@ -163,6 +160,16 @@ impl Query {
             }
         }
     }
+}
+
+/// Returns the item of `allowed` that a raw name stands for.
+fn find_parameter(raw_name: &str, allowed: &[&'static str]) -> Result<&'static str, Problem> {
+    if let Some(name) = allowed.iter().find(|allowed| **allowed == raw_name) {
+        return Ok(name);
+    }
+    let decoded = percent_decode(raw_name, PlusSign::Space)?;
+    let name = allowed.iter().find(|allowed| allowed.as_bytes() == decoded);
+    name.copied().ok_or_else(|| unknown_parameter(&decoded, allowed))
 }
 
 pub(crate) fn take_parsed<T>(

@@ -11,7 +11,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream::empty;
 
-use crate::headers::{CONTEXT, EXPIRES, timestamp_header};
+use crate::headers::{CONTEXT, EXPIRES, SIBLINGS, timestamp_header};
 use crate::problem::Problem;
 
 /// The approximate number of headers in a response.
@@ -46,6 +46,11 @@ pub(crate) fn empty_body_without_length() -> Body {
 pub(crate) fn etag_header(tag: &str) -> Result<HeaderValue, Problem> {
     HeaderValue::from_maybe_shared(Bytes::from(["\"", tag, "\""].concat()))
         .map_err(|_| Problem::internal("the entity tag is not a valid header value"))
+}
+
+pub(crate) fn set_siblings_header(headers: &mut HeaderMap, count: usize) {
+    // Formatting a number takes two allocations, and nearly all keys have one value.
+    headers.insert(SIBLINGS, if count == 1 { HeaderValue::from_static("1") } else { count.into() });
 }
 
 pub(crate) fn set_expires_header(headers: &mut HeaderMap, expires_ms: Option<u64>) {

@@ -1,14 +1,13 @@
 //! The route table. The router is built from it, and a test checks the OpenAPI document against it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::handler::Handler;
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::Response;
-use axum::routing::{MethodFilter, MethodRouter, on};
 use futures_util::future::BoxFuture;
 use service::{Service, ServiceHandle};
 
@@ -19,12 +18,13 @@ use crate::handlers::{
 };
 use crate::problem::{Problem, ProblemKind};
 use crate::request::access::AuthRequirement;
+use crate::router::dispatch::{Endpoint, PathEndpoints, Router};
 use crate::router::middleware::handle_request;
 use crate::router::route::Route;
 use crate::state::app::{App, RouterOptions};
 use crate::state::metrics::RequestKind;
 
-/// Defines `ROUTES` and `with_handlers`. Each row has a method, a path, an `AuthRequirement`, a `RequestKind`
+/// Defines `ROUTES` and `handlers`. Each row has a method, a path, an `AuthRequirement`, a `RequestKind`
 /// for metrics, a handler and, optionally, a `Route` builder method.
 macro_rules! routes {
     ($($method:ident $path:literal $auth:ident $kind:ident $handler:expr $(, $builder:ident($($argument:literal)?))?;)*) => {
@@ -32,10 +32,9 @@ macro_rules! routes {
             Route::new(stringify!($method), $path, AuthRequirement::$auth, RequestKind::$kind)$(.$builder($($argument)?))?,
         )*];
 
-        fn with_handlers<S: Service>(router: Router<Arc<App<S>>>) -> Router<Arc<App<S>>> {
-            let mut routes = ROUTES.iter().copied();
-            let mut next_route = || routes.next().unwrap_or(FALLBACK_ROUTE);
-            router$(.route($path, on(MethodFilter::$method, with_middleware(next_route(), $handler))))*
+        /// Returns the handler of each row.
+        fn handlers<S: Service>() -> Vec<ErasedHandler<S>> {
+            vec![$(erase($handler)),*]
         }
     };
 }
@@ -122,56 +121,56 @@ const ALL_METHODS: &str = "GET, HEAD, PUT, POST, PATCH, DELETE, OPTIONS";
 pub fn router<S: Service>(service: ServiceHandle<S>, options: RouterOptions) -> Router {
     let mut documented_paths: Vec<&str> = ROUTES.iter().filter_map(|route| route.documented_path).collect();
     documented_paths.dedup();
-    build_routes().with_state(Arc::new(App::new(service, options, documented_paths)))
-}
-
-/// Builds a router from the route table, with fallbacks for unknown paths and methods.
-fn build_routes<S: Service>() -> Router<Arc<App<S>>> {
-    let mut router =
-        with_handlers(Router::new().fallback(with_middleware(FALLBACK_ROUTE, handle_unknown_path::<S>)));
-    // Each path also gets a fallback for the methods that have no row in the table.
-    let mut one_route_per_path: Vec<Route> = ROUTES.to_vec();
-    one_route_per_path.sort_by_key(|route| route.path);
-    one_route_per_path.dedup_by_key(|route| route.path);
-    for route in one_route_per_path {
-        let methods = allowed_methods(route.path);
-        let fallback = move |method: Method| std::future::ready(handle_unrouted_method(&method, &methods));
-        let route = Route { auth: AuthRequirement::Public, kind: RequestKind::Unknown, ..route };
-        router = router.route(route.path, MethodRouter::new().fallback(with_middleware(route, fallback)));
+    let app = Arc::new(App::new(service, options, documented_paths));
+    let mut paths = BTreeMap::new();
+    for (&route, handler) in ROUTES.iter().zip(handlers()) {
+        let endpoints = paths.entry(route.path).or_insert_with(|| PathEndpoints {
+            by_method: Vec::new(),
+            for_other_methods: endpoint_for_other_methods(&app, route),
+        });
+        endpoints.by_method.push((route.method, with_middleware(&app, route, handler)));
     }
-    router
+    let mut by_path = matchit::Router::new();
+    for (path, endpoints) in paths {
+        let result = by_path.insert(path, endpoints);
+        assert!(result.is_ok(), "the route table has an invalid path {path}: {result:?}");
+    }
+    Router::new(by_path, with_middleware(&app, FALLBACK_ROUTE, erase(handle_unknown_path::<S>)))
 }
 
-type ResponseFuture = BoxFuture<'static, Response>;
+fn endpoint_for_other_methods<S: Service>(app: &Arc<App<S>>, route: Route) -> Endpoint {
+    let methods = allowed_methods(route.path);
+    let handler = erase(move |method: Method| std::future::ready(handle_unrouted_method(&method, &methods)));
+    with_middleware(
+        app,
+        Route { auth: AuthRequirement::Public, kind: RequestKind::Unknown, ..route },
+        handler,
+    )
+}
+
+/// A handler without its type, so that the middleware is compiled once rather than once per handler.
+type ErasedHandler<S> = Box<dyn Fn(Request, Arc<App<S>>) -> BoxFuture<'static, Response> + Send + Sync>;
+
+fn erase<S: Service, T>(
+    handler: impl Handler<T, Arc<App<S>>, Future = BoxFuture<'static, Response>>,
+) -> ErasedHandler<S> {
+    Box::new(move |request, app| handler.clone().call(request, app))
+}
 
 /// Wraps a handler in the middleware.
 ///
 /// For speed, the middleware consists of plain functions. Built with axum's `from_fn_with_state`, it
 /// would be two layers that are boxed and cloned for each request, which makes routing a GET 25% more
-/// expensive. The handler's type is erased, so the middleware and axum's routing are compiled once rather than
-/// once per handler.
-fn with_middleware<S: Service, T>(
-    route: Route,
-    handler: impl Handler<T, Arc<App<S>>, Future = ResponseFuture>,
-) -> Endpoint<Arc<App<S>>> {
-    Endpoint { route, handler: Arc::new(move |request, app| handler.clone().call(request, app)) }
-}
-
-#[derive(Clone)]
-struct Endpoint<State> {
-    route: Route,
-    handler: Arc<dyn Fn(Request, State) -> ResponseFuture + Send + Sync>,
-}
-
-impl<S: Service> Handler<(), Arc<App<S>>> for Endpoint<Arc<App<S>>> {
-    type Future = ResponseFuture;
-
-    fn call(self, request: Request, app: Arc<App<S>>) -> ResponseFuture {
+/// expensive.
+fn with_middleware<S: Service>(app: &Arc<App<S>>, route: Route, handler: ErasedHandler<S>) -> Endpoint {
+    let shared = Arc::new((Arc::clone(app), handler));
+    Box::new(move |request| {
+        let shared = Arc::clone(&shared);
         Box::pin(async move {
-            let mut handler = |request| (self.handler)(request, Arc::clone(&app));
-            handle_request(&app, self.route, request, &mut handler).await
+            let (app, handler) = &*shared;
+            Ok(handle_request(app, route, request, &mut |request| handler(request, Arc::clone(app))).await)
         })
-    }
+    })
 }
 
 /// Returns the value of the `Allow` header for a path.
