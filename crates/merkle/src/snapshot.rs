@@ -13,6 +13,7 @@ use std::ops::ControlFlow;
 use std::slice;
 
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 use thiserror::Error;
 
 use crate::estimator::DiffEstimator;
@@ -164,7 +165,7 @@ impl DigestChange {
 
 type KeyChange = (Box<[u8]>, DigestChange);
 /// The changed keys of one token, in ascending order. There is almost always just one.
-type TokenChanges = Vec<KeyChange>;
+type TokenChanges = SmallVec<[KeyChange; 1]>;
 
 /// A key that has changed since a snapshot was taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -326,7 +327,7 @@ impl TreeSnapshot {
         live_digest: Option<u128>,
     ) -> Result<Option<u128>, SnapshotError> {
         self.ensure_not_overflowed()?;
-        let token_changes = self.changes.get(&token).map_or(&[][..], Vec::as_slice);
+        let token_changes = self.changes.get(&token).map_or(&[][..], SmallVec::as_slice);
         let change = token_changes.iter().find(|(changed_key, _)| **changed_key == *key);
         Ok(change.map_or(live_digest, |(_, change)| change.snapshot_digest))
     }

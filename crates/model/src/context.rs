@@ -1,11 +1,9 @@
 //! The causal context, which records the writes that an entry or a client has seen.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use crate::version_vector::VersionVector;
-use crate::{Dot, Hlc, WriterId};
+use crate::{Dot, Hlc};
 
 /// A causal context: a version vector (the greatest timestamp seen from each writer) plus a *floor* (a
 /// timestamp up to which the writes of all writers count as seen).
@@ -27,14 +25,13 @@ pub struct Context {
 #[derive(Deserialize)]
 struct ContextRepr {
     floor: Hlc,
-    versions: BTreeMap<WriterId, Hlc>,
+    versions: VersionVector,
 }
 
 impl From<ContextRepr> for Context {
-    fn from(repr: ContextRepr) -> Self {
-        let mut context = Self { floor: repr.floor, ..Self::default() };
-        repr.versions.into_iter().for_each(|(writer, hlc)| context.insert(Dot { hlc, writer }));
-        context
+    fn from(ContextRepr { floor, mut versions }: ContextRepr) -> Self {
+        versions.remove_up_to(floor);
+        Self { floor, versions }
     }
 }
 

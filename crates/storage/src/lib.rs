@@ -54,7 +54,7 @@ pub use engine::sled::SledEngine;
 pub use engine::small_file;
 pub use engine::{
     Batch, BufferControl, DAMAGED_RECORDS_MAX, DamagedPage, DiskUsage, Engine, EngineError, EngineProperties,
-    INLINE_PREFIX_BYTES, Ingest, KeyVisitor, MaintenanceContext, Space, ValuePart, Visitor, WriteOp,
+    INLINE_PREFIX_BYTES, Ingest, KeyVisitor, MaintenanceContext, RowKey, Space, ValuePart, Visitor, WriteOp,
 };
 pub use store::change_log::ChangedKeys;
 pub use store::flusher::{DurabilityCallback, DurabilityWaiters, FLUSH_DELAY_MAX, Flusher};

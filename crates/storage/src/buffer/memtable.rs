@@ -6,10 +6,10 @@ use std::ops::Bound;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::overlay::{BufferedKey, BufferedWrite};
+use super::overlay::BufferedWrite;
 use crate::buffer::commit_log::frame::{self, FrameBuilder};
 use crate::buffer::commit_log::{SEGMENT_BYTES_MAX, Segment};
-use crate::engine::{Batch, KeyRange, Space, WriteOp};
+use crate::engine::{Batch, KeyRange, RowKey, Space, WriteOp};
 
 /// The approximate memory that a write takes in addition to its key and value. It exceeds the write's overhead in the
 /// log, even in a frame of its own.
@@ -33,7 +33,7 @@ pub(crate) struct Memtable {
 
 #[derive(Default)]
 struct State {
-    rows: [BTreeMap<BufferedKey, Option<Bytes>>; Space::ALL.len()],
+    rows: [BTreeMap<RowKey, Option<Bytes>>; Space::ALL.len()],
     /// The weight of all writes, including those that later ones have replaced.
     weight: usize,
     /// An upper bound on the size of the segment, without the frame that ends it.
@@ -49,7 +49,7 @@ impl State {
         self.log_bytes += frame::bytes_max(batch);
         for (space, key, value) in batch.writes().iter().map(WriteOp::as_parts) {
             if let Some(rows) = self.rows.get_mut(space.index()) {
-                rows.insert(BufferedKey::from_slice(key), value.cloned());
+                rows.insert(RowKey::from_slice(key), value.cloned());
             }
         }
     }
@@ -118,23 +118,20 @@ impl Memtable {
         let state = self.state.lock();
         let Some(rows) = state.rows.get(space.index()) else { return Vec::new() };
         let writes =
-            rows.range::<[u8], _>(range).map(|(key, value)| (BufferedKey::from_slice(key), value.clone()));
+            rows.range::<[u8], _>(range).map(|(key, value)| (RowKey::from_slice(key), value.clone()));
         if reverse { writes.rev().take(limit).collect() } else { writes.take(limit).collect() }
     }
 
     /// Returns all writes as sorted batches for the engine.
     pub fn batches(&self) -> impl Iterator<Item = Batch> {
         Space::ALL.into_iter().flat_map(move |space| {
-            let mut last_key: Option<BufferedKey> = None;
+            let mut last_key: Option<RowKey> = None;
             std::iter::from_fn(move || {
                 let from = last_key.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
                 let writes = self.read(space, (from, Bound::Unbounded), false, CHECKPOINT_BATCH_WRITES);
                 last_key = Some(writes.last()?.0.clone());
-                let to_write = |(key, value): BufferedWrite| match value {
-                    Some(value) => WriteOp::Put { space, key: key.as_slice().into(), value },
-                    None => WriteOp::Remove { space, key: key.as_slice().into() },
-                };
-                Some(writes.into_iter().map(to_write).collect::<Vec<_>>().into())
+                let writes = writes.into_iter().map(|(key, value)| WriteOp::new(space, key, value));
+                Some(Vec::from_iter(writes).into())
             })
         })
     }

@@ -3,18 +3,16 @@
 use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
-use smallvec::SmallVec;
 
 use super::queue::Layer;
-use crate::engine::{KeyRange, Space, Visitor, is_empty_range};
+use crate::engine::{KeyRange, RowKey, Space, Visitor, is_empty_range};
 
 /// A layer is copied in chunks, so that no lock is held during a visit. Most scans are short, so the chunks start small.
 const CHUNK_WRITES_MIN: usize = 4;
 const CHUNK_WRITES_MAX: usize = 128;
 
-pub(super) type BufferedKey = SmallVec<[u8; 32]>;
 /// A key and its new value, or `None` for a removal.
-pub(super) type BufferedWrite = (BufferedKey, Option<Bytes>);
+pub(super) type BufferedWrite = (RowKey, Option<Bytes>);
 
 /// The rows that a scan visits.
 #[derive(Clone, Copy)]

@@ -4,9 +4,9 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::overlay::{BufferedKey, BufferedWrite};
+use super::overlay::BufferedWrite;
 use super::value_bytes;
-use crate::engine::{Batch, KeyRange, Space, WriteOp};
+use crate::engine::{Batch, KeyRange, RowKey, Space, WriteOp};
 
 /// An immutable batch that supports lookups and range reads by key.
 pub(super) struct SealedBatch {
@@ -87,7 +87,7 @@ impl SealedBatch {
     pub fn read(&self, space: Space, range: KeyRange<'_>, reverse: bool, limit: usize) -> Vec<BufferedWrite> {
         let writes =
             self.positions_in_range(space, range).iter().filter_map(|position| self.get_write(*position));
-        let writes = writes.map(|(key, value)| (BufferedKey::from_slice(key), value.cloned()));
+        let writes = writes.map(|(key, value)| (RowKey::from_slice(key), value.cloned()));
         if reverse { writes.rev().take(limit).collect() } else { writes.take(limit).collect() }
     }
 

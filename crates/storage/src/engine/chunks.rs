@@ -56,6 +56,15 @@ pub(crate) fn encode_inline(value: &[u8]) -> Vec<u8> {
     [&[TAG_INLINE], value].concat()
 }
 
+/// Like [`encode_inline`], but appends to a buffer.
+pub(crate) fn append_inline(value: &[u8], out: &mut Vec<u8>) {
+    out.push(TAG_INLINE);
+    out.extend_from_slice(value);
+}
+
+/// The encoding of the empty value, which all index rows have.
+pub(crate) const EMPTY_INLINE: Bytes = Bytes::from_static(&[TAG_INLINE]);
+
 /// The length of the tag that precedes an inline value.
 pub(crate) const INLINE_TAG_BYTES: usize = 1;
 

@@ -57,8 +57,8 @@ use self::pacer::{FOLLOWER_LARGE_VALUE_WEIGHT, Journal, WritePacer};
 pub use self::reopen::FjallEngine;
 use self::scan_start::ScanStart;
 use crate::engine::chunks::{
-    EncodedValue, INLINE_BYTES_MAX, INLINE_TAG_BYTES, LargeValueId, VALUE_BYTES_MAX, decode_inline_or_prefix,
-    decode_value, encode_header, encode_inline, is_declined, visit_encoded,
+    EMPTY_INLINE, EncodedValue, INLINE_BYTES_MAX, INLINE_TAG_BYTES, LargeValueId, VALUE_BYTES_MAX,
+    decode_inline_or_prefix, decode_value, encode_header, encode_inline, is_declined, visit_encoded,
 };
 use crate::engine::disk::{EngineOptions, EngineProfile, OpenError, describe_rollback};
 use crate::engine::marker::{FlushMarker, WriteFailureFlag};
@@ -174,24 +174,26 @@ impl OpenDatabase {
         let (tree, key) = (self.trees.for_space(space), UserValue::from(prefixed_key(space, user_key)));
         let bytes = key.len() + value.map_or(0, Bytes::len);
         let is_follower = self.profile == EngineProfile::Follower;
-        match value {
-            Some(value) if value.len() > INLINE_BYTES_MAX => {
-                self.has_large_values.store(true, Ordering::Release);
-                // The header's ID is a placeholder, because this engine finds a large value by its key.
-                batch.insert(tree, key.clone(), encode_header(LargeValueId::MIN, value));
-                if is_follower {
-                    batch.insert(large_values, spacer::key_after(&key), []);
-                }
-                batch.insert(large_values, key, value.clone());
-                return Ok(if is_follower { bytes * FOLLOWER_LARGE_VALUE_WEIGHT } else { bytes });
+        if let Some(value) = value.filter(|value| value.len() > INLINE_BYTES_MAX) {
+            self.has_large_values.store(true, Ordering::Release);
+            // The header's ID is a placeholder, because this engine finds a large value by its key.
+            batch.insert(tree, key.clone(), encode_header(LargeValueId::MIN, value));
+            if is_follower {
+                batch.insert(large_values, spacer::key_after(&key), []);
             }
-            Some(value) => {
-                batch.insert(tree, key.clone(), encode_inline(value));
-            }
-            None => batch.remove(tree, key.clone()),
+            batch.insert(large_values, key, value.clone());
+            return Ok(if is_follower { bytes * FOLLOWER_LARGE_VALUE_WEIGHT } else { bytes });
         }
         // The key may have held a large value, which this write replaces.
-        if self.has_large_values.load(Ordering::Acquire) && large_values.contains_key(&key)? {
+        let replaces_large_value =
+            self.has_large_values.load(Ordering::Acquire) && large_values.contains_key(&key)?;
+        let large_value_key = replaces_large_value.then(|| key.clone());
+        match value {
+            Some(value) if value.is_empty() => batch.insert(tree, key, EMPTY_INLINE),
+            Some(value) => batch.insert(tree, key, encode_inline(value)),
+            None => batch.remove(tree, key),
+        }
+        if let Some(key) = large_value_key {
             if is_follower {
                 batch.remove(large_values, spacer::key_after(&key));
             }

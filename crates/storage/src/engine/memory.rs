@@ -220,7 +220,7 @@ impl MemoryState {
             }
             WriteOp::Remove { space, key } => (*space, key, self.table(*space).remove(key)),
         };
-        self.undo_log.push(UndoRecord { space, key: key.clone(), previous });
+        self.undo_log.push(UndoRecord { space, key: key.as_slice().into(), previous });
     }
 
     fn check_readable(&self) -> Result<(), EngineError> {

@@ -41,6 +41,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use crate::engine::cache_files::CacheFiles;
 use crate::engine::reserve::Reserve;
@@ -97,6 +98,9 @@ pub enum ValuePart {
 /// The longest prefix that [`ValuePart::Prefix`] can return without reading a large value.
 pub const INLINE_PREFIX_BYTES: usize = 64;
 
+/// The key of a row. A short one needs no allocation.
+pub type RowKey = SmallVec<[u8; 32]>;
+
 /// A single write to an engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WriteOp {
@@ -105,7 +109,7 @@ pub enum WriteOp {
         /// The space that contains the key.
         space: Space,
         /// The key to set.
-        key: Box<[u8]>,
+        key: RowKey,
         /// The new value.
         value: Bytes,
     },
@@ -114,11 +118,19 @@ pub enum WriteOp {
         /// The space that contains the key.
         space: Space,
         /// The key to remove.
-        key: Box<[u8]>,
+        key: RowKey,
     },
 }
 
 impl WriteOp {
+    /// Returns a put, or a removal if there is no value.
+    pub(crate) fn new(space: Space, key: RowKey, value: Option<Bytes>) -> WriteOp {
+        match value {
+            Some(value) => WriteOp::Put { space, key, value },
+            None => WriteOp::Remove { space, key },
+        }
+    }
+
     /// Returns the space, the key and the value. The value is `None` for a removal.
     pub(crate) fn as_parts(&self) -> (Space, &[u8], Option<&Bytes>) {
         match self {
@@ -183,16 +195,16 @@ impl Batch {
     }
 
     /// Appends a put.
-    pub fn put(&mut self, space: Space, key: impl Into<Box<[u8]>>, value: impl Into<Bytes>) -> &mut Batch {
-        self.push(WriteOp::Put { space, key: key.into(), value: value.into() })
+    pub fn put(&mut self, space: Space, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> &mut Batch {
+        self.push(WriteOp::Put { space, key: RowKey::from_slice(key.as_ref()), value: value.into() })
     }
 
     /// Appends a removal.
-    pub fn remove(&mut self, space: Space, key: impl Into<Box<[u8]>>) -> &mut Batch {
-        self.push(WriteOp::Remove { space, key: key.into() })
+    pub fn remove(&mut self, space: Space, key: impl AsRef<[u8]>) -> &mut Batch {
+        self.push(WriteOp::Remove { space, key: RowKey::from_slice(key.as_ref()) })
     }
 
-    fn push(&mut self, write: WriteOp) -> &mut Batch {
+    pub(crate) fn push(&mut self, write: WriteOp) -> &mut Batch {
         Arc::make_mut(&mut self.writes).push(write);
         self
     }

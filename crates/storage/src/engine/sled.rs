@@ -57,8 +57,8 @@ use self::paged_table::PagedTable;
 use self::table::{PlainTable, RowWrite, Table};
 use crate::engine::chunks::{
     CHUNK_BYTES, EncodedValue, FOLLOWER_CHUNK_BYTES, INLINE_BYTES_MAX, INLINE_TAG_BYTES, LargeValueHeader,
-    LargeValueId, VALUE_BYTES_MAX, chunk_key, decode_chunk_key, decode_inline_or_prefix, decode_owner,
-    decode_value, encode_header, encode_inline, encode_owner, is_declined, visit_encoded,
+    LargeValueId, VALUE_BYTES_MAX, append_inline, chunk_key, decode_chunk_key, decode_inline_or_prefix,
+    decode_owner, decode_value, encode_header, encode_owner, is_declined, visit_encoded,
 };
 use crate::engine::crash_cleanup;
 use crate::engine::disk::{
@@ -181,10 +181,11 @@ impl SledEngine {
         to_engine_error(operation, error)
     }
 
-    /// Encodes a value for its row. A large value is first stored in chunks, to which the result refers.
-    fn encode_value(&self, space: Space, key: &[u8], value: &[u8]) -> ::sled::Result<Vec<u8>> {
+    /// Appends the encoding of a value for its row. A large value is first stored in chunks, to which the result refers.
+    fn encode_value(&self, space: Space, key: &[u8], value: &[u8], out: &mut Vec<u8>) -> ::sled::Result<()> {
         if value.len() <= INLINE_BYTES_MAX {
-            return Ok(encode_inline(value));
+            append_inline(value, out);
+            return Ok(());
         }
         let id = LargeValueId::MIN.saturating_add(self.last_large_value_id.fetch_add(1, Ordering::Relaxed));
         self.chunks.insert(chunk_key(id.get(), 0), encode_owner(space, key))?;
@@ -195,20 +196,36 @@ impl SledEngine {
             cache_tracker.record_load(&self.chunks, &key, chunk.len())?;
             self.log.record_write()?;
         }
-        Ok(encode_header(id, value))
+        out.extend(encode_header(id, value));
+        Ok(())
     }
 
     /// Applies writes to one space whose keys are strictly ascending. New chunks are written before the rows,
     /// and replaced chunks are removed afterwards, so a crash can leave only orphaned chunks.
     fn write_run(&self, run: &[WriteOp], page_weight_max: usize) -> Result<(), EngineError> {
         let Some((space, ..)) = run.first().map(WriteOp::as_parts) else { return Ok(()) };
-        let (mut writes, mut replaced_ids, mut growth) = (Vec::with_capacity(run.len()), Vec::new(), 0);
+        let values = run.iter().filter_map(|write| write.as_parts().2);
+        let mut encoded_values = Vec::with_capacity(
+            values.map(|value| INLINE_TAG_BYTES + value.len().min(INLINE_BYTES_MAX)).sum(),
+        );
+        let mut positions = Vec::with_capacity(run.len());
         for (_, key, value) in run.iter().map(WriteOp::as_parts) {
-            let value =
-                value.map(|value| self.encode_value(space, key, value)).transpose().map_err(write_error)?;
-            growth += value.as_deref().map_or(0, |encoded| live_bytes(key, encoded));
-            writes.push(RowWrite { key, value });
+            let start = encoded_values.len();
+            if let Some(value) = value {
+                self.encode_value(space, key, value, &mut encoded_values).map_err(write_error)?;
+            }
+            positions.push((key, value.map(|_| start..encoded_values.len())));
         }
+        let writes: Vec<RowWrite<'_>> = positions
+            .into_iter()
+            .map(|(key, position)| RowWrite {
+                key,
+                value: position.and_then(|range| encoded_values.get(range)),
+            })
+            .collect();
+        let mut growth: i64 =
+            writes.iter().filter_map(|write| Some(live_bytes(write.key, write.value?))).sum();
+        let mut replaced_ids = Vec::new();
         self.table(space).write(&writes, page_weight_max, &self.log, &mut |key, encoded| {
             growth -= live_bytes(key, encoded);
             replaced_ids.extend(large_value_id(encoded));
@@ -714,7 +731,7 @@ mod tests {
         assert!(matches!(engine.get(Space::Entries, b"k"), Err(EngineError::Damaged { .. })));
         engine.chunks.insert(&key, &chunk).unwrap();
         assert!(engine.get(Space::Entries, b"k").unwrap().is_some());
-        let invalid = [RowWrite { key: b"k", value: Some(vec![9, 9]) }];
+        let invalid = [RowWrite { key: b"k", value: Some(&[9, 9]) }];
         engine.table(Space::Entries).write(&invalid, page::WEIGHT_MAX, &engine.log, &mut |_, _| {}).unwrap();
         assert!(matches!(engine.get(Space::Entries, b"k"), Err(EngineError::Damaged { .. })));
     }

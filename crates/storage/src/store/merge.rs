@@ -8,6 +8,7 @@ use model::{Entry, ExpiryRules, Hlc, Key, MergeOutcome};
 
 use super::edit_log::BeforeEdit;
 use super::record;
+use crate::engine::RowKey;
 use crate::store::txn::{PreviousRecord, WriteTxn};
 use crate::store::{GcBounds, GcCursor, LoadedRecord, Seq, Store, StoreError, WriteCount};
 
@@ -38,7 +39,7 @@ pub(super) struct IncomingEntry<'a> {
     /// The key's hash position.
     token: u64,
     /// The key in the storage engine: the token followed by the key.
-    pub(super) engine_key: Box<[u8]>,
+    pub(super) engine_key: RowKey,
     /// The entry's digest, or `None` if the entry is blank (it contains no write at all).
     digest: Option<u128>,
     /// The entry's encoding on disk. It is written unchanged if the key has no record yet.

@@ -17,6 +17,7 @@ use std::ops::Bound;
 use model::{DigestKey, Entry, Hlc, Key, compact, stored};
 
 use super::GcCursor;
+use crate::engine::RowKey;
 
 const DIGEST_BYTES: usize = 16;
 /// The number of leading bytes that [`decode_header`] needs.
@@ -61,8 +62,11 @@ fn gc_time_for(newest: Hlc) -> Hlc {
 }
 
 /// Builds the engine key of an entry. Engine keys sort by token and then by key.
-pub(crate) fn engine_key(token: u64, key: &[u8]) -> Box<[u8]> {
-    [&token.to_be_bytes()[..], key].concat().into()
+pub(crate) fn engine_key(token: u64, key: &[u8]) -> RowKey {
+    let mut engine_key = RowKey::with_capacity(size_of::<u64>() + key.len());
+    engine_key.extend_from_slice(&token.to_be_bytes());
+    engine_key.extend_from_slice(key);
+    engine_key
 }
 
 /// Splits an engine key into its token and key, without validating them.

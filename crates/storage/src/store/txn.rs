@@ -14,9 +14,9 @@ use super::GcCursor;
 use super::conflicts::has_conflict;
 use super::record::{RecordHeader, decode, decode_engine_key, split_engine_key, tombstone_gc_time};
 use crate::engine::checksum::{self, Checksum};
-use crate::engine::{Batch, BatchKind, Engine, EngineError, Space, ValuePart};
+use crate::engine::{Batch, BatchKind, Engine, EngineError, RowKey, Space, ValuePart, WriteOp};
 use crate::store::scan::{Fingerprint, for_each_key};
-use crate::store::{EntryCounts, LoadedRecord, Seq, Store, StoreError, StoreState, TombstoneStats};
+use crate::store::{EntryCounts, LoadedRecord, PerKey, Seq, Store, StoreError, StoreState, TombstoneStats};
 
 /// The lifecycle state of an entry, which determines how the tree and the counters include it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -152,7 +152,7 @@ impl RecordSummary {
 
 /// A pending write of a record, or its removal if `record` is `None`.
 struct RecordWrite {
-    engine_key: Box<[u8]>,
+    engine_key: RowKey,
     record: Option<Bytes>,
     /// The amount that this write adds to the store's checksum.
     checksum_delta: u64,
@@ -166,7 +166,7 @@ pub(super) struct WriteTxn<'a> {
     kind: BatchKind,
     /// Whether the transaction removes garbage. Followers do that themselves, so the replication log omits it.
     pub(super) is_gc: bool,
-    records: Vec<RecordWrite>,
+    records: PerKey<RecordWrite>,
     index_puts: Vec<(Space, Box<[u8]>)>,
     index_deletes: Vec<(Space, Box<[u8]>)>,
     /// The written keys that have a row in the expiry index, with its time.
@@ -183,7 +183,7 @@ impl<'a> WriteTxn<'a> {
     pub(super) fn with_capacity(keys: usize) -> WriteTxn<'a> {
         WriteTxn {
             changes: Vec::with_capacity(keys),
-            records: Vec::with_capacity(keys),
+            records: PerKey::with_capacity(keys),
             ..WriteTxn::default()
         }
     }
@@ -251,7 +251,7 @@ impl<'a> WriteTxn<'a> {
             checksum::checksum_term(digest).wrapping_sub(checksum::checksum_term(previous.digest));
         self.written_bytes += record.as_ref().map_or(0, |record| engine_key.len() + record.len());
         self.replaced_bytes += previous.bytes;
-        self.records.push(RecordWrite { engine_key: engine_key.into(), record, checksum_delta });
+        self.records.push(RecordWrite { engine_key: RowKey::from_slice(engine_key), record, checksum_delta });
         self.changes.push(KeyChange {
             key,
             token,
@@ -282,8 +282,11 @@ impl<'a> WriteTxn<'a> {
     /// Builds the engine batch, ordered so that a crash may safely truncate it anywhere (see [`Store`]).
     /// Index rows are sorted, and records keep the order in which they were added.
     fn build_batch(&mut self, checksum: Option<&mut Checksum>) -> Batch {
-        let mut added_keys: Vec<_> =
-            if self.kind.is_load() { Vec::new() } else { self.keys_whose_live_state_becomes(true).collect() };
+        let mut added_keys: PerKey<_> = if self.kind.is_load() {
+            PerKey::new()
+        } else {
+            self.keys_whose_live_state_becomes(true).collect()
+        };
         let mut removed_keys: Vec<_> = self.keys_whose_live_state_becomes(false).collect();
         added_keys.sort_unstable();
         removed_keys.sort_unstable();
@@ -303,10 +306,7 @@ impl<'a> WriteTxn<'a> {
             batch.put(space, row, Bytes::new());
         }
         for RecordWrite { engine_key, record, .. } in self.records.drain(..) {
-            match record {
-                Some(record) => batch.put(Space::Entries, engine_key, record),
-                None => batch.remove(Space::Entries, engine_key),
-            };
+            batch.push(WriteOp::new(Space::Entries, engine_key, record));
         }
         for (space, row) in self.index_deletes.drain(..) {
             batch.remove(space, row);

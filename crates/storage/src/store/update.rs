@@ -7,6 +7,7 @@ use super::edit_log::BeforeEdit;
 use super::merge::{BYTES_PER_TXN, ENTRIES_PER_TXN};
 use super::txn::{PreviousRecord, WriteTxn};
 use super::{GcCursor, LoadedRecord, Seq, Store, StoreError, UpdateError, UpdateOutcome, WriteCount, record};
+use crate::engine::RowKey;
 
 /// One item for each key of a group. A group of one needs no allocation.
 pub type PerKey<T> = SmallVec<[T; 1]>;
@@ -15,7 +16,7 @@ pub type PerKey<T> = SmallVec<[T; 1]>;
 struct PreparedKey<'a> {
     key: &'a Key,
     token: u64,
-    engine_key: Box<[u8]>,
+    engine_key: RowKey,
     write_count: WriteCount,
     /// `None` for a large record.
     prefetched: Option<LoadedRecord>,

@@ -291,7 +291,7 @@ fn merge_writes<'a>(
     for write in writes {
         rows.extend(std::iter::from_fn(|| old_rows.next_if(|row| &row.key[..] < write.key)));
         old_rows.next_if(|row| &row.key[..] == write.key).inspect(|row| replaced(write.key, row.value));
-        rows.extend(write.value.as_deref().map(|value| Row { key: KeyBuf::from_slice(write.key), value }));
+        rows.extend(write.value.map(|value| Row { key: KeyBuf::from_slice(write.key), value }));
     }
     rows.extend(old_rows);
     rows

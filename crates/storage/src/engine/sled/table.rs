@@ -20,7 +20,7 @@ pub(super) type ReplacedVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]);
 pub(super) struct RowWrite<'a> {
     pub key: &'a [u8],
     /// The encoded value (see the `chunks` module), or `None` for a removal.
-    pub value: Option<Vec<u8>>,
+    pub value: Option<&'a [u8]>,
 }
 
 /// An ordered map from keys to encoded values.
@@ -101,10 +101,10 @@ impl Table for PlainTable {
         log: &SledLog,
         replaced: ReplacedVisitor<'_>,
     ) -> Result<(), EngineError> {
-        let mut apply = |&RowWrite { key, ref value }: &RowWrite<'_>| {
+        let mut apply = |&RowWrite { key, value }: &RowWrite<'_>| {
             let previous = match value {
                 Some(value) => {
-                    let previous = self.tree.insert(key, &value[..])?;
+                    let previous = self.tree.insert(key, value)?;
                     self.cache.record_access(&self.tree, key, value.len())?;
                     previous
                 }
