@@ -89,14 +89,14 @@ fn pipeline_stores_a_hash_once_for_many_fields_and_keeps_its_replies() {
 
     let steps = [
         ("HSET h 0 x new y", "1"),
-        ("INCR h", "WRONGTYPE"),
+        ("INCR h", "WRONGTYPE*"),
         ("HSETNX h new z", "0"),
-        ("HSET h odd", "ERR wrong number"),
+        ("HSET h odd", "ERR wrong number*"),
         ("HDEL h 1 2 missing", "2"),
         ("HLEN h", "499"),
         ("INCR n", "1"),
         ("INCRBY n 5", "6"),
-        ("NOSUCH", "ERR unknown command"),
+        ("NOSUCH", "ERR unknown command*"),
         ("INCR n", "7"),
         ("SELECT 1", "OK"),
         ("INCR n", "1"),
@@ -104,14 +104,7 @@ fn pipeline_stores_a_hash_once_for_many_fields_and_keeps_its_replies() {
         ("INCR n", "QUEUED"),
         ("EXEC", "[2]"),
         ("INCR n", "3"),
-        ("*x", "ERR Protocol error"),
+        ("*x", "ERR Protocol error*"),
     ];
-    client.send_bytes(steps.map(|(command, _)| format!("{command}\r\n")).concat());
-    for (command, expected) in steps {
-        let reply = client.read_text();
-        assert!(
-            reply == expected || (expected.starts_with(['E', 'W']) && reply.starts_with(expected)),
-            "{command}: {reply}"
-        );
-    }
+    client.expect_in_pipeline(&steps);
 }

@@ -179,7 +179,7 @@ fn pipelined_writes_to_different_keys_keep_their_order_and_results() {
     let steps = [
         ("SET a 1", "OK"),
         ("SADD b x", "1"),
-        ("INCR b", "WRONGTYPE"),
+        ("INCR b", "WRONGTYPE*"),
         ("SET a 2 NX", "nil"),
         ("INCR a", "2"),
         ("INCR a", "3"),
@@ -188,16 +188,36 @@ fn pipelined_writes_to_different_keys_keep_their_order_and_results() {
         ("SET b 7 NX", "OK"),
         ("DEL c", "0"),
     ];
-    client.send_bytes(steps.map(|(command, _)| format!("{command}\r\n")).concat());
-    for (command, expected) in steps {
-        let reply = client.read_text();
-        assert!(reply.starts_with(expected), "{command}: {reply}");
-    }
+    client.expect_in_pipeline(&steps);
     client.send_bytes(String::from_iter((0..300).map(|number| format!("SET k{number} {number}\r\n"))));
     (0..300).for_each(|_| assert_eq!(client.read_text(), "OK"));
     cluster.nodes[0].kill9();
     cluster.nodes[0].start_and_wait();
     RedisClient::connect(address).expect(&[("MGET a b k0 k299", "[3, 7, 0, 299]"), ("DBSIZE", "302")]);
+}
+
+#[test]
+fn pipelined_reads_keep_their_order_and_see_earlier_writes() {
+    let (_cluster, addresses) = start_member_and_follower(&[]);
+    // A value of this size needs a reservation of memory, so it cannot be read in a group.
+    let large = "x".repeat(20_000);
+    let set_large = format!("SET large {large}");
+    for (address, database) in addresses.into_iter().zip(["SELECT 1", "SELECT 2"]) {
+        let mut steps = vec![("GET a", "nil"), (database, "OK"), ("SADD set x", "1"), (&set_large, "OK")];
+        for value in ["SET a 1", "SET a 2"] {
+            let expected = value.trim_start_matches("SET a ");
+            steps.push((value, "OK"));
+            steps.extend([("GET a", expected); 40]);
+            steps.extend([
+                ("GET large", &*large),
+                ("GET set", "WRONGTYPE*"),
+                ("GET a", expected),
+                ("SCARD set", "1"),
+            ]);
+        }
+        steps.extend([("DEL a", "1"), ("EXISTS a", "0"), ("GET a", "nil")]);
+        RedisClient::connect(address).expect_in_pipeline(&steps);
+    }
 }
 
 #[test]

@@ -51,6 +51,11 @@ fn tokens_limit_commands_to_their_prefixes() {
     ] {
         client.expect(&[(command, "NOPERM*")]);
     }
+    client.expect_in_pipeline(&[
+        ("GET redis/1/x", "nil"),
+        ("GET log/a", "NOPERM*"),
+        ("GET redis/1/x", "nil"),
+    ]);
     client.expect(&[
         ("MULTI", "OK"),
         ("SET log/c 1", "QUEUED"),

@@ -67,10 +67,16 @@ impl RedisClient {
     #[track_caller]
     pub fn expect(&mut self, steps: &[(&str, &str)]) {
         for (command, expected) in steps {
-            let reply = self.call(command);
-            let matches =
-                expected.strip_suffix('*').map_or(reply == *expected, |start| reply.starts_with(start));
-            assert!(matches, "{command:.200}: {reply:.400} instead of {expected}");
+            assert_reply(command, &self.call(command), expected);
+        }
+    }
+
+    /// Like [`Self::expect`], but sends all commands before it reads a reply.
+    #[track_caller]
+    pub fn expect_in_pipeline(&mut self, steps: &[(&str, &str)]) {
+        self.send_bytes(String::from_iter(steps.iter().map(|(command, _)| format!("{command}\r\n"))));
+        for (command, expected) in steps {
+            assert_reply(command, &self.read_text(), expected);
         }
     }
 
@@ -99,4 +105,10 @@ impl RedisClient {
             _ => RedisReply::Scalar(marker, text.to_owned()),
         })
     }
+}
+
+#[track_caller]
+fn assert_reply(command: &str, reply: &str, expected: &str) {
+    let matches = expected.strip_suffix('*').map_or(reply == expected, |start| reply.starts_with(start));
+    assert!(matches, "{command:.200}: {reply:.400} instead of {expected:.400}");
 }

@@ -17,15 +17,17 @@ use service::{
     ClusterView, ConflictPage, DataService, DeleteRequest, DeleteResponse, EventEncoder, EventStream,
     EvictionView, ExportStream, FollowFeatures, FollowerAcceptor, FollowerService, Forwarder, GetResponse,
     HistoryService, Identity, ImportRequest, Limits, ListPage, ListRequest, MetricsEncoder, NewAccessToken,
-    PairView, PendingUpdate, PendingUpdates, PutRequest, PutResponse, RangeDeleteRequest, ReadOptions,
-    Readiness, RecoveryRequest, ReportService, RosterService, SampleView, ScanPage, ServiceError,
-    TelemetryService, TracedRequest, TreeComparison, TreePath, UpdateRequest, UpdatesRequest, WatchRequest,
+    PairView, PendingUpdate, PendingUpdates, PutRequest, PutResponse, RangeDeleteRequest, ReadGroup,
+    ReadOptions, Readiness, RecoveryRequest, ReportService, RosterService, SampleView, ScanPage,
+    ServiceError, TelemetryService, TracedRequest, TreeComparison, TreePath, UpdateRequest, UpdatesRequest,
+    WatchRequest,
 };
 
 use crate::follower::FollowerNodeService;
 use crate::host::clock::wall_ms;
 use crate::host::traces::Tracer;
 use crate::member::{MemberService, access_tokens, token_rotation};
+use crate::replica::operations::GroupReader;
 use crate::replica::{Replica, export, listing, tree, watches};
 
 pub enum NodeService {
@@ -110,6 +112,14 @@ impl DataService for NodeService {
             self.wait_for_catalogue(update.key.as_bytes()).await;
         }
         self.member()?.start_updates(request).await
+    }
+
+    fn begin_reads(&self) -> Option<Box<dyn ReadGroup>> {
+        let replica = self.replica_for_read().ok()?;
+        Some(match self {
+            Self::Member(member) => Box::new(GroupReader::new(replica, member.start_request_timer())),
+            Self::Follower(_) => Box::new(GroupReader::new(replica, ())),
+        })
     }
 
     async fn scan(&self, prefix: Vec<u8>, cursor: u64) -> Result<ScanPage, ServiceError> {

@@ -2,6 +2,7 @@
 
 mod executor;
 mod follower;
+mod reads;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 pub use self::executor::executor;
 use self::follower::ForwardQueue;
+use self::reads::OpenReadGroup;
 use crate::commands::{self, Command, CommandSpec, DataCommand, Flag, Hello, KeyCommand, SessionCommand};
 use crate::database::Database;
 use crate::error::{CommandError, ErrorPrefix};
@@ -52,6 +54,8 @@ pub(crate) struct Session<S> {
     is_overloaded: bool,
     transaction: Option<Transaction>,
     write_group: WriteGroup,
+    /// Set only while the latest command was a read, so no write is deferred then.
+    read_group: Option<OpenReadGroup>,
     /// `None` on a member.
     forwarding: Option<Forwarding>,
     forward_queue: Option<ForwardQueue>,
@@ -98,6 +102,7 @@ impl<S: Service> Session<S> {
             is_overloaded: false,
             transaction: None,
             write_group: WriteGroup::new(MemoryCharge::new(&limits.request_memory, address.ip())),
+            read_group: None,
             forwarding: service.forwarder().map(Forwarding::new),
             forward_queue: None,
             write_report: None,
@@ -195,6 +200,7 @@ impl<S: Service> Session<S> {
                 self.queue(spec, arguments).inspect_err(|_| self.fail_transaction())
             }
             Ok((spec, arguments)) if self.forwarding.is_some() && spec.has(Flag::Write) => {
+                self.read_group = None;
                 let Err(error) = Box::pin(self.defer_forwarding(spec, arguments)).await else { return };
                 Err(error)
             }
@@ -208,6 +214,11 @@ impl<S: Service> Session<S> {
                             .is_ok_and(|access| WriteGroup::can_defer(&command, access)) =>
                     {
                         return self.defer(command, request_bytes).await;
+                    }
+                    Ok(Command::Data(DataCommand::Key(command))) if !command.operation.is_write() => {
+                        let Some(command) = self.read_in_group(command).await else { return };
+                        self.run_deferred().await;
+                        self.run(Command::Data(DataCommand::Key(command))).await
                     }
                     Ok(command) => {
                         self.run_deferred().await;
@@ -244,13 +255,15 @@ impl<S: Service> Session<S> {
     }
 
     async fn defer(&mut self, command: KeyCommand, request_bytes: usize) {
+        self.read_group = None;
         if !self.write_group.push(command, request_bytes) {
             self.run_deferred().await;
         }
     }
 
-    /// Runs the deferred writes together, and appends their replies to the output.
+    /// Ends the current group. Deferred writes run together, and their replies are appended to the output.
     pub async fn run_deferred(&mut self) {
+        self.read_group = None;
         if self.forward_queue.is_some() {
             Box::pin(self.forward_deferred()).await;
         }

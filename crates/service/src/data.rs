@@ -88,6 +88,9 @@ pub trait DataService {
         request: crate::UpdatesRequest,
     ) -> impl Future<Output = Result<crate::PendingUpdates, ServiceError>> + Send;
 
+    /// Admits a group of reads, or returns `None` if the node cannot serve them.
+    fn begin_reads(&self) -> Option<Box<dyn crate::ReadGroup>>;
+
     /// Returns some of the live, unexpired keys under a prefix, in no useful order. A scan starts with the cursor 0, and
     /// returns every key that exists throughout.
     ///

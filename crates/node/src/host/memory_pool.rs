@@ -41,8 +41,12 @@ impl MemoryPool {
 
     /// Grows `permit` so that it covers a read of `stored_bytes` in total. Returns false if that would need a wait.
     pub fn try_reserve_read(&self, permit: &mut MemoryPermit, stored_bytes: usize) -> bool {
-        stored_bytes <= self.unreserved_bytes_max
+        self.needs_no_reservation(stored_bytes)
             || self.try_reserve(permit, stored_bytes.saturating_mul(READ_AMPLIFICATION))
+    }
+
+    pub fn needs_no_reservation(&self, stored_bytes: usize) -> bool {
+        stored_bytes <= self.unreserved_bytes_max
     }
 
     /// Grows `permit` to a total of `bytes`. Returns false if that would need a wait.

@@ -282,9 +282,18 @@ impl Replica {
     pub async fn try_read_entry(
         &self,
         key: &Key,
+        reserve: impl FnMut(usize) -> bool,
+    ) -> Result<Option<Entry>, StoreError> {
+        self.blocking_limiter.run(|| self.read_from_store(key, reserve)).await
+    }
+
+    /// This may block on the disk.
+    fn read_from_store(
+        &self,
+        key: &Key,
         mut reserve: impl FnMut(usize) -> bool,
     ) -> Result<Option<Entry>, StoreError> {
-        match self.blocking_limiter.run(|| self.store.get_reserving(key, &mut reserve)).await {
+        match self.store.get_reserving(key, &mut reserve) {
             // The damage may have changed the key of a record.
             Ok(None) if self.store.has_found_damage() => {
                 Err(StoreError::Stopped(self.store.stop_reason().unwrap_or_default().into()))

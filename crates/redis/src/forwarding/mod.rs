@@ -84,6 +84,10 @@ impl Forwarding {
         Ok(replies)
     }
 
+    pub fn has_overdue_writes(&self) -> bool {
+        !self.overdue_writes.is_empty()
+    }
+
     /// Fails if a read of `key` would miss an overdue write.
     pub async fn check_readable(&mut self, key: &Key) -> Result<(), CommandError> {
         let Some(&(_, dot)) = self.overdue_writes.iter().find(|(other, _)| other == key) else {

@@ -1,6 +1,7 @@
 //! The handle through which front ends, such as the HTTP server, call the node. It enforces all permissions.
 
 mod admin;
+mod reads;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use futures_util::{FutureExt, StreamExt, TryFutureExt};
 use model::{ClusterId, Key, NodeId, SpanRef, TraceParent};
 
 pub use self::admin::AdminHandle;
+pub use self::reads::ReadGroupHandle;
 use crate::Permission::{Read, Write};
 use crate::{
     Access, AccessError, AccessPolicy, Acknowledgement, BatchOperation, BatchRequest, BatchResponse,

@@ -321,6 +321,10 @@ impl DataService for FakeService {
         Ok(service::PendingUpdates { responses, acknowledgement: None })
     }
 
+    fn begin_reads(&self) -> Option<Box<dyn service::ReadGroup>> {
+        None
+    }
+
     async fn scan(&self, prefix: Vec<u8>, _: u64) -> Result<ScanPage, ServiceError> {
         self.start_call().await?;
         let keys = self.live_keys_in(&KeyRange::prefix(prefix)).into_iter();

@@ -77,11 +77,8 @@ impl BlockingLimiter {
     pub async fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         // The inline slots limit these operations by themselves, so the common case takes no permit.
         consume_budget().await;
-        for _ in 0..SPINS_MAX {
-            if let Some(_slot) = self.try_take_inline_slot() {
-                return self.operations.track(work);
-            }
-            std::hint::spin_loop();
+        if let Some(_slot) = self.spin_for_inline_slot() {
+            return self.operations.track(work);
         }
         let (result, thread_permit) = self.run_on_any_thread(work).await;
         // Another thread may have taken over the worker. This one must return to the pool before the next operation
@@ -90,6 +87,22 @@ impl BlockingLimiter {
             yield_to_run_queue().await;
         }
         result
+    }
+
+    /// Like [`BlockingLimiter::run`], but returns `None` instead of waiting.
+    pub fn try_run<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+        let _slot = self.spin_for_inline_slot()?;
+        Some(self.operations.track(work))
+    }
+
+    fn spin_for_inline_slot(&self) -> Option<InlineGuard<'_>> {
+        for _ in 0..SPINS_MAX {
+            if let Some(slot) = self.try_take_inline_slot() {
+                return Some(slot);
+            }
+            std::hint::spin_loop();
+        }
+        None
     }
 
     /// Returns the result, and the permit for an extra thread if the operation has needed one.

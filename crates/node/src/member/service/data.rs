@@ -1,5 +1,7 @@
 //! Reads and writes keys on a member.
 
+use std::sync::Arc;
+
 use api::history::RangeDeleteOutcome;
 use gossip::quorum::entry_digest;
 use model::{Entry, Key};
@@ -14,6 +16,7 @@ use super::quorum::ReadResult;
 use super::write::to_put_op;
 use super::{MemberService, ServingMember, batch, range_delete};
 use crate::member::state::ActiveMember;
+use crate::member::state::latency::RequestTimer;
 use crate::replica::{LocalRead, operations};
 
 impl MemberService {
@@ -101,6 +104,11 @@ impl MemberService {
         }
         let _timer = self.node_state.latency.start_timer();
         operations::read(&self.member_for_read()?.replica, &request).await
+    }
+
+    /// Counts a request towards the load of clients, until the result is dropped.
+    pub fn start_request_timer(&self) -> impl Send + Sync + use<> {
+        RequestTimer::start(Arc::clone(&self.node_state.latency))
     }
 
     pub async fn delete_range(
