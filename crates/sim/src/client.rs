@@ -63,6 +63,8 @@ pub enum OpKind {
     PutWithTtl(u64, Duration),
     /// Like `Put`, but enlarges the value with leading zeros. The second field is the number of zeros.
     PutLarge(u64, u32),
+    /// Writes consecutive numbers to several keys from `k0` on, in one transaction. The second field is the number of keys.
+    PutBatch(u64, u16),
     /// Deletes the key.
     Delete,
     /// Reads the sibling with the greatest dot.
@@ -173,6 +175,7 @@ impl World {
                 value.extend(value_number.to_string().bytes());
                 self.put_with_options(request, value.into(), None)
             }
+            OpKind::PutBatch(first_value, count) => self.put_batch(request, first_value, count),
             OpKind::Delete => self.delete_with_options(request),
             OpKind::Typed(typed_op) => self.execute_typed_op(request, typed_op),
             OpKind::Get | OpKind::GetAll if op.options.is_some() => {
@@ -433,13 +436,25 @@ impl World {
     ) {
         self.last_write_id += 1;
         let Some((dot, entry)) = new_write else { return };
+        self.record_entry(host, (cluster, key), dot, entry, replaced_dots);
+        self.check_root(host);
+    }
+
+    /// Records the entry that a write has stored, and runs the checks for its key.
+    pub(crate) fn record_entry(
+        &mut self,
+        host: HostId,
+        (cluster, key): (ClusterId, &Key),
+        dot: Dot,
+        entry: &Entry,
+        replaced_dots: &BTreeSet<Dot>,
+    ) {
         let new_sibling = entry.sibling(dot);
         let (hash, expiry) =
             (new_sibling.map(|sibling| *sibling.hash()), new_sibling.map_or(Expiry::NEVER, Sibling::expiry));
         self.record_dot(host, (cluster, key), dot, (hash, expiry), replaced_dots);
         self.check_not_expired(host, dot, expiry);
         self.check_key(host, key);
-        self.check_root(host);
     }
 
     /// Adds a dot to the ledger, with the hash and the expiry of its sibling.

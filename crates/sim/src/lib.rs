@@ -41,6 +41,7 @@
 //! Change the simulator and the production code together. Where they differ, the simulator does not test the
 //! production behaviour.
 
+mod batch;
 #[cfg(test)]
 mod cases;
 pub mod checks;

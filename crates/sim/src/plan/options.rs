@@ -12,6 +12,8 @@ use rand::{Rng, RngExt};
 use crate::client::{Condition, Op, OpKind, RequestOptions};
 use crate::host::HostId;
 
+/// A batch with this many keys updates the sketch in one step.
+const BATCH_KEYS_MAX: u16 = 8;
 /// The values of bursts differ from those of all other writes, because the checks recognize a refused write by its value.
 const BURST_VALUES_START: u64 = 1 << 41;
 
@@ -114,7 +116,7 @@ fn quorum_write_then_reads(host_count: u16, workload_end: Duration, rng: &mut St
 }
 
 /// Follows some quorum writes with those of other clients. Several arrive at once, so that they
-/// travel in one group. The groups follow each other closely, so that the later ones have spares.
+/// travel in one group. The groups follow each other closely, so that the later ones have spares. Some are batches.
 pub(super) fn add_write_bursts(end: Duration, ops: &mut Vec<(Duration, Op)>, rng: &mut StdRng) {
     let mut added = Vec::new();
     for (start, op) in ops.iter().filter(|(_, op)| matches!(op.kind, OpKind::Put(_) | OpKind::Delete)) {
@@ -128,9 +130,11 @@ pub(super) fn add_write_bursts(end: Duration, ops: &mut Vec<(Duration, Op)>, rng
         for round in 0..3 {
             let at = *start + Duration::from_millis(round * rng.random_range(1..40));
             for _ in 0..rng.random_range(1..=5) {
-                let kind = match rng.random_ratio(1, 5) {
-                    true => OpKind::Delete,
-                    false => OpKind::Put(BURST_VALUES_START + added.len() as u64),
+                let value = BURST_VALUES_START + added.len() as u64 * u64::from(BATCH_KEYS_MAX);
+                let kind = match rng.random_range(0..5) {
+                    0 => OpKind::Delete,
+                    1 => OpKind::PutBatch(value, op.key_number.saturating_add(1).clamp(2, BATCH_KEYS_MAX)),
+                    _ => OpKind::Put(value),
                 };
                 let key_number = rng.random_range(0..=op.key_number);
                 added.push((at, Op { host: op.host, key_number, kind, context_token_index: None, options }));
