@@ -117,8 +117,8 @@ impl DataService for NodeService {
     fn begin_reads(&self) -> Option<Box<dyn ReadGroup>> {
         let replica = self.replica_for_read().ok()?;
         Some(match self {
-            Self::Member(member) => Box::new(GroupReader::new(replica, member.start_request_timer())),
-            Self::Follower(_) => Box::new(GroupReader::new(replica, ())),
+            Self::Member(member) => Box::new(GroupReader::new(replica, member.start_group_timer())),
+            Self::Follower(_) => Box::new(GroupReader::new(replica, drop)),
         })
     }
 

@@ -85,9 +85,9 @@ pub struct PendingUpdates {
     pub acknowledgement: Option<Acknowledgement>,
 }
 
-/// A few reads that have arrived together. They are admitted once, and see values expire at the same time.
+/// A few reads that have arrived together. They are admitted once.
 pub trait ReadGroup: Send + Sync {
     /// Evaluates an operation that is not a write. Returns `None` if that would need a wait, as a large value does. The
     /// caller then uses [`crate::DataService::start_update`].
-    fn try_read(&self, key: &Key, operation: &Operation) -> Option<Result<Outcome, ServiceError>>;
+    fn try_read(&mut self, key: &Key, operation: &Operation) -> Option<Result<Outcome, ServiceError>>;
 }

@@ -33,35 +33,52 @@ fn evaluate(entry: &Entry, operation: &Operation, visibility: Visibility) -> Res
 }
 
 /// Evaluates the reads of a group.
-pub(crate) struct GroupReader<G> {
+pub(crate) struct GroupReader<F: FnOnce(u64)> {
     replica: Arc<Replica>,
-    now: ExpiryClockReading,
-    visibility: Visibility,
-    _guard: G,
+    started_at: ExpiryClockReading,
+    read_count: u64,
+    on_end: Option<F>,
 }
 
-impl<G> GroupReader<G> {
-    /// `guard` is dropped when the group ends.
-    pub fn new(replica: Arc<Replica>, guard: G) -> Self {
-        let now = replica.now_for_expiry();
-        Self { now, visibility: replica.visibility_at(now), replica, _guard: guard }
+impl<F: FnOnce(u64)> GroupReader<F> {
+    /// `on_end` receives the number of reads that the group has served.
+    pub fn new(replica: Arc<Replica>, on_end: F) -> Self {
+        Self { started_at: replica.now_for_expiry(), replica, read_count: 0, on_end: Some(on_end) }
+    }
+
+    /// Only an entry with a TTL needs a new reading of the clock.
+    fn time_for(&self, key: &Key, entry: &Entry) -> ExpiryClockReading {
+        match entry.next_expiry().time() {
+            Some(_) => self.replica.read_time(key, self.replica.now_for_expiry()),
+            None => self.started_at,
+        }
     }
 }
 
-impl<G: Send + Sync> ReadGroup for GroupReader<G> {
-    fn try_read(&self, key: &Key, operation: &Operation) -> Option<Result<Outcome, ServiceError>> {
+impl<F: FnOnce(u64) + Send + Sync> ReadGroup for GroupReader<F> {
+    fn try_read(&mut self, key: &Key, operation: &Operation) -> Option<Result<Outcome, ServiceError>> {
         let replica = &*self.replica;
         // A read of a stale catalogue may have to wait for the node's first sync.
-        if replica.read_time(key, self.now).now_ms < self.now.now_ms {
+        if replica.read_time(key, self.started_at).now_ms < self.started_at.now_ms {
             return None;
         }
         let result = replica.blocking_limiter.try_run(|| {
             replica.read_from_store(key, |bytes| replica.read_memory.needs_no_reservation(bytes))
         });
-        match result? {
-            Ok(entry) => Some(evaluate(&entry.unwrap_or_default(), operation, self.visibility)),
-            Err(StoreError::MemoryRefused { .. }) => None,
-            Err(error) => Some(Err(to_service_error(&error))),
+        let entry = match result? {
+            Ok(entry) => entry.unwrap_or_default(),
+            Err(StoreError::MemoryRefused { .. }) => return None,
+            Err(error) => return Some(Err(to_service_error(&error))),
+        };
+        self.read_count += 1;
+        Some(evaluate(&entry, operation, replica.visibility_at(self.time_for(key, &entry))))
+    }
+}
+
+impl<F: FnOnce(u64)> Drop for GroupReader<F> {
+    fn drop(&mut self) {
+        if let Some(on_end) = self.on_end.take() {
+            on_end(self.read_count);
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::commands::KeyCommand;
 use crate::error::CommandError;
 use crate::forwarding::Forwarding;
 
-/// A group uses one reading of the clock and of the node's state, so it must be short.
+/// A group uses one reading of the node's state, so it must be short.
 const READS_MAX: usize = 32;
 
 pub(super) struct OpenReadGroup {

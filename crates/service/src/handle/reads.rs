@@ -15,9 +15,9 @@ impl<S: Service> ServiceHandle<S> {
 }
 
 impl ReadGroupHandle {
-    /// Also returns `None` for a write, and if the client lacks the permission.
+    /// Like [`ReadGroup::try_read`], but also returns `None` for a write, and if the client lacks the permission.
     pub fn try_read(
-        &self,
+        &mut self,
         access: &Access,
         key: &Key,
         operation: &Operation,

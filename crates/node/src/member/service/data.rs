@@ -106,9 +106,10 @@ impl MemberService {
         operations::read(&self.member_for_read()?.replica, &request).await
     }
 
-    /// Counts a request towards the load of clients, until the result is dropped.
-    pub fn start_request_timer(&self) -> impl Send + Sync + use<> {
-        RequestTimer::start(Arc::clone(&self.node_state.latency))
+    /// Starts to time a group of requests. The result ends the group, and takes their number.
+    pub fn start_group_timer(&self) -> impl FnOnce(u64) + Send + Sync + use<> {
+        let timer = RequestTimer::start(Arc::clone(&self.node_state.latency));
+        move |count| timer.finish_group(count)
     }
 
     pub async fn delete_range(

@@ -54,10 +54,10 @@ impl LatencyTracker {
         RequestTimer::start(self)
     }
 
-    fn record(&self, latency: Duration) {
+    fn record(&self, latency: Duration, request_count: u64) {
         let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).min(MICROS_MAX);
         if let Some(count) = self.buckets.get(bucket_index(micros)) {
-            count.fetch_add(1, Ordering::Relaxed);
+            count.fetch_add(request_count, Ordering::Relaxed);
         }
     }
 
@@ -145,6 +145,17 @@ impl<T: Deref<Target = LatencyTracker>> RequestTimer<T> {
         Self { tracker, started_at: Some(Instant::now()) }
     }
 
+    /// Counts the time as that of `count` requests that ran one after another.
+    pub fn finish_group(mut self, count: u64) {
+        if count == 0 {
+            return self.discard();
+        }
+        if let Some(started_at) = self.started_at.take() {
+            self.tracker.started_requests.fetch_add(count - 1, Ordering::Relaxed);
+            self.tracker.record(started_at.elapsed().div_f64(count as f64), count);
+        }
+    }
+
     /// Excludes the request from all statistics.
     pub fn discard(&mut self) {
         if self.started_at.take().is_some() {
@@ -156,7 +167,7 @@ impl<T: Deref<Target = LatencyTracker>> RequestTimer<T> {
 impl<T: Deref<Target = LatencyTracker>> Drop for RequestTimer<T> {
     fn drop(&mut self) {
         if let Some(started_at) = self.started_at {
-            self.tracker.record(started_at.elapsed());
+            self.tracker.record(started_at.elapsed(), 1);
         }
     }
 }
@@ -212,25 +223,25 @@ mod tests {
         let tracker = LatencyTracker::default();
         assert_eq!(finish_window(&tracker), ForegroundLoad::default());
         for n in 1..=1_000 {
-            tracker.record(n * 10 * MICROSECOND);
+            tracker.record(n * 10 * MICROSECOND, 1);
         }
         let window = finish_window(&tracker);
         assert_eq!(window.requests, 1_000);
         assert!((9_900..=10_600).contains(&window.p99_us.unwrap()), "{window:?}");
         assert!((5_005..5_300).contains(&window.total_latency.as_millis()), "{window:?}");
         assert_eq!(finish_window(&tracker), ForegroundLoad::default());
-        tracker.record(3_600_000_000 * MICROSECOND);
+        tracker.record(3_600_000_000 * MICROSECOND, 1);
         assert_eq!(finish_window(&tracker).p99_us, Some(MICROS_MAX));
     }
 
     #[test]
     fn p99_ignores_one_outlier_in_101() {
         let tracker = LatencyTracker::default();
-        (0..100).for_each(|_| tracker.record(10 * MICROSECOND));
-        tracker.record(1_000_000 * MICROSECOND);
+        (0..100).for_each(|_| tracker.record(10 * MICROSECOND, 1));
+        tracker.record(1_000_000 * MICROSECOND, 1);
         assert_eq!(finish_window(&tracker).p99_us, Some(10));
-        (0..98).for_each(|_| tracker.record(10 * MICROSECOND));
-        (0..2).for_each(|_| tracker.record(1_000 * MICROSECOND));
+        (0..98).for_each(|_| tracker.record(10 * MICROSECOND, 1));
+        (0..2).for_each(|_| tracker.record(1_000 * MICROSECOND, 1));
         assert!(finish_window(&tracker).p99_us >= Some(1_000));
     }
 
@@ -260,5 +271,17 @@ mod tests {
         assert_eq!(finish_window(&tracker).requests, 0);
         drop(timer);
         assert_eq!(finish_window(&tracker).requests, 1);
+    }
+
+    #[test]
+    fn group_counts_as_the_requests_that_it_has_served() {
+        let tracker = LatencyTracker::default();
+        let mut sampler = LoadSampler::new(Instant::now());
+        tracker.start_timer().finish_group(32);
+        tracker.start_timer().finish_group(0);
+        assert_eq!(sampler.finish_window(&tracker, Instant::now()).requests, 32);
+        let _unfinished = tracker.start_timer();
+        assert!(!sampler.finish_window(&tracker, Instant::now()).is_stalled);
+        assert!(sampler.finish_window(&tracker, Instant::now()).is_stalled);
     }
 }
