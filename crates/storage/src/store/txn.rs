@@ -167,8 +167,8 @@ pub(super) struct WriteTxn<'a> {
     /// Whether the transaction removes garbage. Followers do that themselves, so the replication log omits it.
     pub(super) is_gc: bool,
     records: PerKey<RecordWrite>,
-    index_puts: Vec<(Space, Box<[u8]>)>,
-    index_deletes: Vec<(Space, Box<[u8]>)>,
+    index_puts: Vec<(Space, RowKey)>,
+    index_deletes: Vec<(Space, RowKey)>,
     /// The written keys that have a row in the expiry index, with its time.
     expiries: Vec<(&'a [u8], Hlc)>,
     /// The tokens of the keys that gain (true) or lose (false) a conflict.
@@ -236,8 +236,12 @@ impl<'a> WriteTxn<'a> {
         self.expiries.extend(times.expiry.map(|time| (key, time)));
         for (space, old_time, new_time) in times.old_and_new_times(previous.times) {
             if old_time != new_time {
-                self.index_puts.extend(new_time.map(|time| (space, encode_index_row(time, engine_key))));
-                self.index_deletes.extend(old_time.map(|time| (space, encode_index_row(time, engine_key))));
+                self.index_puts.extend(
+                    new_time.map(|time| (space, encode_index_row(time, engine_key).into_vec().into())),
+                );
+                self.index_deletes.extend(
+                    old_time.map(|time| (space, encode_index_row(time, engine_key).into_vec().into())),
+                );
             }
         }
         let has_conflict = new_record.as_ref().is_some_and(|(summary, _)| summary.has_conflict);
@@ -263,7 +267,7 @@ impl<'a> WriteTxn<'a> {
 
     /// Adds the removal of a stale index row, which matches no record.
     pub(super) fn delete_index_row(&mut self, space: Space, row: Box<[u8]>) {
-        self.index_deletes.push((space, row));
+        self.index_deletes.push((space, row.into_vec().into()));
     }
 
     /// Returns the number of records that are written or removed.
@@ -303,13 +307,13 @@ impl<'a> WriteTxn<'a> {
             batch.put(Space::KeyIndex, key, Bytes::new());
         }
         for (space, row) in self.index_puts.drain(..) {
-            batch.put(space, row, Bytes::new());
+            batch.push(WriteOp::new(space, row, Some(Bytes::new())));
         }
         for RecordWrite { engine_key, record, .. } in self.records.drain(..) {
             batch.push(WriteOp::new(Space::Entries, engine_key, record));
         }
         for (space, row) in self.index_deletes.drain(..) {
-            batch.remove(space, row);
+            batch.push(WriteOp::new(space, row, None));
         }
         for key in removed_keys {
             batch.remove(Space::KeyIndex, key);
