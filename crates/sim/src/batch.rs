@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use model::{Dot, Entry, Key, Sibling};
 use requests::operations::EntryEditor;
 use requests::{WriteCoordinator, WriteOp, WriteRejection};
@@ -22,29 +23,50 @@ struct AppliedPut {
 impl World {
     /// Writes consecutive numbers to the first `count` keys, and returns the result of the last put.
     pub(crate) fn put_batch(&mut self, request: OpRequest<'_>, first_value: u64, count: u16) -> OpResult {
-        let OpRequest { host, options, .. } = request;
         self.stats.requests += 1;
-        if let Some(reason) = self.refusal_reason(host, /* is_write */ true) {
+        if let Some(reason) = self.refusal_reason(request.host, /* is_write */ true) {
             return OpResult::Refused(reason);
         }
-        let required_members = match self.required_members(host, options) {
+        let mut puts: Vec<(Key, Bytes)> =
+            (0..count).map(key).zip((first_value..).map(|number| number.to_string().into())).collect();
+        let required_members = match self.required_members(request.host, request.options) {
             Ok(required_members) => required_members,
-            Err(error) => return OpResult::RequirementUnmet(error.to_string()),
+            Err(error) => {
+                for (key, value) in puts {
+                    self.record_rejected_value(OpRequest { key: &key, ..request }, value);
+                }
+                return OpResult::RequirementUnmet(error.to_string());
+            }
         };
+        let mut result = OpResult::Written(None);
+        while !puts.is_empty() {
+            let group = match self
+                .apply_write(request.host, request.key, |coordinator| apply_group(coordinator, &puts))
+            {
+                Ok((group, _)) => group,
+                Err(rejection) => return *rejection,
+            };
+            puts.drain(..group.len());
+            result = self.finish_group(request, required_members, group.into_iter().flatten().collect());
+        }
+        result
+    }
+
+    fn finish_group(
+        &mut self,
+        request: OpRequest<'_>,
+        required_members: usize,
+        puts: Vec<AppliedPut>,
+    ) -> OpResult {
+        let host = request.host;
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return no_member_running() };
         let cluster = member.cluster;
-        let puts: Vec<(Key, u64)> = (0..count).map(key).zip(first_value..).collect();
-        let applied = match self.apply_write(host, request.key, |coordinator| apply_puts(coordinator, &puts))
-        {
-            Ok((applied, _)) => applied,
-            Err(rejection) => return *rejection,
-        };
-        for put in &applied {
+        for put in &puts {
             self.record_entry(host, (cluster, &put.key), put.dot, &put.updated.entry, &put.replaced_dots);
         }
         self.check_root(host);
         let mut result = OpResult::Written(None);
-        for AppliedPut { key, dot, updated, .. } in applied {
+        for AppliedPut { key, dot, updated, .. } in puts {
             self.last_write_id += 1;
             let request = OpRequest { key: &key, ..request };
             result = self.replicate_write(request, required_members, updated, Some(dot));
@@ -53,38 +75,38 @@ impl World {
     }
 }
 
-/// Returns an error only if no put was applied.
-fn apply_puts(
+/// Applies the first few of `puts`, but at least one. The result has `None` for a put that exceeds a limit.
+fn apply_group(
     coordinator: &WriteCoordinator<'_>,
-    puts: &[(Key, u64)],
-) -> Result<Vec<AppliedPut>, UpdateError<WriteRejection>> {
+    puts: &[(Key, Bytes)],
+) -> Result<Vec<Option<AppliedPut>>, UpdateError<WriteRejection>> {
     let effects = &RefCell::new(Vec::new());
-    let outcomes = coordinator.edit_group(puts.iter().map(|(key, number)| {
+    let outcomes = coordinator.edit_group(puts.iter().map(|(key, value)| {
         (key, move |stored: Entry, editor: &EntryEditor<'_>| {
             let replaced_dots: BTreeSet<Dot> = stored.siblings().iter().map(Sibling::dot).collect();
-            let value = number.to_string().into();
-            let put = WriteOp::Put { value, content_type: None, ttl: None, add_as_sibling: false };
+            let put =
+                WriteOp::Put { value: value.clone(), content_type: None, ttl: None, add_as_sibling: false };
             let (entry, effect) = editor.apply_plain(stored, &put, None)?;
             effects.borrow_mut().push((effect.dot, replaced_dots));
             Ok(entry)
         })
     }))?;
     let mut effects = effects.take().into_iter();
-    let mut applied = Vec::new();
-    let mut rejection = None;
+    let mut group = Vec::new();
     for ((key, _), outcome) in puts.iter().zip(outcomes) {
         match outcome {
-            Ok(updated) => applied.extend(effects.next().map(|(dot, replaced_dots)| AppliedPut {
+            Ok(updated) => group.push(effects.next().map(|(dot, replaced_dots)| AppliedPut {
                 key: key.clone(),
                 dot,
                 replaced_dots,
                 updated,
             })),
-            Err(reason) => rejection = Some(reason),
+            Err(rejection @ WriteRejection::NeedsReservation(_)) if group.is_empty() => {
+                return Err(UpdateError::Rejected(rejection));
+            }
+            Err(WriteRejection::NeedsReservation(_)) => break,
+            Err(_) => group.push(None),
         }
     }
-    match rejection {
-        Some(reason) if applied.is_empty() => Err(UpdateError::Rejected(reason)),
-        _ => Ok(applied),
-    }
+    Ok(group)
 }

@@ -12,7 +12,7 @@ use rand::{Rng, RngExt};
 use crate::client::{Condition, Op, OpKind, RequestOptions};
 use crate::host::HostId;
 
-/// A batch with this many keys updates the sketch in one step.
+/// The size of the largest batch, which is just enough to update the sketch in one step.
 const BATCH_KEYS_MAX: u16 = 8;
 /// The values of bursts differ from those of all other writes, because the checks recognize a refused write by its value.
 const BURST_VALUES_START: u64 = 1 << 41;
