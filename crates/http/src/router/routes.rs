@@ -158,10 +158,6 @@ fn erase<S: Service, T>(
 }
 
 /// Wraps a handler in the middleware.
-///
-/// For speed, the middleware consists of plain functions. Built with axum's `from_fn_with_state`, it
-/// would be two layers that are boxed and cloned for each request, which makes routing a GET 25% more
-/// expensive.
 fn with_middleware<S: Service>(app: &Arc<App<S>>, route: Route, handler: ErasedHandler<S>) -> Endpoint {
     let shared = Arc::new((Arc::clone(app), handler));
     Box::new(move |request| {
