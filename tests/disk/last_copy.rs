@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use model::{ExportItem, ExportReader};
 
+use crate::bundles::setup::Agent;
 use crate::support::{
     Api, Cluster, CommandOutput, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, mangrove, parse_json, random_bytes,
     run, run_cli, wait_until,
@@ -141,6 +142,9 @@ fn loss_reaches_neither_followers_nor_backups_until_it_is_accepted() {
         assert_eq!(member.metric(r#"mangrove_warning{type="data-lost"}"#), 1.0);
         wait_readiness(follower, "has lost data");
         assert_eq!((member.get_value("key/30"), back_up()), (None, (true, 2)));
+
+        let agent = Agent::new(cluster.temp_dir(), "new-agent", &cluster.nodes[0].url());
+        assert!(agent.run_once().expect_code(1).stderr.contains("data-lost"));
 
         cluster.add_node("n2", FAST_REPAIR).start();
         wait_readiness(cluster.api(2), "not ready to admit");

@@ -220,6 +220,11 @@ impl Agent {
         self.select_target();
     }
 
+    /// Returns whether the agent is known to have had a revision, so that it would refuse a lower one.
+    pub fn has_seen_revision(&self) -> bool {
+        self.state.highest.is_some()
+    }
+
     /// Notes that a member has stored this report.
     pub fn handle_delivery(&mut self, report: &AgentReport) {
         self.selector.handle_delivery(report);

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use api::WarningType;
 use api::reports::{AgentReport, AgentState, ReportReceipt};
 use clap::{Args, ValueHint};
 use client::{Error, HowMany, LongPoll};
@@ -156,6 +157,16 @@ pub(super) async fn run(invocation: &Invocation<SyncArgs>) -> Result<(), CliErro
     result
 }
 
+/// A node that has lost data may have an outdated index. Only an agent that has had a revision would notice that.
+async fn refuse_damaged_node(client: &Client) -> Result<(), RequestError> {
+    let warnings = client.ready_with_warnings().await.map(|(_, warnings)| warnings).unwrap_or_default();
+    if warnings.iter().all(|warning| warning.kind != WarningType::DataLost.name()) {
+        return Ok(());
+    }
+    let reason = "the node warns data-lost, so its revisions may be outdated; restore its data, or run mangrove accept-loss";
+    Err(RequestError { reason: reason.to_owned(), is_transient: true })
+}
+
 fn timestamp() -> String {
     humantime::format_rfc3339_seconds(SystemTime::now().max(SystemTime::UNIX_EPOCH)).to_string()
 }
@@ -295,6 +306,9 @@ impl Driver<'_> {
                 return Ok(LongPoll::Unchanged);
             }
         };
+        if !self.agent.borrow().has_seen_revision() {
+            refuse_damaged_node(&remote.client).await?;
+        }
         *etag = Some(read.value.as_ref().map(|value| value.etag.clone()));
         Ok(LongPoll::Changed(Index::parse(&remote.bundle, &remote.to_fields(read.value.as_ref())?, trusted)))
     }
