@@ -31,6 +31,7 @@ const ROUTE_CHECKS: &[(&str, Check)] = &[
     ("`GET /`", cluster::dashboard),
     ("`GET /v1/cluster`", cluster::view),
     ("`GET /v1/cluster/agreement`", cluster::agreement),
+    ("`GET /v1/cluster/endpoints`", cluster::endpoints),
     ("`GET /v1/repairs`, `POST /v1/repairs`", cluster::repairs),
     ("`GET /v1/drills`, `POST /v1/drills`", cluster::drills),
     ("`GET /v1/followers`, `POST /v1/followers/reset`", cluster::followers),

@@ -5,6 +5,7 @@ mod commands;
 mod fleet;
 mod forwarding;
 mod networks;
+mod replaced_members;
 pub mod roster;
 mod security;
 

@@ -20,6 +20,7 @@
 
 mod cluster;
 mod cluster_details;
+mod endpoints;
 mod followers;
 pub mod format;
 pub mod history;
@@ -42,6 +43,7 @@ pub use cluster::{
     WaitingTombstones, WaitsFor, WaitsWhy, Warning, WarningType,
 };
 pub use cluster_details::{ClusterDetails, MemberDetails};
+pub use endpoints::EndpointsView;
 pub use followers::{
     FleetView, FollowRight, FollowerView, FollowersReset, FollowersView, SlotsView, StalenessBucket,
     StalestFollower, UpstreamFailure,

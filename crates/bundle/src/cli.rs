@@ -35,6 +35,9 @@ pub trait Connector: Args + Clone + Send + Sync + 'static {
     /// Reads the files with the credentials, and returns a client.
     fn client(&self, options: ClientOptions) -> Result<Client, CliError>;
 
+    /// Returns the endpoints of the last client if a CA file verifies them, and otherwise none.
+    fn endpoints_with_own_ca(&self) -> Vec<String>;
+
     fn members(&self) -> impl Future<Output = Result<Vec<Member>, CliError>>;
 }
 
@@ -42,12 +45,18 @@ pub trait Connector: Args + Clone + Send + Sync + 'static {
 trait DynConnector: Send + Sync {
     fn client(&self, options: ClientOptions) -> Result<Client, CliError>;
 
+    fn endpoints_with_own_ca(&self) -> Vec<String>;
+
     fn members(&self) -> LocalBoxFuture<'_, Result<Vec<Member>, CliError>>;
 }
 
 impl<C: Connector> DynConnector for C {
     fn client(&self, options: ClientOptions) -> Result<Client, CliError> {
         Connector::client(self, options)
+    }
+
+    fn endpoints_with_own_ca(&self) -> Vec<String> {
+        Connector::endpoints_with_own_ca(self)
     }
 
     fn members(&self) -> LocalBoxFuture<'_, Result<Vec<Member>, CliError>> {

@@ -45,6 +45,15 @@ pub(crate) fn parse_env_endpoints(env_value: Option<OsString>) -> Vec<String> {
     value.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty()).map(str::to_owned).collect()
 }
 
+/// Fails if an endpoint is invalid, or if there is none.
+pub(crate) fn parse_all(
+    endpoints: impl IntoIterator<Item = impl AsRef<str>>,
+) -> Result<Arc<[Endpoint]>, Error> {
+    let parsed = endpoints.into_iter().map(|endpoint| Endpoint::parse(endpoint.as_ref()));
+    let endpoints: Arc<[Endpoint]> = parsed.collect::<Result<_, _>>()?;
+    if endpoints.is_empty() { Err(Error::NoEndpoint) } else { Ok(endpoints) }
+}
+
 /// The base URL of a node's API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Endpoint {

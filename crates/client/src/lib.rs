@@ -87,8 +87,8 @@ pub use api::history::{
 };
 pub use api::reports::{AgentReport, AgentState, ReportEntry, ReportReceipt, ReportsView};
 pub use api::{
-    Brake, Changed, Drills, Governor, Imported, KeyRange, Leave, LeaveState, Listed, Liveness, Problem,
-    RangeDeleted, Recovered, RecoveredKey, RecoveryOutcome, Refused, RepairBegun, RepairMethod,
+    Brake, Changed, Drills, EndpointsView, Governor, Imported, KeyRange, Leave, LeaveState, Listed, Liveness,
+    Problem, RangeDeleted, Recovered, RecoveredKey, RecoveryOutcome, Refused, RepairBegun, RepairMethod,
     RepairOutcome, RepairPhase, RepairSession, RepairTotals, Repairs, ScrubView, SecretsView, Show, Sibling,
     TokenExpiry, TreeEntry, TreePart, TreeRange, WaitingTombstones, WaitsWhy, WatchFreshness,
 };

@@ -274,17 +274,29 @@ impl Client {
         Self { hedge_delay: delay, ..self }
     }
 
+    /// Returns a client for other endpoints, which shares this one's options, credentials and connections.
+    ///
+    /// # Errors
+    /// See [`Client::new`].
+    pub fn with_endpoints(
+        &self,
+        endpoints: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> Result<Self, Error> {
+        let endpoints = endpoint::parse_all(endpoints)?;
+        Ok(Self {
+            endpoint_has_succeeded: endpoints.iter().map(|_| AtomicBool::new(false)).collect(),
+            chooser: Chooser::new(endpoints.len()),
+            endpoints,
+            ..self.clone()
+        })
+    }
+
     fn build(
         pinned_certificate: Option<&[u8]>,
         endpoints: impl IntoIterator<Item = impl AsRef<str>>,
         options: ClientOptions,
     ) -> Result<Self, Error> {
-        let endpoints: Result<Vec<_>, _> =
-            endpoints.into_iter().map(|endpoint| Endpoint::parse(endpoint.as_ref())).collect();
-        let endpoints: Arc<[Endpoint]> = endpoints?.into();
-        if endpoints.is_empty() {
-            return Err(Error::NoEndpoint);
-        }
+        let endpoints = endpoint::parse_all(endpoints)?;
         let uses_https = endpoints.iter().any(Endpoint::is_https);
         let tls = match pinned_certificate {
             Some(pinned_certificate) => endpoint::pinned_tls_config(pinned_certificate)?,

@@ -10,6 +10,7 @@
 //! | `exit` | the fatal errors that stop a node |
 //! | `explain` | conversion of client errors into messages with a suggested fix |
 //! | `signals` | SIGINT and SIGTERM handling |
+//! | `stand_ins` | the members that take the place of configured endpoints, for followers and agents |
 //! | `cluster` | local clusters of child processes, for `mangrove dev` and the benchmarks |
 //! | `usage` | CPU time, memory and loopback traffic, read from `/proc` |
 //! | `test_timeouts` | longer timeouts for the system tests |
@@ -22,5 +23,6 @@ pub mod output;
 pub mod output_file;
 pub mod progress;
 pub mod signals;
+pub mod stand_ins;
 pub mod test_timeouts;
 pub mod usage;

@@ -200,6 +200,17 @@ pub fn dashboard(cluster: &mut Cluster) {
     }
 }
 
+pub fn endpoints(cluster: &mut Cluster) {
+    let mut expected: Vec<String> = cluster.nodes.iter().take(3).map(|node| node.url()).collect();
+    expected.sort();
+    wait_until("the node lists the URLs of all members", WAIT_TIMEOUT, || {
+        let text = cluster.api(0).fetch("/v1/cluster/endpoints")?.text();
+        let mut urls = serde_json::from_str::<api::EndpointsView>(&text).map_err(|_| text.clone())?.endpoints;
+        urls.sort();
+        if urls == expected { Ok(()) } else { Err(text) }
+    });
+}
+
 /// Every node reports when each pair of members was last in sync, including pairs that it is not part of.
 pub fn agreement(cluster: &mut Cluster) {
     for api in cluster.apis() {

@@ -1,7 +1,8 @@
-//! `mangrove bundle sync`, which drives the agent. Three loops share one thread: they watch the index, execute actions,
-//! and send reports. A disk or a command that hangs therefore stops neither of the other two.
+//! `mangrove bundle sync`, which drives the agent. Four loops share one thread: they watch the index, execute actions,
+//! send reports, and learn the members. A disk or a command that hangs therefore stops none of the others.
 
 mod executor;
+mod stand_ins;
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 use api::WarningType;
 use api::reports::{AgentReport, AgentState, ReportReceipt};
 use clap::{Args, ValueHint};
-use client::{Error, HowMany, LongPoll};
+use client::{Client, Error, HowMany, LongPoll};
 use command::error::CliError;
 use command::explain::error_message;
 use command::output::{json_line, print, print_stderr, sanitize};
@@ -20,6 +21,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use self::executor::Executor;
+use self::stand_ins::EndpointRefresher;
 use super::{
     DynConnector, Invocation, client_options, host_name, keys, listen_for_signals, parse_duration, parse_name,
 };
@@ -34,6 +36,8 @@ use crate::system::remote::Remote;
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(50);
 const POLL_PAUSE_MIN: Duration = Duration::from_millis(50);
 const POLL_PAUSE_MAX: Duration = Duration::from_secs(10);
+/// How long `--once` may take to learn the members for its next run.
+const LAST_REFRESH_TIMEOUT: Duration = Duration::from_secs(20);
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
@@ -92,6 +96,8 @@ struct Driver<'a> {
     started_at: Instant,
     agent: RefCell<Agent>,
     remote: RefCell<Remote>,
+    /// The endpoints with their stand-ins, or `None` if those of the connector apply.
+    endpoints: RefCell<Option<Vec<String>>>,
     /// The last status in the log.
     logged: RefCell<Option<String>>,
     /// Whether the log says that a waiting read was refused.
@@ -99,6 +105,7 @@ struct Driver<'a> {
     /// Whether the connection was lost and is back, until the reporter has learned of it.
     has_reconnected: Cell<bool>,
     index_changed: Notify,
+    index_read_ended: Notify,
     status_changed: Notify,
 }
 
@@ -125,15 +132,19 @@ pub(super) async fn run(invocation: &Invocation<SyncArgs>) -> Result<(), CliErro
         started_at: Instant::now(),
         agent: agent.into(),
         remote: invocation.connect(HowMany::default())?.into(),
+        endpoints: RefCell::default(),
         logged: RefCell::default(),
         has_polled: false.into(),
         has_reconnected: false.into(),
         index_changed: Notify::new(),
+        index_read_ended: Notify::new(),
         status_changed: Notify::new(),
     };
     let (mut signals, mut reporter) = (listen_for_signals()?, Reporter::new(rand::random()));
     let mut executor = Executor::new(&driver)?;
+    let mut refresher = EndpointRefresher::load(&driver).await;
     let result = tokio::select! {
+        never = refresher.run(), if !arguments.once => match never {},
         result = driver.execute_actions(&mut executor) => result,
         never = driver.watch_index(&trusted) => match never {},
         never = driver.send_reports(&mut reporter) => match never {},
@@ -142,6 +153,12 @@ pub(super) async fn run(invocation: &Invocation<SyncArgs>) -> Result<(), CliErro
     let state = driver.agent.borrow().state_after_stop();
     if let Some(state) = state {
         let _ = timeout(FAREWELL_TIMEOUT, executor.execute(Action::Save(state))).await;
+    }
+    if arguments.once {
+        tokio::select! {
+            _ = timeout(LAST_REFRESH_TIMEOUT, refresher.refresh()) => {}
+            () = signals.next() => {}
+        }
     }
     let status = driver.agent.borrow().status();
     if let Some(status) = status {
@@ -236,6 +253,7 @@ impl Driver<'_> {
         loop {
             let was_waiting = etag.is_some();
             let result = self.read_changed_index(&mut etag, trusted).await;
+            self.index_read_ended.notify_one();
             let has_failed = result.is_err();
             let is_disrupted = has_failed || matches!(result, Ok(LongPoll::Interrupted));
             // A member that is stopping may still accept a report, so the next read causes one too.
@@ -271,8 +289,19 @@ impl Driver<'_> {
         let connector = self.connector.clone();
         if let Ok(Ok(client)) = tokio::task::spawn_blocking(move || connector.client(client_options())).await
         {
-            self.remote.borrow_mut().client = client;
+            self.set_client(client);
         }
+    }
+
+    fn use_endpoints(&self, endpoints: &[String]) {
+        self.endpoints.replace(Some(endpoints.to_vec()));
+        self.set_client(self.remote().client);
+    }
+
+    fn set_client(&self, client: Client) {
+        let moved =
+            self.endpoints.borrow().as_ref().and_then(|endpoints| client.with_endpoints(endpoints).ok());
+        self.remote.borrow_mut().client = moved.unwrap_or(client);
     }
 
     /// `etag` is `None` for a read that must not wait, and `Some(None)` while there is no index.

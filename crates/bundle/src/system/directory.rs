@@ -3,6 +3,7 @@
 //! ```text
 //! mangrove-bundle                            marks the directory as an agent's
 //! state                                      a checksum and JSON, replaced atomically
+//! endpoints                                  the addresses of some members, and the stand-ins
 //! reserve                                    space for going back on a full disk
 //! archives/HASH                              allows a repair without the cluster
 //! paths/HASH                                 one path on each line; tells additions apart if the archive is missing
@@ -33,7 +34,7 @@ use self::version::Manifest;
 use crate::agent::SavedState;
 use crate::archive::{Archive, Content, VerifiedArchive, read_path_list};
 
-const MARKER: &str = "mangrove-bundle";
+pub const MARKER: &str = "mangrove-bundle";
 pub const DATA_LINK: &str = "..data";
 const STATE_BYTES_RESERVED: usize = 8_192;
 const STATE_FORMAT: u32 = 1;

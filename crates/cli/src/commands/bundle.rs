@@ -18,6 +18,10 @@ impl Connector for EndpointArgs {
         Ok(self.connect_with_options(options)?.client)
     }
 
+    fn endpoints_with_own_ca(&self) -> Vec<String> {
+        self.names().filter(|_| self.has_own_ca()).map(str::to_owned).collect()
+    }
+
     async fn members(&self) -> Result<Vec<Member>, CliError> {
         let (mut remote, mut view) = self.connect_preferring_member().await?;
         if is_follower(&view) {

@@ -75,6 +75,10 @@ pub(crate) struct EndpointArgs {
     /// The endpoints in the access file, once `add_credentials` has read it.
     #[arg(skip)]
     endpoints_from_file: OnceLock<Vec<String>>,
+
+    /// Set once `add_credentials` has found CA certificates.
+    #[arg(skip)]
+    has_own_ca: OnceLock<()>,
 }
 
 /// How to look up a member's name at a follower, which does not know the membership.
@@ -178,11 +182,20 @@ impl EndpointArgs {
         if let (Some(path), Some("")) = (&self.token_file, access_token.as_deref()) {
             return Err(CliError::Refused(format!("--token-file {} is empty", path.display())));
         }
+        let authorities = ca_certificates.or(default_ca);
+        if authorities.is_some() {
+            self.has_own_ca.get_or_init(|| ());
+        }
         Ok(ClientOptions {
             token: access_token.filter(|access_token| !access_token.is_empty()),
-            authorities: ca_certificates.or(default_ca),
+            authorities,
             ..options
         })
+    }
+
+    /// Returns whether the clients that were built so far trust a CA file instead of the system's certificates.
+    pub(crate) fn has_own_ca(&self) -> bool {
+        self.has_own_ca.get().is_some()
     }
 
     /// Returns a separate client for each endpoint.

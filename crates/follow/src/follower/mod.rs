@@ -272,6 +272,11 @@ impl Follower {
         }
     }
 
+    /// Replaces the addresses of the seeds, from the next search on. Their number must not change.
+    pub fn set_seeds(&mut self, seeds: Vec<Address>) {
+        self.search.set_seeds(seeds);
+    }
+
     /// Sets the indexes of the seeds that the follower prefers. It moves to one of them if that one is fresh.
     pub fn set_near_seeds(&mut self, indexes: &[usize]) {
         indexes.clone_into(&mut self.search.near_seeds);

@@ -145,6 +145,14 @@ impl Search {
         (self.is_running, self.next_start_at, self.retries_left) = (true, None, RETRIES_PER_SEARCH);
     }
 
+    /// Replaces the seeds. Each keeps its index.
+    pub fn set_seeds(&mut self, seeds: Vec<Address>) {
+        if seeds != self.seeds {
+            self.seeds = seeds;
+            self.search_count = 0;
+        }
+    }
+
     fn seed_index(&self, address: &Address) -> Option<usize> {
         self.seeds.iter().position(|seed| seed.url == address.url)
     }

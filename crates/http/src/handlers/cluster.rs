@@ -3,12 +3,15 @@
 
 use std::sync::Arc;
 
-use api::{AgreementView, ClusterDetails, Health, LeaveState, Ready, WarningType};
+use api::{AgreementView, ClusterDetails, EndpointsView, Health, LeaveState, Liveness, Ready, WarningType};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use service::{ClusterView, DRILL_DURATION_MAX, DRILL_DURATION_MIN, Readiness, Service, to_sentence};
+use service::{
+    ClusterView, DRILL_DURATION_MAX, DRILL_DURATION_MIN, Readiness, Service, ServiceError, to_sentence,
+};
 
+use crate::handlers::forward::check_current;
 use crate::problem::{Problem, ProblemKind};
 use crate::request::extensions::AdmittedRequest;
 use crate::request::json::{JsonBody, JsonFields};
@@ -40,6 +43,27 @@ pub(crate) async fn agreement<S: Service>(
         difference_age_ms,
         pairs: app.service.member_pairs(&access)?,
     })
+}
+
+/// Lists the URLs of the members. A node that is cut off refuses, because its list may lack every current member.
+pub(crate) async fn endpoints<S: Service>(
+    _: NoQuery,
+    State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
+) -> Result<Response, Problem> {
+    check_current(&app, true)?;
+    let ClusterView { cluster, node, mut members, .. } = app.service.cluster_view(&access).await?;
+    members.retain(|member| !member.leaving && member.liveness != Liveness::Down);
+    if !app.service.is_follower() && members.iter().all(|member| member.id != node.id) {
+        return Err(
+            ServiceError::NotReady { reason: "this node is not a member, or is leaving".into() }.into()
+        );
+    }
+    let urls = members
+        .into_iter()
+        .filter_map(|member| member.http)
+        .map(|address| if address.contains("://") { address } else { format!("http://{address}") });
+    json_response(&EndpointsView::new(cluster.map(|cluster| cluster.to_string()), urls.collect()))
 }
 
 /// The liveness probe, which succeeds whenever the process responds.
@@ -166,7 +190,10 @@ fn accepted_response(body: &impl serde::Serialize) -> Result<Response, Problem> 
 #[cfg(test)]
 pub(crate) mod spec {
     use crate::openapi::builder::*;
-    use api::{AgreementView, ClusterView, Drills, Evicted, Health, Leave, Ready, RepairBegun, Repairs};
+    use api::{
+        AgreementView, ClusterView, Drills, EndpointsView, Evicted, Health, Leave, Ready, RepairBegun,
+        Repairs,
+    };
 
     pub(crate) fn operations() -> Vec<Endpoint> {
         let ready_description = "A readiness probe for load balancers. Returns 503 with the reason while the \
@@ -177,6 +204,7 @@ pub(crate) mod spec {
         vec![
             Endpoint("/v1/cluster", Get, cluster()),
             Endpoint("/v1/cluster/agreement", Get, agreement()),
+            Endpoint("/v1/cluster/endpoints", Get, endpoints()),
             Endpoint("/v1/cluster/leave", Get, leave_status()),
             Endpoint("/v1/cluster/leave", Post, leave()),
             Endpoint("/v1/cluster/evict", Post, evict()),
@@ -219,6 +247,15 @@ pub(crate) mod spec {
         OperationSpec::new("agreement", "Get the convergence status of the members", description)
             .tag(tag::CLUSTER)
             .json_response::<AgreementView>("The convergence status.")
+            .problems(&[STATUS_PROBLEMS])
+    }
+
+    fn endpoints() -> OperationSpec {
+        let description = "Returns the addresses that the members advertise. A node that is leaving, cut off or \
+                           catching up responds with 503.";
+        OperationSpec::new("endpoints", "List the URLs of the members", description)
+            .tag(tag::CLUSTER)
+            .json_response::<EndpointsView>("The members' URLs.")
             .problems(&[STATUS_PROBLEMS])
     }
 

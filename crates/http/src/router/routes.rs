@@ -68,6 +68,7 @@ routes! {
     GET    "/v1/cluster"           AnyAccessToken Cluster     cluster::cluster::<S>;
     // `agreement` reports when each pair of members was last in sync.
     GET    "/v1/cluster/agreement" AnyAccessToken Cluster     cluster::agreement::<S>;
+    GET    "/v1/cluster/endpoints" AnyAccessToken Cluster     cluster::endpoints::<S>;
     // This GET needs an admin token because it scans all keys.
     GET    "/v1/cluster/leave"     Admin          Cluster     cluster::leave_status::<S>;
     POST   "/v1/cluster/leave"     Admin          Cluster     cluster::leave::<S>;

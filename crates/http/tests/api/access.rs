@@ -62,7 +62,8 @@ async fn unauthenticated_client_reaches_only_public_routes() {
 #[tokio::test]
 async fn access_token_without_rights_sees_only_cluster_status() {
     let api = api_with_auth();
-    let status_paths = ["/", "/metrics", "/v1/cluster", "/v1/cluster/agreement", "/v1/followers"];
+    let status_paths =
+        ["/", "/metrics", "/v1/cluster", "/v1/cluster/agreement", "/v1/cluster/endpoints", "/v1/followers"];
     let read_only_paths = ["/v1/repairs", "/v1/drills", "/v1/followers/roster", "/v1/followers/wait"];
     for (method, path) in documented_operations(&api).await {
         if ["/healthz", "/readyz", "/openapi.json", "/docs"].contains(&path.as_str()) {

@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use transport::access_token::AccessToken;
 
 use super::seed_client::{CONNECT_TIMEOUT, SeedClient};
+use super::seed_urls::SeedUrls;
 use crate::host::security::credentials::{read_setting_file, warn_if_world_accessible};
 
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,7 +36,7 @@ const DETAIL_CHARS_MAX: usize = 300;
 
 pub(super) struct Dialer {
     seed_client: Arc<SeedClient>,
-    seeds: Vec<String>,
+    pub seeds: SeedUrls,
     token_file: Option<PathBuf>,
     access_token: watch::Sender<Option<AccessToken>>,
     accepts_compression: bool,
@@ -45,7 +46,7 @@ impl Dialer {
     pub fn new(settings: &Settings) -> Result<Self, FatalError> {
         let dialer = Self {
             seed_client: SeedClient::new(settings)?,
-            seeds: settings.follow.clone(),
+            seeds: SeedUrls::new(settings.follow.clone()),
             token_file: settings.follow_token_file.clone(),
             access_token: watch::Sender::new(settings.follow_token.clone()),
             accepts_compression: settings.repair_compression,
@@ -80,6 +81,11 @@ impl Dialer {
         }
     }
 
+    /// Returns the value of the header that presents the follower's own token.
+    pub fn authorization(&self) -> Option<String> {
+        self.access_token.borrow().as_ref().map(|token| format!("Bearer {}", token.encode()))
+    }
+
     /// Returns a future that opens a connection.
     pub fn dial(
         &self,
@@ -99,9 +105,8 @@ impl Dialer {
         };
         let features =
             LinkFeatures { compression: self.accepts_compression, ..LinkFeatures::ALL }.names().join(", ");
-        let authorization =
-            self.access_token.borrow().as_ref().map(|token| format!("Bearer {}", token.encode()));
-        let has_alternative = self.seeds.len() > 1 && self.seeds.contains(&address.url);
+        let authorization = self.authorization();
+        let has_alternative = self.seeds.count() > 1 && self.seeds.to_vec().contains(&address.url);
         let request = move |protocol: &str| {
             let request = Request::get(format!("{}/v1/follow", address.url))
                 .header(header::CONNECTION, "upgrade")

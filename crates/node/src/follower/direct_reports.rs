@@ -85,7 +85,7 @@ impl DirectReporter {
     /// Tries the seeds until one can pass the report on to a member. Returns whether any has responded.
     async fn send(&self, report: Report) -> bool {
         let frame = codec::encode_child_frame(&ChildFrame::DirectReport(Arc::new(report)));
-        let (mut seeds, mut attempts) = (self.state.seeds.clone(), FuturesUnordered::new());
+        let (mut seeds, mut attempts) = (self.state.seeds.to_vec(), FuturesUnordered::new());
         seeds.shuffle(&mut rand::rng());
         let mut has_response = false;
         loop {

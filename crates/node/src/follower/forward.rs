@@ -50,7 +50,7 @@ impl SeedForwarder {
         let probe = |index| Arc::clone(&self.seeds).probe_for_move(index).boxed();
         let plan = Plan { probe: Some(&probe), hedge_delay: None, failures_max: ATTEMPTS_MAX };
         let finish = |Attempt { index, .. }, result| {
-            let verdict = judge(&request, self.seeds.urls.get(index).map_or("", String::as_str), result);
+            let verdict = judge(&request, &self.seeds.urls.get(index).unwrap_or_default(), result);
             if matches!(verdict, Verdict::Failed(_) | Verdict::TryNext(_)) {
                 self.seeds.forget_probe(index);
             }

@@ -7,6 +7,7 @@
 //! | `dial`, `seed_client` | opening connections to upstreams and seeds |
 //! | `direct_reports` | reporting to the roster without a link |
 //! | `nearness` | finding the near seeds |
+//! | `stand_ins`, `seed_urls` | replacing the seeds that have left the cluster |
 //! | `disk` | the follower's files |
 //! | `state` | the state that requests read |
 //! | `service`, `telemetry` | the requests of clients and operators |
@@ -20,8 +21,10 @@ mod forward;
 mod nearness;
 mod replication;
 mod seed_client;
+mod seed_urls;
 mod seeds;
 mod service;
+mod stand_ins;
 mod state;
 mod telemetry;
 
@@ -40,6 +43,7 @@ use self::disk::FollowerDisk;
 use self::forward::SeedForwarder;
 use self::replication::Replicator;
 pub use self::service::FollowerNodeService;
+use self::stand_ins::SeedRefresher;
 use self::state::FollowerState;
 use super::upstream::admission::Admission;
 use super::upstream::connections::{Connections, Input};
@@ -73,10 +77,20 @@ pub async fn run<S: Service>(
     let (tracer, exporter) = traces::start_exporter(&settings, settings.name.as_str())?.unzip();
     let data_dir = (!settings.memory).then_some(settings.data_dir.as_path());
     let metrics = MetricsCollector::new(data_dir, None, certificate.clone());
-    let state =
-        Arc::new(FollowerState::new(&settings, id, bound_address, metrics, Arc::clone(supervisor), tracer));
+    let state = Arc::new(FollowerState::new(
+        &settings,
+        id,
+        dialer.seeds.clone(),
+        bound_address,
+        metrics,
+        Arc::clone(supervisor),
+        tracer,
+    ));
     tracing::info!(name = %settings.name, %id, http = %bound_address, redis = redis_address.map(tracing::field::display), follow = %settings.follow.join(","), "starting");
 
+    if let Some(refresher) = SeedRefresher::load(&settings, &dialer, &state).await {
+        tasks::spawn(draining.clone().run_until_cancelled_owned(refresher.run()));
+    }
     let connections = Connections::new()?;
     let inputs = connections.input_sender();
     let admission = settings.relay.as_ref().map(|_| Admission::new(inputs.clone(), &settings));

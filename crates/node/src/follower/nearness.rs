@@ -34,11 +34,11 @@ struct Distance {
 
 /// Keeps `state.near_seeds` current, and moves the follower's writes to one of them.
 pub(super) async fn run(seeds: Arc<Seeds>, state: Arc<FollowerState>, zone: Option<String>, is_relay: bool) {
-    if seeds.urls.len() < 2 {
+    if seeds.urls.count() < 2 {
         return;
     }
     let (seeds, zone) = (&*seeds, zone.as_deref());
-    let mut measurements = vec![(None, Instant::now()); seeds.urls.len()];
+    let mut measurements = vec![(None, Instant::now()); seeds.urls.count()];
     let (mut next_move_at, mut move_pause) = (Instant::now(), RETRY_INTERVAL);
     loop {
         let refresh = |(index, (distance, due_at))| async move {

@@ -136,7 +136,7 @@ impl Replicator {
     fn wait_for_room(&mut self, error: &FatalError) -> bool {
         tracing::error!(%error, "the store cannot be opened; this follower tries again once the disk accepts writes");
         let status = FollowerStatus { store_error: Some(error.to_string()), ..FollowerStatus::default() };
-        self.state.published.send_modify(|published| published.update(None, status));
+        self.state.publish(None, status);
         while self.connections.next_events(Some(CHECK_INTERVAL)).is_some() {
             if self.disk.has_room() {
                 return true;
@@ -151,7 +151,7 @@ impl Replicator {
             name: settings.name.to_string(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             run: follow::roster::RunId(rand::random()),
-            seeds: settings.follow.iter().map(Address::new).collect(),
+            seeds: self.seed_addresses(),
             relay_address: settings.relay.as_ref().map(Address::new),
             slots: settings.follower_slots(),
             zone: settings.zone.as_ref().map(ToString::to_string),
@@ -163,9 +163,14 @@ impl Replicator {
         }
     }
 
+    fn seed_addresses(&self) -> Vec<Address> {
+        self.state.seeds.to_vec().into_iter().map(Address::new).collect()
+    }
+
     fn step(&mut self, follower: &mut Follower, events: Vec<Event>, state: &LoopState) {
         follower
             .set_certificate_hash(self.certificate.as_ref().and_then(|resolver| resolver.certificate_hash()));
+        follower.set_seeds(self.seed_addresses());
         follower.set_near_seeds(&self.state.near_seeds.lock());
         let serving = state.served.as_ref().map(|(serving, _)| serving);
         let authorizer = TokenAuthorizer {
@@ -227,7 +232,7 @@ impl Replicator {
         }
         // Closing a replaced store can take long, so it must not happen under the lock.
         let _previous = self.state.serving();
-        self.state.published.send_modify(|published| published.update(serving, status));
+        self.state.publish(serving, status);
         Ok(())
     }
 

@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout};
 
 use super::dial::root_cause;
 use super::seed_client::SeedClient;
+use super::seed_urls::SeedUrls;
 use crate::host::memory_pool::{MemoryPool, attach_permit};
 
 /// A member may wait this long for a quorum before it responds.
@@ -37,7 +38,7 @@ const PAUSE_BEFORE_MOVE: Duration = Duration::from_secs(30);
 
 pub(super) struct Seeds {
     client: Arc<SeedClient>,
-    pub urls: Vec<String>,
+    pub urls: SeedUrls,
     pub chooser: Chooser,
     /// The last probe, unless its seed has failed since.
     last_probe: Mutex<Option<Probe>>,
@@ -76,9 +77,9 @@ struct Probe {
 }
 
 impl Seeds {
-    pub fn new(client: Arc<SeedClient>, urls: Vec<String>, memory: MemoryPool) -> Arc<Self> {
-        let chooser = Chooser::new(urls.len());
-        chooser.move_to(rand::random_range(0..urls.len().max(1)));
+    pub fn new(client: Arc<SeedClient>, urls: SeedUrls, memory: MemoryPool) -> Arc<Self> {
+        let chooser = Chooser::new(urls.count());
+        chooser.move_to(rand::random_range(0..urls.count().max(1)));
         let (last_probe, last_request_at, late_write_at) = Default::default();
         Arc::new(Self { client, urls, chooser, last_probe, last_request_at, late_write_at, memory })
     }
@@ -89,7 +90,7 @@ impl Seeds {
             self.forget_probe(index);
         }
         let previous = self.last_request_at.lock().replace(Instant::now());
-        if self.urls.len() > 1 && previous.is_some_and(|at| at.elapsed() >= IDLE_TIME_MAX) {
+        if self.urls.count() > 1 && previous.is_some_and(|at| at.elapsed() >= IDLE_TIME_MAX) {
             *self.last_probe.lock() = None;
         }
     }
@@ -248,7 +249,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn probes_an_idle_seed_again() {
         let client = SeedClient::new(&settings::Settings::default()).unwrap();
-        let seeds = Seeds::new(client, vec![String::new(); 2], MemoryPool::new(1 << 20, 0));
+        let seeds = Seeds::new(client, SeedUrls::new(vec![String::new(); 2]), MemoryPool::new(1 << 20, 0));
         *seeds.last_probe.lock() = Some(Probe { index: 0, is_cut_off: false, expires_at: None });
         for (pause, has_probe) in [(Duration::ZERO, true), (IDLE_TIME_MAX / 2, true), (IDLE_TIME_MAX, false)]
         {

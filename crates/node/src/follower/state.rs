@@ -11,6 +11,7 @@ use service::ServiceError;
 use settings::Settings;
 use tokio::sync::watch;
 
+use super::seed_urls::SeedUrls;
 use crate::host::clock::{time_since_boot, wall_ms};
 use crate::host::traces::Tracer;
 use crate::replica::metrics::MetricsCollector;
@@ -81,7 +82,7 @@ pub struct FollowerState {
     pub id: NodeId,
     pub name: String,
     pub http: String,
-    pub seeds: Vec<String>,
+    pub seeds: SeedUrls,
     /// The indexes of the near seeds, or none while they are unknown.
     pub near_seeds: parking_lot::Mutex<Vec<usize>>,
     pub staleness_max: Option<Duration>,
@@ -95,12 +96,15 @@ pub struct FollowerState {
     pub published: watch::Sender<Published>,
     /// A copy of that field of the status, which wakes its receivers only when it changes.
     pub reports_reach_member: watch::Sender<bool>,
+    /// Whether the follower has no upstream, or one that has stopped delivering. It too changes rarely.
+    pub lacks_member: watch::Sender<bool>,
 }
 
 impl FollowerState {
     pub fn new(
         settings: &Settings,
         id: NodeId,
+        seeds: SeedUrls,
         bound_address: SocketAddr,
         metrics: MetricsCollector,
         supervisor: Arc<Supervisor>,
@@ -114,7 +118,7 @@ impl FollowerState {
                 .relay
                 .clone()
                 .unwrap_or_else(|| settings.advertised_http_address(bound_address, bound_address)),
-            seeds: settings.follow.clone(),
+            seeds,
             staleness_max: settings.staleness_max,
             heartbeat_interval: settings.follow_heartbeat,
             value_bytes_max: usize::try_from(settings.value_bytes_max).unwrap_or(usize::MAX),
@@ -124,7 +128,17 @@ impl FollowerState {
             supervisor,
             published: watch::Sender::default(),
             reports_reach_member: watch::Sender::default(),
+            lacks_member: watch::Sender::default(),
         }
+    }
+
+    pub fn publish(&self, serving: Option<Serving>, status: FollowerStatus) {
+        let is_receiving = status.link.as_ref().map(|link| link.is_receiving);
+        self.published.send_modify(|published| published.update(serving, status));
+        let is_syncing = self.published.borrow().is_syncing(self.heartbeat_interval);
+        let lacks_member = is_receiving.is_none_or(|is_receiving| !is_receiving && !is_syncing);
+        self.lacks_member
+            .send_if_modified(|current| std::mem::replace(current, lacks_member) != lacks_member);
     }
 
     /// Returns the replica, however stale it is.
@@ -167,7 +181,7 @@ impl FollowerState {
 
     /// Returns the error for a request that only a member can serve.
     pub fn member_required_error(&self) -> ServiceError {
-        let member = self.member_url().or_else(|| self.seeds.first().cloned());
+        let member = self.member_url().or_else(|| self.seeds.get(0));
         ServiceError::MemberRequired { member: member.unwrap_or_default() }
     }
 

@@ -141,7 +141,7 @@ impl FollowerState {
             detail: failure.to_string(),
         };
         let follower = FollowerView {
-            seeds: self.seeds.clone(),
+            seeds: self.seeds.to_vec(),
             upstream: status.link.as_ref().map(|link| link.url.clone()),
             member: self.member_url(),
             depth: status.link.as_ref().map(|link| link.depth),

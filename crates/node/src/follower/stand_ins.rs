@@ -1,0 +1,91 @@
+//! Replaces the seeds that have left the cluster with [stand-ins](StandIns).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::EndpointsView;
+use bytes::Bytes;
+use command::stand_ins::{StandInFile, StandIns, refresh_pause};
+use hyper::{Request, header};
+use settings::Settings;
+use tokio::time::{Instant, sleep};
+
+use super::dial::Dialer;
+use super::seed_client::CONNECT_TIMEOUT;
+use super::state::FollowerState;
+use crate::host::disk::files::NODE_FILE;
+
+/// A seed can also change without the membership, for example if a member returns.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+
+pub(super) struct SeedRefresher {
+    stand_ins: StandIns,
+    file: Option<StandInFile>,
+    dialer: Arc<Dialer>,
+    state: Arc<FollowerState>,
+}
+
+impl SeedRefresher {
+    /// Applies the saved stand-ins. Returns `None` if the follower could not verify a new address with the cluster's CA.
+    pub async fn load(settings: &Settings, dialer: &Arc<Dialer>, state: &Arc<FollowerState>) -> Option<Self> {
+        let initial = StandIns::new(&settings.follow).filter(|_| settings.follow_ca.is_some())?;
+        let file = (!settings.memory).then(|| StandInFile::new(settings.data_dir.clone(), NODE_FILE));
+        let stand_ins = match &file {
+            Some(file) => file.load(initial).await,
+            None => initial,
+        };
+        state.seeds.replace(stand_ins.endpoints());
+        Some(Self { stand_ins, file, dialer: Arc::clone(dialer), state: Arc::clone(state) })
+    }
+
+    /// Refreshes after a change of the membership, and while the follower has no member.
+    pub async fn run(mut self) {
+        let mut recent_memberships = [None; 2];
+        let mut due_at = Instant::now();
+        loop {
+            // Each change causes two refreshes, because the address of a new member spreads after its admission.
+            let membership = self.state.serving().map(|serving| serving.progress.membership_hash);
+            if recent_memberships != [membership; 2]
+                || *self.state.lacks_member.borrow()
+                || Instant::now() >= due_at
+            {
+                self.refresh().await;
+                due_at = Instant::now() + REFRESH_INTERVAL;
+            }
+            recent_memberships = [recent_memberships[1], membership];
+            sleep(refresh_pause()).await;
+        }
+    }
+
+    async fn refresh(&mut self) {
+        let dialer = &*self.dialer;
+        for change in self.stand_ins.refresh(|url| ask(dialer, url)).await {
+            tracing::info!("{change} as a seed");
+        }
+        self.state.seeds.replace(self.stand_ins.endpoints());
+        if let Some(file) = &self.file
+            && let Err(error) = file.save(&self.stand_ins).await
+        {
+            tracing::warn!(%error, "the addresses of the members cannot be saved");
+        }
+    }
+}
+
+async fn ask(dialer: &Dialer, url: String) -> Option<EndpointsView> {
+    let mut request = Request::get(format!("{url}/v1/cluster/endpoints"));
+    if let Some(authorization) = dialer.authorization() {
+        request = request.header(header::AUTHORIZATION, authorization);
+    }
+    let request = request.body(Bytes::new()).ok()?;
+    let client = dialer.seed_client();
+    let response = client.get().send_with_idle_timeout(request, CONNECT_TIMEOUT).await;
+    let mut response = response.inspect_err(|_| client.handle_failure()).ok()?;
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await.ok()?
+        && body.len() < RESPONSE_BYTES_MAX
+    {
+        body.extend_from_slice(&chunk);
+    }
+    serde_json::from_slice(&body).ok().filter(|_| response.status.is_success())
+}
