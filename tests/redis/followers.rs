@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use hyper::Method;
 
-use super::{add_follower, start_member_and_follower, wait_for_reply};
+use super::{add_follower, start_member_and_follower, start_node, wait_for_reply};
 use crate::support::{
     Cluster, RedisClient, build_fault_shim, operator_token, run_cli_with_token, start_proxy,
     start_with_access_tokens,
@@ -74,6 +74,30 @@ fn disconnected_follower_serves_reads_and_refuses_writes() {
     );
     cluster.nodes[0].start_and_wait();
     client.expect(&[("INCR n", "2")]);
+}
+
+#[test]
+fn follower_whose_member_is_silent_refuses_writes_without_trying_them() {
+    let (mut cluster, member, _) = start_node(&["--followers-max", "1"]);
+    let address = add_follower(&mut cluster, &[0], &["--follow-heartbeat", "100ms"]);
+    cluster.nodes[1].start_and_wait();
+    let (mut client, follower) = (RedisClient::connect(address), &cluster.nodes[1]);
+    client.expect(&[("INCR n", "1")]);
+    cluster.nodes[0].pause();
+    follower.wait_log("no seed answers", 1);
+    let reply = client.call("INCR n");
+    assert!(reply.starts_with("UNAVAILABLE nothing was stored"), "{reply}");
+    let response = follower.api().try_put("n", "lost").unwrap();
+    assert!(
+        response.status == 503 && response.text().contains("none of them answers"),
+        "{}",
+        response.text()
+    );
+    client.expect(&[("GET n", "1")]);
+    cluster.nodes[0].resume();
+    follower.wait_log("forwards writes again", 1);
+    client.expect(&[("INCR n", "2")]);
+    RedisClient::connect(member).expect(&[("GET n", "2")]);
 }
 
 #[test]

@@ -14,6 +14,7 @@ use requests::reads::ReadPlan;
 use service::{ExpectedState, ForwardedRequest, ForwardedResponse, Forwarder, ListRequest, ServiceError};
 use tokio::sync::Semaphore;
 
+use super::outage::Outage;
 use super::seed_client::SeedClient;
 use super::seeds::{RESPONSE_BYTES_MAX, Seeds, SendError, reports_cut_off};
 use super::state::{FollowerState, Serving};
@@ -26,6 +27,7 @@ const ATTEMPTS_MAX: usize = 3;
 
 pub struct SeedForwarder {
     pub(super) seeds: Arc<Seeds>,
+    pub(super) outage: Arc<Outage>,
     state: Arc<FollowerState>,
     /// Limits the pending requests, so that a seed that hangs does not take the permits of local reads.
     permits: Semaphore,
@@ -39,10 +41,19 @@ impl SeedForwarder {
         memory: MemoryPool,
     ) -> Self {
         let permits = Semaphore::new((requests_max / 2).max(1));
-        Self { seeds: Seeds::new(client, state.seeds.clone(), memory), state, permits }
+        Self {
+            seeds: Seeds::new(client, state.seeds.clone(), memory),
+            outage: Arc::default(),
+            state,
+            permits,
+        }
     }
 
     async fn forward_to_seed(&self, request: ForwardedRequest) -> Result<ForwardedResponse, ServiceError> {
+        if self.outage.refuses_request().await {
+            let reason = "this follower cannot reach a seed to forward the request to (none of them answers)";
+            return Err(ServiceError::NotReady { reason: reason.into() });
+        }
         let _permit = self.permits.try_acquire().map_err(|_| ServiceError::NotReady {
             reason: "too many forwarded requests are waiting for a seed".into(),
         })?;

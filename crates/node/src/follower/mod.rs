@@ -11,7 +11,7 @@
 //! | `disk` | the follower's files |
 //! | `state` | the state that requests read |
 //! | `service`, `telemetry` | the requests of clients and operators |
-//! | `forward`, `seeds` | passing writes on to a seed, and choosing that seed |
+//! | `forward`, `seeds`, `outage` | passing writes on to a seed, choosing that seed, and noticing that none answers |
 
 pub mod damaged_copy;
 mod dial;
@@ -19,6 +19,7 @@ mod direct_reports;
 mod disk;
 mod forward;
 mod nearness;
+mod outage;
 mod replication;
 mod seed_client;
 mod seed_urls;
@@ -104,6 +105,9 @@ pub async fn run<S: Service>(
     let survey =
         nearness::run(Arc::clone(&forwarder.seeds), Arc::clone(&state), zone, settings.relay.is_some());
     tasks::spawn(draining.clone().run_until_cancelled_owned(survey));
+    let outage =
+        Arc::clone(&forwarder.outage).watch(Arc::clone(&forwarder.seeds), state.lacks_member.subscribe());
+    tasks::spawn(draining.clone().run_until_cancelled_owned(outage));
     let service = into_service(FollowerNodeService {
         state: Arc::clone(&state),
         draining: draining.clone(),

@@ -144,6 +144,11 @@ impl Seeds {
         Ok(probe.is_cut_off)
     }
 
+    /// Returns whether a seed is a node.
+    pub async fn is_reachable(&self, index: usize) -> bool {
+        self.probe(index).await.is_ok()
+    }
+
     /// Returns whether a seed is a node that is not cut off.
     pub async fn is_usable(&self, index: usize) -> bool {
         self.probe(index).await.is_ok_and(|probe| !probe.is_cut_off)
