@@ -360,17 +360,24 @@ pub enum ExtraWarningType {
     CatchingUp,
     /// The member's frames do not reach another member, although both are alive.
     LinkBroken,
+    /// One of the node's certificates expires soon, or has expired.
+    CertificateExpires,
+    /// The node has refused a new HTTPS certificate, and still serves the previous one.
+    CertificateRefused,
 }
 
 impl ExtraWarningType {
     /// All of these warning types.
-    pub const ALL: &[Self] = &[Self::CatchingUp, Self::LinkBroken];
+    pub const ALL: &[Self] =
+        &[Self::CatchingUp, Self::LinkBroken, Self::CertificateExpires, Self::CertificateRefused];
 
     /// Returns the name used in JSON and in metric labels.
     pub fn name(self) -> &'static str {
         match self {
             Self::CatchingUp => "catching-up",
             Self::LinkBroken => "link-broken",
+            Self::CertificateExpires => "certificate-expires",
+            Self::CertificateRefused => "certificate-refused",
         }
     }
 }

@@ -1,10 +1,36 @@
-//! Inspects the validity period and host names of X.509 certificates.
+//! Inspects the validity period, issuer and host names of X.509 certificates.
 
-use tokio_rustls::rustls::client::verify_server_name;
+use tokio_rustls::rustls::RootCertStore;
+use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use yasna::tags::TAG_UTCTIME;
 use yasna::{ASN1Result, BERReader, Tag};
+
+use crate::crypto_provider;
+
+/// The alert `MangroveCertificateExpires` has the same threshold.
+const NOTICE_SECONDS_MAX: u64 = 7 * 24 * 60 * 60;
+
+/// The end of a certificate's validity, in Unix seconds.
+#[derive(Clone, Copy, Debug)]
+pub struct CertificateExpiry {
+    pub expires_at: u64,
+    /// The time from which the renewal is overdue. It is a week earlier, or a quarter of the lifetime if that is less,
+    /// because short-lived certificates are renewed later.
+    pub overdue_at: u64,
+}
+
+impl CertificateExpiry {
+    /// Returns `None` if the certificate is malformed.
+    pub fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
+        let (not_before, not_after) = parse_validity_period(certificate)?;
+        let expires_at = u64::try_from(not_after).ok()?;
+        let notice = (not_after.abs_diff(not_before) / 4).min(NOTICE_SECONDS_MAX);
+        Some(Self { expires_at, overdue_at: expires_at.saturating_sub(notice) })
+    }
+}
 
 /// Returns a certificate's `notBefore` and `notAfter` times in Unix seconds, or `None` if the certificate is
 /// malformed.
@@ -44,7 +70,7 @@ fn read_time(reader: BERReader<'_, '_>) -> ASN1Result<i64> {
 
 /// Returns a certificate's expiry time in Unix seconds, or `None` if the certificate is malformed.
 pub fn expires_at(certificate: &CertificateDer<'_>) -> Option<u64> {
-    parse_validity_period(certificate).and_then(|(_, not_after)| u64::try_from(not_after).ok())
+    CertificateExpiry::of(certificate).map(|expiry| expiry.expires_at)
 }
 
 /// Returns whether the whole certificate can be parsed.
@@ -65,6 +91,17 @@ pub fn is_valid_for_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
         return false;
     };
     verify_server_name(&parsed, &name).is_ok()
+}
+
+/// Returns whether a client with the CA certificates in `ca_pem` now accepts a server's chain, apart from its names.
+pub fn is_trusted_by(chain: &[CertificateDer<'_>], ca_pem: &[u8]) -> bool {
+    let Some((leaf, intermediates)) = chain.split_first() else { return false };
+    let Ok(leaf) = ParsedCertificate::try_from(leaf) else { return false };
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(ca_pem).map_while(Result::ok));
+    let algorithms = crypto_provider().signature_verification_algorithms.all;
+    verify_server_cert_signed_by_trust_anchor(&leaf, &roots, intermediates, UnixTime::now(), algorithms)
+        .is_ok()
 }
 
 /// Returns "has expired" or "is not valid yet" if the certificate is outside its validity period. Returns

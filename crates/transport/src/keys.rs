@@ -95,8 +95,8 @@ pub struct ClusterKeys {
     /// True for certificates derived from a secret, which contain the node ID. False for the operator's
     /// certificates, which contain the host name.
     identifies_by_node_id: bool,
-    /// The expiry time of this node's certificate, in Unix seconds.
-    expires_at: Option<u64>,
+    /// The expiry of this node's certificate.
+    expiry: Option<certificate::CertificateExpiry>,
     /// Set if the certificate chain was expired or not yet valid when the keys were built.
     validity_error: Option<&'static str>,
 }
@@ -206,7 +206,8 @@ impl ClusterKeys {
     ) -> Result<Self, KeysError> {
         let (roots, provider) = (Arc::new(roots), Arc::new(crypto_provider()));
         // Certificates derived from a secret never expire.
-        let expires_at = chain.first().filter(|_| !identifies_by_node_id).and_then(certificate::expires_at);
+        let expiry =
+            chain.first().filter(|_| !identifies_by_node_id).and_then(certificate::CertificateExpiry::of);
         let validity_error = chain.iter().find_map(certificate::validity_error);
         let authority_error =
             |error: &dyn fmt::Display| KeysError(format!("the CA certificates cannot be used: {error}"));
@@ -255,7 +256,7 @@ impl ClusterKeys {
             client_verifier,
             server_verifier,
             identifies_by_node_id,
-            expires_at,
+            expiry,
             validity_error,
         })
     }
@@ -274,7 +275,13 @@ impl ClusterKeys {
     /// Returns the expiry time of this node's certificate in Unix seconds, or `None` if it never expires.
     #[must_use]
     pub fn expires_at(&self) -> Option<u64> {
-        self.expires_at
+        self.expiry.map(|expiry| expiry.expires_at)
+    }
+
+    /// Like `expires_at`, with the time from which a renewal is overdue.
+    #[must_use]
+    pub fn expiry(&self) -> Option<certificate::CertificateExpiry> {
+        self.expiry
     }
 
     /// Returns "has expired" or "is not valid yet" if the certificate chain was outside its validity period

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use api::ExtraWarningType;
 use http_api::metric;
 use parking_lot::Mutex;
 use service::{Histogram, MetricsEncoder};
@@ -17,6 +18,7 @@ use super::{Replica, Supervisor};
 use crate::host::disk::disk_space::free_and_total_bytes;
 use crate::host::disk::watchdog::OperationTracker;
 use crate::host::process::{self, ProcessStats};
+use crate::host::security::expiry;
 use crate::host::security::https::CertificateResolver;
 use crate::host::traces::Tracer;
 
@@ -95,10 +97,35 @@ impl MetricsCollector {
         }));
     }
 
+    /// Warns of overdue renewals, and of a new certificate that the node has not loaded.
+    pub fn certificate_warnings(&self) -> Vec<service::Warning> {
+        let https = self.certificate.as_deref();
+        let peer_expiry = self.transport.as_ref().and_then(|transport| transport.keys()?.expiry());
+        let refusal = https.and_then(CertificateResolver::refusal).map(|reason| {
+            format!("{reason}. The node serves the previous certificate only until it restarts")
+        });
+        let details = [
+            (
+                ExtraWarningType::CertificateExpires,
+                expiry::describe("http_cert", https.and_then(CertificateResolver::expiry)),
+            ),
+            (ExtraWarningType::CertificateExpires, expiry::describe("tls_cert", peer_expiry)),
+            (ExtraWarningType::CertificateRefused, refusal),
+        ];
+        let warnings = details.into_iter().filter_map(|(kind, detail)| {
+            Some(service::Warning {
+                kind: kind.name().to_owned(),
+                since: None,
+                detail: service::to_sentence(&detail?),
+            })
+        });
+        warnings.collect()
+    }
+
     /// Returns the expiry time of each certificate, labelled with its audience: `clients` for HTTPS, and
     /// `members` for connections between nodes.
     fn certificate_expiries(&self) -> Vec<(&'static str, u64)> {
-        let https_expiry = self.certificate.as_ref().and_then(|resolver| resolver.expires_at());
+        let https_expiry = self.certificate.as_ref().and_then(|resolver| Some(resolver.expiry()?.expires_at));
         let peer_tls_expiry = self.transport.as_ref().and_then(|transport| transport.keys()?.expires_at());
         [("clients", https_expiry), ("members", peer_tls_expiry)]
             .into_iter()

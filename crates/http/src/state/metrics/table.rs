@@ -74,6 +74,7 @@ table! {
              contact with another member), no-datagrams (heartbeats arrive over TCP but not UDP), \
              catching-up (a member is fetching the writes that it missed), \
              link-broken (a live member cannot be reached from this one), \
+             certificate-expires (a renewal is overdue), certificate-refused (a new certificate was not loaded), \
              data-lost (no member could heal a loss of data), \
              store-moved-aside (a store that could not be opened is still on disk), repair-stalled (no \
              repair with a majority has completed recently), foreign-seed (a seed belongs to another \

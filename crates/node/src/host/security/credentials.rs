@@ -11,7 +11,7 @@ use settings::{Settings, read_small_file};
 use transport::secret::{SecretId, Secrets};
 use transport::{Certificates, ClusterKeys, Transport};
 
-use super::reload;
+use super::{expiry, reload};
 
 /// The permission bits for "others": users who are neither the file's owner nor in its group.
 const OTHERS_MODE_MASK: u32 = 0o007;
@@ -99,13 +99,11 @@ impl CredentialReloader {
             Ok(())
         };
         if source.can_change() {
-            reload::poll_for_changes(
-                current,
-                || source.read(),
-                apply,
-                "the node keeps its previous credentials",
-            )
-            .await;
+            let error_suffix = "the node keeps its previous credentials";
+            tokio::join!(
+                reload::poll_for_changes(current, || source.read(), apply, error_suffix),
+                expiry::log_reminders("tls_cert", || transport.keys()?.expiry()),
+            );
         }
     }
 }

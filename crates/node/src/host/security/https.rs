@@ -1,5 +1,8 @@
 //! Loads the certificate of the HTTPS server, and reloads it when its files change, because certificates are
 //! typically renewed every few weeks.
+//!
+//! A reload must not lock out the clients, so it never replaces a certificate that they accept by one that they would
+//! refuse. A start has no certificate to keep, and takes any.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,11 +16,15 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_util::sync::CancellationToken;
+use transport::certificate::CertificateExpiry;
 use transport::{certificate, crypto_provider};
 
 use super::credentials::{read_setting_file, warn_if_world_accessible};
-use super::{client_ca, reload};
+use super::{client_ca, expiry, reload};
 use crate::host::tasks;
+
+/// A file of this name beside the certificate has the CAs that clients trust. `mangrove init` puts one there.
+const CA_FILE_NAME: &str = "ca.crt";
 
 struct CertificatePaths {
     cert: PathBuf,
@@ -38,6 +45,9 @@ pub struct CertificateResolver {
     /// The host in a member's advertised HTTP address. A follower has none: its children recognize it by the hash
     /// of its certificate, whatever names that has.
     host: Option<String>,
+    ca_path: PathBuf,
+    /// The reason why the certificate in the files is not the one in use.
+    refusal: RwLock<Option<String>>,
 }
 
 impl ResolvesServerCert for CertificateResolver {
@@ -52,17 +62,41 @@ impl CertificateResolver {
         if let Some(reason) = certified_key.cert.first().and_then(certificate::validity_error) {
             return Err(format!("the certificate of http_cert {reason}"));
         }
+        self.check_clients_stay(&certified_key.cert)?;
         self.warn_on_host_mismatch(&certified_key);
         *self.current.write() = certified_key;
         tracing::info!("http_cert was reloaded: new connections use the new certificate");
         Ok(())
     }
 
+    /// Fails if `new_chain` lacks an issuer or a name by which clients accept the current certificate.
+    fn check_clients_stay(&self, new_chain: &[CertificateDer<'_>]) -> Result<(), String> {
+        let current = Arc::clone(&self.current.read());
+        let ca_pem = read_setting_file(CA_FILE_NAME, &self.ca_path).unwrap_or_default();
+        if certificate::is_trusted_by(&current.cert, &ca_pem)
+            && !certificate::is_trusted_by(new_chain, &ca_pem)
+        {
+            return Err(format!(
+                "clients would refuse the new certificate of http_cert, because it is not a server certificate from a CA \
+                 in {}: renew it in the cluster's original folder, or change the CA first \
+                 (docs/operate/credentials.md#replace-the-ca)",
+                self.ca_path.display()
+            ));
+        }
+        match &self.host {
+            Some(host) if names_host(&current.cert, host) && !names_host(new_chain, host) => Err(format!(
+                "clients would refuse the new certificate of http_cert, because it is not valid for {host}: check that it \
+                 is meant for this node"
+            )),
+            _ => Ok(()),
+        }
+    }
+
     /// Warns if the certificate is not valid for the advertised host. Other members and `mangrove status`
     /// connect to that host, even if clients use another name from the certificate.
     fn warn_on_host_mismatch(&self, certified_key: &CertifiedKey) {
         let Some(host) = &self.host else { return };
-        if !certified_key.cert.first().is_some_and(|leaf| certificate::is_valid_for_host(leaf, host)) {
+        if !names_host(&certified_key.cert, host) {
             // The advertised host is the first name in the setting `http_names`.
             tracing::warn!(
                 "the certificate of http_cert is not valid for {host}, the host that this node advertises; check the setting http_names"
@@ -76,11 +110,20 @@ impl CertificateResolver {
         Some(*blake3::hash(current.cert.first()?).as_bytes())
     }
 
-    /// Returns the expiry time of the current certificate, in seconds since the Unix epoch.
-    pub fn expires_at(&self) -> Option<u64> {
+    /// Returns the expiry of the current certificate.
+    pub fn expiry(&self) -> Option<CertificateExpiry> {
         let current = self.current.read();
-        certificate::expires_at(current.cert.first()?)
+        CertificateExpiry::of(current.cert.first()?)
     }
+
+    /// Returns the reason why the certificate in the files is not the one in use, if there is one.
+    pub fn refusal(&self) -> Option<String> {
+        self.refusal.read().clone()
+    }
+}
+
+fn names_host(chain: &[CertificateDer<'_>], host: &str) -> bool {
+    chain.first().is_some_and(|leaf| certificate::is_valid_for_host(leaf, host))
 }
 
 /// The TLS configuration of the HTTPS server, and its certificate resolver.
@@ -109,7 +152,12 @@ pub async fn start(settings: &Settings, stop: &CancellationToken) -> Result<Opti
     let address = advertised.trim_start_matches("https://");
     let host = (!settings.is_follower())
         .then(|| certificate::host_from_address(address).unwrap_or(address).to_owned());
-    let resolver = Arc::new(CertificateResolver { current: RwLock::new(Arc::clone(&certified_key)), host });
+    let resolver = Arc::new(CertificateResolver {
+        current: RwLock::new(Arc::clone(&certified_key)),
+        host,
+        ca_path: cert.with_file_name(CA_FILE_NAME),
+        refusal: RwLock::default(),
+    });
     resolver.warn_on_host_mismatch(&certified_key);
     let config = TlsConfig::new(crypto_provider(), &resolver)
         .map_err(|error| FatalError::InvalidSettings(format!("TLS cannot be used: {error}")))?;
@@ -119,13 +167,20 @@ pub async fn start(settings: &Settings, stop: &CancellationToken) -> Result<Opti
             .await
             .map_err(FatalError::InvalidSettings)?;
     }
-    let reloading_resolver = Arc::clone(&resolver);
-    tasks::spawn(stop.clone().run_until_cancelled_owned(async move {
-        let error_suffix = "the node keeps serving the previous certificate";
-        reload::poll_for_changes(pem, || paths.read(), |pem| reloading_resolver.replace(pem), error_suffix)
-            .await;
-    }));
+    tasks::spawn(stop.clone().run_until_cancelled_owned(keep_current(Arc::clone(&resolver), paths, pem)));
     Ok(Some(HttpsConfig { config, resolver }))
+}
+
+/// Loads each renewal, and logs if one is overdue. `pem` is in use at first.
+async fn keep_current(resolver: Arc<CertificateResolver>, paths: CertificatePaths, pem: CertificatePem) {
+    let poll = reload::poll_and_report(
+        pem,
+        || paths.read(),
+        |pem| resolver.replace(pem),
+        "the node keeps serving the previous certificate",
+        |refusal| *resolver.refusal.write() = refusal,
+    );
+    tokio::join!(poll, expiry::log_reminders("http_cert", || resolver.expiry()));
 }
 
 impl CertificatePaths {

@@ -2,5 +2,6 @@
 
 mod client_ca;
 pub mod credentials;
+pub mod expiry;
 pub mod https;
 pub mod reload;

@@ -49,10 +49,22 @@ pub async fn load<F: PartialEq, T>(
 /// `error_suffix`. Later polls pass the rejected contents to `apply` again, because a certificate may become
 /// valid in the meantime.
 pub async fn poll_for_changes<T: PartialEq>(
+    current: T,
+    read: impl Fn() -> Result<T, String>,
+    apply: impl FnMut(&T) -> Result<(), String>,
+    error_suffix: &str,
+) {
+    poll_and_report(current, read, apply, error_suffix, drop).await;
+}
+
+/// Like `poll_for_changes`, but also passes the outcome of each poll to `report`: the reason why the files are not in
+/// use, or `None` if they are.
+pub async fn poll_and_report<T: PartialEq>(
     mut current: T,
     read: impl Fn() -> Result<T, String>,
     mut apply: impl FnMut(&T) -> Result<(), String>,
     error_suffix: &str,
+    report: impl Fn(Option<String>),
 ) {
     let (mut previous_read, mut last_rejected) = (None, None);
     loop {
@@ -67,6 +79,7 @@ pub async fn poll_for_changes<T: PartialEq>(
             Ok(changed) => apply(changed).err(),
             Err(error) => Some(error.clone()),
         };
+        report(error.clone());
         match error {
             Some(error) if last_rejected.as_ref() != Some(&contents) => {
                 tracing::error!("{error}; {error_suffix}");
