@@ -1,5 +1,7 @@
 //! Tests of `mangrove init --hosts` and of access files. `tests/deploy/production/` uses both on hosts with systemd.
 
+mod certificates;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -150,6 +152,54 @@ fn missing_damaged_or_foreign_credentials_are_never_replaced() {
     }
 }
 
+#[test]
+fn report_names_a_new_zone_and_the_members_that_stay() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path();
+    assert!(init(dir, "a,b,c").expect_code(0).stderr.contains("had no cluster"));
+    let report = init(dir, "a=eu,b,d").expect_code(0).stderr;
+    for expected in ["changed the zone of a: copy mangrove.toml too, and restart", "kept c among the seeds"] {
+        assert!(report.contains(expected) && !report.contains("had no cluster"), "{report}");
+    }
+    assert!(!init(dir, "a=eu").expect_code(0).stderr.contains("zone"));
+}
+
+#[test]
+fn folder_that_looks_like_a_host_needs_its_path() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let init_in = |hosts, folder| run_in(temp_dir.path(), &["init", "--hosts", hosts, folder]);
+    assert_fails(init_in("a.example", "b.example"), 2, "separate hosts with commas");
+    assert_fails(init_in("10.0.0.1", "10.0.0.2"), 2, "write ./10.0.0.2");
+    for folder in ["prod.cluster", "./b.example", "b.example"] {
+        init_in("a.example", folder).expect_code(0);
+    }
+}
+
+#[test]
+fn new_cluster_has_a_catalogue_and_an_added_member_gets_that_of_the_others() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path();
+    init(dir, "a").expect_code(0);
+    assert_eq!(setting(dir, "a", "catalogue_prefix"), "services/");
+    replace_in(&dir.join("cluster/a/mangrove.toml"), "catalogue_prefix = \"services/\"", "");
+    init(dir, "b").expect_code(0);
+    assert!(read_files(dir).values().all(|text| !text.contains("services/")));
+}
+
+#[test]
+fn client_env_works_with_windows_line_ends() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path();
+    init(dir, "a").expect_code(0);
+    replace_in(&dir.join("cluster/client.env"), "\n", "\r\n");
+    for shell in ["sh", "bash"] {
+        let script =
+            r#". cluster/client.env; test -f "$MANGROVE_TOKEN_FILE"; printf %s "$MANGROVE_ENDPOINTS""#;
+        let output = run(Command::new(shell).args(["-ec", script]).current_dir(dir), WAIT_TIMEOUT);
+        assert_eq!(output.expect_code(0).stdout_text(), "https://a:7710");
+    }
+}
+
 /// Runs the manual's nightly export in a member's folder, with the shell and the environment of cron.
 fn check_crontab_line(folder: &Path) {
     let line =
@@ -214,6 +264,12 @@ fn moved_folders_form_a_cluster_and_one_file_connects_a_follower_and_an_agent() 
     let text = fs::read_to_string(dir.join("edge")).unwrap();
     assert!(!text.contains("PRIVATE KEY") && !text.contains("mangrove-secret-"));
     assert_eq!(dir.join("edge").metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    let settings =
+        parse_json(&run_in(dir, &["serve", "--follow-token-file=edge", "--print-config", "--json"]));
+    let catalogue = settings.as_array().unwrap().iter().find(|row| row["key"] == "catalogue_prefix").unwrap();
+    assert_eq!(catalogue["value"], "services/");
+    fs::write(dir.join("pasted"), text.replace(' ', "\u{a0}")).unwrap();
+    wait_for("hello", &|| run_in(dir, &["get", "greeting", "--token-file=pasted"]));
     let http = ports.next_address().to_string();
     let _follower = serve(&["--follow-token-file=edge", "--memory", "--http", &http]);
     wait_for("hello", &|| run_in(dir, &["get", "greeting", "--endpoint", &http]));

@@ -1,8 +1,9 @@
 //! An *access file* is a token file that also has the cluster's endpoints and CA certificates, so that a follower or an
 //! agent needs no other file.
 //!
-//! It consists of the header, a line `endpoints URL,...`, any PEM certificates, and a line `token TOKEN`. PEM readers
-//! skip the other lines, so it also serves as a CA file. The token comes last, which makes a truncated file invalid.
+//! It consists of the header, a line `endpoints URL,...`, an optional line `catalogue PREFIX,...`, any PEM certificates,
+//! and a line `token TOKEN`. PEM readers skip the other lines, so it also serves as a CA file. The token comes last,
+//! which makes a truncated file invalid.
 
 use std::path::Path;
 
@@ -22,11 +23,13 @@ pub struct AccessFile {
 }
 
 impl AccessFile {
-    /// Returns the text of the file, which reveals the token.
-    pub fn encode(&self) -> String {
+    /// Returns the text of the file, which reveals the token. `catalogue` is the default of a follower's
+    /// `catalogue_prefix`, and other clients ignore it.
+    pub fn encode(&self, catalogue: Option<&str>) -> String {
         format!(
-            "{HEADER} Keep it private.\nendpoints {}\n{}token {}\n",
+            "{HEADER} Keep it private.\nendpoints {}\n{}{}token {}\n",
             self.endpoints.join(","),
+            catalogue.map(|prefixes| format!("catalogue {prefixes}\n")).unwrap_or_default(),
             self.ca_pem.as_deref().unwrap_or_default(),
             self.access_token.encode()
         )
@@ -37,12 +40,13 @@ impl AccessFile {
     /// # Errors
     /// Returns the reason if it is a damaged one. The reason quotes nothing from the text.
     pub fn parse(text: &str) -> Result<Option<Self>, String> {
+        let text = normalize_spaces(text);
         let is_part_of_header = !text.trim().is_empty() && HEADER.starts_with(text.trim());
         if !text.contains(HEADER) && !is_part_of_header {
             return Ok(None);
         }
         let lines = || text.lines().map(str::trim);
-        let field = |name: &str| lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        let field = |name: &str| find_field(&text, name);
         let endpoints =
             field("endpoints ").ok_or("the access file lists no endpoints, and may be truncated")?;
         let access_token = field("token ").and_then(AccessToken::parse);
@@ -56,13 +60,25 @@ impl AccessFile {
         }))
     }
 
-    /// Like [`Self::parse`], but reads a file. A pipe is left unread, because its other reader would find it empty.
-    pub fn read(path: &Path) -> Result<Option<Self>, String> {
+    /// Like [`Self::parse`], but reads a file, and also returns its catalogue. A pipe is left unread, because its other
+    /// reader would find it empty.
+    pub fn read(path: &Path) -> Result<Option<(Self, Option<String>)>, String> {
         if !path.metadata().map_err(|error| error.to_string())?.is_file() {
             return Ok(None);
         }
-        Self::parse(&model::text::decode_text(read_small_file(path)?).map_err(|error| error.to_string())?)
+        let text = model::text::decode_text(read_small_file(path)?).map_err(|error| error.to_string())?;
+        let catalogue = find_field(&normalize_spaces(&text), "catalogue ").map(str::to_owned);
+        Ok(Self::parse(&text)?.map(|file| (file, catalogue)))
     }
+}
+
+/// Mail and chat programs put no-break spaces into copied text.
+fn normalize_spaces(text: &str) -> String {
+    text.replace(|character: char| character.is_whitespace() && character != '\n', " ")
+}
+
+fn find_field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    text.lines().find_map(|line| line.trim().strip_prefix(name)).map(str::trim)
 }
 
 #[cfg(test)]
@@ -72,7 +88,7 @@ mod tests {
     #[test]
     fn every_truncation_is_an_error() {
         let (endpoints, access_token) = (vec!["https://a:7710".to_owned()], AccessToken::random("web"));
-        let text = AccessFile { endpoints, ca_pem: None, access_token }.encode();
+        let text = AccessFile { endpoints, ca_pem: None, access_token }.encode(Some("services/"));
         assert!(AccessFile::parse(&text).unwrap().is_some());
         for len in 1..text.trim_end().len() {
             assert!(AccessFile::parse(&text[..len]).is_err(), "{len} bytes");

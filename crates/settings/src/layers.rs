@@ -21,7 +21,8 @@ use super::values::{absolute_path, closest_match, has_unexpanded_variable};
 use super::{AccessFile, Settings, SettingsError, table};
 
 /// The variables that start with `MANGROVE_` but are not node settings.
-const NON_SETTING_VARIABLES: [&str; 9] = [
+const NON_SETTING_VARIABLES: [&str; 10] = [
+    "MANGROVE_ACCESS_CATALOGUE",
     "MANGROVE_CA",
     "MANGROVE_CLIENT_CERT",
     "MANGROVE_CLIENT_KEY",
@@ -159,9 +160,13 @@ pub fn load(
 fn add_access_file(raw_values: &mut Layer, path: &Path) -> Result<(), SettingsError> {
     let Some(token_file) = raw_values.get("follow_token_file").cloned() else { return Ok(()) };
     match AccessFile::read(path) {
-        Ok(Some(file)) => {
+        Ok(Some((file, catalogue))) => {
             let seeds = RawValue { text: file.endpoints.join(","), source: token_file.source.clone() };
             raw_values.entry("follow").or_insert(seeds);
+            if let Some(text) = catalogue {
+                let prefixes = RawValue { text, source: token_file.source.clone() };
+                raw_values.entry("catalogue_prefix").or_insert(prefixes);
+            }
             if file.ca_pem.is_some() {
                 raw_values.entry("follow_ca").or_insert(token_file);
             }

@@ -2,9 +2,11 @@
 
 mod authority;
 mod cluster;
+mod credentials;
 mod folder;
 mod host;
 mod member_file;
+mod report;
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -15,16 +17,18 @@ use command::output;
 use command::output_file::{OutputFile, is_stdout};
 use settings::setting;
 
+use self::cluster::Task;
+
 /// Set up a secure cluster, or write a sample settings file
 ///
 /// With --hosts, the command writes a CA, the cluster secret, a folder for each host, and client.env for an admin's
 /// commands. Run it again to add the listed hosts that are new, and to renew the certificates of the listed others. It
-/// never replaces the secret or the CA. Example: mangrove init --hosts a.example,b.example,c.example cluster
+/// never replaces the secret, or a certificate from a CA of your own. Example: mangrove init --hosts a.example,b.example,c.example cluster
 ///
-/// Without --hosts, it writes one settings file for serve, with every setting explained.
+/// Without --hosts, --renew or --new-ca, it writes one settings file for serve, with every setting explained.
 #[derive(Debug, Args)]
 pub(crate) struct InitArgs {
-    /// The file to write, or - for stdout. With --hosts, the cluster's folder [default: mangrove.toml, or cluster]
+    /// The file to write, or - for stdout. For a cluster, its folder [default: mangrove.toml, or cluster]
     #[arg(value_name = "PATH", value_hint = ValueHint::AnyPath)]
     path: Option<PathBuf>,
 
@@ -32,18 +36,32 @@ pub(crate) struct InitArgs {
     #[arg(long, value_name = "HOST", value_delimiter = ',', conflicts_with = "force")]
     hosts: Vec<String>,
 
+    /// Only renew the certificates of all members, or of those in --hosts. Fail if the folder has no such members
+    #[arg(long, conflicts_with = "force")]
+    renew: bool,
+
+    /// Replace a CA whose key is lost or stolen, or that expires. ca.crt then lists both CAs, and the members keep their
+    /// certificates until --renew
+    #[arg(long, conflicts_with_all = ["force", "hosts", "renew"])]
+    new_ca: bool,
+
     /// Overwrite an existing file
     #[arg(long)]
     force: bool,
 }
 
 pub(crate) fn run(arguments: &InitArgs) -> Result<(), CliError> {
-    if !arguments.hosts.is_empty() {
+    if !arguments.hosts.is_empty() || arguments.renew || arguments.new_ca {
         let path = arguments.path.as_deref().unwrap_or(Path::new("cluster"));
         if is_stdout(path) {
-            return Err(CliError::Refused("--hosts writes several files: specify a folder".to_owned()));
+            return Err(CliError::Refused("a cluster has several files: specify a folder".to_owned()));
         }
-        return cluster::run(&arguments.hosts, path);
+        let task = match arguments {
+            InitArgs { renew: true, .. } => Task::Renew,
+            InitArgs { new_ca: true, .. } => Task::ReplaceAuthority,
+            _ => Task::SetUp,
+        };
+        return cluster::run(task, &arguments.hosts, path);
     }
     let path = arguments.path.as_deref().unwrap_or(Path::new("mangrove.toml"));
     if is_stdout(path) {

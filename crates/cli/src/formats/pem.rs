@@ -22,5 +22,9 @@ pub(crate) fn certificates(pem: &[u8]) -> Vec<CertificateDer<'static>> {
 
 /// Returns only the certificates of a file, so that a private key beside them is not passed on.
 pub(crate) fn public_part(pem: &[u8]) -> String {
-    certificates(pem).iter().map(|certificate| encode("CERTIFICATE", certificate)).collect()
+    encode_certificates(&certificates(pem))
+}
+
+pub(crate) fn encode_certificates(certificates: &[CertificateDer<'_>]) -> String {
+    certificates.iter().map(|certificate| encode("CERTIFICATE", certificate)).collect()
 }

@@ -4,10 +4,10 @@ use std::time::{Duration, SystemTime};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, Error, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, date_time_ymd,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
-use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::formats::pem;
 
@@ -17,6 +17,10 @@ const AUTHORITY_DAYS: u32 = 30 * 365;
 pub(super) const CERTIFICATE_DAYS: u32 = 730;
 /// A certificate starts in the past, because the clocks of other machines may be behind.
 const BACKDATED_DAYS: u32 = 30;
+
+/// The name of an authority consists of this prefix, and of so many hexadecimal digits.
+const NAME_PREFIX: &str = "Mangrove CA ";
+const NAME_DIGITS: usize = 16;
 
 pub(super) struct Authority(KeyPair);
 
@@ -28,7 +32,7 @@ pub(super) struct Issued {
 
 impl Authority {
     pub fn generate() -> Result<Self, Error> {
-        KeyPair::generate().map(Self)
+        generate_key().map(Self)
     }
 
     pub fn from_key_pem(key: &str) -> Option<Self> {
@@ -43,11 +47,8 @@ impl Authority {
         Ok(pem::encode("CERTIFICATE", self.parameters().self_signed(&self.0)?.der()))
     }
 
-    /// Returns whether one of the certificates names this authority. This detects mixed-up files, but not forgeries.
-    pub fn is_named_in(&self, certificates: &str) -> bool {
-        let name = self.name();
-        let has_name = |der: &[u8]| der.windows(name.len()).any(|window| window == name.as_bytes());
-        pem::certificates(certificates.as_bytes()).iter().any(|certificate| has_name(certificate))
+    pub fn has_issued(&self, certificate: &CertificateDer<'_>) -> bool {
+        issuer_name(certificate) == Some(self.name().as_bytes())
     }
 
     /// Issues a server certificate with a new key. `hosts` are DNS names and IP addresses.
@@ -59,7 +60,7 @@ impl Authority {
         parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         // Strict verifiers, such as that of Python, require this extension.
         parameters.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         let certificate = parameters.signed_by(&key, &Issuer::new(self.parameters(), &self.0))?;
         Ok(Issued {
             certificate: pem::encode("CERTIFICATE", certificate.der()),
@@ -69,7 +70,7 @@ impl Authority {
 
     /// The name follows from the key. It must never change, because renewed certificates must name the same issuer.
     fn name(&self) -> String {
-        format!("Mangrove CA {:.16}", blake3::hash(self.0.public_key_raw()).to_hex().as_str())
+        format!("{NAME_PREFIX}{:.NAME_DIGITS$}", blake3::hash(self.0.public_key_raw()).to_hex().as_str())
     }
 
     fn parameters(&self) -> CertificateParams {
@@ -78,6 +79,24 @@ impl Authority {
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         parameters
     }
+}
+
+/// Returns the name of the [`Authority`] that has issued a certificate, or `None` if it is from another kind of CA. This
+/// detects mixed-up files, but not forgeries.
+pub(super) fn issuer_name<'a>(certificate: &'a CertificateDer<'_>) -> Option<&'a [u8]> {
+    certificate.windows(NAME_PREFIX.len() + NAME_DIGITS).find(|name| name.starts_with(NAME_PREFIX.as_bytes()))
+}
+
+/// Returns whether a CA's certificate stays valid for as long as a certificate that is issued now.
+pub(super) fn outlasts_new_certificate(ca_certificate: &CertificateDer<'_>) -> bool {
+    let needed = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default() + DAY * CERTIFICATE_DAYS;
+    transport::certificate::expires_at(ca_certificate)
+        .is_some_and(|expires_at| expires_at >= needed.as_secs())
+}
+
+/// In TLS 1.2, a client must offer the curve of the key, and Envoy offers no P-384.
+fn generate_key() -> Result<KeyPair, Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
 
 fn base_parameters(common_name: &str, valid_days: u32) -> CertificateParams {

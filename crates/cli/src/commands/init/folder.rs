@@ -6,6 +6,12 @@ use std::path::{Path, PathBuf};
 use command::output_file::start_replacement;
 use settings::read_small_file;
 
+pub(super) const CLIENT_ENV: &str = "client.env";
+pub(super) const SETTINGS: &str = "mangrove.toml";
+
+/// The systemd unit expects a member's folder here.
+pub(super) const INSTALLED_FOLDER: &str = "/etc/mangrove/node";
+
 pub(super) const PRIVATE: u32 = 0o600;
 pub(super) const PUBLIC: u32 = 0o644;
 

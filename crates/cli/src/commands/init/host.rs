@@ -1,6 +1,7 @@
 //! Parses and checks the value of `init --hosts`.
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
 
 use rustls::pki_types::DnsName;
 use settings::NodeName;
@@ -43,7 +44,7 @@ impl Host {
     }
 }
 
-fn normalize(host: &str) -> Option<String> {
+pub(super) fn normalize(host: &str) -> Option<String> {
     let unbracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     if let Ok(ip) = unbracketed.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
         return (!ip.is_unspecified() && !ip.is_multicast() && ip != Ipv4Addr::BROADCAST)
@@ -66,4 +67,26 @@ pub(super) fn parse_hosts(arguments: &[String]) -> Result<Vec<Host>, String> {
         hosts.push(host);
     }
     Ok(hosts)
+}
+
+/// Refuses a new folder whose name looks like another of the `hosts`, as after a space in place of a comma.
+pub(super) fn check_folder_name(path: &Path, hosts: &[Host]) -> Result<(), String> {
+    let Some(name) = path.to_str().and_then(|text| Host::parse(text).ok()).filter(|_| !path.exists()) else {
+        return Ok(());
+    };
+    let is_similar = hosts.iter().any(|host| {
+        name.ip().is_some()
+            || top_level_domain(&name).is_some_and(|domain| top_level_domain(host) == Some(domain))
+    });
+    if !is_similar {
+        return Ok(());
+    }
+    Err(format!(
+        "{0} looks like a host: separate hosts with commas, or write ./{0} for a folder",
+        path.display()
+    ))
+}
+
+fn top_level_domain(host: &Host) -> Option<&str> {
+    Some(host.address.rsplit_once('.')?.1)
 }

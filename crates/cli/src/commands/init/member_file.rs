@@ -5,11 +5,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use serde_json::{Value, json};
-use settings::{DEFAULT_GOSSIP_PORT, DEFAULT_HTTP_PORT, FoundingPolicy, Settings};
+use settings::{DEFAULT_GOSSIP_PORT, DEFAULT_HTTP_PORT, FoundingPolicy, NodeName, Settings};
 use toml::de::DeTable;
 use transport::certificate::host_from_address;
 
-use super::host::Host;
+use super::host::{Host, normalize};
 
 pub(super) struct MemberFile {
     pub text: String,
@@ -18,7 +18,8 @@ pub(super) struct MemberFile {
 }
 
 impl MemberFile {
-    pub fn new(host: &Host, uses_ipv6: bool, path: &Path) -> Result<Self, String> {
+    /// `catalogue` has the form that [`Self::catalogue`] returns.
+    pub fn new(host: &Host, uses_ipv6: bool, catalogue: &str, path: &Path) -> Result<Self, String> {
         // Behind NAT, a machine cannot bind the address at which others reach it.
         let any: IpAddr = if uses_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
         let ip = host.ip().filter(IpAddr::is_loopback).unwrap_or(any);
@@ -34,6 +35,7 @@ advertise = "{address}"
 join = []
 found = "only-seed"
 followers_max = 16
+catalogue_prefix = "{catalogue}"
 require_token = true
 secret_file = "$CONFIG_DIR/secret"
 http_cert = "$CONFIG_DIR/http.crt"
@@ -57,13 +59,28 @@ data_dir = "$CONFIG_DIR/data"
         self.settings.advertised_http_address(self.settings.http, self.settings.gossip)
     }
 
+    /// Returns the setting `catalogue_prefix` as a flag would have it.
+    pub fn catalogue(&self) -> String {
+        let prefixes = self.settings.catalogue_prefix.iter();
+        let prefixes = prefixes
+            .map(|prefix| if prefix.is_empty() { "*".to_owned() } else { model::prefix_to_percent(prefix) });
+        prefixes.collect::<Vec<_>>().join(",")
+    }
+
     /// Returns the names and addresses under which clients may reach the member.
     pub fn certificate_hosts(&self, host: &Host) -> Vec<String> {
         let endpoint = self.endpoint();
         let mut hosts = BTreeSet::from([host.address.as_str(), "localhost", "127.0.0.1", "::1"]);
         hosts.extend(host_from_address(endpoint.trim_start_matches("https://")));
         hosts.extend(self.settings.http_names.iter().map(String::as_str).filter(|name| *name != "*"));
-        hosts.into_iter().map(str::to_owned).collect()
+        let normalized = hosts.into_iter().map(|name| normalize(name).unwrap_or_else(|| name.to_owned()));
+        Vec::from_iter(normalized.collect::<BTreeSet<_>>())
+    }
+
+    /// Returns whether the member had another zone, or none.
+    pub fn set_zone(&mut self, zone: &NodeName) -> bool {
+        self.set("zone", &zone.as_str().into());
+        self.settings.zone.as_ref() != Some(zone)
     }
 
     /// Lists all members as seeds. A node then founds a cluster only if all of them report that they have none.
@@ -75,7 +92,7 @@ data_dir = "$CONFIG_DIR/data"
     }
 
     /// Sets a key to a string or a list of strings, for which JSON is valid TOML.
-    pub fn set(&mut self, key: &str, value: &Value) {
+    fn set(&mut self, key: &str, value: &Value) {
         let span = DeTable::parse(&self.text).ok().and_then(|table| Some(table.get_ref().get(key)?.span()));
         let value = value.to_string().replace("\",\"", "\", \"");
         match span {

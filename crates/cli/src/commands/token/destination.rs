@@ -28,9 +28,22 @@ pub(super) struct DestinationArgs {
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with_all = ["json", "output"])]
     access_file: Option<PathBuf>,
 
+    /// With --access-file, the default of the follower's --catalogue-prefix. client.env sets it to that of the members
+    #[arg(long, value_name = "PREFIX,...", env = "MANGROVE_ACCESS_CATALOGUE", hide_env_values = true, value_parser = parse_catalogue)]
+    catalogue_prefix: Option<String>,
+
     /// Print the result as JSON
     #[arg(long)]
     json: bool,
+}
+
+/// Checks the prefixes now, because a follower would refuse to start with invalid ones.
+fn parse_catalogue(text: &str) -> Result<String, String> {
+    let setting = format!("catalogue_prefix = {}", serde_json::Value::from(text));
+    match settings::parse_file_text(&setting, Path::new("")) {
+        Ok(_) if !text.contains(char::is_control) => Ok(text.trim().to_owned()),
+        _ => Err("expected percent-encoded prefixes without wildcards, like services/,traefik/".to_owned()),
+    }
 }
 
 pub(super) enum Destination {
@@ -42,11 +55,12 @@ pub(super) enum Destination {
 /// What an access file has besides the token.
 pub(super) struct Connection {
     endpoints: Vec<String>,
+    catalogue: Option<String>,
     ca_pem: Option<String>,
 }
 
 impl Connection {
-    fn new(endpoints: &[String], ca_pem: Option<&[u8]>) -> Result<Self, CliError> {
+    fn new(endpoints: &[String], catalogue: Option<String>, ca_pem: Option<&[u8]>) -> Result<Self, CliError> {
         if endpoints.is_empty() {
             let reason =
                 "--access-file needs the addresses at which other machines reach the nodes: pass --endpoint";
@@ -57,21 +71,27 @@ impl Connection {
         // Commands accept an endpoint without a scheme, whereas a follower needs URLs.
         let to_url =
             |text: &str| if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
-        Ok(Self { endpoints: endpoints.map(to_url).collect(), ca_pem: ca_pem.map(pem::public_part) })
+        Ok(Self {
+            endpoints: endpoints.map(to_url).collect(),
+            catalogue,
+            ca_pem: ca_pem.map(pem::public_part),
+        })
     }
 
     fn encode_with(self, token: &str) -> Result<String, CliError> {
         let access_token = AccessToken::parse(token)
             .ok_or_else(|| CliError::Failed("the node responded with a malformed token".to_owned()))?;
-        Ok(AccessFile { endpoints: self.endpoints, ca_pem: self.ca_pem, access_token }.encode())
+        let Self { endpoints, catalogue, ca_pem } = self;
+        Ok(AccessFile { endpoints, ca_pem, access_token }.encode(catalogue.as_deref()))
     }
 }
 
 impl DestinationArgs {
     /// Call this before creating the token, which would be lost if the file could not be opened.
     pub(super) fn open(self, endpoints: &[String], ca_pem: Option<&[u8]>) -> Result<Destination, CliError> {
+        let catalogue = self.catalogue_prefix.filter(|prefixes| !prefixes.is_empty());
         let connection =
-            self.access_file.is_some().then(|| Connection::new(endpoints, ca_pem)).transpose()?;
+            self.access_file.is_some().then(|| Connection::new(endpoints, catalogue, ca_pem)).transpose()?;
         let Some(path) = self.output.or(self.access_file) else {
             return Ok(if self.json { Destination::Json } else { Destination::Stdout });
         };
