@@ -20,7 +20,7 @@ use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{RootCertStore, ServerConfig, ServerConnection, Stream, version::TLS13};
 
 /// Starts a server that sends the same response to every client and then closes the connection.
-fn start_mock_server(tls: Option<ServerConfig>, response: impl Into<String>) -> SocketAddr {
+pub fn start_mock_server(tls: Option<ServerConfig>, response: impl Into<String>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let (tls, response) = (tls.map(Arc::new), response.into());

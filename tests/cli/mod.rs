@@ -4,7 +4,7 @@ mod arguments;
 mod basics;
 mod bench;
 mod bench_fleet;
-mod connection_errors;
+pub mod connection_errors;
 mod dev;
 mod directory_transfer;
 mod edit;

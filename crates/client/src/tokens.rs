@@ -126,7 +126,7 @@ impl Client {
     }
 
     /// Like `revoke_token`, but returns the node's warning if no majority has confirmed the revocation. A rotation at
-    /// other members can then keep the token valid.
+    /// other members can then give the token a new secret.
     pub async fn revoke_token_with_warning(&self, name: &str) -> Result<Option<String>, Error> {
         let target = format!("/v1/tokens/{}", url_encode(name.as_bytes()));
         let response = self.send(PreparedRequest::new(Method::DELETE, target)).await?;

@@ -8,6 +8,7 @@ use command::test_timeouts::{RESPONSE_VARIABLE, SUSPICION_VARIABLE};
 use hyper::Method;
 use jiff::Timestamp;
 
+use crate::cli::connection_errors::start_mock_server;
 use crate::support::{
     Api, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, mangrove, operator_token, parse_json, run,
     run_cli_with_token, start_with_access_tokens, wait_until,
@@ -75,11 +76,10 @@ fn previous_tokens_last_for_the_overlap_and_a_revoked_one_never_returns() {
     wait_for_status(n3, &leaked, 200);
     wait_for_status(n3, &stolen, 200);
     operate(n3, &["drill", "isolate", "--node=n3", "--for=5m"]).expect_code(0);
-    for (api, name, warns) in [(n1, "leaked", false), (n3, "stolen", true)] {
-        let message = operate(api, &["token", "revoke", name]).expect_code(0).stderr;
-        assert_eq!(message.contains("No majority has confirmed"), warns, "{message}");
-    }
+    operate(n1, &["token", "revoke", "leaked"]).expect_code(0);
+    assert_fails(operate(n3, &["token", "revoke", "stolen"]), 1, "No majority has confirmed");
     assert_eq!(fetch(n3, &stolen, "/v1/kv").0, 401);
+    let successor = operate(n1, &["token", "rotate", "stolen"]).expect_code(0).stdout_text();
     operate(n1, &["token", "new", "missed"]).expect_code(0);
     assert_fails(operate(n3, &["token", "revoke", "missed"]), 1, "may still be valid");
     assert_fails(operate(n1, &["token", "revoke", "leaked"]), 1, "No access token is called");
@@ -88,6 +88,51 @@ fn previous_tokens_last_for_the_overlap_and_a_revoked_one_never_returns() {
     cluster.nodes[2].start_and_wait();
     operate(n3, &["token", "rotate", "leaked"]).expect_code(1);
     wait_for_status(n3, &leaked, 401);
+    // The other side has rotated this token before it learned of the revocation.
+    wait_for_status(n3, &successor, 200);
+    wait_for_status(n1, &stolen, 401);
+    assert_eq!(fetch(n3, &stolen, "/v1/kv").0, 401);
+}
+
+#[test]
+fn unconfirmed_revocation_is_repeated_at_the_other_endpoints() {
+    const UNCONFIRMED: &str =
+        "HTTP/1.1 204 No Content\r\nMangrove-Warning: No majority has confirmed it.\r\n\r\n";
+    let (cluster, secret) = start_with_access_tokens(1);
+    let (operator, api) = (operator_token(&secret), cluster.api(0));
+    let token =
+        run_cli_with_token(&operator, api, &["token", "new", "web", "--read"]).expect_code(0).stdout_text();
+    // A member that has only just been cut off accepts the request, but gets no confirmation.
+    let cut_off = format!("--endpoint=http://{}", start_mock_server(None, UNCONFIRMED));
+    run_cli_with_token(&operator, api, &["token", "revoke", "web", "--next-after=1m", &cut_off])
+        .expect_code(0);
+    assert_eq!(fetch(api, &token, "/v1/kv").0, 401);
+}
+
+#[test]
+fn tokens_can_be_managed_while_the_disk_is_nearly_full() {
+    let (mut cluster, secret) = start_with_access_tokens(1);
+    cluster.nodes[0].stop();
+    cluster.nodes[0].flags.push("--disk-kept-free=1000000GiB".to_owned());
+    cluster.nodes[0].start_and_wait();
+    let operator = operator_token(&secret);
+    let operate = |arguments: &[&str]| run_cli_with_token(&operator, cluster.api(0), arguments);
+    wait_until("the node refuses values", WAIT_TIMEOUT, || match operate(&["put", "k", "v"]).stderr {
+        message if message.contains("disk") => Ok(()),
+        message => Err(message),
+    });
+    for command in ["new", "rotate", "revoke"] {
+        operate(&["token", command, "web"]).expect_code(0);
+    }
+}
+
+#[test]
+fn excessive_duration_is_refused_with_its_limit() {
+    for arguments in ["new web --ttl=1000y", "rotate web --ttl=1000y", "rotate web --overlap=1000y"] {
+        let message =
+            run(mangrove().arg("token").args(arguments.split(' ')), WAIT_TIMEOUT).expect_code(2).stderr;
+        assert!(message.contains("the limit is 100 years"), "{message}");
+    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! `mangrove token`: manages the access tokens that authorize HTTP clients.
 
 mod destination;
+mod revoke;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -38,12 +39,22 @@ enum TokenCommand {
 /// percent-encoding, so it cannot be a real prefix.
 const ALL_KEYS: &str = "%";
 
+const LIFETIME_MAX: Duration = Duration::from_secs(36_525 * 24 * 60 * 60);
+
 /// Parses a prefix. An empty prefix is rejected, because it usually comes from an unset shell variable.
 fn parse_prefix(text: &str) -> Result<String, String> {
     match text {
         ALL_KEYS => Ok(String::new()),
         "" => Err("the prefix is empty; omit it to allow all keys".to_owned()),
         prefix => Ok(prefix.to_owned()),
+    }
+}
+
+/// Parses a lifetime or an overlap, which has the limit of any TTL.
+fn parse_lifetime(text: &str) -> Result<Duration, String> {
+    match humantime::parse_duration(text) {
+        Ok(duration) if duration > LIFETIME_MAX => Err("the limit is 100 years".to_owned()),
+        result => result.map_err(|error| error.to_string()),
     }
 }
 
@@ -82,7 +93,7 @@ struct NewTokenArgs {
     report: bool,
 
     /// Expire the token after this duration, such as 90d
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
     ttl: Option<Duration>,
 
     #[command(flatten)]
@@ -102,11 +113,11 @@ struct RotateTokenArgs {
     name: String,
 
     /// How long the previous token stays valid, unless it expires earlier. 0s ends it now
-    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_lifetime)]
     overlap: Duration,
 
     /// Expire the new token after this duration [default: the lifetime of the previous token]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_lifetime)]
     ttl: Option<Duration>,
 
     #[command(flatten)]
@@ -128,6 +139,8 @@ struct ListTokensArgs {
 }
 
 /// Revoke an access token on all members
+///
+/// The exit code is 1 if no majority of the members has confirmed the revocation. Repeat the command then.
 #[derive(Debug, Args)]
 struct RevokeTokenArgs {
     /// Name of the token
@@ -157,17 +170,7 @@ pub(crate) async fn run(arguments: TokenArgs) -> Result<(), CliError> {
         TokenCommand::Revoke(RevokeTokenArgs { name, endpoints }) => {
             // Accept the token itself in place of its name, because the user may have only the token.
             let name = AccessToken::parse(&name).map_or(name, |access_token| access_token.name);
-            let client = endpoints.connect()?.client;
-            let warning = client.revoke_token_with_warning(&name).await.map_err(explain_write_error)?;
-            output::print_stderr(&match warning {
-                Some(warning) => {
-                    format!("warning: revoked {name} at one member. {}", output::sanitize(&warning))
-                }
-                None => format!(
-                    "revoked {name}; a node that is unreachable now will reject the token after it catches up"
-                ),
-            });
-            Ok(())
+            revoke::run(&name, &endpoints).await
         }
         TokenCommand::Operator(OperatorTokenArgs { secret_file }) => print_operator_token(&secret_file),
     }

@@ -29,7 +29,7 @@ const FIELDS: &[&str] = &["name", "read", "write", "admin", "follow", "report", 
 const DEFAULT_OVERLAP: Duration = Duration::from_secs(24 * 60 * 60);
 
 const UNCONFIRMED_REVOCATION: &str = "No majority has confirmed the revocation, so other members may still \
-    accept the token, and a rotation there can undo the revocation. Repeat it at a member that reaches a majority.";
+    accept the token, and a rotation there can give it a new secret. Repeat it at a member that reaches a majority.";
 
 /// [`api::TokensView`], with each token's rights to follow and to report.
 #[derive(Serialize)]

@@ -83,7 +83,7 @@ pub fn parse(text: &str) -> Result<AccessToken, ServiceError> {
     })
 }
 
-/// Returns the siblings that have not expired. Each is a token, and their TTLs are never updated.
+/// Returns the siblings that have not expired. Each is a token, and a rotation stores its shorter TTL in it.
 pub fn unexpired_tokens(entry: &Entry, now_ms: u64) -> impl Iterator<Item = &Sibling> {
     entry
         .siblings()

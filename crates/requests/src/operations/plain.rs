@@ -1,7 +1,9 @@
 //! Writes and deletes plain values, for both protocols.
 
+use std::time::Duration;
+
 use gossip::clock::ReservationRequired;
-use model::{ClientContext, Context, Dot, Entry, Hlc, Ttl};
+use model::{ClientContext, Context, Dot, Entry, Hlc, Sibling, Ttl};
 
 use super::{EntryEditor, OperationError};
 use crate::WriteOp;
@@ -68,6 +70,29 @@ impl EntryEditor<'_> {
             }
         };
         Ok((self.overwrite(entry, context.as_ref(), dot, value)?, dot))
+    }
+
+    /// Makes the plain values of `entry` expire after `ttl_max` at the latest. The caller must then [write](Self::write)
+    /// the entry.
+    ///
+    /// The values keep their dots, so a concurrent delete still removes them. Only if a member predates TTL updates are
+    /// they written anew.
+    ///
+    /// # Errors
+    /// Returns an error if `ttl_max` is not a valid TTL, or if the clock cannot issue a timestamp.
+    pub fn limit_ttls(&self, entry: &mut Entry, ttl_max: Duration) -> Result<(), PlainWriteError> {
+        let limit = self.new_ttl(entry, self.expiry_after(Some(ttl_max))?)?;
+        if self.snapshot.supports_types {
+            let limited =
+                |sibling: &Sibling| if sibling.expiry() > limit.expiry { limit } else { sibling.ttl() };
+            entry.set_ttls(&Vec::from_iter(entry.siblings().iter().map(limited)));
+            return Ok(());
+        }
+        for sibling in entry.remove_siblings(|sibling| sibling.expiry() > limit.expiry) {
+            let dot = self.next_dot(entry)?;
+            entry.insert(sibling.rewritten(dot, Ttl::fixed(limit.expiry)));
+        }
+        Ok(())
     }
 
     /// Replaces all siblings with `value`, or deletes them if it is `None`.

@@ -16,6 +16,7 @@ use transport::access_token::{AccessToken, OPERATOR_NAME, key_prefix};
 
 use super::MemberService;
 use super::write::to_put_op;
+use crate::host::disk::disk_space::ROOM_BYTES_MIN;
 use crate::replica::Replica;
 use crate::replica::access_tokens::{
     StoredAccessToken, encode_prefixes, look_up, parse, storage_key, unexpired_tokens,
@@ -69,7 +70,7 @@ pub(crate) async fn create(
     let access_token = AccessToken::random(&name);
     let stored_json = serde_json::to_vec(&StoredAccessToken::new(&access_token, &rights));
     let stored_json = stored_json.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
-    service.check_disk_space()?;
+    check_room(service)?;
     let conditions = Preconditions { if_none_match: Some(Tags::Any), ..Preconditions::default() };
     let options = WriteOptions { conditions, ..WriteOptions::default() };
     let (value, content_type) = (stored_json.into(), Some("application/json".to_owned()));
@@ -96,6 +97,16 @@ pub(crate) async fn create(
     })?;
     tracing::info!(target: "audit", token = %name, "an access token was created");
     with_secret(view, &access_token)
+}
+
+/// Fails if the disk has no room for a token. A token may use the space that is reserved for replication, because an
+/// operator may need one to deal with a full disk.
+pub(super) fn check_room(service: &MemberService) -> Result<(), ServiceError> {
+    let has_room = service
+        .node_state
+        .member()
+        .is_some_and(|member| member.replica.store.peer_budget() >= ROOM_BYTES_MIN);
+    if has_room { Ok(()) } else { service.check_disk_space() }
 }
 
 /// Builds the response for a token that was just stored.
@@ -129,7 +140,7 @@ pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<bool, 
         }
         result => result,
     };
-    // The delete does not cover a rotation that this member has missed. A quorum read fetches that for a second
+    // The delete does not cover the new secret of a rotation that this member has missed. A quorum read fetches that for a second
     // delete. It comes last, so that slow members cannot delay the first one.
     let read_options = ReadOptions {
         r: HowMany::Quorum,

@@ -1,20 +1,21 @@
 //! Gives an access token a new secret, while its previous secrets stay valid for an *overlap*.
 //!
-//! One update of the token's key rewrites the previous secrets with a shorter TTL, and adds the new one as the latest
-//! sibling. Every release accepts each unexpired sibling, so older members and followers honour the overlap too.
+//! One update of the token's key shortens the TTLs of the previous secrets, and adds the new one as the latest sibling.
+//! Every release accepts each unexpired sibling, so older members and followers honour the overlap too. The previous
+//! secrets are not written again, because that would undo a concurrent revocation.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use command::test_timeouts::response_timeout;
-use model::{Entry, HowMany, Sibling};
+use model::{Entry, Hlc, HowMany, Sibling};
 use requests::operations::EntryEditor;
 use requests::{WriteOp, WriteRejection};
 use service::{NewAccessToken, ReadOptions, ServiceError, WriteOptions};
 use transport::access_token::AccessToken;
 
 use super::MemberService;
-use super::access_tokens::{to_view, with_secret};
+use super::access_tokens::{check_room, to_view, with_secret};
 use super::edit::edit_key;
 use crate::replica::access_tokens::{StoredAccessToken, storage_key, unexpired_tokens};
 
@@ -28,8 +29,8 @@ pub(crate) async fn rotate(
 ) -> Result<NewAccessToken, ServiceError> {
     let no_such_token_error = || ServiceError::NoSuchAccessToken { name: name.to_owned() };
     let key = storage_key(name).ok_or_else(no_such_token_error)?;
-    service.check_disk_space()?;
-    // Rewriting a secret would undo a revocation that this member has missed. The quorum read fetches that first.
+    check_room(service)?;
+    // A token that a majority has revoked must get no new secret. The quorum read fetches such a revocation first.
     let (quorum, timeout) = (HowMany::Quorum, Some(response_timeout(QUORUM_TIMEOUT)));
     service.get(key.clone(), ReadOptions { r: quorum, timeout, ..ReadOptions::default() }).await?;
     let access_token = AccessToken::random(name);
@@ -63,38 +64,36 @@ fn replace_secrets(
     overlap: Duration,
     ttl: Option<Duration>,
 ) -> Result<Entry, WriteRejection> {
-    let Some(secrets) = plan_secrets(&entry, editor.now_ms, access_token, overlap, ttl) else {
+    let Some((value, ttl)) = plan_new_secret(&entry, editor.now_ms, access_token, ttl) else {
         return Err(WriteRejection::ConditionFailed(entry));
     };
-    for (index, (value, ttl)) in secrets.into_iter().enumerate() {
-        let content_type = Some("application/json".to_owned());
-        let put = WriteOp::Put { value, content_type, ttl, add_as_sibling: index > 0 };
-        entry = editor.write(entry, &put, None)?.0.unwrap_or_default();
+    // No previous secret outlives the new one, or the next rotation would take it for the current one.
+    let overlap = overlap.min(ttl.unwrap_or(Duration::MAX));
+    let has_overlap = overlap.as_millis() > 0;
+    if has_overlap {
+        entry.remove_siblings(|sibling| {
+            sibling.expiry().is_expired_at(Hlc::end_of_millisecond(editor.now_ms))
+        });
+        editor.limit_ttls(&mut entry, overlap)?;
     }
-    Ok(entry)
+    let content_type = Some("application/json".to_owned());
+    let put = WriteOp::Put { value, content_type, ttl, add_as_sibling: has_overlap };
+    Ok(editor.write(entry, &put, None)?.0.unwrap_or_default())
 }
 
-/// Returns the stored value and the TTL of each secret after the rotation, with the new secret last. Returns `None` if
-/// the entry has no valid token.
-fn plan_secrets(
+/// Returns the stored value and the TTL of the new secret, or `None` if the entry has no valid token.
+fn plan_new_secret(
     entry: &Entry,
     now_ms: u64,
     access_token: &AccessToken,
-    overlap: Duration,
     ttl: Option<Duration>,
-) -> Option<Vec<(Bytes, Option<Duration>)>> {
+) -> Option<(Bytes, Option<Duration>)> {
     let current = latest(unexpired_tokens(entry, now_ms))?;
     let (_, rights) = StoredAccessToken::decode(current)?;
-    let new_value = serde_json::to_vec(&StoredAccessToken::new(access_token, &rights)).ok()?;
+    let value = serde_json::to_vec(&StoredAccessToken::new(access_token, &rights)).ok()?;
     // A fast clock may have put the creation time in the future.
     let ttl = ttl.or_else(|| time_until_expiry(current, current.dot().hlc.millis().min(now_ms)));
-    // No previous secret outlives the new one, or the next rotation would take it for the current one.
-    let overlap = overlap.min(ttl.unwrap_or(Duration::MAX));
-    let previous = unexpired_tokens(entry, now_ms).filter_map(|sibling| {
-        let remaining = overlap.min(time_until_expiry(sibling, now_ms).unwrap_or(Duration::MAX));
-        (remaining.as_millis() > 0).then(|| (sibling.value().clone(), Some(remaining)))
-    });
-    Some(previous.chain([(new_value.into(), ttl)]).collect())
+    Some((value.into(), ttl))
 }
 
 fn latest<'a>(siblings: impl Iterator<Item = &'a Sibling>) -> Option<&'a Sibling> {
