@@ -64,3 +64,20 @@ fn disconnected_follower_gives_its_reason_once() {
     });
     assert!(text.contains("initial sync") && text.matches("refused").count() == 1, "{text}");
 }
+
+#[test]
+fn node_that_has_not_joined_does_not_hide_the_members() {
+    let mut cluster = Cluster::start(1, &[]);
+    let closed = cluster.ports.next_address();
+    let outsider = cluster.add_node("n2", &[]);
+    outsider.seeds = vec![closed];
+    outsider.start();
+    wait_until("n2 responds", WAIT_TIMEOUT, || cluster.api(1).view());
+    let first = format!("--endpoint={}", cluster.nodes[1].url());
+    let output_of =
+        |command| run_cli(cluster.api(0), &[command, "--next-after=1m", &first]).expect_code(0).stdout_text();
+    let status = output_of("status");
+    assert!(status.contains("one member") && status.contains("the node n2 at"), "{status}");
+    assert!(output_of("members").contains("n1"));
+    assert!(run_cli(cluster.api(1), &["status"]).stdout_text().contains("not a member of a cluster yet"));
+}

@@ -51,6 +51,9 @@ struct MemberReport {
 
 pub(crate) async fn run(arguments: MembersArgs) -> Result<(), CliError> {
     let (mut remote, mut view) = arguments.endpoints.connect_preferring_member().await?;
+    if view.own().is_none() && !is_follower(&view) {
+        (remote, view) = arguments.endpoints.connect_to_first_member().await?;
+    }
     if is_follower(&view) {
         let follower_name = sanitize(&view.node.name);
         (remote, view) = remote.connect_to_member_above(&view).await?;

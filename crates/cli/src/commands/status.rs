@@ -22,7 +22,7 @@ use command::error::CliError;
 use command::output::{self, Screen};
 use jiff::Timestamp;
 
-use self::fetch::fetch_report;
+use self::fetch::Nodes;
 use self::wait::wait_until_ready;
 use self::watch::watch;
 use crate::endpoint::EndpointArgs;
@@ -31,7 +31,8 @@ use crate::endpoint::EndpointArgs;
 ///
 /// For each member, shows its liveness, key count and Merkle root, and when it was last verified in sync with
 /// the queried node. One more line summarizes the followers, if there are any. If the queried node is a
-/// follower, shows its upstream, staleness and children instead.
+/// follower, shows its upstream, staleness and children instead. A node that has not joined or was removed is queried only
+/// if no endpoint is a member.
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
     /// Print the result as JSON. With --watch, print one line of JSON per change. If no node responds, the line
@@ -56,10 +57,11 @@ pub(crate) async fn run(arguments: StatusArgs) -> Result<(), CliError> {
     if let Some(timeout) = arguments.wait {
         wait_until_ready(&arguments.endpoints, timeout).await?;
     }
+    let nodes = Nodes { endpoints: &arguments.endpoints, remote: &remote };
     if arguments.watch {
-        return watch(&remote, Screen::stdout(), arguments.json).await;
+        return watch(nodes, Screen::stdout(), arguments.json).await;
     }
-    let report = fetch_report(&remote).await?;
+    let (report, _) = nodes.fetch_report().await?;
     if arguments.json {
         return output::print_json(&report);
     }

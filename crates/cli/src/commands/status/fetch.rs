@@ -1,22 +1,54 @@
 //! Fetches the status report: the members, the running repairs and the followers.
 
-use client::{ClusterView, FleetView, FollowersView};
+use client::{ClusterDetails, ClusterView, FleetView, FollowersView};
 use command::error::CliError;
 use command::test_timeouts::response_timeout;
 
 use super::credentials::expiring_soon;
 use super::follower::FollowerStatus;
 use super::report::StatusReport;
-use crate::endpoint::{RemoteClient, is_follower};
+use crate::endpoint::{EndpointArgs, RemoteClient, is_follower};
 use crate::views::member_row::MemberRow;
 use crate::views::members::{MEMBER_TIMEOUT, collect_member_rows};
 use crate::views::repairs::{fraction_done, method_name};
 use crate::views::roster::RosterSummary;
 
-/// Fetches the membership from one node, and then asks each member for its key count and Merkle root. The
+/// The nodes from which the command may fetch the membership.
+#[derive(Clone, Copy)]
+pub(super) struct Nodes<'a> {
+    pub endpoints: &'a EndpointArgs,
+    /// A client that fails over between the endpoints.
+    pub remote: &'a RemoteClient,
+}
+
+impl Nodes<'_> {
+    /// Returns the report, and a client for the node that it comes from. That is the first node that responds, unless it
+    /// has not joined or was removed, and another endpoint is a member.
+    pub async fn fetch_report(self) -> Result<(StatusReport, RemoteClient), CliError> {
+        let details = self.remote.client.cluster_details().await?;
+        let view = details.clone().into_view();
+        if view.own().is_none()
+            && !is_follower(&view)
+            && self.endpoints.addresses().len() > 1
+            && let Ok((member, member_view)) = self.endpoints.connect_to_first_member().await
+            && member_view.own().is_some()
+        {
+            let report = build_report(&member, member.client.cluster_details().await?).await?;
+            return Ok((StatusReport { outsider: Some(describe_outsider(&view)), ..report }, member));
+        }
+        Ok((build_report(self.remote, details).await?, self.remote.clone()))
+    }
+}
+
+fn describe_outsider(view: &ClusterView) -> String {
+    let state = if view.cluster.is_none() { "has not joined" } else { "is no longer a member" };
+    let reason = view.node.reason.as_ref().map_or_else(String::new, |reason| format!(": {reason}"));
+    command::output::sanitize(&format!("the node {} at {} {state}{reason}", view.node.name, view.node.http))
+}
+
+/// Takes the membership from the queried node, and then asks each member for its key count and Merkle root. The
 /// roots are sampled at different times, so they can differ in a healthy cluster that is accepting writes.
-pub(super) async fn fetch_report(remote: &RemoteClient) -> Result<StatusReport, CliError> {
-    let details = remote.client.cluster_details().await?;
+async fn build_report(remote: &RemoteClient, details: ClusterDetails) -> Result<StatusReport, CliError> {
     let catching_up = details.members_catching_up();
     let view = details.into_view();
     if is_follower(&view) {

@@ -50,6 +50,9 @@ pub(super) struct StatusReport {
     /// The queried node, if it is a follower.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) follower: Option<FollowerStatus>,
+    /// Describes the first endpoint if it was passed over, because it is not a member. Omitted otherwise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) outsider: Option<String>,
     /// The reason why `--watch` got no status. The report is then empty.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) error: Option<String>,
@@ -73,6 +76,7 @@ impl StatusReport {
             roster: None,
             expiring_tokens: Vec::new(),
             follower: None,
+            outsider: None,
             error: None,
         }
     }
@@ -175,13 +179,18 @@ impl StatusReport {
         text
     }
 
-    /// Returns the lines about conflicts and credentials.
+    /// Returns the lines about conflicts, credentials and an endpoint that is not a member.
     pub(super) fn notices(&self) -> Vec<(Colour, String)> {
         let conflicts = self.current_members().filter_map(|row| row.conflicts).max().map(|count| {
             let keys = pluralize(count, "key has", "keys have");
             format!("{keys} conflicting values; the dashboard's page Conflicts lists them")
         });
-        let warnings = conflicts.into_iter().chain(describe_expiring_tokens(&self.expiring_tokens));
+        let warnings = self
+            .outsider
+            .clone()
+            .into_iter()
+            .chain(conflicts)
+            .chain(describe_expiring_tokens(&self.expiring_tokens));
         let secrets = describe_secrets(&Vec::from_iter(self.current_members()));
         warnings.map(|line| (Colour::Yellow, line)).chain(secrets).collect()
     }

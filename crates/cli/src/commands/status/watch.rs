@@ -8,9 +8,8 @@ use command::output::{self, Colour, Screen, TableCell, sanitize};
 use command::signals::StopSignals;
 use jiff::Timestamp;
 
-use super::fetch::fetch_report;
+use super::fetch::Nodes;
 use super::report::StatusReport;
-use crate::endpoint::RemoteClient;
 use crate::views::repairs;
 
 /// The refresh interval of `--watch`.
@@ -30,25 +29,25 @@ const CLEAR_TO_SCREEN_END: &str = "\u{1b}[J";
 
 /// Runs `status --watch`. Redraws the screen on a terminal, and otherwise prints one line of text or JSON per
 /// change.
-pub(super) async fn watch(remote: &RemoteClient, screen: Screen, json: bool) -> Result<(), CliError> {
+pub(super) async fn watch(nodes: Nodes<'_>, screen: Screen, json: bool) -> Result<(), CliError> {
     // Report a connection error before switching to the alternate screen.
-    fetch_report(remote).await?;
+    nodes.fetch_report().await?;
     if json || !screen.is_terminal {
-        return print_changes_as_lines(remote, json).await;
+        return print_changes_as_lines(nodes, json).await;
     }
     let mut signals = StopSignals::listen().map_err(|error| CliError::Failed(error.to_string()))?;
     output::print(ENTER_ALTERNATE_SCREEN)?;
     let result = tokio::select! {
         () = signals.next() => Ok(()),
-        result = redraw_continuously(remote, screen) => result,
+        result = redraw_continuously(nodes, screen) => result,
     };
     output::print(LEAVE_ALTERNATE_SCREEN)?;
     result
 }
 
-async fn redraw_continuously(remote: &RemoteClient, screen: Screen) -> Result<(), CliError> {
+async fn redraw_continuously(nodes: Nodes<'_>, screen: Screen) -> Result<(), CliError> {
     loop {
-        let text = match render_watch_screen(remote, screen).await {
+        let text = match render_watch_screen(nodes, screen).await {
             Ok(text) => text,
             Err(error) => screen.paint(Colour::Red, &error.message().unwrap_or_default()) + "\n",
         };
@@ -61,8 +60,8 @@ async fn redraw_continuously(remote: &RemoteClient, screen: Screen) -> Result<()
     }
 }
 
-async fn render_watch_screen(remote: &RemoteClient, screen: Screen) -> Result<String, CliError> {
-    let report = fetch_report(remote).await?;
+async fn render_watch_screen(nodes: Nodes<'_>, screen: Screen) -> Result<String, CliError> {
+    let (report, remote) = nodes.fetch_report().await?;
     let mut text = report.render(screen, Timestamp::now());
     if report.follower.is_some() {
         return Ok(text);
@@ -117,11 +116,11 @@ pub(super) fn render_sync_matrix(
 }
 
 /// Prints a line whenever the one-line summary, a notice or the number of followers changes.
-async fn print_changes_as_lines(remote: &RemoteClient, json: bool) -> Result<(), CliError> {
+async fn print_changes_as_lines(nodes: Nodes<'_>, json: bool) -> Result<(), CliError> {
     let mut previous = String::new();
     loop {
-        let (report, current) = match fetch_report(remote).await {
-            Ok(report) => {
+        let (report, current) = match nodes.fetch_report().await {
+            Ok((report, _)) => {
                 let (_colour, mut summary) = report.summarize();
                 if let Some(fleet) = &report.fleet {
                     summary += &format!("; {}", output::pluralize(fleet.followers, "follower", "followers"));
