@@ -142,8 +142,33 @@ fn data_commands_prefer_the_majority_and_node_commands_do_not() {
     assert_eq!(command(&["get", "flags/a"]).stdout_text(), "alone");
     let copy = tempfile::tempdir().unwrap();
     fs::write(copy.path().join("other"), "").unwrap();
-    let export = command(&["export", "--dir", copy.path().to_str().unwrap(), "--delete", "--yes"]);
+    let arguments =
+        ["export", "--dir", copy.path().to_str().unwrap(), "--delete", "--yes", "--next-after=30s"];
+    let export = run_cli_with_env(&arguments, &variables).expect_code(3);
     assert!(export.stderr.contains("no file was deleted") && copy.path().join("other").exists());
+}
+
+#[test]
+fn accept_loss_fails_if_it_cannot_ask_every_endpoint() {
+    let mut cluster = Cluster::start(1, &[]);
+    let closed = format!("http://{}", cluster.ports.next_address());
+    let accept = |endpoints: String| {
+        run_cli_with_env(&["accept-loss", "--yes", "--next-after=30s"], &[("MANGROVE_ENDPOINTS", endpoints)])
+    };
+    accept(cluster.nodes[0].url()).expect_code(0);
+    let message = accept(format!("{closed},{}", cluster.nodes[0].url())).expect_code(1).stderr;
+    assert!(message.contains(&format!("{closed} could not be asked")), "{message}");
+}
+
+#[test]
+fn unconfirmed_prefix_delete_claims_no_count() {
+    let cluster = Cluster::start(2, &[]);
+    cluster.api(0).put("flags/a?w=all", "on");
+    cluster.nodes[1].pause();
+    let arguments = ["delete", "--prefix=flags/", "--yes", "--w=all", "--timeout=100ms"];
+    let message =
+        run_cli_with_env(&arguments, &[("MANGROVE_ENDPOINTS", cluster.nodes[0].url())]).expect_code(1).stderr;
+    assert!(message.contains("the delete is not confirmed") && !message.contains("at least 0"), "{message}");
 }
 
 #[test]

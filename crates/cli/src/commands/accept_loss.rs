@@ -29,10 +29,18 @@ pub(crate) struct AcceptLossArgs {
 }
 
 pub(crate) async fn run(arguments: AcceptLossArgs) -> Result<(), CliError> {
-    let mut nodes = arguments.endpoints.probe_each().await?.into_iter().filter_map(|(_, node)| node.ok());
+    let probes = arguments.endpoints.probe_each().await?;
+    let silent: Vec<&str> = probes.iter().filter(|(_, node)| node.is_err()).map(|(name, _)| *name).collect();
+    let mut nodes = probes.into_iter().filter_map(|(_, node)| node.ok());
     let is_loss = |warning: &api::Warning| warning.kind == WarningType::DataLost.name();
     let Some((remote, view)) = nodes.find(|(_, view)| view.node.warnings.iter().any(is_loss)) else {
         arguments.endpoints.connect_to_first_ready_member().await?;
+        if !silent.is_empty() {
+            return Err(CliError::Failed(output::sanitize(&format!(
+                "nothing was changed, because {} could not be asked, and no other endpoint reports a loss",
+                silent.join(", ")
+            ))));
+        }
         return output::print("no endpoint reports a loss, so nothing was changed\n");
     };
     let prompt = format!(

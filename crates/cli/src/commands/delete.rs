@@ -240,14 +240,18 @@ fn explain_interruption(
     total: u64,
     options: &RangeDeleteOptions,
 ) -> CliError {
-    let may_be_saved = options.undo != UndoMode::Off
-        && !matches!(&error, Error::Problem(problem) if problem.stored_nothing());
+    let stored_nothing = matches!(&error, Error::Problem(problem) if problem.stored_nothing());
+    let may_be_saved = options.undo != UndoMode::Off && !stored_nothing;
+    let progress = match report.keys {
+        0 if stored_nothing => "no key was deleted".to_owned(),
+        0 => "the delete is not confirmed, although it may have taken effect".to_owned(),
+        count => format!("at least {count} of {total} keys were deleted before an error"),
+    };
     let general_hint =
         may_be_saved.then(|| "; to undo it, find its ID with: mangrove history --range-deletes".to_owned());
     match explain_write_error(error) {
         CliError::Failed(reason) => CliError::Failed(format!(
-            "at least {} of {total} keys were deleted before an error: {}. Run the command again to continue{}",
-            report.keys,
+            "{progress}: {}. Run the command again to continue{}",
             reason.trim_end_matches('.'),
             report.undo_hint().or(general_hint).unwrap_or_default()
         )),

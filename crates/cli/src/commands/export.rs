@@ -553,9 +553,7 @@ async fn export_to_directory(arguments: &ExportArgs, prefix: &[u8]) -> Result<()
             "warning: a path cannot start with a slash; did you mean --prefix {prefix}/?"
         ));
     }
-    if let Some(warning) = warning {
-        output::print_stderr(&format!("warning: {warning}, so no file was deleted"));
-    } else if arguments.delete {
+    if arguments.delete && warning.is_none() {
         let is_exported = |file: &Metadata| writer.written_inodes.contains(&inode_id(file));
         summary.deleted = Some(prune::delete_other_files(directory, is_exported, arguments.yes)?);
     }
@@ -566,6 +564,9 @@ async fn export_to_directory(arguments: &ExportArgs, prefix: &[u8]) -> Result<()
         output::print(
             summary.render(directory, Screen::stdout()) + &render_skipped_table(Screen::stdout(), &skipped),
         )?;
+    }
+    if let Some(warning) = warning {
+        return Err(CliError::Partial(format!("{warning}, so no file was deleted")));
     }
     fail_if_skipped(&skipped, "key was", "keys were")
 }
