@@ -3,3 +3,5 @@
 mod chart;
 mod containers;
 mod kubernetes;
+#[cfg(target_os = "linux")]
+mod systemd;
