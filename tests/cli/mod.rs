@@ -11,6 +11,7 @@ mod edit;
 mod endpoints;
 mod export_import;
 mod file_formats;
+mod habits;
 mod import_formats;
 mod import_restore;
 mod init;

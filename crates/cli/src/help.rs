@@ -1,9 +1,8 @@
-//! The overview that `mangrove --help` prints, and the hints for commands that other stores have.
+//! The overview that `mangrove --help` prints, and the tips for commands and options that other stores have.
 
-use std::ffi::OsStr;
-
+use clap::Command;
 use clap::builder::Styles;
-use clap::error::{ContextKind, ContextValue, Error};
+use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 
 /// The commands by task. Clap cannot group subcommands. Each summary fits a line of 80 columns.
 const GROUPS: &[(&str, &[(&str, &str)])] = &[
@@ -106,6 +105,27 @@ const SYNONYMS: &[(&[&str], &str)] = &[
     (&["start", "run"], "`mangrove serve`, or `mangrove dev` for a trial"),
     (&["join"], "`mangrove serve --join ADDRESS`"),
     (&["version"], "`mangrove --version`"),
+    (&["kv"], "the command without `kv`, as in `mangrove get KEY`"),
+    (&["lease"], "`mangrove put KEY VALUE --ttl 60s`, and renew it with `mangrove expire KEY 60s`"),
+    (
+        &["ttl"],
+        "`mangrove get KEY --siblings` to see when a key expires, and `mangrove expire` to change that",
+    ),
+    (
+        &["lock", "elect"],
+        "etcd, Consul or ZooKeeper for locks, because two members can both grant one (docs/start/choosing.md#are-there-locks)",
+    ),
+];
+
+/// A command, arguments that users try with it, and what they should run.
+const MISTAKEN_ARGUMENTS: &[(&str, &[&str], &str)] = &[
+    ("get", &["--prefix", "--recurse", "-recurse"], "`mangrove list PREFIX --values`"),
+    ("delete", &["--recurse", "-recurse"], "`mangrove delete --prefix PREFIX`"),
+    (
+        "drill",
+        &["stop", "end", "cancel", "heal"],
+        "`mangrove drill isolate --node NAME --for 1s`, which replaces the running drill",
+    ),
 ];
 
 /// Returns clap's help template for the top-level command.
@@ -125,14 +145,38 @@ pub(crate) fn template() -> String {
     text + &heading("Manual") + MANUAL + "{after-help}"
 }
 
-/// Replaces clap's suggestion if the program's first argument is a synonym of a command.
-pub(crate) fn suggest_command(mut error: Error, first_argument: Option<&OsStr>) -> Error {
-    let word = first_argument.and_then(OsStr::to_str).unwrap_or_default();
-    if let Some((_, advice)) = SYNONYMS.iter().find(|(words, _)| words.contains(&word)) {
+/// Replaces clap's suggestion if the program's `arguments` follow the habits of another tool.
+pub(crate) fn add_tip(mut error: Error, root: &Command, arguments: &[String]) -> Error {
+    let is_unknown = matches!(error.kind(), ErrorKind::InvalidSubcommand | ErrorKind::UnknownArgument);
+    if let Some(advice) = find_advice(root, arguments).filter(|_| is_unknown) {
         error.remove(ContextKind::SuggestedSubcommand);
+        error.remove(ContextKind::SuggestedArg);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![format!("use {advice}").into()]));
     }
     error
+}
+
+fn find_advice(root: &Command, arguments: &[String]) -> Option<String> {
+    let (name, rest) = arguments.split_first()?;
+    let Some(command) = root.find_subcommand(name) else {
+        return SYNONYMS
+            .iter()
+            .find(|(words, _)| words.contains(&name.as_str()))
+            .map(|(_, advice)| (*advice).to_owned());
+    };
+    let mut words = rest.iter().take_while(|word| *word != "--").filter_map(|word| word.split('=').next());
+    words.find_map(|word| {
+        let known =
+            MISTAKEN_ARGUMENTS.iter().find(|(owner, words, _)| owner == name && words.contains(&word));
+        known.map(|(_, _, advice)| (*advice).to_owned()).or_else(|| suggest_second_hyphen(command, word))
+    })
+}
+
+/// Go programs accept a long option with one hyphen.
+fn suggest_second_hyphen(command: &Command, word: &str) -> Option<String> {
+    let name = word.strip_prefix('-')?;
+    let is_long_option = command.get_arguments().any(|argument| argument.get_long() == Some(name));
+    is_long_option.then(|| format!("`--{name}`, with two hyphens"))
 }
 
 #[cfg(test)]
@@ -146,7 +190,7 @@ mod tests {
     fn every_command_is_in_one_group_and_is_no_synonym() {
         let root = CommandLine::command();
         let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
-        let mut names: Vec<&str> = visible.map(clap::Command::get_name).chain(["help"]).collect();
+        let mut names: Vec<&str> = visible.map(Command::get_name).chain(["help"]).collect();
         let mut grouped: Vec<&str> =
             GROUPS.iter().flat_map(|(_, commands)| *commands).map(|(name, _)| *name).collect();
         names.sort_unstable();

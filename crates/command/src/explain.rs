@@ -153,7 +153,9 @@ fn describe_unreachable(endpoint: &str, reason: &str, sent: bool, is_write: bool
     }
     // The server responded to a plain HTTP request in another protocol.
     if endpoint.starts_with("http:") && cause.contains("invalid HTTP version") {
-        return format!("{endpoint} does not support plain HTTP; use https:// instead of http://");
+        return format!(
+            "{endpoint} does not support plain HTTP; if this is the Redis port, pass the HTTP port (7710 by default), and otherwise use https:// instead of http://"
+        );
     }
     // The gossip port closes the connection on an HTTP request, and so do some HTTPS servers.
     let was_closed_by_server = cause.contains("before message completed") || cause.contains("reset");

@@ -187,6 +187,13 @@ pub fn print_stderr(text: &str) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
+/// Warns of a likely mistake, but only at a terminal, because a script may mean what it says.
+pub fn warn_at_terminal(text: &str) {
+    if io::stderr().is_terminal() {
+        print_stderr(&sanitize(&format!("warning: {text}")));
+    }
+}
+
 /// Asks the user for confirmation, unless `assume_yes` (the `--yes` flag) is set.
 ///
 /// If stdin is not a terminal, no prompt is shown. The call then fails if `require_yes_without_terminal` is

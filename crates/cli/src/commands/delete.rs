@@ -128,6 +128,12 @@ pub(crate) async fn run(arguments: DeleteArgs) -> Result<(), CliError> {
     let options = DeleteOptions { context: arguments.context, w, timeout, if_match, if_none_match };
     let remaining_siblings =
         remote.client.delete_with(&key, &options).await.map_err(explain_write_error)?.siblings;
+    if key.as_bytes().ends_with(b"/") || key.as_bytes().ends_with(b"*") {
+        let prefix = keys::percent_encode(key.as_bytes().strip_suffix(b"*").unwrap_or(key.as_bytes()));
+        output::warn_at_terminal(&format!(
+            "this has deleted only the key with exactly that name; for all keys below it, use: mangrove delete --prefix '{prefix}'"
+        ));
+    }
     if remaining_siblings > 0 {
         output::print_stderr(&format!(
             "{key} still has {remaining_siblings} values that the context token does not cover; see them with: \

@@ -20,6 +20,9 @@ use crate::endpoint::EndpointArgs;
 /// The permissions of a new `--output` file, before the umask is applied.
 const FILE_MODE: u32 = 0o666;
 
+/// The formats that `-o` selects in other tools.
+const OUTPUT_FORMATS: [&str; 5] = ["json", "yaml", "text", "table", "wide"];
+
 /// Read a value and write it to stdout, byte for byte
 #[derive(Debug, Args)]
 pub(crate) struct GetArgs {
@@ -94,6 +97,11 @@ pub(crate) async fn run(arguments: GetArgs) -> Result<(), CliError> {
             result.map_err(|error| {
                 CliError::Failed(format!("{} cannot be written: {error}", path.display()))
             })?;
+            if let Some(name) = path.to_str().filter(|name| OUTPUT_FORMATS.contains(name)) {
+                output::warn_at_terminal(&format!(
+                    "-o has written the value to a file called {name}; for JSON, use --json"
+                ));
+            }
         }
     }
     if let Some(expires) = expires.filter(|_| Screen::stdout().is_terminal) {

@@ -52,6 +52,9 @@ pub(crate) async fn run(arguments: LeaveArgs) -> Result<(), CliError> {
     // A forced leave requires `--yes` if there is no terminal for the prompt.
     output::confirm(arguments.yes, arguments.force, &prompt)?;
     let status = leave_and_wait(&remote, &name, arguments.force).await?;
+    output::warn_at_terminal(&format!(
+        "the machine of {name} keeps its data, its credentials and any export timer (docs/operate/members.md#remove-a-node)"
+    ));
     if arguments.json {
         return output::print_json(&status);
     }

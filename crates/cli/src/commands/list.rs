@@ -96,6 +96,9 @@ pub(crate) async fn run(arguments: ListArgs) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
     if arguments.count {
         let count = remote.client.count(&listing.range).await?;
+        if count == 0 {
+            warn_of_wildcard(&listing.range.prefix);
+        }
         return if arguments.json {
             output::print_json(&CountView { count })
         } else {
@@ -107,14 +110,29 @@ pub(crate) async fn run(arguments: ListArgs) -> Result<(), CliError> {
     // Printing can block indefinitely, for example in a pager. Fetch whole pages, so that no response stream
     // stays open while printing blocks.
     let mut pages = pin!(remote.client.list_pages(&listing));
+    let mut is_empty = true;
     while let Some(rows) = pages.try_next().await? {
+        is_empty &= rows.is_empty();
         if arguments.tree {
             output::print(rows.iter().map(|row| tree.render_key(row.name().as_bytes())).collect::<String>())?;
         } else if !rows.is_empty() {
             output::print(render_rows(screen, rows, &arguments)?)?;
         }
     }
+    if is_empty {
+        warn_of_wildcard(&listing.range.prefix);
+    }
     Ok(())
+}
+
+fn warn_of_wildcard(prefix: &[u8]) {
+    if let Some(start) = prefix.split(|byte| *byte == b'*').next().filter(|start| start.len() < prefix.len())
+    {
+        let start = keys::percent_encode(start);
+        output::warn_at_terminal(&format!(
+            "PREFIX has no wildcards, so * matches only itself; try: mangrove list '{start}'"
+        ));
+    }
 }
 
 impl ListArgs {

@@ -136,7 +136,10 @@ pub fn run(node: &NodeCommands) -> Result<(), CliError> {
     let subcommand = std::env::args_os().nth(1);
     // clap's errors quote the offending argument, which may be a credential or a value to be stored.
     let parsed = parse_command_line().map_err(|error| keys::redact_parse_error(error, subcommand.as_deref()));
-    let parsed = parsed.map_err(|error| help::suggest_command(error, subcommand.as_deref()));
+    let parsed = parsed.map_err(|error| {
+        let arguments = std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned());
+        help::add_tip(error, &CommandLine::command(), &Vec::from_iter(arguments))
+    });
     let command = parsed.unwrap_or_else(|error| error.exit()).command;
     match command {
         TopCommand::Serve(arguments) if arguments.print_config => {

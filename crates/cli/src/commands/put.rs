@@ -1,6 +1,6 @@
 //! `mangrove put`: writes one value.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::{IsTerminal, Read};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
@@ -84,6 +84,9 @@ pub(crate) async fn run(arguments: PutArgs) -> Result<(), CliError> {
         return update::apply(&remote, &key, &Update::AddElement(name), arguments.options, arguments.json)
             .await;
     }
+    if let Some(value) = &arguments.value {
+        warn_of_file_name(value);
+    }
     let (value, guessed_type) = match (arguments.value, arguments.file) {
         (Some(value), _) => (Bytes::from(value.into_vec()), None),
         (None, Some(path)) if path != Path::new("-") => (read_file(&path)?, Some(guess_content_type(&path))),
@@ -124,6 +127,18 @@ pub(crate) async fn run(arguments: PutArgs) -> Result<(), CliError> {
         ));
     }
     Ok(())
+}
+
+/// Warns of a VALUE that curl or Consul would take for a file or for stdin.
+fn warn_of_file_name(value: &OsStr) {
+    let text = value.to_string_lossy();
+    if text == "-" {
+        output::warn_at_terminal("the value is the character '-'; to read it from stdin, omit VALUE");
+    } else if text.strip_prefix('@').is_some_and(|name| name == "-" || Path::new(name).is_file()) {
+        output::warn_at_terminal(
+            "the value is this text with its '@'; to store the contents of a file, use --file FILE",
+        );
+    }
 }
 
 fn read_file(path: &Path) -> Result<Bytes, CliError> {

@@ -39,7 +39,8 @@ pub(crate) fn run(arguments: SecretArgs) -> Result<(), CliError> {
     match write_new_secret(&path) {
         Ok(()) => {
             output::print_stderr(&format!(
-                "wrote {path}; copy it to every node, and start them with: mangrove serve --secret-file {path}",
+                "wrote {path}; give it to every node of a new cluster with --secret-file {path}. A running cluster must \
+                 first accept both secrets (docs/operate/credentials.md#replace-the-secret)",
                 path = path.display()
             ));
             Ok(())
