@@ -230,6 +230,27 @@ pub fn synthetic_export(count: u64, bytes: usize) -> Vec<u8> {
 }
 
 #[test]
+fn import_resumes_after_lost_and_inserted_bytes() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
+    let (api, file) = (cluster.api(0), cluster.temp_dir().join("export"));
+    let mut bytes = synthetic_export(100, 1_000);
+    bytes.splice(80_000..80_000, [7; 3_000]);
+    bytes.drain(50_000..50_001);
+    bytes.drain(20_000..20_512);
+    fs::write(&file, bytes).unwrap();
+    let path = file.to_str().unwrap();
+    let mut output = run_cli(api, &["import", path]);
+    for damage_offset in [20_000, 49_488, 79_487] {
+        let error = output.expect_code(1).stderr;
+        let [start, next] = ["damaged at byte ", "--from "].map(|label| number_after(&error, label));
+        assert!(start <= damage_offset && damage_offset <= next, "{error}");
+        output = run_cli(api, &["import", path, "--from", &next.to_string()]);
+    }
+    output.expect_code(0);
+    assert!((96..=97).contains(&api.list_keys("").len()));
+}
+
+#[test]
 #[ignore = "slow: .ci/run slow runs it"]
 fn import_stops_at_damaged_entry_and_can_resume() {
     let cluster = Cluster::start(1, FAST_REPAIR);

@@ -36,6 +36,14 @@ const BODY_BYTES_MAX: usize = 1 + HASH_BYTES + 2 + KEY_BYTES_MAX + stored::BYTES
 /// range hashes.
 pub const EXPORT_RANGE_COUNT: usize = 256;
 
+/// The search for a moved frame tries every distance up to this one, and then as many multiples of `SECTOR_BYTES`.
+const SHIFT_STEPS: i64 = 1 << 20;
+const SECTOR_BYTES: i64 = 512;
+/// That search takes up to a second for each frame, so it gives up after so many.
+const SHIFT_SEARCHES_MAX: usize = 8;
+/// It also gives up once the frames that it has tried to decode have this total size.
+const SHIFT_DECODE_BYTES_MAX: usize = 1 << 30;
+
 const KIND_ENTRY: u8 = 0;
 const KIND_TRAILER: u8 = 1;
 
@@ -259,6 +267,28 @@ impl ExportReader {
         }
     }
 
+    /// Finds the first intact entry in `bytes`, even if lost or inserted bytes have moved it by up to 1 MiB, or by whole
+    /// sectors up to 512 MiB. `offset` is where `bytes` would start if nothing had moved. The caller must have read the
+    /// header already.
+    ///
+    /// Returns the entry's position in `bytes`, and its original offset for [`Self::resume_at`].
+    pub fn find_moved_entry(&self, bytes: &[u8], offset: u64) -> Option<(usize, u64)> {
+        let header_hash = self.header_hash?;
+        let mut decoded_bytes = 0;
+        (0..bytes.len())
+            .filter_map(|position| Some((position, UncheckedFrame::split(bytes.get(position..)?)?)))
+            .filter(|(_, frame)| frame.body.first() == Some(&KIND_ENTRY))
+            .take_while(|(_, frame)| {
+                decoded_bytes += frame.body.len();
+                decoded_bytes <= SHIFT_DECODE_BYTES_MAX
+            })
+            .filter(|(_, frame)| parse_body(frame.body).is_some())
+            .take(SHIFT_SEARCHES_MAX)
+            .find_map(|(position, frame)| {
+                Some((position, frame.find_offset(&header_hash, offset.checked_add(position as u64)?)?))
+            })
+    }
+
     /// Checks that the export was complete. Call this after all input has been fed and all items have been
     /// read.
     ///
@@ -298,6 +328,33 @@ impl ExportReader {
 
     fn error(&self, reason: &'static str) -> ExportFormatError {
         ExportFormatError { offset: self.offset, reason }
+    }
+}
+
+/// The parts of what may be a frame.
+struct UncheckedFrame<'a> {
+    length: [u8; 4],
+    length_checksum: [u8; 4],
+    body: &'a [u8],
+    hash: ShownHash,
+}
+
+impl<'a> UncheckedFrame<'a> {
+    fn split(bytes: &'a [u8]) -> Option<Self> {
+        let (length, rest) = bytes.split_first_chunk()?;
+        let (length_checksum, rest) = rest.split_first_chunk()?;
+        let (body, rest) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+        Some(Self { length: *length, length_checksum: *length_checksum, body, hash: *rest.first_chunk()? })
+    }
+
+    /// Returns the offset near `expected` for which the frame's hashes are valid. The hashes do not reveal it.
+    fn find_offset(&self, header_hash: &ShownHash, expected: u64) -> Option<u64> {
+        let shifts =
+            (0..=SHIFT_STEPS).flat_map(|step| [step, -step, step * SECTOR_BYTES, -step * SECTOR_BYTES]);
+        shifts.filter_map(|shift| expected.checked_add_signed(shift)).find(|offset| {
+            self.length_checksum == length_checksum(header_hash, *offset, self.length)
+                && self.hash == frame_hash(header_hash, *offset, self.body)
+        })
     }
 }
 
