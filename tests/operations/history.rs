@@ -608,6 +608,18 @@ fn equal_writes_are_not_recorded_and_do_not_block_an_undo() {
 }
 
 #[test]
+fn range_delete_is_undone_after_the_undo_of_a_later_write() {
+    let cluster = Cluster::start(1, RECORD);
+    let api = cluster.api(0);
+    api.put("flags/a", "good");
+    let range_delete = delete(api, "flags/");
+    api.put("flags/a", "default");
+    assert_eq!(undo(api, &newest_id(api, "key=flags/a"), 0), [1, 0, 0]);
+    assert_eq!(undo(api, &range_delete, 0), [1, 0, 0]);
+    assert_eq!(api.get_text("flags/a"), Some("good".into()));
+}
+
+#[test]
 fn changes_are_undone_one_after_another() {
     let cluster = Cluster::start(1, RECORD);
     let api = cluster.api(0);
