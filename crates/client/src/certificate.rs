@@ -40,6 +40,16 @@ impl ClientCertificate {
             Err(rustls::Error::InconsistentKeys(_)) => {
                 Err(to_error("the key belongs to another certificate"))
             }
+            Err(rustls::Error::InvalidCertificate(cause))
+                if cause.to_string().contains("UnsupportedCertVersion") =>
+            {
+                Err(to_error(
+                    "it has X.509 version 1, but needs version 3: issue it with extendedKeyUsage=clientAuth",
+                ))
+            }
+            Err(rustls::Error::General(_)) => Err(to_error(
+                "the key is damaged, or is not of the type ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits",
+            )),
             Err(error) => Err(to_error(&error.to_string())),
         }
     }

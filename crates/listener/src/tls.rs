@@ -105,11 +105,23 @@ impl TlsConfig {
             if let Ok(address) = socket.tcp().peer_addr()
                 && self.refusal_log.allows()
             {
+                let error = describe_refusal(&error);
                 tracing::warn!(from = %address.ip(), %error, "a client without a valid certificate was refused");
             }
             let _ = tokio::time::timeout(LINGER_TIMEOUT, discard_request(socket)).await;
         }
         Err(error)
+    }
+}
+
+fn describe_refusal(error: &io::Error) -> String {
+    let text = error.to_string();
+    if text.contains("UnsupportedCertVersion") {
+        "its certificate has X.509 version 1, but needs version 3".to_owned()
+    } else if text.contains("sent no certificates") {
+        format!("{text}, as it also does if its key has an unsupported type, such as P-521")
+    } else {
+        text
     }
 }
 

@@ -26,6 +26,17 @@ pub const REFUSED: [(Option<&str>, &str, &str); 4] = [
     (Some("server-only.pem"), "unsupported certificate", "clientAuth"),
 ];
 
+/// A plain `openssl x509 -req` before version 3.2 makes such a certificate.
+const VERSION_1_CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----
+MIIBBTCBrAIBATAKBggqhkjOPQQDAjAOMQwwCgYDVQQDDAN3ZWIwIBcNMjcwMTA0
+MjI1NDEwWhgPMjEyNjEyMTEyMjU0MTBaMA4xDDAKBgNVBAMMA3dlYjBZMBMGByqG
+SM49AgEGCCqGSM49AwEHA0IABHZyoKdLAqNcvDli+VyCf/aTcDw/38D9ez6/dGBw
+zykuAEWrl2xMLdiEQVbMkGC5yh8NgIwGNd+A+xuoWRGbaCEwCgYIKoZIzj0EAwID
+SAAwRQIhALw4TY+oz9XUukKuinha+1w9c1myFXjW7YjgKQpx7skgAiAWTtT0+1hl
+OCMIXm8/fRWsvDtbtSk6ZmSp9BWBXjtZYw==
+-----END CERTIFICATE-----
+";
+
 /// Members that require tokens and client certificates. Their own certificate is from another CA than the clients'.
 pub struct Setup {
     cluster: Cluster,
@@ -136,7 +147,13 @@ fn curl_and_commands_need_a_valid_certificate_and_a_token() {
     node.wait_log("a client without a valid certificate was refused", 1);
     assert_eq!([tls12, tls13].map(|flags| curl(valid, &flags).stdout_text()), ["v", "v"]);
     assert!(curl(valid, &[]).stdout_text().contains("problem:unauthorized"));
+    let dir = setup.cluster.temp_dir();
+    fs::write(dir.join("version-1.crt"), VERSION_1_CERTIFICATE).unwrap();
+    fs::write(dir.join("unknown.key"), "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n")
+        .unwrap();
     for (certificate, key, reason) in [
+        (Some("version-1.crt"), "valid.key", "X.509 version 1"),
+        (Some("valid.crt"), "unknown.key", "ECDSA P-256 or P-384"),
         (Some("valid.crt"), "valid.crt", "no unencrypted PEM private key"),
         (Some("valid.key"), "valid.key", "no valid PEM certificate"),
         (Some("valid.crt"), "node.key", "belongs to another certificate"),
