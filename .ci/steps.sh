@@ -156,7 +156,7 @@ step_migration() { add_to_pool; }
 tools_nginx() { require curl nginx; }
 step_nginx() { add_to_pool; }
 
-tools_metrics() { require promtool; }
+tools_metrics() { require prometheus promtool; }
 step_metrics() { add_to_pool; }
 
 tools_chart() { require helm; }

@@ -9,7 +9,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::{Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, mangrove, run, wait_until};
+use crate::support::{
+    Api, ChildGuard, Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, mangrove, operator_token, run,
+    run_cli_with_token, start_with_access_tokens, wait_until,
+};
 use http_api::METRICS;
 use serde::Deserialize;
 use serde_json::Value;
@@ -306,6 +309,40 @@ fn promtool_accepts_metrics_rules_and_queries() {
     let findings =
         run(check.stdin(fs::File::open(&metrics_file).unwrap()), WAIT_TIMEOUT).expect_code(0).stdout_text();
     assert_eq!(findings, "", "promtool reported problems");
+}
+
+#[test]
+#[ignore = "needs Prometheus: .ci/run runs it"]
+fn prometheus_discovers_services_with_the_token_of_the_manual() {
+    let (mut cluster, secret) = start_with_access_tokens(1);
+    let (operator, api) = (operator_token(&secret), cluster.api(0));
+    let token_file = cluster.temp_dir().join("token").display().to_string();
+    run_cli_with_token(
+        &operator,
+        api,
+        &["token", "new", "prometheus", "--read=services/", "--output", &token_file],
+    )
+    .expect_code(0);
+    run_cli_with_token(&operator, api, &["put", "services/web/a", &api.address.to_string()]).expect_code(0);
+    let page = include_str!("../../docs/build/discovery.md");
+    let authorization = page.split('`').find(|span| span.starts_with("authorization: ")).unwrap();
+    let settings = format!(
+        "scrape_configs: [{{job_name: catalogue, http_sd_configs: [{{url: '{}/v1/discovery/prometheus?prefix=services/', {}}}]}}]",
+        cluster.nodes[0].url(),
+        authorization.replace("FILE", &token_file)
+    );
+    fs::write(cluster.temp_dir().join("prometheus.yml"), settings).unwrap();
+    let prometheus = Api { address: cluster.ports.next_address() };
+    let mut command = Command::new("prometheus");
+    command.args(["--config.file=prometheus.yml", "--storage.tsdb.path=samples", "--log.level=warn"]);
+    command.arg(format!("--web.listen-address={}", prometheus.address));
+    let _process = ChildGuard(command.current_dir(cluster.temp_dir()).spawn().unwrap());
+    wait_until("Prometheus finds the instance", WAIT_TIMEOUT, || {
+        match prometheus.fetch("/api/v1/targets")?.text() {
+            targets if targets.contains("__meta_mangrove_service") => Ok(()),
+            targets => Err(targets),
+        }
+    });
 }
 
 #[test]
