@@ -12,7 +12,7 @@ use crate::request::options::{LIST_LIMIT_MAX, REPLICA_COUNT_MAX};
 
 /// Returns the schema of a duration such as `30s`. The format name is specific to Mangrove.
 pub(crate) fn duration_schema() -> ObjectBuilder {
-    string().format(Some(SchemaFormat::Custom("duration-with-unit".to_owned())))
+    string().min_length(Some(2)).format(Some(SchemaFormat::Custom("duration-with-unit".to_owned())))
 }
 
 pub(crate) fn string() -> ObjectBuilder {
