@@ -210,7 +210,8 @@ fn serves_https_and_reloads_certificate() {
 fn rejects_insecure_or_incomplete_http_settings() {
     let temp_dir = tempfile::tempdir().unwrap();
     let serve = |arguments: &[&str]| {
-        run(mangrove().args(["serve", "--data-dir"]).arg(temp_dir.path()).args(arguments), WAIT_TIMEOUT)
+        let serve = ["serve", "--gossip=127.0.0.1:0", "--data-dir"];
+        run(mangrove().args(serve).arg(temp_dir.path()).args(arguments), WAIT_TIMEOUT)
     };
     assert_fails(serve(&["--require-token"]), 2, "--secret-file");
     assert_fails(serve(&["--http-cert", "a"]), 2, "http_key");
