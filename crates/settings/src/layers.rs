@@ -4,13 +4,12 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fmt;
-use std::fs::File;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::builder::{PossibleValue, StringValueParser, TypedValueParser, ValueParser};
 use clap::error::Error;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, ValueHint};
+use credentials::read_small_file;
 use model::text::BOM;
 use toml::de::{DeInteger, DeTable, DeValue};
 use transport::secret;
@@ -437,9 +436,6 @@ impl TypedValueParser for SettingValueParser {
     }
 }
 
-/// The maximum size of a file that `read_small_file` accepts.
-const FILE_BYTES_MAX: u64 = 1 << 20;
-
 /// Reads the TOML settings file, in which every setting is a top-level key. Errors include the line and
 /// column.
 fn file_layer(path: &Path) -> Result<Layer, SettingsError> {
@@ -487,17 +483,6 @@ fn text_layer(text: &str, display_path: &Path) -> Result<Layer, SettingsError> {
 
 fn read_text(path: &Path) -> Result<String, String> {
     model::text::decode_text(read_small_file(path)?).map_err(|error| error.to_string())
-}
-
-/// Reads a configuration file of at most 1 MiB.
-pub fn read_small_file(path: &Path) -> Result<Vec<u8>, String> {
-    let mut bytes = Vec::new();
-    let file = File::open(path).map_err(|error| error.to_string())?;
-    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| error.to_string())?;
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err("it is longer than 1 MiB".to_owned());
-    }
-    Ok(bytes)
 }
 
 fn unknown_key_error(key: &str, value: &DeValue<'_>, location: &str) -> SettingsError {

@@ -6,7 +6,6 @@
 //! sources. The `syntax` and `values` modules parse the values, and `validation` checks that they are
 //! consistent. Each error is one sentence that explains how to fix the setting.
 
-mod access_file;
 #[macro_use]
 mod define;
 mod layers;
@@ -24,9 +23,10 @@ use std::net::SocketAddr;
 use http_api::AllowedHosts;
 use thiserror::Error;
 
-pub use self::access_file::AccessFile;
+pub use credentials::{AccessFile, read_small_file};
+
 pub use self::layers::{LoadedSettings, SettingFlags, load};
-pub use self::layers::{load_http_settings, parse_file_text, read_small_file};
+pub use self::layers::{load_http_settings, parse_file_text};
 pub use self::table::Settings;
 pub use self::values::NodeName;
 

@@ -41,7 +41,6 @@
 //!
 //! The send queue is in [`gossip::policy::outgoing`].
 
-pub mod access_token;
 mod bind;
 pub mod certificate;
 mod cipher;
@@ -65,7 +64,6 @@ mod log_throttle;
 mod peer;
 mod refusal;
 mod rpc;
-pub mod secret;
 mod shared;
 mod stream;
 mod tls;
@@ -78,6 +76,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use counters::increment;
 pub use counters::{BadInputKind, CounterSnapshot, Counters};
+pub use credentials::{access_token, secret};
 use datagrams::{AddressedDatagram, Datagram};
 use events::EventSender;
 pub use events::{Direction, DisconnectReason, Inbox, JoinReply, TransportEvent};

@@ -6,9 +6,8 @@
 
 use std::path::Path;
 
-use transport::access_token::AccessToken;
-
-use super::read_small_file;
+use crate::access_token::AccessToken;
+use crate::read_small_file;
 
 const HEADER: &str = "# Mangrove access file, format 1.";
 
