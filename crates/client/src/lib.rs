@@ -30,6 +30,8 @@
 //! | `send` | The `Client` type, with timeouts and retries |
 //! | `chooser` | The choice of an endpoint, with failover and hedging |
 //! | `endpoint` | Endpoint parsing, URL encoding and TLS configuration |
+//! | `environment`, `authorization` | Environment variables, token files and the rotation of a token |
+//! | `health` | The logging of failures in the background |
 //! | `http` | The HTTP transport |
 //! | `kv` | Operations on a single key |
 //! | `types` | Counters, hashes, sets and TTL updates |
@@ -59,13 +61,16 @@
 
 #![deny(missing_docs)]
 
+mod authorization;
 mod batch;
 mod certificate;
 pub mod chooser;
 mod cluster;
 mod endpoint;
+mod environment;
 mod error;
 mod followers;
+mod health;
 mod history;
 pub mod http;
 mod kv;

@@ -3,7 +3,6 @@
 //! Reads are idempotent, so they may be sent to several endpoints and retried. A write is sent to another
 //! endpoint only if it was definitely not stored, because a duplicate write would create a second sibling.
 
-use std::ffi::OsString;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
@@ -21,6 +20,7 @@ use hyper_util::client::legacy::connect::capture_connection;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use crate::authorization::Authorization;
 use crate::certificate::present;
 use crate::chooser::{Attempt, Chooser, Plan, Probe, Verdict};
 use crate::cluster::{has_warning, is_cut_off};
@@ -108,8 +108,7 @@ pub struct Client {
     http: Http,
     tls: Arc<rustls::ClientConfig>,
     connect_timeout: Duration,
-    /// The `Authorization` header that is sent with every request.
-    authorization: Option<HeaderValue>,
+    pub(crate) authorization: Option<Authorization>,
     pub(crate) endpoints: Arc<[Endpoint]>,
     /// For each endpoint, whether it has ever returned a successful response.
     endpoint_has_succeeded: Arc<[AtomicBool]>,
@@ -201,35 +200,6 @@ impl Client {
         Self::with(endpoints, ClientOptions::default())
     }
 
-    /// Creates a client from the same environment variables that the command line uses:
-    ///
-    /// - `MANGROVE_ENDPOINTS`: the comma-separated endpoints. The default is `127.0.0.1:7710`.
-    /// - `MANGROVE_TOKEN`: the access token, if the nodes require one.
-    /// - `MANGROVE_CA`: the path of a PEM file with the CA certificates to trust for HTTPS.
-    /// - `MANGROVE_CLIENT_CERT`: the path of a PEM file with a client certificate, if the nodes require one.
-    /// - `MANGROVE_CLIENT_KEY`: the path of its private key, unless that is in the same file.
-    ///
-    /// # Errors
-    /// See [`Client::new`]. Also returns [`Error::BadRequest`] if one of the files cannot be used.
-    pub fn from_env() -> Result<Self, Error> {
-        let non_empty_env_var = |variable| std::env::var_os(variable).filter(|value| !value.is_empty());
-        let read_file = |path: OsString| {
-            std::fs::read(&path)
-                .map_err(|error| Error::BadRequest { reason: format!("{}: {error}", path.display()) })
-        };
-        let access_token = non_empty_env_var(endpoint::ACCESS_TOKEN_ENV_VAR)
-            .map(|access_token| access_token.to_string_lossy().into_owned());
-        let authorities = non_empty_env_var(endpoint::CA_ENV_VAR).map(read_file).transpose()?;
-        let options = ClientOptions { token: access_token, authorities, ..ClientOptions::default() };
-        let client = Self::with(
-            endpoint::parse_env_endpoints(std::env::var_os(endpoint::ENDPOINTS_ENV_VAR)),
-            options,
-        )?;
-        let Some(chain) = non_empty_env_var(endpoint::CLIENT_CERT_ENV_VAR) else { return Ok(client) };
-        let key = non_empty_env_var(endpoint::CLIENT_KEY_ENV_VAR).map(read_file).transpose()?;
-        Ok(client.with_certificate(&ClientCertificate::from_pem(&read_file(chain)?, key.as_deref())?))
-    }
-
     /// Presents `certificate` to nodes that ask for a client certificate. The access token still decides the
     /// permissions. The returned client shares no connections with earlier clones.
     #[must_use]
@@ -294,7 +264,7 @@ impl Client {
             tls: Arc::new(tls.clone()),
             connect_timeout: options.connect_time_max,
             http: Http::direct_or_proxied(tls, options.connect_time_max),
-            authorization: options.token.as_deref().map(bearer_header).transpose()?,
+            authorization: options.token.as_deref().map(Authorization::from_token).transpose()?,
             endpoint_has_succeeded: endpoints.iter().map(|_| AtomicBool::new(false)).collect(),
             chooser: Chooser::new(endpoints.len()),
             endpoints,
@@ -392,13 +362,37 @@ impl Client {
         request: &PreparedRequest,
         timeout_override: Option<Duration>,
     ) -> Result<Response, Error> {
+        let mut has_new_token = false;
+        loop {
+            let header = self.authorization.as_ref().map(Authorization::header);
+            let response = self.exchange(attempt, request, header.clone(), timeout_override).await?;
+            // A node that refuses the token has not executed the request, so even a write may be repeated.
+            if response.status == StatusCode::UNAUTHORIZED
+                && !has_new_token
+                && let Some((authorization, refused)) = self.authorization.as_ref().zip(header)
+                && authorization.replace(&refused).await
+            {
+                has_new_token = true;
+                continue;
+            }
+            return Ok(response);
+        }
+    }
+
+    async fn exchange(
+        &self,
+        attempt: Attempt,
+        request: &PreparedRequest,
+        authorization: Option<HeaderValue>,
+        timeout_override: Option<Duration>,
+    ) -> Result<Response, Error> {
         let endpoint = self.endpoint(attempt.index)?;
         let mut http_request = Request::new(request.body.clone());
         *http_request.method_mut() = request.method.clone();
         *http_request.uri_mut() = endpoint.join(&request.target)?;
         *http_request.headers_mut() = request.headers.clone();
-        if let Some(authorization) = &self.authorization {
-            http_request.headers_mut().insert(AUTHORIZATION, authorization.clone());
+        if let Some(authorization) = authorization {
+            http_request.headers_mut().insert(AUTHORIZATION, authorization);
         }
         if attempt.requires_majority {
             http_request.headers_mut().insert(MAJORITY_HEADER, HeaderValue::from_static("required"));
@@ -459,17 +453,6 @@ async fn check_status(
     let (status, headers) = (response.status, response.headers.clone());
     let body = read_body(endpoint, response, ERROR_BODY_BYTES_MAX).await?;
     Err(error_from_response(endpoint, request, status, &headers, &body))
-}
-
-/// Builds the `Authorization` header for an access token.
-fn bearer_header(access_token: &str) -> Result<HeaderValue, Error> {
-    let access_token = access_token.trim_start_matches(model::text::BOM).trim();
-    let mut bearer = HeaderValue::from_str(&format!("Bearer {access_token}")).map_err(|_| {
-        let reason = "the access token is invalid: it contains a line break or control character".into();
-        Error::BadRequest { reason }
-    })?;
-    bearer.set_sensitive(true);
-    Ok(bearer)
 }
 
 async fn read_body(endpoint: &Endpoint, mut response: Response, limit_bytes: usize) -> Result<Bytes, Error> {

@@ -13,6 +13,7 @@ mod register;
 mod send;
 mod slow_links;
 mod support;
+mod token_files;
 mod transfers;
 mod unsent;
 mod watch;

@@ -1,5 +1,6 @@
 //! A node whose service is in memory, and what tests ask of it.
 
+pub mod log;
 pub mod manual;
 
 use std::net::SocketAddr;

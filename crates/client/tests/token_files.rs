@@ -1,0 +1,145 @@
+//! Tests token files, access files and the rotation of a token.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::process::Command;
+
+use client::{Client, Error};
+use credentials::access_token::AccessToken;
+use credentials::secret::Secret;
+use tempfile::NamedTempFile;
+use test_support::authority::TestAuthority;
+use tokio::join;
+
+use crate::support::key;
+use crate::support::log::Log;
+use crate::support::manual::{ManualServer, problem};
+
+const CHILD_VARIABLE: &str = "IS_CHILD_OF_TEST";
+
+fn file_with(contents: impl AsRef<[u8]>) -> NamedTempFile {
+    let file = NamedTempFile::new().unwrap();
+    fs::write(&file, contents).unwrap();
+    file
+}
+
+fn access_file(endpoint: &str, ca_pem: &str, token: &str) -> String {
+    format!(
+        "# Mangrove access file, format 1. Keep it private.\nendpoints {endpoint}\n{ca_pem}token {token}\n"
+    )
+}
+
+/// Responds to the next request with this status, and returns the request's token.
+async fn received_token(server: &ManualServer, status: u16) -> String {
+    let request = server.respond(status, &problem("bad-token")).await.request;
+    request.lines().find_map(|line| line.strip_prefix("authorization: Bearer ")).unwrap().to_owned()
+}
+
+#[tokio::test]
+async fn repeats_a_refused_write_once_the_file_has_a_new_token() {
+    let log = Log::capture();
+    let server = ManualServer::start().await;
+    let file = file_with("old\n");
+    let client = Client::new([server.address()]).unwrap().with_token_file(&file).unwrap();
+    let key = key("k");
+    for contents in ["old", "", "half a token"] {
+        fs::write(&file, contents).unwrap();
+        let (result, token) = join!(client.put(&key, ""), received_token(&server, 401));
+        assert!(matches!(result, Err(Error::Problem(_))) && token == "old", "{result:?}");
+    }
+    assert_eq!(log.count("reading the token file has failed"), 1);
+
+    fs::write(&file, "rotated").unwrap();
+    let clone = client.clone();
+    let responses = async { [received_token(&server, 401).await, received_token(&server, 200).await] };
+    let (result, tokens) = join!(client.put(&key, ""), responses);
+    result.unwrap();
+    assert_eq!(tokens, ["old", "rotated"]);
+    assert_eq!(join!(clone.get(&key), received_token(&server, 200)).1, "rotated");
+    assert_eq!((log.count("has read a new token"), log.count("rotated")), (1, 0));
+}
+
+#[tokio::test]
+async fn watch_follows_a_rotation() {
+    let server = ManualServer::start().await;
+    let file = file_with("old");
+    let client = Client::new([server.address()]).unwrap().with_token_file(&file).unwrap();
+    fs::write(&file, "new").unwrap();
+    let responses = async { [received_token(&server, 401).await, received_token(&server, 200).await] };
+    let (watch, tokens) = join!(client.watch(b"", Default::default()), responses);
+    assert!(watch.is_ok());
+    assert_eq!(tokens, ["old", "new"]);
+}
+
+#[tokio::test]
+async fn reads_each_kind_of_file_however_it_was_saved() {
+    let server = ManualServer::start().await;
+    let secret = Secret::random();
+    let token = AccessToken::operator(&secret).encode();
+    let key = key("k");
+    for text in [format!("{token}\n"), format!("{}\n", secret.encode()), access_file("a:1", "", &token)] {
+        let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+        let utf16 = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for contents in [text.into_bytes(), windows.into_bytes(), utf16] {
+            let client =
+                Client::new([server.address()]).unwrap().with_token_file(file_with(contents)).unwrap();
+            assert_eq!(join!(client.get(&key), received_token(&server, 200)).1, token);
+        }
+    }
+}
+
+#[test]
+fn unusable_file_is_an_error_that_reveals_no_credential() {
+    let client = Client::new([crate::support::unused_address().to_string()]).unwrap();
+    let token = AccessToken::random("web").encode();
+    for (contents, cause) in [
+        (String::new(), "neither one token"),
+        (format!("{token}\n{token}"), "neither one token"),
+        (access_file("a:1", "", &token[..30]), "may be truncated"),
+        (Secret::random().encode()[..40].to_owned(), "truncated or altered"),
+        ("a".repeat(2 << 20), "longer than 1 MiB"),
+    ] {
+        let error = client.clone().with_token_file(file_with(contents)).unwrap_err().to_string();
+        assert!(error.contains(cause) && !error.contains("mangrove-"), "{error}");
+    }
+    let error = client.with_token_file(&token).unwrap_err().to_string();
+    assert!(error.contains("looks like a credential") && !error.contains(&token), "{error}");
+}
+
+/// Runs the test below in a process that has only these variables, and returns its output.
+async fn run_child(variables: &[(&str, &OsStr)]) -> String {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--exact", "token_files::from_env_takes_its_defaults_from_an_access_file", "--nocapture"]);
+    command.env_clear().env(CHILD_VARIABLE, "1").envs(variables.iter().copied());
+    let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[tokio::test]
+async fn from_env_takes_its_defaults_from_an_access_file() {
+    if std::env::var_os(CHILD_VARIABLE).is_some() {
+        let result = async { Client::from_env()?.get(&key("k")).await }.await;
+        return println!("{result:?}");
+    }
+    let listed = ManualServer::start().await;
+    let other = ManualServer::start().await;
+    let token = AccessToken::random("web").encode();
+    let file = file_with(access_file(&listed.address(), "", &token));
+    let token_file = ("MANGROVE_TOKEN_FILE", file.path().as_os_str());
+    let variables = [token_file];
+    assert_eq!(join!(run_child(&variables), received_token(&listed, 200)).1, token);
+
+    let address = other.address();
+    let endpoints = ("MANGROVE_ENDPOINTS", address.as_ref());
+    let variables = [token_file, endpoints];
+    assert_eq!(join!(run_child(&variables), received_token(&other, 200)).1, token);
+    let variables = [token_file, endpoints, ("MANGROVE_TOKEN", "own".as_ref())];
+    assert_eq!(join!(run_child(&variables), received_token(&other, 200)).1, "own");
+
+    let damaged_ca = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+    fs::write(&file, access_file(&listed.address(), damaged_ca, &token)).unwrap();
+    assert!(run_child(&[token_file]).await.contains("cannot use the CA certificates"));
+    let ca = file_with(TestAuthority::new().ca_pem());
+    let variables = [token_file, ("MANGROVE_CA", ca.path().as_os_str())];
+    assert_eq!(join!(run_child(&variables), received_token(&listed, 200)).1, token);
+}
