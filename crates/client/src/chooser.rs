@@ -64,6 +64,8 @@ pub enum Verdict<T, E> {
 pub struct Chooser {
     count: usize,
     state: Arc<Mutex<State>>,
+    /// The time at which the last shared probe ended. The running one holds the lock.
+    probed_at: Arc<tokio::sync::Mutex<Option<Instant>>>,
 }
 
 #[derive(Debug, Default)]
@@ -86,7 +88,7 @@ struct Search {
 impl Chooser {
     /// Creates a chooser that starts with the first of `count` endpoints.
     pub fn new(count: usize) -> Self {
-        Self { count: count.max(1), state: Arc::default() }
+        Self { count: count.max(1), state: Arc::default(), probed_at: Arc::default() }
     }
 
     /// Returns the index of the endpoint that the next request tries first.
@@ -118,6 +120,16 @@ impl Chooser {
 
     pub(crate) fn has_responded_within(&self, limit: Duration) -> bool {
         self.state.lock().responded_at.is_some_and(|at| at.elapsed() < limit)
+    }
+
+    /// Waits until a probe has ended. This one runs only if no concurrent request completes its own.
+    pub(crate) async fn share_probe(&self, probe: impl Future) {
+        let needed_at = Instant::now();
+        let mut probed_at = self.probed_at.lock().await;
+        if probed_at.is_none_or(|at| at < needed_at) {
+            probe.await;
+            *probed_at = Some(Instant::now());
+        }
     }
 
     pub(crate) fn is_falling_back(&self) -> bool {

@@ -23,6 +23,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout, timeout_at};
 use tower::timeout::Timeout;
 use tower::util::BoxCloneSyncService;
@@ -75,6 +76,8 @@ pub struct Response {
     pub(crate) requested_at: Instant,
     body: Incoming,
     body_timeout: BodyTimeout,
+    /// The share of the client's connection limit, which the response holds until it is dropped.
+    pub(crate) permit: Option<OwnedSemaphorePermit>,
 }
 
 /// The timeout for reading the rest of a response body.
@@ -214,6 +217,7 @@ impl Http {
             requested_at,
             body,
             body_timeout: BodyTimeout::Deadline(deadline),
+            permit: None,
         }))
     }
 
@@ -305,7 +309,14 @@ impl Http {
         let response = timeout(response_timeout, self.start(request));
         // `Late` is the public name of the timeout error.
         let (head, body) = response.await.map_err(|_| HttpError::Late)??.into_parts();
-        Ok(Response { status: head.status, headers: head.headers, requested_at, body, body_timeout })
+        Ok(Response {
+            status: head.status,
+            headers: head.headers,
+            requested_at,
+            body,
+            body_timeout,
+            permit: None,
+        })
     }
 }
 

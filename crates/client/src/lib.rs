@@ -31,6 +31,7 @@
 //! | `chooser` | The choice of an endpoint, with failover and hedging |
 //! | `endpoint` | Endpoint parsing, URL encoding and TLS configuration |
 //! | `environment`, `authorization` | Environment variables, token files and the rotation of a token |
+//! | `connection_limit` | The bound on concurrent requests |
 //! | `health` | The logging of failures in the background |
 //! | `http` | The HTTP transport |
 //! | `kv` | Operations on a single key |
@@ -66,6 +67,7 @@ mod batch;
 mod certificate;
 pub mod chooser;
 mod cluster;
+mod connection_limit;
 mod endpoint;
 mod environment;
 mod error;

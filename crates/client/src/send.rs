@@ -24,6 +24,7 @@ use crate::authorization::Authorization;
 use crate::certificate::present;
 use crate::chooser::{Attempt, Chooser, Plan, Probe, Verdict};
 use crate::cluster::{has_warning, is_cut_off};
+use crate::connection_limit::{ConnectionLimit, DEFAULT_CONNECTIONS_MAX};
 use crate::endpoint::{self, Endpoint};
 use crate::error::{INTERRUPTED_PREFIX, STOPPED_RESPONDING_PREFIX, with_causes};
 use crate::http::{ConnectionHistory, Http, Response};
@@ -121,6 +122,7 @@ pub struct Client {
     is_import: bool,
     pub(crate) retry_timeout: Duration,
     pub(crate) response_bytes_max: usize,
+    pub(crate) connection_limit: ConnectionLimit,
 }
 
 /// A request that is not yet bound to an endpoint.
@@ -179,6 +181,15 @@ impl PreparedRequest {
             _ => Verdict::Answered(Err(error)),
         }
     }
+}
+
+/// The timeout of an attempt.
+#[derive(Clone, Copy)]
+enum TimeLimit {
+    /// This bounds the whole request and response.
+    Total(Duration),
+    /// This bounds the wait for the response, and each pause within it.
+    Idle(Duration),
 }
 
 /// A successful response whose body has been read completely.
@@ -276,6 +287,7 @@ impl Client {
             is_import: false,
             retry_timeout: options.retry_time_max,
             response_bytes_max: options.answer_bytes_max,
+            connection_limit: ConnectionLimit::new(DEFAULT_CONNECTIONS_MAX),
         })
     }
 
@@ -319,10 +331,32 @@ impl Client {
         }
         self.send_through_chooser(
             request,
-            |attempt| self.send_attempt(attempt, request, None),
+            |attempt| self.send_with_permit(attempt, request),
             |attempt, response| self.buffer_response(attempt.index, request, response),
         )
         .await
+    }
+
+    /// Like `send_attempt`, but first waits for a free connection. A long poll does not, because it would keep one for minutes.
+    async fn send_with_permit(&self, attempt: Attempt, request: &PreparedRequest) -> Result<Response, Error> {
+        let request_timeout = self.request_timeout.saturating_add(request.long_poll_timeout);
+        let started_at = Instant::now();
+        let mut permit = None;
+        if request.long_poll_timeout.is_zero() {
+            let endpoint = self.endpoint(attempt.index)?.as_str();
+            permit = Some(self.connection_limit.acquire(endpoint, request_timeout).await?);
+        }
+        let limit = match self.time_limit(request_timeout) {
+            TimeLimit::Total(total) => TimeLimit::Total(total.saturating_sub(started_at.elapsed())),
+            idle => idle,
+        };
+        let mut response = self.send_attempt(attempt, request, limit).await?;
+        response.permit = permit;
+        Ok(response)
+    }
+
+    fn time_limit(&self, limit: Duration) -> TimeLimit {
+        if self.allows_slow_transfers { TimeLimit::Idle(limit) } else { TimeLimit::Total(limit) }
     }
 
     /// Reads the whole body of a successful response, up to `response_bytes_max`.
@@ -354,18 +388,16 @@ impl Client {
     }
 
     /// Sends a request to one endpoint, and returns the response without reading its body.
-    ///
-    /// `timeout_override` replaces the client's request timeout, and is always applied as an idle timeout.
     async fn send_attempt(
         &self,
         attempt: Attempt,
         request: &PreparedRequest,
-        timeout_override: Option<Duration>,
+        limit: TimeLimit,
     ) -> Result<Response, Error> {
         let mut has_new_token = false;
         loop {
             let header = self.authorization.as_ref().map(Authorization::header);
-            let response = self.exchange(attempt, request, header.clone(), timeout_override).await?;
+            let response = self.exchange(attempt, request, header.clone(), limit).await?;
             // A node that refuses the token has not executed the request, so even a write may be repeated.
             if response.status == StatusCode::UNAUTHORIZED
                 && !has_new_token
@@ -384,7 +416,7 @@ impl Client {
         attempt: Attempt,
         request: &PreparedRequest,
         authorization: Option<HeaderValue>,
-        timeout_override: Option<Duration>,
+        limit: TimeLimit,
     ) -> Result<Response, Error> {
         let endpoint = self.endpoint(attempt.index)?;
         let mut http_request = Request::new(request.body.clone());
@@ -400,14 +432,10 @@ impl Client {
         if self.is_import {
             http_request.headers_mut().insert("mangrove-import", HeaderValue::from_static("true"));
         }
-        let use_idle_timeout = self.allows_slow_transfers || timeout_override.is_some();
-        let request_timeout =
-            timeout_override.unwrap_or(self.request_timeout.saturating_add(request.long_poll_timeout));
         let connection = capture_connection(&mut http_request);
-        let result = if use_idle_timeout {
-            self.http.send_with_idle_timeout(http_request, request_timeout).await
-        } else {
-            self.http.send(http_request, request_timeout).await
+        let result = match limit {
+            TimeLimit::Idle(limit) => self.http.send_with_idle_timeout(http_request, limit).await,
+            TimeLimit::Total(limit) => self.http.send(http_request, limit).await,
         };
         // If this endpoint has succeeded before, a failure is reported as an interruption.
         let has_succeeded = self.endpoint_has_succeeded.get(attempt.index);
@@ -609,7 +637,8 @@ impl Client {
         Box::pin(self.send_through_chooser(
             request,
             move |attempt| {
-                self.within(idle_timeout, attempt, self.send_attempt(attempt, request, Some(request_timeout)))
+                let response = self.send_attempt(attempt, request, TimeLimit::Idle(request_timeout));
+                self.within(idle_timeout, attempt, response)
             },
             move |attempt, response| async move {
                 let checked = check_status(self.endpoint(attempt.index)?, request, response);
@@ -706,7 +735,8 @@ impl Client {
         let (attempt, request) =
             (Attempt { index, requires_majority: true }, PreparedRequest::new(Method::GET, "/readyz"));
         let ready = self.within(MAJORITY_PROBE_TIMEOUT.max(self.hedge_delay), attempt, async {
-            let response = self.send_attempt(attempt, &request, None).await?;
+            let response =
+                self.send_attempt(attempt, &request, self.time_limit(self.request_timeout)).await?;
             self.buffer_response(index, &request, response).await?.json::<Ready>()
         });
         // An older node ignores the header, and reveals a partition only through its warnings.
@@ -740,8 +770,9 @@ impl Client {
             return;
         }
         let request = &PreparedRequest { prefers_majority, ..PreparedRequest::new(Method::GET, "/healthz") };
+        let limit = self.time_limit(self.request_timeout);
         let start =
-            |attempt| self.within(self.hedge_delay, attempt, self.send_attempt(attempt, request, None));
+            |attempt| self.within(self.hedge_delay, attempt, self.send_attempt(attempt, request, limit));
         // Reading the body frees the connection. If something is wrong, the write itself will return a more useful error.
         let read = |attempt: Attempt, response| async move {
             Ok(self
@@ -749,7 +780,7 @@ impl Client {
                 .await)
         };
         // If no endpoint responds to the probe, the write is sent anyway, with the normal request timeout.
-        let _ = self.send_through_chooser(request, start, read).await;
+        self.chooser.share_probe(self.send_through_chooser(request, start, read)).await;
     }
 }
 

@@ -3,6 +3,7 @@
 
 mod chooser;
 mod client;
+mod connections;
 mod frozen;
 mod hanging;
 mod long_poll;
