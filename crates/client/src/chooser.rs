@@ -14,6 +14,7 @@ use futures_util::future::{BoxFuture, Shared};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// The minimum time between the starts of two searches.
@@ -24,6 +25,8 @@ const SEARCH_WAIT_MAX: Duration = Duration::from_secs(2);
 const SEARCH_LIFETIME: Duration = Duration::from_secs(15);
 /// Each probe of a search has this head start over the next one, so that successive commands find the same endpoint.
 const PROBE_HEAD_START: Duration = Duration::from_millis(400);
+/// The minimum time between the starts of two rechecks.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Finds out, in bounded time, whether the endpoint with this index is ready and reaches a majority.
 pub type Probe<'a> = &'a (dyn Fn(usize) -> BoxFuture<'static, bool> + Sync);
@@ -76,6 +79,9 @@ struct State {
     waiting_since: Option<Instant>,
     /// The last search, unless it has succeeded. Requests fall back while this is set.
     search: Option<Search>,
+    rechecked_at: Option<Instant>,
+    /// The current endpoint at the last call of `take_move`.
+    reported: usize,
 }
 
 #[derive(Debug, Clone)]
@@ -98,7 +104,14 @@ impl Chooser {
 
     /// Moves to an endpoint that is presumed to reach a majority.
     pub fn move_to(&self, index: usize) {
-        *self.state.lock() = State { current: index, responded_at: Some(Instant::now()), ..State::default() };
+        let mut state = self.state.lock();
+        *state = State {
+            current: index,
+            responded_at: Some(Instant::now()),
+            waiting_since: None,
+            search: None,
+            ..*state
+        };
     }
 
     /// Moves on to the next endpoint if the one at `index` is still in use.
@@ -116,6 +129,14 @@ impl Chooser {
         waiting_since.filter(|since| since.elapsed() >= limit)?;
         self.leave(current);
         Some(current)
+    }
+
+    /// Returns the previous and the current endpoint, if the choice has changed since the last call.
+    pub(crate) fn take_move(&self) -> Option<(usize, usize)> {
+        let mut state = self.state.lock();
+        let current = state.current;
+        let previous = std::mem::replace(&mut state.reported, current);
+        (previous != current).then_some((previous, current))
     }
 
     pub(crate) fn has_responded_within(&self, limit: Duration) -> bool {
@@ -232,6 +253,24 @@ impl Chooser {
         if now < search.wait_until {
             let _ = timeout_at(search.wait_until, search.completion).await;
         }
+    }
+
+    /// Probes the current endpoint in the background, and moves on if it is unready or silent while another one is ready.
+    /// Unlike a search, a recheck neither delays requests nor makes them fall back.
+    pub(crate) fn recheck(&self, probe: Probe<'_>) {
+        // A request may be dropped outside its runtime.
+        let Ok(runtime) = Handle::try_current() else { return };
+        let current = {
+            let mut state = self.state.lock();
+            let is_recent = state.rechecked_at.is_some_and(|at| at.elapsed() < RECHECK_INTERVAL);
+            if self.count < 2 || state.search.is_some() || is_recent {
+                return;
+            }
+            state.rechecked_at = Some(Instant::now());
+            state.current
+        };
+        let probes = self.order_from(current).map(|index| (index, probe(index))).collect();
+        runtime.spawn(self.clone().move_to_first_success(probes));
     }
 
     async fn move_to_first_success(self, mut probes: VecDeque<(usize, BoxFuture<'static, bool>)>) {

@@ -10,6 +10,9 @@
 //!   first probes the endpoints, unless one has responded recently.
 //! - A request for data prefers a node that reaches a majority of the members and is not catching up, and falls back to
 //!   any node. A request about the responding node, such as [`Client::cluster`], has no such preference.
+//! - Requests for data leave a node that is draining before a restart.
+//!
+//! To cancel a call, drop its future, as `tokio::time::timeout` does. A cancelled write may have been stored.
 //!
 //! The programs in `examples/` demonstrate most of the API.
 //!
@@ -125,3 +128,8 @@ pub use tokens::{AccessToken, AccessTokenOptions, NewAccessToken};
 pub use transfer::{ImportOptions, RecoveryOptions};
 pub use types::{Update, UpdateOptions, Updated};
 pub use watch::{Change, Notification, SubscribeOptions, WatchEvent, WatchOptions};
+
+/// Compiles the examples of the manual as doctests.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/build/rust.md")]
+struct Manual;

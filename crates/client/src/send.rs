@@ -14,7 +14,7 @@ use api::{Ready, WarningType};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, stream};
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, RETRY_AFTER};
+use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, RETRY_AFTER};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::client::legacy::connect::capture_connection;
 use parking_lot::Mutex;
@@ -326,15 +326,27 @@ impl Client {
     }
 
     async fn try_endpoints(&self, request: &PreparedRequest) -> Result<BufferedResponse, Error> {
+        // A caller that always cancels before the hedge delay must still leave a silent node.
+        let mut cancellation = RecheckOnDrop {
+            client: self,
+            is_armed: request.prefers_majority && request.long_poll_timeout.is_zero(),
+        };
         if !request.is_repeatable {
             self.probe_for_responsive_endpoint(request.prefers_majority).await;
         }
-        self.send_through_chooser(
-            request,
-            |attempt| self.send_with_permit(attempt, request),
-            |attempt, response| self.buffer_response(attempt.index, request, response),
-        )
-        .await
+        let start = |attempt| self.send_with_permit(attempt, request);
+        let read = |attempt: Attempt, response: Response| {
+            // A draining node closes each connection after its response.
+            if request.prefers_majority
+                && response.headers.get(CONNECTION).is_some_and(|value| value == "close")
+            {
+                self.recheck_endpoint();
+            }
+            self.buffer_response(attempt.index, request, response)
+        };
+        let result = self.send_through_chooser(request, start, read).await;
+        cancellation.is_armed = false;
+        result
     }
 
     /// Like `send_attempt`, but first waits for a free connection. A long poll does not, because it would keep one for minutes.
@@ -713,6 +725,13 @@ impl Client {
             failures_max: usize::MAX,
         };
         let result = self.chooser.send(plan, start, finish).await;
+        if result.is_ok()
+            && let Some((from, to)) = self.chooser.take_move()
+        {
+            let from = self.endpoint(from)?.as_str();
+            let to = self.endpoint(to)?.as_str();
+            tracing::info!("the client has moved from {from} to {to}");
+        }
         result.map_err(|errors| errors.into_iter().fold(Error::NoEndpoint, more_informative_error))?
     }
 
@@ -729,6 +748,10 @@ impl Client {
     fn probe_majority(&self, index: usize) -> BoxFuture<'static, bool> {
         let client = self.clone();
         Box::pin(async move { client.check_majority(index).await })
+    }
+
+    fn recheck_endpoint(&self) {
+        self.chooser.recheck(&|index| self.probe_majority(index));
     }
 
     async fn check_majority(&self, index: usize) -> bool {
@@ -781,6 +804,20 @@ impl Client {
         };
         // If no endpoint responds to the probe, the write is sent anyway, with the normal request timeout.
         self.chooser.share_probe(self.send_through_chooser(request, start, read)).await;
+    }
+}
+
+/// Rechecks the client's endpoint if a request is dropped before its end.
+struct RecheckOnDrop<'a> {
+    client: &'a Client,
+    is_armed: bool,
+}
+
+impl Drop for RecheckOnDrop<'_> {
+    fn drop(&mut self) {
+        if self.is_armed {
+            self.client.recheck_endpoint();
+        }
     }
 }
 

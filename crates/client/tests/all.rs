@@ -8,6 +8,7 @@ mod frozen;
 mod hanging;
 mod long_poll;
 mod mirror;
+mod moves;
 mod newer_nodes;
 mod ranges;
 mod register;

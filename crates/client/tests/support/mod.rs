@@ -18,11 +18,15 @@ pub struct FakeNode {
 }
 
 pub async fn start_node() -> FakeNode {
+    start_node_with(RouterOptions::default(), ServeOptions::default()).await
+}
+
+pub async fn start_node_with(router_options: RouterOptions, serve_options: ServeOptions) -> FakeNode {
     let fake = Arc::new(FakeService::default());
-    let router = http_api::router(fake.unauthenticated_handle(), RouterOptions::default());
+    let router = http_api::router(fake.unauthenticated_handle(), router_options);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    tokio::spawn(http_api::serve(listener, router, ServeOptions::default(), std::future::pending()));
+    tokio::spawn(http_api::serve(listener, router, serve_options, std::future::pending()));
     FakeNode { fake, address }
 }
 
