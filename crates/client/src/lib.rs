@@ -120,7 +120,7 @@ pub use kv::{
 };
 pub use list::{Listing, Page, RangeDeleteOptions, Row};
 pub use long_poll::LongPoll;
-pub use mirror::Mirror;
+pub use mirror::{DecodedMirror, Mirror, MirrorOptions};
 pub use model::{ClusterId, HowMany, Part, Tags};
 pub use register::Registration;
 pub use send::{Client, ClientOptions};

@@ -1,40 +1,75 @@
 //! A *mirror* is a copy in memory of the keys with a prefix, which a background task keeps current.
-//!
-//! A snapshot is *staged* until it replaces the visible values. If it comes from a stale node, it stays staged while it may be
-//! older than those values, because it could bring deleted keys back.
+
+mod state;
+mod task;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use model::Key;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
 
-use crate::send::{RequestKind, can_fail_over};
-use crate::watch::Watcher;
-use crate::{Change, Client, Error, Notification, SubscribeOptions, WatchFreshness};
-
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+use self::state::Status;
+use crate::{Client, Error};
 
 /// A live copy of the keys with a prefix. It keeps its values while no node is reachable, and replaces them all at once
 /// after a reload. Clones share the copy, and dropping the last one closes the connection.
 #[derive(Debug, Clone)]
-pub struct Mirror {
-    state: watch::Receiver<State>,
+pub struct Mirror(DecodedMirror<Bytes>);
+
+/// A [`Mirror`] whose values have the type `V`. [`Client::mirror_with`] creates it.
+#[derive(Debug, Clone)]
+pub struct DecodedMirror<V> {
+    view: watch::Receiver<View<V>>,
 }
 
-#[derive(Debug, Default)]
-struct State {
-    values: Arc<BTreeMap<Key, Bytes>>,
-    staged: Option<BTreeMap<Key, Bytes>>,
-    is_in_snapshot: bool,
-    is_loaded: bool,
-    /// The last known staleness, and the time at which it arrived.
-    staleness: Option<(Duration, Instant)>,
-    is_fresh: bool,
-    last_error: Option<Error>,
+/// What the readers of a mirror see.
+#[derive(Debug)]
+struct View<V> {
+    values: Arc<BTreeMap<Key, V>>,
+    decode_errors: BTreeMap<Key, String>,
+    status: Status,
+}
+
+type Decoder<V> = Box<dyn Fn(&Bytes) -> Result<V, String> + Send + Sync>;
+
+/// Options for [`Client::mirror_with`]. By default, the values stay bytes.
+pub struct MirrorOptions<V> {
+    decode: Decoder<V>,
+    defaults: Option<BTreeMap<Key, V>>,
+}
+
+impl Default for MirrorOptions<Bytes> {
+    fn default() -> Self {
+        Self { decode: Box::new(|bytes| Ok(bytes.clone())), defaults: None }
+    }
+}
+
+impl<V: fmt::Debug> fmt::Debug for MirrorOptions<V> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("MirrorOptions").field("defaults", &self.defaults).finish_non_exhaustive()
+    }
+}
+
+impl<V> MirrorOptions<V> {
+    /// Decodes each new value once, in the mirror's task. If `decode` fails or panics, the key keeps its last good value.
+    /// The mirror logs the error, and lists it in [`DecodedMirror::decode_errors`].
+    pub fn decode<E: fmt::Display>(decode: impl Fn(&[u8]) -> Result<V, E> + Send + Sync + 'static) -> Self {
+        Self {
+            decode: Box::new(move |bytes| decode(bytes).map_err(|error| error.to_string())),
+            defaults: None,
+        }
+    }
+
+    /// Sets the values of the keys that the store lacks, so a deleted key returns to its default. During an outage, a
+    /// mirror starts with its defaults, even with empty ones, as soon as it has tried each endpoint.
+    #[must_use]
+    pub fn defaults(self, defaults: impl IntoIterator<Item = (Key, V)>) -> Self {
+        Self { defaults: Some(defaults.into_iter().collect()), ..self }
+    }
 }
 
 impl Client {
@@ -45,145 +80,92 @@ impl Client {
     /// Fails like a read if no endpoint accepts the watch, or if loading makes no progress for `request_time_max`. The
     /// problem is `unknown-parameter` if the nodes are too old for mirrors.
     pub async fn mirror(&self, prefix: impl AsRef<[u8]>) -> Result<Mirror, Error> {
-        let options = SubscribeOptions {
-            values: true,
-            after: None,
-            initial: true,
-            heartbeat: Some(HEARTBEAT_INTERVAL),
-        };
-        let mut watcher = Watcher::new(self, prefix.as_ref(), options).without_metadata();
-        let (sender, state) = watch::channel(self.load(&mut watcher).await?);
-        tokio::spawn(async move {
-            loop {
-                tokio::select! {
-                    next = watcher.next() => sender.send_if_modified(|state| state.apply(next)),
-                    () = sender.closed() => return,
-                };
-            }
-        });
-        Ok(Mirror { state })
+        self.mirror_with(prefix, MirrorOptions::default()).await.map(Mirror)
     }
 
-    async fn load(&self, watcher: &mut Watcher) -> Result<State, Error> {
-        let (mut state, mut most_keys, mut progress_at) = (State::default(), 0, Instant::now());
-        while let Ok(next) =
-            timeout(self.request_timeout.saturating_sub(progress_at.elapsed()), watcher.next()).await
-        {
-            let may_retry = progress_at.elapsed() < self.retry_timeout;
-            match next {
-                Err(error) if !may_retry || !can_fail_over(&error, RequestKind::Read) => return Err(error),
-                Ok(Notification::Synced { .. }) => {
-                    state.apply(next);
-                    return Ok(state);
-                }
-                _ => state.apply(next),
-            };
-            if let Some(staged) = state.staged.as_ref().filter(|staged| staged.len() > most_keys) {
-                (most_keys, progress_at) = (staged.len(), Instant::now());
-            }
-        }
-        let endpoint = self.endpoint(self.chooser.current())?.as_str().to_owned();
-        let reason = format!("loading the mirror made no progress for {:?}", self.request_timeout);
-        Err(state.last_error.unwrap_or(Error::Unreachable { endpoint, reason, sent: true }))
-    }
-}
-
-impl State {
-    /// Returns whether the visible values have changed.
-    fn apply(&mut self, next: Result<Notification, Error>) -> bool {
-        match next {
-            Ok(Notification::Event(event)) => match event.change {
-                Change::Put { listed, value } => return self.set(listed.key, value),
-                Change::Delete { key } => return self.set(key, None),
-                Change::Reset { .. } => {
-                    (self.staged, self.is_in_snapshot, self.is_fresh) = (Some(BTreeMap::new()), true, false);
-                }
-                Change::Disconnected { .. } => self.is_fresh = false,
-            },
-            Ok(Notification::Heartbeat { .. }) if self.is_in_snapshot => {}
-            Ok(Notification::Heartbeat { freshness, .. } | Notification::Synced { freshness, .. }) => {
-                return self.apply_freshness(freshness);
-            }
-            Err(error) => (self.last_error, self.is_fresh) = (Some(error), false),
-        }
-        false
-    }
-
-    fn set(&mut self, key: Key, value: Option<Bytes>) -> bool {
-        if let Some(staged) = &mut self.staged {
-            let previous = replace(staged, key.clone(), value.clone());
-            // Writes at a stale node stay visible, but an event that only repeats the node's old state does not.
-            if self.is_in_snapshot || previous == value {
-                return false;
-            }
-        }
-        let is_change = self.values.get(&key) != value.as_ref();
-        if is_change {
-            replace(Arc::make_mut(&mut self.values), key, value);
-        }
-        is_change
-    }
-
-    fn apply_freshness(&mut self, freshness: WatchFreshness) -> bool {
-        (self.is_in_snapshot, self.is_fresh, self.last_error) = (false, !freshness.stale, None);
-        let staleness = freshness.staleness_ms.map(Duration::from_millis);
-        let is_newer = staleness.is_some_and(|staleness| self.age().is_none_or(|age| staleness < age));
-        if self.staged.is_some() && self.is_loaded && freshness.stale && !is_newer {
-            return false;
-        }
-        self.is_loaded = true;
-        if let Some(staleness) = staleness {
-            self.staleness = Some((staleness, Instant::now()));
-        }
-        let Some(staged) = self.staged.take().filter(|staged| *staged != *self.values) else { return false };
-        self.values = Arc::new(staged);
-        true
-    }
-
-    fn age(&self) -> Option<Duration> {
-        self.staleness.map(|(staleness, at)| staleness.saturating_add(at.elapsed()))
-    }
-}
-
-fn replace(values: &mut BTreeMap<Key, Bytes>, key: Key, value: Option<Bytes>) -> Option<Bytes> {
-    match value {
-        Some(value) => values.insert(key, value),
-        None => values.remove(&key),
+    /// Like [`Client::mirror`], but with a decoder or defaults.
+    ///
+    /// # Errors
+    /// See [`Client::mirror`]. With defaults, this fails only if a node rejects the watch, as it does for a wrong token.
+    pub async fn mirror_with<V: Clone + Send + Sync + 'static>(
+        &self,
+        prefix: impl AsRef<[u8]>,
+        options: MirrorOptions<V>,
+    ) -> Result<DecodedMirror<V>, Error> {
+        Ok(DecodedMirror { view: task::start(self, prefix.as_ref(), options).await? })
     }
 }
 
 impl Mirror {
     /// Returns the value of a key. The key includes the prefix.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Option<Bytes> {
-        let key = Key::new(key.as_ref().to_vec()).ok()?;
-        self.state.borrow().values.get(&key).cloned()
+        self.0.get(key)
     }
 
     /// Returns all values. Later changes do not affect the result.
     pub fn snapshot(&self) -> Arc<BTreeMap<Key, Bytes>> {
-        Arc::clone(&self.state.borrow().values)
+        self.0.snapshot()
     }
 
     /// The mirror has every write that a majority of the members had this long ago. The age is a few seconds in a healthy
     /// cluster, although changes arrive much sooner. It is `None` until a node has known it.
     pub fn age(&self) -> Option<Duration> {
-        self.state.borrow().age()
+        self.0.age()
     }
 
-    /// Returns whether the mirror is disconnected or reloading, or its node is cut off or has not synced since its start.
+    /// Returns whether the mirror is disconnected, reloading or stalled, or its node is cut off or has not synced since its
+    /// start.
     pub fn is_stale(&self) -> bool {
-        // The channel is closed if the runtime of the background task has shut down.
-        self.state.has_changed().is_err() || !self.state.borrow().is_fresh
+        self.0.is_stale()
     }
 
     /// Returns why the mirror cannot reconnect, such as a revoked token. The mirror keeps trying after any error.
     pub fn last_error(&self) -> Option<Error> {
-        self.state.borrow().last_error.clone()
+        self.0.last_error()
     }
 
     /// Waits until the values have changed since the previous call. A renewal of the same value is not a change.
     pub async fn changed(&mut self) {
-        if self.state.changed().await.is_err() {
+        self.0.changed().await;
+    }
+}
+
+impl<V: Clone> DecodedMirror<V> {
+    /// See [`Mirror::get`].
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Option<V> {
+        let key = Key::new(key.as_ref().to_vec()).ok()?;
+        self.view.borrow().values.get(&key).cloned()
+    }
+
+    /// See [`Mirror::snapshot`].
+    pub fn snapshot(&self) -> Arc<BTreeMap<Key, V>> {
+        Arc::clone(&self.view.borrow().values)
+    }
+
+    /// Returns the keys whose current value cannot be decoded, with the reasons.
+    pub fn decode_errors(&self) -> BTreeMap<Key, String> {
+        self.view.borrow().decode_errors.clone()
+    }
+
+    /// See [`Mirror::age`].
+    pub fn age(&self) -> Option<Duration> {
+        self.view.borrow().status.age()
+    }
+
+    /// See [`Mirror::is_stale`].
+    pub fn is_stale(&self) -> bool {
+        // The channel is closed if the runtime of the background task has shut down.
+        self.view.has_changed().is_err() || self.view.borrow().status.is_stale()
+    }
+
+    /// See [`Mirror::last_error`].
+    pub fn last_error(&self) -> Option<Error> {
+        self.view.borrow().status.last_error.clone()
+    }
+
+    /// See [`Mirror::changed`]. A value that cannot be decoded is not a change.
+    pub async fn changed(&mut self) {
+        if self.view.changed().await.is_err() {
             std::future::pending().await
         }
     }

@@ -588,6 +588,11 @@ pub(crate) fn can_fail_over(error: &Error, kind: RequestKind) -> bool {
     }
 }
 
+/// Returns whether no node could serve a request, as opposed to a node having rejected it.
+pub(crate) fn is_outage(error: &Error) -> bool {
+    can_fail_over(error, RequestKind::Read)
+}
+
 /// Returns whether a failed read may succeed if it is retried shortly on the same endpoints.
 fn is_transient(error: &Error) -> bool {
     match error {

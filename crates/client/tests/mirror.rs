@@ -2,9 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use client::{Client, ClientOptions, Error, Mirror};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use client::{Client, ClientOptions, Error, Mirror, MirrorOptions};
+use futures_util::FutureExt;
 use tokio::join;
 
+use crate::support::key;
+use crate::support::log::Log;
 use crate::support::manual::{ManualServer, problem, wait_until};
 
 const RESET: &str = "event: reset\nid:\ndata: {\"reason\":\"initial\"}\n\n";
@@ -179,4 +184,72 @@ async fn age_excludes_the_wait_for_a_silent_node() {
     let started_at = Instant::now();
     let mirror = join!(client.mirror(""), servers[1].respond(200, &snapshot)).0.unwrap();
     assert!(mirror.age().unwrap() + hedge_delay / 2 < started_at.elapsed());
+}
+
+fn put_text(key: &str, text: &str) -> String {
+    format!("event: put\ndata: {{\"key\":\"{key}\",\"value\":\"{}\"}}\n\n", STANDARD.encode(text))
+}
+
+fn numbers() -> MirrorOptions<u32> {
+    MirrorOptions::decode(|bytes| {
+        assert_ne!(bytes, b"panic");
+        serde_json::from_slice(bytes)
+    })
+}
+
+#[tokio::test]
+async fn undecodable_value_keeps_the_last_good_one_and_is_reported() {
+    let log = Log::capture();
+    let server = ManualServer::start().await;
+    let client = Client::new([server.address()]).unwrap();
+    let snapshot = [RESET, &put_text("a", "1"), &put_text("b", "panic"), SYNCED].concat();
+    let (mirror, mut watch) = join!(client.mirror_with("", numbers()), server.respond(200, &snapshot));
+    let mut mirror = mirror.unwrap();
+    assert_eq!((mirror.get("a"), mirror.get("b")), (Some(1), None));
+    assert_eq!(mirror.decode_errors()[&key("b")], "the decoder has panicked");
+
+    watch.send(&(delete("b") + &put_text("a", "oops"))).await;
+    wait_until(|| mirror.decode_errors().into_keys().eq([key("a")])).await;
+    assert!(mirror.get("a") == Some(1) && mirror.changed().now_or_never().is_none());
+
+    // A reload neither loses the last good value nor repeats the warning.
+    watch.send(&[RESET, &put_text("a", "oops"), &put_text("c", "3"), SYNCED].concat()).await;
+    mirror.changed().await;
+    assert_eq!((mirror.get("a"), mirror.get("c"), log.count("cannot decode")), (Some(1), Some(3), 2));
+
+    watch.send(&put_text("a", "2")).await;
+    mirror.changed().await;
+    assert!(mirror.get("a") == Some(2) && mirror.decode_errors().is_empty());
+}
+
+#[tokio::test]
+async fn starts_with_its_defaults_during_an_outage_but_not_after_a_rejection() {
+    let log = Log::capture();
+    let server = ManualServer::start().await;
+    let client = Client::new([server.address()]).unwrap();
+    let options = || numbers().defaults([(key("a"), 10), (key("b"), 20)]);
+    let refuse = async |status, slug| drop(server.respond(status, &problem(slug)).await);
+    join!(client.mirror_with("", options()), refuse(401, "bad-token")).0.unwrap_err();
+
+    let mut mirror = join!(client.mirror_with("", options()), refuse(503, "not-ready")).0.unwrap();
+    assert!(mirror.get("a") == Some(10) && mirror.is_stale() && mirror.last_error().is_some());
+    refuse(503, "not-ready").await;
+    let mut watch = server.respond(200, &[RESET, &put_text("a", "1"), SYNCED].concat()).await;
+    mirror.changed().await;
+    assert_eq!((mirror.get("a"), mirror.get("b"), mirror.is_stale()), (Some(1), Some(20), false));
+    assert_eq!((log.count("has failed"), log.count("works again")), (1, 1));
+
+    watch.send(&delete("a")).await;
+    mirror.changed().await;
+    assert_eq!(mirror.get("a"), Some(10));
+}
+
+#[tokio::test]
+async fn is_stale_at_the_first_read_after_a_freeze() {
+    let server = ManualServer::start().await;
+    let client = Client::new([server.address()]).unwrap();
+    let snapshot = [RESET, SYNCED].concat();
+    let (mirror, _watch) = join!(client.mirror(""), server.respond(200, &snapshot));
+    std::thread::sleep(Duration::from_millis(5_100));
+    assert!(mirror.unwrap().is_stale());
 }

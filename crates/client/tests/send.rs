@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use client::http::{Http, Response};
-use client::{Client, Mirror, Registration};
+use client::{Client, DecodedMirror, Mirror, Registration};
 
 fn assert_send(_: impl Future + Send) {}
 
@@ -53,6 +53,7 @@ fn futures_are_send() {
     assert_send(Client::make_report_token(any(), any(), any(), any()));
     assert_send(Client::make_token(any(), any(), any()));
     assert_send(Client::mirror(any(), any::<Bytes>()));
+    assert_send(Client::mirror_with::<String>(any(), any::<Bytes>(), any()));
     assert_send(Client::purge_history(any(), any()));
     assert_send(Client::put(any(), any(), any::<Bytes>()));
     assert_send(Client::put_report(any(), any(), any(), any()));
@@ -83,6 +84,7 @@ fn futures_are_send() {
     assert_send(Client::update_batch(any(), any(), any()));
     assert_send(Client::wait_for_followers(any(), any(), any(), any()));
     assert_send(Client::watch(any(), any(), any()));
+    assert_send(DecodedMirror::<String>::changed(any()));
     assert_send(Http::send(any(), any(), any()));
     assert_send(Http::send_with_idle_timeout(any(), any(), any()));
     assert_send(Http::upgrade(any(), any(), any()));

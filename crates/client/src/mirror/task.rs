@@ -1,0 +1,135 @@
+//! Loads a mirror, decodes its values, and keeps it current in the background.
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use model::Key;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use super::state::{State, replace};
+use super::{MirrorOptions, View};
+use crate::health::Health;
+use crate::send::is_outage;
+use crate::watch::Watcher;
+use crate::{Client, Error, Notification, SubscribeOptions};
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+struct Task<V> {
+    watcher: Watcher,
+    state: State,
+    options: MirrorOptions<V>,
+    view: watch::Sender<View<V>>,
+}
+
+pub(super) async fn start<V: Clone + Send + Sync + 'static>(
+    client: &Client,
+    prefix: &[u8],
+    options: MirrorOptions<V>,
+) -> Result<watch::Receiver<View<V>>, Error> {
+    let subscription =
+        SubscribeOptions { values: true, after: None, initial: true, heartbeat: Some(HEARTBEAT_INTERVAL) };
+    let watcher = Watcher::new(client, prefix, subscription).without_metadata();
+    let state = State::default();
+    let view = watch::Sender::new(View {
+        values: Arc::new(options.defaults.clone().unwrap_or_default()),
+        decode_errors: BTreeMap::new(),
+        status: state.status.clone(),
+    });
+    let has_defaults = options.defaults.is_some();
+    let retry_timeout = if has_defaults { Duration::ZERO } else { client.retry_timeout };
+    let mut task = Task { watcher, state, options, view };
+    match task.load(client, retry_timeout).await {
+        Err(error) if has_defaults && is_outage(&error) => task.apply(Err(error)),
+        result => result?,
+    }
+    let view = task.view.subscribe();
+    let health = Health::new(format!("the mirror of {:?}", String::from_utf8_lossy(prefix)));
+    tokio::spawn(task.run(health));
+    Ok(view)
+}
+
+impl<V: Clone> Task<V> {
+    async fn load(&mut self, client: &Client, retry_timeout: Duration) -> Result<(), Error> {
+        let mut most_keys = 0;
+        let mut progress_at = Instant::now();
+        while let Ok(next) =
+            timeout(client.request_timeout.saturating_sub(progress_at.elapsed()), self.watcher.next()).await
+        {
+            let may_retry = progress_at.elapsed() < retry_timeout;
+            match next {
+                Err(error) if !may_retry || !is_outage(&error) => return Err(error),
+                Ok(Notification::Synced { .. }) => {
+                    self.apply(next);
+                    return Ok(());
+                }
+                _ => self.apply(next),
+            }
+            if let Some(staged) = self.state.staged.as_ref().filter(|staged| staged.len() > most_keys) {
+                most_keys = staged.len();
+                progress_at = Instant::now();
+            }
+        }
+        let endpoint = client.endpoint(client.chooser.current())?.as_str().to_owned();
+        let reason = format!("loading the mirror made no progress for {:?}", client.request_timeout);
+        Err(self.state.status.last_error.take().unwrap_or(Error::Unreachable {
+            endpoint,
+            reason,
+            sent: true,
+        }))
+    }
+
+    async fn run(mut self, mut health: Health) {
+        loop {
+            health.record(self.state.status.last_error.as_ref());
+            tokio::select! {
+                next = self.watcher.next() => self.apply(next),
+                () = self.view.closed() => return,
+            }
+        }
+    }
+
+    fn apply(&mut self, next: Result<Notification, Error>) {
+        let keys = self.state.apply(next);
+        // Readers do not wait for the decoder, and see all keys of a reload change at once.
+        let results: Vec<_> = keys.iter().map(|key| self.decode(key)).collect();
+        self.view.send_if_modified(|view| {
+            view.status = self.state.status.clone();
+            let mut has_changed = false;
+            for (key, result) in keys.into_iter().zip(results) {
+                has_changed |= view.set(key, result);
+            }
+            has_changed
+        });
+    }
+
+    /// Returns the value that a key should have. That is its default if the store lacks the key.
+    fn decode(&self, key: &Key) -> Result<Option<V>, String> {
+        let Some(bytes) = self.state.values.get(key) else {
+            return Ok(self.options.defaults.as_ref().and_then(|defaults| defaults.get(key)).cloned());
+        };
+        // One bad value must not end the updates of all keys.
+        catch_unwind(AssertUnwindSafe(|| (self.options.decode)(bytes)))
+            .unwrap_or_else(|_| Err("the decoder has panicked".to_owned()))
+            .inspect_err(
+                |error| tracing::warn!(%key, %error, "a mirror cannot decode the new value of a key"),
+            )
+            .map(Some)
+    }
+}
+
+impl<V: Clone> View<V> {
+    /// Returns whether a value was added, replaced or removed.
+    fn set(&mut self, key: Key, decoded: Result<Option<V>, String>) -> bool {
+        replace(&mut self.decode_errors, key.clone(), decoded.as_ref().err().cloned());
+        let Ok(value) = decoded else { return false };
+        let is_change = value.is_some() || self.values.contains_key(&key);
+        if is_change {
+            replace(Arc::make_mut(&mut self.values), key, value);
+        }
+        is_change
+    }
+}
