@@ -266,7 +266,7 @@ impl BufferedResponse {
         self.headers.get(name).and_then(|value| value.to_str().ok())
     }
 
-    fn context(&self) -> Option<String> {
+    pub(crate) fn context(&self) -> Option<String> {
         self.header_str(CONTEXT_HEADER).map(str::to_owned)
     }
 

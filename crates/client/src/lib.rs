@@ -122,7 +122,7 @@ pub use list::{Listing, Page, RangeDeleteOptions, Row};
 pub use long_poll::LongPoll;
 pub use mirror::{DecodedMirror, Mirror, MirrorOptions};
 pub use model::{ClusterId, HowMany, Part, Tags};
-pub use register::Registration;
+pub use register::{RegisterOptions, Registration};
 pub use send::{Client, ClientOptions};
 pub use tokens::{AccessToken, AccessTokenOptions, NewAccessToken};
 pub use transfer::{ImportOptions, RecoveryOptions};

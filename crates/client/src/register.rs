@@ -1,37 +1,60 @@
 //! A *registration* is a value with a TTL that a background task renews, so that it expires once its program is gone.
 
+mod holder;
+mod renewals;
+
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::Method;
 use model::Key;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout};
 
-use crate::endpoint::key_target;
-use crate::send::{BufferedResponse, PreparedRequest};
-use crate::{Client, DeleteOptions, Error, PutOptions};
+use self::holder::Holder;
+use self::renewals::{Renewals, Status, ValueUpdate};
+use crate::{Client, Error};
 
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// The bounds of the timeout for a renewal at one endpoint, which is otherwise the time between two renewals.
-const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
-const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(10);
+/// The number of registrations of a client and its clones that may hold a connection to watch their key.
+pub(crate) const KEY_WATCHES_MAX: usize = 16;
 
 /// A key that stays in the store until [`Registration::close`]. If the registration is dropped instead, the key expires.
 #[derive(Debug)]
 #[must_use = "the renewals stop when the registration is dropped"]
 pub struct Registration {
     client: Client,
-    key: Key,
+    ttl: Duration,
     /// The renewals stop when this is dropped.
-    last_error: watch::Receiver<Option<Error>>,
-    /// The task returns the context token of the last successful renewal.
-    renewals: JoinHandle<Option<String>>,
+    updates: mpsc::Sender<ValueUpdate>,
+    status: watch::Receiver<Status>,
+    renewals: JoinHandle<Holder>,
+}
+
+/// Options for [`Client::register_with`].
+#[derive(Debug, Clone)]
+pub struct RegisterOptions {
+    ttl: Duration,
+    starts_offline: bool,
+}
+
+impl RegisterOptions {
+    /// Returns the options with which [`Client::register`] registers a value for this TTL.
+    pub fn new(ttl: Duration) -> Self {
+        Self { ttl, starts_offline: false }
+    }
+
+    /// Lets the registration start during an outage, as soon as it has tried each endpoint. The renewals then store the value.
+    #[must_use]
+    pub fn start_offline(self) -> Self {
+        Self { starts_offline: true, ..self }
+    }
 }
 
 impl Client {
-    /// Stores a value with this TTL, and renews it three times per TTL. Only one program should register each key.
+    /// Stores a value with this TTL, and renews it three times per TTL.
+    ///
+    /// Several programs may register one key, such as the old and the new process of a deployment. The key has the value
+    /// of the last one to renew it, and stays until all have closed. Their token should be able to read the key, which
+    /// may otherwise stay for one more TTL.
     ///
     /// # Errors
     /// Fails if no endpoint accepts the first write. See [`Registration::last_error`] for later failures.
@@ -41,75 +64,68 @@ impl Client {
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<Registration, Error> {
-        let options = PutOptions { ttl: Some(ttl), ..PutOptions::default() };
-        let request =
-            PreparedRequest { body: value.into(), ..options.apply_to(repeatable(Method::PUT, key))? };
-        let (interval, started_at) = (ttl / 3, Instant::now());
-        let client = self.clone().next_after(self.hedge_delay.min(interval / 2));
-        let context = written_context(client.send(request.clone()).await?)?;
-        let (sender, last_error) = watch::channel(None);
-        let renewals = tokio::spawn(renew(client.clone(), request, interval, started_at, context, sender));
-        Ok(Registration { client, key: key.clone(), last_error, renewals })
+        self.register_with(key, value, RegisterOptions::new(ttl)).await
     }
-}
 
-/// A write that is stored twice only adds an equal sibling, which the next renewal replaces.
-fn repeatable(method: Method, key: &Key) -> PreparedRequest {
-    PreparedRequest { is_repeatable: true, ..PreparedRequest::new(method, key_target(key)) }
-}
-
-fn written_context(response: BufferedResponse) -> Result<Option<String>, Error> {
-    response.etag()?;
-    Ok(response.headers.get("mangrove-context").and_then(|token| token.to_str().ok()).map(str::to_owned))
-}
-
-async fn renew(
-    mut client: Client,
-    request: PreparedRequest,
-    interval: Duration,
-    mut started_at: Instant,
-    mut context: Option<String>,
-    last_error: watch::Sender<Option<Error>>,
-) -> Option<String> {
-    client.request_timeout = interval.clamp(ATTEMPT_TIMEOUT_MIN, ATTEMPT_TIMEOUT_MAX);
-    let mut pause = interval;
-    while timeout(pause.saturating_sub(started_at.elapsed()), last_error.closed()).await.is_err() {
-        started_at = Instant::now();
-        let result = client.send_without_retry(&request).await.and_then(written_context);
-        pause = match &result {
-            Ok(written) => {
-                context.clone_from(written);
-                interval
-            }
-            Err(_) => interval.min(RETRY_PAUSE_MAX).mul_f64(rand::random_range(0.5..1.0)),
-        };
-        last_error.send_replace(result.err());
+    /// Like [`Client::register`], but with [`RegisterOptions`].
+    ///
+    /// # Errors
+    /// See [`Client::register`]. A registration that starts offline fails only if a node rejects the first write.
+    pub async fn register_with(
+        &self,
+        key: &Key,
+        value: impl Into<Bytes>,
+        options: RegisterOptions,
+    ) -> Result<Registration, Error> {
+        // A write that meets a silent node must have time left for another one.
+        let client = self.clone().next_after(self.hedge_delay.min(options.ttl / 6));
+        let (renewals, status) = Renewals::start(&client, key, value.into(), &options).await?;
+        let (updates, receiver) = mpsc::channel(1);
+        let renewals = tokio::spawn(renewals.run(receiver));
+        Ok(Registration { client, ttl: options.ttl, updates, status, renewals })
     }
-    context
 }
 
 impl Registration {
-    /// Returns the error of the last renewal, if it has failed. The renewals continue after any error.
+    /// Returns the error of the last renewal if it has failed, or an error if the value has expired because no renewal
+    /// has ended in time. The renewals continue after any error.
     pub fn last_error(&self) -> Option<Error> {
-        self.last_error.borrow().clone()
+        let Status { error, renewed_at } = self.status.borrow().clone();
+        if error.is_some() || renewed_at.elapsed() <= self.ttl {
+            return error;
+        }
+        let endpoint = self.client.endpoint(self.client.chooser.current()).ok()?.as_str().to_owned();
+        Some(Error::Unreachable {
+            endpoint,
+            reason: "no renewal has succeeded in time".to_owned(),
+            sent: true,
+        })
     }
 
-    /// Stops the renewals, and deletes the key.
+    /// Stores a new value at once. During an outage, this sets [`Registration::last_error`], leaves the write to the
+    /// renewals, and returns `Ok`.
     ///
     /// # Errors
-    /// Fails if no endpoint accepts the delete. The key then expires.
-    pub async fn close(self) -> Result<(), Error> {
-        drop(self.last_error);
-        // A renewal in flight could otherwise arrive after the delete.
-        let context = self.renewals.await.ok().flatten();
-        // The context token covers the last renewal even on a node that has not received it yet.
-        let options = DeleteOptions { context, ..DeleteOptions::default() };
-        let delete = repeatable(Method::DELETE, &self.key);
-        let response = self.client.send(options.apply_to(delete.clone())?).await?;
-        // A renewal whose response was lost may have left a value that the token does not cover.
-        if response.headers.get("mangrove-siblings").is_some_and(|count| count != "0") {
-            self.client.send(delete).await?;
-        }
-        Ok(())
+    /// Fails if a node rejects the write. The registration then keeps its previous value.
+    pub async fn update(&self, value: impl Into<Bytes>) -> Result<(), Error> {
+        let (reply, result) = oneshot::channel();
+        self.updates.send(ValueUpdate { value: value.into(), reply }).await.map_err(|_| stopped_error())?;
+        result.await.map_err(|_| stopped_error())?
     }
+
+    /// Stops the renewals, and deletes the value that this registration has stored, but not that of another program.
+    /// If another one has registered the key recently, this takes a second, in which that program can take the key over.
+    ///
+    /// # Errors
+    /// Fails if no endpoint accepts the delete. The value then expires.
+    pub async fn close(self) -> Result<(), Error> {
+        drop(self.updates);
+        // A renewal in flight could otherwise arrive after the delete.
+        let holder = self.renewals.await.map_err(|_| stopped_error())?;
+        holder.remove(&self.client).await
+    }
+}
+
+fn stopped_error() -> Error {
+    Error::BadRequest { reason: "the runtime of the registration has shut down".to_owned() }
 }

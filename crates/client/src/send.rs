@@ -18,6 +18,7 @@ use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderMap, HeaderVa
 use hyper::{Method, Request, StatusCode};
 use hyper_util::client::legacy::connect::capture_connection;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::authorization::Authorization;
@@ -29,6 +30,7 @@ use crate::endpoint::{self, Endpoint};
 use crate::error::{INTERRUPTED_PREFIX, STOPPED_RESPONDING_PREFIX, with_causes};
 use crate::http::{ConnectionHistory, Http, Response};
 use crate::long_poll::was_cut;
+use crate::register::KEY_WATCHES_MAX;
 use crate::{ClientCertificate, Error, Problem, describe_certificate_refusal};
 
 /// The default time to wait for a response before a read is also sent to the next endpoint.
@@ -123,6 +125,8 @@ pub struct Client {
     pub(crate) retry_timeout: Duration,
     pub(crate) response_bytes_max: usize,
     pub(crate) connection_limit: ConnectionLimit,
+    /// The permits for the watches of registrations.
+    pub(crate) key_watches: Arc<Semaphore>,
 }
 
 /// A request that is not yet bound to an endpoint.
@@ -288,6 +292,7 @@ impl Client {
             retry_timeout: options.retry_time_max,
             response_bytes_max: options.answer_bytes_max,
             connection_limit: ConnectionLimit::new(DEFAULT_CONNECTIONS_MAX),
+            key_watches: Arc::new(Semaphore::new(KEY_WATCHES_MAX)),
         })
     }
 

@@ -64,6 +64,7 @@ fn futures_are_send() {
     assert_send(Client::recorded_values(any(), any()));
     assert_send(Client::recover(any(), any::<Bytes>(), any()));
     assert_send(Client::register(any(), any(), any::<Bytes>(), any()));
+    assert_send(Client::register_with(any(), any(), any::<Bytes>(), any()));
     assert_send(Client::repair(any(), any()));
     assert_send(Client::repairs(any()));
     assert_send(Client::reports(any(), any(), any()));
@@ -90,5 +91,6 @@ fn futures_are_send() {
     assert_send(Http::upgrade(any(), any(), any()));
     assert_send(Mirror::changed(any()));
     assert_send(Registration::close(any()));
+    assert_send(Registration::update(any(), any::<Bytes>()));
     assert_send(Response::chunk(any()));
 }
