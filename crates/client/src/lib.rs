@@ -10,6 +10,9 @@
 //!   first probes the endpoints, unless one has responded recently.
 //! - A request for data prefers a node that reaches a majority of the members and is not catching up, and falls back to
 //!   any node. A request about the responding node, such as [`Client::cluster`], has no such preference.
+//! - Requests for data leave a node that is draining before a restart.
+//!
+//! To cancel a call, drop its future, as `tokio::time::timeout` does. A cancelled write may have been stored.
 //!
 //! The programs in `examples/` demonstrate most of the API.
 //!
@@ -30,6 +33,9 @@
 //! | `send` | The `Client` type, with timeouts and retries |
 //! | `chooser` | The choice of an endpoint, with failover and hedging |
 //! | `endpoint` | Endpoint parsing, URL encoding and TLS configuration |
+//! | `environment`, `authorization` | Environment variables, token files and the rotation of a token |
+//! | `connection_limit` | The bound on concurrent requests |
+//! | `health` | The logging of failures in the background |
 //! | `http` | The HTTP transport |
 //! | `kv` | Operations on a single key |
 //! | `types` | Counters, hashes, sets and TTL updates |
@@ -59,13 +65,17 @@
 
 #![deny(missing_docs)]
 
+mod authorization;
 mod batch;
 mod certificate;
 pub mod chooser;
 mod cluster;
+mod connection_limit;
 mod endpoint;
+mod environment;
 mod error;
 mod followers;
+mod health;
 mod history;
 pub mod http;
 mod kv;
@@ -110,11 +120,16 @@ pub use kv::{
 };
 pub use list::{Listing, Page, RangeDeleteOptions, Row};
 pub use long_poll::LongPoll;
-pub use mirror::Mirror;
+pub use mirror::{DecodedMirror, Mirror, MirrorOptions};
 pub use model::{ClusterId, HowMany, Part, Tags};
-pub use register::Registration;
+pub use register::{RegisterOptions, Registration};
 pub use send::{Client, ClientOptions};
 pub use tokens::{AccessToken, AccessTokenOptions, NewAccessToken};
 pub use transfer::{ImportOptions, RecoveryOptions};
 pub use types::{Update, UpdateOptions, Updated};
 pub use watch::{Change, Notification, SubscribeOptions, WatchEvent, WatchOptions};
+
+/// Compiles the examples of the manual as doctests.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/build/rust.md")]
+struct Manual;

@@ -3,7 +3,6 @@
 //! Reads are idempotent, so they may be sent to several endpoints and retried. A write is sent to another
 //! endpoint only if it was definitely not stored, because a duplicate write would create a second sibling.
 
-use std::ffi::OsString;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
@@ -15,19 +14,23 @@ use api::{Ready, WarningType};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, stream};
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, RETRY_AFTER};
+use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, RETRY_AFTER};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::client::legacy::connect::capture_connection;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use crate::authorization::Authorization;
 use crate::certificate::present;
 use crate::chooser::{Attempt, Chooser, Plan, Probe, Verdict};
 use crate::cluster::{has_warning, is_cut_off};
+use crate::connection_limit::{ConnectionLimit, DEFAULT_CONNECTIONS_MAX};
 use crate::endpoint::{self, Endpoint};
 use crate::error::{INTERRUPTED_PREFIX, STOPPED_RESPONDING_PREFIX, with_causes};
 use crate::http::{ConnectionHistory, Http, Response};
 use crate::long_poll::was_cut;
+use crate::register::KEY_WATCHES_MAX;
 use crate::{ClientCertificate, Error, Problem, describe_certificate_refusal};
 
 /// The default time to wait for a response before a read is also sent to the next endpoint.
@@ -108,8 +111,7 @@ pub struct Client {
     http: Http,
     tls: Arc<rustls::ClientConfig>,
     connect_timeout: Duration,
-    /// The `Authorization` header that is sent with every request.
-    authorization: Option<HeaderValue>,
+    pub(crate) authorization: Option<Authorization>,
     pub(crate) endpoints: Arc<[Endpoint]>,
     /// For each endpoint, whether it has ever returned a successful response.
     endpoint_has_succeeded: Arc<[AtomicBool]>,
@@ -122,6 +124,9 @@ pub struct Client {
     is_import: bool,
     pub(crate) retry_timeout: Duration,
     pub(crate) response_bytes_max: usize,
+    pub(crate) connection_limit: ConnectionLimit,
+    /// The permits for the watches of registrations.
+    pub(crate) key_watches: Arc<Semaphore>,
 }
 
 /// A request that is not yet bound to an endpoint.
@@ -182,6 +187,15 @@ impl PreparedRequest {
     }
 }
 
+/// The timeout of an attempt.
+#[derive(Clone, Copy)]
+enum TimeLimit {
+    /// This bounds the whole request and response.
+    Total(Duration),
+    /// This bounds the wait for the response, and each pause within it.
+    Idle(Duration),
+}
+
 /// A successful response whose body has been read completely.
 pub(crate) struct BufferedResponse {
     pub endpoint: String,
@@ -199,35 +213,6 @@ impl Client {
     /// empty.
     pub fn new(endpoints: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Self, Error> {
         Self::with(endpoints, ClientOptions::default())
-    }
-
-    /// Creates a client from the same environment variables that the command line uses:
-    ///
-    /// - `MANGROVE_ENDPOINTS`: the comma-separated endpoints. The default is `127.0.0.1:7710`.
-    /// - `MANGROVE_TOKEN`: the access token, if the nodes require one.
-    /// - `MANGROVE_CA`: the path of a PEM file with the CA certificates to trust for HTTPS.
-    /// - `MANGROVE_CLIENT_CERT`: the path of a PEM file with a client certificate, if the nodes require one.
-    /// - `MANGROVE_CLIENT_KEY`: the path of its private key, unless that is in the same file.
-    ///
-    /// # Errors
-    /// See [`Client::new`]. Also returns [`Error::BadRequest`] if one of the files cannot be used.
-    pub fn from_env() -> Result<Self, Error> {
-        let non_empty_env_var = |variable| std::env::var_os(variable).filter(|value| !value.is_empty());
-        let read_file = |path: OsString| {
-            std::fs::read(&path)
-                .map_err(|error| Error::BadRequest { reason: format!("{}: {error}", path.display()) })
-        };
-        let access_token = non_empty_env_var(endpoint::ACCESS_TOKEN_ENV_VAR)
-            .map(|access_token| access_token.to_string_lossy().into_owned());
-        let authorities = non_empty_env_var(endpoint::CA_ENV_VAR).map(read_file).transpose()?;
-        let options = ClientOptions { token: access_token, authorities, ..ClientOptions::default() };
-        let client = Self::with(
-            endpoint::parse_env_endpoints(std::env::var_os(endpoint::ENDPOINTS_ENV_VAR)),
-            options,
-        )?;
-        let Some(chain) = non_empty_env_var(endpoint::CLIENT_CERT_ENV_VAR) else { return Ok(client) };
-        let key = non_empty_env_var(endpoint::CLIENT_KEY_ENV_VAR).map(read_file).transpose()?;
-        Ok(client.with_certificate(&ClientCertificate::from_pem(&read_file(chain)?, key.as_deref())?))
     }
 
     /// Presents `certificate` to nodes that ask for a client certificate. The access token still decides the
@@ -306,7 +291,7 @@ impl Client {
             tls: Arc::new(tls.clone()),
             connect_timeout: options.connect_time_max,
             http: Http::direct_or_proxied(tls, options.connect_time_max),
-            authorization: options.token.as_deref().map(bearer_header).transpose()?,
+            authorization: options.token.as_deref().map(Authorization::from_token).transpose()?,
             endpoint_has_succeeded: endpoints.iter().map(|_| AtomicBool::new(false)).collect(),
             chooser: Chooser::new(endpoints.len()),
             endpoints,
@@ -318,6 +303,8 @@ impl Client {
             is_import: false,
             retry_timeout: options.retry_time_max,
             response_bytes_max: options.answer_bytes_max,
+            connection_limit: ConnectionLimit::new(DEFAULT_CONNECTIONS_MAX),
+            key_watches: Arc::new(Semaphore::new(KEY_WATCHES_MAX)),
         })
     }
 
@@ -356,15 +343,49 @@ impl Client {
     }
 
     async fn try_endpoints(&self, request: &PreparedRequest) -> Result<BufferedResponse, Error> {
+        // A caller that always cancels before the hedge delay must still leave a silent node.
+        let mut cancellation = RecheckOnDrop {
+            client: self,
+            is_armed: request.prefers_majority && request.long_poll_timeout.is_zero(),
+        };
         if !request.is_repeatable {
             self.probe_for_responsive_endpoint(request.prefers_majority).await;
         }
-        self.send_through_chooser(
-            request,
-            |attempt| self.send_attempt(attempt, request, None),
-            |attempt, response| self.buffer_response(attempt.index, request, response),
-        )
-        .await
+        let start = |attempt| self.send_with_permit(attempt, request);
+        let read = |attempt: Attempt, response: Response| {
+            // A draining node closes each connection after its response.
+            if request.prefers_majority
+                && response.headers.get(CONNECTION).is_some_and(|value| value == "close")
+            {
+                self.recheck_endpoint();
+            }
+            self.buffer_response(attempt.index, request, response)
+        };
+        let result = self.send_through_chooser(request, start, read).await;
+        cancellation.is_armed = false;
+        result
+    }
+
+    /// Like `send_attempt`, but first waits for a free connection. A long poll does not, because it would keep one for minutes.
+    async fn send_with_permit(&self, attempt: Attempt, request: &PreparedRequest) -> Result<Response, Error> {
+        let request_timeout = self.request_timeout.saturating_add(request.long_poll_timeout);
+        let started_at = Instant::now();
+        let mut permit = None;
+        if request.long_poll_timeout.is_zero() {
+            let endpoint = self.endpoint(attempt.index)?.as_str();
+            permit = Some(self.connection_limit.acquire(endpoint, request_timeout).await?);
+        }
+        let limit = match self.time_limit(request_timeout) {
+            TimeLimit::Total(total) => TimeLimit::Total(total.saturating_sub(started_at.elapsed())),
+            idle => idle,
+        };
+        let mut response = self.send_attempt(attempt, request, limit).await?;
+        response.permit = permit;
+        Ok(response)
+    }
+
+    fn time_limit(&self, limit: Duration) -> TimeLimit {
+        if self.allows_slow_transfers { TimeLimit::Idle(limit) } else { TimeLimit::Total(limit) }
     }
 
     /// Reads the whole body of a successful response, up to `response_bytes_max`.
@@ -396,21 +417,43 @@ impl Client {
     }
 
     /// Sends a request to one endpoint, and returns the response without reading its body.
-    ///
-    /// `timeout_override` replaces the client's request timeout, and is always applied as an idle timeout.
     async fn send_attempt(
         &self,
         attempt: Attempt,
         request: &PreparedRequest,
-        timeout_override: Option<Duration>,
+        limit: TimeLimit,
+    ) -> Result<Response, Error> {
+        let mut has_new_token = false;
+        loop {
+            let header = self.authorization.as_ref().map(Authorization::header);
+            let response = self.exchange(attempt, request, header.clone(), limit).await?;
+            // A node that refuses the token has not executed the request, so even a write may be repeated.
+            if response.status == StatusCode::UNAUTHORIZED
+                && !has_new_token
+                && let Some((authorization, refused)) = self.authorization.as_ref().zip(header)
+                && authorization.replace(&refused).await
+            {
+                has_new_token = true;
+                continue;
+            }
+            return Ok(response);
+        }
+    }
+
+    async fn exchange(
+        &self,
+        attempt: Attempt,
+        request: &PreparedRequest,
+        authorization: Option<HeaderValue>,
+        limit: TimeLimit,
     ) -> Result<Response, Error> {
         let endpoint = self.endpoint(attempt.index)?;
         let mut http_request = Request::new(request.body.clone());
         *http_request.method_mut() = request.method.clone();
         *http_request.uri_mut() = endpoint.join(&request.target)?;
         *http_request.headers_mut() = request.headers.clone();
-        if let Some(authorization) = &self.authorization {
-            http_request.headers_mut().insert(AUTHORIZATION, authorization.clone());
+        if let Some(authorization) = authorization {
+            http_request.headers_mut().insert(AUTHORIZATION, authorization);
         }
         if attempt.requires_majority {
             http_request.headers_mut().insert(MAJORITY_HEADER, HeaderValue::from_static("required"));
@@ -418,14 +461,10 @@ impl Client {
         if self.is_import {
             http_request.headers_mut().insert("mangrove-import", HeaderValue::from_static("true"));
         }
-        let use_idle_timeout = self.allows_slow_transfers || timeout_override.is_some();
-        let request_timeout =
-            timeout_override.unwrap_or(self.request_timeout.saturating_add(request.long_poll_timeout));
         let connection = capture_connection(&mut http_request);
-        let result = if use_idle_timeout {
-            self.http.send_with_idle_timeout(http_request, request_timeout).await
-        } else {
-            self.http.send(http_request, request_timeout).await
+        let result = match limit {
+            TimeLimit::Idle(limit) => self.http.send_with_idle_timeout(http_request, limit).await,
+            TimeLimit::Total(limit) => self.http.send(http_request, limit).await,
         };
         // If this endpoint has succeeded before, a failure is reported as an interruption.
         let has_succeeded = self.endpoint_has_succeeded.get(attempt.index);
@@ -471,17 +510,6 @@ async fn check_status(
     let (status, headers) = (response.status, response.headers.clone());
     let body = read_body(endpoint, response, ERROR_BODY_BYTES_MAX).await?;
     Err(error_from_response(endpoint, request, status, &headers, &body))
-}
-
-/// Builds the `Authorization` header for an access token.
-fn bearer_header(access_token: &str) -> Result<HeaderValue, Error> {
-    let access_token = access_token.trim_start_matches(model::text::BOM).trim();
-    let mut bearer = HeaderValue::from_str(&format!("Bearer {access_token}")).map_err(|_| {
-        let reason = "the access token is invalid: it contains a line break or control character".into();
-        Error::BadRequest { reason }
-    })?;
-    bearer.set_sensitive(true);
-    Ok(bearer)
 }
 
 async fn read_body(endpoint: &Endpoint, mut response: Response, limit_bytes: usize) -> Result<Bytes, Error> {
@@ -577,6 +605,11 @@ pub(crate) fn can_fail_over(error: &Error, kind: RequestKind) -> bool {
     }
 }
 
+/// Returns whether no node could serve a request, as opposed to a node having rejected it.
+pub(crate) fn is_outage(error: &Error) -> bool {
+    can_fail_over(error, RequestKind::Read)
+}
+
 /// Returns whether a failed read may succeed if it is retried shortly on the same endpoints.
 fn is_transient(error: &Error) -> bool {
     match error {
@@ -638,7 +671,8 @@ impl Client {
         Box::pin(self.send_through_chooser(
             request,
             move |attempt| {
-                self.within(idle_timeout, attempt, self.send_attempt(attempt, request, Some(request_timeout)))
+                let response = self.send_attempt(attempt, request, TimeLimit::Idle(request_timeout));
+                self.within(idle_timeout, attempt, response)
             },
             move |attempt, response| async move {
                 let checked = check_status(self.endpoint(attempt.index)?, request, response);
@@ -713,6 +747,13 @@ impl Client {
             failures_max: usize::MAX,
         };
         let result = self.chooser.send(plan, start, finish).await;
+        if result.is_ok()
+            && let Some((from, to)) = self.chooser.take_move()
+        {
+            let from = self.endpoint(from)?.as_str();
+            let to = self.endpoint(to)?.as_str();
+            tracing::info!("the client has moved from {from} to {to}");
+        }
         result.map_err(|errors| errors.into_iter().fold(Error::NoEndpoint, more_informative_error))?
     }
 
@@ -731,11 +772,16 @@ impl Client {
         Box::pin(async move { client.check_majority(index).await })
     }
 
+    fn recheck_endpoint(&self) {
+        self.chooser.recheck(&|index| self.probe_majority(index));
+    }
+
     async fn check_majority(&self, index: usize) -> bool {
         let (attempt, request) =
             (Attempt { index, requires_majority: true }, PreparedRequest::new(Method::GET, "/readyz"));
         let ready = self.within(MAJORITY_PROBE_TIMEOUT.max(self.hedge_delay), attempt, async {
-            let response = self.send_attempt(attempt, &request, None).await?;
+            let response =
+                self.send_attempt(attempt, &request, self.time_limit(self.request_timeout)).await?;
             self.buffer_response(index, &request, response).await?.json::<Ready>()
         });
         // An older node ignores the header, and reveals a partition only through its warnings.
@@ -769,8 +815,9 @@ impl Client {
             return;
         }
         let request = &PreparedRequest { prefers_majority, ..PreparedRequest::new(Method::GET, "/healthz") };
+        let limit = self.time_limit(self.request_timeout);
         let start =
-            |attempt| self.within(self.hedge_delay, attempt, self.send_attempt(attempt, request, None));
+            |attempt| self.within(self.hedge_delay, attempt, self.send_attempt(attempt, request, limit));
         // Reading the body frees the connection. If something is wrong, the write itself will return a more useful error.
         let read = |attempt: Attempt, response| async move {
             Ok(self
@@ -778,7 +825,21 @@ impl Client {
                 .await)
         };
         // If no endpoint responds to the probe, the write is sent anyway, with the normal request timeout.
-        let _ = self.send_through_chooser(request, start, read).await;
+        self.chooser.share_probe(self.send_through_chooser(request, start, read)).await;
+    }
+}
+
+/// Rechecks the client's endpoint if a request is dropped before its end.
+struct RecheckOnDrop<'a> {
+    client: &'a Client,
+    is_armed: bool,
+}
+
+impl Drop for RecheckOnDrop<'_> {
+    fn drop(&mut self) {
+        if self.is_armed {
+            self.client.recheck_endpoint();
+        }
     }
 }
 

@@ -3,16 +3,19 @@
 
 mod chooser;
 mod client;
+mod connections;
 mod frozen;
 mod hanging;
 mod long_poll;
 mod mirror;
+mod moves;
 mod newer_nodes;
 mod ranges;
 mod register;
 mod send;
 mod slow_links;
 mod support;
+mod token_files;
 mod transfers;
 mod unsent;
 mod watch;
