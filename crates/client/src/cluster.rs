@@ -78,7 +78,7 @@ impl Client {
         self.send(PreparedRequest::new(Method::GET, "/v1/cluster/agreement")).await?.json()
     }
 
-    /// Returns the URLs of the members. It fails if the responding node is leaving, cut off or catching up.
+    /// Returns the URLs of the members. It fails if the responding node is cut off or catching up.
     pub async fn member_endpoints(&self) -> Result<api::EndpointsView, Error> {
         self.send(PreparedRequest::new(Method::GET, "/v1/cluster/endpoints")).await?.json()
     }

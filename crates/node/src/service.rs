@@ -351,6 +351,11 @@ impl TelemetryService for NodeService {
         view
     }
 
+    fn member_endpoints(&self) -> api::EndpointsView {
+        let endpoints = self.member().map(|member| member.node_state.member_urls()).unwrap_or_default();
+        api::EndpointsView::new(self.replica().map(|replica| replica.cluster.to_string()), endpoints)
+    }
+
     fn members_catching_up(&self) -> Vec<NodeId> {
         self.member().map(|member| member.node_state.members_catching_up()).unwrap_or_default()
     }

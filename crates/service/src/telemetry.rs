@@ -12,6 +12,9 @@ pub trait TelemetryService {
     /// Returns this node's view of the cluster, even if the node is not ready.
     fn cluster_view(&self) -> impl Future<Output = ClusterView> + Send;
 
+    /// Returns the URLs of the members. This must be cheap, because whole fleets ask.
+    fn member_endpoints(&self) -> api::EndpointsView;
+
     /// Returns the members that are fetching writes that they missed, as far as this node knows.
     fn members_catching_up(&self) -> Vec<NodeId>;
 

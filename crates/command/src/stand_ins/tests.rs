@@ -10,7 +10,11 @@ fn urls(hosts: &str) -> Vec<String> {
 /// Refreshes while only the hosts in `answering` answer, and these list `members` as those of `cluster`.
 async fn refresh(stand_ins: &mut StandIns, cluster: &str, answering: &str, members: &str) {
     let view = EndpointsView::new(Some(cluster.into()), urls(members));
-    stand_ins.refresh(|url| ready(urls(answering).contains(&url).then(|| view.clone()))).await;
+    stand_ins
+        .refresh(|url| {
+            ready(if urls(answering).contains(&url) { Answer::Members(view.clone()) } else { Answer::Silent })
+        })
+        .await;
 }
 
 #[tokio::test]
@@ -36,6 +40,21 @@ async fn balancer_stays_in_use_while_it_answers() {
 }
 
 #[tokio::test]
+async fn leaving_member_is_replaced_and_an_older_relay_is_not() {
+    let mut stand_ins = StandIns::new(&urls("a relay")).unwrap();
+    for members in ["a", "b c"] {
+        let view = EndpointsView::new(Some("x".into()), urls(members));
+        let ask = |url: String| {
+            ready(if url.contains("relay") { Answer::Refused } else { Answer::Members(view.clone()) })
+        };
+        assert!(stand_ins.refresh(ask).await.is_some());
+    }
+    assert!(urls("b c").contains(&stand_ins.endpoints()[0]));
+    assert_eq!(stand_ins.endpoints()[1..], urls("relay"));
+    assert_eq!(stand_ins.refresh(|_| ready(Answer::Refused)).await, None);
+}
+
+#[tokio::test]
 async fn stand_in_is_a_reachable_member_of_the_same_cluster_with_https() {
     assert_eq!(StandIns::new(&["https://a".into(), "http://b".into()]), None);
     let mut stand_ins = StandIns::new(&urls("a b")).unwrap();
@@ -43,7 +62,11 @@ async fn stand_in_is_a_reachable_member_of_the_same_cluster_with_https() {
     refresh(&mut stand_ins, "other", "c d", "c d").await;
     refresh(&mut stand_ins, "x", "a", "a unreachable").await;
     let plain = EndpointsView::new(Some("x".into()), vec!["https://a:7710".into(), "http://c:7710".into()]);
-    stand_ins.refresh(|url| ready((!url.contains("//b")).then(|| plain.clone()))).await;
+    stand_ins
+        .refresh(|url| {
+            ready(if url.contains("//b") { Answer::Silent } else { Answer::Members(plain.clone()) })
+        })
+        .await;
     assert_eq!(stand_ins.endpoints(), urls("a b"));
 }
 

@@ -3,13 +3,11 @@
 
 use std::sync::Arc;
 
-use api::{AgreementView, ClusterDetails, EndpointsView, Health, LeaveState, Liveness, Ready, WarningType};
+use api::{AgreementView, ClusterDetails, Health, LeaveState, Ready, WarningType};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use service::{
-    ClusterView, DRILL_DURATION_MAX, DRILL_DURATION_MIN, Readiness, Service, ServiceError, to_sentence,
-};
+use service::{ClusterView, DRILL_DURATION_MAX, DRILL_DURATION_MIN, Readiness, Service, to_sentence};
 
 use crate::handlers::forward::check_current;
 use crate::problem::{Problem, ProblemKind};
@@ -52,18 +50,7 @@ pub(crate) async fn endpoints<S: Service>(
     AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
     check_current(&app, true)?;
-    let ClusterView { cluster, node, mut members, .. } = app.service.cluster_view(&access).await?;
-    members.retain(|member| !member.leaving && member.liveness != Liveness::Down);
-    if !app.service.is_follower() && members.iter().all(|member| member.id != node.id) {
-        return Err(
-            ServiceError::NotReady { reason: "this node is not a member, or is leaving".into() }.into()
-        );
-    }
-    let urls = members
-        .into_iter()
-        .filter_map(|member| member.http)
-        .map(|address| if address.contains("://") { address } else { format!("http://{address}") });
-    json_response(&EndpointsView::new(cluster.map(|cluster| cluster.to_string()), urls.collect()))
+    json_response(&app.service.member_endpoints(&access)?)
 }
 
 /// The liveness probe, which succeeds whenever the process responds.
@@ -251,7 +238,7 @@ pub(crate) mod spec {
     }
 
     fn endpoints() -> OperationSpec {
-        let description = "Returns the addresses that the members advertise. A node that is leaving, cut off or \
+        let description = "Returns the addresses that the members advertise. A node that is cut off or \
                            catching up responds with 503.";
         OperationSpec::new("endpoints", "List the URLs of the members", description)
             .tag(tag::CLUSTER)

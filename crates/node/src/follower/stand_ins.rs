@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::EndpointsView;
+use api::Problem;
 use bytes::Bytes;
-use command::stand_ins::{StandInFile, StandIns, refresh_pause};
+use command::stand_ins::{Answer, StandInFile, StandIns, refresh_pause};
 use hyper::{Request, header};
 use settings::Settings;
 use tokio::time::{Instant, sleep};
@@ -43,24 +43,28 @@ impl SeedRefresher {
     pub async fn run(mut self) {
         let mut recent_memberships = [None; 2];
         let mut due_at = Instant::now();
+        let mut failure_count = 0_u32;
         loop {
             // Each change causes two refreshes, because the address of a new member spreads after its admission.
             let membership = self.state.serving().map(|serving| serving.progress.membership_hash);
-            if recent_memberships != [membership; 2]
-                || *self.state.lacks_member.borrow()
-                || Instant::now() >= due_at
-            {
-                self.refresh().await;
-                due_at = Instant::now() + REFRESH_INTERVAL;
+            let lacks_member = *self.state.lacks_member.borrow();
+            let is_due = recent_memberships != [membership; 2] || lacks_member || Instant::now() >= due_at;
+            let has_failed = is_due && !self.refresh().await;
+            if is_due {
+                due_at = Instant::now() + if has_failed { Duration::ZERO } else { REFRESH_INTERVAL };
             }
             recent_memberships = [recent_memberships[1], membership];
-            sleep(refresh_pause()).await;
+            sleep(refresh_pause(failure_count)).await;
+            failure_count = if has_failed || lacks_member { failure_count.saturating_add(1) } else { 0 };
         }
     }
 
-    async fn refresh(&mut self) {
+    /// Returns whether a node has listed the members.
+    async fn refresh(&mut self) -> bool {
         let dialer = &*self.dialer;
-        for change in self.stand_ins.refresh(|url| ask(dialer, url)).await {
+        let ask = |url| async move { ask(dialer, url).await.unwrap_or(Answer::Silent) };
+        let Some(changes) = self.stand_ins.refresh(ask).await else { return false };
+        for change in changes {
             tracing::info!("{change} as a seed");
         }
         self.state.seeds.replace(self.stand_ins.endpoints());
@@ -69,10 +73,11 @@ impl SeedRefresher {
         {
             tracing::warn!(%error, "the addresses of the members cannot be saved");
         }
+        true
     }
 }
 
-async fn ask(dialer: &Dialer, url: String) -> Option<EndpointsView> {
+async fn ask(dialer: &Dialer, url: String) -> Option<Answer> {
     let mut request = Request::get(format!("{url}/v1/cluster/endpoints"));
     if let Some(authorization) = dialer.authorization() {
         request = request.header(header::AUTHORIZATION, authorization);
@@ -87,5 +92,8 @@ async fn ask(dialer: &Dialer, url: String) -> Option<EndpointsView> {
     {
         body.extend_from_slice(&chunk);
     }
-    serde_json::from_slice(&body).ok().filter(|_| response.status.is_success())
+    match response.status.is_success() {
+        true => serde_json::from_slice(&body).ok().map(Answer::Members),
+        false => serde_json::from_slice::<Problem>(&body).ok().map(|_| Answer::Refused),
+    }
 }

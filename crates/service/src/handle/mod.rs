@@ -408,6 +408,11 @@ impl<S: Service> ServiceHandle<S> {
         Ok(access.redact_cluster_view(self.service.cluster_view().await))
     }
 
+    pub fn member_endpoints(&self, access: &Access) -> Result<api::EndpointsView, AccessError> {
+        access.check_authenticated()?;
+        Ok(self.service.member_endpoints())
+    }
+
     pub fn members_catching_up(&self, access: &Access) -> Result<Vec<NodeId>, AccessError> {
         access.check_authenticated()?;
         Ok(self.service.members_catching_up())

@@ -566,6 +566,10 @@ impl TelemetryService for FakeService {
         view
     }
 
+    fn member_endpoints(&self) -> api::EndpointsView {
+        api::EndpointsView::default()
+    }
+
     fn members_catching_up(&self) -> Vec<model::NodeId> {
         Vec::new()
     }

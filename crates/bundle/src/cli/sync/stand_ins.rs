@@ -2,7 +2,8 @@
 
 use std::convert::Infallible;
 
-use command::stand_ins::{StandInFile, StandIns, refresh_pause};
+use client::{Client, Error};
+use command::stand_ins::{Answer, StandInFile, StandIns, refresh_pause};
 use tokio::time::sleep;
 
 use super::{Driver, log};
@@ -28,19 +29,20 @@ impl<'a> EndpointRefresher<'a> {
 
     /// Refreshes when a read of the index ends, which happens at least once a minute.
     pub async fn run(&mut self) -> Infallible {
+        let mut failure_count = 0_u32;
         loop {
-            self.refresh().await;
-            sleep(refresh_pause()).await;
+            let has_failed = !self.refresh().await;
             self.driver.index_read_ended.notified().await;
+            sleep(refresh_pause(failure_count)).await;
+            failure_count = if has_failed { failure_count.saturating_add(1) } else { 0 };
         }
     }
 
-    pub async fn refresh(&mut self) {
-        let Some(stand_ins) = &mut self.stand_ins else { return };
-        let client = &self.driver.remote().client;
-        let changes = stand_ins
-            .refresh(|url| async move { client.with_endpoints([url]).ok()?.member_endpoints().await.ok() })
-            .await;
+    /// Returns whether a node has listed the members.
+    pub async fn refresh(&mut self) -> bool {
+        let Some(stand_ins) = &mut self.stand_ins else { return false };
+        let client = self.driver.remote().client;
+        let Some(changes) = stand_ins.refresh(|url| ask(&client, url)).await else { return false };
         if !changes.is_empty() {
             changes.iter().for_each(|change| log(change));
             self.driver.use_endpoints(stand_ins.endpoints());
@@ -48,5 +50,15 @@ impl<'a> EndpointRefresher<'a> {
         if let Err(error) = self.file.save(stand_ins).await {
             log(&format!("the addresses of the members cannot be saved: {error}"));
         }
+        true
+    }
+}
+
+async fn ask(client: &Client, url: String) -> Answer {
+    let Ok(client) = client.with_endpoints([url]) else { return Answer::Silent };
+    match client.member_endpoints().await {
+        Ok(view) => Answer::Members(view),
+        Err(Error::Problem(problem)) if problem.kind.starts_with(api::PROBLEM_TYPE_PREFIX) => Answer::Refused,
+        Err(_) => Answer::Silent,
     }
 }

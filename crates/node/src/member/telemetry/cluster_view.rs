@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use api::{SecretsView, WaitingTombstones, WaitsWhy};
 use gossip::core::{MemberStatus, RemovedStatus, Status};
+use gossip::liveness::LivenessState;
 use gossip::stability::MemberPair;
 use gossip::wire::WIRE_VERSION;
 use model::hex::hex;
@@ -19,6 +20,20 @@ use crate::member::state::NodeState;
 use crate::member::state::peer_refusals::PeerRefusals;
 
 impl NodeState {
+    /// Returns the URLs of the members that are neither down nor leaving.
+    pub fn member_urls(&self) -> Vec<String> {
+        let Some(member) = self.member() else { return Vec::new() };
+        let status = member.status.borrow();
+        let staying = status.members.iter().filter(|peer| !peer.leaving && peer.state != LivenessState::Down);
+        // A member advertises its address without a scheme unless it uses HTTPS.
+        let addresses = staying.filter_map(|peer| peer.http.as_ref());
+        addresses
+            .map(
+                |address| if address.contains("://") { address.clone() } else { format!("http://{address}") },
+            )
+            .collect()
+    }
+
     pub(crate) fn cluster_view(&self) -> ClusterView {
         let not_ready_reason = self.not_ready_reason();
         let node_view = |id, name: &str| NodeView {
