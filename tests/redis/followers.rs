@@ -84,9 +84,10 @@ fn follower_whose_member_is_silent_refuses_writes_without_trying_them() {
     let (mut client, follower) = (RedisClient::connect(address), &cluster.nodes[1]);
     client.expect(&[("INCR n", "1")]);
     cluster.nodes[0].pause();
-    follower.wait_log("no seed answers", 1);
+    follower.wait_log("receives no updates", 1);
     let reply = client.call("INCR n");
     assert!(reply.starts_with("UNAVAILABLE nothing was stored"), "{reply}");
+    follower.wait_log("no seed answers", 1);
     let response = follower.api().try_put("n", "lost").unwrap();
     assert!(
         response.status == 503 && response.text().contains("none of them answers"),

@@ -13,68 +13,95 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::seeds::Seeds;
 
-/// A follower usually finds its next upstream within this time, and then needs no probe.
+/// A follower usually finds its next upstream within this time, and then needs no probe unless a request arrives.
 const PROBE_DELAY: Duration = Duration::from_millis(500);
-/// The outage starts once all probes have been unanswered for this long.
+/// The outage starts once all probes have been unanswered for this long, plus twice the time of the last answer.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// A request waits this long for the end of an outage. Probes that fail sooner show that it need not be refused.
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
+/// Probes that fail sooner than this show that an attempt costs little.
+const QUICK_FAILURE_MAX: Duration = Duration::from_millis(100);
+/// A request waits this long for the end of an outage.
 const WAIT_MAX: Duration = Duration::from_millis(30);
+const PENDING_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The mean pause between two probes of a seed, unless a request is refused.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+const PROBE_PAUSE_MIN: Duration = Duration::from_millis(250);
 const CONCURRENT_PROBES_MAX: usize = 8;
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Verdict {
+    /// The follower has a member, or an attempt would not wait for long.
+    #[default]
+    Forward,
+    /// The follower has lost its member, and the first probes are still open.
+    Pending,
+    Refuse,
+}
 
 #[derive(Default)]
 pub(super) struct Outage {
-    is_active: watch::Sender<bool>,
+    verdict: watch::Sender<Verdict>,
     has_request: Notify,
 }
 
 impl Outage {
     /// Returns whether a request should be refused without an attempt.
     pub async fn refuses_request(&self) -> bool {
-        if !*self.is_active.borrow() {
-            return false;
-        }
+        let mut verdict = self.verdict.subscribe();
+        let wait_max = match *verdict.borrow_and_update() {
+            Verdict::Forward => return false,
+            // A write that is sent on a dead connection would wait much longer, and have an unknown outcome.
+            Verdict::Pending => PENDING_WAIT_MAX,
+            Verdict::Refuse => WAIT_MAX,
+        };
         self.has_request.notify_one();
-        timeout(WAIT_MAX, self.is_active.subscribe().wait_for(|is_active| !is_active)).await.is_err()
+        let _ = timeout(wait_max, verdict.changed()).await;
+        *verdict.borrow() == Verdict::Refuse
     }
 
     /// Probes the seeds whenever the follower lacks a member.
     pub async fn watch(self: Arc<Self>, seeds: Arc<Seeds>, mut lacks_member: watch::Receiver<bool>) {
+        let mut answer_time = Duration::ZERO;
         while lacks_member.wait_for(|lacks_member| *lacks_member).await.is_ok() {
+            self.decide(Verdict::Pending);
             tokio::select! {
                 _ = async { lacks_member.wait_for(|lacks_member| !lacks_member).await.is_ok() } => {}
-                () = self.keep_probing(&seeds) => {}
+                () = self.keep_probing(&seeds, &mut answer_time) => {}
             }
-            self.set_active(false);
+            self.decide(Verdict::Forward);
         }
     }
 
-    fn set_active(&self, is_active: bool) {
-        match (self.is_active.send_replace(is_active), is_active) {
-            (false, true) => {
-                tracing::warn!("no seed answers, so this follower refuses writes without trying them")
+    fn decide(&self, verdict: Verdict) {
+        match (self.verdict.send_replace(verdict), verdict) {
+            (Verdict::Forward | Verdict::Pending, Verdict::Refuse) => {
+                tracing::warn!("no seed answers, so this follower refuses writes without trying them");
             }
-            (true, false) => tracing::info!("this follower forwards writes again"),
+            (Verdict::Refuse, Verdict::Forward) => tracing::info!("this follower forwards writes again"),
             _ => {}
         }
     }
 
-    async fn keep_probing(&self, seeds: &Seeds) {
-        sleep(PROBE_DELAY).await;
+    async fn keep_probing(&self, seeds: &Seeds, answer_time: &mut Duration) {
+        let mut pause = PROBE_DELAY;
         loop {
+            let _ = timeout(pause, self.has_request.notified()).await;
             let started_at = Instant::now();
             let mut probes = pin!(has_reachable_seed(seeds));
-            let has_answer = match timeout(SILENCE_MAX, &mut probes).await {
+            let has_answer = match timeout(SILENCE_MAX + *answer_time * 2, &mut probes).await {
                 Ok(has_answer) => has_answer,
                 Err(_) => {
-                    self.set_active(true);
+                    self.decide(Verdict::Refuse);
                     probes.await
                 }
             };
-            self.set_active(!has_answer && started_at.elapsed() > WAIT_MAX);
-            let pause = PROBE_INTERVAL.mul_f64(rand::random_range(0.5..1.5));
-            let _ = timeout(pause, self.has_request.notified()).await;
+            if has_answer {
+                *answer_time = started_at.elapsed().min(ANSWER_TIME_MAX);
+            }
+            let is_silent = !has_answer && started_at.elapsed() > QUICK_FAILURE_MAX;
+            self.decide(if is_silent { Verdict::Refuse } else { Verdict::Forward });
+            sleep(PROBE_PAUSE_MIN).await;
+            pause = PROBE_INTERVAL.mul_f64(rand::random_range(0.5..1.5));
         }
     }
 }
