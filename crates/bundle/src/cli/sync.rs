@@ -176,7 +176,12 @@ pub(super) async fn run(invocation: &Invocation<SyncArgs>) -> Result<(), CliErro
 
 /// A node that has lost data may have an outdated index. Only an agent that has had a revision would notice that.
 async fn refuse_damaged_node(client: &Client) -> Result<(), RequestError> {
-    let warnings = client.ready_with_warnings().await.map(|(_, warnings)| warnings).unwrap_or_default();
+    let warnings = match client.ready_with_warnings().await {
+        Ok((_, warnings)) => warnings,
+        Err(error @ Error::Unreachable { .. }) => return Err(error.into()),
+        // A proxy need not pass this route on.
+        Err(_) => Vec::new(),
+    };
     if warnings.iter().all(|warning| warning.kind != WarningType::DataLost.name()) {
         return Ok(());
     }
