@@ -110,6 +110,8 @@ impl FollowerState {
             warning(WarningType::ClockDiffers, if error_ms > 0 { "ahead" } else { "behind" }, None, &detail)
         }));
         warnings
+            .extend(self.metrics.certificate_warnings().into_iter().map(|warning| (warning, "certificate")));
+        warnings
     }
 
     /// Returns the label and the explanation of the cause, if the follower's data is stale.

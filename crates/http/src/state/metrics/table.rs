@@ -296,7 +296,7 @@ table! {
         FOLLOWER_WARNING Gauge "mangrove_follower_warning" ["type", "cause"]
             "1 for each current warning of this follower, with the type of mangrove_warning. The causes are \
              the reasons of mangrove_upstream_blocked, and store-stopped, disk-full, damage, extra-values, \
-             searching, relay, member, ahead and behind.";
+             searching, relay, member, ahead, behind and certificate.";
         UPSTREAM_BYTES_RECEIVED Counter "mangrove_upstream_received_bytes_total" []
             "Bytes received from upstreams.";
         UPSTREAM_ENTRIES_RECEIVED Counter "mangrove_upstream_received_entries_total" []
