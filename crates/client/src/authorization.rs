@@ -3,15 +3,21 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use credentials::access_token::{AccessToken, contains_access_token};
 use credentials::secret::{Secrets, contains_secret};
 use credentials::{AccessFile, read_small_file};
 use hyper::header::HeaderValue;
 use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::timeout;
 
 use crate::health::Health;
 use crate::{Client, Error};
+
+/// How long a refused request waits for the token file.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The `Authorization` header that is sent with every request. Clones share it.
 #[derive(Debug, Clone)]
@@ -69,19 +75,33 @@ impl Authorization {
     /// unusable, as it may be while it is being replaced.
     pub async fn replace(&self, refused: &HeaderValue) -> bool {
         let Some(source) = &self.source else { return false };
-        let mut source = source.lock().await;
-        if self.header() != refused {
-            return true;
-        }
-        let path = source.path.clone();
-        let Ok(result) = tokio::task::spawn_blocking(move || TokenFile::read(&path)).await else {
-            return false;
+        let reload = async {
+            let source = Arc::clone(source).lock_owned().await;
+            if self.header() == refused {
+                // The task keeps the lock even if this request ends, so a hung disk blocks only one thread.
+                let _ = tokio::spawn(self.clone().reload(source)).await;
+            }
         };
+        let _ = timeout(READ_TIMEOUT, reload).await;
+        self.header() != refused
+    }
+
+    async fn reload(self, mut source: OwnedMutexGuard<Source>) {
+        let path = source.path.clone();
+        let mut read = tokio::task::spawn_blocking(move || TokenFile::read(&path));
+        let result = if let Ok(result) = timeout(READ_TIMEOUT, &mut read).await {
+            result
+        } else {
+            let error = unusable(&source.path, format!("reading it takes more than {READ_TIMEOUT:?}"));
+            source.health.record(Some(&error));
+            read.await
+        };
+        let Ok(result) = result else { return };
         source.health.record(result.as_ref().err());
-        let Some(file) = result.ok().filter(|file| file.header != refused) else { return false };
-        tracing::info!("the client has read a new token from {}", source.path.display());
-        *self.header.lock() = file.header;
-        true
+        if let Some(file) = result.ok().filter(|file| file.header != self.header()) {
+            tracing::info!("the client has read a new token from {}", source.path.display());
+            *self.header.lock() = file.header;
+        }
     }
 }
 

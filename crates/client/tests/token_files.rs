@@ -143,3 +143,37 @@ async fn from_env_takes_its_defaults_from_an_access_file() {
     let variables = [token_file, ("MANGROVE_CA", ca.path().as_os_str())];
     assert_eq!(join!(run_child(&variables), received_token(&listed, 200)).1, token);
 }
+
+#[cfg(unix)]
+#[test]
+fn hung_file_fails_requests_in_time_and_blocks_only_one_thread() {
+    use std::time::Duration;
+
+    use tokio::time::timeout;
+
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().max_blocking_threads(2).enable_all().build().unwrap();
+    let scenario = async {
+        let log = Log::capture();
+        let server = ManualServer::start().await;
+        let file = file_with("old");
+        let client = Client::new([server.address()]).unwrap().with_token_file(&file).unwrap();
+        // Opening a named pipe blocks until it has a writer.
+        fs::remove_file(&file).unwrap();
+        assert!(Command::new("mkfifo").arg(file.path()).status().unwrap().success());
+        let key = key("k");
+        for _ in 0..2 {
+            let result = join!(client.put(&key, ""), received_token(&server, 401)).0;
+            assert!(matches!(&result, Err(Error::Problem(problem)) if problem.status == 401), "{result:?}");
+        }
+        assert_eq!(log.count("reading the token file has failed"), 1);
+
+        let path = file.path().to_owned();
+        tokio::task::spawn_blocking(move || fs::write(path, "rotated")).await.unwrap().unwrap();
+        crate::support::manual::wait_until(|| log.count("has read a new token") == 1).await;
+        assert_eq!(join!(client.put(&key, ""), received_token(&server, 200)).1, "rotated");
+    };
+    let result = runtime.block_on(async { timeout(Duration::from_secs(20), scenario).await });
+    runtime.shutdown_background();
+    result.unwrap();
+}
