@@ -7,6 +7,7 @@
 //! partition.
 
 use std::collections::VecDeque;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -172,6 +173,23 @@ impl Chooser {
         start: impl Fn(Attempt) -> S,
         finish: impl Fn(Attempt, S::Output) -> F,
     ) -> Result<T, Vec<E>> {
+        self.send_queued(plan, |_| ready(Ok(())), |attempt, ()| start(attempt), finish).await
+    }
+
+    /// Like `send`, but each attempt first waits for a permit from `acquire`. That wait says nothing about the endpoint, so
+    /// it is not hedged, and its failure ends the request's attempts without a move to another endpoint.
+    pub(crate) async fn send_queued<T, E, P, A, S, F>(
+        &self,
+        plan: Plan<'_>,
+        acquire: impl Fn(Attempt) -> A,
+        start: impl Fn(Attempt, P) -> S,
+        finish: impl Fn(Attempt, S::Output) -> F,
+    ) -> Result<T, Vec<E>>
+    where
+        A: Future<Output = Result<P, E>>,
+        S: Future,
+        F: Future<Output = Verdict<T, E>>,
+    {
         let probe = plan.probe.filter(|_| self.count > 1);
         if let Some(probe) = probe
             && self.is_falling_back()
@@ -179,18 +197,40 @@ impl Chooser {
             self.search(probe).await;
         }
         let requires_majority = probe.is_some() && !self.is_falling_back();
+        let (first, permit) =
+            self.queue_at_current(probe, requires_majority, &acquire).await.map_err(|error| vec![error])?;
         let mut untried: VecDeque<_> =
-            self.order_from(self.current()).map(|index| Attempt { index, requires_majority }).collect();
-        let (mut in_flight, mut errors) = (FuturesUnordered::new(), Vec::new());
+            self.order_from(first.index).skip(1).map(|index| Attempt { index, requires_majority }).collect();
+        let (mut in_flight, mut queued, mut errors) =
+            (FuturesUnordered::new(), FuturesUnordered::new(), Vec::new());
+        let mut permitted = Some((first, permit));
         while errors.len() < plan.failures_max {
-            if let Some(attempt) = untried.pop_front() {
+            if let Some((attempt, permit)) = permitted.take() {
                 self.state.lock().waiting_since.get_or_insert_with(Instant::now);
                 let previous = self.current();
-                in_flight.push(start(attempt).map(move |response| (attempt, previous, response)));
+                in_flight.push(start(attempt, permit).map(move |response| (attempt, previous, response)));
+            } else if queued.is_empty()
+                && let Some(attempt) = untried.pop_front()
+            {
+                queued.push(acquire(attempt).map(move |permit| (attempt, permit)));
             }
-            let delay = plan.hedge_delay.filter(|_| !untried.is_empty()).unwrap_or(Duration::MAX);
-            let Ok(next) = timeout(delay, in_flight.next()).await else { continue };
-            let Some((attempt, previous, response)) = next else { break };
+            let hedge_delay = plan.hedge_delay.filter(|_| queued.is_empty() && !untried.is_empty());
+            let (attempt, previous, response) = tokio::select! {
+                biased;
+                Some(next) = in_flight.next() => next,
+                Some((attempt, permit)) = queued.next() => {
+                    match permit {
+                        Ok(permit) => permitted = Some((attempt, permit)),
+                        Err(error) => {
+                            errors.push(error);
+                            untried.clear();
+                        }
+                    }
+                    continue;
+                }
+                () = sleep(hedge_delay.unwrap_or_default()), if hedge_delay.is_some() => continue,
+                else => break,
+            };
             match finish(attempt, response).await {
                 Verdict::Answered(result) => {
                     self.record_response(attempt.index, previous);
@@ -218,6 +258,35 @@ impl Chooser {
             }
         }
         Err(errors)
+    }
+
+    /// Waits for the permit of a request's first attempt, and changes queues if the choice moves meanwhile.
+    async fn queue_at_current<P, E, A: Future<Output = Result<P, E>>>(
+        &self,
+        probe: Option<Probe<'_>>,
+        requires_majority: bool,
+        acquire: &impl Fn(Attempt) -> A,
+    ) -> Result<(Attempt, P), E> {
+        // The choice keeps moving while all endpoints fail, so the number of changes is bounded.
+        let mut changes = 0;
+        loop {
+            let attempt = Attempt { index: self.current(), requires_majority };
+            let has_moved = move || changes < self.count && self.current() != attempt.index;
+            let mut permit = std::pin::pin!(acquire(attempt));
+            while !has_moved() {
+                match timeout(RECHECK_INTERVAL, &mut permit).await {
+                    Ok(_) if has_moved() => break,
+                    Ok(permit) => return Ok((attempt, permit?)),
+                    // Writes to a hung node could otherwise hold all of its permits until they time out.
+                    Err(_) => {
+                        if let Some(probe) = probe.filter(|_| !self.has_responded_within(RECHECK_INTERVAL)) {
+                            self.recheck(probe);
+                        }
+                    }
+                }
+            }
+            changes += 1;
+        }
     }
 
     /// `previous` was the current endpoint when the attempt started. A late response must not undo a move to an endpoint

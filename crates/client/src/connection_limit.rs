@@ -21,7 +21,8 @@ pub(crate) struct ConnectionLimit {
 
 impl Client {
     /// Sets the number of concurrent requests to one endpoint, which is 256 by default and at least 1. Further requests
-    /// wait for up to `request_time_max`. Watches, long polls, exports and probes do not count.
+    /// wait for up to `request_time_max`, and their own timeout starts afterwards. Watches, long polls, exports and probes
+    /// do not count.
     ///
     /// Later clones of the returned client share the limit.
     #[must_use]

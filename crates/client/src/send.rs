@@ -4,7 +4,7 @@
 //! endpoint only if it was definitely not stored, because a duplicate write would create a second sibling.
 
 use std::fmt;
-use std::future::Future;
+use std::future::{Future, ready};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +18,7 @@ use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderMap, HeaderVa
 use hyper::{Method, Request, StatusCode};
 use hyper_util::client::legacy::connect::capture_connection;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use crate::authorization::Authorization;
@@ -351,7 +351,8 @@ impl Client {
         if !request.is_repeatable {
             self.probe_for_responsive_endpoint(request.prefers_majority).await;
         }
-        let start = |attempt| self.send_with_permit(attempt, request);
+        let acquire = |attempt| self.acquire_permit(attempt, request);
+        let start = |attempt, permit| self.send_with_permit(attempt, request, permit);
         let read = |attempt: Attempt, response: Response| {
             // A draining node closes each connection after its response.
             if request.prefers_majority
@@ -361,24 +362,32 @@ impl Client {
             }
             self.buffer_response(attempt.index, request, response)
         };
-        let result = self.send_through_chooser(request, start, read).await;
+        let result = self.send_through_chooser(request, acquire, start, read).await;
         cancellation.is_armed = false;
         result
     }
 
-    /// Like `send_attempt`, but first waits for a free connection. A long poll does not, because it would keep one for minutes.
-    async fn send_with_permit(&self, attempt: Attempt, request: &PreparedRequest) -> Result<Response, Error> {
-        let request_timeout = self.request_timeout.saturating_add(request.long_poll_timeout);
-        let started_at = Instant::now();
-        let mut permit = None;
-        if request.long_poll_timeout.is_zero() {
-            let endpoint = self.endpoint(attempt.index)?.as_str();
-            permit = Some(self.connection_limit.acquire(endpoint, request_timeout).await?);
+    /// Waits for a free connection. A long poll does not, because it would keep one for minutes.
+    async fn acquire_permit(
+        &self,
+        attempt: Attempt,
+        request: &PreparedRequest,
+    ) -> Result<Option<OwnedSemaphorePermit>, Error> {
+        if !request.long_poll_timeout.is_zero() {
+            return Ok(None);
         }
-        let limit = match self.time_limit(request_timeout) {
-            TimeLimit::Total(total) => TimeLimit::Total(total.saturating_sub(started_at.elapsed())),
-            idle => idle,
-        };
+        let endpoint = self.endpoint(attempt.index)?.as_str();
+        self.connection_limit.acquire(endpoint, self.request_timeout).await.map(Some)
+    }
+
+    /// Like `send_attempt`, but the response keeps the permit until it is dropped.
+    async fn send_with_permit(
+        &self,
+        attempt: Attempt,
+        request: &PreparedRequest,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<Response, Error> {
+        let limit = self.time_limit(self.request_timeout.saturating_add(request.long_poll_timeout));
         let mut response = self.send_attempt(attempt, request, limit).await?;
         response.permit = permit;
         Ok(response)
@@ -670,7 +679,8 @@ impl Client {
     ) -> PendingRequest<'a, (Attempt, Response)> {
         Box::pin(self.send_through_chooser(
             request,
-            move |attempt| {
+            |_| ready(Ok(())),
+            move |attempt, ()| {
                 let response = self.send_attempt(attempt, request, TimeLimit::Idle(request_timeout));
                 self.within(idle_timeout, attempt, response)
             },
@@ -713,14 +723,16 @@ impl Client {
         self.endpoints.get(index).ok_or(Error::NoEndpoint)
     }
 
-    /// `start` returns the head of a response, and `read` converts it to the result.
-    async fn send_through_chooser<T, S, R>(
+    /// `acquire` waits for a permit, `start` returns the head of a response, and `read` converts it to the result.
+    async fn send_through_chooser<T, P, A, S, R>(
         &self,
         request: &PreparedRequest,
-        start: impl Fn(Attempt) -> S,
+        acquire: impl Fn(Attempt) -> A,
+        start: impl Fn(Attempt, P) -> S,
         read: impl Fn(Attempt, Response) -> R,
     ) -> Result<T, Error>
     where
+        A: Future<Output = Result<P, Error>>,
         S: Future<Output = Result<Response, Error>>,
         R: Future<Output = Result<T, Error>>,
     {
@@ -746,7 +758,7 @@ impl Client {
                 .then(|| self.hedge_delay.saturating_add(request.long_poll_timeout)),
             failures_max: usize::MAX,
         };
-        let result = self.chooser.send(plan, start, finish).await;
+        let result = self.chooser.send_queued(plan, acquire, start, finish).await;
         if result.is_ok()
             && let Some((from, to)) = self.chooser.take_move()
         {
@@ -817,7 +829,7 @@ impl Client {
         let request = &PreparedRequest { prefers_majority, ..PreparedRequest::new(Method::GET, "/healthz") };
         let limit = self.time_limit(self.request_timeout);
         let start =
-            |attempt| self.within(self.hedge_delay, attempt, self.send_attempt(attempt, request, limit));
+            |attempt, ()| self.within(self.hedge_delay, attempt, self.send_attempt(attempt, request, limit));
         // Reading the body frees the connection. If something is wrong, the write itself will return a more useful error.
         let read = |attempt: Attempt, response| async move {
             Ok(self
@@ -825,7 +837,7 @@ impl Client {
                 .await)
         };
         // If no endpoint responds to the probe, the write is sent anyway, with the normal request timeout.
-        self.chooser.share_probe(self.send_through_chooser(request, start, read)).await;
+        self.chooser.share_probe(self.send_through_chooser(request, |_| ready(Ok(())), start, read)).await;
     }
 }
 
