@@ -115,6 +115,7 @@ impl Registration {
 
     /// Stops the renewals, and deletes the value that this registration has stored, but not that of another program.
     /// If another one has registered the key recently, this takes a second, in which that program can take the key over.
+    /// The same holds if a write whose response was lost has left a value.
     ///
     /// # Errors
     /// Fails if no endpoint accepts the delete. The value then expires.

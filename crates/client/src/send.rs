@@ -7,7 +7,7 @@ use std::fmt;
 use std::future::{Future, ready};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use api::{Ready, WarningType};
@@ -143,6 +143,8 @@ pub(crate) struct PreparedRequest {
     /// Whether the request may be hedged and retried.
     pub is_repeatable: bool,
     pub prefers_majority: bool,
+    /// If set, this counts the attempts whose outcome is unknown, including those that have lost to a hedged one.
+    pub unconfirmed_attempts: Option<Arc<AtomicUsize>>,
 }
 
 impl PreparedRequest {
@@ -156,6 +158,7 @@ impl PreparedRequest {
             headers: HeaderMap::new(),
             body: Bytes::new(),
             long_poll_timeout: Duration::ZERO,
+            unconfirmed_attempts: None,
         }
     }
 
@@ -166,6 +169,19 @@ impl PreparedRequest {
         })?;
         self.headers.insert(name, value);
         Ok(self)
+    }
+
+    /// Removes a finished attempt from `unconfirmed_attempts`, unless it may have been stored despite its error.
+    fn record_outcome(&self, error: Option<&Error>) {
+        let is_known = match error {
+            None => true,
+            Some(Error::Unreachable { sent, .. }) => !sent,
+            Some(Error::Problem(problem)) => problem.stored_nothing(),
+            Some(_) => false,
+        };
+        if let Some(count) = self.unconfirmed_attempts.as_ref().filter(|_| is_known) {
+            count.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 
     /// Decides what an error means for this request and for the endpoint.
@@ -388,6 +404,9 @@ impl Client {
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Response, Error> {
         let limit = self.time_limit(self.request_timeout.saturating_add(request.long_poll_timeout));
+        if let Some(count) = &request.unconfirmed_attempts {
+            count.fetch_add(1, Ordering::Relaxed);
+        }
         let mut response = self.send_attempt(attempt, request, limit).await?;
         response.permit = permit;
         Ok(response)
@@ -740,11 +759,13 @@ impl Client {
         let finish = |attempt: Attempt, response: Result<Response, Error>| async move {
             let result = match response {
                 Ok(response) if attempt.requires_majority && is_refused_as_cut_off(&response) => {
+                    request.record_outcome(None);
                     return Verdict::CutOff;
                 }
                 Ok(response) => read(attempt, response).await,
                 Err(error) => Err(error),
             };
+            request.record_outcome(result.as_ref().err());
             match result {
                 Ok(_) => Verdict::Answered(result),
                 Err(error) => request.judge(error, started_at),

@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use client::{Client, Error, RegisterOptions, Registration};
 use test_support::fake::{InjectedFailure, VALUE_BYTES_MAX};
+use tokio::io::{copy, copy_bidirectional};
 use tokio::join;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use crate::support::log::Log;
 use crate::support::manual::{Exchange, ManualServer, problem, wait_until};
-use crate::support::{key, start_node};
+use crate::support::{FakeNode, key, start_node};
 
 const TTL: Duration = Duration::from_millis(600);
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -194,4 +196,87 @@ async fn only_the_first_registrations_of_a_client_hold_a_watch() {
         open.push((registration, watch));
     }
     assert!(timeout(Duration::from_millis(200), server.accept()).await.is_err());
+}
+
+/// Starts a proxy that passes every request to the node, but never returns a response on a connection whose first request
+/// contains `pattern`.
+async fn start_lossy_proxy(node: &FakeNode, pattern: &'static str) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (address, target) = (listener.local_addr().unwrap(), node.address);
+    tokio::spawn(async move {
+        while let Ok((mut inbound, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let mut outbound = TcpStream::connect(target).await?;
+                let mut start = [0; 1024];
+                let length = inbound.peek(&mut start).await?;
+                if String::from_utf8_lossy(&start[..length]).contains(pattern) {
+                    copy(&mut inbound, &mut outbound).await.map(drop)
+                } else {
+                    copy_bidirectional(&mut inbound, &mut outbound).await.map(drop)
+                }
+            });
+        }
+    });
+    address.to_string()
+}
+
+/// Registers `k`, and closes the registration before any write is confirmed. `meanwhile` runs while the renewals cannot.
+async fn close_after_lost_first_write(node: &FakeNode, meanwhile: impl FnOnce()) {
+    let client = Client::new([start_lossy_proxy(node, "if-none-match").await]).unwrap();
+    let options = RegisterOptions::new(Duration::from_secs(6)).start_offline();
+    let registration = client.register_with(&key("k"), "own", options).await.unwrap();
+    assert!(registration.last_error().is_some());
+    assert_eq!(node.fake.values(b"k"), [b"own"]);
+    meanwhile();
+    registration.close().await.unwrap();
+}
+
+#[tokio::test]
+async fn closing_removes_an_unconfirmed_first_write() {
+    let node = start_node().await;
+    close_after_lost_first_write(&node, || {}).await;
+    assert!(node.fake.values(b"k").is_empty());
+}
+
+#[tokio::test]
+async fn closing_after_an_unconfirmed_write_spares_another_value() {
+    let node = start_node().await;
+    close_after_lost_first_write(&node, || node.fake.add_sibling(b"k", b"other", None)).await;
+    assert!(node.fake.values(b"k").contains(&b"other".to_vec()));
+}
+
+#[tokio::test]
+async fn closing_hands_over_the_duplicate_of_a_hedged_update() {
+    let (first, second) = (ManualServer::start().await, ManualServer::start().await);
+    let client =
+        Client::new([first.address(), second.address()]).unwrap().next_after(Duration::from_millis(500));
+    let key = key("k");
+    // Unlike `confirm`, this does not announce that the connection closes, which would cause probes.
+    let reply = async |mut exchange: Exchange, name: &str, body: &str| {
+        exchange
+            .send(&format!("HTTP/1.0 200 OK\r\netag: \"{name}\"\r\nmangrove-context: {name}\r\n\r\n{body}"))
+            .await;
+        exchange.request
+    };
+    let first_write = async { reply(first.accept().await, "first", "").await };
+    let registration = join!(client.register(&key, "", HOUR), first_write).0.unwrap();
+    let mut watch = first.accept().await;
+    watch.send("HTTP/1.0 200 OK\r\n\r\n").await;
+    let hedged_write = async { reply(second.accept().await, "second", "").await };
+    join!(registration.update("new"), hedged_write).0.unwrap();
+
+    let responses = async {
+        let delete = reply(second.accept().await, "deleted", "").await;
+        assert!(delete.starts_with("DELETE") && delete.contains("mangrove-context: second"), "{delete}");
+        let siblings = r#"{"key":"k","siblings":[{"value":"bmV3","etag":"duplicate","dot":"d"}]}"#;
+        assert!(reply(second.accept().await, "read", siblings).await.contains("siblings=true"));
+        let mark = reply(second.accept().await, "marked", "").await;
+        assert!(
+            mark.contains("; registration=closing") && mark.contains("if-match: \"duplicate\""),
+            "{mark}"
+        );
+        let delete = reply(second.accept().await, "deleted", "").await;
+        assert!(delete.starts_with("DELETE") && delete.contains("mangrove-context: marked"), "{delete}");
+    };
+    join!(registration.close(), responses).0.unwrap();
 }

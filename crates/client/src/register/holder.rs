@@ -5,6 +5,9 @@
 //! TTL after that, it *hands the key over*: it marks its value as closing, and deletes that value only after a pause. Each
 //! process watches its key, and renews it as soon as it is marked or deleted.
 
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,6 +23,8 @@ use crate::{Change, Client, DeleteOptions, Error, Notification, PutOptions, Subs
 
 const HANDOVER_TIME: Duration = Duration::from_secs(1);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a closing registration looks for unconfirmed values. Each round's own write may be unconfirmed too.
+const CLEANUP_ROUNDS_MAX: usize = 3;
 /// This parameter of the content type marks a value as closing.
 const CLOSING_MARK: &str = "; registration=closing";
 
@@ -30,6 +35,8 @@ pub(super) struct Holder {
     pub is_watched: bool,
     ttl: Duration,
     stored: Option<Stored>,
+    /// The values that a write may have stored without a confirmation, each with the end of the last such write.
+    unconfirmed: HashMap<Bytes, Instant>,
     /// The last time at which a write has found anything but the previous write of this registration.
     shared_at: Option<Instant>,
 }
@@ -44,7 +51,7 @@ struct Stored {
 
 impl Holder {
     pub fn new(key: Key, ttl: Duration) -> Self {
-        Self { key, is_watched: true, ttl, stored: None, shared_at: None }
+        Self { key, is_watched: true, ttl, stored: None, unconfirmed: HashMap::new(), shared_at: None }
     }
 
     pub async fn store(&mut self, client: &Client, value: &Bytes) -> Result<(), Error> {
@@ -60,29 +67,72 @@ impl Holder {
             result => result?,
         };
         self.stored = Some(stored);
+        // This write has not replaced a value that only another node has, so such a value counts until it expires.
+        self.unconfirmed.retain(|_, at| at.elapsed() < self.ttl);
         Ok(())
     }
 
     pub async fn remove(mut self, client: &Client) -> Result<(), Error> {
-        let Some(mut stored) = self.stored.take() else { return Ok(()) };
-        if self.shared_at.is_some_and(|at| at.elapsed() < self.ttl) {
-            // Without a watch, the other processes would not notice a delete. The key is left to them, or to its TTL.
-            if !self.is_watched {
-                return Ok(());
-            }
-            let mark = PutOptions {
-                content_type: Some(format!("application/octet-stream{CLOSING_MARK}")),
-                if_match: Some(stored.etag.clone()),
-                ..PutOptions::default()
-            };
-            match self.put(client, &stored.value, mark).await {
-                Err(error) if is_failed_condition(&error) => {}
-                marked => {
-                    stored = marked?;
-                    sleep(HANDOVER_TIME).await;
+        if let Some(mut stored) = self.stored.take() {
+            if self.shared_at.is_some_and(|at| at.elapsed() < self.ttl) {
+                // Without a watch, the other processes would not notice a delete. The key is left to them, or to its TTL.
+                if !self.is_watched {
+                    return Ok(());
                 }
+                stored = self.hand_over(client, &stored.value, stored.etag.clone()).await?.unwrap_or(stored);
             }
+            self.delete(client, stored).await?;
         }
+        for _ in 0..CLEANUP_ROUNDS_MAX {
+            if self.unconfirmed.is_empty() || !self.is_watched {
+                break;
+            }
+            self.remove_unconfirmed(client).await?;
+        }
+        Ok(())
+    }
+
+    /// Only its bytes identify an unconfirmed value, and another process may have registered the same bytes. The key is
+    /// therefore always handed over.
+    async fn remove_unconfirmed(&mut self, client: &Client) -> Result<(), Error> {
+        let unconfirmed = std::mem::take(&mut self.unconfirmed);
+        let siblings = match client.get_siblings(&self.key).await {
+            Err(Error::Problem(problem)) if problem.status == 403 => return Ok(()),
+            result => result?.siblings,
+        };
+        // No token covers only some of the siblings. The next renewal of the other process replaces them all.
+        if siblings.iter().any(|sibling| !unconfirmed.contains_key(&sibling.value)) {
+            return Ok(());
+        }
+        let Some(newest) = siblings.first() else { return Ok(()) };
+        let etags = Tags::These(siblings.iter().map(|sibling| sibling.etag.clone()).collect());
+        match self.hand_over(client, &newest.value, etags).await? {
+            Some(marked) => self.delete(client, marked).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Marks the value as closing, and pauses. Returns `None` at once if the key no longer has these entity tags.
+    async fn hand_over(
+        &mut self,
+        client: &Client,
+        value: &Bytes,
+        etags: Tags,
+    ) -> Result<Option<Stored>, Error> {
+        let mark = PutOptions {
+            content_type: Some(format!("application/octet-stream{CLOSING_MARK}")),
+            if_match: Some(etags),
+            ..PutOptions::default()
+        };
+        let marked = match self.put(client, value, mark).await {
+            Err(error) if is_failed_condition(&error) => return Ok(None),
+            result => result?,
+        };
+        sleep(HANDOVER_TIME).await;
+        Ok(Some(marked))
+    }
+
+    async fn delete(&self, client: &Client, stored: Stored) -> Result<(), Error> {
         // The context token covers this write even on a node that has not received it yet, but covers no later write.
         let if_match = stored.context.is_none().then_some(stored.etag);
         let options = DeleteOptions { context: stored.context, if_match, ..DeleteOptions::default() };
@@ -92,11 +142,17 @@ impl Holder {
         }
     }
 
-    async fn put(&self, client: &Client, value: &Bytes, options: PutOptions) -> Result<Stored, Error> {
+    async fn put(&mut self, client: &Client, value: &Bytes, options: PutOptions) -> Result<Stored, Error> {
         let mut request =
             PutOptions { ttl: Some(self.ttl), ..options }.apply_to(self.request(Method::PUT))?;
         request.body = value.clone();
-        let response = client.send(request).await?;
+        let unconfirmed_attempts = Arc::new(AtomicUsize::new(0));
+        request.unconfirmed_attempts = Some(Arc::clone(&unconfirmed_attempts));
+        let result = client.send(request).await;
+        if unconfirmed_attempts.load(Ordering::Relaxed) > 0 {
+            self.unconfirmed.insert(value.clone(), Instant::now());
+        }
+        let response = result?;
         Ok(Stored {
             value: value.clone(),
             etag: Tags::These(vec![response.etag()?]),
