@@ -110,6 +110,32 @@ fn unconfirmed_revocation_is_repeated_at_the_other_endpoints() {
 }
 
 #[test]
+fn repeated_revocation_succeeds_once_a_majority_has_it() {
+    let (mut cluster, secret) = start_with_access_tokens(2);
+    let (operator, n1, n2) = (operator_token(&secret), cluster.api(0), cluster.api(1));
+    let operate = |arguments: &[&str]| run_cli_with_token(&operator, n1, arguments);
+    // The node must give up on the other one before a command gives up on the node.
+    cluster.nodes[0].stop();
+    let mut impatient = cluster.nodes[0].command();
+    impatient.env_remove(RESPONSE_VARIABLE).env_remove(SUSPICION_VARIABLE);
+    cluster.nodes[0].start_with(impatient);
+    cluster.nodes[0].wait_ready();
+    let token = operate(&["token", "new", "web", "--read"]).expect_code(0).stdout_text();
+    wait_for_status(n2, &token, 200);
+    cluster.nodes[1].stop();
+    assert_fails(operate(&["token", "revoke", "web"]), 1, "No majority has confirmed");
+    cluster.nodes[1].start_and_wait();
+    wait_until("the repetition succeeds", WAIT_TIMEOUT, || match operate(&["token", "revoke", "web"]) {
+        output if output.status.success() => Ok(()),
+        output => Err(output.stderr),
+    });
+    assert_eq!(fetch(n2, &token, "/v1/kv").0, 401);
+    for name in ["web", "unknown"] {
+        assert_fails(operate(&["token", "revoke", name]), 1, "No access token is called");
+    }
+}
+
+#[test]
 fn tokens_can_be_managed_while_the_disk_is_nearly_full() {
     let (mut cluster, secret) = start_with_access_tokens(1);
     cluster.nodes[0].stop();

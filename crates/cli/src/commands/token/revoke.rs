@@ -36,7 +36,7 @@ async fn repeat_at_each(name: &str, remotes: &[RemoteClient]) -> bool {
     while let Some(result) = results.next().await {
         match result {
             Ok(None) => return true,
-            // A member says this only after a majority has told it so.
+            // A member says this only if a majority lacks the token or has stored its tombstone.
             Err(Error::Problem(problem)) if problem.slug() == "no-such-token" => return true,
             Ok(Some(_)) | Err(_) => {}
         }

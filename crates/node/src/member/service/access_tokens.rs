@@ -5,7 +5,7 @@ use std::time::Duration;
 use api::WithFollowRight;
 use command::test_timeouts::response_timeout;
 use gossip::clock::ExpiryClockReading;
-use model::{Hlc, HowMany, Preconditions, Sibling, Tags};
+use model::{Hlc, HowMany, Key, Preconditions, Sibling, Tags};
 use requests::WriteOp;
 use service::{
     AccessTokenRequest, Identity, NewAccessToken, PutRequest, ReadOptions, Rights, ServiceError, UnixMillis,
@@ -165,11 +165,37 @@ pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<bool, 
         // `TooFewCopies` means that the quorum did not confirm the delete. The delete is still stored
         // locally, and reaches the other members later.
         Err(ServiceError::TooFewCopies { .. }) => false,
-        Err(ServiceError::ConditionFailed { .. }) => return Err(no_such_token_error()),
+        Err(ServiceError::ConditionFailed { .. }) => {
+            let has_quorum = replicate_tombstone(service, &key, quorum_options).await?;
+            if has_quorum && !service.unconfirmed_revocations.lock().contains(name) {
+                return Err(no_such_token_error());
+            }
+            has_quorum
+        }
         Err(error) => return Err(error),
+    };
+    match is_confirmed {
+        true => service.unconfirmed_revocations.lock().remove(name),
+        false => service.unconfirmed_revocations.lock().insert(name.to_owned()),
     };
     tracing::info!(target: "audit", token = %name, "an access token was revoked");
     Ok(is_confirmed)
+}
+
+/// Writes the tombstone of a token to a quorum, if there is one. A quorum read is not enough, because it repairs the other
+/// members only after its response. Returns whether a quorum is known to be without the token.
+async fn replicate_tombstone(
+    service: &MemberService,
+    key: &Key,
+    quorum_options: WriteOptions,
+) -> Result<bool, ServiceError> {
+    let conditions = Preconditions { if_none_match: Some(Tags::Any), ..Preconditions::default() };
+    let options = WriteOptions { conditions, ..quorum_options };
+    match service.write(key, None, &options, WriteOp::Delete, |_, _, _| ()).await {
+        Ok(()) => Ok(true),
+        Err(ServiceError::TooFewCopies { .. } | ServiceError::ConditionFailed { .. }) => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 fn read_all_access_tokens(replica: &Replica) -> Result<Vec<service::AccessToken>, ServiceError> {

@@ -26,9 +26,11 @@ mod update;
 mod write;
 mod write_group;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use http_api::ClientDrain;
+use parking_lot::Mutex;
 use requests::{AccessKind, ServingSnapshot};
 use service::ServiceError;
 use tokio::sync::Semaphore;
@@ -49,6 +51,8 @@ pub struct MemberService {
     /// Limits the quorum requests of all operations on many keys.
     pub(crate) replication_permits: Arc<Semaphore>,
     history_permits: Arc<Semaphore>,
+    /// The names of the tokens whose last revocation at this member lacked a majority. Its repetition can therefore succeed.
+    unconfirmed_revocations: Arc<Mutex<BTreeSet<String>>>,
     pub reports: Arc<MemberReports>,
 }
 
@@ -69,6 +73,7 @@ impl MemberService {
             draining,
             replication_permits: Arc::new(Semaphore::new(quorum_batches::IN_FLIGHT_MAX)),
             history_permits: Arc::new(Semaphore::new(history::CONCURRENT_TASKS_MAX)),
+            unconfirmed_revocations: Arc::default(),
         };
         service.spawn_history_responder();
         service
