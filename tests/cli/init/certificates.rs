@@ -119,6 +119,21 @@ fn member_refuses_a_certificate_that_its_clients_would_refuse() {
 }
 
 #[test]
+fn member_refuses_the_certificate_of_another_folder_whatever_happens_to_its_ca_file() {
+    for is_ca_copied in [true, false] {
+        let mut member = Member::prepare();
+        member.start("first.crt");
+        run_in(member.dir(), &["init", "--hosts", HOST, "elsewhere"]).expect_code(0);
+        fs::remove_file(member.dir().join("host/ca.crt")).unwrap();
+        if is_ca_copied {
+            member.install("elsewhere", &["ca.crt"]);
+        }
+        member.install("elsewhere", &["http.crt", "http.key"]);
+        member.wait_for_status("first.crt", |text| text.contains("not a server certificate from a CA in"));
+    }
+}
+
+#[test]
 fn lost_ca_is_replaced_while_clients_keep_working() {
     let mut member = Member::prepare();
     member.start("first.crt");

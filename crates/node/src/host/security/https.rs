@@ -46,6 +46,9 @@ pub struct CertificateResolver {
     /// of its certificate, whatever names that has.
     host: Option<String>,
     ca_path: PathBuf,
+    /// The last contents of `ca_path` that trusted the current certificate. Clients still have these CAs if a mistake
+    /// replaces or removes the file.
+    client_cas: RwLock<Vec<u8>>,
     /// The reason why the certificate in the files is not the one in use.
     refusal: RwLock<Option<String>>,
 }
@@ -69,17 +72,26 @@ impl CertificateResolver {
         Ok(())
     }
 
+    /// Adopts the CA file if it trusts the current certificate.
+    fn refresh_client_cas(&self) {
+        let Ok(ca_pem) = read_setting_file(CA_FILE_NAME, &self.ca_path) else { return };
+        let current = Arc::clone(&self.current.read());
+        if ca_pem != *self.client_cas.read() && certificate::is_trusted_by(&current.cert, &ca_pem) {
+            *self.client_cas.write() = ca_pem;
+        }
+    }
+
     /// Fails if `new_chain` lacks an issuer or a name by which clients accept the current certificate.
     fn check_clients_stay(&self, new_chain: &[CertificateDer<'_>]) -> Result<(), String> {
         let current = Arc::clone(&self.current.read());
-        let ca_pem = read_setting_file(CA_FILE_NAME, &self.ca_path).unwrap_or_default();
+        let ca_pem = self.client_cas.read().clone();
         if certificate::is_trusted_by(&current.cert, &ca_pem)
             && !certificate::is_trusted_by(new_chain, &ca_pem)
         {
             return Err(format!(
                 "clients would refuse the new certificate of http_cert, because it is not a server certificate from a CA \
-                 in {}: renew it in the cluster's original folder, or change the CA first \
-                 (docs/operate/credentials.md#replace-the-ca)",
+                 in the last version of {} that trusted the current one: renew it in the cluster's original folder, or \
+                 change the CA first (docs/operate/credentials.md#replace-the-ca)",
                 self.ca_path.display()
             ));
         }
@@ -156,8 +168,10 @@ pub async fn start(settings: &Settings, stop: &CancellationToken) -> Result<Opti
         current: RwLock::new(Arc::clone(&certified_key)),
         host,
         ca_path: cert.with_file_name(CA_FILE_NAME),
+        client_cas: RwLock::default(),
         refusal: RwLock::default(),
     });
+    resolver.refresh_client_cas();
     resolver.warn_on_host_mismatch(&certified_key);
     let config = TlsConfig::new(crypto_provider(), &resolver)
         .map_err(|error| FatalError::InvalidSettings(format!("TLS cannot be used: {error}")))?;
@@ -175,7 +189,10 @@ pub async fn start(settings: &Settings, stop: &CancellationToken) -> Result<Opti
 async fn keep_current(resolver: Arc<CertificateResolver>, paths: CertificatePaths, pem: CertificatePem) {
     let poll = reload::poll_and_report(
         pem,
-        || paths.read(),
+        || {
+            resolver.refresh_client_cas();
+            paths.read()
+        },
         |pem| resolver.replace(pem),
         "the node keeps serving the previous certificate",
         |refusal| *resolver.refusal.write() = refusal,
