@@ -83,6 +83,20 @@ fn cluster_of_a_premature_start_becomes_a_member_only_on_request() {
 }
 
 #[test]
+fn cluster_of_a_premature_start_is_remembered_through_incomplete_settings() {
+    let machine = Machine::new();
+    machine.prepare_start(&[]).expect_code(0);
+    found_cluster(&machine.path("state"));
+    assert_fails(machine.prepare_start(&[("MANGROVE_JOIN", "a,b,c")]), 2, "has founded a cluster of its own");
+    for incomplete in ["", "name = \"a\"\n"] {
+        fs::write(machine.path("node/mangrove.toml"), incomplete).unwrap();
+        machine.prepare_start(&[]).expect_code(0);
+    }
+    machine.install_member();
+    assert_fails(machine.prepare_start(&[]), 2, "has founded a cluster of its own");
+}
+
+#[test]
 fn member_with_settings_in_variables_can_move_them_to_files() {
     let machine = Machine::new();
     machine.prepare_start(&[("MANGROVE_JOIN", "a,b,c")]).expect_code(0);
