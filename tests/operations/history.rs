@@ -608,15 +608,23 @@ fn equal_writes_are_not_recorded_and_do_not_block_an_undo() {
 }
 
 #[test]
-fn range_delete_is_undone_after_the_undo_of_a_later_write() {
+fn key_that_is_deleted_during_an_undo_stays_deleted() {
     let cluster = Cluster::start(1, RECORD);
     let api = cluster.api(0);
-    api.put("flags/a", "good");
-    let range_delete = delete(api, "flags/");
-    api.put("flags/a", "default");
-    assert_eq!(undo(api, &newest_id(api, "key=flags/a"), 0), [1, 0, 0]);
-    assert_eq!(undo(api, &range_delete, 0), [1, 0, 0]);
-    assert_eq!(api.get_text("flags/a"), Some("good".into()));
+    fill(api, "many/", 9_000);
+    let range_delete = delete(api, "many/");
+    std::thread::scope(|scope| {
+        scope.spawn(|| run_cli(api, &["undo", &range_delete, "--yes"]));
+        // The undo has fetched the removals by the time that it restores its first key.
+        let start = std::time::Instant::now();
+        while api.get_text("many/0000").is_none() {
+            assert!(start.elapsed() < WAIT_TIMEOUT, "the undo has restored nothing");
+        }
+        api.put("many/8999", "later");
+        send(api, Method::DELETE, "/v1/kv/many/8999", "");
+    });
+    assert_eq!(api.get_text("many/8998"), Some("v".into()));
+    assert_eq!(api.get_text("many/8999"), None);
 }
 
 #[test]

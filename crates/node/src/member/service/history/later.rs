@@ -33,8 +33,6 @@ pub(super) struct KeyUndo {
     was_deleted_again: bool,
     /// Whether a later tombstone counts as a delete. Otherwise it stems from an undo, since no removal explains it.
     heeds_tombstone: bool,
-    /// Whether another range delete has covered the key since, even one that may be a repetition.
-    is_in_later_range: bool,
     may_lack_removals: bool,
 }
 
@@ -47,7 +45,6 @@ impl KeyUndo {
             removed: BTreeSet::new(),
             was_deleted_again: false,
             heeds_tombstone: true,
-            is_in_later_range: false,
             may_lack_removals: true,
         }
     }
@@ -236,7 +233,6 @@ impl LaterRemovals {
         let mut ranges = self.ranges.iter().filter(|range| range.stamp > last_write && is_distinct(range));
         key.removed
             .extend(ranges.any(|range| range.contains(transition.key.as_bytes())).then_some(Target::Key));
-        key.is_in_later_range = self.ranges.iter().any(|range| range.contains(transition.key.as_bytes()));
         key.may_lack_removals = !self.doubts.is_empty();
         key.heeds_tombstone = is_range || key.may_lack_removals;
     }
@@ -247,13 +243,13 @@ impl LaterRemovals {
             && !key.is_undone
             && !key.transition.after.is_live()
             && !key.removed.contains(&Target::Key)
-            && (prediction.effect.skips || key.is_in_later_range)
+            && (prediction.effect.skips
+                || self.ranges.iter().any(|range| range.contains(key.key().as_bytes())))
     }
 }
 
 /// A range delete of the same writes at another member is no later change, whereas one of later writes is. Their
-/// tombstones look alike, so only their pages can tell. If no delete explains a tombstone, it stems from an undo. Returns
-/// whether any of this was found.
+/// tombstones look alike, so only their pages can tell. Returns whether there was either.
 pub(super) async fn compare_range_deletes(
     service: &MemberService,
     member: &ActiveMember,
@@ -282,9 +278,6 @@ pub(super) async fn compare_range_deletes(
                 is_found = true;
             }
         }
-    }
-    for key in keys.into_iter().filter(|key| !key.is_in_later_range && !key.may_lack_removals) {
-        is_found |= std::mem::take(&mut key.heeds_tombstone);
     }
     Ok(is_found)
 }
