@@ -110,10 +110,10 @@ step_clients() {
     install_clients "$app"
     build_program debug
     (
-        export CREDENTIALS_PAGE=$PWD/docs/operate/credentials.md
+        export MANUAL=$PWD/docs
         cd "$app"
-        tsc --strict --skipDefaultLibCheck --target es2022 --module nodenext usage.mts
-        PATH=${program%/*}:$PATH pytest --quiet --numprocesses 4 --dist worksteal --timeout 120 --basetemp "$scratch/pytest"
+        tsc --strict --skipDefaultLibCheck --target es2022 --module node16 usage.mts usage.cts released/program.mts
+        PATH=${program%/*}:$PATH pytest --quiet --numprocesses 8 --dist worksteal --timeout 120 --basetemp "$scratch/pytest"
     )
     # The manual's examples run in a temporary directory, and Node.js finds the package in its parent.
     TMPDIR=$app run_own_tests

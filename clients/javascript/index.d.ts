@@ -5,10 +5,15 @@ export type Key = string | Uint8Array;
 export type Value = string | Uint8Array;
 
 export interface ClientOptions {
-  /** The default is MANGROVE_ENDPOINTS, or else 127.0.0.1:7710. */
+  /** The default is MANGROVE_ENDPOINTS, the endpoints of an access file, or else 127.0.0.1:7710. */
   endpoints?: string | readonly string[];
   /** The default is MANGROVE_TOKEN. */
   token?: string;
+  /**
+   * The path of a file with a token, or of an access file. Without a token, the default is MANGROVE_TOKEN_FILE.
+   * The first request reads all files, and they are read again after a failure.
+   */
+  tokenFile?: string;
   /** The path of a PEM file with the only certificates to trust. The default is MANGROVE_CA. */
   ca?: string;
   /** The path of a PEM file with a client certificate. The default is MANGROVE_CLIENT_CERT. */
@@ -17,18 +22,37 @@ export interface ClientOptions {
   key?: string;
   /** Limits the retries of a request, and the wait for the response to a write. The default is 10. */
   timeout?: number;
-  /** Replaces the global `fetch`, for example to use a proxy. `ca`, `cert` and `key` are then ignored. */
+  /** Limits the concurrent requests to one node. The default is 32. */
+  connectionsMax?: number;
+  /** Receives the failures of background tasks. The default is `console.warn`. */
+  logger?: Logger;
+  /** Sends the requests, for example through a proxy. `ca`, `cert` and `key` are then ignored. */
   fetch?: (url: string, init: RequestInit) => Promise<Response>;
 }
 
-export interface ReadOptions {
+export interface Logger {
+  warn(message: string): void;
+  info?(message: string): void;
+}
+
+export interface CallOptions {
+  /** Limits all waits of each request that the call sends. */
+  timeout?: number;
+  /** Makes the call throw the signal's reason. A write may then have been stored. */
+  signal?: AbortSignal;
+}
+
+export interface ReadOptions extends CallOptions {
   r?: number | "quorum" | "all";
   /** The result is no older than this context token. */
   context?: string;
 }
 
-export interface WriteOptions {
+export interface UpdateOptions extends CallOptions {
   w?: number | "quorum" | "all" | "two-zones";
+}
+
+export interface WriteOptions extends UpdateOptions {
   /** The write replaces exactly the values that this context token covers. */
   context?: string;
   /** A condition is an `etag`, several of them, or "*" for any value. */
@@ -56,6 +80,27 @@ export interface WriteResult {
   siblings: number;
 }
 
+/** A method's name and arguments. With `field` or `element`, a get, put or delete applies to a hash or a set. */
+export interface Operation extends Pick<WriteOptions, "context" | "ifMatch" | "ifNoneMatch"> {
+  op: "get" | "put" | "delete" | "increment" | "expire";
+  key: Key;
+  value?: Value;
+  amount?: number | bigint;
+  ttl?: number | null;
+  contentType?: string;
+  field?: Key;
+  element?: Key;
+}
+
+/** The outcome of one operation. A get sets `entry` if it finds a value, and an increment sets `count`. */
+export interface BatchResult {
+  error?: MangroveError;
+  entry?: Entry;
+  count?: bigint;
+  etag?: string;
+  context?: string;
+}
+
 /** `reset` means that changes may have been missed. `staleness` is absent if the node does not know it. */
 export type WatchEvent =
   | { type: "put"; key: string; entry: Entry }
@@ -69,14 +114,28 @@ export interface Watch extends AsyncIterable<WatchEvent> {
   close(): void;
 }
 
+export interface MirrorOptions<V, Binary extends boolean = false> {
+  binary?: Binary;
+  /** Converts each text, or the bytes with `binary`. If it throws, the key keeps its last value. */
+  decode?(raw: Binary extends true ? Uint8Array : string): V;
+  /** The values of the keys that the store lacks. With this option, the mirror also starts during an outage. */
+  defaults?: Readonly<Record<string, V>> | ReadonlyMap<string, V>;
+  /** Runs after each change that follows the start. If it returns a promise, the next change waits for that. */
+  onChange?(key: string, value: V | undefined): unknown;
+  /** Loading fails after this time without progress. The default is 30. */
+  timeout?: number;
+}
+
 /** A map from full keys to values. It keeps the process alive until it is closed. */
 export interface Mirror<V = string> extends ReadonlyMap<string, V> {
   /** The mirror has every write that a majority had this many seconds ago. It is infinite if that is unknown. */
   readonly age: number;
-  /** Whether the mirror is disconnected or reloading, or its node is cut off or has not synced yet. */
+  /** Whether the mirror is disconnected, reloading or stalled, or its node is cut off or has not synced yet. */
   readonly stale: boolean;
   /** The reason why the mirror is disconnected. */
   readonly error?: MangroveError;
+  /** The keys whose current value cannot be decoded, with the reasons. */
+  readonly decodeErrors: ReadonlyMap<string, unknown>;
   /** Returns a copy that does not change. */
   snapshot(): Map<string, V>;
   /** Stops the updates. The values remain readable. */
@@ -85,9 +144,11 @@ export interface Mirror<V = string> extends ReadonlyMap<string, V> {
 
 /** A registration keeps the process alive until it is closed. */
 export interface Registration {
-  /** The reason why the last renewal or the final delete failed. */
+  /** The reason why the last write or the final delete failed, or why the key has expired. */
   readonly error?: MangroveError;
-  /** Stops the renewals and deletes the key. If the delete fails, `error` is set, and the key expires. */
+  /** Stores a new value. During an outage, it sets `error` and leaves the write to the renewals. */
+  update(value: Value): Promise<void>;
+  /** Stops the renewals and deletes its value. If the delete fails, `error` is set, and the value expires. */
   close(): Promise<void>;
 }
 
@@ -99,19 +160,45 @@ export class Client {
   siblings(key: Key, options?: ReadOptions): Promise<{ entries: Entry[]; context?: string }>;
   put(key: Key, value: Value, options?: WriteOptions & { ttl?: number; contentType?: string }): Promise<WriteResult>;
   delete(key: Key, options?: WriteOptions): Promise<WriteResult>;
+  /** Deletes all keys below a prefix, which must not be empty. It is not atomic. `undoId` is for `mangrove undo`. */
+  deletePrefix(prefix: Key, options?: UpdateOptions): Promise<{ keys: number; undoId?: string }>;
   /** Adds to a 64-bit counter, and returns its value on this node. `ttl` applies only if the key has none yet. */
-  increment(key: Key, amount?: number | bigint, options?: { ttl?: number; w?: WriteOptions["w"] }): Promise<bigint>;
+  increment(key: Key, amount?: number | bigint, options?: UpdateOptions & { ttl?: number }): Promise<bigint>;
+  /** Sets the key's TTL, or removes it if `ttl` is null. Returns whether the key exists. */
+  expire(key: Key, ttl: number | null, options?: UpdateOptions): Promise<boolean>;
+  getField(key: Key, field: Key, options?: Omit<ReadOptions, "context">): Promise<Uint8Array | undefined>;
+  /** Returns all fields of a hash. A missing key has none. */
+  fields(key: Key, options?: Omit<ReadOptions, "context">): Promise<Map<string, Uint8Array>>;
+  putField(key: Key, field: Key, value: Value, options?: UpdateOptions): Promise<WriteResult>;
+  deleteField(key: Key, field: Key, options?: UpdateOptions): Promise<WriteResult>;
+  hasElement(key: Key, element: Key, options?: Omit<ReadOptions, "context">): Promise<boolean>;
+  /** Returns all elements of a set. A missing key has none. */
+  elements(key: Key, options?: Omit<ReadOptions, "context">): Promise<Set<string>>;
+  addElement(key: Key, element: Key, options?: UpdateOptions): Promise<WriteResult>;
+  deleteElement(key: Key, element: Key, options?: UpdateOptions): Promise<WriteResult>;
+  /** Runs operations in order, in one request. Each can fail by itself, so check the `error` of each result. */
+  batch(operations: Iterable<Operation>, options?: UpdateOptions): Promise<BatchResult[]>;
   /** Yields the entries below a prefix in the order of their keys, and fetches pages as it needs them. */
-  list(prefix?: Key): AsyncGenerator<Entry, void>;
-  /** Streams all later changes. With `initial`, the current values come first, and again after each `reset`. */
-  watch(prefix?: Key, options?: { initial?: boolean }): Promise<Watch>;
-  /** Loads a prefix, and keeps it current. Loading fails after `timeout`, by default 30, without progress. */
-  mirror<Binary extends boolean = false>(
+  list(prefix?: Key, options?: CallOptions): AsyncGenerator<Entry, void>;
+  /** Yields only the keys. With a `delimiter`, each folder appears once, and ends with that delimiter. */
+  keys(prefix?: Key, options?: CallOptions & { delimiter?: Key }): AsyncGenerator<string, void>;
+  /**
+   * Streams all later changes. With `initial`, the current values come first, and again after each `reset`.
+   * Iterate over the result, or await it first to know that the watch is open. `signal` also closes an open watch.
+   */
+  watch(prefix?: Key, options?: CallOptions & { initial?: boolean }): Promise<Watch> & AsyncIterable<WatchEvent>;
+  /** Loads a prefix, and keeps it current. */
+  mirror<Binary extends boolean = false, V = Binary extends true ? Uint8Array : string>(
     prefix: Key,
-    options?: { binary?: Binary; timeout?: number },
-  ): Promise<Mirror<Binary extends true ? Uint8Array : string>>;
-  /** Stores a value, and renews it three times per `ttl`, by default 30, until the registration is closed. */
-  register(key: Key, value: Value, options?: { ttl?: number }): Promise<Registration>;
+    options?: MirrorOptions<V, Binary>,
+  ): Promise<Mirror<V>>;
+  /**
+   * Stores a value, and renews it three times per `ttl`, by default 30, until the registration is closed.
+   * With `startOffline`, an outage sets the registration's `error`, and the value is stored once a node responds.
+   */
+  register(key: Key, value: Value, options?: { ttl?: number; startOffline?: boolean }): Promise<Registration>;
+  /** Closes the client's mirrors, watches, registrations and connections. Later requests fail. */
+  close(): Promise<void>;
 }
 
 export class MangroveError extends Error {

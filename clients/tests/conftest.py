@@ -1,4 +1,4 @@
-"""Defines the fixtures. A test that takes `connect` or `kv` runs once with each language's client."""
+"""Defines the fixtures. A test that takes `connect` or `kv` runs once with each client."""
 
 import os
 import uuid
@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import mangrove
+from asynchronous import Loop
 from javascript import Driver, Remote
 from servers import Cluster, Connect, Mock
 
@@ -28,14 +29,16 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield Cluster(stack, tmp_path_factory.mktemp("node"), 1)
 
 
-@pytest.fixture(params=["python", "javascript"])
+@pytest.fixture(params=["python", "asyncio", "javascript"])
 def connect(request: pytest.FixtureRequest, cleanup: ExitStack) -> Connect:
     def connect_javascript(**options: Any) -> Any:
         driver = Driver()
         cleanup.enter_context(driver.process)
-        cleanup.callback(driver.process.kill)
+        cleanup.callback(driver.stop)
         return Remote(driver, 0).connect(**options)
 
+    if request.param == "asyncio":
+        return Loop(cleanup).connect
     return mangrove.Client if request.param == "python" else connect_javascript
 
 

@@ -3,28 +3,38 @@
 import { createInterface } from "node:readline";
 import { Client } from "mangrove-client";
 
-const objects = [{ connect: (options) => new Client(options) }];
+const send = (...message) => console.log(JSON.stringify(encode(message)));
+const logger = { warn: (text) => send("log", "warning", text), info: (text) => send("log", "info", text) };
+const objects = [{ connect: (options) => new Client({ logger, ...options }) }];
 
 function encode(value) {
   if (value instanceof Uint8Array) return { $bytes: Buffer.from(value).toString("hex") };
   if (value instanceof Date) return { $time: value.getTime() / 1000 };
   if (value instanceof Error) return { $error: [value.name, value.message, value.type, value.status] };
   if (value instanceof Map) return { $map: encode([...value]) };
+  if (value instanceof Set) return { $set: [...value] };
   if (typeof value === "bigint" || value === Infinity) return { $number: String(value) };
   if (Array.isArray(value)) return value.map(encode);
-  if (typeof value !== "object") return value ?? null;
-  if (value instanceof Client || value.close || value.next) return { $object: objects.push(value) - 1 };
+  if (typeof value !== "object" || value === null) return value ?? null;
+  if (value.close || value.next) return { $object: objects.push(value) - 1 };
   return Object.fromEntries(Object.entries(value).map(([name, field]) => [name, encode(field)]));
 }
 
-const decode = (_, value) => (value?.$bytes === undefined ? value : Buffer.from(value.$bytes, "hex"));
+function decode(_, value) {
+  if (value?.$bytes !== undefined) return Buffer.from(value.$bytes, "hex");
+  if (value?.$function === "loads") return JSON.parse;
+  if (value?.$function === "fail") return () => JSON.parse("fail");
+  if (value?.$function !== undefined) return (...args) => send("callback", value.$function, args);
+  return value;
+}
 
-for await (const line of createInterface({ input: process.stdin })) {
-  const [id, name, args] = JSON.parse(line, decode);
+async function execute([call, id, name, args]) {
   try {
     const member = objects[id][name === "iterate" ? Symbol.asyncIterator : name];
-    console.log(JSON.stringify([true, encode(args ? await member.apply(objects[id], args) : member)]));
+    send("result", call, args ? await member.apply(objects[id], args) : member);
   } catch (error) {
-    console.log(JSON.stringify([false, encode(error)]));
+    send("error", call, error);
   }
 }
+
+for await (const line of createInterface({ input: process.stdin })) execute(JSON.parse(line, decode));

@@ -5,6 +5,7 @@ import os
 import queue
 import select
 import socket
+import ssl
 import subprocess
 import threading
 import time
@@ -12,6 +13,10 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import Any
+
+import urllib3
+from urllib3.exceptions import HTTPError
 
 import mangrove
 
@@ -35,6 +40,15 @@ def text(client: mangrove.Client, key: str) -> str | None:
     return entry.text if entry else None
 
 
+def read_page(page: str) -> str:
+    return Path(os.environ["MANUAL"], page).read_text()
+
+
+def read_example(page: str, name: str) -> str:
+    """Returns the block that the manual marks as this file."""
+    return read_page(page).split(f"<!-- file {name} -->\n```")[1].partition("\n")[2].partition("```")[0]
+
+
 def reserve_port(cleanup: ExitStack) -> int:
     """Returns a port that refuses connections. Linux lets a server bind it, but assigns it to no other socket."""
     holder = cleanup.enter_context(socket.socket())
@@ -56,39 +70,69 @@ class Cluster:
     """
 
     def __init__(
-        self, cleanup: ExitStack, directory: Path, size: int, secure: bool = False, mutual: bool = False
+        self,
+        cleanup: ExitStack,
+        directory: Path,
+        size: int,
+        secure: bool = False,
+        mutual: bool = False,
+        flags: str = "",
     ) -> None:
-        self.directory = directory
+        self.cleanup, self.directory = cleanup, directory
         self.ports = [reserve_port(cleanup) for _ in range(size)]
         self.urls = [f"{'https' if secure else 'http'}://127.0.0.1:{port}" for port in self.ports]
         self.environment = {"MANGROVE_ENDPOINTS": ",".join(self.urls)}
-        peers = [f"127.0.0.1:{reserve_port(cleanup)}" for _ in range(size)]
-        flags = f"--allow-drills --join {','.join(peers)} --found=together" if size > 1 else ""
+        self.peers = peers = [f"127.0.0.1:{reserve_port(cleanup)}" for _ in range(size)]
+        founding = f"--allow-drills --join {','.join(peers)} --found=together" if size > 1 else ""
         if secure:
             self.run(CERTIFICATE_COMMAND.format("ca"))
-            self.run(
-                CERTIFICATE_COMMAND.format("node") + " -CA ca.crt -CAkey ca.key "
-                "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE"
-            )
+            self.issue_certificate()
             self.run("mangrove secret new secret")
             self.environment["MANGROVE_TOKEN"] = self.run("mangrove token operator secret")
             self.environment["MANGROVE_CA"] = str(directory / "ca.crt")
             flags += " --secret-file secret --require-token --http-cert node.crt --http-key node.key"
         cert = key = None
         if mutual:
-            blocks = Path(os.environ["CREDENTIALS_PAGE"]).read_text().split("## Client certificates")[1].split("```")
+            blocks = read_page("operate/credentials.md").split("## Client certificates")[1].split("```")
             subprocess.run(["sh", "-ec", blocks[1].removeprefix("sh")], cwd=directory, check=True)
             cert = self.environment["MANGROVE_CLIENT_CERT"] = str(directory / "web.crt")
             key = self.environment["MANGROVE_CLIENT_KEY"] = str(directory / "web.key")
             flags += " --http-client-ca clients-ca.crt"
-        self.commands = [
-            f"mangrove serve --name n{i} --data-dir n{i} --http 127.0.0.1:{port} --gossip {peers[i]} {flags}".split()
-            for i, port in enumerate(self.ports)
-        ]
+        self.flags = flags
+        self.commands = [self.serve_command(i, founding) for i in range(size)]
         self.nodes = [spawn(cleanup, command, directory) for command in self.commands]
         token, ca = self.environment.get("MANGROVE_TOKEN"), self.environment.get("MANGROVE_CA")
         self.clients = [mangrove.Client(url, token=token, ca=ca, cert=cert, key=key) for url in self.urls]
         wait_until(self.is_ready)
+
+    def serve_command(self, i: int, flags: str) -> list[str]:
+        addresses = f"--http 127.0.0.1:{self.ports[i]} --gossip {self.peers[i]}"
+        return f"mangrove serve --name n{i} --data-dir n{i} {addresses} {self.flags} {flags}".split()
+
+    def issue_certificate(self) -> None:
+        self.run(
+            CERTIFICATE_COMMAND.format("node") + " -CA ca.crt -CAkey ca.key "
+            "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE"
+        )
+
+    def add_member(self) -> None:
+        """Starts a member that joins the newest one, and adds it to the endpoints of `run`."""
+        self.ports.append(reserve_port(self.cleanup))
+        self.peers.append(f"127.0.0.1:{reserve_port(self.cleanup)}")
+        self.urls.append(f"{self.urls[0].rpartition(':')[0]}:{self.ports[-1]}")
+        self.commands.append(self.serve_command(len(self.nodes), f"--join {self.peers[-2]}"))
+        self.nodes.append(spawn(self.cleanup, self.commands[-1], self.directory))
+        self.environment["MANGROVE_ENDPOINTS"] += f",{self.urls[-1]}"
+        wait_until(lambda: self.is_serving(len(self.nodes) - 1))
+
+    def is_serving(self, i: int) -> bool:
+        # The default context of Python 3.13 refuses a CA without a key usage.
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        if ca := self.environment.get("MANGROVE_CA"):
+            tls.load_verify_locations(ca)
+        with suppress(HTTPError), urllib3.PoolManager(ssl_context=tls) as pool:
+            return pool.request("GET", f"{self.urls[i]}/readyz", retries=False, timeout=30).status == 200
+        return False
 
     def is_ready(self) -> bool:
         with suppress(mangrove.MangroveError):
@@ -127,6 +171,7 @@ class Balancer:
         self.url = f"http://127.0.0.1:{self.listener.getsockname()[1]}"
         self.on = threading.Event()
         self.on.set()
+        self.connections = 0
         threading.Thread(target=self.accept, daemon=True).start()
 
     def turn_off(self) -> None:
@@ -144,9 +189,9 @@ class Balancer:
     def accept(self) -> None:
         with suppress(OSError):
             while self.on.wait():
-                threading.Thread(
-                    target=self.forward, args=(self.listener.accept()[0], next(self.ports)), daemon=True
-                ).start()
+                client = self.listener.accept()[0]
+                self.connections += 1
+                threading.Thread(target=self.forward, args=(client, next(self.ports)), daemon=True).start()
 
     def forward(self, client: socket.socket, port: int) -> None:
         with suppress(OSError), client, socket.create_connection(("127.0.0.1", port)) as node:
@@ -166,12 +211,22 @@ class Mock:
         self.parts: queue.Queue[str | None] = queue.Queue()
         self.requests: list[BaseHTTPRequestHandler] = []
         self.readiness = response(200)
+        self.probes = 0
+        self.refuses_watches = False
         mock = self
 
         class Handler(BaseHTTPRequestHandler):
+            def handle(self) -> None:
+                with suppress(ConnectionError):
+                    super().handle()
+
             def do_GET(self) -> None:
                 if self.path.endswith("/readyz"):
+                    mock.probes += 1
                     self.wfile.write(mock.readiness.encode())
+                    return
+                if mock.refuses_watches and "/v1/watch" in self.path:
+                    self.wfile.write(problem(403, "forbidden").encode())
                     return
                 self.rfile.read(int(self.headers.get("Content-Length", 0)))
                 mock.requests.append(self)
@@ -182,7 +237,7 @@ class Mock:
                     if is_last:
                         return
 
-            do_PUT = do_PATCH = do_DELETE = do_GET
+            do_PUT = do_POST = do_PATCH = do_DELETE = do_GET
 
         server = cleanup.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Handler))
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
@@ -210,3 +265,24 @@ def response(status: int, body: str = "", headers: str = "") -> str:
 
 def problem(status: int, name: str) -> str:
     return response(status, f'{{"type":"urn:mangrove:problem:{name}","detail":"Mock."}}')
+
+
+class WebServer:
+    """Runs a command in which `{fd}` stands for its listening socket, and which imports from `directory`."""
+
+    def __init__(self, cleanup: ExitStack, command: str, directory: Path, environment: dict[str, str]) -> None:
+        listener = cleanup.enter_context(socket.create_server(("127.0.0.1", 0)))
+        self.url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        arguments = command.format(fd=listener.fileno()).split()
+        process = subprocess.Popen(arguments, cwd=directory, env=os.environ | environment, pass_fds=[listener.fileno()])
+        self.process = cleanup.enter_context(process)
+        cleanup.callback(process.terminate)
+
+    def get(self) -> Any:
+        return urllib3.request(
+            "GET", self.url, headers={"Connection": "close"}, timeout=WAIT_TIMEOUT, retries=False
+        ).json()
+
+    def stop(self) -> None:
+        self.process.terminate()
+        self.process.wait(WAIT_TIMEOUT)

@@ -1,9 +1,13 @@
 """Tests each operation against a healthy node."""
 
+import inspect
 import json
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
+from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 import pytest
 import urllib3
@@ -170,3 +174,123 @@ def test_client_certificate(
     assert text(connect(cert=str(both)), "a") == "1"
     with pytest.raises(mangrove.AccessDeniedError):
         connect(token="").get("a")
+
+
+def test_prefix_delete_can_be_undone(kv: Client, node: Cluster, key: str) -> None:
+    kv.batch([{"op": "put", "key": f"{key}/{i}", "value": ""} for i in range(1100)])
+    kv.put(f"{key}-other", "")
+    deleted = kv.delete_prefix(f"{key}/")
+    assert deleted.keys == 1100 and list(kv.keys(key)) == [f"{key}-other"]
+    node.run(f"mangrove undo {deleted.undo_id} --yes")
+    assert len(list(kv.keys(key))) == 1101
+    with pytest.raises(mangrove.RejectedError, match="bad-parameter"):
+        kv.delete_prefix("")
+
+
+def test_keys_are_listed_in_order_with_their_folders(kv: Client, key: str) -> None:
+    for name in "a", "b/1", "b/2", "c", "é/1", "\udcff":
+        kv.put(f"{key}/{name}", "")
+    assert list(kv.keys(f"{key}/b")) == [f"{key}/b/1", f"{key}/b/2"]
+    assert list(kv.keys(f"{key}/", delimiter="/")) == [f"{key}/{name}" for name in ("a", "b/", "c", "é/", "\udcff")]
+
+
+def test_ttl_can_be_set_and_removed(kv: Client, key: str) -> None:
+    assert kv.expire(key, 60) is False
+    kv.put(key, "v")
+    assert kv.expire(key, 3600) is True
+    assert (entry := kv.get(key)) and entry.expires and 3500 < entry.expires.timestamp() - time.time() < 3700
+    assert kv.expire(key, None) is True
+    assert (entry := kv.get(key)) and (entry.text, entry.expires) == ("v", None)
+
+
+def test_hash_keeps_awkward_fields(kv: Client, key: str) -> None:
+    assert (kv.fields(key), kv.get_field(key, "a")) == ({}, None)
+    expected = {name.decode(errors="surrogateescape"): name for name in [b"", *AWKWARD_KEYS]}
+    for name, value in expected.items():
+        kv.put_field(key, name, value)
+        assert kv.get_field(key, name) == value
+    kv.delete_field(key, "a+b")
+    del expected["a+b"]
+    assert (kv.fields(key), kv.get_field(key, "a+b")) == (expected, None)
+    with pytest.raises(mangrove.RejectedError, match="not a set"):
+        kv.elements(key)
+
+
+def test_set_keeps_awkward_elements(kv: Client, key: str) -> None:
+    assert (kv.elements(key), kv.has_element(key, "a")) == (set(), False)
+    expected = {name.decode(errors="surrogateescape") for name in [b"", *AWKWARD_KEYS]}
+    for element in expected:
+        kv.add_element(key, element)
+        assert kv.has_element(key, element) is True
+    kv.delete_element(key, "a+b")
+    assert (kv.elements(key), kv.has_element(key, "a+b")) == (expected - {"a+b"}, False)
+    with pytest.raises(mangrove.RejectedError, match="wrong-type"):
+        kv.put_field(key, "a", "")
+
+
+def test_batch_reports_each_operation(kv: Client, key: str) -> None:
+    plain, counter = f"{key}/%\udcff", f"{key}/counter"
+    results = kv.batch(
+        [
+            {"op": "put", "key": plain, "value": b"\xff", "ttl": 3600, "content_type": "a/b", "if_none_match": "*"},
+            {"op": "put", "key": plain, "value": "refused", "if_match": ["other"]},
+            {"op": "get", "key": plain},
+            {"op": "get", "key": counter},
+            {"op": "increment", "key": counter},
+            {"op": "increment", "key": counter, "amount": -3, "ttl": 3600},
+            {"op": "expire", "key": counter, "ttl": None},
+            {"op": "put", "key": f"{key}/hash", "field": "a+", "value": "é"},
+            {"op": "put", "key": f"{key}/set", "element": "%"},
+            {"op": "delete", "key": plain},
+        ],
+        w="all",
+    )
+    assert [type(result.error) for result in results if result.error] == [mangrove.ConditionFailedError]
+    assert results[1].error and results[3].entry is None and [result.count for result in results[4:6]] == [1, -2]
+    assert (entry := results[2].entry) and entry.expires and entry.context == results[0].context
+    assert (entry.key, entry.value, entry.content_type, entry.etag) == (plain, b"\xff", "a/b", results[0].etag)
+    assert [(entry.key, entry.expires) for entry in kv.list(counter)] == [(counter, None)]
+    assert (kv.fields(f"{key}/hash"), kv.elements(f"{key}/set"), kv.get(plain)) == ({"a+": "é".encode()}, {"%"}, None)
+    misspelt: Any = {"op": "put", "key": plain, "value": "", "tll": 5}
+    with pytest.raises(mangrove.RejectedError, match="tll"):
+        kv.batch([misspelt])
+
+
+def test_wrong_types_are_named_and_change_nothing(kv: Any, key: str) -> None:
+    kv.put_field(key, "a", "1")
+    cases: list[tuple[Callable[[], object], str]] = [
+        (lambda: kv.put(key, 5), "a value must be"),
+        (lambda: kv.get(None), "a key, .* must be"),
+        (lambda: kv.delete_field(key, None), "field or element must be"),
+        (lambda: kv.put(key, "", 5), "options must be an object|positional"),
+        (lambda: kv.get(key, timeout=0), "positive number"),
+    ]
+    for call, words in cases:
+        with pytest.raises((TypeError, ValueError), match=words):
+            call()
+    assert kv.fields(key) == {"a": b"1"}
+
+
+def test_python_takes_a_timedelta(node: Cluster, key: str) -> None:
+    kv: Any = node.clients[0]
+    kv.put(key, "", ttl=timedelta(hours=1), timeout=timedelta(minutes=1))
+    assert 3500 < kv.get(key).expires.timestamp() - time.time() < 3700
+    with pytest.raises(TypeError, match="the TTL must be a number of seconds or a timedelta, not str"):
+        kv.put(key, "", ttl="5s")
+
+
+def test_closing_a_client_closes_all_that_it_has_opened(kv: Client, node: Cluster, key: str) -> None:
+    with kv:
+        registration, mirror, watch = kv.register(key, "here"), kv.mirror(key), kv.watch(key)
+    assert node.clients[0].get(key) is None and registration.error is None
+    assert mirror.stale and list(watch) == []
+    with pytest.raises(mangrove.MangroveError, match="closed"):
+        kv.get(key)
+
+
+def test_both_python_clients_have_the_same_methods() -> None:
+    def describe(client: type) -> dict[str, object]:
+        methods = [(name, method) for name, method in inspect.getmembers(client) if not name.startswith("_")]
+        return {name: inspect.signature(method).parameters for name, method in methods}
+
+    assert describe(mangrove.AsyncClient) == describe(Client) != {}

@@ -1,6 +1,7 @@
 """Tests whole programs that use the installed packages."""
 
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -12,7 +13,7 @@ from typing import Any
 import pytest
 import urllib3
 
-from servers import WAIT_TIMEOUT, Cluster, text, wait_until
+from servers import WAIT_TIMEOUT, Balancer, Cluster, WebServer, reserve_port, text, wait_until
 
 HERE = Path(__file__).parent
 
@@ -58,3 +59,79 @@ def test_typescript_program_runs_and_exits(cleanup: ExitStack, tmp_path: Path, s
         ["node", HERE / "usage.mjs"], env=os.environ | node.environment, text=True, timeout=WAIT_TIMEOUT
     )
     assert output.split() == ['[[["usage/a","on"]],["usage/a"],["on"],1,false,2]', "on", "key-empty", "TypeError"]
+
+
+@pytest.mark.parametrize("flags", [[], ["--no-experimental-require-module"]])
+def test_commonjs_program_runs_logs_and_exits(cleanup: ExitStack, tmp_path: Path, flags: list[str]) -> None:
+    # A version that lacks the flag cannot require an ES module anyway.
+    flags = [flag for flag in flags if subprocess.run(["node", flag, "-e", ""], check=False).returncode == 0]
+    environment = os.environ | Cluster(cleanup, tmp_path, 1, secure=True).environment
+    command = ["node", *flags, str(HERE / "usage.cjs")]
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=WAIT_TIMEOUT, check=True)
+    assert "Map(2) { 'a' => 1, 'usage/limit' => 5 }" in result.stdout
+    assert result.stdout.endswith("}\nreset\nput\ncancelled\ntrue\n")
+    assert re.fullmatch('mangrove: The mirror of "usage/limit" cannot decode .*\n', result.stderr)
+
+
+@pytest.mark.parametrize("command", [[sys.executable, "program.py"], ["node", "program.mjs"]], ids=["py", "js"])
+def test_program_for_the_first_version_runs_unchanged(cleanup: ExitStack, tmp_path: Path, command: list[str]) -> None:
+    environment = os.environ | Cluster(cleanup, tmp_path, 1, secure=True).environment
+    # That version ignored the token file.
+    environment |= {"MANGROVE_TOKEN_FILE": "missing", "UNREACHABLE": f"127.0.0.1:{reserve_port(cleanup)}"}
+    output = subprocess.check_output(
+        command, cwd=HERE / "released", env=environment, stderr=subprocess.STDOUT, text=True, timeout=WAIT_TIMEOUT
+    )
+    assert output == "done\n"
+
+
+def test_child_under_gevent_leaves_the_events_of_its_parent_alone(node: Cluster, key: str) -> None:
+    command = [sys.executable, str(HERE / "gevent_fork.py"), key]
+    output = subprocess.check_output(command, env=os.environ | node.environment, stderr=subprocess.STDOUT, text=True)
+    assert output == "new new\n" * 2
+
+
+def test_preloaded_gevent_workers_follow_a_change(cleanup: ExitStack, tmp_path: Path) -> None:
+    node = Cluster(cleanup, tmp_path, 1)
+    (tmp_path / "patch.py").write_text("from gevent import monkey; monkey.patch_all()")
+    command = f"gunicorn --preload --no-control-socket -k gevent -w 2 -c {tmp_path}/patch.py -b fd://{{fd}} flags_app"
+    server = WebServer(cleanup, command, HERE, node.environment)
+    server.get()
+    node.clients[0].put("flags/a", "on")
+    workers: set[int] = set()
+    while len(workers) < 2:
+        if (report := server.get())["flags"] == {"flags/a": "on"} and report["changed"] == ["flags/a"]:
+            workers.add(report["pid"])
+
+
+def test_frozen_python_process_knows_that_its_mirror_is_stale(node: Cluster) -> None:
+    code = """if True:
+        import ctypes, sys, mangrove
+        mirror = mangrove.Client().mirror("ready")
+        # This call holds the interpreter's lock, so the mirror's thread cannot run before the next line.
+        sys.setswitchinterval(1000)
+        ctypes.PyDLL(None).sleep(6)
+        print(mirror.stale, mirror)
+    """
+    output = subprocess.check_output([sys.executable, "-c", code], env=os.environ | node.environment, text=True)
+    assert output == "True <Mirror of 'ready', stale=True: {'ready': ''}>\n"
+
+
+def test_javascript_abandons_its_connection_attempt(node: Cluster, cleanup: ExitStack) -> None:
+    machine = Balancer(cleanup, *node.ports)
+    machine.turn_off()
+    code = """
+        import { Client } from "mangrove-client";
+        await new Client().get("ready");
+        // The probe of the dead endpoint ends before this timer.
+        await new Promise((resolve) => setTimeout(resolve, 4000));
+        console.log(process.getActiveResourcesInfo().filter((name) => /Connect|TCP/.test(name)));
+    """
+    environment = os.environ | {"MANGROVE_ENDPOINTS": f"{machine.url},{node.urls[0]}"}
+    assert subprocess.check_output(["node", "--input-type=module", "-e", code], cwd=HERE, env=environment) == b"[]\n"
+
+
+def test_python_needs_aiohttp_only_for_the_asyncio_client(node: Cluster) -> None:
+    code = "import sys; sys.modules['aiohttp'] = None; import mangrove; print(mangrove.Client().get('ready').key)"
+    command = [sys.executable, "-c", f"{code}; mangrove.AsyncClient()"]
+    result = subprocess.run(command, env=os.environ | node.environment, capture_output=True, text=True, check=False)
+    assert result.stdout == "ready\n" and "[asyncio]" in result.stderr

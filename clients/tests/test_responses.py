@@ -2,9 +2,11 @@
 
 import json
 import math
+import socket
 import subprocess
+import threading
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 
@@ -223,6 +225,7 @@ def test_mirror_whose_snapshot_keeps_starting_over_fails(connect: Connect, mock:
 
 
 def test_registration_repeats_a_renewal_and_deletes_with_its_context(connect: Connect, mock: Mock) -> None:
+    mock.refuses_watches = True
     mock.send(response(502), None, STORED, None, STORED, None)
     # A third of this TTL would overflow a JavaScript timer.
     with connect(endpoints=mock.url).register("a", "", ttl=10**8) as registration:
@@ -230,3 +233,57 @@ def test_registration_repeats_a_renewal_and_deletes_with_its_context(connect: Co
         registration.close()
     requests = [(request.command, request.headers["Mangrove-Context"]) for request in mock.requests]
     assert requests == [("PUT", None), ("PUT", None), ("DELETE", "seen")]
+
+
+def test_prefix_delete_continues_with_one_undo_and_admits_a_partial_result(connect: Connect, mock: Mock) -> None:
+    kv = connect(endpoints=mock.url)
+    first = response(200, '{"keys":2,"next":"a%2Bb","undo":{"id":"u"}}')
+    mock.send(first, None, response(200, '{"keys":1,"next":null}'), None, first, None, problem(403, "forbidden"), None)
+    assert (result := kv.delete_prefix("a")).keys == 3 and result.undo_id == "u"
+    assert mock.requests[1].path == "/v1/kv?prefix=a&start=a%2Bb&undo=u"
+    with pytest.raises(mangrove.OutcomeUnknownError, match="after 2 keys"):
+        kv.delete_prefix("a")
+
+
+def test_only_a_batch_of_reads_is_repeated(connect: Connect, mock: Mock) -> None:
+    kv = connect(endpoints=mock.url)
+    mock.send(
+        "", None, response(200, '{"results":[{"key":"a","status":200,"value":"","etag":"e","siblings":1}]}'), None
+    )
+    assert kv.batch([{"op": "get", "key": "a"}])[0].entry
+    mock.send("", None)
+    with pytest.raises(mangrove.OutcomeUnknownError):
+        kv.batch([{"op": "get", "key": "a"}, {"op": "delete", "key": "a"}])
+
+
+def test_write_on_a_reused_connection_is_not_repeated(connect: Connect, cleanup: ExitStack) -> None:
+    listener = cleanup.enter_context(socket.create_server(("127.0.0.1", 0)))
+    requests = []
+
+    def serve() -> None:
+        with suppress(OSError):
+            while True:
+                with listener.accept()[0] as connection:
+                    while (request := connection.recv(1 << 16)).startswith(b"GET"):
+                        connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+                    requests.append(request.split()[0])
+
+    threading.Thread(target=serve, daemon=True).start()
+    with pytest.raises(mangrove.OutcomeUnknownError):
+        connect(endpoints=f"127.0.0.1:{listener.getsockname()[1]}").delete("a")
+    assert requests == [b"DELETE"]
+
+
+def test_timeout_of_one_call_overrides_that_of_the_client(connect: Connect, mock: Mock, cleanup: ExitStack) -> None:
+    # With the client's timeout, each call would exceed the test's time limit.
+    kv = connect(endpoints=mock.url, timeout=1000)
+    mock.send_slowly(response(200, "x" * 3000)[:-3000], *"x" * 3000)
+    with pytest.raises(mangrove.UnavailableError):
+        kv.get("a", timeout=1)
+    silent = Mock(cleanup)
+    with pytest.raises(mangrove.OutcomeUnknownError):
+        connect(endpoints=silent.url, timeout=1000).put("a", "", timeout=3)
+    kv = connect(endpoints=f"127.0.0.1:{reserve_port(cleanup)}", timeout=1000)
+    for call in kv.delete, kv.watch, lambda prefix, timeout: list(kv.keys(prefix, timeout=timeout)):
+        with pytest.raises(mangrove.UnavailableError):
+            call("a", timeout=0.2)

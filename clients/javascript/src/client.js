@@ -1,19 +1,27 @@
 // Defines the operations on keys, which index.d.ts documents.
 
 /** @import * as api from "../index.js" */
-import { RejectedError } from "./errors.js";
+/** @import { Request } from "./exchange.js" */
+import { encodeOperation, readResults } from "./batch.js";
+import { OutcomeUnknownError, RejectedError, UnavailableError } from "./errors.js";
+import { ATTEMPT_TIMEOUT } from "./exchange.js";
 import { Mirror } from "./mirror.js";
-import { register } from "./registration.js";
-import { ATTEMPT_TIMEOUT, Transport } from "./transport.js";
+import { Registration } from "./registration.js";
+import { Transport } from "./transport.js";
 import { Watch } from "./watch.js";
 import * as wire from "./wire.js";
 
 // A node waits this many seconds for the other members that a read needs.
 const MEMBERS_TIMEOUT = 5;
+const PAGE_KEYS = 1000;
+// Each of these registrations has a connection of its own.
+const WATCHED_REGISTRATIONS_MAX = 16;
 
 /** @implements {api.Client} */
 export class Client {
   #transport;
+  /** @type {Set<Registration>} */
+  #registrations = new Set();
 
   /** @param {api.ClientOptions} options */
   constructor(options = {}) {
@@ -23,131 +31,251 @@ export class Client {
 
   /** @type {api.Client["get"]} */
   async get(key, options = {}) {
-    return this.#read(wire.keyTarget(key, { r: options.r }), options, async (response) => {
-      const { etag = "", ...version } = wire.parseVersion(response);
-      const content_type = response.headers.get("Content-Type");
-      const expires = response.headers.get("Mangrove-Expires");
-      const row = { key: wire.encodeKey(key), etag, content_type, expires, ...version };
-      return wire.parseEntry(row, await wire.readBody(response));
-    });
+    return this.#read(key, {}, options, (response) => wire.readEntry(key, response));
   }
 
   /** @type {api.Client["siblings"]} */
   async siblings(key, options = {}) {
-    const target = wire.keyTarget(key, { siblings: "true", r: options.r });
-    const result = await this.#read(target, options, async (response) => {
-      const { siblings, context } = wire.parseVersion(response);
-      /** @type {{key: string, siblings: wire.Row[]}} */
-      const body = JSON.parse(await wire.readText(response));
-      return { entries: body.siblings.map((row) => wire.parseEntry({ ...row, key: body.key, siblings })), context };
-    });
-    return result ?? { entries: [] };
+    return (await this.#read(key, { siblings: "true" }, options, wire.readSiblings)) ?? { entries: [] };
   }
 
   /** @type {api.Client["put"]} */
   async put(key, value, options = {}) {
     const { body, type } = wire.encodeValue(value);
-    const target = wire.keyTarget(key, { ttl: wire.duration(options.ttl), w: options.w });
-    const headers = { ...writeHeaders(options), "Content-Type": options.contentType ?? type };
-    return this.#send({ method: "PUT", target, headers, body, read: wire.readWriteResult, repeatable: false });
+    const headers = { ...wire.writeHeaders(options), "Content-Type": options.contentType ?? type };
+    return this.#write("PUT", key, { ttl: wire.duration(options.ttl) }, options, { headers, body });
   }
 
   /** @type {api.Client["delete"]} */
   async delete(key, options = {}) {
-    const target = wire.keyTarget(key, { w: options.w });
-    const headers = writeHeaders(options);
-    return this.#send({ method: "DELETE", target, headers, read: wire.readWriteResult, repeatable: false });
+    return this.#write("DELETE", key, {}, options, { headers: wire.writeHeaders(options) });
+  }
+
+  /** @type {api.Client["deletePrefix"]} */
+  async deletePrefix(prefix, options = {}) {
+    /** @type {Awaited<ReturnType<typeof wire.readDeletePage>>} */
+    let total = { keys: 0, undoId: undefined, next: undefined };
+    do {
+      const target = wire.target("/v1/kv", { prefix, start: total.next, undo: total.undoId, w: options.w });
+      try {
+        const part = await this.#send(
+          { method: "DELETE", target, read: wire.readDeletePage, repeatable: false },
+          options,
+        );
+        total = { keys: total.keys + part.keys, undoId: part.undoId ?? total.undoId, next: part.next };
+      } catch (error) {
+        if (!total.keys || !(error instanceof RejectedError || error instanceof UnavailableError)) throw error;
+        const message = `the delete stopped after ${total.keys} keys: ${error.message}`;
+        throw new OutcomeUnknownError(message, { ...error, cause: error });
+      }
+    } while (total.next);
+    return { keys: total.keys, undoId: total.undoId };
   }
 
   /** @type {api.Client["increment"]} */
-  async increment(key, amount = 1, { ttl, w } = {}) {
-    const target = wire.keyTarget(key, { incr: String(amount), ttl: wire.duration(ttl), w });
-    return this.#send({ method: "PATCH", target, read: readCounter, repeatable: false });
+  async increment(key, amount = 1, options = {}) {
+    const target = wire.keyTarget(key, { incr: String(amount), ttl: wire.duration(options.ttl), w: options.w });
+    return this.#send({ method: "PATCH", target, read: wire.readCounter, repeatable: false }, options);
+  }
+
+  /** @type {api.Client["expire"]} */
+  async expire(key, ttl, options = {}) {
+    return Boolean(await this.#write("PATCH", key, { ttl: wire.ttlUpdate(ttl) }, options).catch(ignoreMissingKey));
+  }
+
+  /** @type {api.Client["getField"]} */
+  async getField(key, field, options = {}) {
+    const query = { field: required(field) };
+    return (await this.#read(key, query, options, (response) => wire.readEntry(key, response)))?.value;
+  }
+
+  /** @type {api.Client["fields"]} */
+  async fields(key, options = {}) {
+    return (await this.#read(key, {}, options, wire.readFields)) ?? new Map();
+  }
+
+  /** @type {api.Client["putField"]} */
+  async putField(key, field, value, options = {}) {
+    return this.#write("PUT", key, { field: required(field) }, options, { body: wire.encodeValue(value).body });
+  }
+
+  /** @type {api.Client["deleteField"]} */
+  async deleteField(key, field, options = {}) {
+    return this.#write("DELETE", key, { field: required(field) }, options);
+  }
+
+  /** @type {api.Client["hasElement"]} */
+  async hasElement(key, element, options = {}) {
+    const query = { element: required(element) };
+    return Boolean(await this.#read(key, query, options, (response) => wire.readEntry(key, response)));
+  }
+
+  /** @type {api.Client["elements"]} */
+  async elements(key, options = {}) {
+    return (await this.#read(key, {}, options, wire.readElements)) ?? new Set();
+  }
+
+  /** @type {api.Client["addElement"]} */
+  async addElement(key, element, options = {}) {
+    return this.#write("PUT", key, { element: required(element) }, options);
+  }
+
+  /** @type {api.Client["deleteElement"]} */
+  async deleteElement(key, element, options = {}) {
+    return this.#write("DELETE", key, { element: required(element) }, options);
+  }
+
+  /** @type {api.Client["batch"]} */
+  async batch(operations, options = {}) {
+    const list = [...operations];
+    /** @type {Request<api.BatchResult[]>} */
+    const request = {
+      method: "POST",
+      target: wire.target("/v1/batch", { w: options.w }),
+      headers: { "Content-Type": "application/json" },
+      body: new TextEncoder().encode(`{"operations":[${list.map(encodeOperation).join(",")}]}`),
+      read: (response) => readResults(list, response),
+      repeatable: list.every(({ op }) => op === "get"),
+    };
+    return this.#send(request, options);
   }
 
   /** @type {api.Client["list"]} */
-  async *list(prefix = "") {
-    /** @type {string | undefined} */
-    let start;
-    do {
-      const target = wire.target("/v1/kv", { prefix, start, values: "text", limit: 1000 });
-      const page = await this.#send({ method: "GET", target, read: readPage, repeatable: true });
-      yield* page.entries;
-      start = page.next;
-    } while (start);
+  list(prefix = "", options = {}) {
+    return this.#pages({ prefix, values: "text" }, options, wire.readEntryPage);
+  }
+
+  /** @type {api.Client["keys"]} */
+  keys(prefix = "", options = {}) {
+    return this.#pages({ prefix, delimiter: options.delimiter, keys: "true" }, options, wire.readKeyPage);
   }
 
   /** @type {api.Client["watch"]} */
-  async watch(prefix = "", { initial = false } = {}) {
+  watch(prefix = "", options = {}) {
+    const opening = this.#openWatch(prefix, options);
+    return Object.assign(opening, {
+      async *[Symbol.asyncIterator]() {
+        yield* await opening;
+      },
+    });
+  }
+
+  /** @type {api.Client["mirror"]} */
+  async mirror(prefix, options = {}) {
+    return new Mirror(this.#transport, prefix, checkOptions(options)).load();
+  }
+
+  /** @type {api.Client["register"]} */
+  async register(key, value, options = {}) {
+    const { ttl = 30, startOffline = false } = checkOptions(options);
+    const onClosed = () => void this.#registrations.delete(registration);
+    /** @type {Registration} */
+    const registration = new Registration(this.#transport, key, value, Number(ttl), onClosed);
+    this.#registrations.add(registration);
+    return registration.start(startOffline, this.#registrations.size <= WATCHED_REGISTRATIONS_MAX);
+  }
+
+  async close() {
+    await Promise.all([...this.#registrations].map((registration) => registration.close()));
+    this.#transport.close();
+  }
+
+  /**
+   * @param {api.Key} prefix
+   * @param {api.CallOptions & {initial?: boolean}} options
+   */
+  async #openWatch(prefix, options) {
+    const { initial = false, timeout, signal } = checkOptions(options);
     const watch = new Watch(this.#transport, prefix, initial);
-    await watch.connect();
+    try {
+      await watch.connect({ timeout, signal });
+    } catch (error) {
+      watch.close();
+      throw error;
+    }
+    watch.closeOn(signal);
     return watch;
   }
 
   /**
-   * @template {boolean} Binary
-   * @param {api.Key} prefix
-   * @param {{binary?: Binary, timeout?: number}} options
+   * @template T
+   * @param {Request<T>} request
+   * @param {api.CallOptions} options
    */
-  async mirror(prefix, { binary, timeout = 30 } = {}) {
-    /** @param {api.Entry} entry */
-    const decode = (entry) =>
-      /** @type {Binary extends true ? Uint8Array : string} */ (binary ? entry.value : entry.text);
-    return new Mirror(() => new Watch(this.#transport, prefix, true, false), decode).load(timeout);
-  }
-
-  /** @type {api.Client["register"]} */
-  register(key, value, { ttl = 30 } = {}) {
-    return register(this.#transport, key, value, ttl);
+  async #send(request, options) {
+    const { timeout, signal } = checkOptions(options);
+    return (await this.#transport.send(request, { timeout, signal })).result;
   }
 
   /**
    * @template T
-   * @param {import("./transport.js").Request<T>} request
-   */
-  async #send(request) {
-    return (await this.#transport.send(request)).result;
-  }
-
-  /**
-   * @template T
-   * @param {string} target
+   * @param {api.Key} key
+   * @param {wire.Query} query
    * @param {api.ReadOptions} options
    * @param {(response: Response) => Promise<T>} read
    */
-  async #read(target, { r, context }, read) {
+  #read(key, query, options, read) {
+    const { r, context } = options;
+    const target = wire.keyTarget(key, { ...query, r });
     const attemptTimeout = ATTEMPT_TIMEOUT + (r || context ? MEMBERS_TIMEOUT : 0);
     const headers = { "Mangrove-Context": context };
-    try {
-      return await this.#send({ method: "GET", target, headers, read, attemptTimeout, repeatable: true });
-    } catch (error) {
-      if (error instanceof RejectedError && error.type === "key-not-found") return undefined;
-      throw error;
-    }
+    const request = { method: "GET", target, headers, read, attemptTimeout, repeatable: true };
+    return this.#send(request, options).catch(ignoreMissingKey);
+  }
+
+  /**
+   * @param {string} method
+   * @param {api.Key} key
+   * @param {wire.Query} query
+   * @param {api.UpdateOptions} options
+   * @param {Pick<Request<unknown>, "headers" | "body">} content
+   */
+  #write(method, key, query, options, content = {}) {
+    const target = wire.keyTarget(key, { ...query, w: options.w });
+    return this.#send({ method, target, ...content, read: wire.readWriteResult, repeatable: false }, options);
+  }
+
+  /**
+   * @template T
+   * @param {wire.Query} query
+   * @param {api.CallOptions} options
+   * @param {(response: Response) => Promise<{items: T[], next?: string}>} read
+   */
+  async *#pages(query, options, read) {
+    /** @type {string | undefined} */
+    let start;
+    do {
+      const target = wire.target("/v1/kv", { ...query, start, limit: PAGE_KEYS });
+      const page = await this.#send({ method: "GET", target, read, repeatable: true }, options);
+      yield* page.items;
+      start = page.next;
+    } while (start);
   }
 }
 
-/** @param {Response} response */
-async function readCounter(response) {
-  const text = await wire.readText(response);
-  if (!text.trim()) throw new Error("the response has no number");
-  return BigInt(text);
+/**
+ * Refuses a positional argument in place of the options, which would otherwise be ignored.
+ * @template T
+ * @param {T} options
+ */
+function checkOptions(options) {
+  if (typeof options === "object") return options;
+  throw new TypeError(`the options must be an object, such as { ttl: 5 }, not a ${typeof options}`);
 }
 
-/** @param {Response} response */
-async function readPage(response) {
-  /** @type {{items: wire.Row[], next: string | null}} */
-  const { items, next } = JSON.parse(await wire.readText(response));
-  return { entries: items.map((row) => wire.parseEntry(row)), next: next ? wire.decodeKey(next) : undefined };
+/**
+ * Refuses `undefined`, which would make a request for a field or an element apply to the whole key.
+ * @param {api.Key} name
+ */
+function required(name) {
+  wire.encodeKey(name);
+  return name;
 }
 
-/** @param {api.WriteOptions} options */
-function writeHeaders({ context, ifMatch, ifNoneMatch }) {
-  return { "Mangrove-Context": context, "If-Match": quoteTags(ifMatch), "If-None-Match": quoteTags(ifNoneMatch) };
-}
-
-/** @param {api.WriteOptions["ifMatch"]} tags */
-function quoteTags(tags) {
-  // An empty list becomes a tag that matches nothing, because a proxy may drop an empty header.
-  return tags === undefined || tags === "*" ? tags : `"${[tags].flat().join('", "')}"`;
+/**
+ * @param {unknown} error
+ * @returns {undefined}
+ */
+function ignoreMissingKey(error) {
+  if (!(error instanceof RejectedError && error.type === "key-not-found")) throw error;
 }

@@ -25,14 +25,14 @@ export class ConditionFailedError extends RejectedError {}
 /**
  * Classifies an error response, which may also come from a proxy.
  * @param {string} url
- * @param {Response} response
+ * @param {{status: number, headers?: Headers}} response
  * @param {string} body
  * @param {boolean} repeatable
  */
 export function responseError(url, { status, headers }, body, repeatable) {
   const { type, detail } = parseProblem(body);
   let Kind = RejectedError;
-  if (status === 503 && headers.get("Mangrove-Majority") === "unreachable") Kind = CutOffError;
+  if (status === 503 && headers?.get("Mangrove-Majority") === "unreachable") Kind = CutOffError;
   else if (type === "too-few-copies") Kind = TooFewCopiesError;
   else if (type === "condition-failed") Kind = ConditionFailedError;
   else if (status === 401 || status === 403) Kind = AccessDeniedError;

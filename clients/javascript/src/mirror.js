@@ -4,104 +4,198 @@
 // may be older than those values, because it could bring deleted keys back.
 
 /** @import * as api from "../index.js" */
-/** @import { Watch } from "./watch.js" */
-import { UnavailableError } from "./errors.js";
-import { now, sleep } from "./time.js";
+/** @import { Transport } from "./transport.js" */
+import { MangroveError, UnavailableError } from "./errors.js";
+import { Health } from "./log.js";
+import { now, onAbort, sleep } from "./time.js";
+import { Watch } from "./watch.js";
+import { encodeKey, SILENCE_TIMEOUT } from "./wire.js";
+
+/** @typedef {Map<string, api.Value>} RawValues */
 
 /**
  * @template V
  * @implements {api.Mirror<V>}
  */
 export class Mirror {
-  #createWatch;
   #watch;
-  #decode;
+  #options;
+  #name;
+  #logger;
+  #health;
   /** @type {Map<string, V>} */
-  #values = new Map();
+  #defaults;
+  /** @type {RawValues} These are the visible values before they are decoded. */
+  #raw = new Map();
+  #values;
+  /** @type {Map<string, unknown>} */
+  #decodeErrors = new Map();
   #completeAt = -Infinity;
   #stale = true;
   #loaded = new AbortController();
+  #shouldNotify = false;
   #mostKeys = 0;
   #progressAt = now();
-  #closed = new AbortController();
-  /** @type {api.MangroveError | undefined} */
-  error;
+  #isClosed = false;
+  #detach;
 
   /**
-   * @param {() => Watch} createWatch
-   * @param {(entry: api.Entry) => V} decode
+   * @param {Transport} transport
+   * @param {api.Key} prefix
+   * @param {api.MirrorOptions<V, boolean>} options
    */
-  constructor(createWatch, decode) {
-    this.#createWatch = createWatch;
-    this.#watch = createWatch();
-    this.#decode = decode;
+  constructor(transport, prefix, options) {
+    const defaults = options.defaults ?? {};
+    this.#defaults = new Map(Symbol.iterator in defaults ? defaults : Object.entries(defaults));
+    this.#values = new Map(this.#defaults);
+    this.#watch = new Watch(transport, prefix, true, false);
+    this.#options = options;
+    this.#name = `mirror of "${encodeKey(prefix)}"`;
+    this.#logger = transport.logger;
+    this.#health = new Health(transport.logger, `The ${this.#name}`);
+    this.#detach = onAbort(transport.closed, () => this.close());
   }
 
-  /** @param {number} timeout */
-  async load(timeout) {
-    await this.#watch.connect(timeout);
-    this.#run();
-    do {
-      await sleep(this.#progressAt + timeout - now(), this.#loaded.signal);
-      if (this.#loaded.signal.aborted) return this;
-    } while (now() < this.#progressAt + timeout);
-    this.close();
-    throw this.error ?? new UnavailableError(`loading the mirror made no progress for ${timeout} s`);
-  }
-
-  async #run() {
-    while (!this.#closed.signal.aborted) {
-      try {
-        await this.#apply();
-      } catch (error) {
-        this.#stale = true;
-        this.error = /** @type {api.MangroveError} */ (error);
-        this.#watch = this.#createWatch();
-        await sleep(1 + Math.random(), this.#closed.signal);
+  async load() {
+    const { defaults, timeout = 30 } = this.#options;
+    let isRunning = false;
+    try {
+      await this.#watch.connect({ retryFor: defaults ? 0 : timeout });
+      isRunning = true;
+      this.#run();
+      do {
+        await sleep(this.#progressAt + timeout - now(), this.#loaded.signal);
+        if (this.#isClosed) throw new MangroveError("the client is closed");
+        if (this.#loaded.signal.aborted) return this;
+      } while (now() < this.#progressAt + timeout);
+      throw this.error ?? new UnavailableError(`loading the mirror made no progress for ${timeout} s`);
+    } catch (error) {
+      if (!defaults || !(error instanceof UnavailableError)) {
+        this.close();
+        throw error;
       }
+      this.#shouldNotify = true;
+      this.#health.fail(error);
+      if (!isRunning) this.#run();
+      return this;
     }
   }
 
-  async #apply() {
-    // While a snapshot is staged, `values` is a map that readers do not see.
-    let values = this.#values;
+  async #run() {
+    // While a snapshot is staged, `raw` is a map that readers do not see.
+    let raw = this.#raw;
     let inSnapshot = false;
-    for await (const event of this.#watch) {
+    for await (const event of this.#watch.events(true)) {
       if (event.type === "put" || event.type === "delete") {
-        const value = event.type === "put" ? this.#decode(event.entry) : undefined;
+        const value = event.type === "put" ? event.entry[this.#options.binary ? "value" : "text"] : undefined;
         // Writes at a stale node stay visible, but an event that only repeats the node's old state does not.
-        if (values !== this.#values && !inSnapshot && !isEqual(values.get(event.key), value)) {
-          update(this.#values, event.key, value);
-        }
-        update(values, event.key, value);
+        if (raw === this.#raw || (!inSnapshot && !isEqual(raw.get(event.key), value)))
+          await this.#show(event.key, value);
+        update(raw, event.key, value);
         // A snapshot that keeps starting over makes no progress.
-        if (values.size > this.#mostKeys) {
-          this.#mostKeys = values.size;
+        if (raw.size > this.#mostKeys) {
+          this.#mostKeys = raw.size;
           this.#progressAt = now();
         }
       } else if (event.type === "reset") {
-        values = new Map();
+        raw = new Map();
         inSnapshot = true;
         this.#stale = true;
       } else if (event.type === "disconnected") {
         this.#stale = true;
-        this.error = event.error;
+        this.#health.fail(event.error);
       } else if (event.type === "synced" || !inSnapshot) {
         inSnapshot = false;
-        const completeAt = event.staleness === undefined ? this.#completeAt : now() - event.staleness;
-        if (values === this.#values || !this.#loaded.signal.aborted || !event.stale || completeAt > this.#completeAt) {
-          this.#values = values;
-          this.#completeAt = completeAt;
-        }
-        this.#stale = event.stale;
-        this.error = undefined;
-        if (event.type === "synced") this.#loaded.abort();
+        await this.#applyFreshness(event, raw);
+      }
+    }
+  }
+
+  /**
+   * @param {Extract<api.WatchEvent, {stale: boolean}>} event
+   * @param {RawValues} raw
+   */
+  async #applyFreshness(event, raw) {
+    const completeAt = event.staleness === undefined ? this.#completeAt : now() - event.staleness;
+    /** @type {string[]} */
+    let changed = [];
+    if (raw === this.#raw || !this.#loaded.signal.aborted || !event.stale || completeAt > this.#completeAt) {
+      if (raw !== this.#raw) changed = this.#showAll(raw);
+      this.#completeAt = completeAt;
+    }
+    this.#stale = event.stale;
+    this.#health.recover();
+    await this.#notify(changed);
+    if (event.type === "synced") {
+      this.#shouldNotify = true;
+      this.#loaded.abort();
+    }
+  }
+
+  /**
+   * @param {string} key
+   * @param {api.Value | undefined} value
+   */
+  async #show(key, value) {
+    if (isEqual(this.#raw.get(key), value)) return;
+    update(this.#raw, key, value);
+    if (this.#decode(this.#values, key, value)) await this.#notify([key]);
+  }
+
+  /**
+   * Replaces all values in one step, and returns the keys that have changed.
+   * @param {RawValues} raw
+   */
+  #showAll(raw) {
+    const values = new Map(this.#values);
+    const keys = [...new Set([...this.#raw.keys(), ...raw.keys()])];
+    const different = keys.filter((key) => !isEqual(this.#raw.get(key), raw.get(key)));
+    const changed = different.filter((key) => this.#decode(values, key, raw.get(key)));
+    this.#raw = raw;
+    this.#values = values;
+    return changed;
+  }
+
+  /**
+   * Applies a new value or a delete, and returns whether that has replaced or removed a value.
+   * @param {Map<string, V>} values
+   * @param {string} key
+   * @param {api.Value | undefined} raw
+   */
+  #decode(values, key, raw) {
+    const { decode } = this.#options;
+    try {
+      if (raw !== undefined) values.set(key, decode ? decode(raw) : /** @type {V} */ (raw));
+    } catch (error) {
+      this.#decodeErrors.set(key, error);
+      this.#logger.warn(`The ${this.#name} cannot decode the new value of "${encodeKey(key)}": ${error}`);
+      return false;
+    }
+    this.#decodeErrors.delete(key);
+    if (raw !== undefined) return true;
+    if (!this.#defaults.has(key)) return values.delete(key);
+    values.set(key, /** @type {V} */ (this.#defaults.get(key)));
+    return true;
+  }
+
+  /** @param {string[]} keys */
+  async #notify(keys) {
+    const { onChange } = this.#options;
+    for (const key of keys) {
+      if (!onChange || !this.#shouldNotify || this.#isClosed) return;
+      try {
+        await onChange(key, this.#values.get(key));
+      } catch (error) {
+        const reason = Object(error).stack ?? error;
+        this.#logger.warn(`The function onChange of the ${this.#name} has failed for "${encodeKey(key)}": ${reason}`);
       }
     }
   }
 
   close() {
-    this.#closed.abort();
+    this.#isClosed = true;
+    this.#loaded.abort();
+    this.#detach();
     this.#watch.close();
   }
 
@@ -109,7 +203,13 @@ export class Mirror {
     return now() - this.#completeAt;
   }
   get stale() {
-    return this.#stale || this.#closed.signal.aborted;
+    return this.#stale || this.#isClosed || now() - this.#watch.heardAt > SILENCE_TIMEOUT;
+  }
+  get error() {
+    return this.#health.error;
+  }
+  get decodeErrors() {
+    return new Map(this.#decodeErrors);
   }
   get size() {
     return this.#values.size;
@@ -137,6 +237,9 @@ export class Mirror {
   [Symbol.iterator]() {
     return this.entries();
   }
+  [Symbol.for("nodejs.util.inspect.custom")]() {
+    return { stale: this.stale, values: this.#values };
+  }
   /** @type {api.Mirror<V>["forEach"]} */
   forEach(callback, thisArgument) {
     for (const [key, value] of this) callback.call(thisArgument, value, key, this);
@@ -144,10 +247,9 @@ export class Mirror {
 }
 
 /**
- * @template V
- * @param {Map<string, V>} values
+ * @param {RawValues} values
  * @param {string} key
- * @param {V | undefined} value
+ * @param {api.Value | undefined} value
  */
 function update(values, key, value) {
   if (value === undefined) values.delete(key);

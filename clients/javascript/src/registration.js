@@ -1,73 +1,226 @@
 // Keeps a key alive while its process runs.
+//
+// Several processes may register one key, which then has the value of the last one to renew it. Each write is
+// conditional at first, so a process notices when it replaces the value of another. If it closes within a TTL after
+// that, it hands the key over: it marks its value as closing, and deletes that value only after a pause. Each process
+// watches its key, and renews it as soon as it is marked or deleted.
 
 /** @import * as api from "../index.js" */
-/** @import { Transport } from "./transport.js" */
-import { now, sleep } from "./time.js";
-import { ATTEMPT_TIMEOUT } from "./transport.js";
-import { duration, encodeValue, keyTarget, readWriteResult } from "./wire.js";
+/** @import { Limits, Transport } from "./transport.js" */
+import { ConditionFailedError, MangroveError, UnavailableError } from "./errors.js";
+import { ATTEMPT_TIMEOUT } from "./exchange.js";
+import { Health } from "./log.js";
+import { now, Semaphore, sleep } from "./time.js";
+import { Watch } from "./watch.js";
+import { decodeKey, duration, encodeKey, encodeValue, keyTarget, readWriteResult, writeHeaders } from "./wire.js";
 
 const RETRY_INTERVAL = 0.5;
+const HANDOVER_TIME = 1;
+// This parameter of the content type marks a value as closing.
+const CLOSING = "; registration=closing";
+
+/** @implements {api.Registration} */
+export class Registration {
+  #transport;
+  #key;
+  #value;
+  #ttl;
+  #health;
+  /** @type {api.WriteResult | undefined} */
+  #written;
+  /** @type {Watch | undefined} */
+  #watch;
+  #dueAt = -Infinity;
+  #expiresAt = -Infinity;
+  #sharedUntil = -Infinity;
+  #closed = new AbortController();
+  #rescheduled = new AbortController();
+  #writing = new Semaphore(1);
+  /** @type {Promise<void> | undefined} */
+  #removal;
+  #onClosed;
+
+  /**
+   * @param {Transport} transport
+   * @param {api.Key} key
+   * @param {api.Value} value
+   * @param {number} ttl
+   * @param {() => void} onClosed
+   */
+  constructor(transport, key, value, ttl, onClosed) {
+    this.#transport = transport;
+    this.#key = decodeKey(encodeKey(key));
+    this.#value = encodeValue(value);
+    this.#ttl = ttl;
+    this.#health = new Health(transport.logger, `The registration of "${encodeKey(key)}"`);
+    this.#onClosed = onClosed;
+  }
+
+  /**
+   * @param {boolean} startOffline
+   * @param {boolean} isWatched
+   */
+  async start(startOffline, isWatched) {
+    await this.#writing.acquire(0);
+    try {
+      await this.#renew(startOffline ? 0 : undefined);
+    } catch (error) {
+      if (!startOffline || !(error instanceof UnavailableError)) {
+        this.close();
+        throw error;
+      }
+      this.#retrySoon(error);
+    } finally {
+      this.#writing.release();
+    }
+    this.#keepRenewing();
+    if (isWatched && !this.#closed.signal.aborted) this.#keepWatching();
+    return this;
+  }
+
+  get error() {
+    const hasExpired = now() > this.#expiresAt && !this.#closed.signal.aborted;
+    return this.#health.error ?? (hasExpired ? new UnavailableError("no renewal has succeeded in time") : undefined);
+  }
+
+  /** @param {api.Value} value */
+  async update(value) {
+    if (this.#closed.signal.aborted) throw new MangroveError("the registration is closed");
+    const previous = this.#value;
+    this.#value = encodeValue(value);
+    if (!(await this.#writing.acquire(ATTEMPT_TIMEOUT))) return this.#schedule(0);
+    try {
+      if (!this.#closed.signal.aborted) await this.#renew(0);
+    } catch (error) {
+      if (error instanceof UnavailableError) return this.#retrySoon(error);
+      this.#value = previous;
+      this.#schedule(0);
+      throw error;
+    } finally {
+      this.#writing.release();
+    }
+  }
+
+  // Programs pass this function as a callback.
+  close = () => {
+    this.#closed.abort();
+    this.#watch?.close();
+    this.#removal ??= this.#remove()
+      .catch((error) => this.#health.fail(error))
+      .finally(this.#onClosed);
+    return this.#removal;
+  };
+
+  async #keepRenewing() {
+    const { signal } = this.#closed;
+    while (!signal.aborted) {
+      if (now() < this.#dueAt) {
+        this.#rescheduled = new AbortController();
+        await sleep(this.#dueAt - now(), this.#rescheduled.signal, signal);
+      } else if (await this.#writing.acquire(RETRY_INTERVAL)) {
+        if (!signal.aborted) await this.#renew().catch((error) => this.#retrySoon(error));
+        this.#writing.release();
+      }
+    }
+  }
+
+  async #keepWatching() {
+    this.#watch = new Watch(this.#transport, this.#key, true);
+    let isHeld = false;
+    for await (const event of this.#watch.events(true)) {
+      if (event.type === "disconnected" && event.error.status === 403) {
+        const key = encodeKey(this.#key);
+        this.#transport.logger.info?.(`The token may not read "${key}", so no other process can hand that key over.`);
+        this.#watch = undefined;
+        break;
+      }
+      const isOwnKey = "key" in event && event.key === this.#key;
+      if (event.type === "reset" || isOwnKey) isHeld = "entry" in event && !event.entry.contentType.endsWith(CLOSING);
+      if (!isHeld && (event.type === "synced" || isOwnKey)) this.#schedule(0);
+    }
+  }
+
+  /** @param {number} delay */
+  #schedule(delay) {
+    this.#dueAt = now() + delay;
+    this.#rescheduled.abort();
+  }
+
+  /** @param {unknown} error */
+  #retrySoon(error) {
+    if (this.#closed.signal.aborted) return;
+    this.#health.fail(error);
+    this.#schedule(RETRY_INTERVAL);
+  }
+
+  /** @param {number} [retryFor] */
+  async #renew(retryFor) {
+    this.#dueAt = now() + this.#ttl / 3;
+    const limits = { retryFor, stop: this.#closed.signal };
+    try {
+      this.#written = await this.#put(
+        this.#written ? { ifMatch: this.#written.etag } : { ifNoneMatch: "*" },
+        "",
+        limits,
+      );
+    } catch (error) {
+      ignoreFailedCondition(error);
+      this.#written = await this.#put({}, "", limits);
+      this.#sharedUntil = now() + this.#ttl;
+    }
+    this.#expiresAt = now() + this.#ttl;
+    this.#health.recover();
+  }
+
+  async #remove() {
+    // A renewal in flight could otherwise arrive after the delete.
+    await this.#writing.acquire(2 * this.#transport.timeout);
+    this.#health.error = undefined;
+    let written = this.#written;
+    if (!written) return;
+    if (now() < this.#sharedUntil) {
+      // Without a watch, the other processes would not notice a delete. The key is left to them, or to its TTL.
+      if (!this.#watch) return;
+      const marked = await this.#put({ ifMatch: written.etag }, CLOSING, {}).catch(ignoreFailedCondition);
+      if (marked) await sleep(HANDOVER_TIME);
+      written = marked ?? written;
+    }
+    // The context token covers this write even on a node that has not received it yet, but covers no later write.
+    const headers = writeHeaders(written.context ? { context: written.context } : { ifMatch: written.etag });
+    const request = {
+      method: "DELETE",
+      target: keyTarget(this.#key),
+      headers,
+      read: readWriteResult,
+      repeatable: true,
+    };
+    await this.#transport.send(request).catch(ignoreFailedCondition);
+  }
+
+  /**
+   * @param {api.WriteOptions} condition
+   * @param {string} mark
+   * @param {Limits} limits
+   */
+  async #put(condition, mark, limits) {
+    const request = {
+      method: "PUT",
+      target: keyTarget(this.#key, { ttl: duration(this.#ttl) }),
+      headers: { ...writeHeaders(condition), "Content-Type": this.#value.type + mark },
+      body: this.#value.body,
+      read: readWriteResult,
+      repeatable: true,
+      // A renewal that meets a silent node must have time left for another one.
+      attemptTimeout: Math.min(ATTEMPT_TIMEOUT, Math.max(this.#ttl / 6, 0.25)),
+    };
+    return (await this.#transport.send(request, limits)).result;
+  }
+}
 
 /**
- * @param {Transport} transport
- * @param {api.Key} key
- * @param {api.Value} value
- * @param {number} ttl
- * @returns {Promise<api.Registration>}
+ * @param {unknown} error
+ * @returns {undefined}
  */
-export async function register(transport, key, value, ttl) {
-  const { body, type } = encodeValue(value);
-  const deletion = { method: "DELETE", target: keyTarget(key), read: readWriteResult, repeatable: true };
-  const renewal = {
-    method: "PUT",
-    target: keyTarget(key, { ttl: duration(ttl) }),
-    headers: { "Content-Type": type },
-    body,
-    read: readWriteResult,
-    repeatable: true,
-    // A renewal that meets a silent node must have time left for another one.
-    attemptTimeout: Math.min(ATTEMPT_TIMEOUT, Math.max(ttl / 6, 0.25)),
-  };
-  const closed = new AbortController();
-  let dueAt = 0;
-  /** @type {string | undefined} */
-  let context;
-  /** @type {api.MangroveError | undefined} */
-  let error;
-
-  async function renew() {
-    dueAt = now() + ttl / 3;
-    context = (await transport.send(renewal, closed.signal)).result.context;
-    error = undefined;
-  }
-
-  /** @param {api.MangroveError} cause */
-  function recordFailure(cause) {
-    error = cause;
-    dueAt = now() + RETRY_INTERVAL;
-  }
-
-  async function run() {
-    for (;;) {
-      await sleep(dueAt - now(), closed.signal);
-      if (closed.signal.aborted) break;
-      await renew().catch(recordFailure);
-    }
-    // The context token covers the last renewal even on a node that has not received it yet.
-    const { result } = await transport.send({ ...deletion, headers: { "Mangrove-Context": context } });
-    if (result.siblings) await transport.send(deletion);
-    error = undefined;
-  }
-
-  await renew();
-  const finished = run().catch(recordFailure);
-  return {
-    get error() {
-      return error;
-    },
-    close() {
-      closed.abort();
-      return finished;
-    },
-  };
+function ignoreFailedCondition(error) {
+  if (!(error instanceof ConditionFailedError)) throw error;
 }

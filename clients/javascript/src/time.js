@@ -1,4 +1,4 @@
-// Provides monotonic time and timers, in seconds.
+// Provides monotonic time and bounded waits, in seconds.
 
 export const now = () => performance.now() / 1000;
 
@@ -10,38 +10,91 @@ export const backoff = (failures) => Math.min(1, 0.1 * 2 ** failures) * (0.5 + M
  * @param {number} seconds
  * @param {() => void} callback
  */
-export const startTimer = (seconds, callback) =>
-  setTimeout(callback, Math.max(0, Math.min(seconds * 1000, 2 ** 31 - 1)));
+const startTimer = (seconds, callback) => setTimeout(callback, Math.max(0, Math.min(seconds * 1000, 2 ** 31 - 1)));
+
+/** @type {WeakMap<AbortSignal, Set<() => void>>} */
+const abortListeners = new WeakMap();
 
 /**
- * Returns early if the signal is aborted.
- * @param {number} seconds
- * @param {AbortSignal} [signal]
- * @returns {Promise<void>}
+ * Returns a function that removes the listener. Node.js would warn if each of many calls added its own to the signal.
+ * @param {AbortSignal | undefined} signal
+ * @param {() => void} listener
  */
-export function sleep(seconds, signal) {
-  return new Promise((resolve) => {
-    const wake = () => {
-      clearTimeout(timer);
-      signal?.removeEventListener("abort", wake);
-      resolve();
-    };
-    const timer = startTimer(signal?.aborted ? 0 : seconds, wake);
-    signal?.addEventListener("abort", wake);
-  });
+export function onAbort(signal, listener) {
+  if (signal?.aborted) queueMicrotask(listener);
+  if (!signal || signal.aborted) return () => {};
+  const listeners = abortListeners.get(signal) ?? new Set();
+  if (!abortListeners.has(signal)) {
+    abortListeners.set(signal, listeners);
+    signal.addEventListener("abort", () => {
+      for (const notify of listeners) notify();
+    });
+  }
+  listeners.add(listener);
+  return () => void listeners.delete(listener);
 }
 
 export class TimeoutError extends Error {}
 
 /**
+ * Rejects after this time, or with the reason of a signal that is aborted.
  * @template T
  * @param {number} seconds
  * @param {Promise<T>} promise
+ * @param {(AbortSignal | undefined)[]} signals
  * @returns {Promise<T>}
  */
-export function within(seconds, promise) {
+export function within(seconds, promise, ...signals) {
+  /** @type {(() => void)[]} */
+  const cleanups = [];
   return new Promise((resolve, reject) => {
     const timer = startTimer(seconds, () => reject(new TimeoutError(`nothing arrived for ${seconds.toFixed(1)} s`)));
-    promise.then(resolve, reject).finally(() => clearTimeout(timer));
+    cleanups.push(() => clearTimeout(timer), ...signals.map((signal) => onAbort(signal, () => reject(signal?.reason))));
+    promise.then(resolve, reject);
+  }).finally(() => {
+    for (const cleanup of cleanups) cleanup();
   });
+}
+
+/**
+ * Returns early if a signal is aborted.
+ * @param {number} seconds
+ * @param {(AbortSignal | undefined)[]} signals
+ */
+export const sleep = (seconds, ...signals) => within(seconds, new Promise(() => {}), ...signals).catch(() => {});
+
+/** Grants its permits in the order in which they were requested. */
+export class Semaphore {
+  #permits;
+  /** @type {Set<() => void>} */
+  #waiters = new Set();
+
+  /** @param {number} permits */
+  constructor(permits) {
+    this.#permits = permits;
+  }
+
+  /**
+   * Returns false if the time is up or the signal is aborted.
+   * @param {number} seconds
+   * @param {AbortSignal} [signal]
+   */
+  async acquire(seconds, signal) {
+    if (this.#permits > 0) {
+      this.#permits--;
+      return true;
+    }
+    const granted = new AbortController();
+    const grant = () => granted.abort(true);
+    this.#waiters.add(grant);
+    await sleep(seconds, granted.signal, signal);
+    this.#waiters.delete(grant);
+    return granted.signal.aborted;
+  }
+
+  release() {
+    const [grant] = this.#waiters;
+    if (this.#waiters.delete(grant)) grant();
+    else this.#permits++;
+  }
 }

@@ -1,114 +1,92 @@
-// Chooses an endpoint for each request, and retries where that is safe.
+// Chooses a route for each request, and retries where that is safe.
 //
-// A route is an endpoint together with the decision whether its node must reach a majority. A fallback is a route
-// without that requirement. A probe is a request for `/readyz`, which shows whether a route works and risks no write.
-// A repeatable request may be sent again even if a node may have executed it.
-// A refusal is a connection that fails without a timeout. After one, also of another request, an eager request tries
-// the next endpoint before any probe.
+// A probe is a request for `/readyz`, which shows whether a route works and risks no write. A search probes all
+// endpoints.
 
 /** @import * as api from "../index.js" */
-import {
-  CutOffError,
-  connectionError,
-  MangroveError,
-  OutcomeUnknownError,
-  responseError,
-  UnavailableError,
-} from "./errors.js";
-import { backoff, now, sleep, TimeoutError, within } from "./time.js";
-import { readBody, readText } from "./wire.js";
+/** @import { Attempt, Request } from "./exchange.js" */
+import { AccessDeniedError, CutOffError, MangroveError, UnavailableError } from "./errors.js";
+import { ATTEMPT_TIMEOUT, Exchanger, Route } from "./exchange.js";
+import { defaultLogger } from "./log.js";
+import { Settings } from "./settings.js";
+import { backoff, now, Semaphore, sleep, within } from "./time.js";
+import { readBody } from "./wire.js";
 
-/**
- * @typedef {{url: string, isFallback?: boolean, respondedAt: number, hasFailed?: boolean, wasRefused?: boolean}} Route
- */
 /** @typedef {Map<string, MangroveError>} Errors */
-/**
- * @template T
- * @typedef {{method: string, target: string, read: (response: Response) => Promise<T>, repeatable: boolean,
- *   headers?: Record<string, string | undefined>, body?: Uint8Array<ArrayBuffer>, attemptTimeout?: number,
- *   isEager?: boolean}} Request
- */
+/** @typedef {{route: Route, error?: MangroveError}} Probe Its route is a fallback if the node is not ready. */
+/** @typedef {api.CallOptions & {retryFor?: number, stop?: AbortSignal}} Limits `stop` prevents further rounds. */
 
 // All times are in seconds.
-export const ATTEMPT_TIMEOUT = 2;
-const PROBE_AFTER_IDLE = 1;
-const FALLBACK_PROBE_INTERVAL = 2;
-const UPLOAD_BYTES_PER_SECOND_MIN = 4000;
-const CUT_OFF_RETRIES = 5;
+const PROBE_INTERVAL = 1;
+const RELOAD_INTERVAL = 1;
+const FALLBACK_SEARCH_INTERVAL = 2;
+const SAME_ROUTE_RETRIES = 5;
 const PROBE = { method: "GET", target: "/readyz", read: readBody, repeatable: true };
 
-/** @param {string} endpoint */
-function parseEndpoint(endpoint) {
-  if (endpoint.includes("@")) throw new TypeError("an endpoint must not contain credentials; use an access token");
-  if (!/^(https?:\/\/[^/?#]+|[^/?#]+:\d+)(\/[^?#]*)?$/i.test(endpoint)) {
-    throw new TypeError(`the endpoint "${endpoint}" is neither host:port nor an HTTP or HTTPS URL`);
-  }
-  return new URL(endpoint.includes("://") ? endpoint : `http://${endpoint}`).href.replace(/\/+$/, "");
+/** @param {number} timeout */
+function checkTimeout(timeout) {
+  if (Number.isFinite(timeout) && timeout > 0) return timeout;
+  throw new TypeError("the timeout must be a positive number of seconds");
 }
 
 export class Transport {
-  #urls;
-  #authorization;
-  #tlsFiles;
-  #fetch;
-  #timeout;
-  #probedAt = -Infinity;
-  /** @type {Route} */
-  #route;
+  #settings;
+  #exchanger;
+  #connectionsMax;
+  #closed = new AbortController();
+  #searchedAt = -Infinity;
+  #reloadedAt = -Infinity;
+  /** @type {Map<string, Promise<Probe>>} All requests share a probe while it runs. */
+  #probes = new Map();
+  /** @type {Map<string, Semaphore>} */
+  #permits = new Map();
+  // The first request sets the URL.
+  #route = new Route("");
 
   /** @param {api.ClientOptions} options */
   constructor(options) {
-    const env = globalThis.process?.env ?? {};
-    const {
-      endpoints = env.MANGROVE_ENDPOINTS ?? "127.0.0.1:7710",
-      token = env.MANGROVE_TOKEN,
-      cert = env.MANGROVE_CLIENT_CERT,
-      key = options.cert === undefined ? env.MANGROVE_CLIENT_KEY : undefined,
-      timeout = 10,
-    } = options;
-    const list = typeof endpoints === "string" ? endpoints.split(",") : endpoints;
-    this.#urls = list.flatMap((endpoint) => (endpoint.trim() ? parseEndpoint(endpoint.trim()) : []));
-    if (!this.#urls.length) throw new TypeError("the list of endpoints is empty");
-    if (!(Number.isFinite(timeout) && timeout > 0))
-      throw new TypeError("the timeout must be a positive number of seconds");
-    this.#authorization = token ? `Bearer ${token.trim()}` : undefined;
-    if (key && !cert) throw new TypeError("a private key needs its client certificate");
-    const ca = options.ca ?? env.MANGROVE_CA;
-    this.#tlsFiles = this.#urls.some((url) => url.startsWith("https:")) && (ca || cert) && { ca, cert, key };
-    this.#fetch = options.fetch;
-    this.#timeout = timeout;
-    this.#route = { url: this.#urls[0], respondedAt: -Infinity };
+    const { timeout = 10, connectionsMax = 32, logger = defaultLogger } = options;
+    if (!(connectionsMax >= 1)) throw new TypeError("connectionsMax must be at least 1");
+    this.timeout = checkTimeout(timeout);
+    this.logger = logger;
+    this.closed = this.#closed.signal;
+    this.#settings = new Settings(options, logger);
+    this.#exchanger = new Exchanger(this.#settings, timeout, this.closed);
+    this.#connectionsMax = connectionsMax;
+  }
+
+  close() {
+    this.#closed.abort(new MangroveError("the client is closed"));
+    this.#settings.close();
   }
 
   /**
-   * Tries all routes in rounds, until one works, the time is up or `stop` is aborted.
+   * Tries all routes in rounds, until one works or a limit is reached.
    * @template T
    * @param {Request<T>} request
-   * @param {AbortSignal} [stop]
+   * @param {Limits} limits
    */
-  async send(request, stop, timeout = this.#timeout) {
-    for (const [name, value] of Object.entries({ ...request.headers, Authorization: this.#authorization })) {
+  async send(request, { timeout, signal, stop, retryFor = timeout ?? this.timeout } = {}) {
+    await this.#settings.load();
+    this.#route.url ||= this.#settings.urls[0];
+    for (const [name, value] of Object.entries({ ...request.headers, Authorization: this.#settings.token })) {
       if (value && /[^ -~]/.test(value)) throw new TypeError(`the header ${name} must be printable ASCII`);
     }
-    if (this.#tlsFiles && !this.#fetch) {
-      const { fetchWithCertificates } = await import("./private-ca.js");
-      this.#fetch ??= fetchWithCertificates(this.#tlsFiles);
-    }
     const startedAt = now();
+    const deadline = startedAt + (timeout === undefined ? Infinity : checkTimeout(timeout));
+    const endsAt = startedAt + retryFor;
     /** @type {Errors} */
     const errors = new Map();
     let rounds = 0;
     do {
       // Later rounds wait longer, in case the nodes are slow rather than dead.
-      const wait = Math.min(
-        this.#timeout,
-        Math.max(request.attemptTimeout ?? ATTEMPT_TIMEOUT, (now() - startedAt) / 2),
-      );
+      const wait = Math.min(this.timeout, Math.max(request.attemptTimeout ?? ATTEMPT_TIMEOUT, (now() - startedAt) / 2));
+      const attempt = { wait, deadline, signal };
       const current = this.currentRoute();
-      for await (const route of this.#candidates(current, wait, errors, request.isEager && !rounds)) {
+      for await (const route of this.#candidates(current, attempt, errors, request.isStream && !rounds)) {
         try {
           const sentAt = now();
-          const result = await this.#attempt(route, request, wait);
+          const result = await this.#attempt(route, request, attempt, endsAt);
           this.#adopt(route, current);
           return { result, route, sentAt };
         } catch (error) {
@@ -117,10 +95,13 @@ export class Transport {
             throw error;
           }
           errors.set(route.url, error);
+          if (now() >= deadline) break;
         }
       }
-      await sleep(Math.min(backoff(rounds++), startedAt + timeout - now()), stop);
-    } while (now() < startedAt + timeout && !stop?.aborted);
+      await sleep(Math.min(backoff(rounds++), endsAt - now()), stop, signal, this.closed);
+      signal?.throwIfAborted();
+      this.closed.throwIfAborted();
+    } while (now() < endsAt && !stop?.aborted);
     const causes = [...errors.values()];
     const cause = causes.find((error) => error.type) ?? causes[0];
     throw new UnavailableError(causes.map((error) => error.message).join("; "), { ...cause, cause });
@@ -128,16 +109,17 @@ export class Transport {
 
   /** Returns the route that worked last. If that is a fallback, a background task looks for a better one. */
   currentRoute() {
-    if (this.#route.isFallback && now() - this.#probedAt > FALLBACK_PROBE_INTERVAL) {
-      this.#probedAt = now();
+    if (this.#route.isFallback && now() - this.#searchedAt > FALLBACK_SEARCH_INTERVAL) {
+      this.#searchedAt = now();
       this.#leaveFallback();
     }
     return this.#route;
   }
 
   async #leaveFallback() {
-    const { value: best } = await this.#probeAll(ATTEMPT_TIMEOUT, new Map()).next();
-    if (best && !best.isFallback && this.#route.isFallback) this.#route = best;
+    const previous = this.#route;
+    const { value: best } = await this.#search({ wait: ATTEMPT_TIMEOUT, deadline: Infinity }, new Map()).next();
+    if (best && !best.isFallback) this.#adopt(best, previous);
   }
 
   /**
@@ -146,48 +128,111 @@ export class Transport {
    */
   #adopt(route, previous) {
     // A request that ends late must not undo the choice that another has made meanwhile.
-    if (this.#route === previous || this.#route.hasFailed) this.#route = route;
+    if (this.#route !== previous && !this.#route.hasFailed) return;
+    if (route.url !== this.#route.url) this.logger.info?.(`The client moves from ${this.#route.url} to ${route.url}.`);
+    this.#route = route;
   }
 
   /**
    * @param {Route} current
-   * @param {number} wait
+   * @param {Attempt} attempt
    * @param {Errors} errors
+   * @param {boolean} isEager After a refusal, also of another request, it tries the next endpoint before any probe.
    */
-  async *#candidates(current, wait, errors, isEager = false) {
+  async *#candidates(current, attempt, errors, isEager = false) {
     if (!current.hasFailed) yield current;
+    const { urls } = this.#settings;
     if (isEager && current.wasRefused && !current.isFallback) {
-      yield { url: this.#urls[(this.#urls.indexOf(current.url) + 1) % this.#urls.length], respondedAt: -Infinity };
+      yield new Route(urls[(urls.indexOf(current.url) + 1) % urls.length]);
     }
-    yield* this.#probeAll(wait, errors);
+    yield* this.#search(attempt, errors);
+  }
+
+  /**
+   * @template T
+   * @param {Route} route
+   * @param {Request<T>} request
+   * @param {Attempt} attempt
+   * @param {number} endsAt
+   */
+  async #attempt(route, request, attempt, endsAt) {
+    if (request.isStream) return this.#exchange(route, request, attempt);
+    const permit = this.#permits.get(route.url) ?? new Semaphore(this.#connectionsMax);
+    this.#permits.set(route.url, permit);
+    if (!(await permit.acquire(endsAt - now(), attempt.signal))) {
+      throw new UnavailableError(`all ${this.#connectionsMax} connections to ${route.url} are busy`);
+    }
+    try {
+      await this.#check(route, request.repeatable, attempt);
+      return await this.#exchange(route, request, attempt);
+    } finally {
+      permit.release();
+    }
+  }
+
+  /**
+   * Throws if the request should avoid this route.
+   * @param {Route} route
+   * @param {boolean} repeatable
+   * @param {Attempt} attempt
+   */
+  async #check(route, repeatable, attempt) {
+    if (route.hasFailed) throw new UnavailableError(`${route.url} has failed another request`);
+    // A pooled connection to a dead machine would accept the write, whose outcome would then be unknown.
+    const isIdle = !repeatable && now() - route.respondedAt > PROBE_INTERVAL;
+    if (!isIdle && !(route.isSuspect && !route.isFallback && now() - route.probedAt > PROBE_INTERVAL)) return;
+    const { route: probed, error } = await this.#probe(route.url, attempt, false);
+    if (probed.hasFailed) throw error;
+    route.respondedAt = route.probedAt = now();
+    route.isSuspect = false;
+    // The request itself finds out if the node is cut off, and then tries a balancer's other nodes.
+    if (error && !(error instanceof CutOffError) && !route.isFallback) {
+      route.hasFailed = true;
+      throw error;
+    }
+  }
+
+  /**
+   * @template T
+   * @param {Route} route
+   * @param {Request<T>} request
+   * @param {Attempt} attempt
+   */
+  async #exchange(route, request, attempt) {
+    let shouldClose = false;
+    for (let retries = 0; ; retries++) {
+      const { token } = this.#settings;
+      try {
+        return await this.#exchanger.exchange(route, request, attempt, shouldClose);
+      } catch (error) {
+        if (error instanceof AccessDeniedError) this.#settings.reload();
+        const hasNewToken = error instanceof AccessDeniedError && this.#settings.token !== token;
+        // The endpoint may be a balancer, which has other nodes.
+        shouldClose = error instanceof CutOffError;
+        if (!(shouldClose || hasNewToken) || retries === SAME_ROUTE_RETRIES) throw error;
+      }
+    }
   }
 
   /**
    * Yields the ready nodes of the majority as they respond, and then the other live nodes as fallbacks.
-   * @param {number} wait
+   * @param {Attempt} attempt
    * @param {Errors} errors
    * @returns {AsyncGenerator<Route, void>}
    */
-  async *#probeAll(wait, errors) {
-    /**
-     * @param {string} url
-     * @returns {Promise<Route>}
-     */
-    const probe = (url) =>
-      this.#probe({ url, respondedAt: -Infinity }, wait).then(
-        (isReady) => ({ url, isFallback: !isReady, respondedAt: now() }),
-        (error) => {
-          errors.set(url, error);
-          return { url, hasFailed: true, respondedAt: -Infinity };
-        },
-      );
-    const pending = new Map(this.#urls.map((url) => [url, probe(url)]));
+  async *#search(attempt, errors) {
+    // The failure may be due to a replaced member, CA or client certificate.
+    if (now() - this.#reloadedAt > RELOAD_INTERVAL) {
+      this.#reloadedAt = now();
+      this.#settings.reload();
+    }
+    const pending = new Map(this.#settings.urls.map((url) => [url, this.#probe(url, attempt, this.#route.isFallback)]));
     const fallbacks = [];
     while (pending.size) {
-      const route = await Promise.race(pending.values());
+      const { route, error } = await Promise.race(pending.values());
       pending.delete(route.url);
-      if (route.hasFailed) continue;
-      if (!route.isFallback) yield route;
+      if (!error) yield route;
+      else if (route.hasFailed) errors.set(route.url, error);
       else if (route.url === this.#route.url) fallbacks.unshift(route);
       else fallbacks.push(route);
     }
@@ -195,76 +240,45 @@ export class Transport {
   }
 
   /**
-   * Returns whether the node is ready, and throws if no node responds.
-   * @param {Route} route
-   * @param {number} wait
+   * Starts or joins a probe, which continues even if this attempt gives up on it.
+   * @param {string} url
+   * @param {Attempt} attempt
+   * @param {boolean} shouldClose
+   * @returns {Promise<Probe>}
    */
-  async #probe(route, wait) {
+  #probe(url, { wait, deadline, signal }, shouldClose) {
+    const probe = this.#probes.get(url) ?? this.#runProbe(url, wait, shouldClose);
+    this.#probes.set(url, probe);
+    return within(Math.min(wait, deadline - now()), probe, signal).catch(() => ({
+      route: Object.assign(new Route(url), { hasFailed: true }),
+      error: new UnavailableError(`${url} did not respond`),
+    }));
+  }
+
+  /**
+   * @param {string} url
+   * @param {number} wait
+   * @param {boolean} shouldClose
+   * @returns {Promise<Probe>}
+   */
+  async #runProbe(url, wait, shouldClose) {
+    const route = new Route(url);
     try {
-      await this.#exchange(route, PROBE, wait, this.#route.isFallback && !route.isFallback);
+      await this.#exchanger.exchange(route, PROBE, { wait, deadline: Infinity }, shouldClose);
       // `fetch` frees the connection for the next request only in a later turn of the event loop.
       await sleep(0);
-      return true;
+      return { route };
     } catch (error) {
       // A proxy may expose only the paths below /v1.
-      if (!(error instanceof UnavailableError)) return true;
-      if (!error.type) throw error;
-      return false;
-    }
-  }
-
-  /**
-   * @template T
-   * @param {Route} route
-   * @param {Request<T>} request
-   * @param {number} wait
-   */
-  async #attempt(route, request, wait) {
-    // A pooled connection to a dead machine would accept the write, whose outcome would then be unknown.
-    if (!request.repeatable && now() - route.respondedAt > PROBE_AFTER_IDLE) await this.#probe(route, wait);
-    // The endpoint may be a balancer, which has other nodes.
-    for (let retries = 0; ; retries++) {
-      try {
-        return await this.#exchange(route, request, wait, retries > 0);
-      } catch (error) {
-        if (!(error instanceof CutOffError) || retries === CUT_OFF_RETRIES) throw error;
-      }
-    }
-  }
-
-  /**
-   * @template T
-   * @param {Route} route
-   * @param {Request<T>} request
-   * @param {number} wait
-   */
-  async #exchange(route, request, wait, shouldClose = false) {
-    const { method, body, repeatable } = request;
-    /** @type {Record<string, string>} */
-    const headers = {};
-    for (const [name, value] of Object.entries({ ...request.headers, Authorization: this.#authorization })) {
-      if (value !== undefined) headers[name] = value;
-    }
-    if (!route.isFallback) headers["Mangrove-Majority"] = "required";
-    // A TCP balancer chooses another node only for a new connection.
-    if (shouldClose) headers.Connection = "close";
-    const timeout = (repeatable ? wait : this.#timeout) + (body?.length ?? 0) / UPLOAD_BYTES_PER_SECOND_MIN;
-    const controller = new AbortController();
-    /** @type {RequestInit} */
-    const init = { method, headers, body, redirect: "manual", signal: controller.signal };
-    try {
-      const response = await within(timeout, (this.#fetch ?? fetch)(route.url + request.target, init));
-      route.respondedAt = now();
-      route.hasFailed = false;
-      route.wasRefused = false;
-      if (response.ok) return await request.read(response);
-      throw responseError(route.url, response, await readText(response), repeatable);
-    } catch (error) {
-      route.hasFailed = error instanceof OutcomeUnknownError || !(error instanceof MangroveError);
-      if (error instanceof MangroveError) throw error;
-      route.wasRefused = !(error instanceof TimeoutError);
-      controller.abort();
-      throw connectionError(route.url, error, repeatable);
+      if (!(error instanceof UnavailableError)) return { route };
+      route.isFallback = true;
+      // An error without a type does not come from a node.
+      route.hasFailed = !error.type;
+      if (route.hasFailed && this.#route.url === url) this.#route.hasFailed = true;
+      return { route, error };
+    } finally {
+      route.probedAt = now();
+      this.#probes.delete(url);
     }
   }
 }

@@ -1,9 +1,10 @@
 // Streams the changes below a prefix, across reconnections.
 
 /** @import * as api from "../index.js" */
-/** @import { Route, Transport } from "./transport.js" */
+/** @import { Route } from "./exchange.js" */
+/** @import { Transport } from "./transport.js" */
 import { connectionError, UnavailableError } from "./errors.js";
-import { backoff, now, sleep, TimeoutError } from "./time.js";
+import { backoff, now, onAbort, sleep, TimeoutError } from "./time.js";
 import { decodeKey, MESSAGE_BYTES_MAX, parseEntry, readChunks, target } from "./wire.js";
 
 // A connection that has lasted this many seconds is reopened without a delay.
@@ -19,21 +20,29 @@ class StreamClock {
   // This is the earliest time at which the node can have opened the stream. It advances slowly to absorb drift.
   #origin;
   #updatedAt;
+  #setupTime;
+  /** The latest time at which the node can have sent the last heartbeat. */
+  heardAt = now();
 
   /** @param {number} requestedAt */
   constructor(requestedAt) {
     this.#origin = requestedAt;
     this.#updatedAt = requestedAt;
+    this.#setupTime = now() - requestedAt;
   }
 
   /**
-   * Returns the delay of an event that the node sent `elapsed` seconds after it opened the stream.
-   * @param {number} elapsed
+   * Returns the delay of an event that the node sent this long after it opened the stream.
+   * @param {unknown} elapsedMs
    */
-  delay(elapsed) {
+  delay(elapsedMs) {
     const time = now();
+    this.heardAt = time;
+    if (typeof elapsedMs !== "number") return 0;
+    const elapsed = elapsedMs / 1000;
     this.#origin = Math.min(this.#origin + (time - this.#updatedAt) * CLOCK_DRIFT_MAX, time - elapsed);
     this.#updatedAt = time;
+    this.heardAt = Math.min(time, this.#origin + elapsed + this.#setupTime);
     return time - elapsed - this.#origin;
   }
 }
@@ -45,8 +54,9 @@ export class Watch {
   #initial;
   #lastId = "";
   #closed = new AbortController();
-  /** @type {{result: Response, route: Route, sentAt: number} | undefined} */
+  /** @type {{response: Response, route: Route, clock: StreamClock} | undefined} */
   #connection;
+  #detach;
 
   /**
    * @param {Transport} transport
@@ -64,44 +74,59 @@ export class Watch {
       initial: initial ? "true" : undefined,
       metadata: metadata ? undefined : "false",
     });
+    this.#detach = onAbort(transport.closed, () => this.close());
   }
 
-  /** @param {number} [timeout] */
-  async connect(timeout) {
+  get heardAt() {
+    return this.#connection?.clock.heardAt ?? -Infinity;
+  }
+
+  /** @param {import("./transport.js").Limits} limits */
+  async connect(limits = {}) {
     const headers = { "Last-Event-ID": this.#lastId || undefined };
-    const request = {
-      method: "GET",
-      target: this.#target,
-      headers,
-      read: checkEventStream,
-      repeatable: true,
-      isEager: true,
-    };
-    this.#connection = await this.#transport.send(request, this.#closed.signal, timeout);
+    const request = { method: "GET", target: this.#target, headers, read: checkEventStream, repeatable: true };
+    const stop = this.#closed.signal;
+    const { result, route, sentAt } = await this.#transport.send({ ...request, isStream: true }, { ...limits, stop });
+    this.#connection = { response: result, route, clock: new StreamClock(sentAt) };
+    if (stop.aborted) this.close();
     return this.#connection;
+  }
+
+  /** @param {AbortSignal} [signal] */
+  closeOn(signal) {
+    const removeListener = onAbort(signal, () => this.close());
+    onAbort(this.#closed.signal, removeListener);
   }
 
   close() {
     this.#closed.abort();
+    this.#detach();
     // The signal does not reach a body that has no reader yet.
-    this.#connection?.result.body?.cancel().catch(() => {});
+    this.#connection?.response.body?.cancel().catch(() => {});
   }
 
-  /** @returns {AsyncGenerator<api.WatchEvent, void>} */
-  async *[Symbol.asyncIterator]() {
+  [Symbol.asyncIterator]() {
+    return this.events(false);
+  }
+
+  /**
+   * @param {boolean} survivesRefusal Reports a refusal as `disconnected` too, because a token may be replaced.
+   * @returns {AsyncGenerator<api.WatchEvent, void>}
+   */
+  async *events(survivesRefusal) {
     const { signal } = this.#closed;
     try {
       for (let failures = 0; !signal.aborted; failures++) {
         const startedAt = now();
         try {
           const hasGap = !this.#connection && !this.#lastId && !this.#initial;
-          const { result, route, sentAt } = this.#connection ?? (await this.connect());
+          const { response, route, clock } = this.#connection ?? (await this.connect());
           if (hasGap) yield { type: "reset" };
-          yield* this.#read(result, route, new StreamClock(sentAt));
+          yield* this.#read(response, route, clock);
         } catch (error) {
           if (signal.aborted) return;
-          if (!(error instanceof UnavailableError)) throw error;
-          yield { type: "disconnected", error };
+          if (!(error instanceof UnavailableError || survivesRefusal)) throw error;
+          yield { type: "disconnected", error: /** @type {api.MangroveError} */ (error) };
         }
         this.#connection = undefined;
         if (now() - startedAt > STABLE_AFTER) failures = 0;
@@ -197,7 +222,7 @@ function parseEvent({ event: type, data }, clock) {
     case "synced":
     case "heartbeat": {
       const { staleness_ms, stale, elapsed_ms } = JSON.parse(data);
-      const delay = typeof elapsed_ms === "number" ? clock.delay(elapsed_ms / 1000) : 0;
+      const delay = clock.delay(elapsed_ms);
       return { type, staleness: typeof staleness_ms === "number" ? staleness_ms / 1000 + delay : undefined, stale };
     }
     case "cut": {

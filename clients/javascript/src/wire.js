@@ -1,11 +1,12 @@
 // Converts keys, values and results to and from their form in the HTTP API.
 
 /** @import * as api from "../index.js" */
+import { RejectedError } from "./errors.js";
 import { within } from "./time.js";
 
 // This allows for the largest value, 16 MiB, even if JSON escapes each of its bytes.
 export const MESSAGE_BYTES_MAX = 128 << 20;
-const SILENCE_TIMEOUT = 5;
+export const SILENCE_TIMEOUT = 5;
 const ESCAPED_CHARACTER = /%[CD].%[89AB].|%E.(?:%[89AB].){2}|%F.(?:%[89AB].){3}|%../gi;
 const encoder = new TextEncoder();
 const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
@@ -22,7 +23,7 @@ function encodeByte(byte) {
  */
 export function encodeKey(key) {
   if (key instanceof Uint8Array) return Array.from(key, encodeByte).join("");
-  if (typeof key !== "string") throw new TypeError("a key must be a string or a Uint8Array");
+  if (typeof key !== "string") throw new TypeError("a key, prefix, field or element must be a string or a Uint8Array");
   return key.replace(/./gsu, (character) => {
     const code = character.charCodeAt(0);
     return code < 0x80 || (code >= 0xdc80 && code <= 0xdcff) ? encodeByte(code & 0xff) : encodeURIComponent(character);
@@ -74,6 +75,23 @@ export function encodeValue(value) {
 /** @param {number} [seconds] */
 export const duration = (seconds) => (seconds === undefined ? undefined : `${Math.round(seconds * 1000)}ms`);
 
+/** @param {number | null} seconds */
+export function ttlUpdate(seconds) {
+  if (seconds === undefined) throw new TypeError("the TTL must be a number of seconds, or null to remove it");
+  return seconds === null ? "none" : duration(seconds);
+}
+
+/** @param {api.WriteOptions} options */
+export function writeHeaders({ context, ifMatch, ifNoneMatch }) {
+  return { "Mangrove-Context": context, "If-Match": quoteTags(ifMatch), "If-None-Match": quoteTags(ifNoneMatch) };
+}
+
+/** @param {api.WriteOptions["ifMatch"]} tags */
+function quoteTags(tags) {
+  // An empty list becomes a tag that matches nothing, because a proxy may drop an empty header.
+  return tags === undefined || tags === "*" ? tags : `"${[tags].flat().join('", "')}"`;
+}
+
 /**
  * @typedef {{key: string, etag: string, siblings: number, content_type: string | null, expires: string | null,
  *   text?: string, value?: string, context?: string}} Row
@@ -96,7 +114,7 @@ export function parseEntry(row, value = parseValue(row)) {
   };
 }
 
-/** @param {Row} row */
+/** @param {{text?: string, value?: string}} row */
 function parseValue({ text, value }) {
   if (text !== undefined) return encoder.encode(text);
   if (value === undefined) throw new Error("an entry has no value");
@@ -159,3 +177,78 @@ export function parseVersion({ headers }) {
 
 /** @param {Response} response */
 export const readWriteResult = (response) => readBody(response).then(() => parseVersion(response));
+
+/**
+ * @param {api.Key} key
+ * @param {Response} response
+ */
+export async function readEntry(key, response) {
+  const { etag = "", ...version } = parseVersion(response);
+  const content_type = response.headers.get("Content-Type");
+  const expires = response.headers.get("Mangrove-Expires");
+  return parseEntry({ key: encodeKey(key), etag, content_type, expires, ...version }, await readBody(response));
+}
+
+/** @param {Response} response */
+export async function readSiblings(response) {
+  const { siblings, context } = parseVersion(response);
+  /** @type {{key: string, siblings: Row[]}} */
+  const body = JSON.parse(await readText(response));
+  return { entries: body.siblings.map((row) => parseEntry({ ...row, key: body.key, siblings })), context };
+}
+
+/** @param {Response} response */
+export async function readCounter(response) {
+  const text = await readText(response);
+  if (!text.trim()) throw new Error("the response has no number");
+  return BigInt(text);
+}
+
+/** @param {Response} response */
+export async function readFields(response) {
+  const { fields } = await readCollection(response, "hash");
+  return new Map(Object.entries(fields).map(([name, row]) => [decodeKey(name), parseValue(row)]));
+}
+
+/**
+ * @param {Response} response
+ * @returns {Promise<Set<string>>}
+ */
+export const readElements = async (response) =>
+  new Set((await readCollection(response, "set")).elements.map(decodeKey));
+
+/**
+ * @param {Response} response
+ * @param {string} type
+ */
+async function readCollection(response, type) {
+  const text = await readText(response);
+  parseVersion(response);
+  if (response.headers.get("Content-Type") === `application/vnd.mangrove.${type}+json`) return JSON.parse(text);
+  throw new RejectedError(`the key is not a ${type}`, { type: "wrong-type", status: 409 });
+}
+
+/** @param {Response} response */
+export async function readEntryPage(response) {
+  /** @type {{items: Row[], next: string | null}} */
+  const { items, next } = JSON.parse(await readText(response));
+  return { items: items.map((row) => parseEntry(row)), next: next ? decodeKey(next) : undefined };
+}
+
+/** @param {Response} response */
+export async function readKeyPage(response) {
+  /** @type {{items: {key: string}[], prefixes?: string[], next: string | null}} */
+  const { items, prefixes = [], next } = JSON.parse(await readText(response));
+  const names = [...items.map((row) => row.key), ...prefixes];
+  // `unescape` turns each encoded byte into one character.
+  names.sort((a, b) => (unescape(a) < unescape(b) ? -1 : 1));
+  return { items: names.map(decodeKey), next: next ? decodeKey(next) : undefined };
+}
+
+/** @param {Response} response */
+export async function readDeletePage(response) {
+  /** @type {{keys: number, undo?: {id: string | null}, next: string | null}} */
+  const { keys, undo, next } = JSON.parse(await readText(response));
+  if (typeof keys !== "number") throw new Error("the response has no number of keys");
+  return { keys, undoId: undo?.id ?? undefined, next: next ? decodeKey(next) : undefined };
+}

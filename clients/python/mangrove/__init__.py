@@ -1,5 +1,7 @@
-"""A client for Mangrove, a leaderless replicated key-value store. Start with `Client`."""
+"""A client for Mangrove, a leaderless replicated key-value store. Start with `Client` or `AsyncClient`."""
 
+from ._async_client import AsyncClient
+from ._batch import BatchResult, Operation
 from ._client import Client
 from ._errors import (
     AccessDeniedError,
@@ -10,19 +12,26 @@ from ._errors import (
     TooFewCopiesError,
     UnavailableError,
 )
-from ._mirror import Mirror
-from ._registration import Registration
-from ._watch import Event, Watch
-from ._wire import Entry, Siblings, WriteResult
+from ._mirror import AsyncMirror, Mirror
+from ._registration import AsyncRegistration, Registration
+from ._watch import AsyncWatch, Event, Watch
+from ._wire import DeleteResult, Entry, Siblings, WriteResult
 
 __all__ = [
     "AccessDeniedError",
+    "AsyncClient",
+    "AsyncMirror",
+    "AsyncRegistration",
+    "AsyncWatch",
+    "BatchResult",
     "Client",
     "ConditionFailedError",
+    "DeleteResult",
     "Entry",
     "Event",
     "MangroveError",
     "Mirror",
+    "Operation",
     "OutcomeUnknownError",
     "Registration",
     "RejectedError",

@@ -42,7 +42,7 @@ class ConditionFailedError(RejectedError):
     """The condition `if_match` or `if_none_match` was not met."""
 
 
-def response_error(url: str, status: int, body: bytes, repeatable: bool) -> MangroveError:
+def response_error(url: str, status: int, body: str | bytes, repeatable: bool) -> MangroveError:
     """Classifies an error response, which may also come from a proxy."""
     try:
         problem = json.loads(body)

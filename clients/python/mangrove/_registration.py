@@ -1,60 +1,194 @@
-"""Keeps a key alive while its process runs."""
+"""Keeps a key alive while its process runs.
 
+Several processes may register one key, which then has the value of the last one to renew it. Each write is conditional
+at first, so a process notices when it replaces the value of another. If it closes within a TTL after that, it hands the
+key over: it marks its value as closing, and deletes that value only after a pause. Each process watches its key, and
+renews it as soon as it is marked or deleted.
+"""
+
+import math
 import os
-import threading
+import sys
 import time
-from dataclasses import replace
+from collections.abc import Mapping
+from contextlib import suppress
 
-from ._errors import MangroveError
-from ._transport import ATTEMPT_TIMEOUT, Request, Transport
-from ._wire import duration, encode_value, key_target, read_write_result
+from ._errors import ConditionFailedError, MangroveError, UnavailableError
+from ._exchange import ATTEMPT_TIMEOUT, Request
+from ._log import Health, logger
+from ._runtime import Signal, run_blocking
+from ._transport import Transport
+from ._watch import EventStream
+from ._wire import (
+    Key,
+    Value,
+    WriteResult,
+    decode_key,
+    encode_key,
+    encode_ttl,
+    encode_value,
+    key_target,
+    read_write_result,
+    write_headers,
+)
 
 RETRY_INTERVAL = 0.5
+HANDOVER_TIME = 1.0
+# This parameter of the content type marks a value as closing.
+CLOSING = "; registration=closing"
 
 
-class Registration:
-    """A key that a thread renews. It belongs to the process that created it, and not to that process's children.
-
-    `error` is the reason why the last renewal or the final delete failed, or None.
-    """
-
-    def __init__(self, transport: Transport, key: str | bytes, value: str | bytes, ttl: float) -> None:
-        body, content_type = encode_value(value)
-        # A renewal that meets a silent node must have time left for another one.
-        wait = min(ATTEMPT_TIMEOUT, max(ttl / 6, 0.25))
-        self._delete = Request("DELETE", key_target(key), read_write_result)
-        self._put = Request(
-            "PUT",
-            key_target(key, ttl=duration(ttl)),
-            read_write_result,
-            {"Content-Type": content_type},
-            body,
-            attempt_timeout=wait,
-        )
-        self._transport = transport
-        self._interval = ttl / 3
+class BaseRegistration:
+    def __init__(self, transport: Transport, key: Key, value: Value, ttl: float, is_watched: bool) -> None:
+        self._transport, self._key, self._ttl = transport, decode_key(encode_key(key)), ttl
+        self._value = encode_value(value)
+        self._written: WriteResult | None = None
+        self._due_at = self._expires_at = self._shared_until = -math.inf
+        self._health = Health(f"The registration of {self._key!r}")
+        self._stream = EventStream(transport, key, initial=True) if is_watched else None
         self._pid = os.getpid()
-        self._closed = threading.Event()
-        self.error: MangroveError | None = None
-        self._renew()
-        self._thread = threading.Thread(target=self._run, name="mangrove-registration", daemon=True)
-        self._thread.start()
+        self._closed, self._rescheduled = transport.runtime.signal(), transport.runtime.signal()
+        self._writing = transport.runtime.semaphore(1)
 
-    def close(self) -> None:
-        """Stops the renewals and deletes the key. If the delete fails, `error` is set, and the key expires."""
-        if self._pid != os.getpid() or self._closed.is_set():
+    @property
+    def error(self) -> MangroveError | None:
+        """The reason why the last write or the final delete failed, or why the key has expired."""
+        has_expired = time.monotonic() > self._expires_at and self._is_active()
+        return self._health.error or (UnavailableError("no renewal has succeeded in time") if has_expired else None)
+
+    def _is_active(self) -> bool:
+        # Under gevent, the tasks survive a fork.
+        return self._pid == os.getpid() and not self._closed.is_set()
+
+    async def _start(self, start_offline: bool) -> None:
+        try:
+            await self._renew(0 if start_offline else None)
+        except UnavailableError as error:
+            if not start_offline:
+                raise
+            self._retry_soon(error)
+        self._transport.runtime.spawn("registration", self._keep_renewing())
+        if self._stream:
+            self._transport.runtime.spawn("registration-watch", self._keep_watching(self._stream))
+
+    async def _update(self, value: Value) -> None:
+        if not self._is_active():
+            raise MangroveError("the registration is closed, or belongs to another process")
+        previous, self._value = self._value, encode_value(value)
+        if not await self._writing.acquire_within(ATTEMPT_TIMEOUT):
+            return self._schedule(0)
+        try:
+            if self._is_active():
+                await self._renew(0)
+        except UnavailableError as error:
+            self._retry_soon(error)
+        except BaseException:
+            self._value = previous
+            self._schedule(0)
+            raise
+        finally:
+            self._writing.release()
+
+    async def _close(self) -> None:
+        if not self._is_active():
             return
         self._closed.set()
+        self._rescheduled.set()
+        if self._stream:
+            await self._stream.aclose()
         # A renewal in flight could otherwise arrive after the delete.
-        self._thread.join()
+        await self._writing.acquire_within(2 * self._transport.timeout)
         try:
-            # The context token covers the last renewal even on a node that has not received it yet.
-            result, _ = self._transport.send(replace(self._delete, headers={"Mangrove-Context": self._context}))
-            if result.siblings:
-                self._transport.send(self._delete)
-            self.error = None
+            await self._remove()
+            self._health.error = None
         except MangroveError as error:
-            self.error = error
+            self._health.fail(error)
+
+    async def _keep_renewing(self) -> None:
+        while True:
+            self._rescheduled.clear()
+            if not self._is_active():
+                return
+            if time.monotonic() < self._due_at:
+                await self._rescheduled.wait_for(self._due_at - time.monotonic())
+            elif await self._writing.acquire_within(RETRY_INTERVAL):
+                try:
+                    if self._is_active():
+                        await self._renew(None)
+                except MangroveError as error:
+                    self._retry_soon(error)
+                finally:
+                    self._writing.release()
+
+    async def _keep_watching(self, stream: EventStream) -> None:
+        is_held = False
+        while (event := await stream.next_or_failure()) and self._is_active():
+            if event.error and event.error.status == 403:
+                logger.info("The token may not read %r, so no other process can hand that key over.", self._key)
+                self._stream = None
+                break
+            if event.type == "reset" or event.key == self._key:
+                is_held = event.entry is not None and not event.entry.content_type.endswith(CLOSING)
+            if not is_held and (event.type == "synced" or event.key == self._key):
+                self._schedule(0)
+        await stream.aclose()
+
+    def _schedule(self, delay: float) -> None:
+        self._due_at = time.monotonic() + delay
+        self._rescheduled.set()
+
+    def _retry_soon(self, error: MangroveError) -> None:
+        if self._is_active():
+            self._health.fail(error)
+            self._schedule(RETRY_INTERVAL)
+
+    async def _renew(self, retry_for: float | None) -> None:
+        self._due_at = time.monotonic() + self._ttl / 3
+        condition = write_headers(None, self._written.etag, None) if self._written else write_headers(None, None, "*")
+        try:
+            self._written = await self._put(condition, "", self._closed, retry_for)
+        except ConditionFailedError:
+            self._written = await self._put({}, "", self._closed, retry_for)
+            self._shared_until = time.monotonic() + self._ttl
+        self._expires_at = time.monotonic() + self._ttl
+        self._health.recover()
+
+    async def _remove(self) -> None:
+        if not (written := self._written):
+            return
+        if time.monotonic() < self._shared_until:
+            # Without a watch, the other processes would not notice a delete. The key is left to them, or to its TTL.
+            if not self._stream:
+                return
+            with suppress(ConditionFailedError):
+                written = await self._put(write_headers(None, written.etag, None), CLOSING, None, None)
+                await self._transport.runtime.signal().wait_for(HANDOVER_TIME)
+        # The context token covers this write even on a node that has not received it yet, but covers no later write.
+        headers = write_headers(written.context, None if written.context else written.etag, None)
+        with suppress(ConditionFailedError):
+            await self._transport.send(Request("DELETE", key_target(self._key), read_write_result, headers))
+
+    async def _put(
+        self, condition: Mapping[str, str | None], mark: str, stop: Signal | None, retry_for: float | None
+    ) -> WriteResult:
+        body, content_type = self._value
+        target = key_target(self._key, ttl=encode_ttl(self._ttl))
+        request = Request("PUT", target, read_write_result, {**condition, "Content-Type": content_type + mark}, body)
+        # A renewal that meets a silent node must have time left for another one.
+        request.attempt_timeout = min(ATTEMPT_TIMEOUT, max(self._ttl / 6, 0.25))
+        return (await self._transport.send(request, stop, retry_for))[0]
+
+
+class Registration(BaseRegistration):
+    """A key that a thread renews. It belongs to the process that created it, and not to that process's children."""
+
+    def update(self, value: Value) -> None:
+        """Stores a new value. During an outage, it sets `error` and leaves the write to the renewals."""
+        run_blocking(self._update(value))
+
+    def close(self) -> None:
+        """Stops the renewals and deletes its value. If the delete fails, `error` is set, and the value expires."""
+        run_blocking(self._close())
 
     def __enter__(self) -> "Registration":
         return self
@@ -62,14 +196,23 @@ class Registration:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _renew(self) -> None:
-        self._due_at = time.monotonic() + self._interval
-        result, _ = self._transport.send(self._put, self._closed)
-        self._context, self.error = result.context, None
+    async def _start(self, start_offline: bool) -> None:
+        if not getattr(sys.modules.get("uwsgi"), "has_threads", True):
+            logger.warning("The registration of %r will expire, because uWSGI lacks --enable-threads.", self._key)
+        await super()._start(start_offline)
 
-    def _run(self) -> None:
-        while not self._closed.wait(self._due_at - time.monotonic()):
-            try:
-                self._renew()
-            except MangroveError as error:
-                self.error, self._due_at = error, time.monotonic() + RETRY_INTERVAL
+
+class AsyncRegistration(BaseRegistration):
+    """A key that a task renews. Its methods are those of `Registration`."""
+
+    async def update(self, value: Value) -> None:
+        await self._update(value)
+
+    async def close(self) -> None:
+        await self._close()
+
+    async def __aenter__(self) -> "AsyncRegistration":
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()

@@ -1,262 +1,247 @@
-"""Chooses an endpoint for each request, and retries where that is safe.
+"""Chooses a route for each request, and retries where that is safe.
 
-A route is an endpoint together with the decision whether its node must reach a majority. A fallback is a route
-without that requirement. A probe is a request for `/readyz`, which shows whether a route works and risks no write.
+A probe is a request for `/readyz`, which shows whether a route works and risks no write. A search probes all endpoints.
 """
 
+import itertools
 import math
-import os
-import queue
 import random
-import ssl
-import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
-from urllib.parse import urlsplit
+from typing import TypeVar
 
-import urllib3
-from urllib3.exceptions import ConnectTimeoutError, HTTPError, NewConnectionError
-
-from ._errors import CutOffError, MangroveError, OutcomeUnknownError, UnavailableError, response_error
-from ._wire import read_body
+from ._errors import AccessDeniedError, CutOffError, MangroveError, UnavailableError
+from ._exchange import ATTEMPT_TIMEOUT, Exchanger, Request, Route
+from ._log import logger
+from ._runtime import Runtime, Semaphore, Signal
+from ._settings import Settings
 
 T = TypeVar("T")
 
 # All times are in seconds.
-ATTEMPT_TIMEOUT = 2.0
-SILENCE_TIMEOUT = 5.0
-PROBE_AFTER_IDLE = 1.0
-FALLBACK_PROBE_INTERVAL = 2.0
-UPLOAD_BYTES_PER_SECOND_MIN = 4000
-CUT_OFF_RETRIES = 3
-# A broken connection or a malformed response raises one of these.
-RESPONSE_FAILURES = (HTTPError, OSError, ValueError, LookupError, TypeError, AttributeError)
-
-
-@dataclass
-class TlsFiles:
-    ca: str | os.PathLike[str] | None
-    cert: str | os.PathLike[str] | None
-    key: str | os.PathLike[str] | None
-
-
-@dataclass
-class Route:
-    url: str
-    is_fallback: bool = False
-    responded_at: float = -math.inf
-    has_failed: bool = False
-    # Whether the last exchange failed without a timeout.
-    was_refused: bool = False
-
-
-@dataclass
-class Request(Generic[T]):
-    method: str
-    target: str
-    read: Callable[[urllib3.BaseHTTPResponse], T]
-    headers: Mapping[str, str | None] = field(default_factory=dict)
-    body: bytes | None = None
-    # A repeatable request may be sent again even if a node may have executed it.
-    repeatable: bool = True
-    attempt_timeout: float = ATTEMPT_TIMEOUT
-    # After a refusal, also of another request, an eager request tries the next endpoint before any probe.
-    is_eager: bool = False
-    # The transport sets this to the start of the last attempt.
-    sent_at: float = -math.inf
+PROBE_INTERVAL = 1.0
+RELOAD_INTERVAL = 1.0
+FALLBACK_SEARCH_INTERVAL = 2.0
+SAME_ROUTE_RETRIES = 5
 
 
 def backoff(failures: int) -> float:
     return min(1.0, 0.1 * 2.0 ** min(failures, 4)) * random.uniform(0.5, 1)
 
 
-def parse_endpoint(endpoint: str) -> str:
-    if "@" in endpoint:
-        raise ValueError("an endpoint must not contain credentials; use an access token")
-    url = urlsplit(endpoint if "://" in endpoint else f"http://{endpoint}")
-    has_port = url.port or "://" in endpoint
-    if url.scheme not in ("http", "https") or not url.hostname or not has_port or url.query or url.fragment:
-        raise ValueError(f"the endpoint {endpoint!r} is neither host:port nor an HTTP or HTTPS URL")
-    return url.geturl().rstrip("/")
+@dataclass
+class Probe:
+    """A probe that all requests share while it runs. Its `route` ends up as a fallback if the node is not ready."""
+
+    route: Route
+    is_done: bool = False
+    error: MangroveError | None = None
+    waiters: list[Signal] = field(default_factory=list)
+
+
+@dataclass
+class Scope:
+    """The state that belongs to one process or event loop, by URL."""
+
+    id: object = None
+    probes: dict[str, Probe] = field(default_factory=dict)
+    permits: dict[str, Semaphore] = field(default_factory=dict)
+
+
+class Search:
+    """Returns the ready nodes of the majority as they respond, and then the other live nodes as fallbacks."""
+
+    def __init__(self, probes: Iterable[Probe], changed: Signal, wait: float, errors: dict[str, MangroveError]) -> None:
+        self._pending, self._changed, self._errors = list(probes), changed, errors
+        self._ends_at = time.monotonic() + wait
+        for probe in self._pending:
+            probe.waiters.append(changed)
+
+    async def next(self) -> Route | None:
+        while True:
+            self._changed.clear()
+            is_running = not all(probe.is_done for probe in self._pending)
+            if ready := next((probe for probe in self._pending if probe.is_done and not probe.error), None):
+                self._pending.remove(ready)
+                return ready.route
+            if not is_running or not await self._changed.wait_for(self._ends_at - time.monotonic()):
+                break
+        while self._pending:
+            probe = self._pending.pop(0)
+            if probe.is_done and not probe.route.has_failed:
+                return probe.route
+            self._errors[probe.route.url] = probe.error or UnavailableError(f"{probe.route.url} did not respond")
+        return None
 
 
 class Transport:
     """Threads share a transport without a lock, which a fork could copy while it is held. A race costs a probe."""
 
-    def __init__(self, endpoints: Sequence[str], token: str, files: TlsFiles, timeout: float) -> None:
-        self._urls = [parse_endpoint(endpoint.strip()) for endpoint in endpoints if endpoint.strip()]
-        if not self._urls:
-            raise ValueError("the list of endpoints is empty")
-        self._authorization = f"Bearer {token}" if token else None
-        self._files = files
-        self._probed_at = -math.inf
-        self._route = Route(self._urls[0])
-        self.timeout = timeout
-        self._create_pool()
+    def __init__(self, runtime: Runtime, settings: Settings, timeout: float, connections_max: int) -> None:
+        self.runtime, self.timeout, self.is_closed = runtime, timeout, False
+        self._settings, self._connections_max = settings, connections_max
+        self._exchanger = Exchanger(runtime, settings, timeout)
+        self._route = Route(settings.urls[0])
+        self._scope = Scope()
+        self._searched_at = self._reloaded_at = -math.inf
 
-    def _create_pool(self) -> None:
-        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        if any(url.startswith("https:") for url in self._urls):
-            if self._files.ca:
-                with open(self._files.ca, encoding="ascii", errors="ignore") as file:
-                    tls.load_verify_locations(cadata=file.read())
-            else:
-                tls.load_default_certs()
-            if self._files.cert:
-                # Without a password, OpenSSL would prompt on the terminal if the key is encrypted.
-                tls.load_cert_chain(self._files.cert, self._files.key or None, password="")
-        self._pool = urllib3.PoolManager(len(self._urls), maxsize=32, ssl_context=tls, retries=False)
-        self._pid = os.getpid()
-
-    def send(
-        self, request: Request[T], stop: threading.Event | None = None, timeout: float | None = None
+    async def send(
+        self, request: Request[T], stop: Signal | None = None, retry_for: float | None = None
     ) -> tuple[T, Route]:
         """Tries all routes in rounds, until one works, the time is up or `stop` is set."""
-        for name, value in {**request.headers, "Authorization": self._authorization}.items():
+        for name, value in {**request.headers, "Authorization": self._settings.token}.items():
             if value and not (value.isascii() and value.isprintable()):
                 raise ValueError(f"the header {name} must be printable ASCII")
-        stop = stop or threading.Event()
-        started_at, rounds = time.monotonic(), 0
-        deadline = started_at + (self.timeout if timeout is None else timeout)
+        started_at = time.monotonic()
+        ends_at = started_at + (self.timeout if retry_for is None else retry_for)
         errors: dict[str, MangroveError] = {}
-        while True:
+        for rounds in itertools.count():
+            if self.is_closed:
+                raise MangroveError("the client is closed")
             # Later rounds wait longer, in case the nodes are slow rather than dead.
             wait = min(self.timeout, max(request.attempt_timeout, (time.monotonic() - started_at) / 2))
-            current = self.current_route()
-            for route in self._candidates(current, request.is_eager and not rounds, wait, errors):
-                try:
-                    result = self._attempt(route, request, wait)
-                except UnavailableError as error:
-                    errors[route.url] = error
-                except MangroveError:
-                    self._adopt(route, current)
-                    raise
-                else:
-                    self._adopt(route, current)
-                    return result, route
-            if stop.wait(min(backoff(rounds), deadline - time.monotonic())) or time.monotonic() >= deadline:
-                cause = max(errors.values(), key=lambda error: error.type is not None)
-                raise UnavailableError("; ".join(map(str, errors.values())), cause.type, cause.status) from cause
-            rounds += 1
+            if outcome := await self._try_routes(request, wait, ends_at, errors, is_first=not rounds):
+                return outcome
+            stop = stop or self.runtime.signal()
+            if await stop.wait_for(min(backoff(rounds), ends_at - time.monotonic())) or time.monotonic() >= ends_at:
+                break
+        cause = max(errors.values(), key=lambda error: error.type is not None)
+        raise UnavailableError("; ".join(map(str, errors.values())), cause.type, cause.status) from cause
 
     def current_route(self) -> Route:
-        """Returns the route that worked last. If that is a fallback, a thread looks for a better one."""
-        if self._route.is_fallback and time.monotonic() - self._probed_at > FALLBACK_PROBE_INTERVAL:
-            self._probed_at = time.monotonic()
-            start_thread(self._leave_fallback)
+        """Returns the route that worked last. If that is a fallback, a background task looks for a better one."""
+        if self._route.is_fallback and time.monotonic() - self._searched_at > FALLBACK_SEARCH_INTERVAL:
+            self._searched_at = time.monotonic()
+            self.runtime.spawn("search", self._leave_fallback(), is_short=True)
         return self._route
 
-    def _leave_fallback(self) -> None:
-        best = next(self._probe_all(ATTEMPT_TIMEOUT, {}), None)
-        if best and not best.is_fallback and self._route.is_fallback:
-            self._route = best
+    async def _leave_fallback(self) -> None:
+        previous = self._route
+        best = await self._search(ATTEMPT_TIMEOUT, ATTEMPT_TIMEOUT, {}).next()
+        if best and not best.is_fallback:
+            self._adopt(best, previous)
+
+    async def _try_routes(
+        self, request: Request[T], wait: float, ends_at: float, errors: dict[str, MangroveError], is_first: bool
+    ) -> tuple[T, Route] | None:
+        current, urls, search = self.current_route(), self._settings.urls, None
+        known = [] if current.has_failed else [current]
+        while True:
+            # After a refusal, also of another request, a stream tries the next endpoint before any probe.
+            if not known and is_first and request.is_stream and current.was_refused and not current.is_fallback:
+                position = urls.index(current.url) + 1 if current.url in urls else 0
+                known, is_first = [Route(urls[position % len(urls)])], False
+            if known:
+                route = known.pop()
+            else:
+                search = search or self._search(wait, request.limit(wait), errors)
+                if not (found := await search.next()):
+                    return None
+                route = found
+            try:
+                result = await self._attempt(route, request, wait, ends_at)
+            except UnavailableError as error:
+                errors[route.url] = error
+                if time.monotonic() >= request.deadline:
+                    return None
+            except MangroveError:
+                self._adopt(route, current)
+                raise
+            else:
+                self._adopt(route, current)
+                return result, route
 
     def _adopt(self, route: Route, previous: Route) -> None:
         # A request that ends late must not undo the choice that another has made meanwhile.
         if self._route is previous or self._route.has_failed:
+            if route.url != self._route.url:
+                logger.info("The client moves from %s to %s.", self._route.url, route.url)
             self._route = route
 
-    def _candidates(
-        self, current: Route, is_eager: bool, wait: float, errors: dict[str, MangroveError]
-    ) -> Iterator[Route]:
-        if not current.has_failed:
-            yield current
-        if is_eager and current.was_refused and not current.is_fallback:
-            yield Route(self._urls[(self._urls.index(current.url) + 1) % len(self._urls)])
-        yield from self._probe_all(wait, errors)
-
-    def _probe_all(self, wait: float, errors: dict[str, MangroveError]) -> Iterator[Route]:
-        """Yields the ready nodes of the majority as they respond, and then the other live nodes as fallbacks."""
-        results: queue.SimpleQueue[Route | None] = queue.SimpleQueue()
-
-        def probe(url: str) -> None:
-            route = None
-            try:
-                is_ready = self._probe(Route(url), wait)
-                route = Route(url, is_fallback=not is_ready, responded_at=time.monotonic())
-            except MangroveError as error:
-                errors[url] = error
-            finally:
-                results.put(route)
-
-        for url in self._urls:
-            start_thread(probe, url)
-        fallbacks = []
-        for route in filter(None, (results.get() for _ in self._urls)):
-            if route.is_fallback:
-                fallbacks.append(route)
-            else:
-                yield route
-        yield from sorted(fallbacks, key=lambda route: route.url != self._route.url)
-
-    def _probe(self, route: Route, wait: float) -> bool:
-        """Returns whether the node is ready, and raises an error if no node responds."""
+    async def _attempt(self, route: Route, request: Request[T], wait: float, ends_at: float) -> T:
+        if request.is_stream:
+            return await self._exchange(route, request, wait)
+        permits = self._current_scope().permits
+        permit = permits.get(route.url) or permits.setdefault(route.url, self.runtime.semaphore(self._connections_max))
+        if not await permit.acquire_within(ends_at - time.monotonic()):
+            raise UnavailableError(f"all {self._connections_max} connections to {route.url} are busy")
         try:
-            self._exchange(route, Request("GET", "/readyz", read_body), wait)
-        except UnavailableError as error:
-            if error.type is None:
-                raise
-            return False
-        except MangroveError:
-            pass  # A proxy may expose only the paths below /v1.
-        return True
+            await self._check(route, request, wait)
+            return await self._exchange(route, request, wait)
+        finally:
+            permit.release()
 
-    def _attempt(self, route: Route, request: Request[T], wait: float) -> T:
+    async def _check(self, route: Route, request: Request[T], wait: float) -> None:
+        """Raises an error if the request should avoid this route."""
+        if route.has_failed:
+            raise UnavailableError(f"{route.url} has failed another request")
+        now = time.monotonic()
         # A pooled connection to a dead machine would accept the write, whose outcome would then be unknown.
-        if not request.repeatable and time.monotonic() - route.responded_at > PROBE_AFTER_IDLE:
-            self._probe(route, wait)
-        # The endpoint may be a balancer, which has other nodes.
-        for _ in range(CUT_OFF_RETRIES):
-            with suppress(CutOffError):
-                return self._exchange(route, request, wait)
-        return self._exchange(route, request, wait)
+        is_idle = not request.repeatable and now - route.responded_at > PROBE_INTERVAL
+        if not is_idle and not (route.is_suspect and not route.is_fallback and now - route.probed_at > PROBE_INTERVAL):
+            return
+        probe, errors = self._probe(route.url, wait, should_close=False), dict[str, MangroveError]()
+        if not await Search([probe], self.runtime.signal(), request.limit(wait), errors).next():
+            raise errors[route.url]
+        route.responded_at = route.probed_at = time.monotonic()
+        route.is_suspect = False
+        # The request itself finds out if the node is cut off, and then tries a balancer's other nodes.
+        if probe.error and not isinstance(probe.error, CutOffError) and not route.is_fallback:
+            route.has_failed = True
+            raise probe.error
 
-    def _exchange(self, route: Route, request: Request[T], wait: float) -> T:
-        if self._pid != os.getpid():
-            self._create_pool()
-        majority = None if route.is_fallback else "required"
-        headers = {**request.headers, "Authorization": self._authorization, "Mangrove-Majority": majority}
-        # urllib3 also applies the connect timeout while it sends the body.
-        upload = len(request.body or b"") / UPLOAD_BYTES_PER_SECOND_MIN
-        timeout = urllib3.Timeout(connect=wait + upload, read=(wait if request.repeatable else self.timeout) + upload)
-        response, request.sent_at = None, time.monotonic()
-        try:
-            response = self._pool.urlopen(
-                request.method,
-                route.url + request.target,
-                body=request.body,
-                headers={name: value for name, value in headers.items() if value is not None},
-                timeout=timeout,
-                redirect=False,
-                preload_content=False,
-            )
-            route.responded_at, route.has_failed, route.was_refused = time.monotonic(), False, False
-            if sock := getattr(response.connection, "sock", None):
-                sock.settimeout(SILENCE_TIMEOUT)
-            if response.status < 300:
-                return request.read(response)
-            if response.status == 503 and response.headers.get("Mangrove-Majority") == "unreachable":
-                # A TCP balancer chooses another node only for a new connection.
-                response.close()
-                response.release_conn()
-                raise CutOffError(f"{route.url} is cut off from the majority", "not-ready", 503)
-            error = response_error(route.url, response.status, read_body(response), request.repeatable)
-        except RESPONSE_FAILURES as cause:
-            if response:
-                response.close()
-            route.has_failed, route.was_refused = True, time.monotonic() - request.sent_at < wait
-            can_retry = request.repeatable or isinstance(cause, ConnectTimeoutError | NewConnectionError)
-            raise (UnavailableError if can_retry else OutcomeUnknownError)(f"{route.url} failed: {cause!r}") from cause
-        route.has_failed = isinstance(error, OutcomeUnknownError)
-        raise error
+    async def _exchange(self, route: Route, request: Request[T], wait: float) -> T:
+        should_close = False
+        for _ in range(SAME_ROUTE_RETRIES):
+            token = self._settings.token
+            try:
+                return await self._exchanger.exchange(route, request, wait, should_close)
+            except CutOffError:
+                # The endpoint may be a balancer, which has other nodes.
+                should_close = True
+            except AccessDeniedError:
+                self._settings.reload()
+                if self._settings.token == token:
+                    raise
+        return await self._exchanger.exchange(route, request, wait, should_close)
 
+    def _search(self, wait: float, patience: float, errors: dict[str, MangroveError]) -> Search:
+        # The failure may be due to a replaced member, CA or client certificate.
+        if time.monotonic() - self._reloaded_at > RELOAD_INTERVAL:
+            self._reloaded_at = time.monotonic()
+            self._settings.reload()
+        urls = sorted(self._settings.urls, key=lambda url: url != self._route.url)
+        probes = [self._probe(url, wait, self._route.is_fallback) for url in urls]
+        return Search(probes, self.runtime.signal(), patience, errors)
 
-def start_thread(function: Callable[..., None], *arguments: object) -> None:
-    try:
-        threading.Thread(target=function, args=arguments, name="mangrove-probe", daemon=True).start()
-    except RuntimeError:
-        # Python may refuse new threads in an `atexit` handler, where programs close their registrations.
-        function(*arguments)
+    def _probe(self, url: str, wait: float, should_close: bool) -> Probe:
+        probes, new = self._current_scope().probes, Probe(Route(url))
+
+        async def run() -> None:
+            try:
+                await self._exchanger.exchange(new.route, Request("GET", "/readyz", bool), wait, should_close)
+            except UnavailableError as error:
+                # An error without a type does not come from a node.
+                new.error, new.route.is_fallback, new.route.has_failed = error, True, error.type is None
+                if new.route.has_failed and self._route.url == url:
+                    self._route.has_failed = True
+            except MangroveError:
+                pass  # A proxy may expose only the paths below /v1.
+            finally:
+                new.route.probed_at, new.is_done = time.monotonic(), True
+                del probes[url]
+                for waiter in new.waiters:
+                    waiter.set()
+
+        probe = probes.setdefault(url, new)
+        if probe is new:
+            self.runtime.spawn("probe", run(), is_short=True)
+        return probe
+
+    def _current_scope(self) -> Scope:
+        # The first threads must all get the same scope.
+        self._scope.id = self._scope.id or self.runtime.scope()
+        if self._scope.id != self.runtime.scope():
+            self._scope = Scope(self.runtime.scope())
+        return self._scope

@@ -1,21 +1,18 @@
 """Streams the changes below a prefix, across reconnections."""
 
 import json
-import os
-import socket
-import threading
+import math
 import time
-from collections.abc import Iterator
-from contextlib import suppress
+from collections import deque
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from typing import Literal
 
-from urllib3 import BaseHTTPResponse
-from urllib3.exceptions import ReadTimeoutError
-
 from ._errors import MangroveError, UnavailableError
-from ._transport import RESPONSE_FAILURES, Request, Route, Transport, backoff
-from ._wire import CHUNK_BYTES, MESSAGE_BYTES_MAX, Entry, decode_key, parse_entry, target
+from ._exchange import RESPONSE_FAILURES, SILENCE_TIMEOUT, Request, Route
+from ._runtime import Response, run_blocking
+from ._transport import Transport, backoff
+from ._wire import MESSAGE_BYTES_MAX, Entry, Key, Reply, decode_key, parse_entry, target
 
 # A connection that has lasted this many seconds is reopened without a delay.
 STABLE_AFTER = 2.0
@@ -50,28 +47,65 @@ class StreamClock:
 
     def __init__(self, requested_at: float) -> None:
         self._origin = self._updated_at = requested_at
+        self._setup_time = time.monotonic() - requested_at
+        # The latest time at which the node can have sent the last heartbeat.
+        self.heard_at = time.monotonic()
 
-    def delay(self, elapsed: float) -> float:
-        """Returns the delay of an event that the node sent `elapsed` seconds after it opened the stream."""
+    def delay(self, elapsed_ms: float | None) -> float:
+        """Returns the delay of an event that the node sent this long after it opened the stream."""
         now = time.monotonic()
+        if elapsed_ms is None:
+            self.heard_at = now
+            return 0
+        elapsed = elapsed_ms / 1000
         self._origin = min(self._origin + (now - self._updated_at) * CLOCK_DRIFT_MAX, now - elapsed)
-        self._updated_at = now
+        self._updated_at, self.heard_at = now, min(now, self._origin + elapsed + self._setup_time)
         return now - elapsed - self._origin
 
 
-class Watch(Iterator[Event]):
-    """An iterator of events that reconnects by itself. It raises `RejectedError` if a node refuses the watch."""
+class Connection:
+    """One response of a watch."""
 
-    def __init__(
-        self,
-        transport: Transport,
-        prefix: str | bytes,
-        initial: bool,
-        timeout: float | None = None,
-        metadata: bool = True,
-    ) -> None:
-        self._transport = transport
-        self._initial = initial
+    def __init__(self, response: Response, route: Route, requested_at: float) -> None:
+        self.response, self.route, self.clock = response, route, StreamClock(requested_at)
+        self.in_snapshot, self.is_stale, self.needed_at = False, True, time.monotonic()
+        self._lines: deque[bytearray] = deque()
+        self._pending = bytearray()
+        self._fields: dict[str, str] = {}
+        self._silent_since: float | None = None
+
+    async def read_message(self) -> dict[str, str]:
+        """Returns the fields of the next server-sent event. A node sends each field on a single line."""
+        while True:
+            while not self._lines:
+                await self._read_lines()
+            name, colon, value = self._lines.popleft().decode().removesuffix("\r").partition(":")
+            if name in ("event", "id", "data"):
+                self._fields[name] = value.removeprefix(" ")
+            elif not name and not colon:
+                fields, self._fields = self._fields, {}
+                return fields
+
+    async def _read_lines(self) -> None:
+        # The silence also counts across reads that the caller cancels.
+        self._silent_since = self._silent_since or time.monotonic()
+        chunk = await self.response.read(max(0.01, self._silent_since + SILENCE_TIMEOUT - time.monotonic()))
+        if not chunk:
+            raise UnavailableError(f"{self.route.url} ended the watch")
+        self._silent_since = None
+        self._pending += chunk
+        if len(self._pending) > MESSAGE_BYTES_MAX:
+            raise ValueError("an event is too long")
+        if b"\n" in chunk:
+            *lines, self._pending = self._pending.split(b"\n")
+            self._lines.extend(lines)
+
+
+class EventStream:
+    """The events of all connections of a watch."""
+
+    def __init__(self, transport: Transport, prefix: Key, initial: bool, metadata: bool = True) -> None:
+        self._transport, self._initial = transport, initial
         self._target = target(
             "/v1/watch",
             prefix=prefix,
@@ -81,20 +115,107 @@ class Watch(Iterator[Event]):
             metadata=None if metadata else "false",
         )
         self._last_id: str | None = None
-        self._closed = threading.Event()
-        self._pid = os.getpid()
-        self._events = self._run(self._connect(timeout))
+        self._connection: Connection | None = None
+        self._closed = transport.runtime.signal()
+        self._is_reading, self._failures, self._started_at = False, 0, time.monotonic()
+
+    @property
+    def heard_at(self) -> float:
+        return connection.clock.heard_at if (connection := self._connection) else -math.inf
+
+    async def connect(self, retry_for: float | None = None, deadline: float = math.inf) -> None:
+        headers = {"Last-Event-ID": self._last_id}
+        request = Request("GET", self._target, check_event_stream, headers, deadline=deadline, is_stream=True)
+        _, route = await self._transport.send(request, self._closed, retry_for)
+        assert request.stream
+        self._connection = Connection(request.stream, route, request.sent_at)
+
+    async def next(self) -> Event | None:
+        """Returns None once the stream is closed. It raises `RejectedError` if a node refuses the watch."""
+        self._is_reading = True
+        try:
+            while not self._closed.is_set():
+                try:
+                    event = await (self._read(self._connection) if self._connection else self._reconnect())
+                except UnavailableError as error:
+                    self._disconnect()
+                    event = Event("disconnected", error=error)
+                if event and not self._closed.is_set():
+                    return event
+            return None
+        finally:
+            self._is_reading = False
+            if self._closed.is_set():
+                self._disconnect()
+
+    async def next_or_failure(self) -> Event | None:
+        """Reports a refusal as `disconnected` too. The next call tries again, because a token may be replaced."""
+        try:
+            return await self.next()
+        except MangroveError as error:
+            return Event("disconnected", error=error)
+
+    def interrupt(self) -> None:
+        if connection := self._connection:
+            connection.response.interrupt()
+
+    async def aclose(self) -> None:
+        self._closed.set()
+        self.interrupt()
+        if not self._is_reading:
+            self._disconnect()
+
+    def _disconnect(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection:
+            connection.response.close()
+
+    async def _reconnect(self) -> Event | None:
+        if time.monotonic() - self._started_at > STABLE_AFTER:
+            self._failures = 0
+        if self._failures and await self._closed.wait_for(backoff(self._failures)):
+            return None
+        self._failures, self._started_at = self._failures + 1, time.monotonic()
+        await self.connect()
+        return None if self._last_id or self._initial else Event("reset")
+
+    async def _read(self, connection: Connection) -> Event | None:
+        route = connection.route
+        if not route.is_fallback or self._transport.current_route().is_fallback:
+            connection.needed_at = time.monotonic()
+        is_overdue = time.monotonic() - connection.needed_at > RECOVERY_GRACE
+        if is_overdue and connection.is_stale and not connection.in_snapshot:
+            raise UnavailableError("the watch is moving to a node in the majority")
+        try:
+            fields = await connection.read_message()
+            event = parse_event(fields, connection.clock)
+        except RESPONSE_FAILURES as cause:
+            # After any failure but silence, the same node is tried first, because only it can resume the watch.
+            route.has_failed |= isinstance(cause, TimeoutError)
+            raise UnavailableError(f"the watch at {route.url} failed: {cause!r}") from cause
+        if event and event.type in ("reset", "synced"):
+            connection.in_snapshot = self._initial and event.type == "reset"
+        if event and event.type in ("synced", "heartbeat"):
+            connection.is_stale = event.stale
+        # An interrupted snapshot cannot be resumed.
+        self._last_id = None if connection.in_snapshot else fields.get("id", self._last_id) or None
+        return event
+
+
+class Watch(Iterator[Event]):
+    """An iterator of events that reconnects by itself. It raises `RejectedError` if a node refuses the watch."""
+
+    def __init__(self, stream: EventStream) -> None:
+        self._stream = stream
 
     def __next__(self) -> Event:
-        event = next(self._events)
-        if self._closed.is_set():
-            raise StopIteration
-        return event
+        if event := run_blocking(self._stream.next()):
+            return event
+        raise StopIteration
 
     def close(self) -> None:
         """Ends the iteration. Any thread may call this."""
-        self._closed.set()
-        self._disconnect()
+        run_blocking(self._stream.aclose())
 
     def __enter__(self) -> "Watch":
         return self
@@ -102,90 +223,32 @@ class Watch(Iterator[Event]):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _connect(self, timeout: float | None = None) -> Route:
-        request = Request("GET", self._target, check_event_stream, {"Last-Event-ID": self._last_id}, is_eager=True)
-        self._response, route = self._transport.send(request, self._closed, timeout)
-        self._clock = StreamClock(request.sent_at)
-        return route
 
-    def _disconnect(self) -> None:
-        # Unlike closing, a shutdown wakes the reader, and ends a connection that child processes have inherited.
-        if self._pid == os.getpid() and (sock := getattr(self._response.connection, "sock", None)):
-            with suppress(OSError):
-                socket.socket.shutdown(sock, socket.SHUT_RDWR)
+class AsyncWatch(AsyncIterator[Event]):
+    """A `Watch` for asyncio. Cancelling the wait for an event loses none."""
 
-    def _run(self, route: Route | None) -> Iterator[Event]:
-        failures = 0
-        while not self._closed.is_set():
-            started_at = time.monotonic()
-            try:
-                if route is None:
-                    route = self._connect()
-                    if not self._last_id and not self._initial:
-                        yield Event("reset")
-                yield from self._read(route)
-            except UnavailableError as error:
-                yield Event("disconnected", error=error)
-            if time.monotonic() - started_at > STABLE_AFTER:
-                failures = 0
-            self._closed.wait(backoff(failures) if failures else 0)
-            route, failures = None, failures + 1
+    def __init__(self, stream: EventStream) -> None:
+        self._stream = stream
 
-    def _read(self, route: Route) -> Iterator[Event]:
-        in_snapshot, is_stale, needed_at = False, True, time.monotonic()
-        try:
-            for fields in read_messages(self._response):
-                event = parse_event(fields, self._clock)
-                if event and event.type in ("reset", "synced"):
-                    in_snapshot = self._initial and event.type == "reset"
-                # An interrupted snapshot cannot be resumed.
-                self._last_id = None if in_snapshot else fields.get("id", self._last_id) or None
-                if self._closed.is_set():
-                    return
-                if event:
-                    yield event
-                if event and event.type in ("synced", "heartbeat"):
-                    is_stale = event.stale
-                if not route.is_fallback or self._transport.current_route().is_fallback:
-                    needed_at = time.monotonic()
-                elif is_stale and not in_snapshot and time.monotonic() - needed_at > RECOVERY_GRACE:
-                    raise UnavailableError("the watch is moving to a node in the majority")
-            raise UnavailableError(f"{route.url} ended the watch")
-        except RESPONSE_FAILURES as cause:
-            if not self._closed.is_set():
-                # After any failure but silence, the same node is tried first, because only it can resume the watch.
-                route.has_failed |= isinstance(cause, ReadTimeoutError)
-                raise UnavailableError(f"the watch at {route.url} failed: {cause!r}") from cause
-        finally:
-            self._disconnect()
-            self._response.close()
-            self._response.release_conn()
+    async def __anext__(self) -> Event:
+        if event := await self._stream.next():
+            return event
+        raise StopAsyncIteration
+
+    async def close(self) -> None:
+        """Ends the iteration. Any task may call this."""
+        await self._stream.aclose()
+
+    async def __aenter__(self) -> "AsyncWatch":
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
 
-def check_event_stream(response: BaseHTTPResponse) -> BaseHTTPResponse:
-    if not response.headers.get("Content-Type", "").startswith("text/event-stream"):
+def check_event_stream(reply: Reply) -> None:
+    if not reply.headers.get("Content-Type", "").startswith("text/event-stream"):
         raise ValueError("the response is not an event stream")
-    return response
-
-
-def read_messages(response: BaseHTTPResponse) -> Iterator[dict[str, str]]:
-    """Yields the fields of each complete server-sent event. A node sends each field on a single line."""
-    fields: dict[str, str] = {}
-    pending = bytearray()
-    while chunk := response.read1(CHUNK_BYTES):
-        pending += chunk
-        if len(pending) > MESSAGE_BYTES_MAX:
-            raise ValueError("an event is too long")
-        if b"\n" not in chunk:
-            continue
-        *lines, pending = pending.split(b"\n")
-        for line in lines:
-            name, colon, value = line.decode().removesuffix("\r").partition(":")
-            if name in ("event", "id", "data"):
-                fields[name] = value.removeprefix(" ")
-            elif not name and not colon:
-                yield fields
-                fields = {}
 
 
 def parse_event(fields: dict[str, str], clock: StreamClock) -> Event | None:
@@ -200,7 +263,7 @@ def parse_event(fields: dict[str, str], clock: StreamClock) -> Event | None:
             return Event("reset")
         case "synced" | "heartbeat" as name:
             data = json.loads(fields["data"])
-            delay = 0 if data.get("elapsed_ms") is None else clock.delay(data["elapsed_ms"] / 1000)
+            delay = clock.delay(data.get("elapsed_ms"))
             staleness = None if data["staleness_ms"] is None else data["staleness_ms"] / 1000 + delay
             return Event(name, staleness=staleness, stale=data["stale"])
         case "cut":

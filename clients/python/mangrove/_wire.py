@@ -1,16 +1,35 @@
 """Converts keys, values and results to and from their form in the HTTP API."""
 
 import base64
+import json
+import math
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
-from typing import Any
-from urllib.parse import quote, unquote
+from datetime import datetime, timedelta
+from typing import Any, TypeVar
+from urllib.parse import quote, unquote, unquote_to_bytes
 
-from urllib3 import BaseHTTPResponse
+from ._errors import RejectedError
+
+T = TypeVar("T")
+Key = str | bytes
+Value = str | bytes
+Duration = float | timedelta
+Tags = str | Sequence[str] | None
+Members = int | str | None
+# A page has its items, and the key at which the next page starts.
+Page = tuple[list[T], str | None]
 
 # This allows for the largest value, 16 MiB, even if JSON escapes each of its bytes.
 MESSAGE_BYTES_MAX = 128 << 20
-CHUNK_BYTES = 1 << 16
+
+
+@dataclass(frozen=True)
+class Reply:
+    """A complete HTTP response."""
+
+    headers: Mapping[str, str]
+    body: bytes
 
 
 @dataclass(frozen=True)
@@ -48,7 +67,17 @@ class WriteResult:
     siblings: int
 
 
-def encode_key(key: str | bytes) -> str:
+@dataclass(frozen=True)
+class DeleteResult:
+    """The number of keys that a prefix delete has removed, and the ID for `mangrove undo` if they were saved."""
+
+    keys: int
+    undo_id: str | None
+
+
+def encode_key(key: Key) -> str:
+    if not isinstance(key, str | bytes | bytearray):
+        raise TypeError(f"a key, prefix, field or element must be str or bytes, not {type(key).__name__}")
     return quote(key.encode(errors="surrogateescape") if isinstance(key, str) else key)
 
 
@@ -65,7 +94,7 @@ def target(path: str, **parameters: str | bytes | int | None) -> str:
     return f"{path}?{query}" if query else path
 
 
-def key_target(key: str | bytes, **parameters: str | int | None) -> str:
+def key_target(key: Key, **parameters: str | bytes | int | None) -> str:
     """Puts the key in the path, by which balancers route, unless a library or a proxy would normalize it there."""
     encoded = encode_key(key)
     if {"", ".", ".."}.isdisjoint(encoded.split("/")):
@@ -73,15 +102,43 @@ def key_target(key: str | bytes, **parameters: str | int | None) -> str:
     return target("/v1/kv", key=key, **parameters)
 
 
-def encode_value(value: str | bytes) -> tuple[bytes, str]:
+def encode_value(value: Value) -> tuple[bytes, str]:
     """Returns the body and its default content type."""
     if isinstance(value, str):
         return value.encode(), "text/plain; charset=utf-8"
-    return bytes(memoryview(value)), "application/octet-stream"
+    try:
+        return bytes(memoryview(value)), "application/octet-stream"
+    except TypeError:
+        raise TypeError(f"a value must be str or bytes, not {type(value).__name__}") from None
 
 
-def duration(seconds: float | None) -> str | None:
-    return None if seconds is None else f"{round(seconds * 1000)}ms"
+def to_seconds(name: str, time: Duration) -> float:
+    if isinstance(time, timedelta):
+        return time.total_seconds()
+    if not hasattr(time, "__float__"):
+        raise TypeError(f"the {name} must be a number of seconds or a timedelta, not {type(time).__name__}")
+    return float(time)
+
+
+def to_timeout(timeout: Duration) -> float:
+    if not 0 < (seconds := to_seconds("timeout", timeout)) < math.inf:
+        raise ValueError("the timeout must be a positive number of seconds")
+    return seconds
+
+
+def encode_ttl(ttl: Duration | None) -> str | None:
+    return None if ttl is None else f"{round(to_seconds('TTL', ttl) * 1000)}ms"
+
+
+def write_headers(context: str | None, if_match: Tags, if_none_match: Tags) -> dict[str, str | None]:
+    return {"Mangrove-Context": context, "If-Match": quote_tags(if_match), "If-None-Match": quote_tags(if_none_match)}
+
+
+def quote_tags(tags: Tags) -> str | None:
+    if tags is None:
+        return None
+    # An empty list becomes a tag that matches nothing, because a proxy may drop an empty header.
+    return "*" if tags == "*" else '"' + '", "'.join([tags] if isinstance(tags, str) else tags) + '"'
 
 
 def parse_time(text: str | None) -> datetime | None:
@@ -91,26 +148,69 @@ def parse_time(text: str | None) -> datetime | None:
 def parse_entry(row: dict[str, Any]) -> Entry:
     return Entry(
         key=decode_key(row["key"]),
-        value=row["text"].encode() if "text" in row else base64.b64decode(row["value"]),
+        value=parse_value(row),
         etag=row["etag"],
         content_type=row.get("content_type") or "application/octet-stream",
         expires=parse_time(row.get("expires")),
         siblings=row["siblings"],
+        context=row.get("context"),
     )
 
 
-def read_body(response: BaseHTTPResponse) -> bytes:
-    body = bytearray()
-    while chunk := response.read(CHUNK_BYTES):
-        body += chunk
-        if len(body) > MESSAGE_BYTES_MAX:
-            raise ValueError("the response is too long")
-    return bytes(body)
+def parse_value(row: dict[str, str]) -> bytes:
+    return row["text"].encode() if "text" in row else base64.b64decode(row["value"])
 
 
-def read_write_result(response: BaseHTTPResponse) -> WriteResult:
-    read_body(response)
-    headers = response.headers
+def read_entry(key: Key, reply: Reply) -> Entry:
+    return Entry(
+        key=decode_key(encode_key(key)),
+        value=reply.body,
+        etag=parse_etag(reply.headers["ETag"]),
+        content_type=reply.headers["Content-Type"],
+        expires=parse_time(reply.headers.get("Mangrove-Expires")),
+        siblings=int(reply.headers["Mangrove-Siblings"]),
+        context=reply.headers.get("Mangrove-Context"),
+    )
+
+
+def read_siblings(reply: Reply) -> Siblings:
+    body = json.loads(reply.body)
+    shared = {"key": body["key"], "siblings": len(body["siblings"])}
+    return Siblings([parse_entry(row | shared) for row in body["siblings"]], reply.headers.get("Mangrove-Context"))
+
+
+def read_fields(reply: Reply) -> dict[str, bytes]:
+    return {decode_key(name): parse_value(row) for name, row in read_collection(reply, "hash")["fields"].items()}
+
+
+def read_elements(reply: Reply) -> set[str]:
+    return set(map(decode_key, read_collection(reply, "set")["elements"]))
+
+
+def read_collection(reply: Reply, type: str) -> Any:
+    if reply.headers["Content-Type"] != f"application/vnd.mangrove.{type}+json":
+        raise RejectedError(f"the key is not a {type}", "wrong-type", 409)
+    return json.loads(reply.body)
+
+
+def read_entry_page(reply: Reply) -> Page[Entry]:
+    page = json.loads(reply.body)
+    return [parse_entry(row) for row in page["items"]], page["next"] and decode_key(page["next"])
+
+
+def read_key_page(reply: Reply) -> Page[str]:
+    page = json.loads(reply.body)
+    names = [row["key"] for row in page["items"]] + page.get("prefixes", [])
+    return list(map(decode_key, sorted(names, key=unquote_to_bytes))), page["next"] and decode_key(page["next"])
+
+
+def read_delete_page(reply: Reply) -> tuple[DeleteResult, str | None]:
+    page = json.loads(reply.body)
+    return DeleteResult(page["keys"], (page.get("undo") or {}).get("id")), page["next"] and decode_key(page["next"])
+
+
+def read_write_result(reply: Reply) -> WriteResult:
+    headers = reply.headers
     etag = headers.get("ETag")
     return WriteResult(etag and parse_etag(etag), headers.get("Mangrove-Context"), int(headers["Mangrove-Siblings"]))
 

@@ -1,0 +1,120 @@
+// Sends one request to one node, and records on its route what the outcome says about that node.
+
+/** @import { Settings } from "./settings.js" */
+import { connectionError, MangroveError, OutcomeUnknownError, responseError } from "./errors.js";
+import { now, TimeoutError, within } from "./time.js";
+import { readText } from "./wire.js";
+
+/**
+ * A repeatable request may be sent again even if a node may have executed it. A stream's body outlasts the exchange.
+ * @template T
+ * @typedef {{method: string, target: string, read: (response: Response) => Promise<T>, repeatable: boolean,
+ *   headers?: Record<string, string | undefined>, body?: Uint8Array<ArrayBuffer>, attemptTimeout?: number,
+ *   isStream?: boolean}} Request
+ */
+/**
+ * `wait` is the time that a node has to respond. No wait lasts beyond `deadline`, or beyond an abort of `signal`.
+ * @typedef {{wait: number, deadline: number, signal?: AbortSignal}} Attempt
+ */
+
+export const ATTEMPT_TIMEOUT = 2;
+const UPLOAD_BYTES_PER_SECOND_MIN = 4000;
+
+/** An endpoint, together with the decision whether its node must reach a majority. A fallback need not. */
+export class Route {
+  isFallback = false;
+  respondedAt = -Infinity;
+  probedAt = -Infinity;
+  hasFailed = false;
+  /** Whether the last exchange failed without a timeout. */
+  wasRefused = false;
+  /** A route is suspect after a request was abandoned, or after its node closed a connection, as a draining node does. */
+  isSuspect = false;
+
+  /** @param {string} url */
+  constructor(url) {
+    this.url = url;
+  }
+}
+
+export class Exchanger {
+  #settings;
+  #writeTimeout;
+  #closed;
+
+  /**
+   * @param {Settings} settings
+   * @param {number} writeTimeout
+   * @param {AbortSignal} closed
+   */
+  constructor(settings, writeTimeout, closed) {
+    this.#settings = settings;
+    this.#writeTimeout = writeTimeout;
+    this.#closed = closed;
+  }
+
+  /**
+   * @template T
+   * @param {Route} route
+   * @param {Request<T>} request
+   * @param {Attempt} attempt
+   * @param {boolean} shouldClose A TCP balancer chooses another node only for a new connection.
+   */
+  async exchange(route, request, { wait, deadline, signal }, shouldClose) {
+    signal?.throwIfAborted();
+    this.#closed.throwIfAborted();
+    const controller = new AbortController();
+    let hasEnded = false;
+    const running = this.#run(route, request, wait, shouldClose, controller.signal).finally(() => {
+      hasEnded = true;
+    });
+    try {
+      return await within(deadline - now(), running, signal, this.#closed);
+    } catch (error) {
+      if (hasEnded && error instanceof MangroveError) {
+        route.hasFailed = error instanceof OutcomeUnknownError;
+        throw error;
+      }
+      // A caller that always gives up before `wait` has passed must still leave a silent node.
+      if (hasEnded) {
+        route.hasFailed = true;
+        route.wasRefused = !(error instanceof TimeoutError);
+      } else {
+        route.isSuspect = true;
+      }
+      controller.abort();
+      signal?.throwIfAborted();
+      throw connectionError(route.url, error, request.repeatable);
+    }
+  }
+
+  /**
+   * @template T
+   * @param {Route} route
+   * @param {Request<T>} request
+   * @param {number} wait
+   * @param {boolean} shouldClose
+   * @param {AbortSignal} signal
+   */
+  async #run(route, request, wait, shouldClose, signal) {
+    const { method, body, repeatable } = request;
+    /** @type {Record<string, string>} */
+    const headers = {};
+    for (const [name, value] of Object.entries(request.headers ?? {})) {
+      if (value !== undefined) headers[name] = value;
+    }
+    if (this.#settings.token) headers.Authorization = `Bearer ${this.#settings.token}`;
+    if (!route.isFallback) headers["Mangrove-Majority"] = "required";
+    if (shouldClose) headers.Connection = "close";
+    const timeout = (repeatable ? wait : this.#writeTimeout) + (body?.length ?? 0) / UPLOAD_BYTES_PER_SECOND_MIN;
+    /** @type {RequestInit} */
+    const init = { method, headers, body, redirect: "manual", signal };
+    const response = await within(timeout, this.#settings.fetch(route.url + request.target, init));
+    route.respondedAt = now();
+    route.hasFailed = false;
+    route.wasRefused = false;
+    route.isSuspect ||= !shouldClose && response.headers.get("Connection")?.toLowerCase() === "close";
+    if (response.ok) return request.read(response);
+    throw responseError(route.url, response, await readText(response), repeatable);
+  }
+}

@@ -1,0 +1,127 @@
+"""Tests token files and access files, and their replacement while a client runs."""
+
+import shutil
+import textwrap
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+import mangrove
+from servers import Cluster, Connect, reserve_port, text, wait_until
+
+
+@pytest.fixture(scope="module")
+def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with ExitStack() as stack:
+        yield Cluster(stack, tmp_path_factory.mktemp("secure"), 1, secure=True)
+
+
+@pytest.fixture
+def access(secure: Cluster, tmp_path: Path, key: str) -> Path:
+    """Returns an access file for the keys below `key`."""
+    secure.run(f"mangrove token new t{key} --read {key} --write {key} --access-file {tmp_path}/access")
+    return tmp_path / "access"
+
+
+def test_cluster_secret_gives_the_operator_token(
+    connect: Connect, secure: Cluster, monkeypatch: pytest.MonkeyPatch, key: str
+) -> None:
+    # These are the variables of `client.env`.
+    for name, value in (secure.environment | {"MANGROVE_TOKEN": ""}).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setenv("MANGROVE_TOKEN_FILE", str(secure.directory / "secret"))
+    connect().put(key, "")
+    monkeypatch.setenv("MANGROVE_TOKEN", secure.run(f"mangrove token new t{key}"))
+    with pytest.raises(mangrove.AccessDeniedError, match="forbidden"):
+        connect().put(key, "")
+
+
+def test_access_file_supplies_only_defaults(
+    connect: Connect, access: Path, cleanup: ExitStack, monkeypatch: pytest.MonkeyPatch, key: str
+) -> None:
+    monkeypatch.setenv("MANGROVE_TOKEN_FILE", str(access))
+    connect().put(key, "")
+    monkeypatch.setenv("MANGROVE_ENDPOINTS", f"127.0.0.1:{reserve_port(cleanup)}")
+    with pytest.raises(mangrove.UnavailableError):
+        connect(timeout=0.2).get(key)
+
+
+def test_files_may_be_saved_in_other_ways(connect: Connect, secure: Cluster, access: Path, key: str) -> None:
+    ca, secret = access.with_name("ca"), access.with_name("secret")
+    originals = {access: access.read_text()} | {
+        path: (secure.directory / name).read_text() for path, name in ((ca, "ca.crt"), (secret, "secret"))
+    }
+    for encoding in "utf-8", "utf-16-le", "utf-16-be":
+        for path, original in originals.items():
+            path.write_text("\ufeff" + textwrap.indent(original, "  "), encoding, newline="\r\n")
+        connect(token_file=str(access)).put(key, encoding)
+        assert text(connect(endpoints=secure.urls, token_file=str(secret), ca=str(ca)), key) == encoding
+
+
+def test_unusable_file_is_named_but_not_quoted(connect: Connect, secure: Cluster, access: Path) -> None:
+    secret, bad = (secure.directory / "secret").read_text().strip(), access.with_name("bad")
+    altered = secret[:-20] + secret[-20:].swapcase()
+    for option, content, words in [
+        ("token_file", "\n", "neither one token"),
+        ("token_file", "x" * (5 << 20), "too large"),
+        ("token_file", access.read_text()[:-5], "truncated"),
+        ("token_file", secret[:-1], "truncated"),
+        ("token_file", altered, "altered"),
+        ("ca", secret, "no certificate"),
+    ]:
+        bad.write_text(content)
+        with pytest.raises(ValueError, match=words) as caught:
+            connect(endpoints=secure.urls, **{option: str(bad)}).get("a")
+        assert str(bad) in str(caught.value) and content[-30:] not in str(caught.value)
+
+
+def test_running_client_follows_a_rotation(
+    connect: Connect, secure: Cluster, access: Path, key: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    kv, admin = connect(token_file=str(access)), secure.clients[0]
+    with kv.mirror(key) as mirror, kv.register(f"{key}/me", "", ttl=3) as registration:
+        old = mangrove.Client(token_file=shutil.copy(access, access.with_name("old")))
+        secure.run(f"mangrove token rotate t{key} --overlap 2s --access-file {access}")
+
+        def has_old_token_ended() -> bool:
+            # No request fails meanwhile.
+            kv.increment(f"{key}/count")
+            with suppress(mangrove.AccessDeniedError):
+                return old.get(f"{key}/count") is None
+            return True
+
+        wait_until(has_old_token_ended)
+        # The watch ends within seconds after its token.
+        wait_until(lambda: "The mirror" in caplog.text)
+        admin.put(f"{key}/flag", "new")
+        wait_until(lambda: mirror.get(f"{key}/flag") and not mirror.stale)
+        assert admin.get(f"{key}/me") and registration.error is None
+
+
+def test_client_survives_a_damaged_file_and_moves_to_new_endpoints(
+    connect: Connect, cleanup: ExitStack, tmp_path: Path, access: Path, key: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "old").mkdir()
+    old, file = Cluster(cleanup, tmp_path / "old", 1, secure=True), tmp_path / "current"
+    old.run(f"mangrove token new app --read --access-file {file}")
+    kv = connect(token_file=str(file))
+    with kv.mirror(key) as mirror:
+        file.write_text(access.read_text()[:-5])
+        old.nodes[0].kill()
+        wait_until(lambda: "keeps its credentials" in caplog.text)
+        # The new file has another endpoint, CA and token.
+        file.write_text(access.read_text())
+        kv.put(key, "moved")
+        wait_until(lambda: mirror.get(key) == "moved")
+
+
+def test_client_certificate_is_read_again(connect: Connect, cleanup: ExitStack, tmp_path: Path) -> None:
+    node, both = Cluster(cleanup, tmp_path, 1, secure=True, mutual=True), tmp_path / "both.pem"
+    both.write_text((tmp_path / "node.crt").read_text() + (tmp_path / "node.key").read_text())
+    kv = connect(endpoints=node.urls, token_file=f"{tmp_path}/secret", ca=f"{tmp_path}/ca.crt", cert=str(both))
+    with pytest.raises(mangrove.UnavailableError):
+        kv.get("ready", timeout=0.3)
+    both.write_text((tmp_path / "web.crt").read_text() + (tmp_path / "web.key").read_text())
+    assert kv.get("ready")

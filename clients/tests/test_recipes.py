@@ -1,0 +1,43 @@
+"""Runs the manual's recipes for web frameworks and browsers."""
+
+import signal
+from contextlib import ExitStack
+from pathlib import Path
+
+import urllib3
+
+from servers import WAIT_TIMEOUT, Balancer, Cluster, WebServer, read_example, wait_until
+
+HERE = Path(__file__).parent
+
+
+def test_fastapi_starts_offline_catches_up_and_deregisters(cleanup: ExitStack, tmp_path: Path) -> None:
+    node = Cluster(cleanup, tmp_path, 1)
+    kv, machine = node.clients[0], Balancer(cleanup, *node.ports)
+    kv.put("flags/limit", "20")
+    machine.turn_off()
+    (tmp_path / "api.py").write_text(read_example("build/clients.md", "api.py"))
+    server = WebServer(cleanup, "uvicorn --fd {fd} api:app", tmp_path, {"MANGROVE_ENDPOINTS": machine.url})
+    assert server.get() == {"limit": 10}
+    machine.turn_on()
+    wait_until(lambda: server.get() == {"limit": 20} and list(kv.keys("services/")))
+    assert urllib3.request("POST", f"{server.url}/visits", timeout=WAIT_TIMEOUT).json() == 1
+    server.stop()
+    assert list(kv.keys("services/")) == []
+
+
+def test_gunicorn_reloads_without_a_gap(cleanup: ExitStack, tmp_path: Path) -> None:
+    node = Cluster(cleanup, tmp_path, 1)
+    kv = node.clients[0]
+    (tmp_path / "gunicorn.conf.py").write_text(read_example("build/discovery.md", "gunicorn.conf.py"))
+    command = f"gunicorn --no-control-socket -c {tmp_path}/gunicorn.conf.py --bind fd://{{fd}} flags_app"
+    server = WebServer(cleanup, command, HERE, node.environment)
+    worker = server.get()["pid"]
+    assert list(kv.keys("services/")) == ["services/shop/a5"]
+    with kv.watch("services/") as watch:
+        server.process.send_signal(signal.SIGHUP)
+        wait_until(lambda: not Path(f"/proc/{worker}").exists() and server.get())
+        kv.put("services/~reloaded", "")
+        server.stop()
+        events = (event for event in watch if event.type == "delete" or event.key.endswith("reloaded"))
+        assert [next(events).key for _ in range(2)] == ["services/~reloaded", "services/shop/a5"]
