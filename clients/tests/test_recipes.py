@@ -1,12 +1,16 @@
 """Runs the manual's recipes for web frameworks and browsers."""
 
+import os
 import signal
+import subprocess
+import sys
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
 import urllib3
 
-from servers import WAIT_TIMEOUT, Balancer, Cluster, WebServer, read_example, wait_until
+from servers import WAIT_TIMEOUT, Balancer, Cluster, WebServer, read_example, reserve_port, spawn, wait_until
 
 HERE = Path(__file__).parent
 
@@ -41,3 +45,25 @@ def test_gunicorn_reloads_without_a_gap(cleanup: ExitStack, tmp_path: Path) -> N
         server.stop()
         events = (event for event in watch if event.type == "delete" or event.key.endswith("reloaded"))
         assert [next(events).key for _ in range(2)] == ["services/~reloaded", "services/shop/a5"]
+
+
+@pytest.mark.parametrize("framework", ["django", "flask"])
+def test_session_is_served_by_an_offline_follower(cleanup: ExitStack, tmp_path: Path, framework: str) -> None:
+    member = Cluster(cleanup, tmp_path, 1, flags="--followers-max 1")
+    http, redis = (f"127.0.0.1:{reserve_port(cleanup)}" for _ in range(2))
+    spawn(
+        cleanup,
+        f"mangrove serve --name f --data-dir f --follow {member.urls[0]} --http {http} --redis {redis}".split(),
+        tmp_path,
+    )
+    wait_until(lambda: subprocess.run(["mangrove", "health", "--endpoint", http], check=False).returncode == 0)
+    (tmp_path / f"{framework}_sessions.py").write_text(read_example("build/recipes.md", f"{framework}_sessions.py"))
+    command = [sys.executable, str(HERE / "session_site.py"), framework, f"redis://{redis}/1?socket_timeout=30"]
+    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
+    with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as site:
+        assert site.stdin and site.stdout
+        print(file=site.stdin, flush=True)
+        assert site.stdout.readline() == "200 ada True\n"
+        member.nodes[0].kill()
+        member.nodes[0].wait()
+        assert site.communicate("\n")[0] == "200 ada False\n"
