@@ -1,6 +1,8 @@
 """Runs the manual's recipes for web frameworks and browsers."""
 
+import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -10,7 +12,7 @@ from pathlib import Path
 import pytest
 import urllib3
 
-from servers import WAIT_TIMEOUT, Balancer, Cluster, WebServer, read_example, reserve_port, spawn, wait_until
+from servers import WAIT_TIMEOUT, Balancer, Cluster, WebServer, read_example, read_page, reserve_port, spawn, wait_until
 
 HERE = Path(__file__).parent
 
@@ -67,3 +69,13 @@ def test_session_is_served_by_an_offline_follower(cleanup: ExitStack, tmp_path: 
         member.nodes[0].kill()
         member.nodes[0].wait()
         assert site.communicate("\n")[0] == "200 ada False\n"
+
+
+def test_cors_recipe_allows_all_that_the_client_sends_and_reads(node: Cluster, key: str) -> None:
+    script = ["node", str(HERE / "headers.mjs"), key]
+    used = json.loads(subprocess.check_output(script, env=os.environ | node.environment, timeout=WAIT_TIMEOUT))
+    recipe = dict(re.findall(r'add_header Access-Control-(\S+) "([^"]*)"', read_page("reference/proxies.md")))
+    assert {"Last-Event-ID", "Mangrove-Majority"} <= set(used["Allow-Headers"])
+    for name, values in used.items():
+        # A browser always exposes the first, and handles the second itself.
+        assert set(values) - {"Content-Type", "Connection"} <= set(recipe[name].split(", ")), name
