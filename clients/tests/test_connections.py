@@ -99,3 +99,25 @@ def test_cancelled_wait_of_a_watch_loses_no_event(node: Cluster, key: str) -> No
             assert (event.type, event.key) == ("put", key)
 
     asyncio.run(run())
+
+
+def test_cancellation_that_arrives_with_an_event_ends_the_task(node: Cluster, key: str) -> None:
+    async def consume(watch: mangrove.AsyncWatch) -> None:
+        async for _ in watch:
+            pass
+
+    async def run() -> None:
+        async with mangrove.AsyncClient(node.urls) as kv, kv.watch(key) as watch:
+            for turns in range(8):
+                task = asyncio.create_task(consume(watch))
+                await asyncio.sleep(0.01)
+                # The event arrives while these calls block the event loop.
+                node.clients[0].put(key, str(turns))
+                time.sleep(0.05)
+                for _ in range(turns):
+                    await asyncio.sleep(0)
+                task.cancel()
+                await asyncio.wait([task], timeout=10)
+                assert task.cancelled()
+
+    asyncio.run(run())

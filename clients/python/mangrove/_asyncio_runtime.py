@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import sys
 from collections.abc import Awaitable, Coroutine, Mapping
 from contextlib import suppress
 from ssl import SSLContext
@@ -11,6 +12,12 @@ import aiohttp
 from yarl import URL
 
 from ._runtime import ConnectError, Timeouts
+
+# Before Python 3.12, `asyncio.wait_for` drops a cancellation that arrives together with the result.
+if sys.version_info >= (3, 11):
+    from asyncio import timeout as time_limit
+else:
+    from async_timeout import timeout as time_limit
 
 T = TypeVar("T")
 
@@ -35,14 +42,16 @@ class AsyncioResponse:
 class AsyncioSignal(asyncio.Event):
     async def wait_for(self, timeout: float) -> bool:
         with suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(self.wait(), timeout)
+            async with time_limit(timeout):
+                await self.wait()
         return self.is_set()
 
 
 class AsyncioSemaphore(asyncio.Semaphore):
     async def acquire_within(self, timeout: float) -> bool:
         try:
-            return await (asyncio.wait_for(self.acquire(), timeout) if self.locked() else self.acquire())
+            async with time_limit(timeout):
+                return await self.acquire()
         except asyncio.TimeoutError:
             return False
 
@@ -118,7 +127,8 @@ class HiddenError(Exception):
 
 async def within(timeout: float, awaitable: Awaitable[T]) -> T:
     try:
-        return await asyncio.wait_for(awaitable, timeout)
+        async with time_limit(timeout):
+            return await awaitable
     except HiddenError as error:
         raise error.args[0] from error.__cause__
     except asyncio.TimeoutError:
