@@ -22,6 +22,7 @@ function encode(value) {
 
 function decode(_, value) {
   if (value?.$bytes !== undefined) return Buffer.from(value.$bytes, "hex");
+  if (value?.op) for (const name of ["field", "element"]) if (value[name] === null) value[name] = undefined;
   if (value?.$function === "loads") return JSON.parse;
   if (value?.$function === "fail") return () => JSON.parse("fail");
   if (value?.$function !== undefined) return (...args) => send("callback", value.$function, args);

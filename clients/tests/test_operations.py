@@ -294,3 +294,11 @@ def test_both_python_clients_have_the_same_methods() -> None:
         return {name: inspect.signature(method).parameters for name, method in methods}
 
     assert describe(mangrove.AsyncClient) == describe(Client) != {}
+
+
+@pytest.mark.parametrize("name", ["field", "element"])
+def test_batch_does_not_take_a_missing_name_for_the_whole_key(kv: Client, key: str, name: str) -> None:
+    kv.put_field(key, "kept", "1")
+    with pytest.raises((TypeError, ValueError), match="field or element"):
+        kv.batch([{"op": "delete", "key": key, name: None}])  # type: ignore[misc]
+    assert kv.fields(key) == {"kept": b"1"}

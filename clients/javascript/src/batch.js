@@ -8,15 +8,16 @@ import { duration, encodeKey, encodeValue, parseEntry, readText, ttlUpdate } fro
  * Returns JSON. It passes unknown fields on, so that the node refuses them.
  * @param {api.Operation} operation
  */
-export function encodeOperation({ op, key, field, element, value, amount, ttl, ...options }) {
-  const { contentType, ifMatch, ifNoneMatch, ...others } = options;
+export function encodeOperation(operation) {
+  const { op, key, field, element, value, amount, ttl, contentType, ifMatch, ifNoneMatch, ...others } = operation;
   const encoded = value === undefined ? undefined : encodeValue(value);
   const json = JSON.stringify({
     ...others,
     op: op === "increment" || op === "expire" ? "patch" : op,
     key: encodeKey(key),
-    field: field === undefined ? undefined : encodeKey(field),
-    element: element === undefined ? undefined : encodeKey(element),
+    // An undefined field or element is refused, because the operation would apply to the whole key without it.
+    field: "field" in operation ? encodeKey(/** @type {api.Key} */ (field)) : undefined,
+    element: "element" in operation ? encodeKey(/** @type {api.Key} */ (element)) : undefined,
     value: encoded && btoa(Array.from(encoded.body, (byte) => String.fromCharCode(byte)).join("")),
     content_type: contentType ?? (field === undefined ? encoded?.type : undefined),
     ttl: op === "expire" ? ttlUpdate(/** @type {number | null} */ (ttl)) : duration(ttl ?? undefined),

@@ -4,7 +4,7 @@ import base64
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal, TypedDict, cast
 
 from ._errors import MangroveError, response_error
 from ._wire import Duration, Entry, Key, Reply, Tags, Value, encode_key, encode_ttl, encode_value, parse_entry
@@ -43,8 +43,10 @@ class BatchResult:
 def encode_operation(operation: Operation) -> dict[str, Any]:
     """Passes unknown fields on, so that the node refuses them."""
     row: dict[str, Any] = {name: value for name, value in operation.items() if value is not None}
-    for name in row.keys() & {"key", "field", "element"}:
-        row[name] = encode_key(row[name])
+    # A field or an element of None is refused, because the operation would apply to the whole key without it.
+    for name, value in operation.items():
+        if name in ("key", "field", "element"):
+            row[name] = encode_key(cast(Key, value))
     if "ttl" in row:
         row["ttl"] = encode_ttl(row["ttl"])
     if "value" in row:
