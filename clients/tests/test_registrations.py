@@ -2,6 +2,7 @@
 
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,7 +11,7 @@ import pytest
 
 import mangrove
 from mangrove import Client
-from servers import Balancer, Cluster, Connect, Mock, text, wait_until
+from servers import Balancer, Cluster, Connect, Mock, problem, text, wait_until
 from test_responses import STORED
 
 
@@ -113,3 +114,17 @@ def test_client_closes_many_registrations_during_an_outage(
         node.nodes[0].kill()
         node.nodes[0].wait()
     assert all(isinstance(registration.error, mangrove.UnavailableError) for registration in registrations)
+
+
+def test_rejected_update_does_not_undo_a_later_one(connect: Connect, mock: Mock) -> None:
+    mock.refuses_watches = True
+    mock.send(STORED, None)
+    with connect(endpoints=mock.url).register("a", "1", ttl=3600) as registration, ThreadPoolExecutor() as pool:
+        pool.submit(registration.update, "22")
+        wait_until(lambda: len(mock.requests) >= 2)
+        later = pool.submit(registration.update, "333")
+        time.sleep(0.2)
+        mock.send(problem(413, "value-too-large"), None, *[STORED, None] * 9)
+        # On a slow machine, the first update is repeated, and another request gets the refusal.
+        if not later.exception():
+            wait_until(lambda: mock.requests[-1].headers["Content-Length"] == "3")

@@ -86,14 +86,16 @@ export class Registration {
   /** @param {api.Value} value */
   async update(value) {
     if (this.#closed.signal.aborted) throw new MangroveError("the registration is closed");
+    const encoded = encodeValue(value);
+    const hasPermit = await this.#writing.acquire(ATTEMPT_TIMEOUT);
     const previous = this.#value;
-    this.#value = encodeValue(value);
-    if (!(await this.#writing.acquire(ATTEMPT_TIMEOUT))) return this.#schedule(0);
+    this.#value = encoded;
+    if (!hasPermit) return this.#schedule(0);
     try {
       if (!this.#closed.signal.aborted) await this.#renew(0);
     } catch (error) {
       if (error instanceof UnavailableError) return this.#retrySoon(error);
-      this.#value = previous;
+      if (this.#value === encoded) this.#value = previous;
       this.#schedule(0);
       throw error;
     } finally {

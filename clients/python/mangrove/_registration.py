@@ -74,8 +74,10 @@ class BaseRegistration:
     async def _update(self, value: Value) -> None:
         if not self._is_active():
             raise MangroveError("the registration is closed, or belongs to another process")
-        previous, self._value = self._value, encode_value(value)
-        if not await self._writing.acquire_within(ATTEMPT_TIMEOUT):
+        encoded = encode_value(value)
+        has_permit = await self._writing.acquire_within(ATTEMPT_TIMEOUT)
+        previous, self._value = self._value, encoded
+        if not has_permit:
             return self._schedule(0)
         try:
             if self._is_active():
@@ -83,7 +85,8 @@ class BaseRegistration:
         except UnavailableError as error:
             self._retry_soon(error)
         except BaseException:
-            self._value = previous
+            if self._value is encoded:
+                self._value = previous
             self._schedule(0)
             raise
         finally:
