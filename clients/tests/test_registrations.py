@@ -128,3 +128,11 @@ def test_rejected_update_does_not_undo_a_later_one(connect: Connect, mock: Mock)
         # On a slow machine, the first update is repeated, and another request gets the refusal.
         if not later.exception():
             wait_until(lambda: mock.requests[-1].headers["Content-Length"] == "3")
+
+
+def test_threads_register_at_once(node: Cluster, cleanup: ExitStack, key: str) -> None:
+    cleanup.callback(sys.setswitchinterval, sys.getswitchinterval())
+    sys.setswitchinterval(1e-6)
+    with Client(node.urls, timeout=60) as kv, ThreadPoolExecutor(16) as pool:
+        list(pool.map(lambda number: kv.register(f"{key}/{number:03}", "", ttl=3600), range(200)))
+        assert len(list(kv.keys(key))) == 200

@@ -4,9 +4,9 @@ import json
 import math
 import time
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
 from . import _batch as batches
 from . import _wire as wire
@@ -32,6 +32,19 @@ PAGE_KEYS = 1000
 WATCHED_REGISTRATIONS_MAX = 16
 # Closing a registration waits for up to three requests, each of which can take twice the client's timeout.
 CLOSE_TIMEOUTS_MAX = 6
+
+
+class WeakCollection(Generic[T]):
+    """Unlike a `WeakSet`, it can hold a mapping, and can be iterated while another thread adds an item."""
+
+    def __init__(self) -> None:
+        self._items: weakref.WeakValueDictionary[int, T] = weakref.WeakValueDictionary()
+
+    def add(self, item: T) -> None:
+        self._items[id(item)] = item
+
+    def __iter__(self) -> Iterator[T]:
+        return (item for reference in self._items.valuerefs() if (item := reference()) is not None)
 
 
 class BaseClient:
@@ -64,19 +77,18 @@ class BaseClient:
         settings = Settings(endpoints, token, token_file, ca, cert, key)
         runtime = self._create_runtime(connections_max)
         self._transport = Transport(runtime, settings, wire.to_timeout(timeout), connections_max)
-        self._registrations: weakref.WeakSet[BaseRegistration] = weakref.WeakSet()
-        self._streams: weakref.WeakSet[EventStream] = weakref.WeakSet()
-        # A mapping cannot be hashed.
-        self._mirrors: weakref.WeakValueDictionary[int, BaseMirror[Any]] = weakref.WeakValueDictionary()
+        self._registrations = WeakCollection[BaseRegistration]()
+        self._streams = WeakCollection[EventStream]()
+        self._mirrors = WeakCollection[BaseMirror[Any]]()
 
     def _create_runtime(self, connections_max: int) -> Runtime:
         raise NotImplementedError
 
     async def _close(self) -> None:
         try:
-            for mirror in list(self._mirrors.values()):
+            for mirror in self._mirrors:
                 await mirror._close()
-            for stream in list(self._streams):
+            for stream in self._streams:
                 await stream.aclose()
             await self._close_registrations()
         finally:
@@ -86,7 +98,7 @@ class BaseClient:
     async def _close_registrations(self) -> None:
         """Closes them all at once, because during an outage each waits for the timeout."""
         runtime = self._transport.runtime
-        finished = {registration: runtime.signal() for registration in list(self._registrations)}
+        finished = {registration: runtime.signal() for registration in self._registrations}
 
         async def close(registration: BaseRegistration) -> None:
             try:
@@ -106,12 +118,12 @@ class BaseClient:
         return stream
 
     async def _mirror(self, mirror: M, timeout: Duration) -> M:
-        self._mirrors[id(mirror)] = mirror
+        self._mirrors.add(mirror)
         await mirror._load(wire.to_seconds("timeout", timeout))
         return mirror
 
     async def _register(self, kind: type[R], key: Key, value: Value, ttl: Duration, start_offline: bool) -> R:
-        is_watched = sum(other._is_active() for other in list(self._registrations)) < WATCHED_REGISTRATIONS_MAX
+        is_watched = sum(other._is_active() for other in self._registrations) < WATCHED_REGISTRATIONS_MAX
         registration = kind(self._transport, key, value, wire.to_seconds("TTL", ttl), is_watched)
         self._registrations.add(registration)
         await registration._start(start_offline)
