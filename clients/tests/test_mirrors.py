@@ -4,6 +4,7 @@ import asyncio
 import json
 import math
 import queue
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from typing import Any
 
@@ -105,3 +106,14 @@ def test_mirror_with_defaults_finishes_a_stalled_load_later(connect: Connect, mo
         assert mirror.snapshot() == {} and mirror.stale
         mock.send(synced("1"))
         wait_until(lambda: mirror.snapshot() == {"a": "v"} and not mirror.stale)
+
+
+def test_closing_the_client_ends_the_load_of_a_mirror(connect: Connect, mock: Mock) -> None:
+    kv = connect(endpoints=mock.url)
+    mock.send(STREAM, RESET)
+    with ThreadPoolExecutor() as pool:
+        # A load that waited for this timeout would exceed the test's time limit.
+        loading = pool.submit(kv.mirror, "", timeout=1000)
+        wait_until(lambda: mock.requests)
+        kv.close()
+        assert isinstance(loading.exception(), mangrove.MangroveError)

@@ -136,3 +136,34 @@ def test_threads_register_at_once(node: Cluster, cleanup: ExitStack, key: str) -
     with Client(node.urls, timeout=60) as kv, ThreadPoolExecutor(16) as pool:
         list(pool.map(lambda number: kv.register(f"{key}/{number:03}", "", ttl=3600), range(200)))
         assert len(list(kv.keys(key))) == 200
+
+
+def test_closing_client_removes_a_starting_registration_and_refuses_new_ones(connect: Connect, mock: Mock) -> None:
+    mock.refuses_watches = True
+    kv = connect(endpoints=mock.url)
+    with ThreadPoolExecutor() as pool:
+        starting = pool.submit(kv.register, "a", "", ttl=3600)
+        wait_until(lambda: mock.requests)
+        closing = pool.submit(kv.close)
+        time.sleep(0.2)
+        mock.send(STORED, None)
+        # On a slow machine, the first write times out, and nothing is left to remove.
+        if starting.exception():
+            return
+        wait_until(lambda: mock.requests[-1].command == "DELETE")
+        with pytest.raises(mangrove.MangroveError, match="closed"):
+            kv.register("b", "")
+        mock.send(*[STORED, None] * 9)
+        closing.result()
+
+
+def test_client_waits_for_a_registration_that_is_already_closing(connect: Connect, node: Cluster, key: str) -> None:
+    # The value of an earlier process makes the registration pause before its delete.
+    node.clients[0].put(key, "earlier")
+    kv = connect(endpoints=node.urls)
+    registration = kv.register(key, "", ttl=3600)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(registration.close)
+        wait_until(lambda: not (entry := node.clients[0].get(key)) or "closing" in entry.content_type)
+        kv.close()
+        assert node.clients[0].get(key) is None

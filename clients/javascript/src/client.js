@@ -3,7 +3,7 @@
 /** @import * as api from "../index.js" */
 /** @import { Request } from "./exchange.js" */
 import { encodeOperation, readResults } from "./batch.js";
-import { OutcomeUnknownError, RejectedError, UnavailableError } from "./errors.js";
+import { MangroveError, OutcomeUnknownError, RejectedError, UnavailableError } from "./errors.js";
 import { ATTEMPT_TIMEOUT } from "./exchange.js";
 import { Mirror } from "./mirror.js";
 import { Registration } from "./registration.js";
@@ -22,6 +22,7 @@ export class Client {
   #transport;
   /** @type {Set<Registration>} */
   #registrations = new Set();
+  #isClosing = false;
 
   /** @param {api.ClientOptions} options */
   constructor(options = {}) {
@@ -168,6 +169,7 @@ export class Client {
   /** @type {api.Client["register"]} */
   async register(key, value, options = {}) {
     const { ttl = 30, startOffline = false } = checkOptions(options);
+    if (this.#isClosing) throw new MangroveError("the client is closed");
     const onClosed = () => void this.#registrations.delete(registration);
     /** @type {Registration} */
     const registration = new Registration(this.#transport, key, value, Number(ttl), onClosed);
@@ -176,6 +178,7 @@ export class Client {
   }
 
   async close() {
+    this.#isClosing = true;
     await Promise.all([...this.#registrations].map((registration) => registration.close()));
     this.#transport.close();
   }

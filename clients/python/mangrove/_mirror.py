@@ -112,8 +112,10 @@ class BaseMirror(Mapping[str, V]):
             while not await self._loaded.wait_for(self._progress_at + timeout - time.monotonic()):
                 if time.monotonic() >= self._progress_at + timeout:
                     raise self.error or UnavailableError(f"loading the mirror made no progress for {timeout} s")
+            if self._is_closed:
+                raise MangroveError("the client is closed")
         except BaseException as error:
-            if not has_defaults or not isinstance(error, UnavailableError):
+            if not has_defaults or self._is_closed or not isinstance(error, UnavailableError):
                 await self._close()
                 raise
             self._should_notify = True
@@ -131,6 +133,8 @@ class BaseMirror(Mapping[str, V]):
 
     async def _close(self) -> None:
         self._is_closed = True
+        if not self._loaded.is_set():
+            self._loaded.set()
         await self._stream.aclose()
 
     async def _run(self, stream: EventStream, pid: int) -> None:

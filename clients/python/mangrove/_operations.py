@@ -2,6 +2,7 @@
 
 import json
 import math
+import os
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -10,7 +11,7 @@ from typing import Any, Generic, TypeVar
 
 from . import _batch as batches
 from . import _wire as wire
-from ._errors import OutcomeUnknownError, RejectedError, UnavailableError
+from ._errors import MangroveError, OutcomeUnknownError, RejectedError, UnavailableError
 from ._exchange import Request
 from ._mirror import BaseMirror
 from ._registration import HANDOVER_TIME, BaseRegistration
@@ -80,41 +81,36 @@ class BaseClient:
         self._registrations = WeakCollection[BaseRegistration]()
         self._streams = WeakCollection[EventStream]()
         self._mirrors = WeakCollection[BaseMirror[Any]]()
+        self._is_closing = False
 
     def _create_runtime(self, connections_max: int) -> Runtime:
         raise NotImplementedError
 
     async def _close(self) -> None:
+        self._is_closing = True
         try:
+            await self._close_registrations()
+        finally:
+            self._transport.is_closed = True
             for mirror in self._mirrors:
                 await mirror._close()
             for stream in self._streams:
                 await stream.aclose()
-            await self._close_registrations()
-        finally:
-            self._transport.is_closed = True
             await self._transport.runtime.close()
 
     async def _close_registrations(self) -> None:
         """Closes them all at once, because during an outage each waits for the timeout."""
-        runtime = self._transport.runtime
-        finished = {registration: runtime.signal() for registration in self._registrations}
-
-        async def close(registration: BaseRegistration) -> None:
-            try:
-                await registration._close()
-            finally:
-                finished[registration].set()
-
-        for registration in finished:
-            runtime.spawn("close", close(registration), is_short=True)
-        for signal in finished.values():
-            await signal.wait_for(CLOSE_TIMEOUTS_MAX * self._transport.timeout + HANDOVER_TIME)
+        registrations = [registration for registration in self._registrations if registration._pid == os.getpid()]
+        for registration in registrations:
+            self._transport.runtime.spawn("close", registration._close(), is_short=True)
+        # The program may have begun to close some of them itself.
+        for registration in registrations:
+            await registration._ended.wait_for(CLOSE_TIMEOUTS_MAX * self._transport.timeout + HANDOVER_TIME)
 
     async def _watch(self, prefix: Key, initial: bool, timeout: Timeout) -> EventStream:
         stream = EventStream(self._transport, prefix, initial)
-        await stream.connect(*to_limits(timeout))
         self._streams.add(stream)
+        await stream.connect(*to_limits(timeout))
         return stream
 
     async def _mirror(self, mirror: M, timeout: Duration) -> M:
@@ -126,6 +122,9 @@ class BaseClient:
         is_watched = sum(other._is_active() for other in self._registrations) < WATCHED_REGISTRATIONS_MAX
         registration = kind(self._transport, key, value, wire.to_seconds("TTL", ttl), is_watched)
         self._registrations.add(registration)
+        if self._is_closing:
+            await registration._close()
+            raise MangroveError("the client is closed")
         await registration._start(start_offline)
         return registration
 

@@ -48,6 +48,7 @@ class BaseRegistration:
         self._stream = EventStream(transport, key, initial=True) if is_watched else None
         self._pid = os.getpid()
         self._closed, self._rescheduled = transport.runtime.signal(), transport.runtime.signal()
+        self._ended = transport.runtime.signal()
         self._writing = transport.runtime.semaphore(1)
 
     @property
@@ -61,12 +62,16 @@ class BaseRegistration:
         return self._pid == os.getpid() and not self._closed.is_set()
 
     async def _start(self, start_offline: bool) -> None:
+        if not await self._writing.acquire_within(0):
+            raise MangroveError("the client is closed")
         try:
             await self._renew(0 if start_offline else None)
         except UnavailableError as error:
             if not start_offline:
                 raise
             self._retry_soon(error)
+        finally:
+            self._writing.release()
         self._transport.runtime.spawn("registration", self._keep_renewing())
         if self._stream:
             self._transport.runtime.spawn("registration-watch", self._keep_watching(self._stream))
@@ -99,13 +104,15 @@ class BaseRegistration:
         self._rescheduled.set()
         if self._stream:
             await self._stream.aclose()
-        # A renewal in flight could otherwise arrive after the delete.
-        await self._writing.acquire_within(2 * self._transport.timeout)
         try:
+            # A renewal in flight could otherwise arrive after the delete.
+            await self._writing.acquire_within(2 * self._transport.timeout)
             await self._remove()
             self._health.error = None
         except MangroveError as error:
             self._health.fail(error)
+        finally:
+            self._ended.set()
 
     async def _keep_renewing(self) -> None:
         while True:

@@ -129,6 +129,8 @@ class EventStream:
         _, route = await self._transport.send(request, self._closed, retry_for)
         assert request.stream
         self._connection = Connection(request.stream, route, request.sent_at)
+        if self._closed.is_set():
+            self._disconnect()
 
     async def next(self) -> Event | None:
         """Returns None once the stream is closed. It raises `RejectedError` if a node refuses the watch."""
