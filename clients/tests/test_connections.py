@@ -27,8 +27,10 @@ def test_waiting_writes_share_a_probe_and_time_out_unsent(connect: Connect, mock
         writes = [pool.submit(kv.increment, "a") for _ in range(4)]
         wait_until(lambda: len(mock.requests) == 4)
         assert mock.probes < 4
-        with pytest.raises(mangrove.UnavailableError, match="busy"):
-            kv.increment("a", 1, timeout=0.3)
+        # A timer that fired early would start a search, whose error would replace this one.
+        for _ in range(30):
+            with pytest.raises(mangrove.UnavailableError, match="busy"):
+                kv.increment("a", 1, timeout=0.02)
         for done in range(1, 5):
             mock.send(response(200, "7"), None)
             wait_until(lambda done=done: sum(write.done() for write in writes) == done)  # type: ignore[misc]

@@ -6,11 +6,20 @@ export const now = () => performance.now() / 1000;
 export const backoff = (failures) => Math.min(1, 0.1 * 2 ** failures) * (0.5 + Math.random() / 2);
 
 /**
- * `setTimeout` would fire at once if the delay overflowed.
+ * Returns a function that stops the timer. `setTimeout` can fire a millisecond early, and at once if its delay overflows.
  * @param {number} seconds
  * @param {() => void} callback
  */
-const startTimer = (seconds, callback) => setTimeout(callback, Math.max(0, Math.min(seconds * 1000, 2 ** 31 - 1)));
+function startTimer(seconds, callback) {
+  const endsAt = now() + seconds;
+  const delay = () => Math.max(0, Math.min((endsAt - now()) * 1000, 2 ** 31 - 1));
+  const check = () => {
+    if (now() < endsAt) timer = setTimeout(check, delay());
+    else callback();
+  };
+  let timer = setTimeout(check, delay());
+  return () => clearTimeout(timer);
+}
 
 /** @type {WeakMap<AbortSignal, Set<() => void>>} */
 const abortListeners = new WeakMap();
@@ -48,8 +57,8 @@ export function within(seconds, promise, ...signals) {
   /** @type {(() => void)[]} */
   const cleanups = [];
   return new Promise((resolve, reject) => {
-    const timer = startTimer(seconds, () => reject(new TimeoutError(`nothing arrived for ${seconds.toFixed(1)} s`)));
-    cleanups.push(() => clearTimeout(timer), ...signals.map((signal) => onAbort(signal, () => reject(signal?.reason))));
+    const stop = startTimer(seconds, () => reject(new TimeoutError(`nothing arrived for ${seconds.toFixed(1)} s`)));
+    cleanups.push(stop, ...signals.map((signal) => onAbort(signal, () => reject(signal?.reason))));
     promise.then(resolve, reject);
   }).finally(() => {
     for (const cleanup of cleanups) cleanup();
