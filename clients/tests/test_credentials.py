@@ -97,7 +97,9 @@ def test_running_client_follows_a_rotation(
         wait_until(lambda: "The mirror" in caplog.text)
         admin.put(f"{key}/flag", "new")
         wait_until(lambda: mirror.get(f"{key}/flag") and not mirror.stale)
-        assert admin.get(f"{key}/me") and registration.error is None
+        # A renewal after the old token's end needs the new one.
+        admin.delete(f"{key}/me")
+        wait_until(lambda: admin.get(f"{key}/me") and registration.error is None)
 
 
 def test_client_survives_a_damaged_file_and_moves_to_new_endpoints(
