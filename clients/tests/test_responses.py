@@ -243,6 +243,9 @@ def test_prefix_delete_continues_with_one_undo_and_admits_a_partial_result(conne
     assert mock.requests[1].path == "/v1/kv?prefix=a&start=a%2Bb&undo=u"
     with pytest.raises(mangrove.OutcomeUnknownError, match="after 2 keys"):
         kv.delete_prefix("a")
+    mock.send(first, None, problem(503, "too-few-copies"), None)
+    with pytest.raises(mangrove.OutcomeUnknownError, match="may remain"):
+        kv.delete_prefix("a")
 
 
 def test_only_a_batch_of_reads_is_repeated(connect: Connect, mock: Mock) -> None:

@@ -3,7 +3,7 @@
 /** @import * as api from "../index.js" */
 /** @import { Request } from "./exchange.js" */
 import { encodeOperation, readResults } from "./batch.js";
-import { MangroveError, OutcomeUnknownError, RejectedError, UnavailableError } from "./errors.js";
+import { MangroveError, OutcomeUnknownError, RejectedError, TooFewCopiesError, UnavailableError } from "./errors.js";
 import { ATTEMPT_TIMEOUT } from "./exchange.js";
 import { Mirror } from "./mirror.js";
 import { Registration } from "./registration.js";
@@ -65,6 +65,9 @@ export class Client {
         );
         total = { keys: total.keys + part.keys, undoId: part.undoId ?? total.undoId, next: part.next };
       } catch (error) {
+        if (error instanceof TooFewCopiesError) {
+          throw new OutcomeUnknownError(`some keys may remain: ${error.message}`, { ...error, cause: error });
+        }
         if (!total.keys || !(error instanceof RejectedError || error instanceof UnavailableError)) throw error;
         const message = `the delete stopped after ${total.keys} keys: ${error.message}`;
         throw new OutcomeUnknownError(message, { ...error, cause: error });

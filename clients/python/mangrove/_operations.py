@@ -11,7 +11,7 @@ from typing import Any, Generic, TypeVar
 
 from . import _batch as batches
 from . import _wire as wire
-from ._errors import MangroveError, OutcomeUnknownError, RejectedError, UnavailableError
+from ._errors import MangroveError, OutcomeUnknownError, RejectedError, TooFewCopiesError, UnavailableError
 from ._exchange import Request
 from ._mirror import BaseMirror
 from ._registration import HANDOVER_TIME, BaseRegistration
@@ -226,6 +226,8 @@ class Operations(BaseClient):
             request = Request("DELETE", target, wire.read_delete_page, repeatable=False)
             try:
                 part, start = await self._send(request, timeout)
+            except TooFewCopiesError as error:
+                raise OutcomeUnknownError(f"some keys may remain: {error}", error.type, error.status) from error
             except (RejectedError, UnavailableError) as error:
                 if not result.keys:
                     raise
