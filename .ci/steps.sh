@@ -113,7 +113,7 @@ step_clients() {
         export MANUAL=$PWD/docs
         cd "$app"
         tsc --strict --skipDefaultLibCheck --target es2022 --module node16 usage.mts usage.cts released/program.mts
-        PATH=${program%/*}:$PATH pytest --quiet --numprocesses 8 --dist worksteal --timeout 120 --basetemp "$scratch/pytest"
+        PATH=${program%/*}:$PATH pytest --quiet --numprocesses 4 --dist worksteal --timeout 120 --basetemp "$scratch/pytest"
     )
     # The manual's examples run in a temporary directory, and Node.js finds the package in its parent.
     TMPDIR=$app run_own_tests
