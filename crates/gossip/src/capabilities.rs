@@ -43,6 +43,8 @@ impl Capabilities {
     /// The node can decode [`crate::wire::Frame::Link`] and the frames that follow it. It accepts a session whose summary
     /// vector [is withheld](crate::repair::session::StabilityInfo::is_vector_withheld).
     pub const NEIGHBOURS: Self = Self(16_384);
+    /// The node enforces the quotas of prefixes on its clients' writes.
+    pub const QUOTAS: Self = Self(32_768);
     /// Every capability of this version.
     pub const ALL: Self = Self(
         Self::MEMBER_GC.0
@@ -59,7 +61,8 @@ impl Capabilities {
             | Self::BATCHES.0
             | Self::ZONES.0
             | Self::CATCH_UP.0
-            | Self::NEIGHBOURS.0,
+            | Self::NEIGHBOURS.0
+            | Self::QUOTAS.0,
     );
 
     /// Creates a set from its wire encoding, ignoring the bits that this version does not know.
