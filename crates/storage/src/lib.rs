@@ -63,11 +63,11 @@ pub use store::scrub::{SCRUB_INTERVAL, ScrubAction, ScrubCounts, ScrubProgress, 
 pub use store::{
     BatchMergeOutcome, CompactionScheduler, DEFERRED_INDEX_BYTES_MAX, DamagedRecord, DamagedRecordInfo,
     DataLoss, DiskState, EditedEntry, EntryCounts, FlushCallback, FlushEvent, GapStatus, GcBounds,
-    GcProgress, LIST_BYTES_MAX, LISTED_DAMAGED_RECORDS_MAX, ListingPage, ListingQuery, ListingRow,
-    LossHandler, LossHandlerError, OpenReport, PerKey, PurgeProgress, RangePage, ReadFailure, RecordBatch,
-    RecordBatchBuilder, ReplicationLog, SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, ScrubBatch, Seq, SnapshotId,
-    SnapshotPage, SnapshotRow, Store, StoreError, StoreSnapshot, StoredEntry, TombstoneStats,
-    UnverifiedRecord, UpdateError, UpdateOutcome, read_all,
+    GcProgress, KeyDigests, KeyRange, LIST_BYTES_MAX, LISTED_DAMAGED_RECORDS_MAX, ListingPage, ListingQuery,
+    ListingRow, LossHandler, LossHandlerError, OpenReport, PerKey, PurgeProgress, RangePage, ReadFailure,
+    RecordBatch, RecordBatchBuilder, ReplicationLog, SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, ScrubBatch, Seq,
+    SnapshotId, SnapshotPage, SnapshotRow, Store, StoreError, StoreSnapshot, StoredEntry, Tally,
+    TombstoneStats, Totals, UnverifiedRecord, UpdateError, UpdateOutcome, enclosing_prefixes, read_all,
 };
 
 // Golden-file tests of the on-disk formats.

@@ -7,7 +7,7 @@ use std::ops::{Bound, ControlFlow};
 use bytes::Bytes;
 use model::{Entry, Key};
 
-use super::{record, txn};
+use super::{deleted_keys, record, txn};
 use crate::engine::{Space, ValuePart};
 use crate::store::{Store, StoreError, may_be_large};
 
@@ -140,7 +140,7 @@ impl Store {
             }
             ControlFlow::Continue(())
         };
-        let (from, to) = (Bound::Included(&*first_row), Bound::Unbounded);
+        let (from, to) = (Bound::Included(&*first_row), Bound::Excluded(&deleted_keys::ROW_PREFIX[..]));
         let result = self.engine.range(Space::Tombstones, from, to, ValuePart::Prefix(0), &mut visit);
         result.map_err(|error| self.fail_read("an index cannot be read", error))?;
         Ok(keys.into_iter().collect())

@@ -207,9 +207,21 @@ impl Store {
     fn read_key_index(&self, cursor: &ListCursor<'_>, limit: usize) -> Result<Vec<Key>, StoreError> {
         let (from, to) = (cursor.from.as_ref().map(Vec::as_slice), cursor.to.as_ref().map(Vec::as_slice));
         let retained_limit = if cursor.query.skip_retained { 0 } else { limit };
-        let retained_keys = || self.retained_keys((from, to), cursor.query.reverse, retained_limit);
+        self.read_index_keys((from, to), cursor.query.reverse, limit, retained_limit)
+    }
+
+    /// Reads the first `limit` live keys between the bounds, or the last if `reverse` is set. At most `retained_limit` of
+    /// them are retained keys.
+    pub(super) fn read_index_keys(
+        &self,
+        (from, to): (Bound<&[u8]>, Bound<&[u8]>),
+        reverse: bool,
+        limit: usize,
+        retained_limit: usize,
+    ) -> Result<Vec<Key>, StoreError> {
+        let retained_keys = || self.retained_keys((from, to), reverse, retained_limit);
         let mut in_memory = retained_keys();
-        in_memory.extend(self.deferred_index_keys.range(from, to, cursor.query.reverse, limit));
+        in_memory.extend(self.deferred_index_keys.range(from, to, reverse, limit));
         let mut keys = Vec::with_capacity(limit);
         let mut first_error = None;
         let mut collect = |index_key: &[u8]| {
@@ -223,7 +235,7 @@ impl Store {
                 ControlFlow::Break(())
             }
         };
-        let result = if cursor.query.reverse {
+        let result = if reverse {
             self.engine.range_keys_rev(Space::KeyIndex, from, to, &mut collect)
         } else {
             self.engine.range(Space::KeyIndex, from, to, ValuePart::Prefix(0), &mut |index_key, _| {
@@ -237,7 +249,7 @@ impl Store {
         in_memory.extend(retained_keys());
         if !in_memory.is_empty() {
             keys.extend(in_memory);
-            keys.sort_by(|a, b| if cursor.query.reverse { b.cmp(a) } else { a.cmp(b) });
+            keys.sort_by(|a, b| if reverse { b.cmp(a) } else { a.cmp(b) });
             keys.dedup();
             keys.truncate(limit);
         }
@@ -350,7 +362,7 @@ fn common_prefix_of(key: &Key, query: &ListingQuery) -> Option<Key> {
 
 /// Returns the smallest byte string that is greater than every string with this prefix, or `None` if there is
 /// none.
-fn prefix_successor(prefix: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn prefix_successor(prefix: &[u8]) -> Option<Vec<u8>> {
     let last_index = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
     let mut next = prefix.get(..=last_index)?.to_vec();
     *next.last_mut()? += 1;

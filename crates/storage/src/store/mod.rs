@@ -38,6 +38,8 @@
 //! | `snapshot`, `snapshot_page` | point-in-time snapshots, and reading all of their entries |
 //! | `bulk`, `list` | bulk reads of entries, and listings of live keys |
 //! | `key_index`, `key_buffer` | deferred writes to the key index, and its repair after a crash |
+//! | `key_order`, `deleted_keys` | reading the sizes and digests of a prefix, and the further index that this needs |
+//! | `tally` | the totals of tracked prefixes |
 //! | `gc`, `gc_bounds` | garbage collection of tombstones and expired values |
 //! | `catalogue` | the delay of expiry for the readers of chosen keys |
 //! | `budget` | the limit on data accepted from other members when the disk is nearly full |
@@ -51,6 +53,7 @@ mod changes;
 mod clean_stop;
 mod conflicts;
 mod damage;
+mod deleted_keys;
 mod edit_log;
 mod error;
 mod expiry_log;
@@ -61,6 +64,7 @@ mod gc_bounds;
 pub(crate) mod hints;
 mod key_buffer;
 mod key_index;
+mod key_order;
 mod list;
 mod load;
 mod maintenance;
@@ -77,6 +81,7 @@ pub(crate) mod scrub;
 mod seal;
 mod snapshot;
 mod snapshot_page;
+mod tally;
 mod token_filter;
 mod txn;
 mod update;
@@ -99,6 +104,7 @@ pub use gc_bounds::GcBounds;
 use gc_bounds::{AtomicGcBounds, GcCursor};
 pub use key_index::DEFERRED_INDEX_BYTES_MAX;
 use key_index::DeferredIndexKeys;
+pub use key_order::{KeyDigests, KeyRange};
 pub use list::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow};
 use maintenance::RESIZE_ENTRIES_PER_STEP;
 pub use merge::BatchMergeOutcome;
@@ -113,6 +119,7 @@ pub use replication_log::ReplicationLog;
 pub use scan::read_all;
 pub use snapshot::{SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, SnapshotId, StoreSnapshot};
 pub use snapshot_page::{SnapshotPage, SnapshotRow, UnverifiedRecord};
+pub use tally::{Tally, Totals, enclosing_prefixes};
 use txn::EntryStats;
 pub use update::PerKey;
 use write_counters::{StripedWriteCounters, WriteCount};
@@ -231,6 +238,8 @@ struct StoreState {
     /// The number of entries that the next step of the tree's resize will process.
     resize_entries_due: usize,
     stats: EntryStats,
+    tallies: tally::Tallies,
+    deleted_keys: deleted_keys::IndexProgress,
     checksum: Option<Checksum>,
     gc_cursor: GcCursor,
     /// The last row of the expiry index whose entry had to wait for [`GcBounds::extended_horizon`].
@@ -427,14 +436,17 @@ impl Store {
         key: &Key,
         record: Result<Option<Bytes>, EngineError>,
     ) -> Result<LoadedRecord, StoreError> {
-        let record =
-            record.map_err(|error| self.fail_read(&format!("the record of {key} cannot be read"), error))?;
+        let record = record.map_err(|error| self.fail_record_read(key, error))?;
         let Some(record) = record else { return Ok(LoadedRecord::absent()) };
         let (digest, entry) = record::decode(key, &record, &self.digest_key).map_err(|reason| {
             self.stop_for_damage(&format!("the record of {key} is damaged: {reason}"));
             StoreError::Corrupt { key: key.clone(), reason }
         })?;
         Ok(LoadedRecord { digest: Some(digest), entry, record_len: record.len() })
+    }
+
+    fn fail_record_read(&self, key: &Key, error: EngineError) -> StoreError {
+        self.fail_read(&format!("the record of {key} cannot be read"), error)
     }
 
     /// Returns the prefetched record, or reads the record if it was not prefetched or may have changed since.

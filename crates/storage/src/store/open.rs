@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use super::clean_stop::{CLEAN_STOP_KEY, CleanStopMarker};
 use super::conflicts::ConflictCounts;
 use super::damage::{DataLoss, LossHandler, clear_damaged_pages, remove_damaged_records};
+use super::deleted_keys::IndexProgress;
 use super::hints::SharedHints;
 use super::scan::{ScanMode, StartupScanResult, scan_all};
 use super::seal::Sealer;
@@ -130,6 +131,7 @@ impl Store {
         saved_sketch::remove(&*engine);
         let sealer = Sealer { root: tree.root(), digest_key: &digest_key };
         let hints = SharedHints::open(&*engine, (!report.fully_verified).then_some(sealer));
+        let deleted_keys = IndexProgress::at_open(&*engine);
         let store = Store {
             engine,
             digest_key,
@@ -139,6 +141,8 @@ impl Store {
                 resize_entries_due: 0,
                 tree,
                 stats,
+                tallies: Default::default(),
+                deleted_keys,
                 checksum,
                 gc_cursor,
                 snapshots: Default::default(),

@@ -12,6 +12,7 @@ use model::{DigestKey, Entry, Hlc, Key, RESERVED_PREFIX};
 
 use super::GcCursor;
 use super::conflicts::has_conflict;
+use super::deleted_keys::{self, IndexProgress};
 use super::record::{RecordHeader, decode, decode_engine_key, split_engine_key, tombstone_gc_time};
 use crate::engine::checksum::{self, Checksum};
 use crate::engine::{Batch, BatchKind, Engine, EngineError, RowKey, Space, ValuePart, WriteOp};
@@ -24,10 +25,10 @@ pub(super) enum EntryState {
     /// The key has no record.
     Absent,
     /// The entry has a value.
-    Live { digest: u128 },
+    Live { digest: u128, bytes: u64 },
     /// The entry has only the reset markers of a deleted counter. It is in the tree, but is neither listed nor
     /// counted.
-    Reset { digest: u128 },
+    Reset { digest: u128, bytes: u64 },
     /// The entry has no siblings, and stays in the tree until every member has seen the delete.
     Tombstone { digest: u128, bytes: u64 },
     /// The entry is a tombstone that garbage collection has removed from the tree. It is *purged* (deleted
@@ -45,8 +46,8 @@ impl EntryState {
     ) -> EntryState {
         let bytes = (engine_key.len() + record_len) as u64;
         match gc_time {
-            None if is_live => EntryState::Live { digest },
-            None => EntryState::Reset { digest },
+            None if is_live => EntryState::Live { digest, bytes },
+            None => EntryState::Reset { digest, bytes },
             Some(time) if gc_cursor.has_passed(time, engine_key) => EntryState::Collected { bytes },
             Some(_) => EntryState::Tombstone { digest, bytes },
         }
@@ -55,8 +56,8 @@ impl EntryState {
     /// Returns the entry's digest if the entry is in the tree.
     pub(super) fn tree_digest(self) -> Option<u128> {
         match self {
-            EntryState::Live { digest }
-            | EntryState::Reset { digest }
+            EntryState::Live { digest, .. }
+            | EntryState::Reset { digest, .. }
             | EntryState::Tombstone { digest, .. } => Some(digest),
             EntryState::Absent | EntryState::Collected { .. } => None,
         }
@@ -64,6 +65,22 @@ impl EntryState {
 
     pub(super) fn is_live(self) -> bool {
         matches!(self, EntryState::Live { .. })
+    }
+
+    /// Returns whether the key has a record without a value.
+    fn is_deleted(self) -> bool {
+        !matches!(self, EntryState::Live { .. } | EntryState::Absent)
+    }
+
+    /// Returns the size of the engine key and the record.
+    pub(super) fn bytes(self) -> u64 {
+        match self {
+            EntryState::Absent => 0,
+            EntryState::Live { bytes, .. }
+            | EntryState::Reset { bytes, .. }
+            | EntryState::Tombstone { bytes, .. }
+            | EntryState::Collected { bytes } => bytes,
+        }
     }
 }
 
@@ -77,8 +94,6 @@ pub(super) struct PreviousRecord {
     /// The result of `hash_siblings`. A write appears in the change log only if it changes this hash.
     siblings_hash: u64,
     has_conflict: bool,
-    /// The size of the engine key and the record, or 0 if there was none.
-    bytes: usize,
 }
 
 impl PreviousRecord {
@@ -92,14 +107,12 @@ impl PreviousRecord {
                 gc_cursor,
             )
         });
-        let bytes = loaded.digest.map_or(0, |_| engine_key.len() + loaded.record_len);
         PreviousRecord {
             digest: loaded.digest,
             times,
             entry_state,
             siblings_hash: hash_siblings(&loaded.entry),
             has_conflict: has_conflict(&loaded.entry),
-            bytes,
         }
     }
 
@@ -254,7 +267,7 @@ impl<'a> WriteTxn<'a> {
         let checksum_delta =
             checksum::checksum_term(digest).wrapping_sub(checksum::checksum_term(previous.digest));
         self.written_bytes += record.as_ref().map_or(0, |record| engine_key.len() + record.len());
-        self.replaced_bytes += previous.bytes;
+        self.replaced_bytes += previous.entry_state.bytes() as usize;
         self.records.push(RecordWrite { engine_key: RowKey::from_slice(engine_key), record, checksum_delta });
         self.changes.push(KeyChange {
             key,
@@ -263,6 +276,23 @@ impl<'a> WriteTxn<'a> {
             new_state,
             change_log_offset,
         });
+    }
+
+    /// Adds an index row that a stored record lacks.
+    pub(super) fn put_index_row(&mut self, space: Space, row: Box<[u8]>) {
+        self.index_puts.push((space, row.into_vec().into()));
+    }
+
+    /// Adds the changes to the index of deleted keys.
+    fn index_deleted_keys(&mut self) {
+        for change in &self.changes {
+            let rows = match (change.old_state.is_deleted(), change.new_state.is_deleted()) {
+                (false, true) => &mut self.index_puts,
+                (true, false) => &mut self.index_deletes,
+                _ => continue,
+            };
+            rows.push((Space::Tombstones, deleted_keys::encode_row(change.key).into_vec().into()));
+        }
     }
 
     /// Adds the removal of a stale index row, which matches no record.
@@ -333,6 +363,9 @@ impl Store {
     /// log. Returns the last assigned sequence number.
     pub(super) fn commit(&self, state: &mut StoreState, mut txn: WriteTxn<'_>) -> Result<Seq, StoreError> {
         let write_count = txn.write_count();
+        if state.deleted_keys != IndexProgress::Unused {
+            txn.index_deleted_keys();
+        }
         let batch = txn.build_batch(state.checksum.as_mut());
         if batch.is_load() {
             self.deferred_index_keys.add(txn.keys_whose_live_state_becomes(true));
@@ -378,6 +411,8 @@ impl Store {
             }
             _ => self.assign_seqs(write_count),
         };
+        // A reader of the replication log must find each of its changes in the tallies.
+        state.tallies.record(&txn, seq);
         self.append_to_change_log(&txn, write_count, seq);
         self.append_to_replication_log(&txn, write_count, seq);
         if !txn.is_gc {
@@ -521,7 +556,7 @@ pub(super) fn read_index_rows(
 ) -> Result<Vec<Box<[u8]>>, EngineError> {
     let mut rows: Vec<Box<[u8]>> = Vec::with_capacity(limit.min(64));
     let end = up_to.next().map(|next| next.as_u64().to_be_bytes());
-    let to = end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(&end[..]));
+    let to = end.as_ref().map_or(time_index_end(space), |end| Bound::Excluded(&end[..]));
     engine.range(space, from, to, ValuePart::Prefix(0), &mut |row, _| {
         rows.push(row.into());
         if rows.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -529,18 +564,29 @@ pub(super) fn read_index_rows(
     Ok(rows)
 }
 
+/// Returns the end of a time index, which shares its space with the index of deleted keys.
+fn time_index_end(space: Space) -> Bound<&'static [u8]> {
+    if space == Space::Tombstones { Bound::Excluded(&deleted_keys::ROW_PREFIX) } else { Bound::Unbounded }
+}
+
 /// Computes the fingerprint of all rows that are stored in the time indexes.
 pub(super) fn time_index_fingerprint(engine: &dyn Engine) -> Result<Fingerprint, EngineError> {
     let mut fingerprint = Fingerprint::default();
     for space in TIME_INDEXES {
-        engine.range(space, Bound::Unbounded, Bound::Unbounded, ValuePart::Prefix(0), &mut |row, _| {
-            let decoded = decode_index_row(row)
-                .and_then(|(time, engine_key)| Some((time, split_engine_key(engine_key)?.0)));
-            // A malformed row is added with the hash 0. That changes the row count, so the fingerprint
-            // differs from the one computed from the records.
-            fingerprint.add(decoded.map_or(0, |(time, token)| hash_index_row(space, time, token)));
-            ControlFlow::Continue(())
-        })?;
+        engine.range(
+            space,
+            Bound::Unbounded,
+            time_index_end(space),
+            ValuePart::Prefix(0),
+            &mut |row, _| {
+                let decoded = decode_index_row(row)
+                    .and_then(|(time, engine_key)| Some((time, split_engine_key(engine_key)?.0)));
+                // A malformed row is added with the hash 0. That changes the row count, so the fingerprint
+                // differs from the one computed from the records.
+                fingerprint.add(decoded.map_or(0, |(time, token)| hash_index_row(space, time, token)));
+                ControlFlow::Continue(())
+            },
+        )?;
     }
     Ok(fingerprint)
 }
