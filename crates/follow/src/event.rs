@@ -29,6 +29,8 @@ pub struct LinkFeatures {
     pub interleaving: bool,
     /// Whether the child accepts patches, and the entries that it asks for outside of rounds.
     pub patches: bool,
+    /// Whether the child can decode [`crate::Refusal::Scope`].
+    pub scopes: bool,
 }
 
 impl LinkFeatures {
@@ -40,11 +42,12 @@ impl LinkFeatures {
         roster: true,
         interleaving: true,
         patches: true,
+        scopes: true,
     };
 
     /// Returns each feature with its name in a follower's request.
     fn by_name(&mut self) -> impl Iterator<Item = (&'static str, &mut bool)> {
-        let Self { compression, types, prompt_acks, time, roster, interleaving, patches } = self;
+        let Self { compression, types, prompt_acks, time, roster, interleaving, patches, scopes } = self;
         [
             ("types", types),
             ("prompt-acks", prompt_acks),
@@ -52,6 +55,7 @@ impl LinkFeatures {
             ("roster", roster),
             ("interleaving", interleaving),
             ("patches", patches),
+            ("scopes", scopes),
             ("compression", compression),
         ]
         .into_iter()

@@ -22,6 +22,18 @@
 //!                    <-       ReportsReceived
 //! ```
 //!
+//! A scoped follower sends `ScopedHello`, and has walks in place of sessions:
+//!
+//! ```text
+//!                    <-       WalkStart (with the digest of each prefix)
+//! Page               ->       (the digest of a key range in a differing prefix)
+//!                    <-       PageDone
+//! Page               ->       (the keys of a differing range)
+//!                    <-       Entries, PageDone
+//! SessionClose       ->
+//!                    <-       RoundEnd
+//! ```
+//!
 //! No frame from a follower contains data, and its GC bounds only hold back the rounds that it receives.
 
 use std::fmt;
@@ -30,7 +42,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use merkle::{DiffMessage, DigestWidth, RangeDigest, TreeSummary};
-use model::{DigestKey, Entry, Hlc, Key, Patch};
+use model::{DigestKey, Entry, Hlc, Key, Patch, Scope};
 use serde::{Deserialize, Serialize};
 use storage::GcBounds;
 
@@ -54,6 +66,9 @@ pub(crate) const RELAYS_PER_PATH_MAX: usize = 32;
 pub(crate) const KEYS_PER_REQUEST_MAX: usize = 256;
 /// The maximum number of unanswered `Request` frames.
 pub(crate) const OPEN_REQUESTS_MAX: usize = 8;
+pub(crate) const KEYS_PER_PAGE_MAX: usize = 256;
+/// The maximum number of unanswered `Page` frames.
+pub(crate) const OPEN_PAGES_MAX: usize = 8;
 /// The maximum number of unanswered `WantEntry` frames. A session delivers any further entries.
 pub(crate) const WANTED_ENTRIES_MAX: usize = 1_024;
 /// A follower looks for another upstream once its data is staler than this.
@@ -134,6 +149,8 @@ pub enum ChildFrame {
     DirectReport(Arc<Report>),
     /// The follower could not apply a patch, and asks for the whole entry.
     WantEntry(Key),
+    /// The `Hello` of a scoped follower. It is a frame of its own, so that an older upstream cannot ignore the scope.
+    ScopedHello(Box<Hello>, Scope),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -146,6 +163,34 @@ pub enum SessionFrame {
     Close {
         remainders_match: bool,
     },
+    Page(Page),
+}
+
+/// A key range of a walk, and the follower's entries in it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Page {
+    /// The position of the prefix in the digests of [`Control::WalkStart`].
+    pub prefix: u8,
+    /// The end of the previous page, or `None` in the first page of the prefix.
+    pub after: Option<Key>,
+    /// The inclusive end of the range, or `None` in the last page of the prefix.
+    pub last: Option<Key>,
+    pub contents: PageContents,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PageContents {
+    Digest(RangeDigest),
+    /// Each key with the digest of its entry, in key order. The upstream sends the entries that differ.
+    Keys(Vec<(Key, u128)>),
+}
+
+impl PageContents {
+    pub(crate) fn digest_of(rows: &[(Key, u128)]) -> RangeDigest {
+        rows.iter()
+            .map(|(_, digest)| RangeDigest::from_entry(*digest))
+            .fold(RangeDigest::ZERO, RangeDigest::add)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -229,8 +274,8 @@ pub enum Control {
     /// The upstream is alive, but cannot start a round now.
     Keepalive,
     RoundStart(RoundStart),
-    /// The round has omitted nothing. `root` is set if the round had no changes to send. If the follower's
-    /// root is equal, its replica is verified without a session.
+    /// The round has omitted nothing. `root` is set if the round had no changes to send, and in every feed round of a
+    /// scoped follower. If the follower's root is equal, its replica is verified without a session.
     RoundEnd {
         root: Option<RangeDigest>,
     },
@@ -252,6 +297,16 @@ pub enum Control {
     /// Only a follower with the feature `roster` receives this.
     Roster(RosterNotice),
     ReportsReceived,
+    /// Starts a walk. `digests` has those of the access tokens and of the scope's prefixes, in order.
+    WalkStart {
+        start: RoundStart,
+        number: u32,
+        digests: Vec<RangeDigest>,
+    },
+    /// The upstream has answered the oldest open page. If its digest differs, the upstream wants its keys.
+    PageDone {
+        wants_keys: bool,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -317,10 +372,11 @@ pub enum Refusal {
     NotBetter,
     TooSlow,
     Protocol,
+    Scope,
 }
 
 impl Refusal {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::NotReady,
         Self::Full,
         Self::Token,
@@ -331,6 +387,7 @@ impl Refusal {
         Self::NotBetter,
         Self::TooSlow,
         Self::Protocol,
+        Self::Scope,
     ];
 
     /// Returns the name used in JSON and in metric labels.
@@ -346,6 +403,7 @@ impl Refusal {
             Self::NotBetter => "not-better",
             Self::TooSlow => "too-slow",
             Self::Protocol => "protocol",
+            Self::Scope => "scope",
         }
     }
 }
@@ -376,6 +434,10 @@ impl fmt::Display for Refusal {
             Self::NotBetter => "has no better slot than the current one",
             Self::TooSlow => "closed the link because this follower was too slow",
             Self::Protocol => "closed the link because of a protocol error",
+            Self::Scope => {
+                "may not send all the keys that this follower asks for; set --follow-prefix to prefixes that the access \
+                 token allows and that the upstream has"
+            }
         })
     }
 }
@@ -392,7 +454,7 @@ impl ChildFrame {
     /// Returns whether all fields are within their limits.
     pub(crate) fn is_valid(&self) -> bool {
         match self {
-            Self::Hello(hello) => {
+            Self::Hello(hello) | Self::ScopedHello(hello, _) => {
                 HEARTBEAT_INTERVALS.contains(&Duration::from_millis(hello.heartbeat_interval_ms.into()))
                     && hello.zone.as_deref().is_none_or(is_valid_label)
                     && hello.excluded.len() <= EXCLUDED_RELAYS_MAX
@@ -402,6 +464,10 @@ impl ChildFrame {
             Self::Session { frame: SessionFrame::Request(keys), .. } => {
                 (1..=KEYS_PER_REQUEST_MAX).contains(&keys.len())
             }
+            Self::Session {
+                frame: SessionFrame::Page(Page { contents: PageContents::Keys(keys), .. }),
+                ..
+            } => keys.len() <= KEYS_PER_PAGE_MAX,
             Self::Reports(batch) => batch.changed.iter().all(|report| report.is_valid()),
             Self::DirectReport(report) => report.is_direct && report.is_valid(),
             Self::Ack { .. } | Self::WantSession | Self::WantEntry(_) | Self::Session { .. } => true,

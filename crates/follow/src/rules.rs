@@ -48,6 +48,22 @@ gossip::define_rules! {
     RelayNeedsRight(F21) = "only a caller with the relay right is offered in redirects or displaces a leaf",
     /// A stolen follower would otherwise keep receiving data after its token was revoked.
     RecheckTokens(F22) = "an upstream rechecks a child's token at every heartbeat",
+    /// The feed, or the answer to a request, would otherwise disclose other keys.
+    SendOnlyScope(F23) = "an upstream sends a scoped child only the entries of its scope",
+    /// The holder of a scoped token could otherwise ask for all data.
+    TokenLimitsScope(F24) = "an upstream accepts only a scope that the caller's token allows",
+    /// The child would otherwise take the keys that the relay lacks for deletes.
+    UpstreamHoldsScope(F25) = "a relay accepts only a scope that its own includes",
+    /// The child could otherwise guess other values from the roots, and only walks could verify its replica.
+    ScopeHasOwnRoot(F26) = "a scoped child receives the root of its scope, and never that of the store",
+    /// Writes to other keys would otherwise cost the child traffic.
+    SkipChangesOutsideScope(F27) = "changes outside a child's scope advance its position without a round",
+    /// A long walk would otherwise lose its position in the log, and start again forever.
+    FeedContinuesInWalk(F28) = "the feed continues during a walk",
+    /// A follower would otherwise stay stale for as long as tombstones are removed during its walks.
+    CollectedTombstoneIsExact(F29) = "a scoped follower's tombstone below a frame's watermark counts as equal to an absent entry",
+    /// The follower would otherwise keep the keys of its old scope, and serve a partial copy of the new one.
+    NewScopeFillsNewStore(F30) = "a follower whose scope has changed fills a new store",
 }
 
 impl Rule {

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use follow::frames::{
-    Bounds, ChildFrame, Control, FollowerId, Heartbeat, Hello, Path, Position, RoundStart, SessionFrame,
-    SessionStart, UpstreamFrame, Vacancy, Welcome,
+    Bounds, ChildFrame, Control, FollowerId, Heartbeat, Hello, Page, PageContents, Path, Position,
+    RoundStart, SessionFrame, SessionStart, UpstreamFrame, Vacancy, Welcome,
 };
 use follow::roster::{
     Activity, Barrier, Received, Report, ReportBatch, ReportedWarning, Roster, RosterNotice, RunId,
 };
 use follow::{Address, FleetSummary, FollowerMeta, Lineage, Refusal, Stalest, codec, lineage};
 use merkle::{DiffEstimator, DiffMessage, DigestWidth, RangeDigest, TreeSummary};
-use model::{ClusterId, Context, Dot, Entry, Expiry, Sibling, WriterId};
+use model::{ClusterId, Context, Dot, Entry, Expiry, Scope, Sibling, WriterId};
 use test_support::fuzz::follower_link::{encode_upstream_frame, read_child_frames, read_upstream_frames};
 use test_support::golden::{GoldenFile, each};
 
@@ -27,6 +27,14 @@ fn lineage() -> Lineage {
 
 fn bounds() -> Bounds {
     Bounds { watermark: at(2), horizon: at(3) }
+}
+
+fn scope() -> Scope {
+    "flags/,sites/oslo/".parse().unwrap()
+}
+
+fn page(contents: PageContents) -> SessionFrame {
+    SessionFrame::Page(Page { prefix: 2, after: Some(key("a")), last: None, contents })
 }
 
 fn relay_address() -> Address {
@@ -122,6 +130,7 @@ fn child_frames() -> Vec<(&'static str, ChildFrame)> {
     let mut frames = each!(ChildFrame {
         Hello "ChildFrame::Hello" = ChildFrame::Hello(Box::new(relay_hello)),
         Hello "ChildFrame::Hello of an empty leaf" = ChildFrame::Hello(Box::new(hello())),
+        ScopedHello "ChildFrame::ScopedHello" = ChildFrame::ScopedHello(Box::new(hello()), scope()),
         Heartbeat "ChildFrame::Heartbeat" = ChildFrame::Heartbeat(Box::new(heartbeat)),
         Ack "ChildFrame::Ack" = ChildFrame::Ack { bytes: 70_000 },
         Reports "ChildFrame::Reports" = ChildFrame::Reports(ReportBatch {
@@ -138,6 +147,8 @@ fn child_frames() -> Vec<(&'static str, ChildFrame)> {
         Diff "SessionFrame::Diff" = SessionFrame::Diff(diff_message()),
         Request "SessionFrame::Request" = SessionFrame::Request(vec![key("a"), key("b")]),
         Close "SessionFrame::Close" = SessionFrame::Close { remainders_match: true },
+        Page "SessionFrame::Page with a digest" = page(PageContents::Digest(ROOT)),
+        Page "SessionFrame::Page with keys" = page(PageContents::Keys(vec![(key("b"), u128::MAX / 3)])),
     });
     frames.extend(
         session_frames.into_iter().map(|(name, frame)| (name, ChildFrame::Session { number: 300, frame })),
@@ -180,6 +191,12 @@ fn controls() -> Vec<(&'static str, Control)> {
         }),
         ReportsReceived "Control::ReportsReceived" = Control::ReportsReceived,
         Time "Control::Time" = Control::Time { wall_ms: 1_700_000_000_000, at_ms: 70_000 },
+        WalkStart "Control::WalkStart" = Control::WalkStart {
+            start: RoundStart { bounds: bounds(), membership_hash: 5, started_after_ms: 70_000, staleness_ms: None, session: None },
+            number: 300,
+            digests: vec![RangeDigest::ZERO, ROOT],
+        },
+        PageDone "Control::PageDone" = Control::PageDone { wants_keys: true },
     });
     let widths = each!(DigestWidth {
         Truncated "Control::RoundStart of a session" = DigestWidth::Truncated,
@@ -198,6 +215,7 @@ fn controls() -> Vec<(&'static str, Control)> {
         NotBetter "Refusal::NotBetter" = Refusal::NotBetter,
         TooSlow "Refusal::TooSlow" = Refusal::TooSlow,
         Protocol "Refusal::Protocol" = Refusal::Protocol,
+        Scope "Refusal::Scope" = Refusal::Scope,
     });
     controls.extend(refusals.into_iter().map(|(name, refusal)| (name, Control::Refuse(refusal))));
     controls
@@ -259,7 +277,11 @@ fn frame_encoding_is_stable() {
 #[test]
 fn stored_encodings_are_stable() {
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/follower.txt"));
-    for (name, complete) in [("FollowerMeta", Some(at(1))), ("FollowerMeta before the initial sync", None)] {
+    for (name, complete, scope) in [
+        ("FollowerMeta", Some(at(1)), None),
+        ("FollowerMeta before the initial sync", None, None),
+        ("FollowerMeta with a scope", Some(at(1)), Some(scope())),
+    ] {
         let meta = FollowerMeta {
             store_number: 300,
             lineage: lineage(),
@@ -268,6 +290,7 @@ fn stored_encodings_are_stable() {
             complete,
             membership_hash: u64::MAX / 5,
             requires_token: true,
+            scope,
         };
         golden.check_round_trip(name, &meta, &meta.encode(), FollowerMeta::decode);
     }

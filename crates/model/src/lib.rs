@@ -15,6 +15,7 @@
 //! |---|---|
 //! | `ids` | node, writer and cluster IDs, and the secret key for entry digests |
 //! | `key` | [`Key`], [`Token`] (a key's hash position) and percent-encoding |
+//! | `scope` | [`Scope`]: the key prefixes of a follower |
 //! | `time` | [`Hlc`] (a hybrid logical clock timestamp), [`Dot`] (the ID of a write) and [`Expiry`] |
 //! | `context` | [`Context`]: a version vector with a floor |
 //! | `sibling` | [`Sibling`] and its [`Kind`] |
@@ -58,6 +59,7 @@ mod key;
 mod operation;
 mod options;
 mod patch;
+mod scope;
 mod sibling;
 pub mod stored;
 pub mod text;
@@ -82,6 +84,7 @@ pub use key::{KEY_BYTES_MAX, Key, KeyError, RESERVED_PREFIX, Token, prefix_from_
 pub use operation::{Action, Condition, NewTtl, Operation, Outcome, Part};
 pub use options::{HowMany, HowManyError, Preconditions, SiblingSelection, Tags, TagsError};
 pub use patch::Patch;
+pub use scope::{Scope, ScopeError};
 pub use sibling::{Extension, Kind, Sibling};
 pub use stored::EntryDecodeError;
 pub use time::{Dot, Expiry, Hlc};

@@ -35,6 +35,12 @@ fn check_of(rule: Rule) -> &'static str {
         Rule::ResetNeedsSeed => "lineage",
         Rule::BoundChildResources => "window",
         Rule::NeverDowngrade | Rule::RelayNeedsRight | Rule::RecheckTokens => "token",
+        Rule::SendOnlyScope | Rule::TokenLimitsScope | Rule::NewScopeFillsNewStore => "scope",
+        Rule::UpstreamHoldsScope => "monotonic",
+        Rule::ScopeHasOwnRoot
+        | Rule::SkipChangesOutsideScope
+        | Rule::FeedContinuesInWalk
+        | Rule::CollectedTombstoneIsExact => "effort",
     }
 }
 

@@ -70,7 +70,7 @@ impl Authorizer for Tokens {
     fn authorize(&self, access_token: Option<&str>) -> Option<Grant> {
         let may_relay = !access_token.is_some_and(|token| token.starts_with("leaf"));
         let is_revoked = access_token.is_some_and(|token| self.revoked.contains(token));
-        (!is_revoked).then(|| Grant { token_name: access_token.map(str::to_owned), may_relay })
+        (!is_revoked).then(|| Grant { token_name: access_token.map(str::to_owned), may_relay, scope: None })
     }
 }
 
@@ -196,6 +196,7 @@ impl MemoryDisk {
             complete: Some(Hlc::ZERO),
             membership_hash: 0,
             requires_token: false,
+            scope: None,
         });
         disk
     }
@@ -261,6 +262,7 @@ pub fn leaf_config() -> FollowerConfig {
         version: "1.0.0".into(),
         run: follow::roster::RunId(0),
         seeds: vec![address(0)],
+        scope: None,
         relay_address: None,
         slots: 0,
         zone: None,

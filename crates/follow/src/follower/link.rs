@@ -6,11 +6,13 @@ use bytes::Bytes;
 use merkle::RangeDigest;
 use model::{Entry, Hlc, Key, Patch};
 
+use super::comparison::Comparison;
 use super::failure::FailureKind;
 use super::missing::MissingEntries;
 use super::replica::{Disk, Replica};
 use super::session::SessionReceiver;
 use super::status::MemberClock;
+use super::walk::WalkReceiver;
 use crate::codec::{self, ENTRIES_BYTES_MAX, FrameReader};
 use crate::frames::{
     ACK_BYTES, Address, Bounds, ChildFrame, Control, FollowerId, Path, Refusal, RoundStart, STALE_AFTER,
@@ -70,7 +72,8 @@ pub(super) struct LinkContext<'a> {
 
 struct Round {
     start: RoundStart,
-    session: Option<SessionReceiver>,
+    /// `None` in a feed round.
+    comparison: Option<Comparison>,
     /// Whether every entry of the round so far equals the upstream's.
     is_exact: bool,
     has_omissions: bool,
@@ -160,7 +163,7 @@ impl Link {
     }
 
     pub fn is_in_session(&self) -> bool {
-        self.round.as_ref().is_some_and(|round| round.session.is_some())
+        self.round.as_ref().is_some_and(|round| round.comparison.is_some())
     }
 
     pub fn handle_bytes(&mut self, bytes: &[u8], cx: &mut LinkContext<'_>) -> Result<(), LinkEnd> {
@@ -193,7 +196,12 @@ impl Link {
             Control::Roster(notice) => self.roster_notice = Some(notice),
             Control::ReportsReceived => self.has_reports_in_flight = false,
             Control::Time { wall_ms, at_ms } => *cx.member_clock = Some(MemberClock { wall_ms, at_ms }),
-            Control::RoundStart(start) => self.start_round(start, cx)?,
+            Control::RoundStart(start) => self.start_session_or_feed(start, cx)?,
+            Control::WalkStart { start, number, digests } => self.start_walk(start, number, &digests, cx)?,
+            Control::PageDone { wants_keys } => {
+                self.walk()?.handle_page_done(wants_keys)?;
+                self.last_sync_progress_at = cx.now;
+            }
             Control::RoundEnd { root } => self.end_round(root, cx)?,
             // The upstream follows up with a session.
             Control::RoundAbort => (self.round, self.awaits_session) = (None, true),
@@ -205,11 +213,66 @@ impl Link {
     }
 
     fn session(&mut self) -> Result<&mut SessionReceiver, FailureKind> {
-        self.round.as_mut().and_then(|round| round.session.as_mut()).ok_or_else(FailureKind::unexpected_frame)
+        match self.comparison() {
+            Some(Comparison::Session(session)) => Ok(session),
+            _ => Err(FailureKind::unexpected_frame()),
+        }
+    }
+
+    fn walk(&mut self) -> Result<&mut WalkReceiver, FailureKind> {
+        match self.comparison() {
+            Some(Comparison::Walk(walk)) => Ok(walk),
+            _ => Err(FailureKind::unexpected_frame()),
+        }
+    }
+
+    fn comparison(&mut self) -> Option<&mut Comparison> {
+        self.round.as_mut()?.comparison.as_mut()
+    }
+
+    fn start_session_or_feed(
+        &mut self,
+        start: RoundStart,
+        cx: &mut LinkContext<'_>,
+    ) -> Result<(), FailureKind> {
+        let session_start = match start.session {
+            None if self.has_completed_round => return self.start_round(start, cx),
+            Some(session_start) if cx.replica.scope.is_none() => session_start,
+            _ => return Err(FailureKind::unexpected_frame()),
+        };
+        self.start_round(start, cx)?;
+        expect_entries(cx.replica, session_start.tree.root.count);
+        let (session, frame) = SessionReceiver::open(&session_start, &cx.replica.store)?;
+        self.send(&ChildFrame::Session { number: session.number, frame });
+        self.start_comparison(Comparison::Session(Box::new(session)));
+        Ok(())
+    }
+
+    fn start_walk(
+        &mut self,
+        start: RoundStart,
+        number: u32,
+        digests: &[RangeDigest],
+        cx: &mut LinkContext<'_>,
+    ) -> Result<(), FailureKind> {
+        self.start_round(start, cx)?;
+        expect_entries(
+            cx.replica,
+            digests.iter().fold(0, |count, digest| digest.count.saturating_add(count)),
+        );
+        self.start_comparison(Comparison::Walk(WalkReceiver::open(number, digests, cx.replica)?));
+        Ok(())
+    }
+
+    fn start_comparison(&mut self, comparison: Comparison) {
+        self.omitted_bytes = 0;
+        if let Some(round) = &mut self.round {
+            round.comparison = Some(comparison);
+        }
     }
 
     fn start_round(&mut self, mut start: RoundStart, cx: &mut LinkContext<'_>) -> Result<(), FailureKind> {
-        if self.round.is_some() || (start.session.is_none() && !self.has_completed_round) {
+        if self.round.is_some() {
             return Err(FailureKind::unexpected_frame());
         }
         if !start.bounds.includes(cx.replica.meta.bounds) && self.rules.is_enabled(Rule::RejectOlderRounds) {
@@ -222,19 +285,8 @@ impl Link {
             false => to_millis(cx.now),
         };
         self.round_delay = cx.now.saturating_sub(Duration::from_millis(start.started_after_ms));
-        let mut session = None;
-        if let Some(session_start) = &start.session {
-            if !cx.replica.is_filled() {
-                cx.replica
-                    .store
-                    .set_expected_entries(session_start.tree.root.count.min(EXPECTED_ENTRIES_MAX));
-            }
-            let (receiver, frame) = SessionReceiver::open(session_start, &cx.replica.store)?;
-            self.send(&ChildFrame::Session { number: receiver.number, frame });
-            (session, self.omitted_bytes) = (Some(receiver), 0);
-        }
         self.round_watermark = start.bounds.watermark;
-        self.round = Some(Round { start, session, is_exact: true, has_omissions: false });
+        self.round = Some(Round { start, comparison: None, is_exact: true, has_omissions: false });
         Ok(())
     }
 
@@ -291,9 +343,9 @@ impl Link {
 
     fn end_round(&mut self, root: Option<RangeDigest>, cx: &mut LinkContext<'_>) -> Result<(), FailureKind> {
         let round = self.round.take().ok_or_else(FailureKind::unexpected_frame)?;
-        let is_session = match &round.session {
-            Some(session) if !session.is_verified() => return Err(FailureKind::unexpected_frame()),
-            session => session.is_some(),
+        let is_session = match &round.comparison {
+            Some(comparison) if !comparison.is_verified() => return Err(FailureKind::unexpected_frame()),
+            comparison => comparison.is_some(),
         };
         let has_equal_root = root.is_some_and(|root| root == cx.replica.store.root());
         if is_session || has_equal_root {
@@ -302,6 +354,7 @@ impl Link {
         }
         if is_session {
             (self.has_completed_round, self.awaits_session) = (true, false);
+            self.missing = MissingEntries::default();
             cx.counters.sessions_completed += 1;
             cx.replica.store.set_expected_entries(0);
         }
@@ -356,19 +409,25 @@ impl Link {
             self.awaits_session = true;
             self.send(&ChildFrame::WantSession);
         }
-        if let Some(session) = self.round.as_mut().and_then(|round| round.session.as_mut()) {
-            let (number, frames) = (session.number, session.step(&replica.store)?);
-            frames.into_iter().for_each(|frame| self.send(&ChildFrame::Session { number, frame }));
+        if let Some(comparison) = self.comparison() {
+            comparison.step(&replica.store)?.iter().for_each(|frame| self.send(frame));
         }
         Ok(())
     }
 
     pub fn next_deadline(&self, replica: &Replica) -> Option<Duration> {
-        let session = self.round.as_ref().and_then(|round| round.session.as_ref());
-        if session.is_some_and(SessionReceiver::is_runnable) {
+        let comparison = self.round.as_ref().and_then(|round| round.comparison.as_ref());
+        if comparison.is_some_and(Comparison::is_runnable) {
             Some(Duration::ZERO)
         } else {
             self.session_due_at(replica)
         }
+    }
+}
+
+/// Prepares the store of an initial sync for the number of entries that the upstream has announced.
+fn expect_entries(replica: &Replica, count: u64) {
+    if !replica.is_filled() {
+        replica.store.set_expected_entries(count.min(EXPECTED_ENTRIES_MAX));
     }
 }

@@ -40,9 +40,6 @@ impl MissingEntries {
 
     /// Records the end of a round, and returns the latest round from which no entry is missing, if that is known.
     pub fn end_round(&mut self, round: RoundStart) -> Option<RoundStart> {
-        if round.session.is_some() {
-            *self = Self::default();
-        }
         self.last_round = (self.last_round.0 + 1, Some(round));
         let (_, round) = self.keys.values().min_by_key(|(count, _)| *count).unwrap_or(&self.last_round);
         round.clone().filter(|_| !self.needs_session)

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `search` | finding an upstream |
 //! | `link` | the connection to the upstream, and its rounds |
-//! | `session` | the follower's side of a session |
+//! | `session`, `walk`, `comparison` | the follower's side of a session and of a walk, and their common interface |
 //! | `missing` | the keys whose patches did not apply |
 //! | `replica` | the store and its metadata |
 //! | `stores` | recovering from the faults of the disk |
@@ -12,6 +12,7 @@
 //! | `reporter` | the reports for the roster |
 //! | `failure`, `status` | reports for operators |
 
+mod comparison;
 mod failure;
 mod link;
 mod missing;
@@ -22,12 +23,13 @@ mod search;
 mod session;
 mod status;
 mod stores;
+mod walk;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::clock::Now;
-use model::WriterId;
+use model::{Scope, WriterId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -49,6 +51,7 @@ use crate::frames::{
 };
 use crate::roster::RunId;
 use crate::rules::{Rule, Rules};
+use crate::scope::includes;
 use crate::summary::{FleetSummary, Stalest};
 use crate::upstream::{Authorizer, Source, Upstream, UpstreamEnv};
 
@@ -66,6 +69,8 @@ pub struct FollowerConfig {
     pub version: String,
     pub run: RunId,
     pub seeds: Vec<Address>,
+    /// The prefixes to replicate. `None` replicates all keys.
+    pub scope: Option<Scope>,
     /// The address at which other followers reach this one. `None` makes the follower a leaf.
     pub relay_address: Option<Address>,
     /// The number of children that a relay accepts.
@@ -93,7 +98,7 @@ pub struct Follower {
     id: FollowerId,
     rng: StdRng,
     replica: Option<Replica>,
-    /// The replica that replaces `replica` once it is filled, after a reset or after damage.
+    /// The replica that replaces `replica` once it is filled, after a reset, damage or a change of scope.
     staged: Option<Replica>,
     search: Search,
     link: Option<Link>,
@@ -151,6 +156,7 @@ impl Follower {
             rng,
             config,
         };
+        follower.search.is_scoped = follower.config.scope.is_some();
         follower.adopt(recovered, env);
         follower
     }
@@ -240,7 +246,8 @@ impl Follower {
 
     /// Returns the replica from which to serve reads, or `None` before the initial sync has completed.
     pub fn served(&self) -> Option<ServedReplica> {
-        self.replica.as_ref().filter(|replica| replica.is_filled()).map(Replica::served)
+        let replica = self.replica.as_ref().filter(|replica| replica.is_filled())?;
+        includes(replica.meta.scope.as_ref(), self.config.scope.as_ref()).then(|| replica.served())
     }
 
     pub fn status(&self) -> FollowerStatus {
@@ -249,7 +256,7 @@ impl Follower {
         FollowerStatus {
             replica: self.replica.as_ref().map(|replica| (replica.meta.lineage, replica.meta.bounds)),
             is_behind: self.replica.as_ref().is_none_or(|replica| replica.meta.is_behind()),
-            is_resetting: self.staged.is_some() && self.damage.is_none(),
+            is_resetting: self.staged.is_some() && !self.needs_new_copy(),
             link: self.link.as_ref().map(|link| LinkStatus {
                 url: link.address.url.clone(),
                 entry_seed: self.search.entry_seed,
@@ -294,9 +301,15 @@ impl Follower {
         self.staged.as_ref().or(self.replica.as_ref())
     }
 
+    /// Returns whether `replica` cannot be continued, because it is damaged or has another scope.
+    fn needs_new_copy(&self) -> bool {
+        self.damage.is_some()
+            || self.replica.as_ref().is_some_and(|replica| replica.meta.scope != self.config.scope)
+    }
+
     /// Returns the state that a relay passes on to its children.
     fn source(&self, now: Duration) -> Option<Source> {
-        self.relay.as_ref()?;
+        self.relay.as_ref().filter(|_| !self.needs_new_copy())?;
         let replica = self
             .replica
             .as_ref()
@@ -308,6 +321,7 @@ impl Follower {
         path.relays.push(self.id);
         Some(Source {
             store: Arc::clone(&replica.store),
+            scope: replica.meta.scope.clone(),
             lineage: replica.meta.lineage,
             digest_key: replica.meta.digest_key.clone(),
             bounds: replica.meta.bounds,
@@ -337,7 +351,7 @@ impl Follower {
             zone: self.config.zone.clone(),
             is_relay: self.relay.is_some(),
             replica: self.target().map(|replica| (replica.meta.lineage, replica.meta.bounds)),
-            is_filled: self.damage.is_none() && self.target().is_some_and(Replica::is_filled),
+            is_filled: !self.needs_new_copy() && self.target().is_some_and(Replica::is_filled),
             excluded: self.search.excluded.clone(),
             current_position: match self.search.goal {
                 // This position accepts any slot that is fresh and not too deep.
@@ -346,7 +360,10 @@ impl Follower {
             },
             heartbeat: Heartbeat { acked_bytes: 0, ..self.heartbeat(now) },
         };
-        let frame = codec::encode_child_frame(&ChildFrame::Hello(Box::new(hello)));
+        let frame = codec::encode_child_frame(&match self.config.scope.clone() {
+            Some(scope) => ChildFrame::ScopedHello(Box::new(hello), scope),
+            None => ChildFrame::Hello(Box::new(hello)),
+        });
         self.traffic.bytes_sent += frame.len() as u64;
         self.actions.push(Action::Send { connection, chunks: vec![frame] });
     }
@@ -372,7 +389,7 @@ impl Follower {
     }
 
     /// Checks that the follower can use an upstream, and creates a store if the upstream has a new lineage or the
-    /// replica is damaged.
+    /// replica cannot be continued.
     fn prepare_replica(&mut self, welcome: &Welcome, disk: &mut dyn Disk) -> Result<(), FailureKind> {
         let rules = self.config.rules;
         let has_lineage = |replica: &&Replica| replica.meta.lineage == welcome.lineage;
@@ -387,7 +404,7 @@ impl Follower {
             self.staged = None;
             // The new copy keeps the bounds, so that no stale upstream can undo the deletes that clients have seen.
             let bounds = replica.meta.bounds;
-            return if self.damage.is_some() { self.create_replica(welcome, bounds, disk) } else { Ok(()) };
+            return if self.needs_new_copy() { self.create_replica(welcome, bounds, disk) } else { Ok(()) };
         }
         let served_lineage = self.served().map(|served| served.lineage);
         if rules.is_enabled(Rule::ResetNeedsSeed) {
@@ -426,6 +443,7 @@ impl Follower {
             complete: None,
             membership_hash: 0,
             requires_token: welcome.requires_token,
+            scope: self.config.scope.clone(),
         };
         let mut replica = Replica::new(store, meta, WriterId(self.rng.random()), self.config.rules);
         replica.is_staged = self.served().is_some();
@@ -549,7 +567,7 @@ impl Follower {
     fn vacancy(&self) -> Vacancy {
         // A relay with a full disk falls behind, and then cannot start the session that a caller needs.
         let is_ready = self.staged.is_none()
-            && self.damage.is_none()
+            && !self.needs_new_copy()
             && self.replica.as_ref().is_some_and(Replica::is_filled)
             && !self.link.as_ref().is_some_and(|link| link.has_omissions);
         self.relay.as_ref().filter(|_| is_ready).map(Upstream::vacancy).unwrap_or_default()

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::{DigestKey, Entry, Hlc, Key, WriterId};
+use model::{DigestKey, Entry, Hlc, Key, Scope, WriterId};
 use serde::{Deserialize, Serialize};
 use storage::{GcBounds, Store};
 
@@ -14,6 +14,7 @@ use crate::codec::{self, FrameError};
 use crate::frames::{Bounds, Refusal, Welcome, to_millis};
 use crate::lineage::Lineage;
 use crate::rules::{Rule, Rules};
+use crate::scope::TrackedScope;
 
 /// The number of rows that one step of garbage collection processes.
 const GC_ROWS_PER_STEP: usize = 1_024;
@@ -62,18 +63,33 @@ pub struct FollowerMeta {
     pub membership_hash: u64,
     /// Whether the last upstream required access tokens.
     pub requires_token: bool,
+    /// The scope of the store. Version 2 of the encoding appends it to the other fields.
+    #[serde(skip)]
+    pub scope: Option<Scope>,
 }
 
 impl FollowerMeta {
-    /// The version of the encoding.
-    pub const VERSION: u32 = 1;
+    /// The latest version of the encoding.
+    pub const VERSION: u32 = 2;
 
-    pub fn encode(&self) -> Vec<u8> {
-        codec::serialize(self, Vec::new())
+    /// Returns the oldest version that can hold this metadata. An older program thus refuses only a partial copy.
+    pub fn version(&self) -> u32 {
+        if self.scope.is_some() { 2 } else { 1 }
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
-        codec::deserialize(bytes)
+    pub fn encode(&self) -> Vec<u8> {
+        self.scope
+            .iter()
+            .fold(codec::serialize(self, Vec::new()), |bytes, scope| codec::serialize(scope, bytes))
+    }
+
+    /// Decodes any version up to [`FollowerMeta::VERSION`].
+    pub fn decode(mut bytes: &[u8]) -> Result<Self, FrameError> {
+        let mut meta: Self = codec::deserialize_first(&mut bytes)?;
+        if !bytes.is_empty() {
+            meta.scope = Some(codec::deserialize(bytes)?);
+        }
+        Ok(meta)
     }
 
     /// Returns the bounds with which to open the store.
@@ -126,6 +142,7 @@ fn staleness(fresh_as_of_ms: Option<i64>, now: Duration) -> Option<Duration> {
 pub(super) struct Replica {
     pub store: Arc<Store>,
     pub meta: FollowerMeta,
+    pub scope: Option<TrackedScope>,
     /// The metadata on disk. It lags until the store changes, so that an idle follower writes nothing.
     saved: Option<FollowerMeta>,
     /// Whether the replica is filled in the background to replace another. It is saved only when it is full.
@@ -150,6 +167,7 @@ impl Replica {
     pub fn new(store: Arc<Store>, meta: FollowerMeta, run_id: WriterId, rules: Rules) -> Self {
         let run_id = if rules.is_enabled(Rule::WatchIdsBelongToOneRun) { run_id } else { WriterId(0) };
         Self {
+            scope: meta.scope.clone().map(|scope| TrackedScope::new(scope, &store)),
             store,
             meta,
             saved: None,
@@ -272,9 +290,15 @@ impl Replica {
         });
         let reconciler = Reconciler { watermark, gc_bounds: self.meta.gc_bounds(), rules: self.rules };
         let mut is_exact = omitted_bytes == 0;
+        // A walk has no snapshot, so it also finds the tombstones that the upstream has removed since the round started.
+        let collected_up_to = Some(self.meta.bounds.watermark)
+            .filter(|_| self.scope.is_some() && self.rules.is_enabled(Rule::CollectedTombstoneIsExact));
         let mut resolve = |local, upstream: &Entry| {
             let (entry, is_equal) = reconciler.reconcile(local, upstream);
-            is_exact &= is_equal;
+            is_exact &= is_equal
+                || (upstream.is_blank()
+                    && entry.is_tombstone()
+                    && Some(entry.context().max_timestamp()) <= collected_up_to);
             entry
         };
         match self.is_filled() {

@@ -8,7 +8,7 @@ use rand::{Rng, RngExt};
 
 use super::failure::{Failure, FailureKind};
 use crate::codec::{FrameReader, HANDSHAKE_BYTES_MAX};
-use crate::event::{Action, Connection};
+use crate::event::{Action, Connection, DialError};
 use crate::frames::{Address, Control, EXCLUDED_RELAYS_MAX, Refusal, UpstreamFrame, Welcome};
 use crate::lineage::Lineage;
 use crate::rules::{Rule, Rules};
@@ -74,6 +74,7 @@ pub(super) struct Search {
     /// The index of the seed that has led to the last upstream.
     pub entry_seed: Option<usize>,
     pub goal: Goal,
+    pub is_scoped: bool,
     rules: Rules,
     attempts: BTreeMap<u64, Attempt>,
     last_connection: u64,
@@ -103,6 +104,7 @@ impl Search {
             near_seeds: Vec::new(),
             entry_seed: None,
             goal: Goal::Any,
+            is_scoped: false,
             rules,
             attempts: BTreeMap::new(),
             last_connection: 0,
@@ -255,6 +257,11 @@ impl Search {
                 self.confirmed_lineage = is_seed.then_some(lineage).or(self.confirmed_lineage);
                 self.follow_redirect(id, address, actions);
                 return None;
+            }
+            Ok(UpstreamFrame::Control(Control::Refuse(Refusal::Protocol))) if self.is_scoped => {
+                FailureKind::Dial(DialError::Unsupported(
+                    "is too old to serve only some prefixes; upgrade it".into(),
+                ))
             }
             Ok(UpstreamFrame::Control(Control::Refuse(refusal))) => FailureKind::Refused(refusal),
             Ok(_) => FailureKind::unexpected_frame(),

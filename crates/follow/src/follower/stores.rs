@@ -33,7 +33,10 @@ pub(super) struct Halt {
 impl Follower {
     /// Starts to use the replica that was found on the disk.
     pub(super) fn adopt(&mut self, recovered: Option<RecoveredReplica>, env: &mut FollowerEnv<'_>) {
-        let Some(recovered) = recovered else { return };
+        let Some(mut recovered) = recovered else { return };
+        if !self.config.rules.is_enabled(Rule::NewScopeFillsNewStore) {
+            recovered.meta.scope.clone_from(&self.config.scope);
+        }
         let (has_lost_records, rules) = (recovered.has_lost_records, self.config.rules);
         self.replica = Some(Replica::recover(recovered, WriterId(self.rng.random()), rules));
         if has_lost_records && rules.is_enabled(Rule::RestartEmptyAfterLoss) {
@@ -48,8 +51,8 @@ impl Follower {
         self.reopen_if_due(env);
         self.abandon_blocked_sync(env);
         self.make_room_for_staged(env);
-        let has_garbage = self.collect_garbage(env);
-        has_garbage.then_some(env.now.mono).or(self.halt.as_ref().map(|halt| halt.retry_at))
+        let has_work = self.collect_garbage(env) | self.recount_scope();
+        has_work.then_some(env.now.mono).or(self.halt.as_ref().map(|halt| halt.retry_at))
     }
 
     /// Does one step of garbage collection, and returns whether more work remains.
@@ -64,6 +67,13 @@ impl Follower {
             self.end_link(failure.into(), env.now.mono);
             false
         })
+    }
+
+    /// Does one step of recounting the scope, and returns whether there was any. A walk then skips the equal prefixes.
+    fn recount_scope(&self) -> bool {
+        let Some(Replica { store, scope: Some(scope), .. }) = self.target() else { return false };
+        // A failure stops the store, which the next poll handles.
+        scope.recount(store).is_ok_and(|counted| counted.is_some())
     }
 
     /// Handles a store that has stopped.

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gossip::compression::FrameCompressor;
 use gossip::repair::session::packed::ValueHashes;
-use model::{Entry, Key, Patch};
+use model::{Entry, Key, Patch, Scope};
 use storage::{Seq, StoreError};
 
 use super::Source;
 use crate::codec;
 use crate::frames::Bounds;
 use crate::rules::{Rule, Rules};
+use crate::scope::replicates;
 
 /// A frame ends with the entry that takes it past this size.
 const FRAME_BYTES: usize = 128 << 10;
@@ -131,7 +132,7 @@ fn is_larger_than(bytes_max: usize, source: &Source, key: &Key) -> bool {
 }
 
 /// What a child needs from the feed next.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FeedRequest {
     /// The child has all changes up to this position.
     pub position: Seq,
@@ -141,6 +142,7 @@ pub(super) struct FeedRequest {
     /// The position from which patches start, or `None` if the child accepts none. Within a round, `position` can pass a
     /// change whose key is sent later, so this is the position at the start of the round.
     pub patch_base: Option<Seq>,
+    pub scope: Option<Scope>,
 }
 
 /// The part of the feed that follows a position in the log.
@@ -151,7 +153,7 @@ pub(super) struct FeedStep {
     pub next: Seq,
 }
 
-/// Reads the feed during one poll. Children at the same position share each frame, so the cost of reading and
+/// Reads the feed during one poll. Children with the same position and scope share each frame, so the cost of reading and
 /// encoding does not grow with their number.
 ///
 /// A frame is not kept for a later poll, because its entries would be older than that poll's watermark.
@@ -173,7 +175,7 @@ impl<'a> FeedReader<'a> {
         if let Some(step) = self.steps.get(&request) {
             return Ok(step.clone());
         }
-        let step = self.read_step(request, FRAME_KEYS_MAX, |_| true)?;
+        let step = self.read_step(request.clone(), FRAME_KEYS_MAX, |_| true)?;
         self.steps.insert(request, step.clone());
         Ok(step)
     }
@@ -182,11 +184,12 @@ impl<'a> FeedReader<'a> {
     pub fn step_of_small_entries(
         &self,
         position: Seq,
+        scope: Option<Scope>,
         is_skipped: impl Fn(&Key) -> bool,
     ) -> Result<Option<FeedStep>, StoreError> {
         let is_wanted = |key: &Key| !is_skipped(key) && !is_larger_than(SLOW_FRAME_BYTES, self.source, key);
         self.read_step(
-            FeedRequest { position, end: self.end, is_slow: true, patch_base: None },
+            FeedRequest { position, end: self.end, is_slow: true, patch_base: None, scope },
             SIZE_CHECKS_MAX,
             is_wanted,
         )
@@ -194,7 +197,7 @@ impl<'a> FeedReader<'a> {
 
     fn read_step(
         &self,
-        FeedRequest { position, end, is_slow, patch_base }: FeedRequest,
+        FeedRequest { position, end, is_slow, patch_base, scope }: FeedRequest,
         keys_max: usize,
         is_wanted: impl Fn(&Key) -> bool,
     ) -> Result<Option<FeedStep>, StoreError> {
@@ -205,10 +208,11 @@ impl<'a> FeedReader<'a> {
             false => store.changes_after(position, changes_max, false),
         };
         let Some(changes) = changes else { return Ok(None) };
-        let changes: Vec<(Seq, &[u8])> = changes.iter().take_while(|(seq, _)| *seq <= end).collect();
-        let Some((last_seq, _)) = changes.last() else {
+        let mut changes: Vec<(Seq, &[u8])> = changes.iter().take_while(|(seq, _)| *seq <= end).collect();
+        let Some(&(last_seq, _)) = changes.last() else {
             return Ok(Some(FeedStep { batch: None, next: end }));
         };
+        changes.retain(|(_, key)| replicates(scope.as_ref(), key));
         // A key is sent in the place of its last change, so the round sends it once and other keys pass it.
         let last_changes: BTreeMap<&[u8], Seq> = changes.iter().map(|(seq, key)| (*key, *seq)).collect();
         let mut candidates = changes
@@ -240,7 +244,7 @@ impl<'a> FeedReader<'a> {
         {
             batch = batch.followed_by(&read(&mut keys)?);
         }
-        let next = seqs.get(batch.keys.len()).map_or(*last_seq, |first_omitted| Seq(first_omitted.0 - 1));
+        let next = seqs.get(batch.keys.len()).map_or(last_seq, |first_omitted| Seq(first_omitted.0 - 1));
         Ok(Some(FeedStep { batch: Some(batch).filter(|batch| !batch.keys.is_empty()), next }))
     }
 }

@@ -1,5 +1,7 @@
 //! The upstream's state for one child: its link, its position in the feed and its current round.
 
+mod scoped;
+
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -12,6 +14,7 @@ use super::early::EarlyFeed;
 use super::outbox::{Outbox, WINDOW_BYTES};
 use super::reachability::FailedReferrals;
 use super::session::{SessionEnd, SessionSender};
+use super::walk::WalkSender;
 use super::{Authorizer, Caller, Grant, Source};
 use crate::codec::{FrameReader, MESSAGE_BYTES_MAX};
 use crate::diff::Snapshot;
@@ -22,6 +25,7 @@ use crate::frames::{
 };
 use crate::roster::ReportBatch;
 use crate::rules::{Rule, Rules};
+use crate::scope::{TrackedScope, replicates};
 
 /// A child is disconnected if it acknowledges nothing, or leaves a session unanswered, for this long. A long
 /// heartbeat interval extends the limit.
@@ -46,12 +50,15 @@ enum Round {
         end: Seq,
     },
     Session(Box<SessionSender>),
+    Walk(Box<WalkSender>),
 }
 
 pub(super) struct Child {
     pub id: FollowerId,
     pub zone: Option<String>,
     pub grant: Grant,
+    pub scope: Option<TrackedScope>,
+    pub last_walked_at: Duration,
     pub is_relay: bool,
     /// The time until which a relay counts as a leaf, because callers could not reach it.
     pub demoted_until: Option<Duration>,
@@ -69,7 +76,7 @@ pub(super) struct Child {
     reader: FrameReader,
     interval: Duration,
     heartbeat_received_at: Duration,
-    last_heard_at: Duration,
+    pub last_heard_at: Duration,
     /// The start of the current second, and the number of frames without progress in it.
     idle_frames: (Duration, u32),
     round: Round,
@@ -79,7 +86,7 @@ pub(super) struct Child {
     /// Whether such entries were sent since the last round started. The child updates its claims only when a round ends.
     needs_round: bool,
     /// The position in the replication log up to which the child has all changes. It is `None` until a session
-    /// completes, and again after the log has dropped that position.
+    /// completes or a walk starts, and again after the log has dropped that position.
     position: Option<Seq>,
     /// The time from which the child waits for a session, if it needs one.
     session_due_at: Option<Duration>,
@@ -113,6 +120,8 @@ impl Child {
             is_relay: hello.is_relay && grant.may_relay,
             demoted_until: None,
             grant,
+            scope: None,
+            last_walked_at: now,
             is_filled: hello.is_filled,
             heartbeat: hello.heartbeat,
             outbox: Outbox::new(window_bytes, bounds, features, now),
@@ -178,7 +187,9 @@ impl Child {
         now: Duration,
     ) -> Result<bool, Refusal> {
         match frame {
-            ChildFrame::Hello(_) | ChildFrame::DirectReport(_) => return Err(Refusal::Protocol),
+            ChildFrame::Hello(_) | ChildFrame::ScopedHello(..) | ChildFrame::DirectReport(_) => {
+                return Err(Refusal::Protocol);
+            }
             ChildFrame::Reports(batch) => {
                 self.reports.push(batch);
                 self.outbox.send(&Control::ReportsReceived);
@@ -190,10 +201,13 @@ impl Child {
                 self.acknowledge(heartbeat.acked_bytes, now);
                 (self.heartbeat, self.heartbeat_received_at) = (*heartbeat, now);
             }
-            ChildFrame::WantSession if self.session().is_none() => {
+            ChildFrame::WantSession if self.session().is_none() && !self.is_walking() => {
                 self.session_due_at.get_or_insert(now.max(self.next_session_at));
             }
             ChildFrame::WantSession => {}
+            ChildFrame::WantEntry(key) if !replicates(self.feed_scope().as_ref(), key.as_bytes()) => {
+                return Err(Refusal::Protocol);
+            }
             ChildFrame::WantEntry(key) => {
                 self.outbox.entry_request_credit =
                     self.outbox.entry_request_credit.checked_sub(1).ok_or(Refusal::Protocol)?;
@@ -205,11 +219,14 @@ impl Child {
                 return Ok(true);
             }
             ChildFrame::Session { number, frame } => {
-                if let Round::Session(session) = &mut self.round
-                    && session.start.number == number
-                {
-                    return session.handle_frame(frame, now).map(|()| true).ok_or(Refusal::Protocol);
-                }
+                let result = match &mut self.round {
+                    Round::Session(session) if session.start.number == number => {
+                        session.handle_frame(frame, now)
+                    }
+                    Round::Walk(walk) if walk.number == number => walk.handle_frame(frame),
+                    _ => return Ok(false),
+                };
+                return result.map(|()| true).ok_or(Refusal::Protocol);
             }
         }
         Ok(false)
@@ -281,6 +298,12 @@ impl Child {
     }
 
     fn send_round_start(&mut self, source: &Source, session: Option<SessionStart>, now: Duration) {
+        let start = self.start_round(source, session, now);
+        self.outbox.send(&Control::RoundStart(start));
+    }
+
+    /// Records the start of a round, which the caller must then send.
+    fn start_round(&mut self, source: &Source, session: Option<SessionStart>, now: Duration) -> RoundStart {
         let since_heartbeat = to_millis(now.saturating_sub(self.heartbeat_received_at));
         let started_after_ms = self.heartbeat.sent_at_ms.saturating_add(since_heartbeat);
         if let Some(wall_ms) = source.wall_ms.filter(|_| self.time_due_at.is_some_and(|due_at| now >= due_at))
@@ -289,17 +312,17 @@ impl Child {
             self.time_due_at = Some(now + TIME_INTERVAL);
         }
         let bounds = self.round_bounds(source);
-        self.outbox.send(&Control::RoundStart(RoundStart {
+        self.outbox.child_bounds = self.outbox.child_bounds.union(bounds);
+        self.needs_round = false;
+        self.last_round = (bounds, fresh_as_of(source, now));
+        self.last_sent_at = now;
+        RoundStart {
             bounds,
             membership_hash: source.membership_hash,
             started_after_ms,
             staleness_ms: source.staleness.map(|staleness| to_millis(staleness).saturating_add(1)),
             session,
-        }));
-        self.outbox.child_bounds = self.outbox.child_bounds.union(bounds);
-        self.needs_round = false;
-        self.last_round = (bounds, fresh_as_of(source, now));
-        self.last_sent_at = now;
+        }
     }
 
     /// Returns the time at which the child must receive something, even if nothing has changed.
@@ -317,14 +340,22 @@ impl Child {
         }
     }
 
-    /// Starts a feed round if there is anything to report.
+    /// Starts a feed round if there is anything to report. A walk takes the changes into its own round.
     pub fn start_feed_round(&mut self, source: &Source, log_end: Seq, now: Duration) {
+        if self.feed_end().is_none()
+            && self.rules.is_enabled(Rule::FeedContinuesInWalk)
+            && let Round::Walk(walk) = &mut self.round
+        {
+            walk.feed_end = log_end;
+        }
         let Some(position) = self.position.filter(|_| self.can_start_feed_round(source)) else { return };
         let (last_bounds, last_fresh_as_of) = self.last_round;
         let is_fresher = source.is_relay()
             && fresh_as_of(source, now) > last_fresh_as_of.map(|as_of| as_of + self.interval / 4);
+        // Writes outside a scope raise the bounds too, so they alone start a round only if a frame has left the child behind.
+        let known_bounds = if self.scope.is_some() { self.outbox.child_bounds } else { source.bounds };
         if position < log_end
-            || source.bounds != last_bounds
+            || known_bounds != last_bounds
             || is_fresher
             || self.needs_round
             || now >= self.keepalive_at(source)
@@ -333,15 +364,23 @@ impl Child {
             if position < log_end {
                 self.round = Round::Feed { start: position, end: log_end };
             } else {
-                self.outbox.send(&Control::RoundEnd { root: Some(source.store.root()) });
+                self.outbox.send(&Control::RoundEnd { root: Some(self.expected_root(source)) });
             }
+        }
+    }
+
+    /// Returns the position up to which the open round has yet to send the feed.
+    fn feed_end(&self) -> Option<Seq> {
+        match &self.round {
+            Round::Feed { end, .. } => Some(*end),
+            Round::Walk(walk) => Some(walk.feed_end).filter(|end| self.position < Some(*end)),
+            Round::None | Round::Session(_) => None,
         }
     }
 
     /// Returns whether an open feed round can continue, or requested entries can be sent.
     pub fn is_feed_runnable(&self) -> bool {
-        (matches!(self.round, Round::Feed { .. }) || !self.wanted_keys.is_empty())
-            && self.outbox.has_capacity()
+        (self.feed_end().is_some() || !self.wanted_keys.is_empty()) && self.outbox.has_capacity()
     }
 
     /// Returns whether a feed round with changes, or one that follows requested entries, could start now.
@@ -360,24 +399,40 @@ impl Child {
         Ok(())
     }
 
-    pub fn continue_feed_round(&mut self, feed: &mut FeedReader<'_>, now: Duration) -> Result<(), Refusal> {
+    pub fn continue_feed_round(
+        &mut self,
+        source: &Source,
+        feed: &mut FeedReader<'_>,
+        now: Duration,
+    ) -> Result<(), Refusal> {
         for _ in 0..FEED_FRAMES_PER_POLL {
-            let (Round::Feed { start, end }, Some(position), true) =
-                (&self.round, self.position, self.outbox.has_capacity())
+            let (Some(end), Some(position), true) =
+                (self.feed_end(), self.position, self.outbox.has_capacity())
             else {
                 break;
             };
-            let patch_base = self.outbox.accepts_patches.then_some(*start);
-            let request = FeedRequest { position, end: *end, is_slow: self.outbox.is_slow(), patch_base };
+            let patch_base = match self.round {
+                Round::Feed { start, .. } if self.outbox.accepts_patches => Some(start),
+                _ => None,
+            };
+            let request = FeedRequest {
+                position,
+                end,
+                is_slow: self.outbox.is_slow(),
+                patch_base,
+                scope: self.feed_scope(),
+            };
             let Some(step) = feed.step(request).map_err(|_| Refusal::NotReady)? else {
                 self.position = None;
                 self.abort_round(now);
                 break;
             };
             step.batch.into_iter().for_each(|batch| self.outbox.send_batch(batch));
-            self.position = Some(step.next);
-            if step.next >= *end {
-                self.outbox.send(&Control::RoundEnd { root: None });
+            self.position = Some(step.next.max(position));
+            if step.next >= end && !self.is_walking() {
+                // A busy scope has few empty rounds, and a walk costs more than a session.
+                let root = self.scope.is_some().then(|| self.expected_root(source));
+                self.outbox.send(&Control::RoundEnd { root });
                 self.round = Round::None;
             }
         }
@@ -395,12 +450,13 @@ impl Child {
             !self.outbox.has_capacity() || (matches!(self.round, Round::None) && source.is_behind());
         // A child that is not filled serves no reads, so nothing is urgent for it.
         let position =
-            self.position.or(self.session().filter(|_| self.is_filled).map(|session| session.snapshot_seq));
+            self.position.or(self.session().map(|session| session.snapshot_seq)).filter(|_| self.is_filled);
         self.early.set_blocked(position.filter(|_| is_blocked && self.outbox.can_interleave), now);
         if self.outbox.is_window_open() {
             // During a session, the child may lack any entry.
-            let may_patch = self.outbox.accepts_patches && self.position.is_some();
-            self.early.send(feed, &mut self.outbox, may_patch, now).map_err(|_| Refusal::NotReady)?;
+            let may_patch = self.outbox.accepts_patches && self.position.is_some() && !self.is_walking();
+            let scope = self.feed_scope();
+            self.early.send(feed, &mut self.outbox, may_patch, scope, now).map_err(|_| Refusal::NotReady)?;
             self.outbox.send_fragment();
         }
         while self.outbox.is_holding() && self.outbox.is_window_open() {
@@ -416,13 +472,13 @@ impl Child {
     pub fn session(&self) -> Option<&SessionSender> {
         match &self.round {
             Round::Session(session) => Some(session),
-            Round::None | Round::Feed { .. } => None,
+            Round::None | Round::Feed { .. } | Round::Walk(_) => None,
         }
     }
 
     /// Returns the time from which the child waits for a session, if one could start.
     pub fn session_due_at(&self, source: &Source) -> Option<Duration> {
-        self.session_due_at.filter(|_| self.can_start_round(source))
+        self.session_due_at.filter(|_| self.scope.is_none() && self.can_start_round(source))
     }
 
     pub fn start_session(&mut self, source: &Source, now: Duration) {

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use model::Scope;
 use storage::{Seq, StoreError};
 
 use super::batch::{FeedReader, FeedRequest};
@@ -39,17 +40,18 @@ impl EarlyFeed {
         feed: &mut FeedReader<'_>,
         outbox: &mut Outbox,
         may_patch: bool,
+        scope: Option<Scope>,
         now: Duration,
     ) -> Result<(), StoreError> {
         if self.due_at(feed.end).is_none_or(|due_at| now < due_at) {
             return Ok(());
         }
         let step = match outbox.is_holding() {
-            true => feed.step_of_small_entries(self.position, |key| outbox.holds_key(key))?,
+            true => feed.step_of_small_entries(self.position, scope, |key| outbox.holds_key(key))?,
             false => {
                 let (position, is_slow) = (self.position, outbox.is_slow());
                 let patch_base = may_patch.then_some(position);
-                feed.step(FeedRequest { position, end: feed.end, is_slow, patch_base })?
+                feed.step(FeedRequest { position, end: feed.end, is_slow, patch_base, scope })?
             }
         };
         self.position = step.as_ref().map_or(feed.end, |step| step.next);

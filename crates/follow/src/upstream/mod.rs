@@ -10,22 +10,28 @@
 //! | `reachability` | finding the relays that callers cannot reach |
 //! | `child` | one child's link and rounds |
 //! | `session` | the upstream's side of a session |
+//! | `scopes`, `walk` | the admission and the turns of scoped children, and the upstream's side of a walk |
+//! | `differing` | the entries that a session or a walk has yet to send |
 //! | `early` | the entries that pass a blocked feed |
 //! | `batch`, `outbox` | reading entries, and flow control |
 
 mod batch;
 mod child;
+mod differing;
 mod early;
 mod outbox;
 mod placement;
 mod reachability;
+mod scopes;
 mod session;
 mod source;
+mod walk;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use model::Scope;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use storage::Seq;
@@ -43,6 +49,7 @@ use crate::lineage::Lineage;
 use crate::roster::branch::Branch;
 use crate::roster::{Received, Report, ReportBatch, RosterNotice, RunId};
 use crate::rules::{Rule, Rules};
+use crate::scope::{TrackedScope, includes};
 use crate::summary::FleetSummary;
 
 /// The minimum time between two feed rounds with changes. An isolated write is sent immediately, and the
@@ -77,6 +84,8 @@ pub struct Grant {
     /// `None` if the node requires no tokens.
     pub token_name: Option<String>,
     pub may_relay: bool,
+    /// The widest scope that the caller may have. `None` allows all keys.
+    pub scope: Option<Scope>,
 }
 
 /// The inputs that an upstream borrows for one call.
@@ -99,6 +108,8 @@ pub struct UpstreamStatus {
     pub subtree: FleetSummary,
     pub entries_sent: u64,
     pub bytes_sent: u64,
+    /// The number of keys that recounts and walks have read for scoped children.
+    pub walked_keys: u64,
     pub redirects: u64,
     pub refusals: BTreeMap<Refusal, u64>,
     /// Whether a child was disconnected because it cannot store extended siblings. The driver should then refuse
@@ -123,6 +134,8 @@ pub struct Upstream {
     callers: BTreeMap<u64, Caller>,
     children: BTreeMap<u64, Child>,
     demotions: Demotions,
+    /// The scopes of former children, each with the time until which its tallies are kept.
+    retained_scopes: VecDeque<(Duration, TrackedScope)>,
     pub(crate) branch: Branch,
     roster_notice: Option<RosterNotice>,
     /// The lineage and the path that the children know.
@@ -149,6 +162,7 @@ impl Upstream {
             callers: BTreeMap::new(),
             children: BTreeMap::new(),
             demotions: Demotions::default(),
+            retained_scopes: VecDeque::new(),
             branch: Branch::new(),
             roster_notice: None,
             announced: None,
@@ -220,7 +234,8 @@ impl Upstream {
             self.send_queued_frames(source, env.now);
             self.update_deadline(source, env.now);
         }
-        self.deadline = self.deadline.into_iter().chain(self.branch.poll(env.now)).min();
+        let deadlines = [self.deadline, self.branch.poll(env.now), self.release_tallies(env.now)];
+        self.deadline = deadlines.into_iter().flatten().min();
         std::mem::take(&mut self.actions)
     }
 
@@ -256,7 +271,11 @@ impl Upstream {
     pub fn status(&self) -> UpstreamStatus {
         UpstreamStatus {
             children: self.children.len(),
-            sessions: self.children.values().filter_map(Child::session).count(),
+            sessions: self
+                .children
+                .values()
+                .filter(|child| child.session().is_some() || child.is_walking())
+                .count(),
             subtree: self.subtree(),
             ..self.status.clone()
         }
@@ -293,7 +312,10 @@ impl Upstream {
         let Some(mut caller) = self.callers.remove(&id) else { return Ok(()) };
         caller.reader.push(bytes);
         match caller.reader.next_child_frame(HANDSHAKE_BYTES_MAX) {
-            Ok(Some(ChildFrame::Hello(hello))) => self.handle_hello(id, caller, *hello, env),
+            Ok(Some(ChildFrame::Hello(hello))) => self.handle_hello(id, caller, *hello, None, env),
+            Ok(Some(ChildFrame::ScopedHello(hello, scope))) => {
+                self.handle_hello(id, caller, *hello, Some(scope), env)
+            }
             Ok(Some(ChildFrame::DirectReport(report))) => self.handle_direct_report(id, &caller, report, env),
             Ok(None) => {
                 self.callers.insert(id, caller);
@@ -324,11 +346,15 @@ impl Upstream {
         id: u64,
         caller: Caller,
         hello: Hello,
+        scope: Option<Scope>,
         env: UpstreamEnv<'_>,
     ) -> Result<(), Refusal> {
         let source = env.source.ok_or(Refusal::NotReady)?;
         let mut grant = env.authorizer.authorize(caller.access_token.as_deref()).ok_or(Refusal::Token)?;
+        self.check_scope(&caller, scope.as_ref(), &grant, source)?;
         grant.may_relay |= !self.rules.is_enabled(Rule::RelayNeedsRight);
+        // Any caller may be redirected to a relay, so one with fewer keys than this node counts as a leaf.
+        grant.may_relay &= includes(scope.as_ref(), source.scope.as_ref());
         let relay_address =
             hello.heartbeat.relay_address.as_ref().filter(|_| hello.is_relay && grant.may_relay);
         let demoted_until =
@@ -367,6 +393,7 @@ impl Upstream {
         source.store.replication_log();
         let mut child = Child::new(caller, hello, grant, child_bounds, self.rules, env.now);
         child.demoted_until = demoted_until;
+        child.scope = scope.map(|scope| TrackedScope::new(scope, &source.store));
         child.outbox.send(&Control::Welcome(Welcome {
             lineage: source.lineage,
             digest_key: source.digest_key.clone(),
@@ -441,20 +468,21 @@ impl Upstream {
         if now < self.sessions_paused_until {
             return;
         }
-        let mut bytes = 0;
+        let bytes_before = self.produced_bytes();
         self.for_each_child(|child| {
-            if child.is_session_runnable() {
-                let bytes_before = child.outbox.produced_bytes;
-                child.continue_session(source, now)?;
-                bytes += child.outbox.produced_bytes - bytes_before;
-            }
-            Ok(())
+            if child.is_session_runnable() { child.continue_session(source, now) } else { Ok(()) }
         });
-        self.sessions_running_since = (bytes > 0).then_some(now);
+        let has_walked = self.continue_walks(source, now);
+        let bytes = self.produced_bytes().saturating_sub(bytes_before);
+        self.sessions_running_since = (bytes > 0 || has_walked).then_some(now);
         if let Some(rate) = source.session_bytes_per_second {
             self.sessions_paused_until =
                 now + Duration::from_micros(bytes.saturating_mul(1_000_000) / rate.max(1));
         }
+    }
+
+    fn produced_bytes(&self) -> u64 {
+        self.children.values().map(|child| child.outbox.produced_bytes).sum()
     }
 
     /// Starts sessions for the waiting children: first for those that only lack recent changes, then for
@@ -504,6 +532,7 @@ impl Upstream {
     fn run_feed(&mut self, source: &Source, now: Duration) {
         self.for_each_child(|child| child.send_wanted_entries(source));
         let mut feed = FeedReader::new(source, self.rules);
+        self.children.values_mut().for_each(|child| child.skip_changes_outside_scope(feed.end));
         if now >= self.next_feed_at {
             self.children.values_mut().for_each(|child| child.start_feed_round(source, feed.end, now));
             let changes = feed.end.0.abs_diff(std::mem::replace(&mut self.fed_up_to, feed.end).0);
@@ -513,7 +542,7 @@ impl Upstream {
                     (now, now + interval.clamp(FEED_INTERVAL_MIN, FEED_INTERVAL_MAX));
             }
         }
-        self.for_each_child(|child| child.continue_feed_round(&mut feed, now));
+        self.for_each_child(|child| child.continue_feed_round(source, &mut feed, now));
         self.for_each_child(|child| child.interleave(source, &mut feed, now));
     }
 
@@ -547,6 +576,7 @@ impl Upstream {
                 child.is_feed_runnable().then_some(now),
                 child.has_unsent_changes(source, self.fed_up_to).then_some(self.next_feed_at),
                 child.is_session_runnable().then_some(self.sessions_paused_until),
+                child.walk_due_at(source).map(|due_at| due_at.max(self.sessions_paused_until).max(now)),
                 // A session that is already due waits for another to end, which causes a poll.
                 child.session_due_at(source).filter(|due_at| *due_at > now),
             ]
@@ -569,8 +599,9 @@ impl Upstream {
 
     fn remove_connection(&mut self, id: u64) {
         self.callers.remove(&id);
-        if self.children.remove(&id).is_some() {
+        if let Some(child) = self.children.remove(&id) {
             self.branch.remove_child(id);
+            self.retain_tallies(child);
         }
     }
 

@@ -9,14 +9,12 @@ use model::Key;
 use storage::{Seq, StoreError};
 
 use super::Source;
-use super::batch::{is_large, take_batch};
+use super::batch::take_batch;
+use super::differing::DifferingKeys;
 use super::outbox::Outbox;
 use crate::diff::{Diff, Snapshot};
 use crate::frames::{Control, OPEN_REQUESTS_MAX, SessionFrame, SessionStart};
 use crate::rules::Rules;
-
-/// The number of large entries that a session on a slow link postpones.
-const POSTPONED_KEYS_MAX: usize = 1_024;
 
 pub(super) struct SessionSender {
     pub start: SessionStart,
@@ -30,11 +28,7 @@ pub(super) struct SessionSender {
     snapshot: Option<Snapshot>,
     diff: Option<Diff>,
     /// The differing keys from the last step of the diff. The diff continues only after they are sent.
-    differing: VecDeque<Key>,
-    /// The differing keys with large entries. They go last, so that all others pass on a link that breaks before such an
-    /// entry is through.
-    postponed: VecDeque<Key>,
-    is_sending_postponed: bool,
+    differing: DifferingKeys,
     has_sent_remainder: bool,
     requests: VecDeque<VecDeque<Key>>,
     /// The number of keys that the child may still request. It asks only for keys that it has.
@@ -69,9 +63,7 @@ impl SessionSender {
             has_sent_entries: false,
             snapshot: Some(snapshot),
             diff: None,
-            differing: VecDeque::new(),
-            postponed: VecDeque::new(),
-            is_sending_postponed: false,
+            differing: DifferingKeys::default(),
             has_sent_remainder: false,
             requests: VecDeque::new(),
             requestable_keys: 0,
@@ -98,6 +90,7 @@ impl SessionSender {
                 self.requestable_keys = self.requestable_keys.checked_sub(keys.len() as u64)?;
                 self.requests.push_back(keys.into());
             }
+            SessionFrame::Page(_) => return None,
             SessionFrame::Close { remainders_match } => {
                 if self.diff.is_none() || self.remainders_match.replace(remainders_match).is_some() {
                     return None;
@@ -135,26 +128,10 @@ impl SessionSender {
             if let Some(message) = output.message {
                 outbox.send(&Control::Diff(message));
             }
-            self.differing.extend(output.differing.into_iter().map(|(key, _)| key));
+            self.differing.keys.extend(output.differing.into_iter().map(|(key, _)| key));
         }
-        // On a slow link a large entry starts a frame, so only the first key needs a check.
-        while is_slow
-            && !self.is_sending_postponed
-            && self.postponed.len() < POSTPONED_KEYS_MAX
-            && self.differing.front().is_some_and(|key| is_large(source, key))
-        {
-            self.postponed.extend(self.differing.pop_front());
-        }
-        if !self.differing.is_empty() {
-            outbox.send_batch(take_batch(
-                source,
-                &mut self.differing,
-                self.compressor.as_mut(),
-                is_slow,
-                rules,
-            )?);
-            self.has_sent_entries = true;
-        }
+        self.has_sent_entries |=
+            self.differing.send_frame(source, outbox, self.compressor.as_mut(), rules)?;
         if let Some(keys) = self.requests.front_mut() {
             outbox.send_batch(take_batch(source, keys, self.compressor.as_mut(), is_slow, rules)?);
             self.has_sent_entries = true;
@@ -164,10 +141,7 @@ impl SessionSender {
             }
         }
         let Some(remainder) = diff.remainder() else { return Ok(None) };
-        if self.differing.is_empty() {
-            self.differing.append(&mut self.postponed);
-            self.is_sending_postponed = true;
-        }
+        self.differing.finish();
         if !self.differing.is_empty() {
             return Ok(None);
         }

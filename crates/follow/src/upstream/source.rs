@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use gossip::clock::Now;
 use gossip::core::{ServingState, Status};
-use model::{DigestKey, Hlc};
+use model::{DigestKey, Hlc, Scope};
 use storage::Store;
 
 use crate::frames::{Bounds, Path};
@@ -16,6 +16,7 @@ use crate::rules::{Rule, Rules};
 #[derive(Clone)]
 pub struct Source {
     pub(crate) store: Arc<Store>,
+    pub(crate) scope: Option<Scope>,
     pub(crate) lineage: Lineage,
     pub(crate) digest_key: DigestKey,
     pub(crate) bounds: Bounds,
@@ -63,6 +64,7 @@ impl Source {
         let own_status = status.members.iter().find(|member| member.id == status.node);
         Some(Self {
             store: Arc::clone(store),
+            scope: None,
             lineage: Lineage::of_member(status.cluster, store.get(&reset_key()).ok()?.as_ref()),
             digest_key: digest_key.clone(),
             bounds: Bounds { watermark: status.gc.watermark, horizon: status.gc.horizon },

@@ -21,7 +21,7 @@ pub const DAMAGED_COPY_DIR: &str = "replica.damaged";
 /// Returns the metadata in a follower's directory, if it is readable.
 pub fn read_meta(dir: &Path) -> Option<FollowerMeta> {
     let saved = small_file::load(&dir.join(META_FILE)).ok()??;
-    FollowerMeta::decode(&saved.bytes).ok().filter(|_| saved.version == FollowerMeta::VERSION)
+    FollowerMeta::decode(&saved.bytes).ok().filter(|meta| saved.version == meta.version())
 }
 
 /// The copy is inside the directory of the stores if that is a link or a mount point, because no store can leave its disk.

@@ -143,7 +143,7 @@ impl FollowerDisk {
             |reason: &dyn ToString| RecoveryError::Fatal(files.unusable_dir_error(reason.to_string()));
         let meta = match small_file::load(&files.dir().file_path(META_FILE)) {
             Ok(None) => return Ok(None),
-            Ok(Some(saved)) if saved.version != FollowerMeta::VERSION => {
+            Ok(Some(saved)) if !(1..=FollowerMeta::VERSION).contains(&saved.version) => {
                 let reason =
                     format!("its format has version {}, not {}", saved.version, FollowerMeta::VERSION);
                 return Err(RecoveryError::Fatal(FatalError::NewerFormat { path: files.path(), reason }));
@@ -249,7 +249,7 @@ impl Disk for FollowerDisk {
 
     fn save_meta(&mut self, meta: &FollowerMeta) -> io::Result<()> {
         if let Some(files) = &self.files {
-            small_file::save(&files.dir().file_path(META_FILE), FollowerMeta::VERSION, &meta.encode())
+            small_file::save(&files.dir().file_path(META_FILE), meta.version(), &meta.encode())
                 .map_err(io::Error::other)?;
             if meta.complete.is_some() {
                 self.supervisor.is_replacing_copy.store(false, Ordering::Relaxed);

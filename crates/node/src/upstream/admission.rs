@@ -26,7 +26,7 @@ pub struct TokenAuthorizer<'a> {
 impl TokenAuthorizer<'_> {
     fn check(&self, access_token: Option<&str>) -> Result<Grant, ServiceError> {
         if !self.requires_token {
-            return Ok(Grant { token_name: None, may_relay: true });
+            return Ok(Grant { token_name: None, may_relay: true, scope: None });
         }
         let (replica, text) = self.replica.zip(access_token).ok_or(AccessError::Unauthenticated)?;
         let access_token = access_tokens::parse(text)?;
@@ -43,7 +43,7 @@ impl TokenAuthorizer<'_> {
                 identity.name
             ),
         })?;
-        Ok(Grant { token_name: Some(identity.name), may_relay: right == FollowRight::Relay })
+        Ok(Grant { token_name: Some(identity.name), may_relay: right == FollowRight::Relay, scope: None })
     }
 }
 

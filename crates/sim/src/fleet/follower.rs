@@ -46,6 +46,7 @@ impl FollowerHost {
         let FollowerSettings { seeds, slots, uses_https, heartbeat_interval, .. } = &self.settings;
         let scheme = if *uses_https { "https" } else { "http" };
         FollowerConfig {
+            scope: None,
             name: id.to_string(),
             version: "simulated".into(),
             run: follow::roster::RunId(u64::from(id.0) << 32 | self.start_count),

@@ -30,7 +30,10 @@ impl Authorizer for TokenChecker<'_> {
 
     fn authorize(&self, access_token: Option<&str>) -> Option<Grant> {
         let token = self.tokens.get(&FollowerId(access_token?.parse().ok()?))?;
-        (!token.revoked.contains(&self.now))
-            .then(|| Grant { token_name: access_token.map(str::to_owned), may_relay: token.may_relay })
+        (!token.revoked.contains(&self.now)).then(|| Grant {
+            token_name: access_token.map(str::to_owned),
+            may_relay: token.may_relay,
+            scope: None,
+        })
     }
 }
