@@ -24,6 +24,7 @@ const ROUTE_CHECKS: &[(&str, Check)] = &[
     ("`PATCH /v1/kv/{key}`", keys::patch),
     ("`GET /v1/kv?prefix=&start=&end=&limit=`", keys::list),
     ("`DELETE /v1/kv?prefix=`", keys::delete_range),
+    ("`GET /v1/usage?prefix=`", keys::usage),
     ("`POST /v1/batch`", keys::batch),
     ("`GET /v1/watch?prefix=`", keys::watch),
     ("`GET /v1/discovery/prometheus?prefix=`", keys::discovery),

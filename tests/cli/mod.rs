@@ -22,4 +22,5 @@ mod slow_readers;
 mod status;
 mod tools;
 mod upgrade_check;
+mod usage;
 mod verify;

@@ -23,6 +23,7 @@ const CLUSTER_COMMANDS: &[&str] = &[
     "list | --json",
     "list --long | a/ --json",
     "list --delimiter | / --json",
+    "usage | --json",
     "batch | $HOME/batch",
     "delete --prefix | new/ --yes --json",
     "bundle publish | web $HOME/conf --json",

@@ -36,6 +36,7 @@ mod tokens;
 mod transfer;
 mod tree;
 mod types;
+mod usage;
 
 pub use cluster::{
     AgreementView, ClusterView, DamageView, Evicted, ExtraWarningType, Forgetting, Health, Leave, LeaveState,
@@ -71,3 +72,4 @@ pub use transfer::{
 };
 pub use tree::{TreeEntry, TreePart, TreeRange};
 pub use types::{COUNTER_CONTENT_TYPE, HASH_CONTENT_TYPE, HashView, SET_CONTENT_TYPE, SetView, type_name};
+pub use usage::{FolderUsage, Usage, UsagePage};

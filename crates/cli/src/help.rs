@@ -24,6 +24,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
             ("edit", "Edit a value in your editor"),
             ("delete", "Delete a key, or all keys with a prefix"),
             ("list", "List keys"),
+            ("usage", "Show keys and bytes by folder"),
             ("watch", "Print changes as they happen"),
             ("incr", "Add to a counter"),
             ("expire", "Change a key's time to live"),

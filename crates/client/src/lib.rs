@@ -40,6 +40,7 @@
 //! | `kv` | Operations on a single key |
 //! | `types` | Counters, hashes, sets and TTL updates |
 //! | `list`, `batch` | Operations on many keys |
+//! | `usage` | Keys and bytes by folder |
 //! | `watch`, `long_poll` | Streams of changes, and waiting for one key |
 //! | `mirror`, `register` | A live copy of a prefix, and a key that lasts as long as its program |
 //! | `history` | The history of keys, and undo |
@@ -88,6 +89,7 @@ mod send;
 mod tokens;
 mod transfer;
 mod types;
+mod usage;
 mod watch;
 
 pub use api::history::{
@@ -107,6 +109,7 @@ pub use api::{
     FollowersWaited, RosterCounts, RosterEntry, RosterFilter, RosterView, RosterWarning, SlotsView,
     StalenessBucket, StalestFollower, UpstreamFailure, WithFollowRight, WithReportRight,
 };
+pub use api::{FolderUsage, Usage, UsagePage};
 pub use batch::{Operation, Outcome};
 pub use certificate::{ClientCertificate, describe_certificate_refusal};
 pub use cluster::{

@@ -83,6 +83,7 @@ fn futures_are_send() {
     assert_send(Client::undo(any(), any()));
     assert_send(Client::update(any(), any(), any(), any()));
     assert_send(Client::update_batch(any(), any(), any()));
+    assert_send(Client::usage(any(), any(), any(), any()));
     assert_send(Client::wait_for_followers(any(), any(), any(), any()));
     assert_send(Client::watch(any(), any(), any()));
     assert_send(DecodedMirror::<String>::changed(any()));

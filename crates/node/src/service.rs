@@ -28,7 +28,7 @@ use crate::host::clock::wall_ms;
 use crate::host::traces::Tracer;
 use crate::member::{MemberService, access_tokens, token_rotation};
 use crate::replica::operations::GroupReader;
-use crate::replica::{Replica, export, listing, tree, watches};
+use crate::replica::{Replica, export, listing, tree, usage, watches};
 
 pub enum NodeService {
     Member(MemberService),
@@ -144,6 +144,10 @@ impl DataService for NodeService {
     async fn count(&self, range: KeyRange) -> Result<u64, ServiceError> {
         self.wait_for_catalogue(&range.prefix).await;
         listing::count(|| self.replica_for_read(), range).await
+    }
+
+    async fn usage(&self, request: service::UsageRequest) -> Result<api::UsagePage, ServiceError> {
+        usage::measure(self.replica_for_read()?, request).await
     }
 
     async fn delete_range(&self, request: RangeDeleteRequest) -> Result<RangeDeleteOutcome, ServiceError> {

@@ -126,6 +126,15 @@ pub trait DataService {
     /// Same as [`Self::get`].
     fn count(&self, range: KeyRange) -> impl Future<Output = Result<u64, ServiceError>> + Send;
 
+    /// Returns one page of the keys and bytes under a prefix, without reserved keys.
+    ///
+    /// # Errors
+    /// Same as [`Self::get`].
+    fn usage(
+        &self,
+        request: crate::UsageRequest,
+    ) -> impl Future<Output = Result<api::UsagePage, ServiceError>> + Send;
+
     /// Deletes the keys in a range. All siblings of each key are deleted, as in [`Self::delete`] without a
     /// context token.
     ///

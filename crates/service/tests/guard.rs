@@ -25,7 +25,7 @@ const ENCODER: EventEncoder = EventEncoder { name: "test", encode: |_| Bytes::fr
 
 const KEY_READS: &[&str] = &["get", "watch_key", "batch get"];
 const KEY_WRITES: &[&str] = &["put", "delete", "batch put", "batch delete"];
-const RANGE_READS: &[&str] = &["list", "count", "watch", "export"];
+const RANGE_READS: &[&str] = &["list", "count", "usage", "watch", "export"];
 const RANGE_WRITES: &[&str] = &["delete_range", "count_deletable", "estimate_undo"];
 const TOKEN_OPERATIONS: &[&str] =
     &["list_access_tokens", "create_access_token", "rotate_access_token", "revoke_access_token"];
@@ -112,6 +112,10 @@ async fn call(handle: &Handle, access: &Access, operation: &str, name: &str) -> 
             handle.list(access, request).await.map(drop)
         }
         "count" => handle.count(access, range).await.map(drop),
+        "usage" => {
+            let request = service::UsageRequest { prefix: name.into(), limit: 9, ..Default::default() };
+            handle.usage(access, request).await.map(drop)
+        }
         "watch" => handle.watch(access, watch_request(name), ENCODER).await.map(drop),
         "delete_range" => handle
             .delete_range(access, service::RangeDeleteRequest { range, ..Default::default() })

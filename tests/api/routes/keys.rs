@@ -221,6 +221,16 @@ pub fn wait(cluster: &mut Cluster) {
     request_get(api1, "/v1/kv/wait/a?wait=50ms", &[("if-none-match", &etag)], 304);
 }
 
+pub fn usage(cluster: &mut Cluster) {
+    let api = cluster.api(0);
+    for key in ["usage/a/1", "usage/a/2", "usage/b"] {
+        api.put(key, "v");
+    }
+    let page = api.fetch("/v1/usage?prefix=usage/&after=usage/a/1").unwrap().json();
+    assert!(page["folders"][0]["prefix"] == "usage/a/" && page["folders"][0]["keys"] == 1, "{page}");
+    assert!(page["direct"]["keys"] == 1 && page["next"].is_null(), "{page}");
+}
+
 pub fn discovery(cluster: &mut Cluster) {
     let api = cluster.api(0);
     let discover = || api.fetch("/v1/discovery/prometheus?prefix=targets/").unwrap().json();

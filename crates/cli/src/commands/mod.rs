@@ -36,6 +36,7 @@ mod token;
 mod undo;
 mod update;
 mod upgrade_check;
+mod usage;
 mod verify;
 mod watch;
 
@@ -81,6 +82,7 @@ enum Command {
     Incr(update::IncrArgs),
     Expire(update::ExpireArgs),
     List(list::ListArgs),
+    Usage(usage::UsageArgs),
     Watch(watch::WatchArgs),
     Batch(batch::BatchArgs),
     History(history::HistoryArgs),
@@ -198,6 +200,7 @@ async fn execute(command: Command, node: &NodeCommands) -> Result<(), CliError> 
         Command::Incr(arguments) => update::incr(arguments).await,
         Command::Expire(arguments) => update::expire(arguments).await,
         Command::List(arguments) => list::run(arguments).await,
+        Command::Usage(arguments) => usage::run(arguments).await,
         Command::Watch(arguments) => watch::run(arguments).await,
         Command::Batch(arguments) => batch::run(arguments).await,
         Command::Bundle(arguments) => ::bundle::cli::run(arguments).await,

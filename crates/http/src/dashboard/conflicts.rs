@@ -5,6 +5,7 @@ use service::{ConflictPage, ListRow};
 
 use super::format::{percent_encode, pluralize};
 use super::keys::{render_search_field, render_table};
+use super::usage::FolderSizes;
 
 fn describe_count(count: u64) -> String {
     pluralize(count, "key has a conflict", "keys have conflicts")
@@ -41,7 +42,7 @@ pub(super) fn render_page(mut page: ConflictPage, prefix: &[u8], total: u64, now
                 @if rows.is_empty() {
                     p.quiet { "This page has no conflicts. It omits other prefixes, keys that you may not read, and expired values." }
                 }
-                (render_table(&rows, b"", now_ms))
+                (render_table(&rows, &FolderSizes::new(), b"", now_ms))
                 @if let Some(cursor) = page.next_cursor {
                     p.more { a rel="next" href={ "/dashboard/conflicts?prefix=" (percent_encode(prefix)) "&cursor=" (cursor) } { "Next page" } }
                 }

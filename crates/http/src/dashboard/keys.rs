@@ -11,6 +11,7 @@ use service::{GetResponse, ListItem, ListPage, ListRow, SiblingData};
 
 use super::collections::render_collection;
 use super::format::{self, format_bytes, pluralize, time_ago, time_until, utc_time};
+use super::usage::{FolderSizes, render_size};
 
 pub(super) const KEYS_PER_PAGE: usize = 100;
 /// The maximum length of a displayed text value. The download link returns the complete value.
@@ -21,7 +22,7 @@ const HEX_PREVIEW_BYTES: usize = 256;
 pub(super) const EXCERPT_BYTES: usize = 80;
 
 /// Renders one page of a listing, and a form for writing a new key.
-pub(super) fn render_listing(page: &ListPage, prefix: &[u8], now_ms: u64) -> Markup {
+pub(super) fn render_listing(page: &ListPage, sizes: &FolderSizes, prefix: &[u8], now_ms: u64) -> Markup {
     html! {
         section #keys {
             (render_heading(prefix, ""))
@@ -30,7 +31,7 @@ pub(super) fn render_listing(page: &ListPage, prefix: &[u8], now_ms: u64) -> Mar
                 (render_write_form(WriteTarget::NewKey { prefix }, None, &WritePrecondition::default()))
             }
             @if page.rows.is_empty() { p.quiet { "No keys have this prefix." } }
-            (render_table(&page.rows, prefix, now_ms))
+            (render_table(&page.rows, sizes, prefix, now_ms))
             @if let Some(next) = &page.next_page_key {
                 p.more { a rel="next" href={ "/dashboard/keys?prefix=" (format::percent_encode(prefix)) "&start=" (next.to_percent()) } { "Next page" } }
             }
@@ -58,13 +59,13 @@ pub(super) fn render_search_field(name: &str, label: &str, value: &str) -> Marku
 }
 
 /// Renders keys with their metadata. Their names omit the directory part of `prefix`.
-pub(super) fn render_table(rows: &[ListRow], prefix: &[u8], now_ms: u64) -> Markup {
+pub(super) fn render_table(rows: &[ListRow], sizes: &FolderSizes, prefix: &[u8], now_ms: u64) -> Markup {
     html! {
         @if !rows.is_empty() {
             div.scrolls {
                 table.keys {
                     thead { tr { th { "key" } th { "value" } th { "type" } th { "written" } } }
-                    tbody { @for row in rows { (render_row(row, prefix, now_ms)) } }
+                    tbody { @for row in rows { (render_row(row, sizes, prefix, now_ms)) } }
                 }
             }
         }
@@ -96,13 +97,14 @@ fn last_segment(directory: &[u8]) -> String {
     Key::new(segment.to_vec()).map_or_else(|_| "/".to_owned(), |key| format::display_key(&key))
 }
 
-fn render_row(row: &ListRow, prefix: &[u8], now_ms: u64) -> Markup {
+fn render_row(row: &ListRow, sizes: &FolderSizes, prefix: &[u8], now_ms: u64) -> Markup {
     match row {
         ListRow::CommonPrefix(directory) => html! {
             tr {
-                th scope="row" colspan="4" {
+                th scope="row" {
                     a href={ "/dashboard/keys?prefix=" (directory.to_percent()) } { bdi { (relative_key(directory, prefix)) } }
                 }
+                td.quiet colspan="3" { @if let Some(size) = sizes.get(directory) { (render_size(size)) } }
             }
         },
         ListRow::Key(key, item) => html! {

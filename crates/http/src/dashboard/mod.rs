@@ -10,6 +10,7 @@
 //! | `bundles` | the agents of bundles |
 //! | `differences` | the comparison of this node with another member |
 //! | `keys` | the key browser and editor |
+//! | `usage` | the keys and bytes of the key browser's folders |
 //! | `history` | the changes of a key, with diffs and undo buttons |
 //! | `search` | the search by key name |
 //! | `conflicts` | the list of keys that have more than one value |
@@ -45,6 +46,7 @@ mod roster;
 mod search;
 mod sign_in;
 mod summary;
+mod usage;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -227,7 +229,8 @@ async fn keys_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> 
         let folders = readable_prefixes.into_iter().filter_map(|prefix| Key::new(prefix).ok());
         ListPage { rows: folders.map(ListRow::CommonPrefix).collect(), ..ListPage::default() }
     };
-    Ok(("Keys".to_owned(), keys::render_listing(&page, &prefix, now_ms())))
+    let sizes = usage::measure_folders(&app.service, access, &page.rows).await;
+    Ok(("Keys".to_owned(), keys::render_listing(&page, &sizes, &prefix, now_ms())))
 }
 
 async fn conflicts_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {

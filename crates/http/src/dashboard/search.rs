@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::format::{display_key, percent_encode, pluralize};
 use super::keys::{EXCERPT_BYTES, KEYS_PER_PAGE, render_heading, render_table};
+use super::usage::FolderSizes;
 
 const KEYS_PER_READ: usize = 2_048;
 /// After this time, a request ends instead of reading more keys of a prefix.
@@ -93,7 +94,7 @@ pub(super) fn render_page(page: &SearchPage, range: &KeyRange, text: &str, now_m
                 @if range.start.is_some() { "the next " } @else if page.next.is_some() { "the first " }
                 (pluralize(page.searched_count, "key", "keys")) "."
             }
-            (render_table(&page.rows, prefix, now_ms))
+            (render_table(&page.rows, &FolderSizes::new(), prefix, now_ms))
             @if let Some(next) = &page.next {
                 p.more {
                     a rel="next" href={ "/dashboard/keys?prefix=" (percent_encode(prefix)) "&search=" (percent_encode(text)) "&start=" (next.to_percent()) } {

@@ -23,4 +23,5 @@ pub(crate) mod roster;
 pub(crate) mod transfer;
 pub(crate) mod tree;
 pub(crate) mod update;
+pub(crate) mod usage;
 pub(crate) mod watch;

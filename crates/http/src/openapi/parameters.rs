@@ -267,6 +267,18 @@ pub(crate) fn prefix_param() -> Parameter {
     query("prefix", key_bytes_schema(), "Include only keys that start with these bytes.")
 }
 
+pub(crate) fn usage_params() -> [Parameter; 3] {
+    [
+        prefix_param(),
+        query(
+            "delimiter",
+            key_bytes_schema(),
+            "The bytes that end a folder's name. The default is `/`, and an empty delimiter gives no folders.",
+        ),
+        query("after", key_bytes_schema(), "The `next` of the previous page."),
+    ]
+}
+
 /// Describes the parameters of a listing, apart from its range.
 pub(crate) fn list_params() -> [Parameter; 6] {
     let integer_schema =

@@ -36,6 +36,7 @@ fn build_document() -> OpenApi {
         handlers::kv::spec::operations(),
         handlers::update::spec::operations(),
         handlers::list::spec::operations(),
+        handlers::usage::spec::operations(),
         handlers::batch::spec::operations(),
         handlers::watch::spec::operations(),
         handlers::discovery::spec::operations(),

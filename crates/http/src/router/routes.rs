@@ -14,7 +14,7 @@ use service::{Service, ServiceHandle};
 use crate::dashboard;
 use crate::handlers::{
     access_tokens, batch, cluster, discovery, docs, followers, forwarded_redis, history, kv, list, metrics,
-    reports, roster, transfer, tree, update, watch,
+    reports, roster, transfer, tree, update, usage, watch,
 };
 use crate::problem::{Problem, ProblemKind};
 use crate::request::access::AuthRequirement;
@@ -62,6 +62,7 @@ routes! {
     PATCH  "/v1/kv"                KeyAccess      Patch       update::patch::<S>;
     GET    "/v1/kv"                KeyAccess      List        list::list::<S>;
     DELETE "/v1/kv"                KeyAccess      DeleteRange list::delete::<S>;
+    GET    "/v1/usage"             KeyAccess      List        usage::usage::<S>;
     POST   "/v1/batch"             KeyAccess      Batch       batch::run_batch::<S>;
     GET    "/v1/watch"             KeyAccess      Watch       watch::watch::<S>;
     GET    "/v1/discovery/prometheus" KeyAccess   List        discovery::prometheus::<S>;

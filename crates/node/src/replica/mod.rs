@@ -18,6 +18,7 @@ pub mod responses;
 mod scrub;
 mod supervisor;
 pub mod tree;
+pub mod usage;
 pub mod watches;
 
 use std::sync::Arc;

@@ -199,6 +199,15 @@ impl<S: Service> ServiceHandle<S> {
         self.service.count(range).await.map_err(|error| access.redact_error(error))
     }
 
+    pub async fn usage(
+        &self,
+        access: &Access,
+        request: crate::UsageRequest,
+    ) -> Result<api::UsagePage, ServiceError> {
+        access.check_prefix(Read, &request.prefix)?;
+        self.service.usage(request).await.map_err(|error| access.redact_error(error))
+    }
+
     /// Counts keys for the dry run of a range delete, which needs the same permission as the delete.
     pub async fn count_deletable(&self, access: &Access, range: KeyRange) -> Result<u64, ServiceError> {
         access.check_prefix(Write, &range.prefix)?;

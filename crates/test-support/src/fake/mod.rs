@@ -359,6 +359,16 @@ impl DataService for FakeService {
         Ok(self.live_keys_in(&range).len() as u64)
     }
 
+    async fn usage(&self, request: service::UsageRequest) -> Result<api::UsagePage, ServiceError> {
+        self.start_call().await?;
+        let mut page = api::UsagePage::default();
+        let keys = self.live_keys_in(&KeyRange::prefix(request.prefix.clone()));
+        for key in keys.into_iter().flat_map(Key::new).filter(|key| Some(key) > request.after.as_ref()) {
+            request.add_key(&mut page, &key, key.as_bytes().len() as u64);
+        }
+        Ok(page)
+    }
+
     async fn delete_range(
         &self,
         request: service::RangeDeleteRequest,
