@@ -36,5 +36,6 @@ mod scrub;
 mod sled_values;
 mod snapshot_scans;
 mod store_model;
+mod tallies;
 mod update_group;
 mod update_many;
