@@ -263,6 +263,7 @@ fixed_seeds='0 260 2000
 0 60 1000 --bursts
 0 45 300 --types --followers 5
 0 130 1000 --followers 5
+0 60 1000 --followers 5 --scopes
 1000 1045 1300 --followers 5 --keep-deletes'
 
 step_simulate() {
@@ -433,12 +434,13 @@ load_test_images_into_kind() {
 
 # No tier includes this step, because its failures may be unrelated to the change under test.
 step_search() {
-    local mode seed=${SEARCH_SEED:-$(($(date +%s) * 1000000))}
+    local mode flags seed=${SEARCH_SEED:-$(($(date +%s) * 1000000))}
     echo "SEARCH_SEED=$seed"
     build_program release
-    for mode in "" --plain-clients --keep-deletes --followers=5 --types --zones --hints --links --bursts; do
+    for mode in "" --plain-clients --keep-deletes --followers=5 '--followers=5 --scopes' --types --zones --hints --links --bursts; do
+        read -ra flags <<<"$mode"
         echo "starting at seed $seed${mode:+, with $mode}:"
-        simulate --seeds "$seed..$((seed + 1000000))" --for "$((${SIMULATE_SECONDS:-120} / 8))s" ${mode:+"$mode"}
+        simulate --seeds "$seed..$((seed + 1000000))" --for "$((${SIMULATE_SECONDS:-120} / 8))s" "${flags[@]}"
     done
     export PROPTEST_RNG_SEED=$seed TEST_SEED=$seed
     tools_large

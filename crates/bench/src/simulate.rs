@@ -123,6 +123,10 @@ pub struct SimulateArgs {
     #[arg(long, conflicts_with_all = ["plain_clients", "links", "nodes", "scenario"])]
     bursts: bool,
 
+    /// Let most followers replicate only some prefixes
+    #[arg(long, requires = "followers", conflicts_with_all = ["nodes", "scenario", "story"])]
+    scopes: bool,
+
     /// Print the full event log of a --seed or --scenario run
     #[arg(id = "words")]
     #[arg(long)]
@@ -166,6 +170,7 @@ impl SimulateArgs {
             || self.hints
             || self.links
             || self.bursts
+            || self.scopes
     }
 
     fn plan_options(&self) -> PlanOptions {
@@ -174,6 +179,7 @@ impl SimulateArgs {
             rules,
             follower_rules,
             followers: self.checked_followers().unwrap_or(0),
+            use_scopes: self.scopes,
             gc_enabled: !self.keep_deletes,
             use_request_options: !self.plain_clients,
             use_types: self.types,
@@ -194,10 +200,11 @@ impl SimulateArgs {
         let hints_flag = if self.hints { " --hints" } else { "" };
         let links_flag = if self.links { " --links" } else { "" };
         let bursts_flag = if self.bursts { " --bursts" } else { "" };
+        let scopes_flag = if self.scopes { " --scopes" } else { "" };
         let followers = self.checked_followers().filter(|count| *count > 0);
         let followers_flag = followers.map(|count| format!(" --followers {count}")).unwrap_or_default();
         format!(
-            "{followers_flag}{rule_flags}{keep_deletes_flag}{plain_clients_flag}{types_flag}{zones_flag}{hints_flag}{links_flag}{bursts_flag}"
+            "{followers_flag}{scopes_flag}{rule_flags}{keep_deletes_flag}{plain_clients_flag}{types_flag}{zones_flag}{hints_flag}{links_flag}{bursts_flag}"
         )
     }
 }

@@ -7,6 +7,7 @@ mod frozen;
 mod patches;
 mod replication;
 mod roster;
+mod scopes;
 #[expect(clippy::disallowed_methods, reason = "these tests read and write the fuzz seeds")]
 mod seeds;
 mod slots;

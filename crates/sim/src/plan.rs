@@ -54,6 +54,8 @@ pub struct PlanOptions {
     pub use_bursts: bool,
     /// The number of followers.
     pub followers: u16,
+    /// Whether most followers have a scope.
+    pub use_scopes: bool,
     /// The safety rules of followers that are enabled.
     pub follower_rules: fleet::Rules,
 }
@@ -70,6 +72,7 @@ impl Default for PlanOptions {
             use_links: false,
             use_bursts: false,
             followers: 0,
+            use_scopes: false,
             follower_rules: fleet::Rules::default(),
         }
     }

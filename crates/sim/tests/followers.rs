@@ -1,6 +1,7 @@
 //! Tests followers in the simulator: the scenario of each safety rule, random runs, and the fleet experiment.
 
 use sim::experiments::fleet::{INITIAL_SYNC, SLOTS, measure};
+use sim::experiments::scoped_fleet;
 use sim::fleet::{Rule, Rules};
 use sim::plan::{Plan, PlanOptions};
 use sim::run::{run, run_untraced};
@@ -66,6 +67,17 @@ fn seed_range_has_no_violations() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn seeds_with_scopes_have_no_violations() {
+    let options = PlanOptions { followers: 5, use_scopes: true, ..PlanOptions::default() };
+    assert_exemptions("scopes", (0..20).map(|seed| run_passing(&Plan::random(seed, options), "scopes")));
+    for rule in [Rule::SendOnlyScope, Rule::UpstreamHoldsScope, Rule::NewScopeFillsNewStore] {
+        let options = PlanOptions { follower_rules: Rules::default().without(rule), ..options };
+        assert!((0..100).any(|seed| run_untraced(&Plan::random(seed, options)).0.is_some()), "{rule}");
+    }
+}
+
+#[test]
 fn seed_determines_the_run() {
     let trace_hash = |seed| run(&plan(seed), false).trace_hash;
     assert_eq!(trace_hash(3), trace_hash(3));
@@ -97,4 +109,22 @@ fn fleet_of_300_meets_the_targets() {
         "{report:?}"
     );
     assert!(report.fill_time < 100 * INITIAL_SYNC, "{report:?}");
+}
+
+fn assert_writes_reach_only_their_leaves(leaves: u32) {
+    let report = scoped_fleet::measure(leaves, 1).unwrap();
+    println!("{report:?}");
+    assert_eq!(report.entries_received, u64::from(scoped_fleet::WRITES));
+}
+
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn fleet_of_400_with_a_prefix_each_converges() {
+    assert_writes_reach_only_their_leaves(400);
+}
+
+#[test]
+#[ignore = "heavy: .ci/run heavy runs it"]
+fn fleet_of_10000_with_a_prefix_each_converges() {
+    assert_writes_reach_only_their_leaves(10_000);
 }

@@ -114,6 +114,8 @@ pub struct RecoveredReplica {
 #[derive(Clone)]
 pub struct ServedReplica {
     pub store: Arc<Store>,
+    /// The scope of the store. After a change of the follower's scope, it is wider until a new store is filled.
+    pub scope: Option<Scope>,
     pub lineage: Lineage,
     pub digest_key: DigestKey,
     /// Identifies this run of this store in the event IDs of watches.
@@ -205,6 +207,7 @@ impl Replica {
     pub fn served(&self) -> ServedReplica {
         ServedReplica {
             store: Arc::clone(&self.store),
+            scope: self.meta.scope.clone(),
             lineage: self.meta.lineage,
             digest_key: self.meta.digest_key.clone(),
             run_id: self.run_id,

@@ -8,6 +8,7 @@
 //! | [`detection`] | the failure detector | a network with delay and loss |
 //! | [`cluster`] | full nodes, with protocol core and store | the full simulator |
 //! | [`fleet`] | members and followers, with their stores | the full simulator |
+//! | [`scoped_fleet`] | the same, with a prefix for each leaf | the full simulator |
 //! | [`story`] | four full nodes, with a narrative of each round | the full simulator |
 
 pub mod cluster;
@@ -17,6 +18,7 @@ pub mod fleet;
 pub(crate) mod monitor;
 // Creates clusters whose members start with the full membership, so that no node has to join.
 mod preformed;
+pub mod scoped_fleet;
 pub mod spread;
 pub mod story;
 

@@ -9,6 +9,7 @@
 //! | `watches` | No two runs of a store share the ID that watches resume with. |
 //! | `blocked` | A follower that is blocked gives a reason. |
 //! | `window` | The data in flight to a child is bounded. |
+//! | `scope` | A replica has only the keys of its scope, which includes that of the follower. |
 //! | `token` | A token goes only over HTTPS, to a seed or a rightful relay. A revoked token receives nothing. |
 //!
 //! A replica *reflects* a write if it shows the write's value, unless that was replaced or has expired, and
@@ -18,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use follow::{BLOCKED_AFTER, Lineage, ServedReplica, WINDOW_BYTES};
+use follow::{BLOCKED_AFTER, Lineage, ServedReplica, WINDOW_BYTES, replicates};
 use model::{Dot, Ttl};
 use storage::Seq;
 
@@ -63,6 +64,11 @@ impl World {
         let Some(served) = process.follower.served().filter(|served| !served.store.has_found_damage()) else {
             return;
         };
+        let own_scope = host.settings.scope.as_ref();
+        if served.scope.as_ref().is_some_and(|scope| own_scope.is_none_or(|own| !scope.includes(own))) {
+            return self
+                .record_check("scope", Err(format!("{id} serves a store that lacks some of its prefixes")));
+        }
         let staleness = served.staleness(self.now - process.started_at);
         let fresh_as_of = staleness.and_then(|staleness| self.now.checked_sub(staleness));
         match self.observe(previous, served, fresh_as_of) {
@@ -91,8 +97,9 @@ impl World {
             }
             self.fleet.run_ids.push(served.run_id);
         }
-        let mut observed =
-            previous.filter(|old| old.served.lineage == served.lineage).unwrap_or_else(|| ObservedReplica {
+        let mut observed = previous
+            .filter(|old| old.served.lineage == served.lineage && old.served.scope == served.scope)
+            .unwrap_or_else(|| ObservedReplica {
                 served: served.clone(),
                 last_seq: None,
                 fresh_as_of: None,
@@ -121,6 +128,9 @@ impl World {
         let rows = page.map_err(|error| ("monotonic", format!("cannot read its store: {error}")))?.rows;
         let mut shown = BTreeMap::new();
         for (key, stored) in &rows {
+            if !replicates(observed.served.scope.as_ref(), key.as_bytes()) {
+                return Err(("scope", format!("stores {key}, which is outside its scope")));
+            }
             for sibling in stored.entry.siblings() {
                 let dot = sibling.dot();
                 let is_as_written = |write: &&LedgerWrite| write.key == *key && write.has_created(sibling);
@@ -181,6 +191,7 @@ impl World {
         let if_expired = |write, exemption| self.ledger.is_expired(write).then_some(exemption);
         for (dot, write) in &self.ledger.writes {
             if write.cluster == served.lineage.cluster
+                && replicates(served.scope.as_ref(), write.key.as_bytes())
                 && self.is_current_value(write)
                 && !shown.contains_key(dot)
             {

@@ -12,6 +12,7 @@ use follow::{FailureKind, Follower, Lineage, Refusal};
 use gossip::core::ServingState;
 use model::{ClusterId, Hlc};
 
+use super::scopes::root_within;
 use super::{FollowerFault, FollowerId, Node};
 use crate::checks::{CONVERGENCE_TIMEOUT, Violation};
 use crate::exemption::Exemption;
@@ -64,9 +65,11 @@ impl World {
     }
 
     pub(crate) fn equals_members(&self, id: FollowerId) -> bool {
+        let scope = self.fleet.followers.get(&id).and_then(|host| host.settings.scope.as_ref());
         self.follower(id).and_then(Follower::served).is_some_and(|served| {
             self.ready_members().any(|(_, member)| {
-                member.cluster == served.lineage.cluster && member.store.root() == served.store.root()
+                member.cluster == served.lineage.cluster
+                    && root_within(&member.store, scope) == Some(served.store.root())
             })
         })
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use follow::lineage::{reset_key, reset_value};
-use model::ClusterId;
+use model::{ClusterId, Scope};
 
 use super::disk::FollowerDisk;
 use super::{FleetEvent, FollowerId, Node};
@@ -24,6 +24,8 @@ pub enum FollowerFault {
     Restart(Duration),
     /// The process restarts at once with other seeds.
     ChangeSeeds(Vec<Node>),
+    /// The process restarts at once with another scope, and with a token for it.
+    ChangeScope(Option<Scope>),
     /// The disk is erased.
     Wipe(Duration),
     /// A backup of the disk is taken.
@@ -69,6 +71,7 @@ impl World {
                 self.stop_follower(id);
                 self.start_follower(id);
             }
+            FollowerFault::ChangeScope(scope) => self.change_scope(id, scope.clone()),
             FollowerFault::Wipe(downtime) => self.replace_disk(id, Some(FollowerDisk::default()), *downtime),
             FollowerFault::BackUp => host.backup = Some(host.disk.durable_copy()),
             FollowerFault::Restore(downtime) => {
@@ -97,6 +100,17 @@ impl World {
                 }
             }
         }
+    }
+
+    fn change_scope(&mut self, id: FollowerId, scope: Option<Scope>) {
+        self.stop_follower(id);
+        if let (Some(host), Some(token)) = (self.fleet.followers.get_mut(&id), self.fleet.tokens.get_mut(&id))
+        {
+            host.settings.scope.clone_from(&scope);
+            host.settings.token_scope.clone_from(&scope);
+            token.scope = scope;
+        }
+        self.start_follower(id);
     }
 
     fn replace_disk(&mut self, id: FollowerId, disk: Option<FollowerDisk>, downtime: Duration) {

@@ -46,11 +46,11 @@ impl FollowerHost {
         let FollowerSettings { seeds, slots, uses_https, heartbeat_interval, .. } = &self.settings;
         let scheme = if *uses_https { "https" } else { "http" };
         FollowerConfig {
-            scope: None,
             name: id.to_string(),
             version: "simulated".into(),
             run: follow::roster::RunId(u64::from(id.0) << 32 | self.start_count),
             seeds: seeds.iter().map(|seed| Address::new(format!("https://{seed}"))).collect(),
+            scope: self.settings.scope.clone(),
             relay_address: (*slots > 0).then(|| Address::new(format!("{scheme}://{id}"))),
             slots: *slots,
             zone: None,
@@ -69,7 +69,10 @@ impl World {
     /// Adds a follower that is not running and has an empty disk.
     pub(crate) fn add_follower(&mut self, id: FollowerId, settings: FollowerSettings) {
         let revoked = Duration::ZERO..Duration::ZERO;
-        self.fleet.tokens.insert(id, Token { may_relay: settings.may_relay, revoked });
+        self.fleet.tokens.insert(
+            id,
+            Token { may_relay: settings.may_relay, scope: settings.token_scope.clone(), revoked },
+        );
         let host = FollowerHost {
             settings,
             process: None,

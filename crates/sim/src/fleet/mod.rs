@@ -10,6 +10,7 @@
 //! | `tokens` | the access tokens of followers |
 //! | `fault` | the faults of followers |
 //! | `checks`, `majority`, `convergence` | the invariant checks during a run and at its end |
+//! | `scopes` | the plans and the check of scoped followers |
 //! | `plan` | adding followers and their faults to a random plan |
 
 mod checks;
@@ -22,6 +23,7 @@ mod member;
 mod network;
 pub(crate) mod plan;
 mod roster;
+mod scopes;
 mod tokens;
 
 use std::collections::BTreeMap;
@@ -29,7 +31,7 @@ use std::fmt;
 use std::time::Duration;
 
 pub use follow::{Rule, Rules};
-use model::{Key, WriterId};
+use model::{Key, Scope, WriterId};
 
 pub use self::fault::FollowerFault;
 use self::follower::FollowerHost;
@@ -109,13 +111,25 @@ pub struct FollowerSettings {
     pub uses_https: bool,
     /// The time between two heartbeats.
     pub heartbeat_interval: Duration,
+    /// The prefixes that the follower asks for. `None` stands for all keys.
+    pub scope: Option<Scope>,
+    /// The prefixes that its access token allows.
+    pub token_scope: Option<Scope>,
 }
 
 impl FollowerSettings {
     /// Returns the default settings of a leaf.
     pub fn leaf(seeds: Vec<Node>) -> Self {
         let heartbeat_interval = Duration::from_secs(2);
-        Self { seeds, slots: 0, may_relay: false, uses_https: true, heartbeat_interval }
+        Self {
+            seeds,
+            slots: 0,
+            may_relay: false,
+            uses_https: true,
+            heartbeat_interval,
+            scope: None,
+            token_scope: None,
+        }
     }
 
     /// Returns the default settings of a relay.

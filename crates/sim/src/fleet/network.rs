@@ -11,6 +11,7 @@ use follow::{Action, Connection, DialError, Event};
 use rand::RngExt;
 use rand::rngs::StdRng;
 
+use super::scopes::Capture;
 use super::{FleetEvent, FollowerId, Node};
 use crate::host::HostId;
 use crate::world::{RngSource, World};
@@ -92,6 +93,7 @@ struct End {
     in_flight: VecDeque<Segment>,
     in_flight_bytes: usize,
     last_arrival_at: Duration,
+    capture: Capture,
 }
 
 struct Port {
@@ -221,6 +223,7 @@ impl World {
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             last_arrival_at: Duration::ZERO,
+            capture: Capture::default(),
         };
         net.ends.insert(dialer_end, end(dialer, acceptor, Connection::Upstream(id)));
         net.ends.insert(dialer_end.peer(), end(acceptor, dialer, Connection::Child(net.stream_count)));
@@ -235,6 +238,7 @@ impl World {
         let Some(to) = self.fleet.net.open_ends.get(&(node, connection)).map(|end| end.peer()) else {
             return;
         };
+        self.capture_frames(to, &frames);
         for piece in self.fleet.net.split(frames) {
             self.send_segment(to, Segment::Data(piece), Duration::ZERO);
         }
@@ -247,6 +251,21 @@ impl World {
         {
             self.check_bytes_in_flight(node, *child, *in_flight_bytes);
         }
+    }
+
+    /// Checks the frames that are sent to an end, if it is the link of a scoped follower.
+    fn capture_frames(&mut self, to: EndId, chunks: &[Bytes]) {
+        let Some(&End { node: Node::Follower(child), connection: Connection::Upstream(_), .. }) =
+            self.fleet.net.ends.get(&to)
+        else {
+            return;
+        };
+        if self.scope_limits(child).is_empty() {
+            return;
+        }
+        let frames =
+            self.fleet.net.ends.get_mut(&to).map(|end| end.capture.decode(chunks)).unwrap_or_default();
+        frames.into_iter().for_each(|frame| self.check_frame_in_scope(child, frame));
     }
 
     /// Sends a segment to an end. It is dropped if that end has been closed.

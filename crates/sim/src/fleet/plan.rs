@@ -7,6 +7,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
 use super::checks::VALUE_BYTES_MAX;
+use super::scopes::add_scopes;
 use super::{Chunking, FleetConfig, FollowerFault, FollowerId, FollowerSettings, LinkConfig, Node};
 use crate::client::OpKind;
 use crate::disk::SurvivingWrites;
@@ -71,6 +72,9 @@ pub(crate) fn add_fleet(plan: &mut Plan, options: PlanOptions) {
         let host = HostId(rng.random_range(1..=machines.hosts));
         plan.faults.push((plan.end.mul_f64(rng.random_range(0.2..1.0)), Fault::ResetFollowers { host }));
     }
+    if options.use_scopes {
+        add_scopes(plan);
+    }
     plan.faults.sort_by_key(|(at, _)| *at);
 }
 
@@ -97,6 +101,8 @@ impl Machines {
             slots: if is_relay { *[1, 2, 16].choose(rng).unwrap_or(&2) } else { 0 },
             may_relay: is_relay,
             uses_https: true,
+            scope: None,
+            token_scope: None,
             heartbeat_interval: Duration::from_secs(*[1, 2, 2, 10].choose(rng).unwrap_or(&2)),
         }
     }

@@ -6,11 +6,13 @@ use std::ops::Range;
 use std::time::Duration;
 
 use follow::{Authorizer, Grant};
+use model::Scope;
 
 use super::FollowerId;
 
 pub(super) struct Token {
     pub may_relay: bool,
+    pub scope: Option<Scope>,
     /// The period in which the token is rejected.
     pub revoked: Range<Duration>,
 }
@@ -33,7 +35,7 @@ impl Authorizer for TokenChecker<'_> {
         (!token.revoked.contains(&self.now)).then(|| Grant {
             token_name: access_token.map(str::to_owned),
             may_relay: token.may_relay,
-            scope: None,
+            scope: token.scope.clone(),
         })
     }
 }
