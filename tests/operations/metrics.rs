@@ -315,7 +315,8 @@ fn promtool_accepts_metrics_rules_and_queries() {
 #[ignore = "needs Prometheus: .ci/run runs it"]
 fn prometheus_discovers_services_with_the_token_of_the_manual() {
     let (mut cluster, secret) = start_with_access_tokens(1);
-    let (operator, api) = (operator_token(&secret), cluster.api(0));
+    let operator = operator_token(&secret);
+    let api = cluster.api(0);
     let token_file = cluster.temp_dir().join("token").display().to_string();
     run_cli_with_token(
         &operator,

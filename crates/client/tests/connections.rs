@@ -88,7 +88,8 @@ async fn occupy_connection(server: &ManualServer) {
 
 #[tokio::test]
 async fn queued_read_is_not_hedged_and_its_timeout_keeps_the_endpoint() {
-    let (server, other) = (ManualServer::start().await, ManualServer::start().await);
+    let server = ManualServer::start().await;
+    let other = ManualServer::start().await;
     let options = ClientOptions {
         request_time_max: Duration::from_millis(900),
         retry_time_max: Duration::ZERO,
@@ -132,7 +133,8 @@ async fn write_has_its_whole_timeout_after_the_queue() {
 
 #[tokio::test]
 async fn queued_read_leaves_a_hung_node_whose_connections_are_held_by_writes() {
-    let (server, node) = (ManualServer::start().await, start_node().await);
+    let server = ManualServer::start().await;
+    let node = start_node().await;
     let client = Client::new([server.address(), node.address.to_string()]).unwrap();
     let client = client.next_after(Duration::from_secs(60)).with_connections_max(1);
     let key = key("k");

@@ -202,7 +202,8 @@ async fn only_the_first_registrations_of_a_client_hold_a_watch() {
 /// contains `pattern`.
 async fn start_lossy_proxy(node: &FakeNode, pattern: &'static str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, target) = (listener.local_addr().unwrap(), node.address);
+    let address = listener.local_addr().unwrap();
+    let target = node.address;
     tokio::spawn(async move {
         while let Ok((mut inbound, _)) = listener.accept().await {
             tokio::spawn(async move {
@@ -247,7 +248,8 @@ async fn closing_after_an_unconfirmed_write_spares_another_value() {
 
 #[tokio::test]
 async fn closing_hands_over_the_duplicate_of_a_hedged_update() {
-    let (first, second) = (ManualServer::start().await, ManualServer::start().await);
+    let first = ManualServer::start().await;
+    let second = ManualServer::start().await;
     let client =
         Client::new([first.address(), second.address()]).unwrap().next_after(Duration::from_millis(500));
     let key = key("k");

@@ -99,7 +99,8 @@ fn unconfirmed_revocation_is_repeated_at_the_other_endpoints() {
     const UNCONFIRMED: &str =
         "HTTP/1.1 204 No Content\r\nMangrove-Warning: No majority has confirmed it.\r\n\r\n";
     let (cluster, secret) = start_with_access_tokens(1);
-    let (operator, api) = (operator_token(&secret), cluster.api(0));
+    let operator = operator_token(&secret);
+    let api = cluster.api(0);
     let token =
         run_cli_with_token(&operator, api, &["token", "new", "web", "--read"]).expect_code(0).stdout_text();
     // A member that has only just been cut off accepts the request, but gets no confirmation.

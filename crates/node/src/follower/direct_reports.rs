@@ -85,8 +85,9 @@ impl DirectReporter {
     /// Tries the seeds until one can pass the report on to a member. Returns whether any has responded.
     async fn send(&self, report: Report) -> bool {
         let frame = codec::encode_child_frame(&ChildFrame::DirectReport(Arc::new(report)));
-        let (mut seeds, mut attempts) = (self.state.seeds.to_vec(), FuturesUnordered::new());
+        let mut seeds = self.state.seeds.to_vec();
         seeds.shuffle(&mut rand::rng());
+        let mut attempts = FuturesUnordered::new();
         let mut has_response = false;
         loop {
             attempts.extend(seeds.pop().map(|seed| self.send_to(seed, &frame)));

@@ -75,8 +75,8 @@ impl EntryEditor<'_> {
     /// Makes the plain values of `entry` expire after `ttl_max` at the latest. The caller must then [write](Self::write)
     /// the entry.
     ///
-    /// The values keep their dots, so a concurrent delete still removes them. Only if a member predates TTL updates are
-    /// they written anew.
+    /// The values keep their dots, so a concurrent delete still removes them. If a member predates TTL updates, they
+    /// are rewritten with new dots instead.
     ///
     /// # Errors
     /// Returns an error if `ttl_max` is not a valid TTL, or if the clock cannot issue a timestamp.
