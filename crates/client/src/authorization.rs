@@ -16,8 +16,8 @@ use tokio::time::timeout;
 use crate::health::Health;
 use crate::{Client, Error};
 
-/// How long a refused request waits for the token file.
-const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a failed request waits for the files with the credentials.
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The `Authorization` header that is sent with every request. Clones share it.
 #[derive(Debug, Clone)]

@@ -56,7 +56,9 @@ impl Client {
         let (filter, called_at, mut wait) = (to_query(filter), Instant::now(), timeout);
         let remaining = || timeout.saturating_sub(called_at.elapsed());
         loop {
-            let (millis, started_at, endpoint) = (wait.as_millis(), Instant::now(), self.chooser.current());
+            let millis = wait.as_millis();
+            let started_at = Instant::now();
+            let endpoint = self.endpoint_in_use()?;
             let target =
                 format!("/v1/followers/wait?{filter}timeout={millis}ms&ignore_unnamed={ignore_unnamed}");
             let result = self
@@ -75,7 +77,7 @@ impl Client {
                 result => return result,
             }
             // If another endpoint has answered, the cause was not a timeout.
-            let limit = if self.chooser.current() == endpoint { wait } else { timeout };
+            let limit = if self.endpoint_in_use()? == endpoint { wait } else { timeout };
             wait = limit.min(remaining()).max(Duration::from_millis(1));
         }
     }

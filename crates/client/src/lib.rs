@@ -84,6 +84,7 @@ mod list;
 mod long_poll;
 mod mirror;
 mod register;
+mod reload;
 mod reports;
 mod send;
 mod tokens;

@@ -75,12 +75,13 @@ impl Client {
     ) -> Result<LongPoll, Error> {
         let limit = self.wait_limit.lock().filter(|(_, set_at)| set_at.elapsed() < WAIT_LIMIT_LIFETIME);
         let wait = limit.map_or(wait_max, |(limit, _)| limit.min(wait_max));
-        let (started_at, endpoint) = (Instant::now(), self.chooser.current());
+        let started_at = Instant::now();
+        let endpoint = self.endpoint_in_use()?;
         let end_of_fallback = async {
-            while !self.chooser.is_falling_back() {
+            while !self.current().chooser.is_falling_back() {
                 sleep(TOLERANCE).await;
             }
-            self.wait_for_majority().await;
+            self.current().wait_for_majority().await;
         };
         let result = tokio::select! {
             biased;
@@ -93,7 +94,7 @@ impl Client {
             Err(error) if was_cut(&error, started_at, wait) => {
                 let read = self.wait_once(key, etag, WAIT_MIN).await?;
                 // The same endpoint still answers, so the length of the wait was the problem.
-                if self.chooser.current() == endpoint {
+                if self.endpoint_in_use()? == endpoint {
                     *self.wait_limit.lock() = Some((shorter_wait(elapsed), Instant::now()));
                 }
                 read

@@ -94,7 +94,7 @@ impl Registration {
         if error.is_some() || renewed_at.elapsed() <= self.ttl {
             return error;
         }
-        let endpoint = self.client.endpoint(self.client.chooser.current()).ok()?.as_str().to_owned();
+        let endpoint = self.client.endpoint_in_use().ok()?;
         Some(Error::Unreachable {
             endpoint,
             reason: "no renewal has succeeded in time".to_owned(),

@@ -31,6 +31,7 @@ use crate::error::{INTERRUPTED_PREFIX, STOPPED_RESPONDING_PREFIX, with_causes};
 use crate::http::{ConnectionHistory, Http, Response};
 use crate::long_poll::was_cut;
 use crate::register::KEY_WATCHES_MAX;
+use crate::reload::Reloader;
 use crate::{ClientCertificate, Error, Problem, describe_certificate_refusal};
 
 /// The default time to wait for a response before a read is also sent to the next endpoint.
@@ -112,6 +113,7 @@ pub struct Client {
     tls: Arc<rustls::ClientConfig>,
     connect_timeout: Duration,
     pub(crate) authorization: Option<Authorization>,
+    pub(crate) reloader: Option<Arc<Reloader>>,
     pub(crate) endpoints: Arc<[Endpoint]>,
     /// For each endpoint, whether it has ever returned a successful response.
     endpoint_has_succeeded: Arc<[AtomicBool]>,
@@ -184,12 +186,15 @@ impl PreparedRequest {
         }
     }
 
+    fn can_fail_over(&self, error: &Error) -> bool {
+        can_fail_over(error, if self.is_repeatable { RequestKind::Read } else { RequestKind::Write })
+    }
+
     /// Decides what an error means for this request and for the endpoint.
     fn judge<T>(&self, error: Error, started_at: Instant) -> Verdict<Result<T, Error>, Error> {
-        let kind = if self.is_repeatable { RequestKind::Read } else { RequestKind::Write };
         match &error {
             _ if was_cut(&error, started_at, self.long_poll_timeout) => Verdict::Answered(Err(error)),
-            _ if can_fail_over(&error, kind) => Verdict::TryNext(error),
+            _ if self.can_fail_over(&error) => Verdict::TryNext(error),
             Error::Problem(problem) => match problem.slug() {
                 // Another endpoint may be a member, or may run a later release.
                 "member-required" if self.prefers_majority => Verdict::TryNext(error),
@@ -235,13 +240,14 @@ impl Client {
     /// permissions. The returned client shares no connections with earlier clones.
     #[must_use]
     pub fn with_certificate(self, certificate: &ClientCertificate) -> Self {
-        let tls = present(self.tls.as_ref().clone(), Some(certificate));
-        Self { http: Http::direct_or_proxied(tls, self.connect_timeout), ..self }
+        let client = self.current().into_owned();
+        let tls = present(client.tls.as_ref().clone(), Some(certificate));
+        Self { http: Http::direct_or_proxied(tls, client.connect_timeout), reloader: None, ..client }
     }
 
     /// Returns whether every endpoint uses HTTPS.
     pub fn is_secure(&self) -> bool {
-        self.endpoints.iter().all(Endpoint::is_https)
+        self.current().endpoints.iter().all(Endpoint::is_https)
     }
 
     /// Like [`Client::new`], but with custom options.
@@ -288,8 +294,21 @@ impl Client {
             endpoint_has_succeeded: endpoints.iter().map(|_| AtomicBool::new(false)).collect(),
             chooser: Chooser::new(endpoints.len()),
             endpoints,
-            ..self.clone()
+            reloader: None,
+            ..self.current().into_owned()
         })
+    }
+
+    /// Returns this client with the endpoints, certificates and connections of another.
+    pub(crate) fn with_connections_of(&self, other: &Self) -> Self {
+        Self {
+            http: other.http.clone(),
+            tls: Arc::clone(&other.tls),
+            endpoints: Arc::clone(&other.endpoints),
+            endpoint_has_succeeded: Arc::clone(&other.endpoint_has_succeeded),
+            chooser: other.chooser.clone(),
+            ..self.clone()
+        }
     }
 
     fn build(
@@ -308,6 +327,7 @@ impl Client {
             connect_timeout: options.connect_time_max,
             http: Http::direct_or_proxied(tls, options.connect_time_max),
             authorization: options.token.as_deref().map(Authorization::from_token).transpose()?,
+            reloader: None,
             endpoint_has_succeeded: endpoints.iter().map(|_| AtomicBool::new(false)).collect(),
             chooser: Chooser::new(endpoints.len()),
             endpoints,
@@ -335,7 +355,7 @@ impl Client {
         let started_at = Instant::now();
         let mut backoff = RETRY_BACKOFF_MIN;
         loop {
-            let error = match self.try_endpoints(&request).await {
+            let error = match self.try_current_endpoints(&request).await {
                 Err(error) if was_cut(&error, started_at, request.long_poll_timeout) => return Err(error),
                 Err(error) if request.is_repeatable && is_transient(&error) => error,
                 result => return result,
@@ -355,7 +375,22 @@ impl Client {
         &'a self,
         request: &'a PreparedRequest,
     ) -> PendingRequest<'a, BufferedResponse> {
-        Box::pin(self.try_endpoints(request))
+        Box::pin(self.try_current_endpoints(request))
+    }
+
+    async fn try_current_endpoints(&self, request: &PreparedRequest) -> Result<BufferedResponse, Error> {
+        let client = self.current();
+        let result = client.try_endpoints(request).await;
+        match client.successor(request, result.as_ref().err()).await {
+            Some(successor) => Box::pin(successor.try_endpoints(request)).await,
+            None => result,
+        }
+    }
+
+    /// Returns a client with new endpoints or certificates, if a failed request may be repeated with it.
+    async fn successor(&self, request: &PreparedRequest, error: Option<&Error>) -> Option<Self> {
+        let error = error.filter(|error| is_outage(error))?;
+        self.reload().await.filter(|_| request.can_fail_over(error))
     }
 
     async fn try_endpoints(&self, request: &PreparedRequest) -> Result<BufferedResponse, Error> {
@@ -679,18 +714,35 @@ impl Client {
         &self,
         request: PreparedRequest,
     ) -> Result<(Option<String>, impl Stream<Item = Result<Bytes, Error>> + Send + use<>), Error> {
-        let (attempt, response) =
+        let (client, attempt, response) =
             self.open_stream(&request, STREAM_IDLE_TIMEOUT, STREAM_REQUEST_TIMEOUT).await?;
         let as_of =
             response.headers.get("mangrove-as-of").and_then(|time| time.to_str().ok()).map(str::to_owned);
-        Ok((as_of, body_stream(self.endpoint(attempt.index)?.as_str().to_owned(), response)))
+        Ok((as_of, body_stream(client.endpoint(attempt.index)?.as_str().to_owned(), response)))
     }
 
-    /// Sends a hedged read, and returns the first successful attempt together with its unread response.
+    /// Sends a hedged read, and returns the first successful attempt together with its client and its unread response.
     /// An endpoint fails if it does not start to respond within `idle_timeout`. `request_timeout` replaces
     /// the client's request timeout, which would be too short for a stream.
     #[inline(never)]
     pub(crate) fn open_stream<'a>(
+        &'a self,
+        request: &'a PreparedRequest,
+        idle_timeout: Duration,
+        request_timeout: Duration,
+    ) -> PendingRequest<'a, (Self, Attempt, Response)> {
+        Box::pin(async move {
+            let mut client = self.current().into_owned();
+            let mut result = client.try_open_stream(request, idle_timeout, request_timeout).await;
+            if let Some(successor) = client.successor(request, result.as_ref().err()).await {
+                client = successor;
+                result = client.try_open_stream(request, idle_timeout, request_timeout).await;
+            }
+            result.map(|(attempt, response)| (client, attempt, response))
+        })
+    }
+
+    fn try_open_stream<'a>(
         &'a self,
         request: &'a PreparedRequest,
         idle_timeout: Duration,
@@ -740,6 +792,12 @@ pub(crate) async fn next_chunk(
 impl Client {
     pub(crate) fn endpoint(&self, index: usize) -> Result<&Endpoint, Error> {
         self.endpoints.get(index).ok_or(Error::NoEndpoint)
+    }
+
+    /// Returns the endpoint that the next request tries first.
+    pub(crate) fn endpoint_in_use(&self) -> Result<String, Error> {
+        let client = self.current();
+        Ok(client.endpoint(client.chooser.current())?.as_str().to_owned())
     }
 
     /// `acquire` waits for a permit, `start` returns the head of a response, and `read` converts it to the result.
@@ -823,14 +881,16 @@ impl Client {
 
     /// Returns whether the node in use is ready, and is not stale, catching up or cut off from the majority of the members.
     pub async fn reaches_majority(&self) -> bool {
-        self.check_majority(self.chooser.current()).await
+        let client = self.current();
+        client.check_majority(client.chooser.current()).await
     }
 
     /// Moves to a better endpoint if the node in use is cut off or stale. Requests do that by themselves, except with
     /// nodes of release 0.2 or earlier.
     pub async fn leave_stale_node(&self) {
-        if self.endpoints.len() > 1 && !self.reaches_majority().await {
-            self.chooser.search(&|index| self.probe_majority(index)).await;
+        let client = self.current();
+        if client.endpoints.len() > 1 && !client.reaches_majority().await {
+            client.chooser.search(&|index| client.probe_majority(index)).await;
         }
     }
 

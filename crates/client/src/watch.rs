@@ -325,8 +325,9 @@ impl Watcher {
         if let Some(last_event_id) = &self.last_event_id {
             request = request.header("last-event-id", last_event_id)?;
         }
-        let (attempt, response) =
+        let (client, attempt, response) =
             self.client.open_stream(&request, self.idle_timeout, REQUEST_TIMEOUT).await?;
+        self.client = client;
         self.clock = StreamClock::new(response.requested_at);
         let (client, was_refused) = (self.client.clone(), !self.client.chooser.is_falling_back());
         let end_of_fallback = Box::pin(async move {

@@ -4,16 +4,16 @@ use std::ffi::OsStr;
 use std::fs;
 use std::process::Command;
 
-use client::{Client, Error};
+use client::{Client, Error, KeyRange};
 use credentials::access_token::AccessToken;
 use credentials::secret::Secret;
 use tempfile::NamedTempFile;
 use test_support::authority::TestAuthority;
 use tokio::join;
 
-use crate::support::key;
 use crate::support::log::Log;
 use crate::support::manual::{ManualServer, problem};
+use crate::support::{key, start_node, unused_address};
 
 const CHILD_VARIABLE: &str = "IS_CHILD_OF_TEST";
 
@@ -106,10 +106,15 @@ fn unusable_file_is_an_error_that_reveals_no_credential() {
     assert!(error.contains("looks like a credential") && !error.contains(&token), "{error}");
 }
 
-/// Runs the test below in a process that has only these variables, and returns its output.
 async fn run_child(variables: &[(&str, &OsStr)]) -> String {
+    run_test("from_env_takes_its_defaults_from_an_access_file", variables).await
+}
+
+/// Runs a test of this file in a process that has only these variables, and returns its output.
+async fn run_test(name: &str, variables: &[(&str, &OsStr)]) -> String {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "token_files::from_env_takes_its_defaults_from_an_access_file", "--nocapture"]);
+    command.args(["--exact", &format!("token_files::{name}")]);
+    command.arg("--show-output");
     command.env_clear().env(CHILD_VARIABLE, "1").envs(variables.iter().copied());
     let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
     String::from_utf8(output.stdout).unwrap()
@@ -142,6 +147,56 @@ async fn from_env_takes_its_defaults_from_an_access_file() {
     let ca = file_with(TestAuthority::new().ca_pem());
     let variables = [token_file, ("MANGROVE_CA", ca.path().as_os_str())];
     assert_eq!(join!(run_child(&variables), received_token(&listed, 200)).1, token);
+}
+
+#[tokio::test]
+async fn from_env_moves_to_the_new_endpoints_of_its_access_file() {
+    let Some(path) = std::env::var_os(CHILD_VARIABLE).and(std::env::var_os("MANGROVE_TOKEN_FILE")) else {
+        let file = file_with("");
+        let variables = [("MANGROVE_TOKEN_FILE", file.path().as_os_str())];
+        let output = run_test("from_env_moves_to_the_new_endpoints_of_its_access_file", &variables).await;
+        return assert!(output.contains("1 passed"), "{output}");
+    };
+    let token = AccessToken::random("web").encode();
+    let key = key("k");
+    fs::write(&path, access_file(&unused_address().to_string(), "", &token)).unwrap();
+    let [writer, watcher, patient] = [(); 3].map(|()| Client::from_env().unwrap());
+    let fixed = writer.with_endpoints([unused_address().to_string()]).unwrap();
+    let clone = writer.clone();
+
+    fs::write(&path, "half a file").unwrap();
+    assert!(matches!(patient.put(&key, "lost").await, Err(Error::Unreachable { sent: false, .. })));
+
+    let node = start_node().await;
+    fs::write(&path, access_file(&node.address.to_string(), "", &token)).unwrap();
+    writer.put(&key, "moved").await.unwrap();
+    assert!(watcher.watch(b"", Default::default()).await.is_ok());
+    // A read is retried until the file may be read again.
+    patient.get(&key).await.unwrap();
+    fs::remove_file(&path).unwrap();
+    clone.get(&key).await.unwrap();
+    assert!(fixed.put(&key, "lost").await.is_err());
+}
+
+#[tokio::test]
+async fn write_with_an_unknown_outcome_is_not_repeated_at_new_endpoints() {
+    let Some(path) = std::env::var_os(CHILD_VARIABLE).and(std::env::var_os("MANGROVE_TOKEN_FILE")) else {
+        let file = file_with("");
+        let variables = [("MANGROVE_TOKEN_FILE", file.path().as_os_str())];
+        let output =
+            run_test("write_with_an_unknown_outcome_is_not_repeated_at_new_endpoints", &variables).await;
+        return assert!(output.contains("1 passed"), "{output}");
+    };
+    let token = AccessToken::random("web").encode();
+    let key = key("k");
+    let old = ManualServer::start().await;
+    fs::write(&path, access_file(&old.address(), "", &token)).unwrap();
+    let client = Client::from_env().unwrap();
+    fs::write(&path, access_file(&start_node().await.address.to_string(), "", &token)).unwrap();
+
+    let (result, ()) = join!(client.put(&key, "once"), async { drop(old.accept().await) });
+    assert!(matches!(result, Err(Error::Unreachable { sent: true, .. })), "{result:?}");
+    assert_eq!(client.count(&KeyRange::default()).await.unwrap(), 0);
 }
 
 #[cfg(unix)]

@@ -73,7 +73,7 @@ impl<V: Clone> Task<V> {
                 progress_at = Instant::now();
             }
         }
-        let endpoint = client.endpoint(client.chooser.current())?.as_str().to_owned();
+        let endpoint = client.endpoint_in_use()?;
         let reason = format!("loading the mirror made no progress for {:?}", client.request_timeout);
         Err(self.state.status.last_error.take().unwrap_or(Error::Unreachable {
             endpoint,
