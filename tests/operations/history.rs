@@ -608,8 +608,37 @@ fn equal_writes_are_not_recorded_and_do_not_block_an_undo() {
 }
 
 #[test]
+fn range_delete_is_undone_after_the_undo_of_later_writes() {
+    let cluster = Cluster::start(2, RECORD);
+    let api = cluster.api(0);
+    let other = cluster.api(1);
+    wait_connected(api);
+    let keys = ["flags/a/undone", "flags/a/deleted", "flags/a/deleted-last", "flags/b/deleted"];
+    keys.iter().for_each(|key| drop(api.put(&format!("{key}?w=all"), "good")));
+    let range_deletes = ["flags/a/", "flags/b/"].map(|prefix| delete(api, prefix));
+    cluster.wait_equal_roots();
+
+    other.put("flags/a/deleted", "erased");
+    other.delete("flags/a/deleted");
+    other.put("flags/b/deleted", "erased");
+    delete(other, "flags/b/");
+    for key in keys {
+        other.put(key, "default");
+        // This write is not recorded, because it changes no value.
+        other.put(key, "default");
+        assert_eq!(undo(api, &newest_id(api, &format!("key={key}")), 0), [1, 0, 0]);
+    }
+    other.put("flags/a/deleted-last", "erased");
+    other.delete("flags/a/deleted-last");
+
+    assert_eq!(range_deletes.map(|id| undo(api, &id, 3)), [[1, 0, 2], [0, 0, 1]]);
+    cluster.wait_equal_roots();
+    assert_eq!(keys.map(|key| other.get_text(key)), [Some("good".into()), None, None, None]);
+}
+
+#[test]
 fn key_that_is_deleted_during_an_undo_stays_deleted() {
-    let cluster = Cluster::start(1, RECORD);
+    let cluster = Cluster::start(1, &["--history-prefix=many/899"]);
     let api = cluster.api(0);
     fill(api, "many/", 9_000);
     let range_delete = delete(api, "many/");
@@ -622,8 +651,14 @@ fn key_that_is_deleted_during_an_undo_stays_deleted() {
         }
         api.put("many/8999", "later");
         send(api, Method::DELETE, "/v1/kv/many/8999", "");
+        // The tombstone of another undo must not hide a client's delete.
+        api.put("many/8998", "later");
+        send(api, Method::DELETE, "/v1/kv/many/8998", "");
+        api.put("many/8998", "default");
+        send(api, Method::POST, "/v1/undo", &json!({"id": newest_id(api, "key=many/8998")}).to_string());
     });
-    assert_eq!(api.get_text("many/8998"), Some("v".into()));
+    assert_eq!(api.get_text("many/8997"), Some("v".into()));
+    assert_eq!(api.get_text("many/8998"), None);
     assert_eq!(api.get_text("many/8999"), None);
 }
 

@@ -8,7 +8,7 @@ use model::{Dot, Entry, Expiry, Key, compact, prefix_from_percent};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::record::{Body, Page, Stage};
+use crate::record::{Body, Cause, Page, Stage};
 use crate::scan::Item;
 use crate::{ChangeId, Gap, GapCause, Log, Position};
 
@@ -188,6 +188,23 @@ impl Log {
             }
         })?;
         Ok(found.into_iter().map(|(hash, (_, delete))| (hash, delete)).collect())
+    }
+
+    /// Finds the last tombstone that an undo has written for each key with one of these fingerprints. Returns the latest
+    /// dots of its context.
+    pub fn find_undo_tombstones(&self, fingerprints: &BTreeSet<u64>) -> io::Result<BTreeMap<u64, Vec<Dot>>> {
+        let mut found = BTreeMap::new();
+        self.scan(|item| {
+            if let Item::Record(_, Body::Write(write)) = item
+                && write.cause == Cause::Undo
+                && fingerprints.contains(&xxh3_64(write.key))
+                && let Ok(after) = compact::decode(write.after)
+                && !after.is_live()
+            {
+                found.insert(xxh3_64(write.key), after.context().latest_dots().collect());
+            }
+        })?;
+        Ok(found)
     }
 
     /// Finds the writes to the selected keys, and the range deletes whose prefixes overlap them.

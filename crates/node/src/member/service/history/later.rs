@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use history::removals::{RangeRemoval, Removal, RemovalQuery, Removals, Target, fingerprint};
 use history::search::{KeyDelete, Transition};
-use model::{Entry, Key};
+use model::{Dot, Entry, Expiry, Key};
 use requests::coordinator::Visibility;
 use requests::undo::{Effect, Plan, RemovedLater};
 use serde::{Deserialize, Serialize};
@@ -161,7 +161,7 @@ impl LaterRemovals {
     ) -> Result<(), ServiceError> {
         for keys in keys.chunks_mut(KEYS_PER_QUESTION) {
             if !self.has_all_keys {
-                self.ask(service, member, keys).await?;
+                self.ask(service, member, &Vec::from_iter(keys.iter())).await?;
             }
             keys.iter_mut().for_each(|key| self.mark(key));
         }
@@ -172,7 +172,7 @@ impl LaterRemovals {
         &mut self,
         service: &MemberService,
         member: &ActiveMember,
-        keys: &[KeyUndo],
+        keys: &[&KeyUndo],
     ) -> Result<(), ServiceError> {
         let query = RemovalQuery {
             change_us: self.change_us,
@@ -243,9 +243,75 @@ impl LaterRemovals {
             && !key.is_undone
             && !key.transition.after.is_live()
             && !key.removed.contains(&Target::Key)
-            && (prediction.effect.skips
-                || self.ranges.iter().any(|range| range.contains(key.key().as_bytes())))
+            && (prediction.effect.skips || self.has_range_with(key.key()))
     }
+
+    fn has_range_with(&self, key: &Key) -> bool {
+        self.ranges.iter().any(|range| range.contains(key.as_bytes()))
+    }
+
+    /// Returns whether nothing but a later tombstone keeps the undo of a range delete from restoring a key.
+    pub fn is_blocked_by_tombstone(&self, key: &KeyUndo, prediction: Prediction) -> bool {
+        self.is_of_range_delete()
+            && self.needs_pages(key, prediction)
+            && !key.was_deleted_again
+            && !key.may_lack_removals
+            && !self.has_range_with(key.key())
+    }
+
+    /// Counts the tombstones that other undos have recorded as a part of the range delete. Returns whether there was one.
+    ///
+    /// Such a tombstone also covers the deletes of clients that preceded it, so the removals are fetched again after it is
+    /// known. A later delete has a dot that it does not cover.
+    pub async fn excuse_undo_tombstones(
+        &self,
+        service: &MemberService,
+        member: &ActiveMember,
+        mut keys: Vec<&mut KeyUndo>,
+    ) -> Result<bool, ServiceError> {
+        let mut is_found = false;
+        for keys in keys.chunks_mut(KEYS_PER_QUESTION) {
+            let mut tombstones = find_undo_tombstones(service, member, keys).await;
+            if tombstones.is_empty() {
+                continue;
+            }
+            // Without a task ID, the members scan their logs instead of using the index of an earlier scan.
+            let mut fresh =
+                Self { task_id: None, ..Self::new(self.change_us, self.prefix.clone(), self.is_forced) };
+            fresh.ask(service, member, &Vec::from_iter(keys.iter().map(|key| &**key))).await?;
+            for key in keys {
+                fresh.mark(key);
+                let is_excused = !key.may_lack_removals && !fresh.has_range_with(key.key());
+                for dot in tombstones
+                    .remove(&key.transition.fingerprint())
+                    .into_iter()
+                    .flatten()
+                    .filter(|_| is_excused)
+                {
+                    key.transition.after.record_write(dot, Expiry::NEVER);
+                    is_found = true;
+                }
+            }
+        }
+        Ok(is_found)
+    }
+}
+
+/// Returns the dots of the tombstones by the fingerprints of their keys. A member that does not answer only leaves its
+/// keys deleted.
+async fn find_undo_tombstones(
+    service: &MemberService,
+    member: &ActiveMember,
+    keys: &[&mut KeyUndo],
+) -> BTreeMap<u64, Vec<Dot>> {
+    let fingerprints: BTreeSet<u64> = keys.iter().map(|key| key.transition.fingerprint()).collect();
+    let task_for = |_| Some(Task::FindUndoTombstones { fingerprints: fingerprints.clone() });
+    let answers = service.ask_within_task::<BTreeMap<u64, Vec<Dot>>>(member, QUORUM_TIMEOUT, task_for).await;
+    let mut tombstones = BTreeMap::<u64, Vec<Dot>>::new();
+    for (fingerprint, dots) in answers.into_iter().flat_map(|answer| answer.result).flatten() {
+        tombstones.entry(fingerprint).or_default().extend(dots);
+    }
+    tombstones
 }
 
 /// A range delete of the same writes at another member is no later change, whereas one of later writes is. Their

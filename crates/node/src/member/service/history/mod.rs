@@ -47,6 +47,7 @@ enum Task {
     Undo { request: UndoRequest, author: Author, start: undo::Progress },
     Purge { prefix: Vec<u8> },
     FindDeletes { fingerprints: BTreeSet<u64> },
+    FindUndoTombstones { fingerprints: BTreeSet<u64> },
     FindRemovals(later::RemovalQuestion),
     FindFirstChanges(restore::Selection),
     FindEntry { id: String, key: Vec<u8> },
@@ -116,6 +117,12 @@ impl MemberService {
                     .node_state
                     .changes
                     .with_files(move |history| history.deletes.find_deletes(&fingerprints));
+                to_value(search.await?)?
+            }
+            Task::FindUndoTombstones { fingerprints } => {
+                let changes = &self.node_state.changes;
+                let search =
+                    changes.with_files(move |history| history.writes.find_undo_tombstones(&fingerprints));
                 to_value(search.await?)?
             }
             Task::FindRemovals(question) => to_value(later::find_locally(self, question).await?)?,
@@ -243,6 +250,7 @@ mod tests {
             r#"{"undo":{"request":{"id":"i","dry_run":true,"force":false},"author":{"name":"ci","address":"10.0.0.7:1"},"start":{"after_us":5,"keys_left":2}}}"#,
             r#"{"purge":{"prefix":[97]}}"#,
             r#"{"find_deletes":{"fingerprints":[7]}}"#,
+            r#"{"find_undo_tombstones":{"fingerprints":[7]}}"#,
             r#"{"find_removals":{"query":{"change_us":5,"prefix":[97],"fingerprints":[7]},"age_us":2}}"#,
             r#"{"find_removals":{"query":{"change_us":5,"prefix":[],"fingerprints":[]},"age_us":2,"task_id":9}}"#,
             r#"{"find_first_changes":{"prefix":[97],"is_key":false,"since_us":5,"start":[]}}"#,

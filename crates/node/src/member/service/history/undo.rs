@@ -312,6 +312,12 @@ async fn undo_step(
     if compare_range_deletes(service, &member, doubtful).await? {
         predictions = step::predict(service, &member, &keys, options.w).await?;
     }
+    let blocked = (keys.iter_mut().zip(&predictions))
+        .filter_map(|(key, prediction)| later.is_blocked_by_tombstone(key, *prediction).then_some(key))
+        .collect();
+    if later.excuse_undo_tombstones(service, &member, blocked).await? {
+        predictions = step::predict(service, &member, &keys, options.w).await?;
+    }
     later.is_uncertain |= predictions.iter().any(|prediction| prediction.is_uncertain);
     let mut total = Undone::default();
     let sent_bytes = step::execute(service, &keys, predictions, options, is_dry_run, |reversal, outcome| {
