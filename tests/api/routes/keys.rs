@@ -255,6 +255,9 @@ pub fn discovery(cluster: &mut Cluster) {
         {"targets": ["10.0.0.6:80"], "labels": {"__meta_mangrove_key": "targets/web/b", "__meta_mangrove_service": "web"}},
     ]);
     assert_eq!(discover(), expected);
+    let log = cluster.nodes[0].wait_log("skips values that have no address", 1);
+    assert!(log.contains("targets/junk/0") && log.contains("count=10"), "{log}");
     (0..300).for_each(|number| drop(api.put(&format!("targets/many/{number}"), "a:1")));
     assert_eq!(discover().as_array().unwrap().len(), 302);
+    assert_eq!(cluster.nodes[0].log().matches("skips values that have no address").count(), 1);
 }

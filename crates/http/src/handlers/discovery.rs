@@ -49,6 +49,8 @@ pub(crate) async fn prometheus<S: Service>(
     let mut reservation = budget.empty_reservation(None);
     let (mut body, mut start) = (b"[".to_vec(), Some(prefix.clone()));
     let mut read_bytes = 0;
+    let mut skipped_count = 0_u64;
+    let mut first_skipped = None;
     while start.is_some() {
         let range = KeyRange { prefix: prefix.clone(), start, end: None };
         let request = ListRequest {
@@ -63,6 +65,8 @@ pub(crate) async fn prometheus<S: Service>(
             let ListRow::Key(key, Some(item)) = row else { continue };
             read_bytes += key.as_bytes().len() + item.value.as_ref().map_or(0, |value| value.len());
             let Some(group) = item.value.as_ref().and_then(|value| to_target_group(key, value)) else {
+                skipped_count += 1;
+                first_skipped.get_or_insert_with(|| key.to_percent());
                 continue;
             };
             body.extend((body.len() > 1).then_some(b','));
@@ -75,6 +79,14 @@ pub(crate) async fn prometheus<S: Service>(
         }
         budget.grow(&mut reservation, body.len())?;
         start = page.next_page_key.map(|key| key.as_bytes().to_vec());
+    }
+    if let Some(first_key) = first_skipped.filter(|_| app.discovery_throttle.allows()) {
+        tracing::warn!(
+            count = skipped_count,
+            first_key,
+            "service discovery skips values that have no address: use host:port, an HTTP URL, or a JSON object with such an \
+             \"address\", in at most 16 KiB"
+        );
     }
     body.push(b']');
     let mut response = Response::new(body.into());

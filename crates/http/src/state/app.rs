@@ -31,6 +31,9 @@ const STREAMS_MAX: usize = 64;
 /// every rejection.
 const AUTH_FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The minimum time between two log lines about values that service discovery has skipped.
+const DISCOVERY_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Access settings and resource limits of the API. A request that arrives when the node is at capacity gets a
 /// 503 and stores nothing.
 #[derive(Debug, Clone)]
@@ -78,6 +81,7 @@ pub(crate) struct App<S> {
     pub options: RouterOptions,
     pub body_limits: BodyLimits,
     pub auth_failure_throttle: LogThrottle,
+    pub discovery_throttle: LogThrottle,
     pub audit_log: AuditLog,
     pub sign_in_permits: Arc<Semaphore>,
     stream_permits: Arc<Semaphore>,
@@ -108,6 +112,7 @@ impl<S: Service> App<S> {
             options,
             body_limits,
             auth_failure_throttle: LogThrottle::new(AUTH_FAILURE_LOG_INTERVAL),
+            discovery_throttle: LogThrottle::new(DISCOVERY_LOG_INTERVAL),
             audit_log: AuditLog::default(),
             sign_in_permits: Arc::new(Semaphore::new(SIGN_INS_MAX)),
             stream_permits: Arc::new(Semaphore::new(STREAMS_MAX)),
