@@ -108,3 +108,14 @@ fn test_outside_all_tiers_fails_the_gate() {
     let stderr = run_gate("", &["tiers"]).expect_code(1).stderr;
     assert!(stderr.contains("crate bad\ncrate lost\nno tier") && !stderr.contains("good"), "{stderr}");
 }
+
+#[test]
+fn image_is_built_with_the_compiler_of_the_workflows() {
+    let dockerfile = include_str!("../../deploy/Dockerfile");
+    let version = dockerfile.lines().find_map(|line| line.strip_prefix("ARG RUST_VERSION=")).unwrap();
+    let action = include_str!("../../.github/actions/rust/action.yaml");
+    assert!(
+        action.contains(&format!("rustup default {version}\n")),
+        "the workflows do not use Rust {version}"
+    );
+}
