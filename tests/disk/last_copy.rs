@@ -173,6 +173,10 @@ fn offline_follower_keeps_its_damaged_copy_until_it_has_a_new_one() {
         let (mut copy, export) =
             (cluster.nodes[1].data_dir.join("replica.damaged"), cluster.temp_dir().join("export"));
         damage_one_value(&cluster.nodes[1].data_dir);
+        // With only a damaged table, the follower would serve the other keys.
+        if engine == "fjall" {
+            fs::write(cluster.nodes[1].data_dir.join("replicas/1/keyspaces/1/current"), "damaged").unwrap();
+        }
         if is_linked {
             let (link, target) =
                 (cluster.nodes[1].data_dir.join("replicas"), cluster.temp_dir().join("elsewhere"));

@@ -211,7 +211,7 @@ fn follower_with_a_damaged_directory_syncs_again() {
     let mut cluster = start_pair(&[]);
     cluster.api(0).put("k", "1");
     cluster.wait_equal_roots();
-    for file in ["node", "replicas/1/0.jnl", "follower"] {
+    for file in ["node", "replicas/1/keyspaces/1/current", "follower"] {
         cluster.nodes[1].stop();
         std::fs::write(cluster.nodes[1].data_dir.join(file), "damaged").unwrap();
         cluster.nodes[1].start_and_wait();

@@ -90,15 +90,42 @@ fn check_salvage(setup: &mut Setup, case: Case) {
 }
 
 #[test]
-fn offline_follower_keeps_a_journal_that_has_a_bad_sector() {
+fn offline_follower_serves_its_intact_keys_after_a_clean_stop_and_a_bad_sector() {
     check_all(vec![Case(Fault::BadSector, Role::Leaf, "fjall", Moment::AtStart)], |case, shim| {
         let Some(mut setup) = Setup::new(case, shim) else {
             return println!("SKIPPED: cannot mount a small disk here");
         };
         let member = setup.cluster.api(0);
+        member.put("deleted", "v");
         (0..KEY_COUNT).for_each(|number| drop(member.put(&format!("old/{number}"), value(number))));
+        member.delete("deleted");
         setup.cluster.wait_equal_roots();
         setup.cluster.nodes.iter_mut().for_each(|node| node.stop());
+        setup.set_fault(true);
+        setup.start_subject();
+        wait_until("the follower serves its intact keys", WAIT_TIMEOUT, || {
+            thread::sleep(POLL_PAUSE);
+            let served = count_served(setup.cluster.api(1));
+            (KEY_COUNT * 3 / 4..KEY_COUNT).contains(&served).then_some(()).ok_or(served.to_string())
+        });
+    });
+}
+
+/// The sector may have held a delete or a newer value of any key, so the follower must not serve the copy.
+#[test]
+fn offline_follower_keeps_a_journal_that_has_a_bad_sector_after_a_crash() {
+    check_all(vec![Case(Fault::BadSector, Role::Leaf, "fjall", Moment::AtStart)], |case, shim| {
+        let Some(mut setup) = Setup::new(case, shim) else {
+            return println!("SKIPPED: cannot mount a small disk here");
+        };
+        let member = setup.cluster.api(0);
+        // An initial sync ends with a flush, so the keys are durable when the follower is killed.
+        setup.cluster.nodes[1].stop();
+        setup.cluster.nodes[1].wipe();
+        (0..KEY_COUNT).for_each(|number| drop(member.put(&format!("old/{number}"), value(number))));
+        setup.start_subject();
+        setup.cluster.nodes[1].wait_ready();
+        setup.cluster.nodes.iter_mut().for_each(|node| node.kill9());
         setup.set_fault(true);
         setup.start_subject();
         let copy = setup.cluster.nodes[1].data_dir.join("replica.damaged/follower");

@@ -2,6 +2,9 @@
 //!
 //! fjall keeps up to three journals of 64 MB, and at every start it decodes each of their rows, if only to skip it. A clean
 //! stop therefore writes the memtables to tables, and the next start removes the journals before fjall sees them.
+//!
+//! A follower removes its journals at the stop already. Damage to a journal would cost it its whole copy, because the lost
+//! keys are unknown, whereas damage to a table only fails the reads of some keys.
 
 use std::fs::{self, File};
 use std::io;
@@ -25,10 +28,22 @@ const STAT_BLOCK_BYTES: u64 = 512;
 impl OpenDatabase {
     /// Implements [`crate::engine::BaseEngine::prepare_for_restart`].
     pub(super) fn make_journals_obsolete(&self) -> Result<(), EngineError> {
+        if journal_bytes(&self.dir) < JOURNAL_BYTES_MIN {
+            return Ok(());
+        }
+        self.write_memtables_if_they_fit()
+    }
+
+    /// Tries to write the memtables, and returns whether the tables now have all writes. The caller must block writes.
+    pub(super) fn write_all_to_tables(&self) -> Result<bool, EngineError> {
+        self.write_memtables_if_they_fit()?;
+        let is_written = self.trees.all().iter().all(|tree| tree.tree.get_highest_memtable_seqno().is_none());
+        Ok(is_written && !salvage::is_verification_requested(&self.dir))
+    }
+
+    fn write_memtables_if_they_fit(&self) -> Result<(), EngineError> {
         const OPERATION: &str = "write the memtables";
-        if journal_bytes(&self.dir) < JOURNAL_BYTES_MIN
-            || free_bytes(&self.dir) < self.memtable_bytes() + FREE_BYTES_TO_RESUME_MERGE
-        {
+        if free_bytes(&self.dir) < self.memtable_bytes() + FREE_BYTES_TO_RESUME_MERGE {
             return Ok(());
         }
         self.panic_guard
@@ -54,7 +69,7 @@ pub(super) fn remove_if_obsolete(dir: &Path, scans: &[JournalScan]) {
     }
     let remove = || -> fjall::Result<()> {
         // The process may have been killed before it synced a new list of tables.
-        fs::read_dir(dir.join("keyspaces"))?.try_for_each(|tree| files::sync(&tree?.path()))?;
+        sync_trees(dir)?;
         let in_tables = check::sequence_in_tables(dir)?;
         if scans.iter().all(|scan| scan.last_sequence <= in_tables) {
             replace_journals(dir)?;
@@ -65,6 +80,10 @@ pub(super) fn remove_if_obsolete(dir: &Path, scans: &[JournalScan]) {
     {
         tracing::debug!(%error, "the journals will be replayed");
     }
+}
+
+pub(super) fn sync_trees(dir: &Path) -> io::Result<()> {
+    fs::read_dir(dir.join("keyspaces"))?.try_for_each(|tree| files::sync(&tree?.path()))
 }
 
 /// Replaces the journals with an empty one. The new journal is created first, because fjall requires at least

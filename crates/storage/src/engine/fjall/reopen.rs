@@ -9,8 +9,11 @@ use bytes::Bytes;
 use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::directory::{self, WorkerThreads};
+use super::old_journals::{replace_journals, sync_trees};
 use super::{OpenDatabase, check, offline, pacer, salvage, to_engine_error};
-use crate::engine::disk::{self, DiskEngine, EngineKind, EngineOptions, FoundRowVisitor, OpenError};
+use crate::engine::disk::{
+    self, DiskEngine, EngineKind, EngineOptions, EngineProfile, FoundRowVisitor, OpenError,
+};
 use crate::engine::{BaseEngine, EngineError, Ingest, catch_panic, damaged_error};
 
 const REOPEN_OPERATION: &str = "reopen the engine";
@@ -76,6 +79,22 @@ impl FjallEngine {
         database.as_ref().map(|_| true).map_err(Clone::clone)
     }
 
+    /// Moves all writes to the tables and removes the journals, which requires closing the database. It is opened again
+    /// without its threads, for the reads that are still in flight.
+    fn drop_journals(&self) -> Result<(), EngineError> {
+        let Some(mut database) = self.lock_exclusively() else { return Ok(()) };
+        if !database.as_ref().map_err(Clone::clone)?.write_all_to_tables()? {
+            return Ok(());
+        }
+        *database = Err(EngineError::io(REOPEN_OPERATION, &io::ErrorKind::Interrupted.into()));
+        let removed = sync_trees(&self.dir).and_then(|()| replace_journals(&self.dir));
+        let open = || OpenDatabase::open(&self.dir, &self.options, WorkerThreads::Disabled);
+        let (reopened, _) =
+            disk::retry_while_locked(open).map_err(|error| error.into_error(REOPEN_OPERATION))?;
+        *database = Ok(reopened);
+        removed.map_err(|error| EngineError::io("remove the journals", &error))
+    }
+
     /// Polls for the write lock. A blocking attempt would make new readers queue behind it. That could
     /// deadlock, because a reader that holds the lock may be waiting for a queued reader.
     fn lock_exclusively(&self) -> Option<RwLockWriteGuard<'_, Result<OpenDatabase, EngineError>>> {
@@ -131,6 +150,9 @@ impl BaseEngine for FjallEngine {
     }
 
     fn prepare_for_restart(&self) -> Result<(), EngineError> {
-        self.database()?.make_journals_obsolete()
+        match self.options.profile {
+            EngineProfile::Member => self.database()?.make_journals_obsolete(),
+            EngineProfile::Follower => self.drop_journals(),
+        }
     }
 }
