@@ -293,3 +293,28 @@ fn leaf_warns_when_its_relay_has_lost_the_members() {
     }
     wait_readiness(&cluster.nodes[leaf], 200, "its relay has no connection to a member");
 }
+
+#[test]
+fn follower_counts_once_after_its_member_has_stopped_or_died() {
+    for end in [Node::stop, Node::kill9] {
+        let mut cluster = Cluster::start_for_faults(3, MEMBER_FLAGS);
+        cluster.add_follower("f1", &[0, 1, 2], FAST_HEARTBEAT);
+        cluster.nodes[3].start_and_wait();
+        let members = [0, 1, 2].map(|index| cluster.api(index));
+        for member in members {
+            wait_followers_view(member, "the follower", |view| view["fleet"]["followers"] == 1);
+        }
+        let is_upstream = |member: &Api| member.fetch("/v1/followers").unwrap().json()["slots"]["used"] == 1;
+        let first = members.iter().position(is_upstream).unwrap();
+
+        end(&mut cluster.nodes[first]);
+        let view = wait_until("the follower has another upstream", WAIT_TIMEOUT, || {
+            let others = members.iter().filter(|member| member.address != members[first].address);
+            let mut views = others.map(|member| member.fetch("/v1/followers").unwrap().json());
+            views
+                .find(|view| view["slots"]["used"] == 1 && view["fleet"]["followers"] != 0)
+                .ok_or(String::new())
+        });
+        assert_eq!(view["fleet"]["followers"], 1, "{view}");
+    }
+}

@@ -245,6 +245,9 @@ impl ProtocolDriver {
             TransportEvent::PartialFrame { peer, bytes } => Some(Event::PartialFrame { peer, bytes }),
             TransportEvent::Disconnected { peer, direction, reason, .. } => {
                 tracing::debug!(%peer, ?direction, %reason, "connection ended");
+                if direction == Direction::Inbound {
+                    self.node_state.fleet.forget_peer_summary(peer);
+                }
                 Some(Event::Disconnected { peer, is_outbound: direction == Direction::Outbound })
             }
             TransportEvent::Refused { peer, refusal } => {

@@ -52,6 +52,12 @@ impl Fleet {
         self.state.lock().peers.insert(peer, (Instant::now(), summary));
     }
 
+    /// Call this when the connection that carries a peer's summaries ends. If the peer has stopped, its followers move to
+    /// other members at once, and would count twice. Otherwise it soon sends its next summary.
+    pub fn forget_peer_summary(&self, peer: NodeId) {
+        self.state.lock().peers.remove(&peer);
+    }
+
     /// Returns the summary of the followers of all members.
     pub fn summary(&self) -> FleetSummary {
         let mut state = self.state.lock();
