@@ -36,6 +36,12 @@ def test_on_change_reports_each_later_change_once(connect: Connect, mock: Mock) 
         assert changes.next() == ("last", "v")
 
 
+def test_printed_python_mirror_shows_its_values(node: Cluster, key: str) -> None:
+    node.clients[0].put(key, "on")
+    with node.clients[0].mirror(key) as mirror:
+        assert f"stale=False: {{'{key}': 'on'}}" in str(mirror)
+
+
 def test_failing_on_change_is_logged(kv: Client, key: str, caplog: pytest.LogCaptureFixture) -> None:
     with kv.mirror(key, on_change=fail) as mirror:
         for value in "12":
