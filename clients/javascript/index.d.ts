@@ -218,3 +218,5 @@ export class RejectedError extends MangroveError {}
 export class AccessDeniedError extends RejectedError {}
 /** The condition `ifMatch` or `ifNoneMatch` was not met. */
 export class ConditionFailedError extends RejectedError {}
+/** The quota of a prefix has no room for the write. The message has the prefix, its usage and its limit. */
+export class QuotaExceededError extends RejectedError {}

@@ -4,6 +4,7 @@ export {
   ConditionFailedError,
   MangroveError,
   OutcomeUnknownError,
+  QuotaExceededError,
   RejectedError,
   TooFewCopiesError,
   UnavailableError,

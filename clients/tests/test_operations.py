@@ -79,6 +79,15 @@ def test_conditions_protect_a_value(kv: Client, key: str) -> None:
     assert kv.get(key) is None
 
 
+def test_full_quota_refuses_values_but_not_deletes(kv: Client, node: Cluster, key: str) -> None:
+    kv.put(key, "old")
+    urllib3.request("PUT", f"{node.urls[0]}/v1/quotas?prefix={key}", json={"limit_bytes": 500}, timeout=30)
+    with pytest.raises(mangrove.QuotaExceededError, match="of its quota of 500") as error:
+        kv.put(key, "v" * 500)
+    assert isinstance(error.value, mangrove.RejectedError)
+    kv.delete(key)
+
+
 def test_siblings_can_be_merged(kv: Client, key: str) -> None:
     assert kv.siblings(key).entries == []
     context = kv.put(key, "old").context

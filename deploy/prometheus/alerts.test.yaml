@@ -806,3 +806,32 @@ tests:
       - expr: *panel
         eval_time: 40m
         exp_samples: [{labels: "{}", value: 2}]
+
+  - name: a quota is nearly full at one member
+    interval: 1m
+    input_series:
+      - series: mangrove_quota_usage_bytes{job="mangrove", instance="n1", prefix="team-a/"}
+        values: 950x20
+      - series: mangrove_quota_limit_bytes{job="mangrove", instance="n1", prefix="team-a/"}
+        values: 1000x20
+      - series: mangrove_quota_usage_bytes{job="mangrove", instance="n2", prefix="team-a/"}
+        values: 100x20
+      - series: mangrove_quota_limit_bytes{job="mangrove", instance="n2", prefix="team-a/"}
+        values: 1000x20
+      - series: mangrove_quota_usage_bytes{job="mangrove", instance="n1", prefix="team-b/"}
+        values: 890x20
+      - series: mangrove_quota_limit_bytes{job="mangrove", instance="n1", prefix="team-b/"}
+        values: 1000x20
+      - series: mangrove_quota_usage_bytes{job="mangrove", instance="n1", prefix="closed/"}
+        values: 500x20
+      - series: mangrove_quota_limit_bytes{job="mangrove", instance="n1", prefix="closed/"}
+        values: 0x20
+    alert_rule_test:
+      - alertname: MangroveQuotaNearlyFull
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: mangrove, prefix: team-a/}
+            exp_annotations:
+              summary: The prefix 'team-a/' uses 95% of its quota.
+              description: At the limit, members refuse new keys and larger values under it. Delete keys, or raise the limit with `mangrove quota set`.
+              runbook: docs/operate/runbook.md#mangrovequotanearlyfull

@@ -330,6 +330,16 @@ groups:
           description: Below its free space threshold, the node refuses values from clients. Once the disk is full, it refuses all writes until there is room again.
           runbook: docs/operate/runbook.md#mangrovediskfull
 
+      - alert: MangroveQuotaNearlyFull
+        expr: max by (job, prefix) (mangrove_quota_usage_bytes / (mangrove_quota_limit_bytes > 0)) >= 0.9
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "The prefix '{{ $labels.prefix }}' uses {{ $value | humanizePercentage }} of its quota."
+          description: At the limit, members refuse new keys and larger values under it. Delete keys, or raise the limit with `mangrove quota set`.
+          runbook: docs/operate/runbook.md#mangrovequotanearlyfull
+
       - alert: MangroveDiskFills
         expr: |
           predict_linear(mangrove_disk_free_bytes[6h], 3 * 86400) < 0

@@ -50,6 +50,7 @@ const ROUTE_CHECKS: &[(&str, Check)] = &[
         "`GET`, `POST /v1/tokens`, `DELETE /v1/tokens/{name}`, `POST /v1/tokens/{name}/rotate`",
         cluster::access_tokens,
     ),
+    ("`GET`, `PUT`, `DELETE /v1/quotas`", cluster::quotas),
     ("`GET /metrics`", cluster::metrics),
     ("`GET /openapi.json`, `GET /docs`", cluster::openapi),
     ("`GET /healthz`, `GET /readyz`", cluster::health),

@@ -49,6 +49,9 @@ const CLUSTER_COMMANDS: &[&str] = &[
     "repairs | --json",
     "drill isolate | --node n3 --for 1s --json",
     "quarantine import | $HOME/quarantine --yes --json",
+    "quota set | a/ 1GiB --json",
+    "quota list | --json",
+    "quota remove | a/ --json",
 ];
 
 /// The commands that do not need a node.

@@ -590,3 +590,45 @@ fn concurrent_quorum_writes_reach_the_other_version() {
         assert_eq!(cluster.api(1).list_keys("k/").len(), 400);
     }
 }
+
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn quota_warns_of_an_earlier_member_until_it_is_upgraded() {
+    use crate::support::{assert_fails, wait_status_text};
+
+    let old_binary = old_binary();
+    let mut cluster = Cluster::start(1, FAST_REPAIR);
+    let node = cluster.add_node("n2", FAST_REPAIR);
+    node.start_with(command_with_binary(&old_binary, node));
+    cluster.start_all();
+    let [new, old] = [0, 1].map(|index| cluster.api(index));
+    let set = ["quota", "set", "a/", "1000"];
+    let wait_for_warning = |is_expected: fn(&str) -> bool| {
+        wait_until("quota set prints the expected warning", WAIT_TIMEOUT, || {
+            let warning = run_cli(new, &set).expect_code(0).stderr;
+            if is_expected(&warning) { Ok(()) } else { Err(warning) }
+        });
+    };
+    if version_of(&old_binary) < [0, 13, 0] {
+        wait_for_warning(|warning| warning.contains("ignore quotas") && warning.contains("upgrade n2"));
+        wait_status_text(new, &["Quotas do not limit", "Upgrade n2"]);
+        assert_fails(run_cli(old, &set), 1, "older than 0.13");
+        wait_until("the earlier member has the quota", WAIT_TIMEOUT, || {
+            (new.view()?.root == old.view()?.root).then_some(()).ok_or_else(|| "the roots differ".to_owned())
+        });
+        // The earlier member hides the quota from its clients and ignores it, and its writes still replicate.
+        old.put("a/large", "v".repeat(5_000));
+        assert_eq!(old.list_keys(""), ["a/large"]);
+        cluster.wait_everywhere("a/large", Some(&"v".repeat(5_000)));
+        assert_eq!(new.try_put("a/small", "v").unwrap().status, 409);
+        cluster.nodes[1].stop();
+        cluster.nodes[1].start_and_wait();
+        old.delete("a/large");
+        cluster.wait_everywhere("a/large", None);
+    }
+    wait_for_warning(str::is_empty);
+    cluster.wait_in_sync(Timestamp::now());
+    for api in [new, old] {
+        assert_eq!(api.try_put("a/large", "v".repeat(5_000)).unwrap().status, 409);
+    }
+}

@@ -19,10 +19,13 @@ use serde_json::Value;
 use service::MetricKind;
 
 /// Metrics that can be absent on a healthy node, or during its first minute.
-const OPTIONAL_METRICS: [&str; 9] = [
+const OPTIONAL_METRICS: [&str; 12] = [
     "mangrove_follower_warning",
     "mangrove_link_broken",
     "mangrove_certificate_expiry_timestamp_seconds",
+    "mangrove_quota_limit_bytes",
+    "mangrove_quota_refused_writes_total",
+    "mangrove_quota_usage_bytes",
     "mangrove_redis_commands_total",
     "mangrove_repair_failures_total",
     "mangrove_repair_limit_bytes_per_second",

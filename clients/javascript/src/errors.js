@@ -21,6 +21,7 @@ export class TooFewCopiesError extends MangroveError {}
 export class RejectedError extends MangroveError {}
 export class AccessDeniedError extends RejectedError {}
 export class ConditionFailedError extends RejectedError {}
+export class QuotaExceededError extends RejectedError {}
 
 /**
  * Classifies an error response, which may also come from a proxy.
@@ -35,6 +36,7 @@ export function responseError(url, { status, headers }, body, repeatable) {
   if (status === 503 && headers?.get("Mangrove-Majority") === "unreachable") Kind = CutOffError;
   else if (type === "too-few-copies") Kind = TooFewCopiesError;
   else if (type === "condition-failed") Kind = ConditionFailedError;
+  else if (type === "quota-exceeded") Kind = QuotaExceededError;
   else if (status === 401 || status === 403) Kind = AccessDeniedError;
   // An unknown parameter means that the node is older than this client, and another node may be newer.
   else if (NOT_STORED.includes(type) || type === "unknown-parameter" || status === 429) Kind = UnavailableError;

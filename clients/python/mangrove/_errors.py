@@ -42,6 +42,10 @@ class ConditionFailedError(RejectedError):
     """The condition `if_match` or `if_none_match` was not met."""
 
 
+class QuotaExceededError(RejectedError):
+    """The quota of a prefix has no room for the write. The message has the prefix, its usage and its limit."""
+
+
 def response_error(url: str, status: int, body: str | bytes, repeatable: bool) -> MangroveError:
     """Classifies an error response, which may also come from a proxy."""
     try:
@@ -54,6 +58,8 @@ def response_error(url: str, status: int, body: str | bytes, repeatable: bool) -
         kind = TooFewCopiesError
     elif name == "condition-failed":
         kind = ConditionFailedError
+    elif name == "quota-exceeded":
+        kind = QuotaExceededError
     elif status in (401, 403):
         kind = AccessDeniedError
     # An unknown parameter means that the node is older than this client, and another node may be newer.

@@ -364,12 +364,22 @@ pub enum ExtraWarningType {
     CertificateExpires,
     /// The node has refused a new HTTPS certificate, and still serves the previous one.
     CertificateRefused,
+    /// A prefix uses at least nine tenths of its quota.
+    QuotaNearlyFull,
+    /// The cluster has quotas, but the version of some members ignores them.
+    QuotaIgnored,
 }
 
 impl ExtraWarningType {
     /// All of these warning types.
-    pub const ALL: &[Self] =
-        &[Self::CatchingUp, Self::LinkBroken, Self::CertificateExpires, Self::CertificateRefused];
+    pub const ALL: &[Self] = &[
+        Self::CatchingUp,
+        Self::LinkBroken,
+        Self::CertificateExpires,
+        Self::CertificateRefused,
+        Self::QuotaNearlyFull,
+        Self::QuotaIgnored,
+    ];
 
     /// Returns the name used in JSON and in metric labels.
     pub fn name(self) -> &'static str {
@@ -378,6 +388,8 @@ impl ExtraWarningType {
             Self::LinkBroken => "link-broken",
             Self::CertificateExpires => "certificate-expires",
             Self::CertificateRefused => "certificate-refused",
+            Self::QuotaNearlyFull => "quota-nearly-full",
+            Self::QuotaIgnored => "quota-ignored",
         }
     }
 }

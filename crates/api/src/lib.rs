@@ -28,6 +28,7 @@ mod kv;
 mod list;
 pub mod operations;
 mod problem;
+mod quotas;
 mod repairs;
 pub mod reports;
 mod roster;
@@ -58,6 +59,7 @@ pub use list::{
 };
 pub use operations::{Content, ResultView, ResultsView};
 pub use problem::{PROBLEM_TYPE_PREFIX, Problem};
+pub use quotas::{QuotaView, QuotasView};
 pub use repairs::{
     Brake, Drills, Governor, RepairBegun, RepairMethod, RepairOutcome, RepairPhase, RepairSession,
     RepairTotals, Repairs,

@@ -68,7 +68,7 @@ pub struct SimulateArgs {
     /// Print a round-by-round walkthrough of how a write spreads
     #[arg(long, value_name = "SCENE", value_enum, conflicts_with_all = ["seeds", "scenario", "nodes", "json", "writes", "loss", "partition",
           "fanout", "simulated", "rumors_only", "spread_only", "node_hours", "epidemics", "plot", "rules_off", "jobs",
-          "time", "keep_deletes", "plain_clients", "types", "hints", "links", "bursts", "words", "followers"])]
+          "time", "keep_deletes", "plain_clients", "types", "hints", "links", "bursts", "quotas", "words", "followers"])]
     story: Option<StoryKind>,
 
     #[command(flatten)]
@@ -127,6 +127,10 @@ pub struct SimulateArgs {
     #[arg(long, requires = "followers", conflicts_with_all = ["nodes", "scenario", "story"])]
     scopes: bool,
 
+    /// Set and remove quotas that the clients reach, and check every write against them
+    #[arg(long, conflicts_with_all = ["links", "nodes", "scenario"])]
+    quotas: bool,
+
     /// Print the full event log of a --seed or --scenario run
     #[arg(id = "words")]
     #[arg(long)]
@@ -171,6 +175,7 @@ impl SimulateArgs {
             || self.links
             || self.bursts
             || self.scopes
+            || self.quotas
     }
 
     fn plan_options(&self) -> PlanOptions {
@@ -187,6 +192,7 @@ impl SimulateArgs {
             use_hints: self.hints,
             use_links: self.links,
             use_bursts: self.bursts,
+            use_quotas: self.quotas,
         }
     }
 
@@ -200,11 +206,12 @@ impl SimulateArgs {
         let hints_flag = if self.hints { " --hints" } else { "" };
         let links_flag = if self.links { " --links" } else { "" };
         let bursts_flag = if self.bursts { " --bursts" } else { "" };
+        let quotas_flag = if self.quotas { " --quotas" } else { "" };
         let scopes_flag = if self.scopes { " --scopes" } else { "" };
         let followers = self.checked_followers().filter(|count| *count > 0);
         let followers_flag = followers.map(|count| format!(" --followers {count}")).unwrap_or_default();
         format!(
-            "{followers_flag}{scopes_flag}{rule_flags}{keep_deletes_flag}{plain_clients_flag}{types_flag}{zones_flag}{hints_flag}{links_flag}{bursts_flag}"
+            "{followers_flag}{scopes_flag}{rule_flags}{keep_deletes_flag}{plain_clients_flag}{types_flag}{zones_flag}{hints_flag}{links_flag}{bursts_flag}{quotas_flag}"
         )
     }
 }

@@ -13,6 +13,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
             ("init", "Write the files for a secure cluster, or for one node"),
             ("serve", "Run one node"),
             ("token", "Manage access tokens"),
+            ("quota", "Limit the bytes under a prefix"),
             ("secret", "Generate a cluster secret"),
         ],
     ),

@@ -83,6 +83,7 @@ mod kv;
 mod list;
 mod long_poll;
 mod mirror;
+mod quotas;
 mod register;
 mod reload;
 mod reports;
@@ -111,6 +112,7 @@ pub use api::{
     StalenessBucket, StalestFollower, UpstreamFailure, WithFollowRight, WithReportRight,
 };
 pub use api::{FolderUsage, Usage, UsagePage};
+pub use api::{QuotaView, QuotasView};
 pub use batch::{Operation, Outcome};
 pub use certificate::{ClientCertificate, describe_certificate_refusal};
 pub use cluster::{

@@ -74,6 +74,9 @@ fn futures_are_send() {
     assert_send(Client::revoke_token(any(), any()));
     assert_send(Client::revoke_token_with_warning(any(), any()));
     assert_send(Client::roster(any(), any(), any(), any()));
+    assert_send(Client::quotas(any()));
+    assert_send(Client::remove_quota(any(), any()));
+    assert_send(Client::set_quota(any(), any(), any()));
     assert_send(Client::rotate_token(any(), any(), any(), any()));
     assert_send(Client::subscribe(any(), any(), any()));
     assert_send(Client::tokens(any()));

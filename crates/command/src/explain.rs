@@ -116,6 +116,7 @@ const HTTP_ADVICE: &[(&str, &str)] = &[
     ),
     ("GET it with ?siblings=true", "`mangrove get --siblings` shows how to replace them."),
     ("GET /v1/tokens lists them", "`mangrove token list` lists them."),
+    ("GET /v1/quotas lists them", "`mangrove quota list` lists them."),
 ];
 
 fn replace_http_advice(detail: &str) -> String {

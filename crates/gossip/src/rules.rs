@@ -1,7 +1,7 @@
 //! The protocol's safety rules, which the simulator can disable one at a time.
 //!
 //! Each rule prevents a hazard, such as a lost write or a resurrected value, and has that hazard's ID (`H1`,
-//! `H2`, ..., or `T1`, `T2`, ... for counters, hashes, sets and TTL updates). A real node always enforces every
+//! `H2`, ..., `T1`, ... for counters, hashes, sets and TTL updates, or `Q1`, ... for quotas). A real node always enforces every
 //! rule; no setting or message can disable one. The simulator disables a rule to confirm that its checkers detect
 //! the resulting failure. This shows that the checkers would also notice that failure in a normal run. Each rule
 //! has such a scenario in `crates/sim/src/scenarios/`.
@@ -252,6 +252,18 @@ define_rules! {
     ComponentAdoptsLaterTtl(T16) = "a component with a TTL adopts a later TTL update of the components beside it",
     /// A concurrent increment would otherwise revive its writer's total for the whole day.
     ResetLeavesMarkers(T17) = "a reset of a counter leaves a marker for each contribution that may still grow",
+    /// A client that creates and deletes keys would otherwise fill the disk.
+    UsageIncludesTombstones(Q1) = "the usage of a prefix is the size of all its keys and records, including tombstones that have not been purged",
+    /// One client could otherwise fill the disk. Contexts and markers do not count as growth, because they would block an
+    /// overwrite of equal size.
+    QuotaLimitsGrowth(Q2) = "a write that enlarges a key's values is refused if it would exceed a quota",
+    /// Concurrent overwrites become siblings. Replacing those with one value of their total size enlarges nothing, so each
+    /// partition would multiply the usage.
+    TwiceQuotaStopsValues(Q3) = "above twice a quota, every write of a value is refused",
+    /// Nobody could otherwise make room under a prefix that is far above its quota.
+    RemovalsIgnoreQuotas(Q4) = "quotas never refuse a delete, a removal, a TTL update or a write to a reserved key",
+    /// A tally changes only at the commit, so all writes of a batch or a pipeline would otherwise claim the same free space.
+    QuotaCheckedPerOperation(Q5) = "each operation is checked under the write lock, against a usage that includes the earlier ones of its transaction",
 }
 
 /// The set of enabled rules. By default all rules are enabled.

@@ -17,6 +17,7 @@ mod misbehaving_peer;
 mod patches;
 mod quorum;
 mod quorum_batches;
+mod quotas;
 mod regressions;
 #[expect(clippy::disallowed_methods, reason = "these tests read and write the fuzz seeds")]
 mod seeds;

@@ -8,9 +8,10 @@ use axum::http::uri::Uri;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use model::Key;
+use serde::Serialize;
 use service::{
-    ACCESS_TOKEN_NAME_BYTES_MAX, ACCESS_TOKEN_PREFIXES_MAX, AccessError, HistoryFailure, REDACTED_DETAIL,
-    RefusalKind, ServiceError, TIMEOUT_MAX, ValidationError, to_sentence,
+    ACCESS_TOKEN_NAME_BYTES_MAX, ACCESS_TOKEN_PREFIXES_MAX, AccessError, HistoryFailure, QUOTAS_MAX,
+    REDACTED_DETAIL, RefusalKind, ServiceError, TIMEOUT_MAX, ValidationError, to_sentence,
 };
 
 use crate::headers::{CHALLENGE, CONTEXT, COPIES, SIBLINGS};
@@ -27,11 +28,29 @@ pub(crate) struct Problem {
     headers: Vec<(HeaderName, HeaderValue)>,
     /// Details that are logged but not sent to the client.
     pub log_detail: Option<String>,
+    quota: Option<Box<QuotaFields>>,
+}
+
+/// The extension members of the problem `quota-exceeded`.
+#[derive(Debug, Clone, Serialize)]
+struct QuotaFields {
+    prefix: String,
+    usage_bytes: u64,
+    limit_bytes: u64,
+}
+
+/// A problem document with its extension members, for which the exhaustive [`api::Problem`] has no fields.
+#[derive(Debug, Serialize)]
+pub(crate) struct ExtendedDocument {
+    #[serde(flatten)]
+    document: api::Problem,
+    #[serde(flatten)]
+    quota: Option<Box<QuotaFields>>,
 }
 
 impl Problem {
     pub fn new(kind: ProblemKind, detail: impl Into<Cow<'static, str>>) -> Self {
-        Problem { kind, detail: detail.into(), headers: Vec::new(), log_detail: None }
+        Problem { kind, detail: detail.into(), headers: Vec::new(), log_detail: None, quota: None }
     }
 
     pub fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Self {
@@ -70,11 +89,17 @@ impl Problem {
         }
     }
 
+    /// Like `to_document`, but with the extension members.
+    pub fn to_extended_document(&self) -> ExtendedDocument {
+        ExtendedDocument { document: self.to_document(), quota: self.quota.clone() }
+    }
+
     /// Builds the final response, with `uri` as the document's `instance`.
     pub fn into_http_response(self, uri: &Uri) -> Response {
         let target = uri.path_and_query().map(|target| target.as_str());
         let instance = target.filter(|target| target.len() <= INSTANCE_BYTES_MAX).map(str::to_owned);
-        let document = api::Problem { instance, ..self.to_document() };
+        let document =
+            ExtendedDocument { document: api::Problem { instance, ..self.to_document() }, quota: self.quota };
         // Serializing strings and numbers cannot fail. If it did, the status would still be correct.
         let body = serde_json::to_vec(&document).unwrap_or_default();
         let mut response = Response::new(Body::from(body));
@@ -148,6 +173,9 @@ impl From<ServiceError> for Problem {
             | ServiceError::CounterOverflow
             | ServiceError::TooManyComponents { .. }
             | ServiceError::MembersOutdated { .. } => type_problem(&error),
+            ServiceError::QuotaExceeded { .. } | ServiceError::NoSuchQuota | ServiceError::TooManyQuotas => {
+                quota_problem(error)
+            }
             ServiceError::ConditionFailed { etag, siblings, context } => {
                 write_precondition_failed(etag, siblings, context)
             }
@@ -383,6 +411,29 @@ fn limit_problem(error: &ServiceError) -> Problem {
             ),
         ),
         _ => Problem::internal(error.to_string()),
+    }
+}
+
+fn quota_problem(error: ServiceError) -> Problem {
+    match error {
+        ServiceError::QuotaExceeded { prefix, usage_bytes, limit_bytes } => {
+            let detail = format!(
+                "The prefix '{prefix}' uses {usage_bytes} bytes of its quota of {limit_bytes}, which leaves no room for \
+                 this write. Nothing was stored; delete keys, or have an admin raise the quota."
+            );
+            let quota = Some(Box::new(QuotaFields { prefix, usage_bytes, limit_bytes }));
+            Problem { quota, ..Problem::new(ProblemKind::QuotaExceeded, detail) }
+        }
+        ServiceError::NoSuchQuota => Problem::new(
+            ProblemKind::NoSuchQuota,
+            "This member has no quota with exactly that prefix. GET /v1/quotas lists them.",
+        ),
+        _ => Problem::new(
+            ProblemKind::TooManyQuotas,
+            format!(
+                "The cluster has reached the limit of {QUOTAS_MAX} quotas. Remove one, or cover several prefixes with one."
+            ),
+        ),
     }
 }
 
@@ -689,6 +740,9 @@ kinds! {
     /// No access token has this name.
     NoSuchAccessToken NOT_FOUND "no-such-token" "No such access token" NOT_STORED
         "List them: `GET /v1/tokens`.";
+    /// The member has no quota with exactly this prefix.
+    NoSuchQuota NOT_FOUND "no-such-quota" "No such quota" NOT_STORED
+        "List them: `GET /v1/quotas`.";
     /// This cluster has not issued the ID of the change.
     NoSuchChange NOT_FOUND "no-such-change" "No such change" NOT_STORED
         "Check the ID. `GET /v1/history` lists the changes.";
@@ -756,6 +810,12 @@ kinds! {
     /// The key would have more than 1,024 fields, elements or contributions to a counter.
     TooManyComponents CONFLICT "too-many-components" "Too many components" NOT_STORED
         "Use one key per item for a large collection. For a counter, start or evict the members that are down.";
+    /// The quota of a prefix has no room for the write. The document has the fields `prefix`, `usage_bytes` and `limit_bytes`.
+    QuotaExceeded CONFLICT "quota-exceeded" "The quota is exceeded" NOT_STORED
+        "Delete keys under the prefix, or raise the limit with `mangrove quota set`.";
+    /// The cluster already has 1,000 quotas.
+    TooManyQuotas CONFLICT "too-many-quotas" "Too many quotas" NOT_STORED
+        "Remove a quota, or cover several prefixes with one.";
     /// A member is too old for counters, hashes, sets and TTL updates, or has been down since before the upgrade.
     MembersOutdated CONFLICT "members-outdated" "Some members must be upgraded" NOT_STORED
         "Upgrade, start or evict the members that the response names.";

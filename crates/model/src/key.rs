@@ -73,6 +73,15 @@ impl Key {
             .is_some_and(|rest| rest.starts_with(Self::ACCESS_TOKEN_INFIX))
     }
 
+    /// The key that stores a quota consists of these bytes and the quota's prefix.
+    pub const QUOTA_PREFIX: &[u8] = b"\0mangrove/quota/";
+
+    /// Returns whether the key stores a quota.
+    #[must_use]
+    pub fn is_quota(&self) -> bool {
+        self.0.starts_with(Self::QUOTA_PREFIX)
+    }
+
     /// Returns the key's hash position.
     pub fn token(&self) -> Token {
         Token(crate::Hash(*blake3::hash(&self.0).as_bytes()).prefix_u64())

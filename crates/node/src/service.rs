@@ -245,6 +245,10 @@ impl AdminService for NodeService {
         self.member()?.recover(request).await
     }
 
+    fn quotas(&self) -> Result<&dyn service::QuotaService, ServiceError> {
+        Ok(self.member()?)
+    }
+
     fn history(&self) -> Result<&dyn HistoryService, ServiceError> {
         Ok(self.member()?)
     }

@@ -157,6 +157,9 @@ impl From<ServiceError> for CommandError {
             ServiceError::TooManyComponents { limit } => Self::refused(format!(
                 "a key may have at most {limit} fields, elements or counter contributions; use one key per item"
             )),
+            ServiceError::QuotaExceeded { .. } => Self::refused(format!(
+                "quota exceeded: {error}; delete keys, or have an admin raise the quota"
+            )),
             ServiceError::ContextTooLarge { limit } => Self::unavailable(format!(
                 "more than {limit} runs of members have written this key since garbage collection last advanced; see mangrove status"
             )),

@@ -74,7 +74,7 @@ impl Default for WriteLimits {
 }
 
 /// The error returned when a client's write exceeds a limit.
-#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum WriteLimitError {
     #[error("the value has {bytes} bytes, but the limit is {max}")]
     ValueTooLarge { bytes: usize, max: usize },
@@ -94,6 +94,12 @@ pub enum WriteLimitError {
     /// The write would leave too many writers in the context.
     #[error("the key's context would have {writers} writers, but the limit is {max}")]
     ContextTooLarge { writers: usize, max: usize },
+    /// `usage_bytes` does not include the refused write.
+    #[error("the prefix '{}' uses {usage_bytes} bytes of its quota of {limit_bytes}", model::prefix_to_percent(.prefix))]
+    QuotaExceeded { prefix: Bytes, usage_bytes: u64, limit_bytes: u64 },
+    /// The write may succeed once the recount has ended.
+    #[error("this member is still counting the bytes under a prefix that has a quota")]
+    QuotaUncounted,
 }
 
 /// The contents of a put.

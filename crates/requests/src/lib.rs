@@ -10,6 +10,7 @@
 //! |---|---|
 //! | [`operations`] | [`EntryEditor`], through which every write of every protocol changes an entry |
 //! | [`coordinator`] | the limits on writes, and the replacement of siblings by context |
+//! | [`quotas`] | the limits on the bytes under key prefixes |
 //! | [`import`] | importing values from an export |
 //! | [`recovery`] | applying the writes that only a removed member had |
 //! | [`undo`] | returning a key to its state before a recorded change |
@@ -20,6 +21,7 @@
 pub mod coordinator;
 pub mod import;
 pub mod operations;
+pub mod quotas;
 pub mod reads;
 pub mod recovery;
 pub mod undo;
@@ -41,6 +43,7 @@ use thiserror::Error;
 
 use self::coordinator::{WriteLimitError, WriteLimits};
 use self::operations::{EntryEditor, OperationError, PlainWriteError};
+use self::quotas::{QuotaTransaction, Quotas, WriteKind};
 use self::reads::can_issue_context_token;
 
 /// The kind of access that a client request needs.
@@ -166,6 +169,7 @@ pub struct WriteCoordinator<'a> {
     /// The ID of this run of the node. Together with a timestamp, it forms the write's unique ID (its *dot*).
     pub incarnation: WriterId,
     pub limits: &'a WriteLimits,
+    pub quotas: &'a Quotas,
     pub snapshot: ServingSnapshot,
 }
 
@@ -225,7 +229,7 @@ impl EntryEditor<'_> {
         if is_met { Ok(entry) } else { Err(WriteRejection::ConditionFailed(entry)) }
     }
 
-    /// Like [`Self::write`], but also reports whether the key had a value.
+    /// Like [`Self::write`], but also checks the quotas, and reports whether the key had a value.
     ///
     /// # Errors
     /// See [`Self::write`].
@@ -236,7 +240,13 @@ impl EntryEditor<'_> {
         client_context: Option<&ClientContext>,
     ) -> Result<(Option<Entry>, PlainWriteEffect), WriteRejection> {
         let created = self.visibility().count(&entry) == 0;
+        let size_before = self.quotas.map(|quotas| quotas.measure(&entry));
         let (entry, dot) = self.write(entry, operation, client_context)?;
+        if let (Some(quotas), Some(size_before), Some(entry)) = (self.quotas, size_before, &entry) {
+            quotas
+                .admit(WriteKind::from(operation), size_before, entry)
+                .map_err(WriteRejection::LimitExceeded)?;
+        }
         Ok((entry, PlainWriteEffect { created, dot }))
     }
 
@@ -314,8 +324,11 @@ impl WriteCoordinator<'_> {
         conditions: &Preconditions,
         edit: impl FnOnce(Entry, &EntryEditor<'_>) -> Result<Option<Entry>, WriteRejection>,
     ) -> Result<UpdateOutcome, UpdateError<WriteRejection>> {
-        self.store
-            .update(key, |entry| self.with_editor(|editor| edit(editor.require(conditions, entry)?, editor)))
+        let quotas = self.begin_quota_transaction()?;
+        self.store.update(key, |entry| {
+            let editor = EntryEditor { quotas: quotas.check_for(key), ..self.editor() };
+            edit(editor.require(conditions, entry)?, &editor)
+        })
     }
 
     /// Like [`Self::edit`] without preconditions, for a group of keys as in [`Store::update_group`]. A key that needs a
@@ -330,12 +343,13 @@ impl WriteCoordinator<'_> {
         >,
     ) -> Result<PerKey<Result<UpdateOutcome, WriteRejection>>, StoreError> {
         let needed_reservation = &Cell::new(None);
+        let quotas = &self.begin_quota_transaction()?;
         self.store.update_group(edits.into_iter().map(|(key, edit)| {
             (key, move |entry| {
                 if let Some(required) = needed_reservation.get() {
                     return Err(WriteRejection::NeedsReservation(required));
                 }
-                let result = self.with_editor(|editor| edit(entry, editor));
+                let result = edit(entry, &EntryEditor { quotas: quotas.check_for(key), ..self.editor() });
                 if let Err(WriteRejection::NeedsReservation(required)) = result {
                     needed_reservation.set(Some(required));
                 }
@@ -344,12 +358,20 @@ impl WriteCoordinator<'_> {
         }))
     }
 
-    /// Lends an editor for the current time to `edit`. The caller must hold the store's write lock, so that dots are
-    /// stored in the order in which they are issued.
+    fn begin_quota_transaction(&self) -> Result<QuotaTransaction, StoreError> {
+        Ok(QuotaTransaction::new(self.quotas.current(self.store)?, self.limits.rules))
+    }
+
+    /// Lends an editor for the current time to `edit`. It ignores quotas. The caller must hold the store's write lock, so
+    /// that dots are stored in the order in which they are issued.
     pub fn with_editor<T>(&self, edit: impl FnOnce(&EntryEditor<'_>) -> T) -> T {
+        edit(&self.editor())
+    }
+
+    fn editor(&self) -> EntryEditor<'_> {
         // The horizon is the time up to which expired values are removed.
         let (now, GcBounds { horizon, expiry_rules, .. }) = ((self.now)(), self.store.gc_bounds());
-        edit(&EntryEditor {
+        EntryEditor {
             limits: self.limits,
             snapshot: self.snapshot,
             incarnation: self.incarnation,
@@ -358,7 +380,8 @@ impl WriteCoordinator<'_> {
             now_ms: self.clock.read_expiry_clock(horizon, now, self.limits.rules).now_ms,
             horizon,
             expiry_rules,
-        })
+            quotas: None,
+        }
     }
 }
 

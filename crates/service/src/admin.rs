@@ -107,6 +107,10 @@ pub trait AdminService {
     /// Returns [`ServiceError::MemberRequired`] on a follower.
     fn history(&self) -> Result<&dyn crate::HistoryService, ServiceError>;
 
+    /// # Errors
+    /// Returns [`ServiceError::MemberRequired`] on a follower.
+    fn quotas(&self) -> Result<&dyn crate::QuotaService, ServiceError>;
+
     /// Returns the entry counts and hashes of one range of the Merkle tree, all taken at the same instant.
     ///
     /// # Errors

@@ -91,6 +91,22 @@ pub enum ServiceError {
         /// The maximum number of components.
         limit: usize,
     },
+    /// A quota has no room for the write. Nothing was stored.
+    #[error("the prefix '{prefix}' uses {usage_bytes} bytes of its quota of {limit_bytes}")]
+    QuotaExceeded {
+        /// The quota's prefix, percent-encoded.
+        prefix: String,
+        /// The usage without the refused write.
+        usage_bytes: u64,
+        /// The quota's limit.
+        limit_bytes: u64,
+    },
+    /// The prefix has no quota at this member.
+    #[error("no such quota")]
+    NoSuchQuota,
+    /// The cluster already has [`crate::QUOTAS_MAX`] quotas. Nothing has changed.
+    #[error("too many quotas")]
+    TooManyQuotas,
     /// Some members may be unable to store counters, hashes, sets and TTL updates. Nothing was stored.
     #[error(
         "counters, hashes, sets and TTL updates need a current version on every member; upgrade, start or evict {members}"

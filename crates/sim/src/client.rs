@@ -73,6 +73,8 @@ pub enum OpKind {
     GetAll,
     /// Writes to a counter, hash or set, or updates a TTL.
     Typed(TypedOp),
+    /// Sets the quota of a prefix in bytes, or removes it. The request's key and options are ignored.
+    ChangeQuota(&'static str, Option<u64>),
 }
 
 /// A context token that a client has received, together with details of the response that contained it.
@@ -163,6 +165,7 @@ impl World {
             options: op.options,
         };
         let all_siblings = op.kind == OpKind::GetAll;
+        let quota_observation = self.observe_quotas(&op, &key);
         let result = match op.kind {
             OpKind::Put(value_number) => {
                 self.put_with_options(request, value_number.to_string().into(), None)
@@ -178,12 +181,16 @@ impl World {
             OpKind::PutBatch(first_value, count) => self.put_batch(request, first_value, count),
             OpKind::Delete => self.delete_with_options(request),
             OpKind::Typed(typed_op) => self.execute_typed_op(request, typed_op),
+            OpKind::ChangeQuota(prefix, limit_bytes) => self.change_quota(op.host, prefix, limit_bytes),
             OpKind::Get | OpKind::GetAll if op.options.is_some() => {
                 self.get_with_options(request, all_siblings)
             }
             OpKind::Get | OpKind::GetAll => self.get(op.host, &key, all_siblings),
         };
         self.trace.log(self.now, || format!("client {op:?} {key}: {result}"));
+        if let Some(before) = quota_observation {
+            self.check_quotas(before);
+        }
         if let OpResult::Read(_, Some(context_token)) = result {
             self.remember_context_token(context_token);
         }
@@ -374,8 +381,15 @@ impl World {
             return Err(Box::new(no_member_running()));
         };
         let (store, clock, incarnation) = (&member.store, &member.clock, member.incarnation);
-        let coordinator =
-            WriteCoordinator { store, clock, now: &|| now, incarnation, limits: &limits, snapshot };
+        let coordinator = WriteCoordinator {
+            store,
+            clock,
+            now: &|| now,
+            incarnation,
+            limits: &limits,
+            quotas: &member.quotas,
+            snapshot,
+        };
         let stored_entry = store.get(key).ok().flatten().unwrap_or_default();
         #[cfg(test)]
         crate::cases::Case::FloorAheadOfClock.mark_if(|| {

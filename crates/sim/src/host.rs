@@ -113,6 +113,7 @@ pub(crate) struct Member {
     /// The production protocol state machine.
     pub(crate) core: Core,
     pub(crate) store: Arc<Store>,
+    pub(crate) quotas: requests::quotas::Quotas,
     pub(crate) engine: Arc<MemoryEngine>,
     pub(crate) clock: NodeClock,
     pub(crate) node: NodeId,

@@ -18,6 +18,7 @@
 //! | `zones` | the placement of hosts in zones, and the loss of a zone |
 //! | `fault` | fault injection |
 //! | `hints` | outages in which members keep hints, and the faults of those hints |
+//! | `quotas` | changes of quotas, and the writes that reach them |
 //! | `fleet` | followers, with their connections, faults and checks |
 //! | `plan`, `run` | generating a random run, executing it, and shrinking it if it fails |
 //! | `experiments` | measurements on large clusters, and a narrated demonstration |
@@ -62,6 +63,7 @@ pub mod links;
 mod network;
 pub mod plan;
 mod quorum;
+mod quotas;
 mod reads;
 pub mod run;
 pub mod scenarios;

@@ -101,6 +101,7 @@ impl World {
         let (core, initial_actions) = Core::start(config, meta, contact, rng_seed, env);
         let member = Member {
             core,
+            quotas: requests::quotas::Quotas::new(&store),
             store: Arc::new(store),
             engine,
             clock,

@@ -52,6 +52,8 @@ pub struct PlanOptions {
     pub use_links: bool,
     /// Whether several clients send quorum writes at once.
     pub use_bursts: bool,
+    /// Whether admins set and remove quotas that the workload reaches.
+    pub use_quotas: bool,
     /// The number of followers.
     pub followers: u16,
     /// Whether most followers have a scope.
@@ -71,6 +73,7 @@ impl Default for PlanOptions {
             use_hints: false,
             use_links: false,
             use_bursts: false,
+            use_quotas: false,
             followers: 0,
             use_scopes: false,
             follower_rules: fleet::Rules::default(),
@@ -192,6 +195,9 @@ impl Plan {
         }
         if options.use_bursts {
             options::add_write_bursts(end, &mut plan.ops, &mut rng_source.derive("bursts", [0, 0]));
+        }
+        if options.use_quotas {
+            crate::quotas::add_quotas(&mut plan, &mut rng_source.derive("quotas", [0, 0]));
         }
         if options.followers > 0 {
             fleet::plan::add_fleet(&mut plan, options);

@@ -104,4 +104,9 @@ scenario_tests! {
     t15_session_carries_ttl_update: DeltaCarriesTtlUpdate,
     t16_concurrent_field_adopts_extension: ComponentAdoptsLaterTtl,
     t17_reset_keeps_only_concurrent_increments: ResetLeavesMarkers,
+    q1_tombstones_use_quota: UsageIncludesTombstones,
+    q2_growth_stops_at_quota: QuotaLimitsGrowth,
+    q3_partitions_do_not_multiply_usage: TwiceQuotaStopsValues,
+    q4_deletes_pass_far_above_quota: RemovalsIgnoreQuotas,
+    q5_batch_stops_at_quota: QuotaCheckedPerOperation,
 }

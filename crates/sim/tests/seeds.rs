@@ -44,6 +44,31 @@ fn groups_of_quorum_writes_cause_no_violations() {
     assert!(is_detected, "no seed notices a group that is confirmed before its flush");
 }
 
+fn plan_with_quotas(seed: u64, rules: Rules) -> Plan {
+    Plan::random(
+        seed,
+        PlanOptions { rules, use_quotas: true, use_types: seed % 3 == 2, ..PlanOptions::default() },
+    )
+}
+
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn random_runs_keep_quotas_only_if_they_are_enforced() {
+    for seed in 0..15 {
+        run_passing(&plan_with_quotas(seed, Rules::default()), "quotas");
+    }
+    for rule in [
+        Rule::QuotaLimitsGrowth,
+        Rule::TwiceQuotaStopsValues,
+        Rule::RemovalsIgnoreQuotas,
+        Rule::QuotaCheckedPerOperation,
+    ] {
+        let violation = (0..40)
+            .find_map(|seed| run(&plan_with_quotas(seed, Rules::default().without(rule)), false).violation);
+        assert_eq!(violation.map(|violation| violation.check), Some("quota"), "{rule}");
+    }
+}
+
 /// Every fourth seed has values that are large enough for patches. The requests for a key come in pairs, so that
 /// patches race with each other and with the creation of their key.
 fn plan_with_patches(index: u64) -> Plan {

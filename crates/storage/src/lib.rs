@@ -60,6 +60,7 @@ pub use store::change_log::ChangedKeys;
 pub use store::flusher::{DurabilityCallback, DurabilityWaiters, FLUSH_DELAY_MAX, Flusher};
 pub use store::hints::{HINT_BYTES_MAX, HintPage, HintReader, Hints};
 pub use store::scrub::{SCRUB_INTERVAL, ScrubAction, ScrubCounts, ScrubProgress, ScrubScheduler};
+pub use store::stored_bytes;
 pub use store::{
     BatchMergeOutcome, CompactionScheduler, DEFERRED_INDEX_BYTES_MAX, DamagedRecord, DamagedRecordInfo,
     DataLoss, DiskState, EditedEntry, EntryCounts, FlushCallback, FlushEvent, GapStatus, GcBounds,

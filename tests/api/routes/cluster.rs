@@ -148,6 +148,24 @@ pub fn recover(cluster: &mut Cluster) {
     assert_eq!(recover("/v1/recover?replicated_until=x").problem_type().as_deref(), Some("bad-parameter"));
 }
 
+pub fn quotas(cluster: &mut Cluster) {
+    let api = cluster.api(0);
+    let target = "/v1/quotas?prefix=q%FF/";
+    let body = r#"{"limit_bytes": 100}"#;
+    for invalid_body in ["{}", r#"{"limit_bytes": -1}"#, r#"{"limit_bytes": "1GiB"}"#] {
+        request(api, Method::PUT, target, &[JSON], invalid_body, 400);
+    }
+    request(api, Method::PUT, "/v1/quotas", &[JSON], body, 400);
+    for (length, status) in [(1_009, 400), (1_008, 404)] {
+        request(api, Method::DELETE, &format!("/v1/quotas?prefix={}", "q".repeat(length)), &[], "", status);
+    }
+    let created = request(api, Method::PUT, target, &[JSON], body, 200).json();
+    assert_eq!(created["quotas"][0]["prefix"], "q%FF/");
+    assert_eq!(get_json(api, "/v1/quotas")["quotas"], created["quotas"]);
+    request(api, Method::DELETE, target, &[], "", 204);
+    request(api, Method::DELETE, target, &[], "", 404);
+}
+
 pub fn access_tokens(open_cluster: &mut Cluster) {
     let body = r#"{"name": "web", "read": [""], "write": ["app/"], "ttl": "1h"}"#;
     // A cluster without authentication refuses to create access tokens, because anyone could create one.

@@ -25,6 +25,7 @@ mod manual;
 mod members;
 pub(crate) mod put;
 mod quarantine;
+mod quota;
 mod repair;
 mod repairs;
 mod salvage;
@@ -74,6 +75,7 @@ enum Command {
     Init(init::InitArgs),
     Secret(secret::SecretArgs),
     Token(token::TokenArgs),
+    Quota(quota::QuotaArgs),
     Dev(dev::DevArgs),
     Put(put::PutArgs),
     Get(get::GetArgs),
@@ -192,6 +194,7 @@ async fn execute(command: Command, node: &NodeCommands) -> Result<(), CliError> 
         Command::Init(arguments) => init::run(&arguments),
         Command::Secret(arguments) => secret::run(arguments),
         Command::Token(arguments) => token::run(arguments).await,
+        Command::Quota(arguments) => quota::run(arguments).await,
         Command::Dev(arguments) => dev::run(arguments).await,
         Command::Put(arguments) => put::run(arguments).await,
         Command::Get(arguments) => get::run(arguments).await,

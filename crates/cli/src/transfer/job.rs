@@ -81,11 +81,14 @@ impl ImportJob<'_> {
                 Ok(Some(Ok(entry))) if self.imports_tokens && entry.key.is_access_token() => {
                     tokens.add(&entry, &mut report)
                 }
-                // An export includes the cluster's internal (reserved) keys, which clients cannot import.
-                Ok(Some(Ok(entry))) if entry.key.is_reserved() => {
+                // An export includes the cluster's internal (reserved) keys, of which only quotas are imported like values.
+                Ok(Some(Ok(entry))) if entry.key.is_reserved() && !entry.key.is_quota() => {
                     report.tokens_skipped += u64::from(entry.key.is_access_token())
                 }
-                Ok(Some(Ok(entry))) if filter(&entry) => chunk.add(&entry, &mut report),
+                Ok(Some(Ok(entry))) if filter(&entry) => {
+                    report.quotas += u64::from(entry.key.is_quota());
+                    chunk.add(&entry, &mut report);
+                }
                 Ok(Some(Ok(_))) => {}
                 Ok(Some(Err(refused))) => {
                     report.record_processed(1, 1);

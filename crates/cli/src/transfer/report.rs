@@ -33,6 +33,8 @@ pub(crate) struct ImportReport {
     pub(crate) tokens_replaced: u64,
     /// The number of access tokens that were skipped because `--tokens` is not set.
     pub(super) tokens_skipped: u64,
+    /// The number of quotas among the keys.
+    pub(super) quotas: u64,
     #[serde(flatten)]
     pub(crate) dump: Option<DumpReport>,
     #[serde(skip)]
@@ -129,6 +131,9 @@ impl ImportReport {
         add_line(*expired, "skipped: expired");
         let not_refused = self.written_count() + self.outcomes.there + newer + deleted + expired;
         add_line(self.total_values.saturating_sub(not_refused), "skipped: refused");
+        if self.quotas > 0 {
+            lines.push(format!("the keys include {}", pluralize(self.quotas, "quota", "quotas")));
+        }
         let token_outcomes = [
             (self.tokens, if dry_run { "to be imported" } else { "imported" }),
             (self.tokens_replaced, "skipped: the name belongs to a newer token"),

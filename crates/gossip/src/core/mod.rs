@@ -367,6 +367,7 @@ impl Core {
                 }
                 self.handle_connected(peer, incarnation, address, env);
                 self.exchange_zones(peer, incarnation, is_outbound, capabilities, env);
+                self.node.status_dirty |= self.peers.known_capabilities(peer) != Some(capabilities);
                 self.peers.record_capabilities(peer, incarnation, capabilities);
                 self.type_support.handle_connected(peer, capabilities, &mut self.node);
             }

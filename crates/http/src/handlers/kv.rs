@@ -348,6 +348,7 @@ pub(crate) mod spec {
         BadBody,
         TooManySiblings,
         TooManyComponents,
+        QuotaExceeded,
         MembersOutdated,
         ValueTooLarge,
         UnsupportedEncoding,

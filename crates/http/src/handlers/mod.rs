@@ -18,6 +18,7 @@ pub(crate) mod history;
 pub(crate) mod kv;
 pub(crate) mod list;
 pub(crate) mod metrics;
+pub(crate) mod quotas;
 pub(crate) mod reports;
 pub(crate) mod roster;
 pub(crate) mod transfer;

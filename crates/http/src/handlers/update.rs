@@ -199,6 +199,7 @@ pub(crate) mod spec {
             NotAnInteger,
             CounterOverflow,
             TooManyComponents,
+            QuotaExceeded,
             MembersOutdated,
             DiskNearlyFull,
         ];

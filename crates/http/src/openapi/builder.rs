@@ -26,6 +26,7 @@ pub(crate) mod tag {
     pub(crate) const FOLLOWERS: &str = "followers";
     pub(crate) const BUNDLES: &str = "bundles";
     pub(crate) const ACCESS_TOKENS: &str = "access tokens";
+    pub(crate) const QUOTAS: &str = "quotas";
     pub(crate) const TOOLS: &str = "tools";
 }
 

@@ -89,6 +89,14 @@ impl JsonFields {
         })
     }
 
+    /// Removes and returns a required field that is a whole number of at least 0.
+    pub fn take_number(&mut self, name: &str) -> Result<u64, Problem> {
+        let index = self.0.iter().position(|(field_name, _)| field_name == name);
+        index.and_then(|index| self.0.swap_remove(index).1.as_u64()).ok_or_else(|| {
+            bad_field(format!("'{name}' must be a whole number of at least 0. Send {{\"{name}\": 1048576}}."))
+        })
+    }
+
     /// Removes and returns a boolean field, which defaults to false.
     pub fn take_bool(&mut self, name: &str) -> Result<bool, Problem> {
         let index = self.0.iter().position(|(field_name, _)| field_name == name);

@@ -48,6 +48,7 @@ fn build_document() -> OpenApi {
         handlers::reports::spec::operations(),
         handlers::tree::spec::operations(),
         handlers::access_tokens::spec::operations(),
+        handlers::quotas::spec::operations(),
         crate::dashboard::spec::operations(),
         handlers::metrics::spec::operations(),
         handlers::docs::spec::operations(),
@@ -61,6 +62,7 @@ fn build_document() -> OpenApi {
         paths = paths.path(path, utoipa::openapi::PathItem::new(method, operation));
     }
     handlers::access_tokens::spec::add_right_fields(&mut schemas);
+    handlers::quotas::spec::add_problem_fields(&mut schemas);
     schemas.iter_mut().for_each(|(name, schema)| add_extra_warning_types(name, schema));
     schemas.iter_mut().for_each(|(_, schema)| remove_unknown_variant(schema));
     schemas.iter_mut().for_each(|(_, schema)| flatten_all_of(schema));
@@ -78,6 +80,7 @@ fn build_document() -> OpenApi {
         tag::FOLLOWERS,
         tag::BUNDLES,
         tag::ACCESS_TOKENS,
+        tag::QUOTAS,
         tag::TOOLS,
     ];
     OpenApiBuilder::new()

@@ -14,7 +14,7 @@ use service::{Service, ServiceHandle};
 use crate::dashboard;
 use crate::handlers::{
     access_tokens, batch, cluster, discovery, docs, followers, forwarded_redis, history, kv, list, metrics,
-    reports, roster, transfer, tree, update, usage, watch,
+    quotas, reports, roster, transfer, tree, update, usage, watch,
 };
 use crate::problem::{Problem, ProblemKind};
 use crate::request::access::AuthRequirement;
@@ -96,6 +96,9 @@ routes! {
     POST   "/v1/tokens"            Admin          Cluster     access_tokens::create::<S>;
     DELETE "/v1/tokens/{name}"     Admin          Cluster     access_tokens::revoke::<S>;
     POST   "/v1/tokens/{name}/rotate" Admin       Cluster     access_tokens::rotate::<S>;
+    GET    "/v1/quotas"            Admin          Cluster     quotas::list::<S>;
+    PUT    "/v1/quotas"            Admin          Cluster     quotas::set::<S>;
+    DELETE "/v1/quotas"            Admin          Cluster     quotas::remove::<S>;
     GET    "/v1/export"            KeyAccess      Export      transfer::export::<S>;
     POST   "/v1/import"            Admin          Import      transfer::import::<S>;
     POST   "/v1/recover"           Admin          Import      transfer::recover::<S>;

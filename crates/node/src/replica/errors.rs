@@ -23,6 +23,12 @@ pub fn write_limit_error(limit_error: WriteLimitError) -> ServiceError {
         WriteLimitError::TooManySiblings { max, .. } => ServiceError::TooManySiblings { limit: max },
         WriteLimitError::TooManyComponents => ServiceError::TooManyComponents { limit: COMPONENTS_MAX },
         WriteLimitError::ContextTooLarge { max, .. } => ServiceError::ContextTooLarge { limit: max },
+        WriteLimitError::QuotaExceeded { prefix, usage_bytes, limit_bytes } => ServiceError::QuotaExceeded {
+            prefix: model::prefix_to_percent(&prefix),
+            usage_bytes,
+            limit_bytes,
+        },
+        WriteLimitError::QuotaUncounted => ServiceError::NotReady { reason: limit_error.to_string() },
         // Front ends reject overlong content types before they call the service.
         WriteLimitError::ContentTypeTooLong => ServiceError::Internal { reason: limit_error.to_string() },
     }

@@ -27,9 +27,10 @@ pub use self::plain::PlainWriteError;
 pub(crate) use self::ttl::remove_markers_of_absent_value;
 use crate::ServingSnapshot;
 use crate::coordinator::{self, COMPONENTS_MAX, NewValue, Visibility, WriteLimitError, WriteLimits};
+use crate::quotas::QuotaCheck;
 
 /// The reason why an operation failed. A failed operation changes nothing.
-#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum OperationError {
     #[error("the key holds a {}", .found.name())]
     WrongType { found: ValueType },
@@ -68,6 +69,9 @@ pub struct EntryEditor<'a> {
     pub horizon: Hlc,
     /// The rules that all members are known or assumed to have.
     pub expiry_rules: ExpiryRules,
+    /// The quotas of the key. Only [`Self::apply`] and [`Self::apply_plain`] check them, so imports, recoveries and undos are
+    /// exempt.
+    pub quotas: Option<QuotaCheck<'a>>,
 }
 
 /// Evaluates an operation that is not a write.
@@ -115,10 +119,14 @@ impl EntryEditor<'_> {
         let mut edited = entry.clone();
         let number = self.run(&mut edited, current.as_ref(), &operation.action)?;
         if edited != *entry {
-            *entry = match operation.action.added_bytes() {
+            let edited = match operation.action.added_bytes() {
                 Some(_) => self.finish_addition(edited, &[entry])?,
                 None => coordinator::compact_context(edited, self.snapshot.watermark, self.limits),
             };
+            if let Some(quotas) = self.quotas {
+                quotas.admit((&operation.action).into(), quotas.measure(entry), &edited)?;
+            }
+            *entry = edited;
         }
         Ok(to_outcome(number, current, operation, self.now_ms))
     }

@@ -10,7 +10,7 @@ use crate::WriteOp;
 use crate::coordinator::{self, NewValue, WriteLimitError};
 
 /// The reason why a put or a delete failed. Unlike an operation, neither depends on the key's type.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlainWriteError {
     /// The caller must persist a higher upper bound for the clock, and then retry.
     NeedsReservation(ReservationRequired),

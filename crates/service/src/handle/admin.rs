@@ -6,7 +6,7 @@ use api::history::{
     HistoryQuery, HistoryView, Purged, RecordedValues, RestoreRequest, Restored, UndoRequest, Undone,
     ValuesQuery,
 };
-use api::{Drills, FollowersForgotten, FollowersReset, Imported, Leave, RepairBegun, TreeRange};
+use api::{Drills, FollowersForgotten, FollowersReset, Imported, Leave, QuotasView, RepairBegun, TreeRange};
 use model::ClusterId;
 
 use crate::{
@@ -74,12 +74,14 @@ impl<S: Service> AdminHandle<'_, S> {
 
 /// Imports, the Merkle tree and the membership.
 impl<S: Service> AdminHandle<'_, S> {
-    /// Skips reserved keys, which hold the cluster's internal data, such as access tokens. An export includes
+    /// Skips reserved keys other than quotas. They hold the cluster's internal data, such as access tokens. An export includes
     /// these keys so that its root hash matches the cluster's Merkle root. Importing them would restore
     /// revoked access tokens, or make another cluster's tokens valid in this cluster, so the request must ask for them.
     pub async fn import(&self, mut request: ImportRequest) -> Result<Imported, ServiceError> {
         request.entries.retain(|exported| {
-            !exported.key.is_reserved() || (request.includes_tokens && exported.key.is_access_token())
+            !exported.key.is_reserved()
+                || exported.key.is_quota()
+                || (request.includes_tokens && exported.key.is_access_token())
         });
         request.author = self.access.author();
         self.service.import(request).await
@@ -146,6 +148,21 @@ impl<S: Service> AdminHandle<'_, S> {
 
     pub async fn purge_history(&self, prefix: Vec<u8>) -> Result<Purged, ServiceError> {
         self.service.history()?.purge(prefix, self.access.author()).await
+    }
+}
+
+/// Quotas.
+impl<S: Service> AdminHandle<'_, S> {
+    pub async fn list_quotas(&self) -> Result<QuotasView, ServiceError> {
+        self.service.quotas()?.list().await
+    }
+
+    pub async fn set_quota(&self, prefix: Vec<u8>, limit_bytes: u64) -> Result<QuotasView, ServiceError> {
+        self.service.quotas()?.set(prefix, limit_bytes).await
+    }
+
+    pub async fn remove_quota(&self, prefix: Vec<u8>) -> Result<(), ServiceError> {
+        self.service.quotas()?.remove(prefix).await
     }
 }
 

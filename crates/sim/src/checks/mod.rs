@@ -32,6 +32,7 @@
 //! | | `seen` | A read with a context token returns nothing older than the token. | 10 |
 //! | | `conditions` | Only one of several writes with the same precondition succeeds at a node. | 11 |
 //! | `types` | `types` | An increment counts exactly once until it is reset, and a timely TTL extension holds. | 12, 13 |
+//! | `quotas` | `quota` | A member stores no write that its quotas forbid, and they refuse no removal. | |
 //! | `quiescence` | `quiet` | After faults, members converge, purge tombstones and resurrect nothing. | 5 |
 //!
 //! The checks of followers are in the module `fleet`. The module `removed` decides which writes only removed members
@@ -41,6 +42,7 @@ mod dots;
 mod durability;
 mod membership;
 mod quiescence;
+mod quotas;
 mod removed;
 mod responses;
 mod stability;

@@ -13,6 +13,7 @@
 //! | `hints` | the writes that a member keeps for an absent peer |
 //! | `leaving` | members that leave or are evicted |
 //! | `quorum` | reads and writes that wait for several members |
+//! | `quotas` | the limits on the bytes under a prefix |
 //! | `membership` | joining, replacing members and failure detection |
 //! | [`followers`] | the rules of followers |
 //! | `catching_up` | tests of what a member that returns reports, and of how it gets its data |
@@ -36,6 +37,7 @@ mod limitations;
 mod links;
 mod membership;
 mod quorum;
+mod quotas;
 #[cfg(test)]
 mod regressions;
 #[cfg(test)]
@@ -82,6 +84,7 @@ pub fn all() -> Vec<Scenario> {
         leaving::SCENARIOS,
         membership::SCENARIOS,
         quorum::SCENARIOS,
+        quotas::SCENARIOS,
         types::SCENARIOS,
         vectors::SCENARIOS,
         writes::SCENARIOS,

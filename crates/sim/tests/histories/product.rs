@@ -74,6 +74,7 @@ impl Cluster {
             now_ms: event.time,
             horizon: self.bounds.horizon,
             expiry_rules: self.bounds.expiry_rules,
+            quotas: None,
         };
         let (text, name) =
             (Bytes::from(event.amount().to_string()), |name: char| Bytes::from(name.to_string()));

@@ -114,6 +114,7 @@ pub use open_report::{DamagedRecordInfo, GapStatus, LISTED_DAMAGED_RECORDS_MAX, 
 use parking_lot::Mutex;
 use reclaim::ChurnCounters;
 pub use reclaim::{CompactionScheduler, DiskState};
+pub use record::stored_bytes;
 pub use record_batch::{RecordBatch, RecordBatchBuilder};
 pub use replication_log::ReplicationLog;
 pub use scan::read_all;

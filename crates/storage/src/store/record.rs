@@ -81,6 +81,15 @@ pub(crate) fn encode(entry: &Entry, digest: u128) -> Vec<u8> {
     record
 }
 
+/// Returns the number of bytes that an entry adds to the tallies of its prefixes.
+#[must_use]
+pub fn stored_bytes(key: &Key, entry: &Entry) -> u64 {
+    if entry.is_blank() {
+        return 0;
+    }
+    (size_of::<u64>() + key.as_bytes().len() + encode(entry, 0).len()) as u64
+}
+
 pub(super) fn encode_into(entry: &Entry, digest: u128, out: &mut Vec<u8>) {
     out.extend_from_slice(&digest.to_be_bytes());
     compact::encode_into(entry, out);

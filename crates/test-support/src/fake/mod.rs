@@ -5,6 +5,7 @@ mod followers;
 mod history;
 mod members;
 mod multi_key;
+mod quotas;
 mod reports;
 mod roster;
 mod sessions;
@@ -418,6 +419,11 @@ impl DataService for FakeService {
 }
 
 impl AdminService for FakeService {
+    fn quotas(&self) -> Result<&dyn service::QuotaService, ServiceError> {
+        service::FollowerService::roster(self)?;
+        Ok(&quotas::FakeQuotas)
+    }
+
     fn history(&self) -> Result<&dyn service::HistoryService, ServiceError> {
         service::FollowerService::roster(self)?;
         Ok(self)

@@ -94,13 +94,16 @@ impl Peers {
 
     /// Returns the capabilities that were negotiated with the peer's current incarnation, or none if it is down.
     pub(in crate::core) fn capabilities(&self, peer: NodeId) -> Capabilities {
-        self.peer_states.get(&peer).and_then(|peer_state| peer_state.capabilities).unwrap_or_default()
+        self.known_capabilities(peer).unwrap_or_default()
+    }
+
+    pub(in crate::core) fn known_capabilities(&self, peer: NodeId) -> Option<Capabilities> {
+        self.peer_states.get(&peer)?.capabilities
     }
 
     /// Returns false for a peer that has not been connected, as most of a large cluster have not.
     pub(in crate::core) fn is_known_to_lack(&self, peer: NodeId, required: Capabilities) -> bool {
-        let capabilities = self.peer_states.get(&peer).and_then(|peer_state| peer_state.capabilities);
-        capabilities.is_some_and(|capabilities| !capabilities.contains(required))
+        self.known_capabilities(peer).is_some_and(|capabilities| !capabilities.contains(required))
     }
 
     /// `is_released` means that the connection was closed by agreement.

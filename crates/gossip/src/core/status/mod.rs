@@ -17,6 +17,7 @@ use model::{ClusterId, Hlc, NodeId};
 
 use super::leaving::LeavingStatus;
 use super::unreplicated::ReplicatedBound;
+use crate::capabilities::Capabilities;
 use crate::clock::Now;
 use crate::liveness::LivenessState;
 use crate::membership::MembershipVersion;
@@ -111,6 +112,8 @@ pub struct MemberStatus {
     /// How far the member's timestamps were ahead of this node's clock when skew was last detected, in
     /// milliseconds. Zero if no skew was detected.
     pub skew_ms: u64,
+    /// The capabilities that the member shares with this node. `None` if it is down, or has not been connected.
+    pub capabilities: Option<Capabilities>,
 }
 
 /// A former member.

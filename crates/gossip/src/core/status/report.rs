@@ -13,6 +13,7 @@ use model::NodeId;
 use super::{
     LastExchange, MajorityRepairStatus, MemberStatus, RemovedStatus, ResourceUsage, SessionStatus, Status,
 };
+use crate::capabilities::Capabilities;
 use crate::clock::Now;
 use crate::core::joining::{NAME_CONFLICTS_MAX, PENDING_JOINS_MAX};
 use crate::core::peers::connections::ALTERNATE_ADDRESSES_MAX;
@@ -208,6 +209,7 @@ impl Core {
                 counters: session.counters(),
             }),
             skew_ms: self.peers.skew_ms(id).unwrap_or(0),
+            capabilities: if is_local { Some(Capabilities::ALL) } else { self.peers.known_capabilities(id) },
         }
     }
 

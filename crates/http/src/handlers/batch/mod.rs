@@ -15,6 +15,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
 use model::Key;
+use serde::Serialize;
 use service::{
     Access, BatchGetResponse, BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, BatchResponse,
     DeleteResponse, PutResponse, Service, ServiceError, rfc3339,
@@ -24,7 +25,7 @@ use self::parse::{deserialize_operations, parse_operation};
 use crate::handlers::forward::Forwarding;
 use crate::handlers::update::{UpdateKind, Updated};
 use crate::headers::{CONTEXT, COPIES, SIBLINGS};
-use crate::problem::{Problem, ProblemKind, key_not_found, overloaded, redact_problem};
+use crate::problem::{ExtendedDocument, Problem, ProblemKind, key_not_found, overloaded, redact_problem};
 use crate::request::body::BodyLimits;
 use crate::request::extensions::{AdmittedRequest, BodyGuard};
 use crate::request::options::{self, parse_replica_count, parse_timeout};
@@ -108,13 +109,13 @@ async fn forward_batch<S: Service>(
         // Successful gets and increments have the status 200. A counter is small, so it is always reported.
         let is_counter = |view: &ResultView| view.content_type.as_deref() == Some(COUNTER_CONTENT_TYPE);
         let views = results.into_iter().map(|view| match view.status {
-            200 if !is_counter(&view) => failure.to_view(&OperationMeta {
+            200 if !is_counter(&view) => failure.to_extended_view(&OperationMeta {
                 key: view.key,
                 as_text: false,
                 value_may_be_plain_text: false,
                 update_kind: None,
             }),
-            _ => view,
+            _ => ExtendedResult { view, problem: None },
         });
         encode_views(views, format)
     })
@@ -235,12 +236,33 @@ fn encode_results(
     results: &[OperationResult],
     format: BatchFormat,
 ) -> Result<Response, Problem> {
-    encode_views(operation_metas.iter().zip(results).map(|(meta, result)| result.to_view(meta)), format)
+    encode_views(
+        operation_metas.iter().zip(results).map(|(meta, result)| result.to_extended_view(meta)),
+        format,
+    )
 }
 
-fn encode_views(views: impl Iterator<Item = ResultView>, format: BatchFormat) -> Result<Response, Problem> {
+/// A result whose problem may have extension members. Only one of the two has a problem.
+#[derive(Serialize)]
+struct ExtendedResult {
+    #[serde(flatten)]
+    view: ResultView,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    problem: Option<Box<ExtendedDocument>>,
+}
+
+/// The counterpart of [`ResultsView`].
+#[derive(Serialize)]
+struct ExtendedResults {
+    results: Vec<ExtendedResult>,
+}
+
+fn encode_views(
+    views: impl Iterator<Item = ExtendedResult>,
+    format: BatchFormat,
+) -> Result<Response, Problem> {
     if format == BatchFormat::Json {
-        return json_response(&ResultsView { results: views.collect() });
+        return json_response(&ExtendedResults { results: views.collect() });
     }
     let mut buffer = Vec::new();
     views.for_each(|view| append_json_line(&mut buffer, &view));
@@ -290,6 +312,17 @@ fn to_operation_result(
 }
 
 impl OperationResult {
+    fn to_extended_view(&self, meta: &OperationMeta) -> ExtendedResult {
+        let problem = match self {
+            Self::Failed(problem) | Self::NotFound(problem, _) => {
+                Some(Box::new(problem.to_extended_document()))
+            }
+            _ => None,
+        };
+        ExtendedResult { view: self.to_view(meta), problem }
+    }
+
+    /// Returns the result without its problem.
     fn to_view(&self, meta: &OperationMeta) -> ResultView {
         let base_view = |status: StatusCode| ResultView {
             key: meta.key.clone(),
@@ -312,13 +345,11 @@ impl OperationResult {
                 siblings: problem.header(&SIBLINGS).and_then(|count| count.parse().ok()),
                 context: problem.header(&CONTEXT).map(str::to_owned),
                 copies: problem.header(&COPIES).and_then(|count| count.parse().ok()),
-                problem: Some(problem.to_document()),
                 ..base_view(problem.kind.status())
             },
             OperationResult::NotFound(problem, get) => ResultView {
                 siblings: Some(0),
                 context: get.context.clone(),
-                problem: Some(problem.to_document()),
                 ..base_view(problem.kind.status())
             },
             OperationResult::Put(put) => ResultView {

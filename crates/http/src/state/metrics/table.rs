@@ -75,6 +75,7 @@ table! {
              catching-up (a member is fetching the writes that it missed), \
              link-broken (a live member cannot be reached from this one), \
              certificate-expires (a renewal is overdue), certificate-refused (a new certificate was not loaded), \
+             quota-nearly-full (a prefix uses nine tenths of its quota), quota-ignored (an older member ignores quotas), \
              data-lost (no member could heal a loss of data), \
              store-moved-aside (a store that could not be opened is still on disk), repair-stalled (no \
              repair with a majority has completed recently), foreign-seed (a seed belongs to another \
@@ -219,6 +220,14 @@ table! {
              ago.";
         QUARANTINED Counter "mangrove_quarantined_total" [] "Values written to the quarantine file.";
         QUARANTINE_BYTES Gauge "mangrove_quarantine_bytes" [] "Bytes of the values in the quarantine file.";
+        QUOTA_LIMIT Gauge "mangrove_quota_limit_bytes" ["prefix"]
+            "The quota of a prefix, which is percent-encoded. The metrics of quotas cover the 100 fullest, and are \
+             absent on followers.";
+        QUOTA_USAGE Gauge "mangrove_quota_usage_bytes" ["prefix"]
+            "Bytes of the keys and records under a prefix that has a quota, including siblings and tombstones. It is \
+             too low while the member counts the prefix after a start.";
+        QUOTA_REFUSED_WRITES Counter "mangrove_quota_refused_writes_total" ["prefix"]
+            "Writes that this member has refused because of the quota of a prefix.";
     }
     "What is the traffic between members?" {
         PEER_BYTES_SENT Counter "mangrove_peer_sent_bytes_total" []

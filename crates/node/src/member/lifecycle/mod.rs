@@ -28,6 +28,7 @@ use http_api::ClientDrain;
 use model::WriterId;
 use parking_lot::Mutex;
 use requests::coordinator::WriteLimits;
+use requests::quotas::Quotas;
 use service::Service;
 use settings::Settings;
 use storage::Engine;
@@ -354,6 +355,7 @@ impl Node {
         let (clock, monotonic_clock, limits) =
             (Arc::new(clock), replica.monotonic_clock, self.node_state.limits);
         let member = Arc::new(ActiveMember {
+            quotas: Quotas::new(&replica.store),
             replica,
             incarnation,
             limits,
@@ -413,6 +415,7 @@ impl Node {
         let member = Arc::clone(&protocol.member);
         self.node_state.set_member(Arc::clone(&member));
         damage::DamageTracker::spawn_recovery_check(&self.node_state, &member);
+        member.spawn_quota_counter(draining.clone());
         if let Some(tracer) = &self.node_state.tracer {
             traces::spawn_repair_tracing(tracer, member.status.clone());
         }

@@ -109,6 +109,7 @@ pub(super) fn with_coordinator<T>(
         // The writer ID, which is new for each run (incarnation) of the node.
         incarnation: member.incarnation,
         limits: &member.limits,
+        quotas: &member.quotas,
         snapshot: *snapshot,
     })
 }

@@ -14,6 +14,7 @@ mod leave_evict;
 pub(super) mod quorum;
 mod quorum_batches;
 mod quorum_writes;
+mod quotas;
 mod range_delete;
 mod recovery;
 mod repairs;

@@ -484,8 +484,8 @@ async fn delete_keys(
     let failure = OnceLock::new();
     edit_group(serving, &Vec::from_iter(items), |&(key, saved, is_retained), stored, editor| {
         // The page continues at a key that fails, so no later key may be deleted.
-        if let Some(error) = failure.get() {
-            return Err(WriteRejection::LimitExceeded(*error));
+        if let Some(error) = failure.get().cloned() {
+            return Err(WriteRejection::LimitExceeded(error));
         }
         let mut visibility = editor.visibility();
         visibility.now_ms = store.read_time(key, Hlc::end_of_millisecond(visibility.now_ms)).millis();
@@ -494,7 +494,7 @@ async fn delete_keys(
         match editor.write(stored, &WriteOp::Delete, None) {
             Ok((entry, _)) => Ok((entry, DeletedKey { had_value, changed_entry })),
             Err(PlainWriteError::LimitExceeded(error)) => {
-                Err(WriteRejection::LimitExceeded(*failure.get_or_init(|| error)))
+                Err(WriteRejection::LimitExceeded(failure.get_or_init(|| error).clone()))
             }
             Err(error) => Err(error.into()),
         }

@@ -12,6 +12,7 @@ pub mod loss;
 pub mod peer_refusals;
 pub mod pending_requests;
 pub mod quorum_writes;
+mod quotas;
 pub mod roster;
 pub mod samples;
 pub mod written_keys;
@@ -28,6 +29,7 @@ use gossip::repair::governor::GovernorStatus;
 use model::{Hlc, NodeId, WriterId};
 use parking_lot::RwLock;
 use requests::coordinator::WriteLimits;
+use requests::quotas::Quotas;
 use tokio::sync::{Mutex, mpsc, watch};
 use transport::Transport;
 
@@ -59,6 +61,7 @@ pub struct ActiveMember {
     pub incarnation: WriterId,
     /// The limits on client writes.
     pub limits: WriteLimits,
+    pub quotas: Quotas,
     /// The hybrid logical clock that timestamps writes.
     pub clock: Arc<IncarnationClock>,
     pub transport: Transport,

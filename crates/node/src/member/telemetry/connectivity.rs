@@ -238,6 +238,7 @@ mod tests {
         MemberStatus {
             zone: None,
             is_zone_confirmed: true,
+            capabilities: None,
             id: NodeId(id),
             name: format!("n{id}"),
             state,

@@ -14,6 +14,7 @@ impl NodeState {
     pub(crate) async fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
         encoder.write_series(&metric::FOLLOWER_WARNING, None::<([&str; 2], bool)>);
         self.changes.encode_metrics(encoder);
+        self.encode_quota_metrics(encoder);
         // Repair is stalled if it has been too long since this node synced with a majority of the members.
         let stall = self.repair_stall();
         let (error_label, stall_duration) = stall

@@ -6,5 +6,6 @@ pub(super) mod cluster_view;
 pub(super) mod connectivity;
 pub(super) mod history;
 pub(super) mod metrics;
+mod quotas;
 pub(super) mod readiness;
 pub(super) mod repair_stall;

@@ -165,7 +165,7 @@ impl NodeState {
         ]
         .into_iter()
         .flatten();
-        let warnings = warnings.chain(self.metrics.certificate_warnings());
+        let warnings = warnings.chain(self.metrics.certificate_warnings()).chain(self.quota_warnings());
         warnings.chain(damaged_dirs.iter().map(damaged_store_warning)).collect()
     }
 

@@ -1,0 +1,42 @@
+//! Quotas, which limit the bytes under key prefixes.
+
+use serde::{Deserialize, Serialize};
+
+/// The quotas that the responding member enforces.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct QuotasView {
+    /// The quotas, in the order of their prefixes.
+    pub quotas: Vec<QuotaView>,
+    /// The names of the members whose version ignores quotas.
+    pub outdated_members: Vec<String>,
+    /// The names of the members of which that is unknown, because they are down or have not been connected to the responding
+    /// member.
+    pub unconfirmed_members: Vec<String>,
+}
+
+/// The limit of one prefix, and its usage at the responding member.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct QuotaView {
+    /// The prefix, percent-encoded. The empty prefix matches all keys.
+    pub prefix: String,
+    /// The limit in bytes.
+    pub limit_bytes: u64,
+    /// The bytes of all keys and records under the prefix, including siblings and tombstones.
+    pub usage_bytes: u64,
+    /// The number of keys that have a value, even an expired one.
+    pub keys: u64,
+    /// Whether the member has finished counting the prefix. Until then, `usage_bytes` and `keys` are too low.
+    pub counted: bool,
+}
+
+impl QuotaView {
+    /// Returns whether at least nine tenths of the limit are used. A limit of 0 is meant to refuse all values, so it is never
+    /// nearly full.
+    pub fn is_nearly_full(&self) -> bool {
+        self.limit_bytes > 0 && u128::from(self.usage_bytes) * 10 >= u128::from(self.limit_bytes) * 9
+    }
+}

@@ -1,0 +1,174 @@
+//! Tests which writes the coordinator admits under a quota. The simulator's scenarios Q1 to Q5 test whole clusters.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::clock::Now;
+use gossip::core::TimeSource;
+use model::{Action, Entry, Hlc, Key, Operation, Preconditions, WriterId};
+use requests::coordinator::{WriteLimitError, WriteLimits};
+use requests::operations::OperationError;
+use requests::quotas::{Quotas, quota_key};
+use requests::{ServingSnapshot, WriteCoordinator, WriteOp, WriteRejection};
+use storage::{GcBounds, MemoryEngine, Store, UpdateError};
+
+use crate::support::{DIGEST_KEY, TestClock, key};
+
+const WALL_MS: u64 = 1_700_000_000_000;
+
+struct Member {
+    store: Store,
+    quotas: Quotas,
+    clock: TestClock,
+    incarnation: WriterId,
+}
+
+impl Member {
+    fn new() -> Self {
+        let engine = Arc::new(MemoryEngine::new());
+        let store = Store::open(engine, DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap();
+        let clock = TestClock::new(Hlc::ZERO);
+        clock.tick(WALL_MS);
+        Self { quotas: Quotas::new(&store), store, clock, incarnation: WriterId(1) }
+    }
+
+    fn with_coordinator<T>(&self, write: impl FnOnce(&WriteCoordinator<'_>) -> T) -> T {
+        write(&WriteCoordinator {
+            store: &self.store,
+            clock: &self.clock,
+            now: &|| Now { mono: Duration::ZERO, wall_ms: WALL_MS },
+            incarnation: self.incarnation,
+            limits: &WriteLimits::default(),
+            quotas: &self.quotas,
+            snapshot: ServingSnapshot { supports_types: true, ..ServingSnapshot::default() },
+        })
+    }
+
+    fn put(&self, key: &Key, value: &str) -> Result<Entry, WriteLimitError> {
+        let put = WriteOp::Put {
+            value: value.to_owned().into(),
+            content_type: None,
+            ttl: None,
+            add_as_sibling: false,
+        };
+        match self
+            .with_coordinator(|coordinator| coordinator.write(key, &put, None, &Preconditions::default()))
+        {
+            Ok(outcome) => Ok(outcome.updated.entry),
+            Err(UpdateError::Rejected(WriteRejection::LimitExceeded(error))) => Err(error),
+            Err(error) => panic!("{error:?}"),
+        }
+    }
+
+    /// Runs the actions in one transaction, and returns which of them a quota has refused.
+    fn refusals(&self, key: &Key, actions: Vec<Action>) -> Vec<bool> {
+        let operations: Vec<Operation> = actions.into_iter().map(Operation::from).collect();
+        let result = self.with_coordinator(|coordinator| {
+            coordinator.run_operations(key, &operations, &Preconditions::default())
+        });
+        let outcomes = result.unwrap().outcomes.into_iter();
+        outcomes
+            .map(|outcome| match outcome {
+                Ok(_) => false,
+                Err(OperationError::LimitExceeded(WriteLimitError::QuotaExceeded { .. })) => true,
+                Err(error) => panic!("{error}"),
+            })
+            .collect()
+    }
+
+    fn set_quota(&self, prefix: &str, limit_bytes: u64) {
+        self.put(&quota_key(prefix.as_bytes()).unwrap(), &limit_bytes.to_string()).unwrap();
+    }
+
+    fn usage(&self, prefix: &str) -> u64 {
+        self.quotas.current(&self.store).unwrap().get(prefix.as_bytes()).unwrap().totals().bytes
+    }
+
+    /// Sets the quota to the current usage.
+    fn fill_quota(&self, prefix: &str) -> u64 {
+        self.set_quota(prefix, u64::MAX);
+        let usage = self.usage(prefix);
+        self.set_quota(prefix, usage);
+        usage
+    }
+}
+
+/// Stores and exports depend on these bytes.
+#[test]
+fn stored_form_of_a_quota_is_frozen() {
+    assert_eq!(quota_key(b"a/").unwrap(), key("\0mangrove/quota/a/"));
+    assert_eq!(requests::quotas::encode_limit(1_024), "1024");
+    let member = Member::new();
+    member.put(&key("\0mangrove/quota/a/"), "1024").unwrap();
+    assert_eq!(member.quotas.current(&member.store).unwrap().get(b"a/").unwrap().limit_bytes, 1_024);
+}
+
+#[test]
+fn overwrite_of_equal_size_passes_although_its_context_grows() {
+    let mut member = Member::new();
+    member.put(&key("a/flag"), "off").unwrap();
+    let limit_bytes = member.fill_quota("a/");
+    member.incarnation = WriterId(2);
+    member.put(&key("a/flag"), "on!").unwrap();
+    let usage_bytes = member.usage("a/");
+    assert!(usage_bytes > limit_bytes);
+    let refusal = WriteLimitError::QuotaExceeded { prefix: "a/".into(), usage_bytes, limit_bytes };
+    assert_eq!(member.put(&key("a/flag"), "more"), Err(refusal.clone()));
+    assert_eq!(member.put(&key("a/empty"), ""), Err(refusal));
+    assert_eq!(member.usage("a/"), usage_bytes);
+}
+
+#[test]
+fn every_enclosing_quota_applies() {
+    let member = Member::new();
+    for (prefix, limit_bytes) in [("a/", 1_000), ("a/small/", 100), ("a/large/", 10_000)] {
+        member.set_quota(prefix, limit_bytes);
+    }
+    for (name, bytes, expected) in [
+        ("a/small/k", 200, Some("a/small/")),
+        ("a/large/k", 2_000, Some("a/")),
+        ("a/large/k", 200, None),
+        ("a", 2_000, None),
+    ] {
+        let refusing_prefix = member.put(&key(name), &"v".repeat(bytes)).err().map(|error| match error {
+            WriteLimitError::QuotaExceeded { prefix, .. } => prefix,
+            error => panic!("{error}"),
+        });
+        assert_eq!(refusing_prefix.as_deref(), expected.map(str::as_bytes), "{name}");
+    }
+}
+
+#[test]
+fn operations_of_one_transaction_succeed_and_fail_separately() {
+    let member = Member::new();
+    let set = |name: &'static str| Action::SetFields(vec![(name.into(), vec![0; 500].into())]);
+    member.refusals(&key("a/hash"), vec![set("first")]);
+    member.set_quota("a/", 800);
+    let remove = Action::RemoveFields(vec!["first".into()]);
+    let extend = Action::UpdateTtl(Some(Duration::from_secs(60)));
+    let refusals =
+        member.refusals(&key("a/hash"), vec![set("second"), remove, set("third"), set("fourth"), extend]);
+    assert_eq!(refusals, [true, false, false, true, false]);
+}
+
+#[test]
+fn uncounted_prefix_grows_by_at_most_a_twentieth_of_its_quota() {
+    let member = Member::new();
+    for number in 0..3_000 {
+        member.put(&key(&format!("a/{number}")), "v").unwrap();
+    }
+    member.set_quota("a/", 1_000_000);
+    // These keys sort last, so the recount has not reached them.
+    let put = |number: u32| member.put(&key(&format!("a/new/{number}")), &"v".repeat(10_000));
+    assert_eq!((0..100).take_while(|number| put(*number).is_ok()).count(), 4);
+    assert_eq!(put(100), Err(WriteLimitError::QuotaUncounted));
+    member.put(&key("a/0"), "w").unwrap();
+    while member.quotas.has_work() {
+        member.quotas.step(&member.store).unwrap();
+    }
+    let refusal = (100..200).find_map(|number| put(number).err());
+    assert!(
+        matches!(refusal, Some(WriteLimitError::QuotaExceeded { usage_bytes: 989_000..=1_000_000, .. })),
+        "{refusal:?}"
+    );
+}

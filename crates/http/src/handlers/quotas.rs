@@ -1,0 +1,143 @@
+//! Handlers that list, set and remove quotas.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::{StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use service::{QUOTA_PREFIX_BYTES_MAX, Service};
+
+use crate::problem::{Problem, ProblemKind};
+use crate::request::extensions::AdmittedRequest;
+use crate::request::json::{JsonBody, JsonFields};
+use crate::request::target::{NoQuery, Query};
+use crate::response::json_response;
+use crate::state::app::App;
+
+pub(crate) async fn list<S: Service>(
+    _: NoQuery,
+    State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
+) -> Result<Response, Problem> {
+    json_response(&app.service.admin(&access)?.list_quotas().await?)
+}
+
+pub(crate) async fn set<S: Service>(
+    State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
+    uri: Uri,
+    JsonBody(body): JsonBody,
+) -> Result<Response, Problem> {
+    let prefix = parse_prefix(&uri)?;
+    let limit_bytes = JsonFields::parse(&body, &["limit_bytes"])?.take_number("limit_bytes")?;
+    json_response(&app.service.admin(&access)?.set_quota(prefix, limit_bytes).await?)
+}
+
+pub(crate) async fn remove<S: Service>(
+    State(app): State<Arc<App<S>>>,
+    AdmittedRequest { access, .. }: AdmittedRequest,
+    uri: Uri,
+) -> Result<Response, Problem> {
+    app.service.admin(&access)?.remove_quota(parse_prefix(&uri)?).await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+/// The parameter is required, so that nobody limits all keys by omitting it.
+fn parse_prefix(uri: &Uri) -> Result<Vec<u8>, Problem> {
+    let prefix = Query::parse(uri.query(), &["prefix"])?.take("prefix");
+    prefix.filter(|prefix| prefix.len() <= QUOTA_PREFIX_BYTES_MAX).ok_or_else(|| {
+        let detail = format!(
+            "The request needs a 'prefix' of at most {QUOTA_PREFIX_BYTES_MAX} bytes. Use prefix=team-a/, for example, or \
+             prefix= for all keys."
+        );
+        Problem::new(ProblemKind::BadParameter, detail)
+    })
+}
+
+#[cfg(test)]
+pub(crate) mod spec {
+    use api::QuotasView;
+    use axum::http::StatusCode;
+    use utoipa::openapi::path::Parameter;
+    use utoipa::openapi::schema::{ObjectBuilder, Type};
+    use utoipa::openapi::{RefOr, Required, Schema};
+
+    use crate::openapi::builder::params::{query, string};
+    use crate::openapi::builder::*;
+
+    pub(crate) fn operations() -> Vec<Endpoint> {
+        vec![
+            Endpoint("/v1/quotas", Get, list()),
+            Endpoint("/v1/quotas", Put, set()),
+            Endpoint("/v1/quotas", Delete, remove()),
+        ]
+    }
+
+    /// Adds the extension members of `quota-exceeded` to the schema of problems.
+    pub(crate) fn add_problem_fields(schemas: &mut Schemas) {
+        let fields = [
+            ("prefix", string(), "With `quota-exceeded`, the quota's prefix, percent-encoded."),
+            (
+                "usage_bytes",
+                byte_count(),
+                "With `quota-exceeded`, the prefix's usage without the refused write.",
+            ),
+            ("limit_bytes", byte_count(), "With `quota-exceeded`, the quota's limit."),
+        ]
+        .map(|(name, schema, description)| {
+            (name.to_owned(), RefOr::from(schema.description(Some(description))))
+        });
+        for (_, schema) in schemas.iter_mut().filter(|(name, _)| name == "Problem") {
+            let RefOr::T(Schema::Object(problem)) = schema else { panic!("a problem must be an object") };
+            problem.properties.extend(fields.clone());
+        }
+    }
+
+    fn byte_count() -> ObjectBuilder {
+        ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(0))
+    }
+
+    fn prefix() -> Parameter {
+        let schema = string().max_length(Some(service::QUOTA_PREFIX_BYTES_MAX));
+        let mut parameter = query("prefix", schema, "The quota's prefix. The empty one matches all keys.");
+        parameter.required = Required::True;
+        parameter
+    }
+
+    fn list() -> OperationSpec {
+        OperationSpec::new(
+            "listQuotas",
+            "List the quotas",
+            "Returns each quota with its usage at this member.",
+        )
+        .tag(tag::QUOTAS)
+        .json_response::<QuotasView>("The quotas, and the members that may ignore them.")
+        .problems(&[STATUS_PROBLEMS, &[MemberRequired, NotReady, WritesStopped]])
+    }
+
+    fn set() -> OperationSpec {
+        let description = "Limits the bytes under a prefix. This member applies the limit at once, and the others do so \
+                           once it has replicated. If the prefix takes more than a few seconds to count, the response \
+                           has `counted` set to false.";
+        let limit = byte_count().maximum(Some(i64::MAX));
+        let body = strict_object().property("limit_bytes", limit).required("limit_bytes");
+        OperationSpec::new("setQuota", "Create or change a quota", description)
+            .tag(tag::QUOTAS)
+            .parameters([prefix()])
+            .request_body("The limit in bytes.", [json_with_schema(body)])
+            .json_response::<QuotasView>("This quota, and the members that may ignore it.")
+            .problems(&[
+                COMMON_PROBLEMS,
+                JSON_BODY_PROBLEMS,
+                &[TooManyQuotas, MemberRequired, WritesStopped, DiskNearlyFull],
+            ])
+    }
+
+    fn remove() -> OperationSpec {
+        OperationSpec::new("removeQuota", "Remove a quota", "The keys under the prefix are not affected.")
+            .tag(tag::QUOTAS)
+            .parameters([prefix()])
+            .response(StatusCode::NO_CONTENT, "The quota was removed.", &[], [])
+            .problems(&[COMMON_PROBLEMS, &[NoSuchQuota, MemberRequired, WritesStopped]])
+    }
+}

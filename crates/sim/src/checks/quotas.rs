@@ -1,0 +1,152 @@
+//! Checks each request against the quotas that its member has stored. The limits and the usage come from the observed
+//! entries, and not from the member's table or tallies.
+
+use model::{Entry, Key, Kind, Sibling, WriterId};
+use requests::quotas::{Quota, decode_limit};
+use storage::stored_bytes;
+
+use crate::client::{Op, OpKind, key};
+use crate::host::{HostId, Member};
+use crate::typed::TypedOp;
+use crate::world::World;
+
+/// What a member had before a request.
+pub(crate) struct QuotaObservation {
+    host: HostId,
+    incarnation: WriterId,
+    quotas: Vec<ObservedQuota>,
+    /// The entries to which the request writes values, in that order. Quotas must not refuse a request that has none.
+    entries: Vec<(Key, Entry)>,
+    refused_writes: u64,
+}
+
+struct ObservedQuota {
+    prefix: Vec<u8>,
+    limit_bytes: u64,
+    usage_bytes: u64,
+}
+
+impl World {
+    /// Finishes the recounts, as a real member does in the background, and checks their results. Returns `None` if the
+    /// request needs no check.
+    pub(crate) fn observe_quotas(&mut self, op: &Op, op_key: &Key) -> Option<QuotaObservation> {
+        let member = self.hosts.get(&op.host)?.member()?;
+        let quotas = observed_quotas(member);
+        if quotas.is_empty() {
+            return None;
+        }
+        while member.quotas.has_work() {
+            member.quotas.step(&member.store).ok()?;
+        }
+        if self.has_undetected_corruption(op.host, None) || member.store.stop_reason().is_some() {
+            return None;
+        }
+        let result = verify_table(member, &quotas);
+        let keys = keys_of_values(op.kind, op_key).into_iter().filter(|key| !key.is_reserved());
+        let observation = QuotaObservation {
+            host: op.host,
+            incarnation: member.incarnation,
+            quotas,
+            entries: keys.map(|key| (key.clone(), observed_entry(member, &key))).collect(),
+            refused_writes: refused_writes(member),
+        };
+        self.record_check("quota", result.map_err(|reason| format!("{} {reason}", op.host)));
+        Some(observation)
+    }
+
+    pub(crate) fn check_quotas(&mut self, before: QuotaObservation) {
+        let host = before.host;
+        let member = self.hosts.get(&host).and_then(|h| h.member());
+        let Some(member) = member.filter(|member| member.incarnation == before.incarnation) else { return };
+        let result = verify_request(member, before);
+        self.record_check("quota", result.map_err(|reason| format!("{host} {reason}")));
+    }
+}
+
+fn keys_of_values(kind: OpKind, op_key: &Key) -> Vec<Key> {
+    match kind {
+        OpKind::PutBatch(_, count) => (0..count).map(key).collect(),
+        OpKind::Delete
+        | OpKind::Get
+        | OpKind::GetAll
+        | OpKind::ChangeQuota(..)
+        | OpKind::Typed(
+            TypedOp::Delete
+            | TypedOp::HttpDelete
+            | TypedOp::UpdateTtl(_)
+            | TypedOp::RemoveField(_)
+            | TypedOp::RemoveElement(_),
+        ) => Vec::new(),
+        _ => vec![op_key.clone()],
+    }
+}
+
+fn observed_quotas(member: &Member) -> Vec<ObservedQuota> {
+    let entries = &member.observed_store.entries;
+    let reserved_entries = entries.iter().take_while(|(key, _)| key.is_reserved());
+    let quotas = reserved_entries.filter_map(|(key, entry)| {
+        let prefix = key.as_bytes().strip_prefix(Key::QUOTA_PREFIX)?;
+        let enclosed = entries.iter().filter(|(key, _)| key.as_bytes().starts_with(prefix));
+        Some(ObservedQuota {
+            prefix: prefix.to_vec(),
+            limit_bytes: decode_limit(entry)?,
+            usage_bytes: enclosed.map(|(key, entry)| stored_bytes(key, entry)).sum(),
+        })
+    });
+    quotas.collect()
+}
+
+fn observed_entry(member: &Member, key: &Key) -> Entry {
+    member.observed_store.entries.get(key).cloned().unwrap_or_default()
+}
+
+fn refused_writes(member: &Member) -> u64 {
+    member.quotas.last_loaded().iter().map(Quota::refused_writes).sum()
+}
+
+fn verify_table(member: &Member, quotas: &[ObservedQuota]) -> Result<(), String> {
+    let table = member.quotas.last_loaded();
+    let actual =
+        Vec::from_iter(table.iter().map(|quota| (quota.prefix(), quota.limit_bytes, quota.totals().bytes)));
+    let expected =
+        Vec::from_iter(quotas.iter().map(|quota| (&quota.prefix[..], quota.limit_bytes, quota.usage_bytes)));
+    if actual == expected {
+        return Ok(());
+    }
+    Err(format!("has the prefixes, limits and usages {actual:?}, but its entries give {expected:?}"))
+}
+
+fn verify_request(member: &Member, mut before: QuotaObservation) -> Result<(), String> {
+    if before.entries.is_empty() && refused_writes(member) > before.refused_writes {
+        return Err("refused a request that is exempt from quotas".to_owned());
+    }
+    for (key, old) in &before.entries {
+        let new = observed_entry(member, key);
+        let has_new_value = values(&new).any(|sibling| old.sibling(sibling.dot()).is_none());
+        for quota in before.quotas.iter_mut().filter(|quota| key.as_bytes().starts_with(&quota.prefix)) {
+            let limit_bytes = quota.limit_bytes;
+            if has_new_value && quota.usage_bytes > 2 * limit_bytes {
+                return Err(format!(
+                    "wrote {key} at a usage of {}, with a quota of {limit_bytes}",
+                    quota.usage_bytes
+                ));
+            }
+            quota.usage_bytes = quota.usage_bytes + stored_bytes(key, &new) - stored_bytes(key, old);
+            if payload_bytes(&new) > payload_bytes(old) && quota.usage_bytes > limit_bytes {
+                return Err(format!(
+                    "enlarged {key} to a usage of {}, with a quota of {limit_bytes}",
+                    quota.usage_bytes
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn values(entry: &Entry) -> impl Iterator<Item = &Sibling> {
+    entry.siblings().iter().filter(|sibling| sibling.kind() != Kind::ResetMarker)
+}
+
+fn payload_bytes(entry: &Entry) -> usize {
+    values(entry).map(|sibling| 1 + sibling.value().len() + sibling.content_type().map_or(0, str::len)).sum()
+}
