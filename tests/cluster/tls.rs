@@ -1,7 +1,5 @@
 //! Tests of authentication and encryption between nodes, with a cluster secret or with certificates.
 
-mod tap;
-
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -11,11 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::support::{
-    Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, mangrove, run, run_cli, wait_status_text, wait_until,
+    Cluster, FAST_REPAIR, NetworkTap, Node, WAIT_TIMEOUT, mangrove, run, run_cli, wait_status_text,
+    wait_until,
 };
 use hyper::Method;
 use rcgen::date_time_ymd;
-use tap::NetworkTap;
 use test_support::authority::{IssuedCertificate, TestAuthority};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};

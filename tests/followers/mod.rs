@@ -7,6 +7,7 @@ mod forwarding;
 mod networks;
 mod replaced_members;
 pub mod roster;
+mod scopes;
 mod security;
 
 use std::io::{Read, Write};

@@ -571,6 +571,11 @@ fn admin_creates_and_revokes_a_token() {
         browser.click("#new button");
         browser.wait_text("#tokens", right);
     }
+    browser.type_text("#name", "oslo");
+    browser.click("option[value=leaf]");
+    browser.type_text("#scope", "flags/\nsites/oslo/");
+    browser.click("#new button");
+    browser.wait_text("#tokens", "follow flags/…\nfollow sites/oslo/…");
 }
 
 #[test]

@@ -78,7 +78,7 @@ pub struct SlotsView {
     /// The number of callers that were sent to a relay.
     pub redirects: u64,
     /// The number of callers that were rejected and children that were disconnected, by reason: `not-ready`,
-    /// `full`, `token`, `cluster`, `generation`, `watermark`, `cycle`, `not-better`, `too-slow` or `protocol`.
+    /// `full`, `token`, `cluster`, `generation`, `watermark`, `cycle`, `not-better`, `too-slow`, `protocol` or `scope`.
     pub refusals: BTreeMap<String, u64>,
 }
 
@@ -140,7 +140,7 @@ pub struct FollowersReset {
     pub replaces: Option<ClusterId>,
 }
 
-/// The right of an access token to replicate all data.
+/// The right of an access token to replicate all data, or the keys in its scope.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]

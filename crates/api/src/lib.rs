@@ -32,6 +32,7 @@ mod quotas;
 mod repairs;
 pub mod reports;
 mod roster;
+mod scope;
 pub mod text;
 mod tokens;
 mod transfer;
@@ -68,6 +69,7 @@ pub use roster::{
     FollowerState, FollowersForgotten, FollowersWaited, RosterCounts, RosterEntry, RosterFilter, RosterView,
     RosterWarning,
 };
+pub use scope::{RosterDetails, WithScope};
 pub use tokens::{AccessToken, NewAccessToken, TokensView, WithFollowRight, WithReportRight};
 pub use transfer::{
     Changed, DRY_RUN_CHANGES_MAX, Imported, Recovered, RecoveredKey, RecoveryOutcome, Refused,

@@ -52,7 +52,7 @@ pub struct WithFollowRight<Token> {
     /// The token's other fields.
     #[serde(flatten)]
     pub token: Token,
-    /// The token's right to replicate all data. Omitted if it has none.
+    /// The token's right to replicate data as a follower. Omitted if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub follow: Option<FollowRight>,
 }

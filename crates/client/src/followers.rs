@@ -2,7 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use api::{FollowersForgotten, FollowersReset, FollowersView, FollowersWaited, RosterFilter, RosterView};
+use api::{
+    FollowersForgotten, FollowersReset, FollowersView, FollowersWaited, RosterDetails, RosterFilter,
+    RosterView, WithScope,
+};
 use hyper::Method;
 use model::ClusterId;
 
@@ -18,6 +21,11 @@ impl Client {
     /// # Errors
     /// Returns a [`crate::Problem`] with status 404 if the node runs a version without followers.
     pub async fn followers(&self) -> Result<FollowersView, Error> {
+        Ok(self.followers_with_scope().await?.inner)
+    }
+
+    /// Like [`Client::followers`], but also returns the scope of the responding node.
+    pub async fn followers_with_scope(&self) -> Result<WithScope<FollowersView>, Error> {
         self.send(PreparedRequest::new(Method::GET, "/v1/followers")).await?.json()
     }
 
@@ -32,6 +40,23 @@ impl Client {
         start: &str,
         limit: usize,
     ) -> Result<RosterView, Error> {
+        let RosterDetails { node, counts, followers, next, .. } =
+            self.roster_details(filter, start, limit).await?;
+        Ok(RosterView {
+            node,
+            counts,
+            followers: followers.into_iter().map(|entry| entry.inner).collect(),
+            next,
+        })
+    }
+
+    /// Like [`Client::roster`], but also returns the scope of each follower.
+    pub async fn roster_details(
+        &self,
+        filter: &RosterFilter,
+        start: &str,
+        limit: usize,
+    ) -> Result<RosterDetails, Error> {
         let target = format!(
             "/v1/followers/roster?{}start={}&limit={limit}",
             to_query(filter),

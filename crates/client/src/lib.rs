@@ -10,6 +10,7 @@
 //!   first probes the endpoints, unless one has responded recently.
 //! - A request for data prefers a node that reaches a majority of the members and is not catching up, and falls back to
 //!   any node. A request about the responding node, such as [`Client::cluster`], has no such preference.
+//! - A request for data moves on from a follower whose scope lacks its keys.
 //! - Requests for data leave a node that is draining before a restart.
 //!
 //! To cancel a call, drop its future, as `tokio::time::timeout` does. A cancelled write may have been stored.
@@ -108,8 +109,9 @@ pub use api::{
 };
 pub use api::{
     FleetView, FollowRight, FollowerState, FollowerView, FollowersForgotten, FollowersReset, FollowersView,
-    FollowersWaited, RosterCounts, RosterEntry, RosterFilter, RosterView, RosterWarning, SlotsView,
-    StalenessBucket, StalestFollower, UpstreamFailure, WithFollowRight, WithReportRight,
+    FollowersWaited, RosterCounts, RosterDetails, RosterEntry, RosterFilter, RosterView, RosterWarning,
+    SlotsView, StalenessBucket, StalestFollower, UpstreamFailure, WithFollowRight, WithReportRight,
+    WithScope,
 };
 pub use api::{FolderUsage, Usage, UsagePage};
 pub use api::{QuotaView, QuotasView};
@@ -127,7 +129,7 @@ pub use kv::{
 pub use list::{Listing, Page, RangeDeleteOptions, Row};
 pub use long_poll::LongPoll;
 pub use mirror::{DecodedMirror, Mirror, MirrorOptions};
-pub use model::{ClusterId, HowMany, Part, Tags};
+pub use model::{ClusterId, HowMany, Part, Scope, ScopeError, Tags};
 pub use register::{RegisterOptions, Registration};
 pub use send::{Client, ClientOptions};
 pub use tokens::{AccessToken, AccessTokenOptions, NewAccessToken};

@@ -197,7 +197,9 @@ impl PreparedRequest {
             _ if self.can_fail_over(&error) => Verdict::TryNext(error),
             Error::Problem(problem) => match problem.slug() {
                 // Another endpoint may be a member, or may run a later release.
-                "member-required" if self.prefers_majority => Verdict::TryNext(error),
+                "member-required" | "outside-scope" if self.prefers_majority => Verdict::TryNext(error),
+                // The response to a HEAD request has no problem type, so this may be `outside-scope` too.
+                "" if problem.status == 403 && self.method == Method::HEAD => Verdict::TryNext(error),
                 "unknown-parameter" if self.prefers_majority && self.is_repeatable => Verdict::TryNext(error),
                 _ if matches!(problem.status, 401 | 421) => Verdict::Failed(Err(error)),
                 _ => Verdict::Answered(Err(error)),
@@ -691,9 +693,12 @@ fn retry_after_delay(error: &Error) -> Duration {
 }
 
 /// Returns the more informative of two errors. A node's problem document ranks above a request that was sent
-/// but not answered, which ranks above a failure to connect.
+/// but not answered, which ranks above a failure to connect. `outside-scope` ranks last, because the request may succeed
+/// once the other endpoint has recovered.
 fn more_informative_error(earlier: Error, later: Error) -> Error {
     match (&earlier, &later) {
+        (Error::Problem(problem), _) if problem.slug() == "outside-scope" => later,
+        (_, Error::Problem(problem)) if problem.slug() == "outside-scope" => earlier,
         (Error::Problem(_), Error::Unreachable { .. })
         | (Error::Unreachable { sent: true, .. }, Error::Unreachable { sent: false, .. }) => earlier,
         _ => later,
@@ -845,7 +850,9 @@ impl Client {
             let to = self.endpoint(to)?.as_str();
             tracing::info!("the client has moved from {from} to {to}");
         }
-        result.map_err(|errors| errors.into_iter().fold(Error::NoEndpoint, more_informative_error))?
+        result.map_err(|errors| {
+            errors.into_iter().reduce(more_informative_error).unwrap_or(Error::NoEndpoint)
+        })?
     }
 
     async fn within<T>(

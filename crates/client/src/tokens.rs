@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use api::{FollowRight, TokensView, WithFollowRight, WithReportRight};
+use api::{FollowRight, TokensView, WithFollowRight, WithReportRight, WithScope};
 use hyper::Method;
+use model::{Scope, prefix_to_percent};
 use serde::Deserialize;
 
 use crate::endpoint::url_encode;
@@ -43,9 +44,15 @@ impl Client {
 
     /// Returns all valid access tokens, ordered by name, each with its rights to follow and to report.
     pub async fn tokens_with_report_rights(&self) -> Result<Vec<WithReportRight<AccessToken>>, Error> {
+        Ok(self.tokens_with_scopes().await?.into_iter().map(|token| token.inner).collect())
+    }
+
+    /// Like [`Client::tokens_with_report_rights`], but also returns each token's scope. A member that runs a version
+    /// without scopes omits the tokens that have one.
+    pub async fn tokens_with_scopes(&self) -> Result<Vec<WithScope<WithReportRight<AccessToken>>>, Error> {
         #[derive(Deserialize)]
         struct Response {
-            tokens: Vec<WithReportRight<AccessToken>>,
+            tokens: Vec<WithScope<WithReportRight<AccessToken>>>,
         }
         let response: Response = self.send(PreparedRequest::new(Method::GET, "/v1/tokens")).await?.json()?;
         Ok(response.tokens)
@@ -97,6 +104,27 @@ impl Client {
         self.post_json("/v1/tokens", &body.into()).await
     }
 
+    /// Creates an access token with which a follower replicates only the keys in `scope`. With `report`, it may also send
+    /// reports for the bundles that it can read.
+    ///
+    /// # Errors
+    /// Same as [`Client::make_follow_token`]. A node that runs a version without scopes returns a [`crate::Problem`] of
+    /// type `unknown-field`, and creates nothing.
+    pub async fn make_scoped_token(
+        &self,
+        name: &str,
+        right: FollowRight,
+        scope: &Scope,
+        report: bool,
+        options: &AccessTokenOptions,
+    ) -> Result<WithScope<WithReportRight<NewAccessToken>>, Error> {
+        let mut body = token_request(name, options);
+        body.insert("follow".to_owned(), serde_json::json!(right));
+        body.insert("scope".to_owned(), scope.prefixes().map(prefix_to_percent).collect());
+        body.insert("report".to_owned(), report.into());
+        self.post_json("/v1/tokens", &body.into()).await
+    }
+
     /// Gives an access token a new secret. Its previous secrets stay valid for at most `overlap`, which defaults to
     /// 24 hours. `ttl` defaults to the lifetime of the previous secret.
     ///
@@ -109,6 +137,17 @@ impl Client {
         overlap: Option<Duration>,
         ttl: Option<Duration>,
     ) -> Result<WithReportRight<NewAccessToken>, Error> {
+        Ok(self.rotate_token_with_scope(name, overlap, ttl).await?.inner)
+    }
+
+    /// Like [`Client::rotate_token`], but also returns the token's scope, which stays the same. A member that runs a
+    /// version without scopes returns `no-such-token` for a token that has one.
+    pub async fn rotate_token_with_scope(
+        &self,
+        name: &str,
+        overlap: Option<Duration>,
+        ttl: Option<Duration>,
+    ) -> Result<WithScope<WithReportRight<NewAccessToken>>, Error> {
         let fields = [("overlap", overlap), ("ttl", ttl)].into_iter();
         let body =
             fields.filter_map(|(field, time)| Some((field, format!("{}ms", time?.as_millis())))).collect();

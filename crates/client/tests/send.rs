@@ -31,6 +31,7 @@ fn futures_are_send() {
     assert_send(Client::export(any(), any()));
     assert_send(Client::export_with_time(any(), any()));
     assert_send(Client::followers(any()));
+    assert_send(Client::followers_with_scope(any()));
     assert_send(Client::forget_followers(any(), any(), any()));
     assert_send(Client::get(any(), any()));
     assert_send(Client::get_changed(any(), any(), any(), any()));
@@ -51,6 +52,7 @@ fn futures_are_send() {
     assert_send(Client::long_poll(any(), any(), any(), any()));
     assert_send(Client::make_follow_token(any(), any(), any(), any()));
     assert_send(Client::make_report_token(any(), any(), any(), any()));
+    assert_send(Client::make_scoped_token(any(), any(), any(), any(), any(), any()));
     assert_send(Client::make_token(any(), any(), any()));
     assert_send(Client::mirror(any(), any::<Bytes>()));
     assert_send(Client::mirror_with::<String>(any(), any::<Bytes>(), any()));
@@ -77,11 +79,14 @@ fn futures_are_send() {
     assert_send(Client::quotas(any()));
     assert_send(Client::remove_quota(any(), any()));
     assert_send(Client::set_quota(any(), any(), any()));
+    assert_send(Client::roster_details(any(), any(), any(), any()));
     assert_send(Client::rotate_token(any(), any(), any(), any()));
+    assert_send(Client::rotate_token_with_scope(any(), any(), any(), any()));
     assert_send(Client::subscribe(any(), any(), any()));
     assert_send(Client::tokens(any()));
     assert_send(Client::tokens_with_follow_rights(any()));
     assert_send(Client::tokens_with_report_rights(any()));
+    assert_send(Client::tokens_with_scopes(any()));
     assert_send(Client::tree(any(), any()));
     assert_send(Client::undo(any(), any()));
     assert_send(Client::update(any(), any(), any(), any()));

@@ -1,8 +1,8 @@
 //! An *access file* is a token file that also has the cluster's endpoints and CA certificates, so that a follower or an
 //! agent needs no other file.
 //!
-//! It consists of the header, a line `endpoints URL,...`, an optional line `catalogue PREFIX,...`, any PEM certificates,
-//! and a line `token TOKEN`. PEM readers skip the other lines, so it also serves as a CA file. The token comes last,
+//! It consists of the header, a line `endpoints URL,...`, the optional lines `catalogue PREFIX,...` and
+//! `scope PREFIX,...`, any PEM certificates, and a line `token TOKEN`. PEM readers skip the other lines, so it also serves as a CA file. The token comes last,
 //! which makes a truncated file invalid.
 
 use std::path::Path;
@@ -21,14 +21,23 @@ pub struct AccessFile {
     pub access_token: AccessToken,
 }
 
+/// The lines of an access file that only followers use. Each is a list of prefixes, with commas between them.
+#[derive(Debug, Default)]
+pub struct FollowerDefaults {
+    /// The default of `catalogue_prefix`.
+    pub catalogue: Option<String>,
+    /// The scope of the token, which is the default of `follow_prefix`.
+    pub scope: Option<String>,
+}
+
 impl AccessFile {
-    /// Returns the text of the file, which reveals the token. `catalogue` is the default of a follower's
-    /// `catalogue_prefix`, and other clients ignore it.
-    pub fn encode(&self, catalogue: Option<&str>) -> String {
+    /// Returns the text of the file, which reveals the token.
+    pub fn encode(&self, FollowerDefaults { catalogue, scope }: &FollowerDefaults) -> String {
         format!(
-            "{HEADER} Keep it private.\nendpoints {}\n{}{}token {}\n",
+            "{HEADER} Keep it private.\nendpoints {}\n{}{}{}token {}\n",
             self.endpoints.join(","),
-            catalogue.map(|prefixes| format!("catalogue {prefixes}\n")).unwrap_or_default(),
+            catalogue.as_ref().map(|prefixes| format!("catalogue {prefixes}\n")).unwrap_or_default(),
+            scope.as_ref().map(|prefixes| format!("scope {prefixes}\n")).unwrap_or_default(),
             self.ca_pem.as_deref().unwrap_or_default(),
             self.access_token.encode()
         )
@@ -59,15 +68,19 @@ impl AccessFile {
         }))
     }
 
-    /// Like [`Self::parse`], but reads a file, and also returns its catalogue. A pipe is left unread, because its other
+    /// Like [`Self::parse`], but reads a file, and also returns a follower's defaults. A pipe is left unread, because its other
     /// reader would find it empty.
-    pub fn read(path: &Path) -> Result<Option<(Self, Option<String>)>, String> {
+    pub fn read(path: &Path) -> Result<Option<(Self, FollowerDefaults)>, String> {
         if !path.metadata().map_err(|error| error.to_string())?.is_file() {
             return Ok(None);
         }
         let text = model::text::decode_text(read_small_file(path)?).map_err(|error| error.to_string())?;
-        let catalogue = find_field(&normalize_spaces(&text), "catalogue ").map(str::to_owned);
-        Ok(Self::parse(&text)?.map(|file| (file, catalogue)))
+        let text = normalize_spaces(&text);
+        let defaults = FollowerDefaults {
+            catalogue: find_field(&text, "catalogue ").map(str::to_owned),
+            scope: find_field(&text, "scope ").map(str::to_owned),
+        };
+        Ok(Self::parse(&text)?.map(|file| (file, defaults)))
     }
 }
 
@@ -87,7 +100,8 @@ mod tests {
     #[test]
     fn every_truncation_is_an_error() {
         let (endpoints, access_token) = (vec!["https://a:7710".to_owned()], AccessToken::random("web"));
-        let text = AccessFile { endpoints, ca_pem: None, access_token }.encode(Some("services/"));
+        let defaults = FollowerDefaults { catalogue: Some("services/".into()), scope: Some("flags/".into()) };
+        let text = AccessFile { endpoints, ca_pem: None, access_token }.encode(&defaults);
         assert!(AccessFile::parse(&text).unwrap().is_some());
         for len in 1..text.trim_end().len() {
             assert!(AccessFile::parse(&text[..len]).is_err(), "{len} bytes");

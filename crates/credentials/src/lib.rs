@@ -5,5 +5,5 @@ pub mod access_token;
 pub mod secret;
 mod small_file;
 
-pub use access_file::AccessFile;
+pub use access_file::{AccessFile, FollowerDefaults};
 pub use small_file::read_small_file;

@@ -293,6 +293,7 @@ impl From<AccessError> for Problem {
             AccessError::Forbidden { .. } | AccessError::AccessTokensDisabled => {
                 Problem::new(ProblemKind::Forbidden, detail)
             }
+            AccessError::OutsideScope(_) => Problem::new(ProblemKind::OutsideScope, detail),
             AccessError::ReservedKey => Problem::new(ProblemKind::ReservedKey, detail),
         }
     }
@@ -721,6 +722,10 @@ kinds! {
     /// The access token does not allow this request, or does not cover this key.
     Forbidden FORBIDDEN "forbidden" "The access token does not allow this" NOT_STORED
         "Use another token. `detail` lists the permissions of this one.";
+    /// This node is a follower that holds only some prefixes, and the request is not limited to them. The key may
+    /// exist.
+    OutsideScope FORBIDDEN "outside-scope" "This follower does not hold these keys" NOT_STORED
+        "Use another node. `detail` lists the prefixes of this one.";
     /// The key starts with `%00mangrove/`, which is reserved for the cluster's internal keys.
     ReservedKey FORBIDDEN "reserved-key" "The key is reserved" NOT_STORED
         "Use another key.";

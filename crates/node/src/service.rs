@@ -11,7 +11,7 @@ use api::{
     Drills, FollowersReset, FollowersView, Imported, KeyRange, Leave, Recovered, RepairBegun, Repairs,
     TreeRange,
 };
-use model::{ClusterId, Key, NodeId, SpanRef, TraceParent};
+use model::{ClusterId, Key, NodeId, Scope, SpanRef, TraceParent};
 use service::{
     AccessToken, AccessTokenRequest, AdminService, BatchOperation, BatchRequest, BatchResponse, ChangeStream,
     ClusterView, ConflictPage, DataService, DeleteRequest, DeleteResponse, EventEncoder, EventStream,
@@ -312,6 +312,11 @@ impl FollowerService for NodeService {
 
     async fn reset_followers(&self, replaces: Option<ClusterId>) -> Result<FollowersReset, ServiceError> {
         self.member()?.reset_followers(replaces).await
+    }
+
+    fn scope(&self) -> Option<&Scope> {
+        let Self::Follower(follower) = self else { return None };
+        follower.state.supervisor.settings.follow_prefix.as_ref()
     }
 
     fn cluster_id(&self) -> Option<ClusterId> {

@@ -164,6 +164,9 @@ impl Subscription {
             Some((database, key_name)) => (vec![database.prefix(key_name)], vec![database]),
             // Traefik sends such a pattern, and must not need a token that reads everything.
             None if may_match_any_database => {
+                // The subscription would stay silent about keys that a scoped follower does not hold.
+                let key_pattern = name.splitn(2, |byte| *byte == b':').nth(1).unwrap_or_default();
+                access.check_scope(&selected.prefix(&Pattern::parse(key_pattern)?.literal_prefix()))?;
                 (access.readable_prefixes(&selected.common_prefix())?, selected.all().rev().collect())
             }
             None => {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use api::{FollowRight, FollowersView};
-use model::{Key, Operation, prefix_to_percent};
+use model::{Key, Operation, Scope, prefix_to_percent};
 use thiserror::Error;
 
 use crate::{Author, ClusterView, Readiness, ServiceError, Warning};
@@ -12,7 +12,7 @@ use crate::{Author, ClusterView, Readiness, ServiceError, Warning};
 /// The text that non-admins see in place of details that could reveal keys or member names.
 pub const REDACTED_DETAIL: &str = "Use an admin token to see the reason.";
 
-/// The text that non-admins see in place of the URLs of a follower's seeds and upstreams.
+/// The text that non-admins see in place of the URLs of a follower's seeds and upstreams, and of scopes in the roster.
 pub const REDACTED_URL: &str = "(hidden)";
 
 /// Whether the clients of a node must authenticate.
@@ -33,8 +33,10 @@ pub struct Rights {
     pub write: Vec<Vec<u8>>,
     /// Whether every operation is allowed, including cluster administration.
     pub admin: bool,
-    /// The right to replicate all data as a follower. It excludes `write` and `admin`.
+    /// The right to replicate data as a follower. It excludes `write` and `admin`.
     pub follow: Option<FollowRight>,
+    /// The keys to which `follow` is limited, or `None` for all data.
+    pub follow_scope: Option<Scope>,
     /// The right to send reports for the bundles that `read` covers. It writes no key.
     pub report: bool,
 }
@@ -65,12 +67,24 @@ pub enum AccessError {
     /// The key is reserved for the cluster's internal data, such as access tokens.
     #[error("Keys with this prefix are reserved for the cluster's internal use. Use another key.")]
     ReservedKey,
+    /// The node is a follower that does not hold all keys of the request.
+    #[error(
+        "This follower holds only the keys that start with {}, and the request is not limited to them. Use a member, \
+         or a follower that holds these keys.",
+        quote_prefixes(.0.prefixes())
+    )]
+    OutsideScope(Scope),
     /// Access tokens cannot be managed on a node with [`AccessPolicy::Open`].
     #[error(
         "This node does not require access tokens, so any client could create one here. Start it with \
          --require-token, or use a node that was started with that flag."
     )]
     AccessTokensDisabled,
+}
+
+fn quote_prefixes<'a>(prefixes: impl Iterator<Item = &'a [u8]>) -> String {
+    let quoted: Vec<String> = prefixes.map(|prefix| format!("'{}'", prefix_to_percent(prefix))).collect();
+    quoted.join(" or ")
 }
 
 /// The identity and permissions of a client, as determined by a [`crate::ServiceHandle`].
@@ -82,7 +96,12 @@ pub enum AccessError {
 /// must therefore authenticate each request, or close the connection when
 /// [`crate::ServiceHandle::wait_for_revocation`] completes.
 #[derive(Clone)]
-pub struct Access(Client, Author);
+pub struct Access {
+    client: Client,
+    author: Author,
+    /// The scope of the node, which limits every client.
+    scope: Option<Scope>,
+}
 
 #[derive(Clone)]
 enum Client {
@@ -101,35 +120,37 @@ struct VerifiedToken {
 }
 
 impl Access {
-    pub(crate) fn unauthenticated(policy: AccessPolicy) -> Self {
-        Access(
-            match policy {
-                AccessPolicy::Open => Client::Unrestricted,
-                AccessPolicy::RequireAccessToken => Client::Anonymous,
-            },
-            Author::default(),
-        )
+    pub(crate) fn unauthenticated(policy: AccessPolicy, scope: Option<Scope>) -> Self {
+        let client = match policy {
+            AccessPolicy::Open => Client::Unrestricted,
+            AccessPolicy::RequireAccessToken => Client::Anonymous,
+        };
+        Access { client, author: Author::default(), scope }
     }
 
-    pub(crate) fn authenticated(identity: Identity, access_token: &str) -> Self {
+    pub(crate) fn authenticated(identity: Identity, access_token: &str, scope: Option<Scope>) -> Self {
         let access_token = access_token.to_owned();
         let author = Author { name: Some(identity.name.as_str().into()), address: None };
-        Access(Client::Authenticated(Arc::new(VerifiedToken { identity, access_token })), author)
+        Access {
+            client: Client::Authenticated(Arc::new(VerifiedToken { identity, access_token })),
+            author,
+            scope,
+        }
     }
 
     /// Adds the client's address, which the history and the audit log show with its changes.
     #[must_use]
     pub fn with_address(mut self, address: Option<SocketAddr>) -> Self {
-        self.1.address = address;
+        self.author.address = address;
         self
     }
 
     pub(crate) fn author(&self) -> Author {
-        self.1.clone()
+        self.author.clone()
     }
 
     fn verified_token(&self) -> Option<&VerifiedToken> {
-        match &self.0 {
+        match &self.client {
             Client::Authenticated(verified) => Some(verified),
             Client::Unrestricted | Client::Anonymous => None,
         }
@@ -150,7 +171,7 @@ impl Access {
     }
 
     pub fn is_admin(&self) -> bool {
-        match &self.0 {
+        match &self.client {
             Client::Unrestricted => true,
             Client::Anonymous => false,
             Client::Authenticated(verified) => verified.identity.rights.admin,
@@ -167,7 +188,7 @@ impl Access {
 
     /// Checks that the client has a valid access token, if the node requires one.
     pub(crate) fn check_authenticated(&self) -> Result<(), AccessError> {
-        match self.0 {
+        match self.client {
             Client::Anonymous => Err(AccessError::Unauthenticated),
             Client::Unrestricted | Client::Authenticated(_) => Ok(()),
         }
@@ -196,9 +217,19 @@ impl Access {
         self.check_key(Permission::Read, key)
     }
 
+    /// Checks that this node holds all keys under a prefix. A scoped follower refuses even writes and admins, so that
+    /// no client takes a key for absent, and no value from outside the scope passes through it.
+    pub fn check_scope(&self, prefix: &[u8]) -> Result<(), AccessError> {
+        self.check_authenticated()?;
+        match &self.scope {
+            Some(scope) if !scope.covers(prefix) => Err(AccessError::OutsideScope(scope.clone())),
+            _ => Ok(()),
+        }
+    }
+
     /// Checks that the client has `permission` on all keys under a prefix.
     pub fn check_prefix(&self, permission: Permission, prefix: &[u8]) -> Result<(), AccessError> {
-        self.check_authenticated()?;
+        self.check_scope(prefix)?;
         let allowed = self.prefixes(permission);
         if self.is_admin() || allowed.iter().any(|allowed_prefix| prefix.starts_with(allowed_prefix)) {
             return Ok(());
@@ -210,9 +241,8 @@ impl Access {
         let allowed_description = match allowed {
             [] => format!("It may not {verb} any keys"),
             prefixes => {
-                let quoted: Vec<String> =
-                    prefixes.iter().map(|prefix| format!("'{}'", prefix_to_percent(prefix))).collect();
-                format!("It may {verb} only keys that start with {}", quoted.join(" or "))
+                let quoted = quote_prefixes(prefixes.iter().map(Vec::as_slice));
+                format!("It may {verb} only keys that start with {quoted}")
             }
         };
         Err(self
@@ -226,7 +256,8 @@ impl Access {
             return Ok(vec![prefix.to_vec()]);
         };
         let mut prefixes = self.prefixes(Permission::Read).to_vec();
-        prefixes.retain(|allowed| allowed.starts_with(prefix));
+        prefixes.extend(self.scope.iter().flat_map(Scope::prefixes).map(<[u8]>::to_vec));
+        prefixes.retain(|part| part.starts_with(prefix) && self.check_prefix(Permission::Read, part).is_ok());
         prefixes.sort();
         prefixes.dedup_by(|later, earlier| later.starts_with(earlier));
         if prefixes.is_empty() { Err(error) } else { Ok(prefixes) }
@@ -326,11 +357,18 @@ impl Access {
         view
     }
 
-    pub(crate) fn redact_roster(&self, entries: &mut [api::RosterEntry]) {
-        entries
-            .iter_mut()
-            .flat_map(|entry| &mut entry.warnings)
-            .for_each(|warning| self.redact(&mut warning.detail));
+    pub(crate) fn redact_roster_entry(&self, entry: &mut api::RosterEntry) {
+        entry.warnings.iter_mut().for_each(|warning| self.redact(&mut warning.detail));
+    }
+
+    /// Also hides the scopes, because the token of one site must not reveal the prefixes of the others.
+    pub(crate) fn redact_roster(&self, roster: &mut api::RosterDetails) {
+        for entry in &mut roster.followers {
+            self.redact_roster_entry(&mut entry.inner);
+            if let Some(scope) = entry.scope.as_mut().filter(|_| !self.is_admin()) {
+                *scope = vec![REDACTED_URL.to_owned()];
+            }
+        }
     }
 }
 
@@ -341,7 +379,21 @@ mod tests {
     fn access_with_prefixes(read: &[&str], write: &[&str]) -> Access {
         let to_bytes = |prefixes: &[&str]| prefixes.iter().map(|prefix| prefix.as_bytes().to_vec()).collect();
         let rights = Rights { read: to_bytes(read), write: to_bytes(write), ..Rights::default() };
-        Access::authenticated(Identity { name: "web".into(), rights }, "secret")
+        Access::authenticated(Identity { name: "web".into(), rights }, "secret", None)
+    }
+
+    #[test]
+    fn readable_prefixes_are_within_both_the_token_and_the_scope() {
+        let scope: Scope = "app/web/,etc/,flags/".parse().unwrap();
+        let web = Access {
+            scope: Some(scope.clone()),
+            ..access_with_prefixes(&["app/", "etc/hosts", "var/"], &[])
+        };
+        assert_eq!(web.readable_prefixes(b"").unwrap(), [&b"app/web/"[..], b"etc/hosts"]);
+        assert_eq!(web.readable_prefixes(b"var/"), Err(AccessError::OutsideScope(scope.clone())));
+        assert!(matches!(web.readable_prefixes(b"flags/"), Err(AccessError::Forbidden { .. })));
+        let admin = Access::unauthenticated(AccessPolicy::Open, Some(scope));
+        assert_eq!(admin.readable_prefixes(b"app").unwrap(), [b"app/web/"]);
     }
 
     #[test]

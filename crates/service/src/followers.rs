@@ -6,7 +6,7 @@ use std::sync::Arc;
 use api::{FollowersReset, FollowersView, KeyRange};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use model::{ClusterId, Key};
+use model::{ClusterId, Key, Scope};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::{Access, ReportService, RosterService, ServiceError};
@@ -65,6 +65,9 @@ pub trait FollowerService {
     /// Returns the forwarder if this node is a follower. A front end uses it for the reads and writes of keys
     /// that fail with [`ServiceError::MemberRequired`].
     fn forwarder(&self) -> Option<Arc<dyn Forwarder>>;
+
+    /// Returns the scope if this node is a follower that has one. It never changes.
+    fn scope(&self) -> Option<&Scope>;
 
     /// Returns the cluster whose data this node serves, or `None` if it serves none yet.
     fn cluster_id(&self) -> Option<ClusterId>;

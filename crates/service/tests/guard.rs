@@ -370,7 +370,7 @@ async fn token_with_the_right_to_follow_cannot_write() {
             let calls_before = fake.call_count.load(SeqCst);
             let request = AccessTokenRequest { name: "new".into(), rights, ttl: None };
             let admin = handle.admin(&root).unwrap();
-            let result = admin.create_access_token(request).await.map(|token| token.inner.follow);
+            let result = admin.create_access_token(request).await.map(|token| token.inner.inner.follow);
             let invalid = ServiceError::InvalidRequest(ValidationError::FollowWithWriteRights);
             assert_eq!(result, if is_valid { Ok(follow) } else { Err(invalid) });
             assert_eq!(fake.call_count.load(SeqCst) > calls_before, is_valid);

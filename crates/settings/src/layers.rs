@@ -16,8 +16,9 @@ use transport::secret;
 
 use super::setting::{ENV_PREFIX, Setting, SettingGroup};
 use super::validation::validate;
+use super::values::parse_scope;
 use super::values::{absolute_path, closest_match, has_unexpanded_variable};
-use super::{AccessFile, Settings, SettingsError, table};
+use super::{AccessFile, FollowerDefaults, Settings, SettingsError, table};
 
 /// The variables that start with `MANGROVE_` but are not node settings.
 const NON_SETTING_VARIABLES: [&str; 10] = [
@@ -112,7 +113,7 @@ pub fn load(
     raw_values.extend(flags.to_layer());
     let mut settings = parse_settings(&raw_values, table::all(), config_file)?;
     if let Some(path) = &settings.follow_token_file {
-        add_access_file(&mut raw_values, path)?;
+        add_access_file(&mut raw_values, path, settings.follow_prefix.as_ref())?;
         settings = parse_settings(&raw_values, table::all(), config_file)?;
     }
     // A follower usually shares its machine with an application, so it takes little memory by default.
@@ -155,11 +156,31 @@ pub fn load(
     Ok(LoadedSettings { settings, warnings, raw_values })
 }
 
-/// Takes `follow` and `follow_ca` from the follower's token file, if that is an access file and they are not set.
-fn add_access_file(raw_values: &mut Layer, path: &Path) -> Result<(), SettingsError> {
+/// Takes the settings that are not set from the follower's token file, if that is an access file. Fails if the file's
+/// token does not allow `requested_scope`.
+fn add_access_file(
+    raw_values: &mut Layer,
+    path: &Path,
+    requested_scope: Option<&model::Scope>,
+) -> Result<(), SettingsError> {
     let Some(token_file) = raw_values.get("follow_token_file").cloned() else { return Ok(()) };
     match AccessFile::read(path) {
-        Ok(Some((file, catalogue))) => {
+        Ok(Some((file, FollowerDefaults { catalogue, scope }))) => {
+            if let Some(text) = scope {
+                if let Some((requested, allowed)) = requested_scope.zip(parse_scope(&text).ok())
+                    && !allowed.includes(requested)
+                {
+                    return Err(SettingsError(format!(
+                        "{} is {requested}, but the token in {} may follow only {allowed}: remove the setting, narrow it, \
+                         or create another token",
+                        describe_source(raw_values, "follow_prefix"),
+                        path.display()
+                    )));
+                }
+                raw_values
+                    .entry("follow_prefix")
+                    .or_insert(RawValue { text, source: token_file.source.clone() });
+            }
             let seeds = RawValue { text: file.endpoints.join(","), source: token_file.source.clone() };
             raw_values.entry("follow").or_insert(seeds);
             if let Some(text) = catalogue {

@@ -23,7 +23,7 @@ use std::net::SocketAddr;
 use http_api::AllowedHosts;
 use thiserror::Error;
 
-pub use credentials::{AccessFile, read_small_file};
+pub use credentials::{AccessFile, FollowerDefaults, read_small_file};
 
 pub use self::layers::{LoadedSettings, SettingFlags, load};
 pub use self::layers::{load_http_settings, parse_file_text};

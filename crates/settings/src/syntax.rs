@@ -15,7 +15,7 @@ use super::setting::{SECRET_VALUE_NAME, SWITCH_VALUE_NAME};
 use super::values::{
     NodeName, expand_path, format_choice, format_millionths, format_size, format_switch, in_range,
     parse_bind_address, parse_choice, parse_duration, parse_host_names, parse_millionths, parse_peer_address,
-    parse_size, parse_switch,
+    parse_scope, parse_size, parse_switch,
 };
 use super::{DEFAULT_GOSSIP_PORT, Durability, FoundingPolicy, LogFormat, Settings};
 
@@ -188,6 +188,12 @@ pub(super) const KEY_PREFIXES: Syntax<Vec<Vec<u8>>> = Syntax {
         };
         format_list(&prefixes.iter().map(format).collect::<Vec<_>>())
     },
+};
+
+pub(super) const SCOPE: Syntax<Option<model::Scope>> = Syntax {
+    value_name: "PREFIX,...",
+    parse: |text, _| parse_scope(text).ok().map(Some),
+    format: |scope| scope.as_ref().map(ToString::to_string),
 };
 
 /// The size of a log of changes, or 0 to disable the log.

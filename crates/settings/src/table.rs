@@ -37,7 +37,8 @@ use super::syntax::{
     ACCESS_TOKEN, ADVERTISED_ADDRESS, BIND_ADDRESS, DIRECTORY, DURABILITY, DURATION, ENGINE, EVICTION_DELAY,
     FILE, FOLLOWER_SLOTS, FOUNDING_POLICY, HOST_NAMES, KEY_PREFIXES, LIMIT, LOG_FORMAT, LOG_LEVEL, LOG_SIZE,
     NODE_NAME, NODE_URL, NODE_URLS, NUMBER, OPTIONAL_BIND_ADDRESS, OPTIONAL_SIZE, RATIO, REDIS_PREFIX,
-    REPAIR_METHOD, REPAIR_RATE, SCRUB_RATE, SECRETS, SEEDS, SIZE, STALENESS_LIMIT, SWITCH, Syntax, URL, ZONE,
+    REPAIR_METHOD, REPAIR_RATE, SCOPE, SCRUB_RATE, SECRETS, SEEDS, SIZE, STALENESS_LIMIT, SWITCH, Syntax,
+    URL, ZONE,
 };
 use super::values::{NodeName, PATH_EXPECTED, in_range};
 use super::{
@@ -366,6 +367,18 @@ define_settings! {
             default: false,
         }
 
+        follow_prefix: Option<model::Scope> {
+            summary: "Hold only the keys with these prefixes, and refuse requests for all others",
+            details: "These prefixes are the follower's scope. A token from `mangrove token new NAME --follow-prefix` \
+                limits it, and that token's access file supplies the default. After a change, the follower repeats its \
+                initial sync.",
+            syntax: SCOPE,
+            expected: "1 to 16 percent-encoded prefixes of up to 256 bytes without spaces or wildcards, like flags/,sites/oslo/",
+            default: None,
+            default_help: "all keys",
+            example: "flags/",
+        }
+
         staleness_max: Option<Duration> {
             summary: "Respond to reads and /readyz with 503 while the follower's data is staler than this",
             details: "Choose at least three times `follow_heartbeat`.",
@@ -387,8 +400,8 @@ define_settings! {
         follow_token_file: Option<PathBuf> {
             summary: "The file with the access token that the follower presents to its upstream",
             details: "`mangrove token new NAME --follow` or `--relay` creates one. The file is read again \
-                for every connection. A file from `--access-file` also supplies the defaults of `follow` and \
-                `follow_ca`.",
+                for every connection. A file from `--access-file` also supplies the defaults of `follow`, \
+                `follow_ca` and `follow_prefix`.",
             syntax: FILE,
             expected: PATH_EXPECTED,
             default: None,

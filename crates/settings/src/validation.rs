@@ -190,6 +190,7 @@ fn reject_follower_settings(
         ("relay", settings.relay.is_some()),
         ("memory", settings.memory),
         ("staleness_max", settings.staleness_max.is_some()),
+        ("follow_prefix", settings.follow_prefix.is_some()),
         ("follow_token", settings.follow_token.is_some()),
         ("follow_token_file", settings.follow_token_file.is_some()),
         ("follow_cert", settings.follow_cert.is_some()),

@@ -13,10 +13,22 @@ use std::time::Duration;
 
 use clap::builder::{PathBufValueParser, TypedValueParser, ValueParser};
 use clap::{Arg, Command, Error};
-use model::NodeId;
+use model::{NodeId, Scope, ScopeError};
 
 /// The maximum length of a node name.
 const NAME_BYTES_MAX: usize = 63;
+
+/// Parses the prefixes of a follower. A pattern such as `app/*`, or a list with spaces for commas, is an error, because
+/// it would match no key.
+///
+/// # Errors
+/// Returns the reason if the text is not a scope.
+pub fn parse_scope(text: &str) -> Result<Scope, String> {
+    if text.split(',').any(|prefix| prefix.trim().contains(['*', ' '])) {
+        return Err("a prefix has no wildcards, and commas separate prefixes; write %2A for a star and %20 for a space".to_owned());
+    }
+    text.parse().map_err(|error: ScopeError| error.to_string())
+}
 
 /// The maximum length of a host name, which is the limit in DNS.
 const HOST_BYTES_MAX: usize = 253;

@@ -163,6 +163,7 @@ followers:
   settings:
     drain_time: 10s
     # memory: true
+    # follow_prefix: flags/,sites/oslo/
   resources:
     requests:
       cpu: 10m

@@ -14,7 +14,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Show which keys differ between two nodes. Exits with 1 if any differ, and with 2 if the result is
 /// inconclusive
 ///
-/// Either node may be a follower. Give its HTTP address, or its name if it is one of the endpoints.
+/// Either node may be a follower without a scope. Give its HTTP address, or its name if it is one of the endpoints.
 #[derive(Debug, Args)]
 pub(crate) struct DiffArgs {
     /// Name, ID or HTTP address of the first node

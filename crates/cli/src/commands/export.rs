@@ -128,7 +128,7 @@ pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
             "the export and the --json output cannot both go to stdout: specify a file".to_owned(),
         ));
     }
-    let source = source::choose(&arguments.endpoints).await?;
+    let source = source::choose(&arguments.endpoints, &prefix).await?;
     let has_loss = arguments.keep.is_some() && source.doubt == Some(Doubt::DataLost);
     let path = if has_loss { path.with_extension("incomplete.mangrove") } else { path };
     let mut target =
@@ -509,7 +509,7 @@ async fn export_to_directory(arguments: &ExportArgs, prefix: &[u8]) -> Result<()
         return Err(CliError::Refused("--dir cannot write to stdout (-): specify a directory".to_owned()));
     }
     let (remote, warning) = if arguments.delete {
-        let Source { remote, view, doubt } = source::choose(&arguments.endpoints).await?;
+        let Source { remote, view, doubt } = source::choose(&arguments.endpoints, prefix).await?;
         (remote, doubt.map(|doubt| doubt.describe(&view.node.name)))
     } else {
         (arguments.endpoints.connect()?, None)

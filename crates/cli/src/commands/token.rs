@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueHint};
-use client::{AccessTokenOptions, FollowRight, WithFollowRight, WithReportRight};
+use client::{AccessTokenOptions, FollowRight, Scope, WithFollowRight, WithReportRight, WithScope};
 use command::error::CliError;
 use command::explain::explain_write_error;
 use command::output::{self, Screen, TableCell, sanitize};
@@ -83,6 +83,10 @@ struct NewTokenArgs {
     /// Allow a follower to replicate all data with this token. A prefix in --read does not limit that
     #[arg(long, conflicts_with_all = ["write", "admin", "relay"])]
     follow: bool,
+
+    /// Like --follow, but only for the keys with these percent-encoded prefixes. It also limits --relay. May be repeated
+    #[arg(long, value_name = "PREFIX,...", conflicts_with_all = ["write", "admin"])]
+    follow_prefix: Vec<String>,
 
     /// Like --follow, and also allow other followers to be sent to this one
     #[arg(long, conflicts_with_all = ["write", "admin"])]
@@ -177,12 +181,35 @@ pub(crate) async fn run(arguments: TokenArgs) -> Result<(), CliError> {
 }
 
 async fn create_access_token(arguments: NewTokenArgs) -> Result<(), CliError> {
-    let NewTokenArgs { name, read, write, admin, follow, relay, report, ttl, destination, endpoints } =
-        arguments;
+    let NewTokenArgs {
+        name,
+        read,
+        write,
+        admin,
+        follow,
+        follow_prefix,
+        relay,
+        report,
+        ttl,
+        destination,
+        endpoints,
+    } = arguments;
+    let scope = (!follow_prefix.is_empty())
+        .then(|| settings::values::parse_scope(&follow_prefix.join(",")))
+        .transpose();
+    let scope = scope
+        .map_err(|reason| CliError::Refused(sanitize(&format!("--follow-prefix is invalid: {reason}"))))?;
     let options = AccessTokenOptions { read, write, admin, ttl };
     let remote = endpoints.connect()?;
     let destination = destination.open(endpoints.addresses(), remote.ca_pem())?;
     let client = remote.client;
+    if let Some(scope) = scope {
+        let right = if relay { FollowRight::Relay } else { FollowRight::Leaf };
+        let created = client.make_scoped_token(&name, right, &scope, report, &options).await;
+        let created = created.map_err(explain_scoped_token_error)?;
+        warn_about_reads_outside(&scope, &options.read, &name);
+        return destination.deliver(&created);
+    }
     let right = if relay { Some(FollowRight::Relay) } else { follow.then_some(FollowRight::Leaf) };
     let created = match right {
         _ if report => client.make_report_token(&name, right, &options).await.map(|token| token.inner),
@@ -203,10 +230,28 @@ async fn create_access_token(arguments: NewTokenArgs) -> Result<(), CliError> {
     }
     if right.is_some() && !options.read.is_empty() && !options.read.contains(&String::new()) {
         output::print_stderr(&format!(
-            "warning: --read does not limit replication, so a client with the token {name} can copy all keys"
+            "warning: --read does not limit replication, so a client with the token {name} can copy all keys; \
+             --follow-prefix does"
         ));
     }
-    destination.deliver(&WithReportRight { inner: created, report })
+    destination.deliver(&WithScope::new(WithReportRight { inner: created, report }, None))
+}
+
+fn explain_scoped_token_error(error: client::Error) -> CliError {
+    match error {
+        client::Error::Problem(problem) if problem.slug() == "unknown-field" => {
+            CliError::Failed("the node runs a version without scopes: upgrade the members first".to_owned())
+        }
+        error => explain_write_error(error),
+    }
+}
+
+fn warn_about_reads_outside(scope: &Scope, read: &[String], name: &str) {
+    if read.iter().any(|text| model::prefix_from_percent(text).is_ok_and(|prefix| !scope.covers(&prefix))) {
+        output::print_stderr(&format!(
+            "warning: --read exceeds --follow-prefix, so a client with the token {name} can read other keys at the members"
+        ));
+    }
 }
 
 async fn rotate_access_token(arguments: RotateTokenArgs) -> Result<(), CliError> {
@@ -221,14 +266,16 @@ async fn rotate_access_token(arguments: RotateTokenArgs) -> Result<(), CliError>
     let remote = endpoints.connect()?;
     let destination = destination.open(endpoints.addresses(), remote.ca_pem())?;
     let client = remote.client;
-    let rotated = client.rotate_token(&name, Some(overlap), ttl).await.map_err(|error| match error {
-        client::Error::Problem(problem) if problem.slug() == "no-such-route" => {
-            CliError::Failed("the node runs a version without rotation: use an upgraded member".to_owned())
-        }
-        error => explain_write_error(error),
-    })?;
+    let rotated =
+        client.rotate_token_with_scope(&name, Some(overlap), ttl).await.map_err(|error| match error {
+            client::Error::Problem(problem) if problem.slug() == "no-such-route" => CliError::Failed(
+                "the node runs a version without rotation: use an upgraded member".to_owned(),
+            ),
+            error => explain_write_error(error),
+        })?;
     destination.deliver(&rotated)?;
     let current = rotated
+        .inner
         .inner
         .token
         .view
@@ -243,17 +290,18 @@ async fn rotate_access_token(arguments: RotateTokenArgs) -> Result<(), CliError>
 }
 
 async fn list_access_tokens(arguments: ListTokensArgs) -> Result<(), CliError> {
-    let access_tokens = arguments.endpoints.connect()?.client.tokens_with_report_rights().await?;
+    let access_tokens = arguments.endpoints.connect()?.client.tokens_with_scopes().await?;
     if arguments.json {
         return output::print_json(&access_tokens);
     }
-    let row = |WithReportRight { inner, report }: &WithReportRight<client::AccessToken>| {
-        let WithFollowRight { token: access_token, follow } = inner;
+    let row = |listed: &WithScope<WithReportRight<client::AccessToken>>| {
+        let WithReportRight { inner: WithFollowRight { token: access_token, follow }, report } =
+            &listed.inner;
         let time_or =
             |time: &Option<String>, fallback: &str| time.clone().unwrap_or_else(|| fallback.to_owned());
         let cells = [
             access_token.name.clone(),
-            describe_permissions(access_token, *follow, *report),
+            describe_permissions(access_token, *follow, listed.scope.as_deref(), *report),
             // `made` is the creation time.
             time_or(&access_token.made, "?"),
             time_or(&access_token.expires, "never"),
@@ -268,6 +316,7 @@ async fn list_access_tokens(arguments: ListTokensArgs) -> Result<(), CliError> {
 fn describe_permissions(
     access_token: &client::AccessToken,
     follow: Option<FollowRight>,
+    scope: Option<&[String]>,
     report: bool,
 ) -> String {
     if access_token.admin {
@@ -281,9 +330,10 @@ fn describe_permissions(
             granted => Some(format!("{verb} {}", granted.join(", "))),
         }
     };
+    let data = scope.map_or_else(|| "all data".to_owned(), |scope| format!("only {}", scope.join(", ")));
     let follow_grant = follow.map(|right| match right {
-        FollowRight::Leaf => "follow (replicate all data)".to_owned(),
-        FollowRight::Relay => "follow and relay (replicate all data and pass it on)".to_owned(),
+        FollowRight::Leaf => format!("follow (replicate {data})"),
+        FollowRight::Relay => format!("follow and relay (replicate {data} and pass it on)"),
     });
     let parts: Vec<String> = [
         follow_grant,
@@ -334,6 +384,7 @@ mod tests {
                     expires,
                 },
                 follow,
+                None,
                 false,
             )
         };

@@ -18,7 +18,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Check that all members hold the same data. Exits with 1 if any key differs, and with 2 if the result is
 /// inconclusive
 ///
-/// Each endpoint that is a follower is compared with all members.
+/// Each endpoint that is a follower is compared with all members. A follower with a scope cannot be compared.
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
     /// Report only differences that persist for this long, because new writes need a moment to arrive
@@ -62,6 +62,7 @@ pub(crate) async fn run(arguments: VerifyArgs) -> Result<(), CliError> {
     for (address, result) in arguments.endpoints.probe_each().await? {
         match result {
             Ok((remote, view)) if is_follower(&view) && follower_ids.insert(view.node.id) => {
+                remote.check_scope(b"").await.map_err(CliError::into_inconclusive)?;
                 let name = compare::unique_name(&view.node.name, view.node.id, &nodes);
                 nodes.push(ComparedNode { name, remote });
             }

@@ -8,7 +8,7 @@ use super::link::Link;
 use super::{Follower, FollowerConfig};
 use crate::event::Action;
 use crate::frames::{ChildFrame, SILENT_INTERVALS_MAX, to_millis};
-use crate::roster::report::{WARNINGS_MAX, have_same_kinds};
+use crate::roster::report::have_same_kinds;
 use crate::roster::{Activity, Barrier, Report, ReportBatch, ReportedWarning, RosterNotice};
 
 /// The lowest staleness that a report states. The higher ones are this times a power of two.
@@ -45,7 +45,7 @@ impl FollowerConfig {
             is_direct: false,
             upstream: None,
             staleness_ms: None,
-            warnings: Box::default(),
+            warnings: self.scope.iter().map(ReportedWarning::for_scope).collect(),
             passed: Box::default(),
         }
     }
@@ -134,9 +134,9 @@ impl Reporter {
 
 impl Follower {
     /// Sets the warnings in the follower's report. The next poll sends them.
-    pub fn set_warnings(&mut self, mut warnings: Vec<ReportedWarning>, now: Duration) {
-        warnings.truncate(WARNINGS_MAX);
-        let (reporter, warnings) = (&mut self.reporter, warnings.into_boxed_slice());
+    pub fn set_warnings(&mut self, warnings: Vec<ReportedWarning>, now: Duration) {
+        let reporter = &mut self.reporter;
+        let warnings = reporter.report.warnings_for(warnings);
         let known = &reporter.report.warnings;
         if *known != warnings && (now >= reporter.next_details_at || !have_same_kinds(known, &warnings)) {
             reporter.revise().warnings = warnings;

@@ -6,6 +6,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `report` | what a follower says about itself |
+//! | `scope` | how a report carries the scope |
 //! | `branch` | the reports below one member or relay |
 //! | `record` | what a member knows about one run of a follower |
 //! | `exchange` | the messages between members |
@@ -17,6 +18,7 @@ mod exchange;
 mod file;
 mod record;
 pub(crate) mod report;
+mod scope;
 mod table;
 
 use std::collections::BTreeMap;

@@ -18,8 +18,8 @@ pub const DIRECT_LIFETIME: Duration = Duration::from_secs(45);
 pub(crate) const BATCH_BYTES: usize = 32 << 10;
 /// Each member has at most one barrier.
 pub(crate) const BARRIERS_MAX: usize = 64;
-pub(crate) const WARNINGS_MAX: usize = 4;
-const DETAIL_BYTES_MAX: usize = 300;
+pub(super) const WARNINGS_MAX: usize = 4;
+pub(super) const DETAIL_BYTES_MAX: usize = 300;
 
 /// The random ID of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -41,6 +41,7 @@ pub struct Report {
     pub upstream: Option<Box<str>>,
     /// A coarse upper bound, so that the report of a healthy follower never changes.
     pub staleness_ms: Option<u64>,
+    /// Read this through [`Report::scope`] and [`Report::problems`].
     pub warnings: Box<[ReportedWarning]>,
     pub passed: Box<[Barrier]>,
 }
@@ -102,14 +103,18 @@ impl Report {
     /// Returns the last report of the run.
     #[must_use]
     pub fn stopped(self) -> Self {
-        Self { number: u64::MAX, activity: Activity::Stopped, warnings: Box::default(), ..self }
+        Self {
+            number: u64::MAX,
+            activity: Activity::Stopped,
+            warnings: self.warnings_for(Vec::new()),
+            ..self
+        }
     }
 
     /// Returns this report as a direct one, with newer facts.
     #[must_use]
-    pub fn direct(self, staleness_ms: Option<u64>, mut warnings: Vec<ReportedWarning>) -> Self {
-        warnings.truncate(WARNINGS_MAX);
-        Self { is_direct: true, staleness_ms, warnings: warnings.into(), ..self }
+    pub fn direct(self, staleness_ms: Option<u64>, warnings: Vec<ReportedWarning>) -> Self {
+        Self { is_direct: true, staleness_ms, warnings: self.warnings_for(warnings), ..self }
     }
 
     /// Returns whether both reports have the same activity and the same kinds of warnings.

@@ -1,6 +1,6 @@
 //! The page that lists, creates and revokes access tokens. The script sends its forms to `/v1/tokens`.
 
-use api::FollowRight;
+use api::{FollowRight, WithFollowRight, WithReportRight};
 use axum::http::request::Parts;
 use maud::{Markup, html};
 use service::{Access, AccessToken, Service};
@@ -15,7 +15,7 @@ const TOKENS_PER_PAGE: usize = 100;
 pub(super) async fn page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
     let start = Query::parse(parts.uri.query(), &["start"])?.take("start").unwrap_or_default();
     let mut tokens = app.service.admin(access)?.list_access_tokens().await?;
-    tokens.retain(|token| token.inner.token.name.as_bytes() >= start.as_slice());
+    tokens.retain(|token| token.inner.inner.token.name.as_bytes() >= start.as_slice());
     let now_ms = now_ms();
     let main = html! {
         section {
@@ -34,7 +34,7 @@ pub(super) async fn page<S: Service>(app: &App<S>, parts: &Parts, access: &Acces
                     }
                 }
                 @if let Some(next) = tokens.get(TOKENS_PER_PAGE) {
-                    p.more { a rel="next" href={ "/dashboard/tokens?start=" (percent_encode(&next.inner.token.name)) } { "Next page" } }
+                    p.more { a rel="next" href={ "/dashboard/tokens?start=" (percent_encode(&next.inner.inner.token.name)) } { "Next page" } }
                 }
             }
         }
@@ -43,7 +43,7 @@ pub(super) async fn page<S: Service>(app: &App<S>, parts: &Parts, access: &Acces
 }
 
 fn render_row(access_token: &AccessToken, now_ms: u64) -> Markup {
-    let token = &access_token.inner.token;
+    let token = &access_token.inner.inner.token;
     html! {
         tr {
             th scope="row" {
@@ -68,16 +68,17 @@ fn render_row(access_token: &AccessToken, now_ms: u64) -> Markup {
 
 /// Returns phrases that can follow "may".
 fn describe_rights(access_token: &AccessToken) -> Vec<String> {
-    let (token, follow) = (&access_token.inner.token, access_token.inner.follow);
+    let WithReportRight { inner: WithFollowRight { token, follow }, report } = &access_token.inner;
     let flags = [
         (token.admin, "administer the cluster, and read and write all keys"),
-        (follow.is_some(), "follow"),
-        (follow == Some(FollowRight::Relay), "relay"),
-        (access_token.report, "report on bundles"),
+        (follow.is_some() && access_token.scope.is_none(), "follow"),
+        (*follow == Some(FollowRight::Relay), "relay"),
+        (*report, "report on bundles"),
     ];
     let mut rights: Vec<String> =
         flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, right)| right.to_owned()).collect();
-    for (verb, prefixes) in [("read", &token.read), ("write", &token.write)] {
+    let scope = access_token.scope.as_deref().unwrap_or_default();
+    for (verb, prefixes) in [("follow", scope), ("read", &token.read), ("write", &token.write)] {
         rights.extend(prefixes.iter().map(|encoded| match model::prefix_from_percent(encoded) {
             Ok(prefix) if prefix.is_empty() => format!("{verb} all keys"),
             prefix => {
@@ -110,6 +111,8 @@ fn render_create_form() -> Markup {
                     label for=(name) { (label) }
                     textarea id=(name) name=(name) rows="2" spellcheck="false" placeholder="One prefix on each line, or * for all keys" {}
                 }
+                label for="scope" { "Follows only" }
+                textarea #scope name="scope" rows="2" spellcheck="false" placeholder="For a follower or relay: one prefix on each line, or nothing for all keys" {}
                 label for="ttl" { "Expires after" }
                 input #ttl name="ttl" placeholder="Never, or a time such as 90d" autocomplete="off" spellcheck="false";
                 button { "Create" }

@@ -100,7 +100,13 @@ pub(super) fn render_layout<S: Service>(
             body {
                 a.skip href="#main" { "Skip to content" }
                 header {
-                    p.name { "Mangrove on " (node.name) }
+                    p.name {
+                        "Mangrove on " (node.name)
+                        // A search and the list of conflicts cover only these keys.
+                        @if let Some(scope) = app.service.scope() {
+                            small #holds { ", which holds only " (scope.to_string().replace(',', ", ")) }
+                        }
+                    }
                     nav aria-label="pages" {
                         @for (item, path, name) in tabs { a href=(path) aria-current=[(item == tab).then_some("page")] { (name) } }
                     }

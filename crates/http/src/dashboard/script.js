@@ -149,10 +149,10 @@ async function changeToken(form, path, request, onSuccess) {
 }
 
 function createToken(form) {
-  const { name, holder, read, write, ttl } = Object.fromEntries(new FormData(form));
+  const { name, holder, read, write, scope, ttl } = Object.fromEntries(new FormData(form));
   const prefixes = (text) => text.split(/[\r\n]/).filter(Boolean).map((line) => (line === "*" ? "" : encodeURIComponent(line)));
   const rights = { agent: { report: true }, leaf: { follow: "leaf" }, relay: { follow: "relay" }, admin: { admin: true } }[holder];
-  const body = JSON.stringify({ name, read: prefixes(read), write: prefixes(write), ttl: ttl || undefined, ...rights });
+  const body = JSON.stringify({ name, read: prefixes(read), write: prefixes(write), scope: scope ? prefixes(scope) : undefined, ttl: ttl || undefined, ...rights });
   changeToken(form, "/v1/tokens", { method: "POST", headers: { "Content-Type": "application/json" }, body }, async (response) => {
     const created = document.querySelector("#created");
     created.querySelector("pre").textContent = (await response.json()).token;

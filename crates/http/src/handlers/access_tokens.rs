@@ -8,7 +8,7 @@ use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use model::prefix_from_percent;
+use model::{Scope, prefix_from_percent};
 use serde::Serialize;
 use service::{
     AccessToken, AccessTokenRequest, NewAccessToken, Rights, Service, ServiceError, check_access_token_name,
@@ -24,14 +24,14 @@ use crate::response::json_response;
 use crate::state::app::App;
 
 /// The fields of a request to create an access token.
-const FIELDS: &[&str] = &["name", "read", "write", "admin", "follow", "report", "ttl"];
+const FIELDS: &[&str] = &["name", "read", "write", "admin", "follow", "scope", "report", "ttl"];
 
 const DEFAULT_OVERLAP: Duration = Duration::from_secs(24 * 60 * 60);
 
 const UNCONFIRMED_REVOCATION: &str = "No majority has confirmed the revocation, so other members may still \
     accept the token, and a rotation there can give it a new secret. Repeat it at a member that reaches a majority.";
 
-/// [`api::TokensView`], with each token's rights to follow and to report.
+/// [`api::TokensView`], with each token's rights to follow and to report, and its scope.
 #[derive(Serialize)]
 struct TokenList {
     tokens: Vec<AccessToken>,
@@ -146,8 +146,12 @@ fn parse_request(mut fields: JsonFields) -> Result<AccessTokenRequest, Problem> 
         write: parse_prefixes(&mut fields, "write")?,
         admin: fields.take_bool("admin")?,
         follow: parse_follow_right(&mut fields)?,
+        follow_scope: parse_scope(&mut fields)?,
         report: fields.take_bool("report")?,
     };
+    if rights.follow_scope.is_some() && rights.follow.is_none() {
+        return Err(bad_field("'scope' limits the right to follow. Add 'follow', or omit it.".to_owned()));
+    }
     Ok(AccessTokenRequest { name, rights, ttl: take_duration(&mut fields, "ttl")? })
 }
 
@@ -165,6 +169,15 @@ fn parse_follow_right(fields: &mut JsonFields) -> Result<Option<FollowRight>, Pr
             Err(bad_field("'follow' must be \"leaf\" or \"relay\". Send one of them, or omit it.".to_owned()))
         }
     }
+}
+
+/// An empty list is an error, because it must not stand for all data.
+fn parse_scope(fields: &mut JsonFields) -> Result<Option<Scope>, Problem> {
+    if !fields.contains("scope") {
+        return Ok(None);
+    }
+    let scope = Scope::new(parse_prefixes(fields, "scope")?);
+    scope.map(Some).map_err(|error| bad_field(format!("'scope' is invalid: {error}.")))
 }
 
 fn parse_prefixes(fields: &mut JsonFields, name: &'static str) -> Result<Vec<Vec<u8>>, Problem> {
@@ -194,7 +207,7 @@ pub(crate) mod spec {
 
     /// Adds the fields of [`api::WithReportRight`] to the schema of a token.
     pub(crate) fn add_right_fields(schemas: &mut Schemas) {
-        let description = "The token's right to replicate all data: `leaf` allows following, and `relay` also \
+        let description = "The token's right to replicate data: `leaf` allows following, and `relay` also \
                            allows other followers to be sent to the holder. Omitted if it has neither.";
         for (_, schema) in schemas.iter_mut().filter(|(name, _)| name == "TokenView") {
             let RefOr::T(Schema::Object(token)) = schema else { panic!("a token must be an object") };
@@ -226,7 +239,7 @@ pub(crate) mod spec {
         let description = "Creates a token for `Authorization: Bearer` that is valid on every node of the \
                            cluster. Any token may read the cluster status and metrics. `read` lists the key \
                            prefixes that the token may read, and `write` lists those that it may write or \
-                           delete. `follow` allows replicating all data as a follower, and cannot be combined \
+                           delete. `follow` allows replicating all data, or the prefixes in `scope`, and cannot be combined \
                            with `write` or `admin`. `report` allows reports for the bundles that the token may read. \
                            Only nodes that require tokens enforce these rights.";
         let prefixes = || {
@@ -241,6 +254,7 @@ pub(crate) mod spec {
             .property("write", prefixes())
             .property("admin", params::boolean())
             .property("follow", follow_schema())
+            .property("scope", prefixes().min_items(Some(1)))
             .property("report", params::boolean())
             .property("ttl", params::duration_schema());
         OperationSpec::new("makeToken", "Create an access token", description)
@@ -331,6 +345,11 @@ mod tests {
             (r#"{"name":"a","read":["%"]}"#, ProblemKind::BadField),
             (r#"{"name":"a","follow":"member"}"#, ProblemKind::BadField),
             (r#"{"name":"a","follow":true}"#, ProblemKind::BadField),
+            (r#"{"name":"a","scope":["a/"]}"#, ProblemKind::BadField),
+            (r#"{"name":"a","follow":"leaf","scope":[]}"#, ProblemKind::BadField),
+            (r#"{"name":"a","follow":"leaf","scope":null}"#, ProblemKind::BadField),
+            (r#"{"name":"a","follow":"leaf","scope":["a/",""]}"#, ProblemKind::BadField),
+            (r#"{"name":"a","follow":"leaf","scope":["%00mangrove/"]}"#, ProblemKind::BadField),
             (r#"{"name":"a","admin":true,"ttl":"soon"}"#, ProblemKind::BadTtl),
         ] {
             assert_eq!(parse(body).unwrap_err().kind, kind, "{body}");

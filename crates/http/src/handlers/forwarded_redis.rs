@@ -40,8 +40,8 @@ pub(crate) async fn run<S: Service>(
         .zip(ClientInfo::address(&parts))
         .ok_or_else(|| app.route_not_found())?;
     if let Some(forwarding) = Forwarding::new(&app, &parts) {
-        // The seed may require no tokens, and would then run anything.
-        if app.service.requires_access_token() {
+        // The seed may have no scope and require no tokens, and would then run anything.
+        if app.service.requires_access_token() || app.service.scope().is_some() {
             executor.check_access(&access, follower, &bytes)?.ok_or_else(bad_body)?;
         }
         return forwarding.relay(forwarding.send(bytes).await?);

@@ -171,7 +171,7 @@ pub(crate) mod spec {
                 ),
             ])
             .json_response::<HistoryView>("One page of changes, and the reasons why others may be missing.")
-            .problems(&[COMMON_PROBLEMS, &[KeyEmpty, KeyTooLong, MemberRequired]])
+            .problems(&[COMMON_PROBLEMS, &[KeyEmpty, KeyTooLong, MemberRequired, OutsideScope]])
     }
 
     fn undo() -> OperationSpec {
@@ -217,7 +217,7 @@ pub(crate) mod spec {
                 [json_with_schema(body)],
             )
             .json_response::<Restored>("What the request did, or would do in a dry run.")
-            .problems(&[STATUS_PROBLEMS, JSON_BODY_PROBLEMS, &[NotReady, MemberRequired, NoSuchChange, HistoryIncomplete, HistoryUnavailable]])
+            .problems(&[STATUS_PROBLEMS, JSON_BODY_PROBLEMS, &[NotReady, MemberRequired, OutsideScope, NoSuchChange, HistoryIncomplete, HistoryUnavailable]])
     }
 
     fn values() -> OperationSpec {
@@ -234,7 +234,15 @@ pub(crate) mod spec {
             .json_response::<RecordedValues>("The values.")
             .problems(&[
                 COMMON_PROBLEMS,
-                &[KeyEmpty, KeyTooLong, MemberRequired, NoSuchChange, ChangeExpired, HistoryUnavailable],
+                &[
+                    KeyEmpty,
+                    KeyTooLong,
+                    MemberRequired,
+                    OutsideScope,
+                    NoSuchChange,
+                    ChangeExpired,
+                    HistoryUnavailable,
+                ],
             ])
     }
 
@@ -251,6 +259,10 @@ pub(crate) mod spec {
                 [json_with_schema(body)],
             )
             .json_response::<Purged>("Every member has removed the values.")
-            .problems(&[STATUS_PROBLEMS, JSON_BODY_PROBLEMS, &[NotReady, MemberRequired, HistoryUnavailable]])
+            .problems(&[
+                STATUS_PROBLEMS,
+                JSON_BODY_PROBLEMS,
+                &[NotReady, MemberRequired, OutsideScope, HistoryUnavailable],
+            ])
     }
 }

@@ -48,6 +48,6 @@ pub(crate) mod spec {
         OperationSpec::new(id, summary, description)
             .tag(tag::CLUSTER)
             .response(StatusCode::OK, "The range.", &[FOLLOWER_AS_OF], [json::<api::TreeRange>()])
-            .problems(&[STATUS_PROBLEMS, &[BadTreePath, NotReady, WritesStopped]])
+            .problems(&[STATUS_PROBLEMS, &[BadTreePath, OutsideScope, NotReady, WritesStopped]])
     }
 }

@@ -75,8 +75,11 @@ impl JsonFields {
 
     /// Removes and returns an optional string field.
     pub fn take_optional_string(&mut self, name: &str) -> Result<Option<String>, Problem> {
-        let is_present = self.0.iter().any(|(field_name, _)| field_name == name);
-        if is_present { self.take_string(name, "...").map(Some) } else { Ok(None) }
+        if self.contains(name) { self.take_string(name, "...").map(Some) } else { Ok(None) }
+    }
+
+    pub fn contains(&self, name: &str) -> bool {
+        self.0.iter().any(|(field_name, _)| field_name == name)
     }
 
     /// Removes and returns an array of strings, which defaults to empty.

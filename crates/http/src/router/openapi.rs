@@ -21,7 +21,7 @@ use crate::router::routes::ROUTES;
 /// The name of the security scheme for access tokens.
 const SECURITY_SCHEME: &str = "token";
 
-const API_DESCRIPTION: &str = "A replicated key-value store. Every node has all data and accepts reads \
+const API_DESCRIPTION: &str = "A replicated key-value store. Every member has all data and accepts reads \
     and writes. A follower is a read-only replica, which forwards writes to a member.\n\n\
     Keys may contain any byte and are percent-encoded, except that slashes need no \
     encoding. Every single-key request also has the form `/v1/kv?key=`, for keys such as `..` that a \
@@ -63,6 +63,7 @@ fn build_document() -> OpenApi {
     }
     handlers::access_tokens::spec::add_right_fields(&mut schemas);
     handlers::quotas::spec::add_problem_fields(&mut schemas);
+    handlers::followers::spec::add_scope_fields(&mut schemas);
     schemas.iter_mut().for_each(|(name, schema)| add_extra_warning_types(name, schema));
     schemas.iter_mut().for_each(|(_, schema)| remove_unknown_variant(schema));
     schemas.iter_mut().for_each(|(_, schema)| flatten_all_of(schema));
@@ -146,9 +147,12 @@ fn auth_problems(path: &str, method: &HttpMethod) -> &'static [ProblemKind] {
     match route.map(|route| route.auth) {
         None | Some(AuthRequirement::Public | AuthRequirement::Probe | AuthRequirement::SignIn) => &[],
         Some(AuthRequirement::AnyAccessToken) => &[ProblemKind::Unauthorized],
-        Some(AuthRequirement::KeyAccess | AuthRequirement::DashboardPage) => {
-            &[ProblemKind::Unauthorized, ProblemKind::Forbidden, ProblemKind::ReservedKey]
-        }
+        Some(AuthRequirement::KeyAccess | AuthRequirement::DashboardPage) => &[
+            ProblemKind::Unauthorized,
+            ProblemKind::Forbidden,
+            ProblemKind::OutsideScope,
+            ProblemKind::ReservedKey,
+        ],
         Some(AuthRequirement::Admin | AuthRequirement::Follower) => {
             &[ProblemKind::Unauthorized, ProblemKind::Forbidden]
         }

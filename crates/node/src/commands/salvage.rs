@@ -8,7 +8,7 @@ use cli::SalvageArgs;
 use command::error::CliError;
 use command::output::{self, pluralize, sanitize};
 use command::output_file::{OutputFile, is_stdout};
-use model::{ClusterId, DigestKey, Key};
+use model::{ClusterId, DigestKey, Key, Scope};
 use serde::Serialize;
 use storage::{EngineKind, KeySample, REPLICAS_DIR, SalvageDamage};
 
@@ -24,6 +24,7 @@ struct Source {
     store_dir: PathBuf,
     cluster: ClusterId,
     digest_key: DigestKey,
+    scope: Option<Scope>,
     /// Why the store lacks data even if its files are intact.
     known_loss: Option<&'static str>,
 }
@@ -59,7 +60,9 @@ impl Keys {
     }
 }
 
-pub(crate) fn run(SalvageArgs { data_dir, file, json }: &SalvageArgs) -> Result<(), CliError> {
+pub(crate) fn run(arguments: &SalvageArgs) -> Result<(), CliError> {
+    let SalvageArgs { data_dir, file, json, .. } = arguments;
+    let prefix = arguments.prefix()?;
     let refuse =
         |reason: String| CliError::Refused(format!("{} cannot be salvaged: {reason}", data_dir.display()));
     let dir = data_dir.canonicalize().map_err(|error| refuse(error.to_string()))?;
@@ -78,6 +81,10 @@ pub(crate) fn run(SalvageArgs { data_dir, file, json }: &SalvageArgs) -> Result<
     let dir = if data_dir.ends_with("engine") { data_dir.with_file_name(".") } else { dir };
     let _lock = lock_if_stopped(&dir).map_err(refuse)?;
     let source = find_source(&dir).map_err(refuse)?;
+    // A restore would take the keys that the export lacks for deleted ones.
+    if let Some(scope) = source.scope.as_ref().filter(|scope| !scope.covers(&prefix)) {
+        return Err(refuse(format!("its follower held only {scope}: salvage each of these with --prefix")));
+    }
     let output_dir = file.with_file_name(".").canonicalize();
     let output_dir = output_dir
         .map_err(|error| CliError::Refused(format!("{} cannot be written: {error}", file.display())))?;
@@ -91,7 +98,7 @@ pub(crate) fn run(SalvageArgs { data_dir, file, json }: &SalvageArgs) -> Result<
         )));
     }
     let target = OutputFile::open(file, 0o600).map_err(|error| CliError::Refused(error.to_string()))?;
-    let summary = write_export(&source, target, &output_dir)
+    let summary = write_export(&source, &prefix, target, &output_dir)
         .map_err(|error| CliError::Failed(format!("{} cannot be salvaged: {error}", data_dir.display())))?;
     if *json {
         output::print_json(&summary)?;
@@ -135,6 +142,7 @@ fn find_source(dir: &Path) -> Result<Source, String> {
                 .then_some("the follower had not completed its initial sync"))
             .or(dir.ends_with(DAMAGED_COPY_DIR).then_some("the follower found this copy damaged")),
             digest_key: meta.digest_key,
+            scope: meta.scope,
         });
     }
     let is_moved_aside = EngineKind::detect(dir).is_some();
@@ -149,21 +157,29 @@ fn find_source(dir: &Path) -> Result<Source, String> {
         }
         false => (!meta.caught_up).then_some("the member had not caught up with the others"),
     };
-    Ok(Source { store_dir, cluster: meta.cluster, digest_key: meta.digest_key, known_loss })
+    Ok(Source { store_dir, cluster: meta.cluster, digest_key: meta.digest_key, scope: None, known_loss })
 }
 
-fn write_export(source: &Source, mut target: OutputFile, output_dir: &Path) -> io::Result<Summary> {
+fn write_export(
+    source: &Source,
+    prefix: &[u8],
+    mut target: OutputFile,
+    output_dir: &Path,
+) -> io::Result<Summary> {
     let scratch = tempfile::Builder::new().prefix("mangrove-salvage-").tempdir_in(output_dir)?;
     std::fs::set_permissions(scratch.path(), std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
     let mut encoder = ExportEncoder::new(
         source.cluster,
         &source.digest_key,
-        Vec::new(),
-        /* includes_reserved_keys */ true,
+        prefix.to_vec(),
+        /* includes_reserved_keys */ prefix.is_empty(),
     );
     let mut keys = 0;
     let damage =
         storage::salvage(&source.store_dir, scratch.path(), &source.digest_key, &mut |key, stored| {
+            if !key.as_bytes().starts_with(prefix) {
+                return Ok(());
+            }
             keys += u64::from(stored.entry.is_live() && !key.is_reserved());
             encoder.append_entry(key, &stored.entry, stored.digest);
             if encoder.buffer.len() < CHUNK_BYTES {

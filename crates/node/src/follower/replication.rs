@@ -152,7 +152,7 @@ impl Replicator {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             run: follow::roster::RunId(rand::random()),
             seeds: self.seed_addresses(),
-            scope: None,
+            scope: settings.follow_prefix.clone(),
             relay_address: settings.relay.as_ref().map(Address::new),
             slots: settings.follower_slots(),
             zone: settings.zone.as_ref().map(ToString::to_string),

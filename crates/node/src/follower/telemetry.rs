@@ -218,6 +218,8 @@ impl FollowerState {
         let series = warnings.iter().map(|(warning, cause)| ([warning.kind.as_str(), *cause], true));
         encoder.write_series(&http_api::metric::FOLLOWER_WARNING, series);
         encoder.write_value(&http_api::metric::COMPRESSION_SAVED_BYTES, self.status().traffic.bytes_saved);
+        let walked_keys = self.status().relay.map_or(0, |relay| relay.walked_keys);
+        encoder.write_value(&http_api::metric::FOLLOWER_WALKED_KEYS, walked_keys);
         let replica = self.serving().map(|serving| serving.replica);
         let FollowerState { metrics, supervisor, tracer, .. } = self;
         metrics.encode(encoder, supervisor, replica.as_deref(), tracer.as_deref()).await;

@@ -9,7 +9,7 @@
 
 use api::FollowRight;
 use blake3::Hash;
-use model::{Entry, Hlc, Key, Sibling, prefix_from_percent, prefix_to_percent};
+use model::{Entry, Hlc, Key, Scope, Sibling, prefix_from_percent, prefix_to_percent};
 use serde::{Deserialize, Serialize};
 use service::{Identity, Rights, ServiceError};
 use transport::access_token::{AccessToken, key_prefix};
@@ -26,23 +26,40 @@ pub struct StoredAccessToken {
     read: Vec<String>,
     /// The key prefixes that the token may write.
     write: Vec<String>,
-    admin: bool,
+    /// A token with `scoped_follow` omits this field, so that older nodes, which require it, do not know that token. A
+    /// rotation there would otherwise replace it with one that cannot follow.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    admin: Option<bool>,
+    /// The right to replicate all data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     follow: Option<FollowRight>,
+    /// This takes the place of `follow`, so that no node can grant the right without its limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    scoped_follow: Option<ScopedFollowRight>,
     /// An older node ignores this field, and grants the token's other rights.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     report: bool,
 }
 
+#[derive(Debug, Serialize, Deserialize)]
+struct ScopedFollowRight {
+    right: FollowRight,
+    prefixes: Vec<String>,
+}
+
 impl StoredAccessToken {
     pub fn new(access_token: &AccessToken, rights: &Rights) -> Self {
         let hash = access_token.hash().to_hex().to_string();
+        let scoped_follow = rights.follow.zip(rights.follow_scope.as_ref()).map(|(right, scope)| {
+            ScopedFollowRight { right, prefixes: scope.prefixes().map(prefix_to_percent).collect() }
+        });
         Self {
             hash,
             read: encode_prefixes(&rights.read),
             write: encode_prefixes(&rights.write),
-            admin: rights.admin,
-            follow: rights.follow,
+            admin: scoped_follow.is_none().then_some(rights.admin),
+            follow: rights.follow.filter(|_| scoped_follow.is_none()),
+            scoped_follow,
             report: rights.report,
         }
     }
@@ -53,11 +70,16 @@ impl StoredAccessToken {
         let decode_prefixes = |encoded: &[String]| {
             encoded.iter().map(|text| prefix_from_percent(text).ok()).collect::<Option<Vec<_>>>()
         };
+        let (follow, follow_scope) = match stored_token.scoped_follow {
+            Some(scoped) => (Some(scoped.right), Some(Scope::new(decode_prefixes(&scoped.prefixes)?).ok()?)),
+            None => (stored_token.follow, None),
+        };
         let rights = Rights {
             read: decode_prefixes(&stored_token.read)?,
             write: decode_prefixes(&stored_token.write)?,
-            admin: stored_token.admin,
-            follow: stored_token.follow,
+            admin: stored_token.admin.unwrap_or(false),
+            follow,
+            follow_scope,
             report: stored_token.report,
         };
         Some((Hash::from_hex(&stored_token.hash).ok()?, rights))

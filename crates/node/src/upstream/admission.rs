@@ -43,7 +43,11 @@ impl TokenAuthorizer<'_> {
                 identity.name
             ),
         })?;
-        Ok(Grant { token_name: Some(identity.name), may_relay: right == FollowRight::Relay, scope: None })
+        Ok(Grant {
+            token_name: Some(identity.name),
+            may_relay: right == FollowRight::Relay,
+            scope: identity.rights.follow_scope,
+        })
     }
 }
 

@@ -94,6 +94,8 @@ impl<S: Service> AdminHandle<'_, S> {
     }
 
     pub async fn tree_range(&self, path: TreePath) -> Result<TreeRange, ServiceError> {
+        // The tree of a scoped follower would make every key outside the scope look absent.
+        self.access.check_scope(b"")?;
         self.service.tree_range(path).await
     }
 
@@ -131,6 +133,7 @@ impl<S: Service> AdminHandle<'_, S> {
         query: HistoryQuery,
         timeout: Duration,
     ) -> Result<HistoryView, ServiceError> {
+        self.access.check_scope(&query.prefix)?;
         self.service.history()?.list_changes(query, timeout).await
     }
 
@@ -139,14 +142,17 @@ impl<S: Service> AdminHandle<'_, S> {
     }
 
     pub async fn restore(&self, request: RestoreRequest) -> Result<Restored, ServiceError> {
+        self.access.check_scope(&request.prefix)?;
         self.service.history()?.restore(request, self.access.author()).await
     }
 
     pub async fn recorded_values(&self, query: ValuesQuery) -> Result<RecordedValues, ServiceError> {
+        self.access.check_scope(query.key.as_bytes())?;
         self.service.history()?.recorded_values(query).await
     }
 
     pub async fn purge_history(&self, prefix: Vec<u8>) -> Result<Purged, ServiceError> {
+        self.access.check_scope(&prefix)?;
         self.service.history()?.purge(prefix, self.access.author()).await
     }
 }

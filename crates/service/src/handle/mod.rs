@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use api::history::{RangeDeleteOutcome, UndoOffer};
 use api::reports::{AgentReport, ReportReceipt, ReportsView};
-use api::{Drills, FollowersView, FollowersWaited, KeyRange, Repairs, RosterView};
+use api::{Drills, FollowersView, FollowersWaited, KeyRange, Repairs, RosterDetails};
 use futures_util::{FutureExt, StreamExt, TryFutureExt};
-use model::{ClusterId, Key, NodeId, SpanRef, TraceParent};
+use model::{ClusterId, Key, NodeId, Scope, SpanRef, TraceParent};
 
 pub use self::admin::AdminHandle;
 pub use self::reads::ReadGroupHandle;
@@ -56,7 +56,7 @@ impl<S: Service> ServiceHandle<S> {
     /// Returns the access of a client that has no access token. Such a client has no rights if the node
     /// requires tokens, and admin rights otherwise.
     pub fn unauthenticated_access(&self) -> Access {
-        Access::unauthenticated(self.policy)
+        Access::unauthenticated(self.policy, self.scope().cloned())
     }
 
     /// Verifies an access token and returns the access that it grants. Errors are redacted as for a client
@@ -64,7 +64,7 @@ impl<S: Service> ServiceHandle<S> {
     pub async fn authenticate(&self, access_token: &str) -> Result<Access, ServiceError> {
         let redact = |error| self.unauthenticated_access().redact_error(error);
         let identity = self.service.authenticate(access_token).await.map_err(redact)?;
-        Ok(Access::authenticated(identity, access_token))
+        Ok(Access::authenticated(identity, access_token, self.scope().cloned()))
     }
 
     /// Returns a future that completes a few seconds after the client's access token has expired or was
@@ -335,15 +335,15 @@ impl<S: Service> ServiceHandle<S> {
         Ok(access.redact_followers_view(self.service.followers_view()))
     }
 
-    /// Any valid access token may read the roster, but only admins see the details of warnings.
+    /// Any valid access token may read the roster, but only admins see scopes and the details of warnings.
     pub fn list_followers(
         &self,
         access: &Access,
         request: &RosterRequest,
-    ) -> Result<RosterView, ServiceError> {
+    ) -> Result<RosterDetails, ServiceError> {
         access.check_authenticated()?;
         let mut view = self.service.roster()?.list(request);
-        access.redact_roster(&mut view.followers);
+        access.redact_roster(&mut view);
         Ok(view)
     }
 
@@ -354,7 +354,7 @@ impl<S: Service> ServiceHandle<S> {
     ) -> Result<FollowersWaited, ServiceError> {
         access.check_authenticated()?;
         let mut waited = self.service.roster()?.wait(request).await?;
-        access.redact_roster(&mut waited.followers);
+        waited.followers.iter_mut().for_each(|entry| access.redact_roster_entry(entry));
         Ok(waited)
     }
 
@@ -362,6 +362,10 @@ impl<S: Service> ServiceHandle<S> {
     /// checks the client's own access token.
     pub fn forwarder(&self) -> Option<Arc<dyn Forwarder>> {
         self.service.forwarder()
+    }
+
+    pub fn scope(&self) -> Option<&Scope> {
+        self.service.scope()
     }
 
     pub fn cluster_id(&self) -> Option<ClusterId> {

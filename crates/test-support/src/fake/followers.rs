@@ -117,6 +117,10 @@ impl FollowerService for FakeService {
         FollowersView { node: "a".into(), ..self.state.lock().unwrap().followers.clone() }
     }
 
+    fn scope(&self) -> Option<&model::Scope> {
+        self.scope.get()
+    }
+
     fn reports(&self) -> Result<&dyn service::ReportService, ServiceError> {
         self.roster()?;
         Ok(&super::reports::FakeReports)

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use api::{Brake, Drills, Governor, Imported, Leave, LeaveState, RepairBegun, RepairTotals, Repairs};
-use api::{FollowRight, FollowersView, KeyRange, WithFollowRight};
+use api::{FollowRight, FollowersView, KeyRange, WithFollowRight, WithReportRight, WithScope};
 use futures_util::StreamExt;
 use futures_util::stream::{iter, unfold};
 use http_api::metric;
@@ -61,6 +61,8 @@ pub struct FakeService {
     pub change_notifier: watch::Sender<u64>,
     /// The forwarder, which is set if the node is a follower.
     forwarder: OnceLock<Arc<FakeForwarder>>,
+    /// The scope, which is set if the node holds only some prefixes.
+    pub scope: OnceLock<model::Scope>,
 }
 
 #[derive(Default)]
@@ -455,7 +457,10 @@ impl AdminService for FakeService {
                 WithFollowRight { token: access_token_view("edge", None), follow: Some(FollowRight::Leaf) },
             );
         }
-        Ok(tokens.into_iter().map(|inner| AccessToken { inner, report: false }).collect())
+        Ok(tokens
+            .into_iter()
+            .map(|inner| WithScope::new(WithReportRight { inner, report: false }, None))
+            .collect())
     }
 
     async fn create_access_token(&self, request: AccessTokenRequest) -> Result<NewAccessToken, ServiceError> {
@@ -465,8 +470,11 @@ impl AdminService for FakeService {
         }
         let view = access_token_view(&request.name, request.ttl);
         let token = api::NewAccessToken { view, token: "the-secret".into() };
-        let Rights { follow, report, .. } = request.rights;
-        Ok(NewAccessToken { inner: WithFollowRight { token, follow }, report })
+        let Rights { follow, follow_scope, report, .. } = request.rights;
+        Ok(WithScope::new(
+            WithReportRight { inner: WithFollowRight { token, follow }, report },
+            follow_scope.as_ref(),
+        ))
     }
 
     async fn rotate_access_token(
@@ -480,7 +488,10 @@ impl AdminService for FakeService {
             return Err(ServiceError::NoSuchAccessToken { name });
         }
         let token = api::NewAccessToken { view: access_token_view(&name, ttl), token: "the-secret".into() };
-        Ok(NewAccessToken { inner: WithFollowRight { token, follow: None }, report: false })
+        Ok(WithScope::new(
+            WithReportRight { inner: WithFollowRight { token, follow: None }, report: false },
+            None,
+        ))
     }
 
     async fn revoke_access_token(&self, name: String) -> Result<bool, ServiceError> {

@@ -1,7 +1,8 @@
 //! The roster of the fake service. If the node has a fleet, one follower is missing, and all of its text is markup.
 
 use api::{
-    FollowerState, FollowersForgotten, FollowersWaited, RosterCounts, RosterEntry, RosterView, RosterWarning,
+    FollowerState, FollowersForgotten, FollowersWaited, RosterCounts, RosterDetails, RosterEntry,
+    RosterWarning, WithScope,
 };
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -12,7 +13,7 @@ pub(super) struct FakeRoster {
 }
 
 impl RosterService for FakeRoster {
-    fn list(&self, _: &RosterRequest) -> RosterView {
+    fn list(&self, _: &RosterRequest) -> RosterDetails {
         let entry = self.has_fleet.then(|| RosterEntry {
             name: "<i>name".into(),
             state: FollowerState::Missing,
@@ -28,12 +29,14 @@ impl RosterService for FakeRoster {
             last_seen: rfc3339(super::BASE_TIME_MS).unwrap(),
         });
         let counts = RosterCounts { missing: self.has_fleet.into(), ..RosterCounts::default() };
-        RosterView { node: "a".into(), counts, followers: entry.into_iter().collect(), next: None }
+        let followers = entry.into_iter().map(|entry| WithScope::new(entry, None)).collect();
+        RosterDetails::new("a".into(), counts, followers, None)
     }
 
     fn wait(&self, _: FollowersWaitRequest) -> BoxFuture<'_, Result<FollowersWaited, ServiceError>> {
-        let (followers, unconfirmed) =
-            (self.list(&RosterRequest::default()).followers, self.has_fleet.into());
+        let listed = self.list(&RosterRequest::default()).followers;
+        let followers = listed.into_iter().map(|entry| entry.inner).collect();
+        let unconfirmed = self.has_fleet.into();
         async move {
             Ok(FollowersWaited {
                 complete: !self.has_fleet,

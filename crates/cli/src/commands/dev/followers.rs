@@ -15,7 +15,8 @@ const MEMBER_SLOTS: &str = "4";
 const FOLLOWERS_PER_RELAY: u16 = 8;
 
 /// The flags that only followers get.
-const FOLLOWER_FLAGS: [&str; 4] = ["--follow-heartbeat", "--memory", "--staleness-max", "--zone"];
+const FOLLOWER_FLAGS: [&str; 5] =
+    ["--follow-heartbeat", "--follow-prefix", "--memory", "--staleness-max", "--zone"];
 
 /// The flags that both members and followers get. All flags that are in neither list go to the members.
 const SHARED_FLAGS: [&str; 17] = [

@@ -54,11 +54,11 @@ pub(super) struct Source {
     pub doubt: Option<Doubt>,
 }
 
-/// Returns the first endpoint without a doubt, or else the best one.
-pub(super) async fn choose(endpoints: &EndpointArgs) -> Result<Source, CliError> {
+/// Among the endpoints that hold `prefix`, returns the first without a doubt, or else the best one.
+pub(super) async fn choose(endpoints: &EndpointArgs, prefix: &[u8]) -> Result<Source, CliError> {
     let (mut doubtful, mut errors) = (Vec::new(), Vec::new());
     for remote in endpoints.connect_each()? {
-        match endpoints.with_failover_timeout(inspect(remote)).await {
+        match endpoints.with_failover_timeout(inspect(remote, prefix)).await {
             Ok(source) if source.doubt.is_none() => return Ok(source),
             Ok(source) => doubtful.push(source),
             Err(error) => errors.push(error),
@@ -72,10 +72,13 @@ pub(super) async fn choose(endpoints: &EndpointArgs) -> Result<Source, CliError>
     })
 }
 
-async fn inspect(remote: RemoteClient) -> Result<Source, CliError> {
+async fn inspect(remote: RemoteClient, prefix: &[u8]) -> Result<Source, CliError> {
     let details = remote.client.cluster_details().await?;
     let is_catching_up = is_catching_up(&details);
     let view = details.into_view();
+    if is_follower(&view) {
+        remote.check_scope(prefix).await?;
+    }
     let doubt = Doubt::of(&view, is_catching_up);
     // An older node does not state its readiness in the view.
     if doubt == Some(Doubt::NotServing) || view.node.ready.is_none() {

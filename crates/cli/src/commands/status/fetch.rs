@@ -1,6 +1,6 @@
 //! Fetches the status report: the members, the running repairs and the followers.
 
-use client::{ClusterDetails, ClusterView, FleetView, FollowersView};
+use client::{ClusterDetails, ClusterView, FleetView, FollowersView, WithScope};
 use command::error::CliError;
 use command::test_timeouts::response_timeout;
 
@@ -84,7 +84,8 @@ async fn fetch_fleet(remote: &RemoteClient) -> Option<FleetView> {
 }
 
 async fn fetch_follower_report(remote: &RemoteClient, view: ClusterView) -> Result<StatusReport, CliError> {
-    let FollowersView { node, fleet, slots, follower } = remote.client.followers().await?;
+    let WithScope { inner: FollowersView { node, fleet, slots, follower }, scope, .. } =
+        remote.client.followers_with_scope().await?;
     let Some(replication) = follower.filter(|_| node == view.node.name) else {
         let reason = "a different node is responding now; specify a single node in --endpoint";
         return Err(CliError::Failed(reason.to_owned()));
@@ -92,7 +93,7 @@ async fn fetch_follower_report(remote: &RemoteClient, view: ClusterView) -> Resu
     let cluster = view.cluster.map(|cluster| cluster.to_string());
     Ok(StatusReport {
         fleet: (fleet.followers > 0).then_some(fleet),
-        follower: Some(FollowerStatus::new(view, replication, slots)),
+        follower: Some(FollowerStatus::new(view, replication, slots, scope)),
         ..StatusReport::new(cluster, Vec::new())
     })
 }

@@ -27,10 +27,18 @@ pub(super) struct FollowerStatus {
     #[serde(flatten)]
     replication: FollowerView,
     slots: SlotsView,
+    /// The prefixes that the follower holds. Omitted if it holds all data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    scope: Option<Vec<String>>,
 }
 
 impl FollowerStatus {
-    pub(super) fn new(view: ClusterView, replication: FollowerView, slots: SlotsView) -> Self {
+    pub(super) fn new(
+        view: ClusterView,
+        replication: FollowerView,
+        slots: SlotsView,
+        scope: Option<Vec<String>>,
+    ) -> Self {
         let ClusterView { node, keys, tombstones, root, .. } = view;
         Self {
             id: node.id.to_string(),
@@ -45,6 +53,7 @@ impl FollowerStatus {
             root,
             replication,
             slots,
+            scope,
         }
     }
 
@@ -75,8 +84,11 @@ impl FollowerStatus {
         fleet: Option<&FleetView>,
         now: Timestamp,
     ) -> String {
-        let fields = self.fields(cluster).map(|(label, value)| format!("{label:<11}{}\n", sanitize(&value)));
-        let mut text = fields.concat() + "\n";
+        let scope = self.scope.as_ref().map(|scope| ("scope", scope.join(", ")));
+        let fields = self.fields(cluster).into_iter().chain(scope);
+        let mut text: String =
+            fields.map(|(label, value)| format!("{label:<11}{}\n", sanitize(&value))).collect();
+        text.push('\n');
         let mut push_line = |colour: Colour, line: &str| {
             text += &(screen.paint(colour, &screen.wrap(&sanitize(line), usize::MAX)) + "\n");
         };

@@ -5,11 +5,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueHint};
-use client::{NewAccessToken, WithFollowRight, WithReportRight};
+use client::{NewAccessToken, WithFollowRight, WithReportRight, WithScope};
 use command::error::CliError;
 use command::output::{self, sanitize};
 use command::output_file::OutputFile;
-use settings::{AccessFile, read_small_file};
+use settings::{AccessFile, FollowerDefaults, read_small_file};
 use transport::access_token::AccessToken;
 use transport::secret::Secrets;
 
@@ -23,7 +23,7 @@ pub(super) struct DestinationArgs {
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "json")]
     output: Option<PathBuf>,
 
-    /// Like --output, but also write this command's endpoints and CA certificates. A follower then needs only
+    /// Like --output, but also write this command's endpoints and CA certificates, and the token's scope. A follower then needs only
     /// --follow-token-file FILE, and an agent or a command only --token-file FILE
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with_all = ["json", "output"])]
     access_file: Option<PathBuf>,
@@ -78,11 +78,12 @@ impl Connection {
         })
     }
 
-    fn encode_with(self, token: &str) -> Result<String, CliError> {
+    fn encode_with(self, token: &str, scope: Option<&[String]>) -> Result<String, CliError> {
         let access_token = AccessToken::parse(token)
             .ok_or_else(|| CliError::Failed("the node responded with a malformed token".to_owned()))?;
         let Self { endpoints, catalogue, ca_pem } = self;
-        Ok(AccessFile { endpoints, ca_pem, access_token }.encode(catalogue.as_deref()))
+        let defaults = FollowerDefaults { catalogue, scope: scope.map(|scope| scope.join(",")) };
+        Ok(AccessFile { endpoints, ca_pem, access_token }.encode(&defaults))
     }
 }
 
@@ -130,8 +131,12 @@ fn try_writing(path: &Path, replacement: &files::Replacement) -> io::Result<()> 
 }
 
 impl Destination {
-    pub(super) fn deliver(self, created: &WithReportRight<NewAccessToken>) -> Result<(), CliError> {
-        let WithFollowRight { token: NewAccessToken { view, token }, follow } = &created.inner;
+    pub(super) fn deliver(
+        self,
+        created: &WithScope<WithReportRight<NewAccessToken>>,
+    ) -> Result<(), CliError> {
+        let WithFollowRight { token: NewAccessToken { view, token }, follow } = &created.inner.inner;
+        let scope = created.scope.as_deref();
         let (name, text) = (&view.name, format!("{token}\n"));
         let lost = |cause: String| {
             CliError::Failed(sanitize(&format!(
@@ -147,7 +152,7 @@ impl Destination {
                 "this is the only time that its token is shown".to_owned()
             }
             Self::File(path, mut file, connection) => {
-                let text = connection.map_or(Ok(text), |connection| connection.encode_with(token))?;
+                let text = connection.map_or(Ok(text), |connection| connection.encode_with(token, scope))?;
                 let path = path.display();
                 file.write(text.as_bytes())
                     .and_then(|()| file.commit(true))
@@ -155,7 +160,7 @@ impl Destination {
                 format!("its token is in {path}")
             }
         };
-        let permissions = describe_permissions(view, *follow, created.report);
+        let permissions = describe_permissions(view, *follow, scope, created.inner.report);
         output::print_stderr(&sanitize(&format!("{name} may {permissions}; {location}")));
         Ok(())
     }

@@ -10,7 +10,7 @@ use crate::state::metrics::table::*;
 
 /// The reasons why an upstream rejects a follower. Each has a series from the start, because Prometheus
 /// cannot detect the first increase of a series that did not exist before.
-const REFUSAL_REASONS: [&str; 10] = [
+const REFUSAL_REASONS: [&str; 11] = [
     "not-ready",
     "full",
     "token",
@@ -21,6 +21,7 @@ const REFUSAL_REASONS: [&str; 10] = [
     "not-better",
     "too-slow",
     "protocol",
+    "scope",
 ];
 
 /// The other reasons why a follower cannot use an upstream.

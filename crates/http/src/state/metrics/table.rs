@@ -280,11 +280,13 @@ table! {
             "Followers that replicate directly from this node.";
         FOLLOWER_BYTES_SENT Counter "mangrove_follower_sent_bytes_total" [] "Bytes sent to followers.";
         FOLLOWER_ENTRIES_SENT Counter "mangrove_follower_sent_entries_total" [] "Entries sent to followers.";
+        FOLLOWER_WALKED_KEYS Counter "mangrove_follower_walked_keys_total" []
+            "Keys that this node has read to count or compare the prefixes of scoped followers.";
         FOLLOWER_REDIRECTS Counter "mangrove_follower_redirects_total" []
             "Followers that this node sent to a relay.";
         FOLLOWER_REFUSALS Counter "mangrove_follower_refusals_total" ["reason"]
             "Followers that this node rejected or disconnected, by reason: not-ready, full, token, cluster, \
-             generation, watermark, cycle, not-better, too-slow or protocol.";
+             generation, watermark, cycle, not-better, too-slow, protocol or scope.";
     }
     "Is this follower replicating?" {
         IS_FOLLOWER Gauge "mangrove_is_follower" []

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api::WithFollowRight;
+use api::{WithFollowRight, WithReportRight, WithScope};
 use command::test_timeouts::response_timeout;
 use gossip::clock::ExpiryClockReading;
 use model::{Hlc, HowMany, Key, Preconditions, Sibling, Tags};
@@ -117,8 +117,10 @@ pub(super) fn with_secret(
     let view = view.ok_or_else(|| ServiceError::Internal {
         reason: "the access token is missing after it was stored".into(),
     })?;
-    let token = api::NewAccessToken { view: view.inner.token, token: access_token.encode() };
-    Ok(NewAccessToken { inner: WithFollowRight { token, follow: view.inner.follow }, report: view.report })
+    Ok(view.map(|WithReportRight { inner, report }| {
+        let token = api::NewAccessToken { view: inner.token, token: access_token.encode() };
+        WithReportRight { inner: WithFollowRight { token, follow: inner.follow }, report }
+    }))
 }
 
 pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<bool, ServiceError> {
@@ -237,7 +239,8 @@ pub(super) fn to_view(
     sibling: &Sibling,
     now_for_expiry: ExpiryClockReading,
 ) -> Option<service::AccessToken> {
-    let (_, Rights { read, write, admin, follow, report }) = StoredAccessToken::decode(sibling)?;
+    let (_, Rights { read, write, admin, follow, follow_scope, report }) =
+        StoredAccessToken::decode(sibling)?;
     let token = api::AccessToken {
         name: name.to_owned(),
         read: encode_prefixes(&read),
@@ -247,5 +250,8 @@ pub(super) fn to_view(
         made: Some(UnixMillis(sibling.dot().hlc.millis())),
         expires: now_for_expiry.to_wall_ms(sibling.expiry()).map(UnixMillis),
     };
-    Some(service::AccessToken { inner: WithFollowRight { token, follow }, report })
+    Some(WithScope::new(
+        WithReportRight { inner: WithFollowRight { token, follow }, report },
+        follow_scope.as_ref(),
+    ))
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::{
-    FollowerState, FollowersForgotten, FollowersWaited, RosterCounts, RosterEntry, RosterFilter, RosterView,
-    RosterWarning,
+    FollowerState, FollowersForgotten, FollowersWaited, RosterCounts, RosterDetails, RosterEntry,
+    RosterFilter, RosterWarning, WithScope,
 };
 use follow::roster::{Barrier, Listed, RunId, State};
 use futures_util::FutureExt;
@@ -38,17 +38,18 @@ struct WaitProgress {
 }
 
 impl RosterService for MemberRoster {
-    fn list(&self, request: &RosterRequest) -> RosterView {
+    fn list(&self, request: &RosterRequest) -> RosterDetails {
         self.roster.read(|roster, now| {
             let all = roster.list(now);
             let first = all.partition_point(|listed| cursor(listed) < request.start);
             let mut selected = all.iter().skip(first).filter(|listed| matches(&request.filter, listed));
-            RosterView {
-                node: self.node_state.name.clone(),
-                counts: self.count(&all),
-                followers: selected.by_ref().take(request.limit).map(to_entry).collect(),
-                next: selected.next().map(cursor),
-            }
+            let followers = selected.by_ref().take(request.limit).map(to_entry_with_scope).collect();
+            RosterDetails::new(
+                self.node_state.name.clone(),
+                self.count(&all),
+                followers,
+                selected.next().map(cursor),
+            )
         })
     }
 
@@ -165,7 +166,7 @@ fn cursor(listed: &Listed<'_>) -> String {
 }
 
 fn has_warnings(listed: &Listed<'_>) -> bool {
-    listed.is_duplicate || !listed.report.warnings.is_empty()
+    listed.is_duplicate || listed.report.problems().next().is_some()
 }
 
 fn matches(filter: &RosterFilter, listed: &Listed<'_>) -> bool {
@@ -197,13 +198,19 @@ fn to_state(state: State) -> FollowerState {
     }
 }
 
+fn to_entry_with_scope(listed: &Listed<'_>) -> WithScope<RosterEntry> {
+    let mut entry = WithScope::new(to_entry(listed), None);
+    entry.scope = listed.report.scope();
+    entry
+}
+
 fn to_entry(listed: &Listed<'_>) -> RosterEntry {
     let report = listed.report;
     let duplicate = listed.is_duplicate.then_some((
         "duplicate-name",
         "Another follower has this name, so neither counts as missing while the other runs. Give each its own --name.",
     ));
-    let warnings = report.warnings.iter().map(|warning| (&*warning.kind, &*warning.detail)).chain(duplicate);
+    let warnings = report.problems().map(|warning| (&*warning.kind, &*warning.detail)).chain(duplicate);
     RosterEntry {
         name: report.name.to_string(),
         state: to_state(listed.state),

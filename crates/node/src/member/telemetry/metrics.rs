@@ -13,6 +13,7 @@ impl NodeState {
     /// Writes the current values of a member's metrics to `encoder`.
     pub(crate) async fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
         encoder.write_series(&metric::FOLLOWER_WARNING, None::<([&str; 2], bool)>);
+        encoder.write_value(&metric::FOLLOWER_WALKED_KEYS, self.fleet.local_status().walked_keys);
         self.changes.encode_metrics(encoder);
         self.encode_quota_metrics(encoder);
         // Repair is stalled if it has been too long since this node synced with a majority of the members.

@@ -16,14 +16,20 @@ fn stored_access_token_format_is_frozen() {
         read: vec![b"a b/".to_vec(), Vec::new()],
         write: vec![b"c/".to_vec()],
         admin: true,
-        follow: None,
-        report: false,
+        ..Rights::default()
     };
-    let record = serde_json::to_vec(&StoredAccessToken::new(&access_token, &rights)).unwrap();
-    golden.check_round_trip("StoredAccessToken", &(access_token.hash(), rights), &record, |record| {
-        let dot = Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) };
-        StoredAccessToken::decode(&Sibling::new(dot, record.to_vec().into(), None, Expiry::NEVER))
-            .ok_or("invalid record")
-    });
+    let scoped_rights = Rights {
+        follow: Some(FollowRight::Relay),
+        follow_scope: Some("a%20b/,c/".parse().unwrap()),
+        ..Rights::default()
+    };
+    for (name, rights) in [("StoredAccessToken", rights), ("StoredAccessToken with a scope", scoped_rights)] {
+        let record = serde_json::to_vec(&StoredAccessToken::new(&access_token, &rights)).unwrap();
+        golden.check_round_trip(name, &(access_token.hash(), rights), &record, |record| {
+            let dot = Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) };
+            StoredAccessToken::decode(&Sibling::new(dot, record.to_vec().into(), None, Expiry::NEVER))
+                .ok_or("invalid record")
+        });
+    }
     golden.finish();
 }

@@ -5,9 +5,9 @@ use std::net::{Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use crate::support::{listen, listen_udp};
+use super::{listen, listen_udp};
 
-/// A proxy in front of a node's gossip port that forwards TCP and UDP in both directions.
+/// A proxy in front of a node's port that forwards TCP and UDP in both directions.
 pub struct NetworkTap {
     pub address: SocketAddr,
     node: SocketAddr,
@@ -61,11 +61,15 @@ impl NetworkTap {
 
     /// Returns whether `needle` occurs in the captured streams or datagrams.
     pub fn has_captured(&self, needle: &[u8]) -> bool {
+        let datagrams = self.capture.lock().unwrap().datagrams.clone();
+        assert!(!datagrams.is_empty(), "no datagram was captured");
+        self.has_captured_in_streams(needle) || datagrams.iter().any(|datagram| contains(datagram, needle))
+    }
+
+    pub fn has_captured_in_streams(&self, needle: &[u8]) -> bool {
         let capture = self.capture.lock().unwrap();
-        let contains_needle = |bytes: &[u8]| bytes.windows(needle.len()).any(|window| window == needle);
-        assert!(capture.stream_bytes.len() > 500 && !capture.datagrams.is_empty(), "no traffic was captured");
-        contains_needle(&capture.stream_bytes)
-            || capture.datagrams.iter().any(|datagram| contains_needle(datagram))
+        assert!(capture.stream_bytes.len() > 500, "no traffic was captured");
+        contains(&capture.stream_bytes, needle)
     }
 
     /// Sends all captured datagrams to the node again.
@@ -75,6 +79,10 @@ impl NetworkTap {
             self.socket.send_to(&datagram, self.node).unwrap();
         }
     }
+}
+
+fn contains(bytes: &[u8], needle: &[u8]) -> bool {
+    bytes.windows(needle.len()).any(|window| window == needle)
 }
 
 fn forward(mut from: TcpStream, mut to: TcpStream, capture: Arc<Mutex<Capture>>) {
