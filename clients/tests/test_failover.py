@@ -43,6 +43,24 @@ def test_no_reachable_node_is_a_typed_error(connect: Connect, cleanup: ExitStack
         kv.mirror("a", timeout=0.3)
 
 
+def test_refusal_of_a_scoped_follower_is_final_only_without_another_node(
+    connect: Connect, cleanup: ExitStack, tmp_path: Path
+) -> None:
+    member = Cluster(cleanup, tmp_path, 1, flags="--followers-max 1")
+    address = f"127.0.0.1:{reserve_port(cleanup)}"
+    command = f"mangrove serve --memory --http {address} --follow {member.urls[0]} --follow-prefix flags/"
+    spawn(cleanup, command.split(), tmp_path)
+    connect(endpoints=address, timeout=30).put("flags/a", "on")
+    connect(endpoints=[address, *member.urls]).put("secret", "v")
+    assert text(connect(endpoints=[address, *member.urls]), "secret") == "v"
+    with connect(endpoints=[address, *member.urls]).mirror("secret") as mirror:
+        assert mirror.get("secret")
+    with pytest.raises(mangrove.AccessDeniedError, match="flags/"):
+        connect(endpoints=address).get("secret")
+    with pytest.raises(mangrove.UnavailableError):
+        connect(endpoints=[address, f"127.0.0.1:{reserve_port(cleanup)}"], timeout=1).get("secret")
+
+
 def test_registration_outlives_its_machine(connect: Connect, node: Cluster, cleanup: ExitStack, key: str) -> None:
     machine = Balancer(cleanup, *node.ports)
     with connect(endpoints=[machine.url, *node.urls]).register(key, "here", ttl=9):

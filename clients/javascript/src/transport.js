@@ -90,6 +90,11 @@ export class Transport {
           this.#adopt(route, current);
           return { result, route, sentAt };
         } catch (error) {
+          // The refusal of a scoped follower is final only once all endpoints have given it.
+          if (error instanceof AccessDeniedError && isOutsideScope(error)) {
+            errors.set(route.url, error);
+            if (!this.#settings.urls.every((url) => isOutsideScope(errors.get(url)))) continue;
+          }
           if (!(error instanceof UnavailableError)) {
             this.#adopt(route, current);
             throw error;
@@ -103,7 +108,8 @@ export class Transport {
       this.closed.throwIfAborted();
     } while (now() < endsAt && !stop?.aborted);
     const causes = [...errors.values()];
-    const cause = causes.find((error) => error.type) ?? causes[0];
+    const failures = causes.filter((error) => !isOutsideScope(error));
+    const cause = failures.find((error) => error.type) ?? failures[0] ?? causes[0];
     throw new UnavailableError(causes.map((error) => error.message).join("; "), { ...cause, cause });
   }
 
@@ -281,4 +287,9 @@ export class Transport {
       this.#probes.delete(url);
     }
   }
+}
+
+/** @param {{type?: string} | undefined} error */
+function isOutsideScope(error) {
+  return error?.type === "outside-scope";
 }

@@ -30,6 +30,10 @@ def backoff(failures: int) -> float:
     return min(1.0, 0.1 * 2.0 ** min(failures, 4)) * random.uniform(0.5, 1)
 
 
+def is_outside_scope(error: MangroveError | None) -> bool:
+    return error is not None and error.type == "outside-scope"
+
+
 @dataclass
 class Probe:
     """A probe that all requests share while it runs. Its `route` ends up as a fallback if the node is not ready."""
@@ -106,7 +110,7 @@ class Transport:
             stop = stop or self.runtime.signal()
             if await stop.wait_for(min(backoff(rounds), ends_at - time.monotonic())) or time.monotonic() >= ends_at:
                 break
-        cause = max(errors.values(), key=lambda error: error.type is not None)
+        cause = max(errors.values(), key=lambda error: (not is_outside_scope(error), error.type is not None))
         raise UnavailableError("; ".join(map(str, errors.values())), cause.type, cause.status) from cause
 
     def current_route(self) -> Route:
@@ -145,7 +149,12 @@ class Transport:
                 errors[route.url] = error
                 if time.monotonic() >= request.deadline:
                     return None
-            except MangroveError:
+            except MangroveError as error:
+                # The refusal of a scoped follower is final only once all endpoints have given it.
+                if is_outside_scope(error):
+                    errors[route.url] = error
+                    if not all(is_outside_scope(errors.get(url)) for url in urls):
+                        continue
                 self._adopt(route, current)
                 raise
             else:

@@ -12,6 +12,7 @@ mod moves;
 mod newer_nodes;
 mod ranges;
 mod register;
+mod scopes;
 mod send;
 mod slow_links;
 mod support;
