@@ -632,3 +632,122 @@ fn quota_warns_of_an_earlier_member_until_it_is_upgraded() {
         assert_eq!(api.try_put("a/large", "v".repeat(5_000)).unwrap().status, 409);
     }
 }
+
+/// Waits until a follower has failed to use its upstream, and checks that it has received nothing.
+#[track_caller]
+fn assert_refused(follower: &Node) {
+    let view = wait_until("the upstream refuses the follower", WAIT_TIMEOUT, || {
+        let view = follower.api().fetch("/v1/followers")?.json();
+        let failures = view["follower"]["failures"].as_array().cloned().unwrap_or_default();
+        if failures.iter().any(|failure| failure["reason"] != "unreachable") {
+            Ok(view)
+        } else {
+            Err(view.to_string())
+        }
+    });
+    assert_eq!(view["follower"]["entries_received"], 0, "{view}");
+    assert_eq!(follower.api().get("flags/a").status, 503);
+}
+
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn earlier_version_refuses_a_scoped_follower_and_its_directory() {
+    let old_binary = old_binary();
+    if !supports_types(&old_binary) || has_flag(&old_binary, "--follow-prefix") {
+        return;
+    }
+    let mut cluster = Cluster::start(1, &[FAST_REPAIR, &["--followers-max=4"]].concat());
+    let member = cluster.add_node("n2", &["--followers-max=4"]);
+    member.start_with(command_with_binary(&old_binary, member));
+    member.wait_ready();
+    let relay = cluster.add_relay("old-relay", &[0], &[]);
+    let command = command_with_binary(&old_binary, &cluster.nodes[relay]);
+    cluster.nodes[relay].start_with(command);
+    cluster.nodes[relay].wait_ready();
+    cluster.api(0).put("flags/a?w=all", "1");
+    for upstream in [1, relay] {
+        let index =
+            cluster.add_follower(&format!("refused-{upstream}"), &[upstream], &["--follow-prefix=flags/"]);
+        cluster.nodes[index].start();
+        assert_refused(&cluster.nodes[index]);
+        cluster.nodes[index].kill9();
+    }
+
+    // With one upgraded seed, it replicates, and the roster of the earlier member states its scope as a warning.
+    let index = cluster.add_follower("scoped", &[1, 0], &["--follow-prefix=flags/"]);
+    cluster.nodes[index].start_and_wait();
+    assert_eq!(cluster.api(index).get_text("flags/a").as_deref(), Some("1"));
+    if version_of(&old_binary) >= ROSTER_VERSION {
+        wait_until("the earlier member lists the follower", WAIT_TIMEOUT, || {
+            let roster = cluster.api(1).fetch("/v1/followers/roster?name=scoped")?.json();
+            if roster["followers"][0]["warnings"][0]["detail"] == "flags/" {
+                Ok(())
+            } else {
+                Err(roster.to_string())
+            }
+        });
+    }
+
+    let node = &mut cluster.nodes[index];
+    node.stop();
+    let scope_flag = node.flags.remove(0);
+    let output = run(&mut command_with_binary(&old_binary, node), WAIT_TIMEOUT).expect_code(2);
+    assert!(output.stderr.contains("version 2"), "{}", output.stderr);
+    let export = node.data_dir.with_extension("export");
+    assert!(
+        !run(Command::new(&old_binary).arg("salvage").arg(&node.data_dir).arg(export), WAIT_TIMEOUT)
+            .status
+            .success()
+    );
+    node.flags.push(scope_flag);
+    cluster.nodes[0].stop();
+    cluster.nodes[index].start_and_wait();
+    assert_eq!(cluster.api(index).get_text("flags/a").as_deref(), Some("1"));
+}
+
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn earlier_version_neither_accepts_nor_creates_nor_rotates_a_scoped_token() {
+    use crate::support::{
+        assert_fails, operator_token, parse_json, run_cli_with_token, start_with_access_tokens,
+    };
+
+    let old_binary = old_binary();
+    if !has_flag(&old_binary, "--relay") || has_flag(&old_binary, "--follow-prefix") {
+        return;
+    }
+    let (mut cluster, secret) = start_with_access_tokens(1);
+    cluster.nodes[0].stop();
+    cluster.nodes[0].flags.push("--followers-max=4".to_owned());
+    cluster.nodes[0].start_and_wait();
+    let flags = cluster.nodes[0].flags.clone();
+    let node = cluster.add_node("n2", &Vec::from_iter(flags.iter().map(String::as_str)));
+    node.start_with(command_with_binary(&old_binary, node));
+    node.wait_ready();
+    let (new, old, operator) = (cluster.api(0), cluster.api(1), operator_token(&secret));
+    let file = cluster.temp_dir().join("oslo.token").display().to_string();
+    let create = ["token", "new", "oslo", "--follow-prefix=flags/", "--output", &file];
+    assert_fails(run_cli_with_token(&operator, old, &create), 1, "a version without scopes");
+    run_cli_with_token(&operator, new, &create).expect_code(0);
+    run_cli_with_token(&operator, new, &["put", "flags/a", "1", "--w=all"]).expect_code(0);
+    run_cli_with_token(&operator, new, &["verify"]).expect_code(0);
+
+    run_cli_with_token(&operator, old, &["token", "rotate", "oslo"]).expect_code(1);
+    let tokens = parse_json(&run_cli_with_token(&operator, new, &["token", "list", "--json"]));
+    assert_eq!((tokens.as_array().unwrap().len(), &tokens[0]["scope"][0]), (1, &"flags/".into()), "{tokens}");
+
+    // The token fetches nothing with a scope or without one, and nothing for an earlier follower.
+    let token_flag = format!("--follow-token-file={file}");
+    for (name, upstream, scope) in
+        [("scoped", 1, &["--follow-prefix=flags/"][..]), ("full", 1, &[]), ("earlier", 0, &[])]
+    {
+        let index = cluster.add_follower(name, &[upstream], &[&[&*token_flag], scope].concat());
+        let node = &mut cluster.nodes[index];
+        node.start_with(if name == "earlier" {
+            command_with_binary(&old_binary, node)
+        } else {
+            node.command()
+        });
+        assert_refused(node);
+    }
+}
