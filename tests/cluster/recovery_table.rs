@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 
 use hyper::Method;
 use jiff::Timestamp;
+use serde_json::Value;
 
 use self::setup::Setup;
 use crate::support::{Api, WAIT_TIMEOUT, build_fault_shim, random_bytes, wait_until};
@@ -31,6 +32,8 @@ use crate::support::{Api, WAIT_TIMEOUT, build_fault_shim, random_bytes, wait_unt
 const KEY_COUNT: u64 = 40;
 const LOGGED_KEY_COUNT: u64 = 5;
 const VALUE_BYTES: usize = 20_000;
+/// The prefixes of all keys that a follower's case writes, except `outside`.
+const SCOPE: &str = "afterwards,deleted,large/,last,new/,old/";
 const CONCURRENT_CASES: usize = 10;
 /// Each poll reads all keys, so faster polling would starve the nodes.
 const POLL_PAUSE: Duration = Duration::from_millis(300);
@@ -115,6 +118,15 @@ enum Role {
     Member,
     Relay,
     Leaf,
+    /// These followers hold only `SCOPE`.
+    ScopedRelay,
+    ScopedLeaf,
+}
+
+impl Role {
+    fn is_scoped(self) -> bool {
+        matches!(self, Self::ScopedRelay | Self::ScopedLeaf)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -149,6 +161,42 @@ fn count_served(api: Api) -> u64 {
         true
     };
     (0..KEY_COUNT).filter(is_served).count() as u64
+}
+
+/// Returns whether a node has the member's data. A scoped follower's root differs, so its keys and ETags are compared.
+fn is_identical(api: Api, member: Api, role: Role) -> Result<bool, String> {
+    if !role.is_scoped() {
+        return Ok(api.view()?.root == member.view()?.root);
+    }
+    for prefix in SCOPE.split(',') {
+        let target = format!("/v1/kv?prefix={prefix}&limit=1000");
+        let listing = api.fetch(&target)?;
+        if listing.status != 200
+            || list_versions(&listing.json()) != list_versions(&member.fetch(&target)?.json())
+        {
+            return Ok(false);
+        }
+    }
+    Ok(api.view()?.keys + 1 == member.view()?.keys)
+}
+
+fn list_versions(listing: &Value) -> Vec<[&str; 2]> {
+    let items = listing["items"].as_array().unwrap().iter();
+    items.map(|item| ["key", "etag"].map(|field| item[field].as_str().unwrap())).collect()
+}
+
+fn wait_identical(setup: &Setup, role: Role) {
+    if !role.is_scoped() {
+        setup.cluster.wait_equal_roots();
+        return;
+    }
+    for api in setup.cluster.apis_except(0) {
+        wait_until("the follower has its scope", WAIT_TIMEOUT, || {
+            is_identical(api, setup.cluster.api(0), role)?
+                .then_some(())
+                .ok_or_else(|| "it differs".to_owned())
+        });
+    }
 }
 
 /// Checks that `/readyz`, the log since the start of the fault, and a metric name the fault.
@@ -204,7 +252,7 @@ fn check_during_fault(setup: &Setup, case @ Case(fault, role, _, moment): Case) 
         if fault == Fault::ClockAhead && subject.fetch("/v1/kv/last")?.status != 200 {
             return Err("it hides a value that has not expired".into());
         }
-        let is_current = !must_report && served == KEY_COUNT && subject.view()?.root == member.view()?.root;
+        let is_current = !must_report && served == KEY_COUNT && is_identical(subject, member, role)?;
         if is_current { Ok(()) } else { check_report(setup, fault).and_then(|()| check_roster(member, case)) }
     });
     if stops_store && can_serve {
@@ -229,9 +277,9 @@ fn check_during_fault(setup: &Setup, case @ Case(fault, role, _, moment): Case) 
     }
 }
 
-fn check_recovered(api: Api, member: Api) -> Result<(), String> {
+fn check_recovered(api: Api, member: Api, role: Role) -> Result<(), String> {
     let (served, readiness) = (count_served(api), api.fetch("/readyz")?.text());
-    let is_identical = api.view()?.root == member.view()?.root;
+    let is_identical = is_identical(api, member, role)?;
     // A member that has moved a damaged store aside keeps reminding its operator of that directory.
     let has_warnings =
         readiness.matches(r#""type""#).count() > readiness.matches("store-moved-aside").count();
@@ -242,16 +290,17 @@ fn check_recovered(api: Api, member: Api) -> Result<(), String> {
         .ok_or_else(|| format!("{served} keys, identical: {is_identical}, {readiness}"))
 }
 
-fn check(case @ Case(.., moment): Case, shim: &Path) {
+fn check(case @ Case(_, role, _, moment): Case, shim: &Path) {
     let Some(mut setup) = Setup::new(case, shim) else {
         return println!("SKIPPED: cannot mount a small disk here");
     };
     let member = setup.cluster.api(0);
     member.put("deleted", "v");
     (0..KEY_COUNT).for_each(|number| drop(member.put(&format!("old/{number}"), value(number))));
-    setup.cluster.wait_equal_roots();
+    member.put("outside", "v");
+    wait_identical(&setup, role);
     member.delete("deleted");
-    setup.cluster.wait_equal_roots();
+    wait_identical(&setup, role);
     // The restart puts all data on the disk, and takes it out of the caches.
     setup.cluster.nodes[1].stop();
     if moment != Moment::AtStart {
@@ -276,7 +325,7 @@ fn check(case @ Case(.., moment): Case, shim: &Path) {
     wait_until(format!("{case:?}: all nodes recover"), 2 * WAIT_TIMEOUT, || {
         thread::sleep(POLL_PAUSE);
         assert!(setup.cluster.nodes[1].is_alive(), "{case:?}: the node has exited");
-        setup.cluster.apis_except(0).into_iter().try_for_each(|api| check_recovered(api, member))
+        setup.cluster.apis_except(0).into_iter().try_for_each(|api| check_recovered(api, member, role))
     });
     println!("{case:?}: identical {:.1} s after the end of the fault", ended_at.elapsed().as_secs_f64());
     logged_keys.iter().for_each(|key| setup.cluster.assert_everywhere(key, Some("v")));
@@ -328,6 +377,8 @@ fn nodes_recover_from_a_sample_of_the_faults() {
         Case(DiskUnreadable, Leaf, "sled", AtStart),
         Case(LinkFlaky, Leaf, "fjall", WhileRunning),
         Case(ClockAhead, Relay, "fjall", AtStart),
+        Case(DiskNearlyFull, ScopedRelay, "fjall", WhileRunning),
+        Case(FlippedBit, ScopedLeaf, "fjall", WhileRunning),
     ];
     check_all(cases, check);
 }
@@ -336,7 +387,7 @@ fn nodes_recover_from_a_sample_of_the_faults() {
 #[ignore = "takes several minutes: .ci/run recovery runs it"]
 fn nodes_recover_from_every_fault() {
     let mut cases = Vec::new();
-    for role in [Role::Leaf, Role::Relay, Role::Member] {
+    for role in [Role::Leaf, Role::Relay, Role::ScopedLeaf, Role::ScopedRelay, Role::Member] {
         for engine in ["sled", "fjall"] {
             let after_kill = (role == Role::Member).then_some(Moment::AfterKill);
             for moment in [Moment::WhileRunning, Moment::AtStart].into_iter().chain(after_kill) {

@@ -65,7 +65,7 @@ fn check(AloneCase { case: case @ Case(fault, _, _, moment), has_follower }: Alo
     let is_acknowledged = write.join().unwrap();
     wait_until(format!("{case:?}: all nodes recover"), 2 * WAIT_TIMEOUT, || {
         thread::sleep(POLL_PAUSE);
-        follower.into_iter().chain([member]).try_for_each(|api| check_recovered(api, member))
+        follower.into_iter().chain([member]).try_for_each(|api| check_recovered(api, member, Role::Leaf))
     });
     assert!(
         !is_acknowledged || member.get_text("during").is_some(),

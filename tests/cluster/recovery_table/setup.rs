@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use test_support::authority::TestAuthority;
 
-use super::{Case, Fault, KEY_COUNT, Moment, Role, value};
+use super::{Case, Fault, KEY_COUNT, Moment, Role, SCOPE, value};
 use crate::support::{
     Cluster, FAST_REPAIR, LinkLimits, Node, SmallDisk, WAIT_TIMEOUT, forward_datagrams, mangrove,
     random_bytes, run, start_proxy,
@@ -37,11 +37,13 @@ impl Setup {
     pub fn new(case @ Case(fault, role, engine, _): Case, shim: &Path) -> Option<Self> {
         let disk = SmallDisk::with_size(if fault == Fault::MemoryLimit { 2_000 } else { 200 })?;
         let mut cluster = Cluster::new_for_faults(1, &[FAST_REPAIR, &["--followers-max=4"]].concat());
+        let scope: &[&str] = if role.is_scoped() { &["--follow-prefix", SCOPE] } else { &[] };
+        let follower_flags = [FOLLOWER_FLAGS, scope].concat();
         match role {
             // By default, a member that cannot start soon exits, and its service manager starts it again.
             Role::Member => drop(cluster.add_node("subject", &[FAST_REPAIR, &["--start-wait=1h"]].concat())),
-            Role::Relay => drop(cluster.add_relay("subject", &[0], FOLLOWER_FLAGS)),
-            Role::Leaf => drop(cluster.add_follower("subject", &[0], FOLLOWER_FLAGS)),
+            Role::Relay | Role::ScopedRelay => drop(cluster.add_relay("subject", &[0], &follower_flags)),
+            Role::Leaf | Role::ScopedLeaf => drop(cluster.add_follower("subject", &[0], &follower_flags)),
         }
         let subject = &mut cluster.nodes[1];
         subject.data_dir = disk.path().join("data");
@@ -58,8 +60,8 @@ impl Setup {
         setup.https_relay.iter_mut().for_each(Node::start);
         setup.start_subject();
         setup.cluster.nodes[1].wait_ready();
-        if role == Role::Relay {
-            setup.cluster.add_follower("leaf", &[1], FOLLOWER_FLAGS);
+        if matches!(role, Role::Relay | Role::ScopedRelay) {
+            setup.cluster.add_follower("leaf", &[1], &follower_flags);
             setup.cluster.nodes[2].start_and_wait();
         }
         Some(setup)
