@@ -174,6 +174,14 @@ fn recovery_times_faults_that_take_effect() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn scope_compares_a_follower_with_and_without_other_keys() {
+    let results = Results::of("--part scope --sessions 5000 --idle-seconds 1");
+    assert!(results.value("writes outside the scope") > 0.0, "{results:#?}");
+    assert!((0.5..1.5).contains(&results.value("scoped follower, initial sync")), "{results:#?}");
+}
+
+#[test]
 fn all_members_list_a_roster_of_several_pages() {
     let results = Results::of("--part roster --roster-size 2500 --idle-seconds 1");
     assert_eq!(results.note("listing the roster"), "2500 followers");

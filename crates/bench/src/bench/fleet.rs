@@ -18,6 +18,7 @@ mod proxy;
 mod recovery;
 mod reports;
 mod roster;
+mod scope;
 mod thin_link;
 
 use std::future::Future;
@@ -88,6 +89,9 @@ async fn run_parts(runner: &mut Runner<'_>, emit: RowSink<'_>) -> Result<(), Cli
         runner
             .with_fleet(MEMBER_COUNT, 1, async |fleet| roster::measure(fleet, arguments, emit).await)
             .await?;
+    }
+    if arguments.includes(Part::Scope) {
+        runner.with_fleet(1, 1, async |fleet| scope::measure(fleet, arguments, emit).await).await?;
     }
     if arguments.includes(Part::Recovery) {
         runner.with_fleet(1, 1, async |fleet| recovery::measure(fleet, arguments, emit).await).await?;

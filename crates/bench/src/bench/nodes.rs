@@ -243,11 +243,6 @@ impl BenchCluster {
 
     /// Returns the total size of the files in the work directory.
     pub(crate) fn disk_bytes(&self) -> u64 {
-        let files = walkdir::WalkDir::new(&self.work_dir).into_iter().flatten();
-        files
-            .filter_map(|file| file.metadata().ok())
-            .filter(|file| file.is_file())
-            .map(|file| file.len())
-            .sum()
+        super::work_dir::total_file_bytes(self.work_dir())
     }
 }

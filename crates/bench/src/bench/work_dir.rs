@@ -28,6 +28,12 @@ pub(crate) fn create_work_dir(parent: Option<&Path>) -> Result<TempDir, CliError
     })
 }
 
+/// Returns the total size of the files in a directory and below it.
+pub(crate) fn total_file_bytes(dir: &Path) -> u64 {
+    let files = walkdir::WalkDir::new(dir).into_iter().flatten();
+    files.filter_map(|file| file.metadata().ok()).filter(|file| file.is_file()).map(|file| file.len()).sum()
+}
+
 fn parent_or_temp_dir(parent: Option<&Path>) -> PathBuf {
     parent.map_or_else(std::env::temp_dir, Path::to_path_buf)
 }

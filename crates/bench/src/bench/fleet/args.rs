@@ -44,7 +44,7 @@ pub(crate) struct FleetArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 200, value_parser = value_parser!(u64).range(1..=1_000_000))]
     pub(super) writes: u64,
 
-    /// Duration of the idle measurement. A follower verifies its data once a minute (idle, members, roster, idle-agent, reports)
+    /// Duration of the idle measurement. A follower verifies its data once a minute (idle, members, roster, scope, idle-agent, reports)
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = value_parser!(u64).range(1..=86_400))]
     pub(super) idle_seconds: u64,
 
@@ -88,6 +88,10 @@ pub(crate) struct FleetArgs {
     /// Number of followers that a scripted relay reports (roster)
     #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = value_parser!(u64).range(1..=50_000))]
     pub(super) roster_size: u64,
+
+    /// Number of keys outside the prefix of a follower (scope)
+    #[arg(long, value_name = "COUNT", default_value_t = 1_000_000, value_parser = value_parser!(u64).range(1..))]
+    pub(super) sessions: u64,
 
     /// Number of agents that install a bundle (bundle, idle-agent)
     #[arg(long, value_name = "COUNT", default_value_t = 200, value_parser = value_parser!(u16).range(1..=1_000))]
@@ -134,6 +138,8 @@ pub(super) enum Part {
     Recovery,
     /// Memory and CPU time of a member with a large roster, and the time to list it
     Roster,
+    /// Traffic, disk space and memory of a follower of one prefix, with and without many other keys
+    Scope,
     /// Time until a bundle of 100 kB, and then its rollback, is on all agents
     Bundle,
     /// Memory, CPU time and disk writes of an idle agent
@@ -191,6 +197,7 @@ impl FleetArgs {
             (Part::Members, large_cluster_size.max(2 * usize::from(self.members)), 0),
             (Part::Memory, 3, self.keys),
             (Part::Roster, MEMBER_COUNT, 0),
+            (Part::Scope, 1, self.sessions),
             (Part::Bundle, MEMBER_COUNT, 0),
             (Part::IdleAgent, MEMBER_COUNT, 0),
             (Part::Reports, MEMBER_COUNT, 0),
