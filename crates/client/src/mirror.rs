@@ -36,15 +36,18 @@ struct View<V> {
 
 type Decoder<V> = Box<dyn Fn(&Bytes) -> Result<V, String> + Send + Sync>;
 
+type ChangeCallback<V> = Box<dyn Fn(&Key, Option<&V>) + Send + Sync>;
+
 /// Options for [`Client::mirror_with`]. By default, the values stay bytes.
 pub struct MirrorOptions<V> {
     decode: Decoder<V>,
     defaults: Option<BTreeMap<Key, V>>,
+    on_change: Option<ChangeCallback<V>>,
 }
 
 impl Default for MirrorOptions<Bytes> {
     fn default() -> Self {
-        Self { decode: Box::new(|bytes| Ok(bytes.clone())), defaults: None }
+        Self { decode: Box::new(|bytes| Ok(bytes.clone())), defaults: None, on_change: None }
     }
 }
 
@@ -61,6 +64,7 @@ impl<V> MirrorOptions<V> {
         Self {
             decode: Box::new(move |bytes| decode(bytes).map_err(|error| error.to_string())),
             defaults: None,
+            on_change: None,
         }
     }
 
@@ -69,6 +73,13 @@ impl<V> MirrorOptions<V> {
     #[must_use]
     pub fn defaults(self, defaults: impl IntoIterator<Item = (Key, V)>) -> Self {
         Self { defaults: Some(defaults.into_iter().collect()), ..self }
+    }
+
+    /// Calls `on_change` in the mirror's task after each change that follows the start, with the key and its new value.
+    /// The value is `None` if the key was removed. The next change waits for the call, and a panic in it is logged.
+    #[must_use]
+    pub fn on_change(self, on_change: impl Fn(&Key, Option<&V>) + Send + Sync + 'static) -> Self {
+        Self { on_change: Some(Box::new(on_change)), ..self }
     }
 }
 

@@ -223,6 +223,25 @@ async fn undecodable_value_keeps_the_last_good_one_and_is_reported() {
 }
 
 #[tokio::test]
+async fn on_change_reports_each_later_change_once() {
+    let server = ManualServer::start().await;
+    let client = Client::new([server.address()]).unwrap();
+    let (sender, changes) = std::sync::mpsc::channel();
+    let options = numbers().on_change(move |key, value| {
+        assert_ne!(key.as_bytes(), b"panic");
+        sender.send((key.clone(), value.copied())).unwrap();
+    });
+    let snapshot = [RESET, &put_text("a", "1"), SYNCED].concat();
+    let (mirror, mut watch) = join!(client.mirror_with("", options), server.respond(200, &snapshot));
+    let mirror = mirror.unwrap();
+    let events =
+        [put_text("a", "1"), put_text("panic", "1"), put_text("a", "oops"), delete("a"), put_text("b", "2")];
+    watch.send(&events.concat()).await;
+    wait_until(|| mirror.get("b").is_some()).await;
+    assert_eq!(changes.try_iter().collect::<Vec<_>>(), [(key("a"), None), (key("b"), Some(2))]);
+}
+
+#[tokio::test]
 async fn starts_with_its_defaults_during_an_outage_but_not_after_a_rejection() {
     let log = Log::capture();
     let server = ManualServer::start().await;

@@ -43,7 +43,7 @@ pub(super) async fn start<V: Clone + Send + Sync + 'static>(
     let retry_timeout = if has_defaults { Duration::ZERO } else { client.retry_timeout };
     let mut task = Task { watcher, state, options, view };
     match task.load(client, retry_timeout).await {
-        Err(error) if has_defaults && is_outage(&error) => task.apply(Err(error)),
+        Err(error) if has_defaults && is_outage(&error) => drop(task.apply(Err(error))),
         result => result?,
     }
     let view = task.view.subscribe();
@@ -66,7 +66,7 @@ impl<V: Clone> Task<V> {
                     self.apply(next);
                     return Ok(());
                 }
-                _ => self.apply(next),
+                _ => drop(self.apply(next)),
             }
             if let Some(staged) = self.state.staged.as_ref().filter(|staged| staged.len() > most_keys) {
                 most_keys = staged.len();
@@ -86,24 +86,35 @@ impl<V: Clone> Task<V> {
         loop {
             health.record(self.state.status.last_error.as_ref());
             tokio::select! {
-                next = self.watcher.next() => self.apply(next),
+                next = self.watcher.next() => self.apply(next).iter().for_each(|key| self.report_change(key)),
                 () = self.view.closed() => return,
             }
         }
     }
 
-    fn apply(&mut self, next: Result<Notification, Error>) {
+    fn report_change(&self, key: &Key) {
+        let Some(on_change) = &self.options.on_change else { return };
+        // The callback may read the mirror, so it must not run while the view is borrowed.
+        let values = Arc::clone(&self.view.borrow().values);
+        if catch_unwind(AssertUnwindSafe(|| on_change(key, values.get(key)))).is_err() {
+            tracing::warn!(%key, "the on_change function of a mirror has panicked");
+        }
+    }
+
+    /// Returns the keys whose decoded values have changed.
+    fn apply(&mut self, next: Result<Notification, Error>) -> Vec<Key> {
         let keys = self.state.apply(next);
         // Readers do not wait for the decoder, and see all keys of a reload change at once.
         let results: Vec<_> = keys.iter().map(|key| self.decode(key)).collect();
+        let mut changed_keys = Vec::new();
         self.view.send_if_modified(|view| {
             view.status = self.state.status.clone();
-            let mut has_changed = false;
             for (key, result) in keys.into_iter().zip(results) {
-                has_changed |= view.set(key, result);
+                changed_keys.extend(view.set(key.clone(), result).then_some(key));
             }
-            has_changed
+            !changed_keys.is_empty()
         });
+        changed_keys
     }
 
     /// Returns the value that a key should have. That is its default if the store lacks the key.
