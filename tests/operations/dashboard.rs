@@ -2,11 +2,15 @@
 //!
 //! To save screenshots, run `SCREENSHOTS=DIR cargo test -p mangrove --test system dashboard:: -- --ignored`.
 
+use std::collections::BTreeSet;
+use std::process::Command;
+
 use crate::support::{
-    Api, Browser, Cluster, Response, WAIT_TIMEOUT, operator_token, run_cli, run_cli_with_token,
-    start_with_access_tokens, wait_until,
+    Api, Browser, Cluster, Response, WAIT_TIMEOUT, mangrove, operator_token, run, run_cli,
+    run_cli_with_token, start_with_access_tokens, wait_until,
 };
 use hyper::Method;
+use test_support::authority::TestAuthority;
 
 const FLAGS: &[&str] = &["--repair-interval", "200ms", "--allow-drills"];
 const PHONE: (u32, u32) = (390, 844);
@@ -220,15 +224,138 @@ fn differences_page_drills_down_to_keys() {
         cluster.api(0).put(&format!("here/{number:03}"), "x");
     }
     browser.open(cluster.api(0), "/dashboard/differences");
-    browser.click("#differences button");
+    browser.submit("#differences button");
     browser.wait_text(".outcome.differs", "16 subranges differ");
     check_layout_and_screenshot(&browser, "differences");
-    browser.click(".strip .differs a");
+    browser.submit(".tree .range.differs");
     browser.wait_text("#differences table", "present");
     browser.wait_text("#differences table", "missing");
     check_layout_and_screenshot(&browser, "differing-keys");
     assert!(browser.text("#differences tbody th").starts_with("here/"));
     assert_eq!(browser.take_console_log(), [""; 0]);
+}
+
+/// Waits until the page has this many elements that match.
+#[track_caller]
+fn wait_count(browser: &Browser, selector: &str, expected: usize) {
+    wait_until(format!("{expected} elements match {selector}"), WAIT_TIMEOUT, || {
+        let count = browser.run_script(&format!("return document.querySelectorAll({selector:?}).length"));
+        if count == expected { Ok(()) } else { Err(format!("{count}: {}", browser.text("main"))) }
+    });
+}
+
+#[test]
+#[ignore = "needs Chromium: .ci/run browser"]
+fn tree_of_a_partitioned_member_turns_equal_in_a_repair() {
+    let cluster = Cluster::start_for_faults(3, FLAGS);
+    let browser = Browser::start();
+    (0..300).for_each(|number| drop(cluster.api(0).put(&format!("shared/{number}"), "x")));
+    cluster.wait_equal_roots();
+    browser.open(cluster.api(0), "/dashboard/differences?peer=n3");
+    wait_count(&browser, ".tree .root.same", 1);
+
+    cluster.api(2).isolate("10m");
+    let missed: Vec<String> = (0..12).map(|number| format!("missed/<b>{number}")).collect();
+    for key in &missed {
+        cluster.api(0).put(&crate::support::percent_encode(key.as_bytes()), "x");
+    }
+    let cells: BTreeSet<u64> =
+        missed.iter().map(|key| model::Key::new(key.clone()).unwrap().token().0 >> 56).collect();
+    wait_count(&browser, ".tree .cell.differs .cross", cells.len());
+    browser.open(cluster.api(0), "/");
+    browser.wait_text("#verdict.away h1", "n3 is unreachable.");
+    browser.open(cluster.api(0), "/dashboard/differences");
+    browser.run_script("document.querySelector('#peer').value = 'n3'");
+    browser.submit("#differences button");
+    browser.wait_text(".outcome.differs", "n1 has 312 entries in this range, and n3 has 300.");
+    check_layout_and_screenshot(&browser, "tree-partition");
+    browser.submit(".tree .cell.differs");
+    assert!(browser.text("#differences tbody th").starts_with("missed/<b>"));
+    check_layout_and_screenshot(&browser, "tree-keys");
+
+    browser.open(cluster.api(0), "/dashboard/differences?peer=n3");
+    cluster.api(2).isolate("1s");
+    wait_count(&browser, ".tree .differs", 0);
+    browser.wait_text(".outcome.same", "312 entries");
+    check_layout_and_screenshot(&browser, "tree-repaired");
+    assert_eq!(browser.take_console_log(), [""; 0]);
+}
+
+#[test]
+#[ignore = "needs Chromium: .ci/run browser"]
+fn cluster_drawing_shows_zones_broken_links_and_relays() {
+    let mut cluster = Cluster::new_for_faults(4, &[FLAGS, &["--followers-max", "4"]].concat());
+    for (node, zone) in cluster.nodes.iter_mut().zip(["north", "north", "south", "west"]) {
+        node.flags.push(format!("--zone={zone}"));
+    }
+    cluster.start_all();
+    let relay = cluster.add_relay("depot-hamburg-harbour-gate-3", &[0], &[]);
+    cluster.nodes[relay].start_and_wait();
+    let leaf = cluster.add_follower("shop-17", &[relay], &[]);
+    cluster.nodes[leaf].start_and_wait();
+    let browser = Browser::start();
+    browser.open(cluster.api(0), "/dashboard/cluster");
+    wait_count(&browser, "#links .link.same", 6);
+    wait_count(&browser, "#links .zone", 3);
+    browser.wait_text("#relays h2", "2 followers");
+    wait_count(&browser, "#relays .branch", 2);
+
+    cluster.api(2).isolate("10m");
+    cluster.nodes[leaf].kill9();
+    wait_count(&browser, "#links .broken", 3);
+    wait_count(&browser, "#links .member.away", 1);
+    // The viewed member is at neither end of this link.
+    browser.wait_text("#links", "n2 and n3 do not reach each other.");
+    wait_count(&browser, "#relays .problem", 2);
+    check_layout_and_screenshot(&browser, "cluster-partition");
+
+    cluster.api(2).isolate("1s");
+    cluster.nodes[leaf].start_and_wait();
+    wait_count(&browser, "#links .link.same", 6);
+    wait_count(&browser, "#links .member.same", 4);
+    wait_count(&browser, "#relays .problem", 0);
+    check_layout_and_screenshot(&browser, "cluster-repaired");
+    browser.submit("#relays .branch:last-of-type");
+    browser.wait_text("#relays h2", "1 follower below depot-hamburg-harbour-gate-3");
+    assert_eq!(browser.take_console_log(), [""; 0]);
+}
+
+/// The member asks its peer with the viewer's token, and verifies the peer with the CA beside its own certificate.
+#[test]
+fn partitioned_member_is_compared_over_https() {
+    let flags = ["--secret-file=secret", "--require-token", "--http-cert=node.pem", "--http-key=node.pem"];
+    let mut cluster = Cluster::new_for_faults(2, &[FLAGS, &flags].concat());
+    let dir = cluster.temp_dir().to_owned();
+    let authority = TestAuthority::new();
+    let issued = authority.issue("127.0.0.1", 4096);
+    std::fs::write(dir.join("ca.crt"), authority.ca_pem()).unwrap();
+    std::fs::write(dir.join("node.pem"), [issued.cert, issued.key].concat()).unwrap();
+    run(mangrove().args(["secret", "new", "secret"]).current_dir(&dir), WAIT_TIMEOUT).expect_code(0);
+    let authorization = format!("Authorization: Bearer {}", operator_token(&dir.join("secret")));
+    for node in &mut cluster.nodes {
+        let mut command = node.command();
+        command.current_dir(&dir);
+        node.start_with(command);
+    }
+    let wait_response = |index: usize, path: &str, options: &[&str], expected: &str| {
+        wait_until(format!("{path} has {expected}"), WAIT_TIMEOUT, || {
+            let mut curl = Command::new("curl");
+            curl.args(["-sS", "--cacert", "ca.crt", "-H", &authorization]).args(options).current_dir(&dir);
+            let text = run(curl.arg(format!("https://{}{path}", cluster.api(index).address)), WAIT_TIMEOUT)
+                .stdout_text();
+            if text.contains(expected) { Ok(()) } else { Err(text) }
+        });
+    };
+    wait_response(0, "/dashboard/differences?peer=n2", &[], "are identical");
+    wait_response(
+        1,
+        "/v1/drills",
+        &["-HContent-Type:application/json", r#"-d{"isolate": "10m"}"#],
+        "isolated_until",
+    );
+    wait_response(0, "/dashboard/cluster", &[], "n1 and n2 do not reach each other.");
+    wait_response(1, "/v1/kv/only-at-n2", &["-XPUT", "-dx", "-w%{http_code}"], "201");
+    wait_response(0, "/dashboard/differences?peer=n2", &[], "only-at-n2");
 }
 
 #[test]

@@ -73,13 +73,27 @@ pub struct MemberDetails<Time = String> {
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub catching_up: bool,
+    /// Whether the responding node's frames do not reach the member, although it is alive. It is false if the
+    /// responding node's version does not report this.
+    #[serde(default)]
+    #[cfg_attr(feature = "schema", schema(required))]
+    pub link_broken: bool,
+}
+
+/// Returns the base URL for a member's advertised HTTP address, which has a scheme only if the member serves HTTPS.
+#[must_use]
+pub fn member_url(address: &str) -> String {
+    if address.contains("://") { address.to_owned() } else { format!("http://{address}") }
 }
 
 impl<Time> ClusterDetails<Time> {
     /// Adds to `view` which of its members are catching up.
     pub fn new(view: ClusterView<Time>, catching_up: &[NodeId]) -> Self {
-        let to_details =
-            |view: MemberView<Time>| MemberDetails { catching_up: catching_up.contains(&view.id), view };
+        let to_details = |view: MemberView<Time>| MemberDetails {
+            catching_up: catching_up.contains(&view.id),
+            link_broken: false,
+            view,
+        };
         Self {
             cluster: view.cluster,
             node: view.node,
@@ -100,6 +114,13 @@ impl<Time> ClusterDetails<Time> {
             secrets: view.secrets,
             expiring_tokens: view.expiring_tokens,
         }
+    }
+
+    /// Marks the members to which the responding node's link is broken.
+    #[must_use]
+    pub fn with_broken_links(mut self, members: &[NodeId]) -> Self {
+        self.members.iter_mut().for_each(|member| member.link_broken = members.contains(&member.view.id));
+        self
     }
 
     /// Returns the IDs of the members that are catching up.

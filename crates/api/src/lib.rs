@@ -45,7 +45,7 @@ pub use cluster::{
     Liveness, MemberView, NodeView, PairView, Ready, RemovedView, ScrubView, SecretsView, TokenExpiry,
     WaitingTombstones, WaitsFor, WaitsWhy, Warning, WarningType,
 };
-pub use cluster_details::{ClusterDetails, MemberDetails};
+pub use cluster_details::{ClusterDetails, MemberDetails, member_url};
 pub use endpoints::EndpointsView;
 pub use followers::{
     FleetView, FollowRight, FollowerView, FollowersReset, FollowersView, SlotsView, StalenessBucket,

@@ -258,8 +258,13 @@ impl AdminService for NodeService {
         tree::read_tree_range(self.replica_for_read()?, id, name, path).await
     }
 
-    async fn compare(&self, peer: String, path: TreePath) -> Result<TreeComparison, ServiceError> {
-        self.member()?.compare(peer, path).await
+    async fn compare(
+        &self,
+        peer: String,
+        path: TreePath,
+        access_token: Option<String>,
+    ) -> Result<TreeComparison, ServiceError> {
+        self.member()?.compare(peer, path, access_token).await
     }
 
     async fn start_repair(&self, peer: String) -> Result<RepairBegun, ServiceError> {
@@ -371,6 +376,15 @@ impl TelemetryService for NodeService {
 
     fn members_catching_up(&self) -> Vec<NodeId> {
         self.member().map(|member| member.node_state.members_catching_up()).unwrap_or_default()
+    }
+
+    fn members_with_broken_link(&self) -> Vec<NodeId> {
+        self.member().map(|member| member.node_state.members_with_broken_link()).unwrap_or_default()
+    }
+
+    async fn peer_views(&self, access_token: Option<String>) -> Vec<api::ClusterDetails> {
+        let Ok(member) = self.member() else { return Vec::new() };
+        member.node_state.peer_views(access_token).await
     }
 
     fn member_pairs(&self) -> Vec<PairView> {

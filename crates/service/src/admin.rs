@@ -118,15 +118,15 @@ pub trait AdminService {
     fn tree_range(&self, path: TreePath) -> impl Future<Output = Result<TreeRange, ServiceError>> + Send;
 
     /// Compares one range of the Merkle tree with a peer, given by name or id. Concurrent writes can make
-    /// keys differ briefly.
+    /// keys differ briefly. A peer that gossip does not reach is asked over HTTP, with the client's token.
     ///
     /// # Errors
-    /// Same as [`crate::DataService::get`], plus [`ServiceError::NoSuchMember`], [`ServiceError::NotAPeer`]
-    /// and [`ServiceError::MemberDown`].
+    /// Same as [`crate::DataService::get`], plus [`ServiceError::NoSuchMember`] and [`ServiceError::NotAPeer`].
     fn compare(
         &self,
         peer: String,
         path: TreePath,
+        access_token: Option<String>,
     ) -> impl Future<Output = Result<TreeComparison, ServiceError>> + Send;
 
     /// Starts a repair session with a peer, given by name or id, and returns without waiting for the

@@ -18,6 +18,15 @@ pub trait TelemetryService {
     /// Returns the members that are fetching writes that they missed, as far as this node knows.
     fn members_catching_up(&self) -> Vec<NodeId>;
 
+    /// Returns the live members that this node's frames do not reach.
+    fn members_with_broken_link(&self) -> Vec<NodeId>;
+
+    /// Asks the other members for their views over HTTP, with a client's token. Omits those that do not respond.
+    fn peer_views(
+        &self,
+        access_token: Option<String>,
+    ) -> impl Future<Output = Vec<api::ClusterDetails>> + Send;
+
     /// Returns, for each pair of members, when they were last verified to have the same data. The list is
     /// empty in a cluster of more than 50 members.
     fn member_pairs(&self) -> Vec<PairView>;

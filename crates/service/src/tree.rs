@@ -16,6 +16,19 @@ pub struct TreePath {
 }
 
 impl TreePath {
+    /// Returns the path of a subrange, which has one more digit.
+    #[must_use]
+    pub fn child(self, digit: u8) -> Self {
+        Self { digit_count: self.digit_count + 1, value: self.value << 4 | u64::from(digit) }
+    }
+
+    /// Returns the path with only the first `digit_count` digits.
+    #[must_use]
+    pub fn ancestor(self, digit_count: u8) -> Self {
+        let dropped_bits = 4 * u32::from(self.digit_count.saturating_sub(digit_count));
+        Self { digit_count, value: self.value.checked_shr(dropped_bits).unwrap_or(0) }
+    }
+
     /// Returns the prefix as a hexadecimal string.
     pub fn to_hex(self) -> String {
         match self.digit_count {
@@ -36,6 +49,8 @@ pub struct TreeComparison {
     pub whole_range: RangeComparison,
     /// The comparisons of the 16 subranges, ordered by their next digit. Empty if the path has all 16 digits.
     pub subranges: Vec<RangeComparison>,
+    /// The comparisons of the subranges that differ. These have none of their own.
+    pub differing_subranges: Vec<TreeComparison>,
     /// The keys that differ, in key order, or `None` if the range is too large to list on either node.
     pub differing_keys: Option<Vec<KeyDifference>>,
 }

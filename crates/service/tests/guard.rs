@@ -47,6 +47,8 @@ const ADMIN_OPERATIONS: &[&str] = &[
 ];
 const STATUS_READS: &[&str] = &[
     "cluster_view",
+    "cluster_details",
+    "peer_views",
     "members_catching_up",
     "member_pairs",
     "repairs",
@@ -158,6 +160,8 @@ async fn call(handle: &Handle, access: &Access, operation: &str, name: &str) -> 
         "reset_followers" => handle.admin(access)?.reset_followers(None).await.map(drop),
         "followers_view" => Ok(handle.followers_view(access).map(drop)?),
         "cluster_view" => Ok(handle.cluster_view(access).await.map(drop)?),
+        "cluster_details" => Ok(handle.cluster_details(access).await.map(drop)?),
+        "peer_views" => Ok(handle.peer_views(access).await.map(drop)?),
         "members_catching_up" => Ok(handle.members_catching_up(access).map(drop)?),
         "member_pairs" => Ok(handle.member_pairs(access).map(drop)?),
         "repairs" => Ok(handle.repairs(access).await.map(drop)?),

@@ -1,16 +1,19 @@
 //! The page that compares this node with another member.
 //!
-//! It shows a row of ranges of the key hash space. A range is identified by its *path*: the leading hex
+//! It draws ranges of the key hash space. A range is identified by its *path*: the leading hex
 //! digits that all hashes in the range share. The user clicks a range to see its 16 subranges, and eventually
 //! the keys that differ.
 
 use maud::{Markup, html};
-use service::{ClusterView, RangeComparison, TreeComparison, TreePath};
+use service::{ClusterView, KeyDifference, TreeComparison};
 
 use crate::problem::Problem;
 
 use super::format;
 use super::members::render_peer_picker;
+use super::merkle_tree::{self, range_url};
+
+const SAMPLE_KEYS_MAX: usize = 12;
 
 /// Renders the form for choosing a peer, followed by the result of the comparison.
 pub(super) fn render_page(
@@ -27,7 +30,7 @@ pub(super) fn render_page(
                 button { "Compare" }
             }
             @match comparison {
-                None => p.quiet { "The comparison reads data from both members. It does not repair anything." },
+                None => p.quiet { "The comparison reads data from both members, also if they are cut off from each other and only the HTTP port is reachable. It does not repair anything." },
                 // The CSS class `away` is the error color.
                 Some(Err(problem)) => p.note.away role="alert" { (problem.detail) },
                 Some(Ok(comparison)) => (render_comparison(view, comparison)),
@@ -36,24 +39,16 @@ pub(super) fn render_page(
     }
 }
 
-/// Returns the hex path of a subrange: `path` followed by `digit`.
-fn subrange_path(path: TreePath, digit: usize) -> String {
-    let digits = usize::from(path.digit_count) + 1;
-    format!("{:0digits$x}", (path.value << 4) | digit as u64)
-}
-
 fn render_comparison(view: &ClusterView, comparison: &TreeComparison) -> Markup {
-    let TreeComparison { peer, path, whole_range, subranges, differing_keys } = comparison;
-    let link =
-        |range: &str| format!("/dashboard/differences?peer={}&range={range}", format::percent_encode(peer));
+    let TreeComparison { peer, path, whole_range, subranges, .. } = comparison;
     let differing_subranges = subranges.iter().filter(|subrange| !subrange.equal).count();
     html! {
         @if path.digit_count > 0 {
             nav.path aria-label="range" {
-                a href=(link("")) { "all ranges" }
+                a href=(range_url(peer, path.ancestor(0))) { "all ranges" }
                 @for digits in 1..=path.digit_count {
-                    @let range = path_prefix(*path, digits);
-                    " \u{203a} " @if digits == path.digit_count { strong { (range) } } @else { a href=(link(&range)) { (range) } }
+                    @let range = path.ancestor(digits);
+                    " \u{203a} " @if digits == path.digit_count { strong { (range.to_hex()) } } @else { a href=(range_url(peer, range)) { (range.to_hex()) } }
                 }
             }
         }
@@ -64,60 +59,39 @@ fn render_comparison(view: &ClusterView, comparison: &TreeComparison) -> Markup 
                 ". " (format::pluralize(differing_subranges as u64, "subrange differs", "subranges differ")) "."
             }
         }
-        ol.strip {
-            @for (digit, subrange) in subranges.iter().enumerate() {
-                @let range = subrange_path(*path, digit);
-                li.(css_class(subrange)) {
-                    a href=(link(&range)) title=(tooltip(subrange, &view.node.name, peer)) {
-                        span { (range) } small { (format::format_count(subrange.local_entries.max(subrange.remote_entries))) }
-                    }
-                }
-            }
-        }
-        @match differing_keys {
-            Some(keys) if !keys.is_empty() => {
-                table {
-                    thead { tr { th { "differing key" } th { (view.node.name) } th { (peer) } } }
-                    tbody {
-                        @for key_diff in keys {
-                            tr {
-                                th scope="row" { a href={ "/dashboard/key?key=" (key_diff.key.to_percent()) } { bdi { (format::display_key(&key_diff.key)) } } }
-                                td { (if key_diff.has_local_entry { "present" } else { "missing" }) }
-                                td { (if key_diff.has_remote_entry { if key_diff.has_local_entry { "different" } else { "present" } } else { "missing" }) }
-                            }
+        div.drawings { (merkle_tree::render(comparison, &view.node.name)) div { (render_keys(view, comparison)) } }
+    }
+}
+
+/// Lists the differing keys of a small range. For a larger one, it lists the first of those that its subranges have.
+fn render_keys(view: &ClusterView, comparison: &TreeComparison) -> Markup {
+    let TreeComparison { peer, whole_range, differing_keys, differing_subranges, .. } = comparison;
+    let keys: Vec<&KeyDifference> = match differing_keys {
+        Some(keys) => keys.iter().collect(),
+        None => differing_subranges
+            .iter()
+            .flat_map(|subrange| subrange.differing_keys.iter().flatten())
+            .take(SAMPLE_KEYS_MAX)
+            .collect(),
+    };
+    html! {
+        @if !keys.is_empty() {
+            table {
+                thead { tr { th { "differing key" } th { (view.node.name) } th { (peer) } } }
+                tbody {
+                    @for key_diff in keys {
+                        tr {
+                            th scope="row" { a href={ "/dashboard/key?key=" (key_diff.key.to_percent()) } { bdi { (format::display_key(&key_diff.key)) } } }
+                            td { (if key_diff.has_local_entry { "present" } else { "missing" }) }
+                            td { (if key_diff.has_remote_entry { if key_diff.has_local_entry { "different" } else { "present" } } else { "missing" }) }
                         }
                     }
                 }
-                p.quiet { "While clients are writing, some keys differ briefly. An entry can also be a tombstone (a deleted key)." }
             }
-            Some(_) => {}
-            None if !whole_range.equal => p.quiet { "This range has too many entries to list. Select a subrange that differs." },
-            None => {}
+            p.quiet.more { "While clients are writing, some keys differ briefly. An entry can also be a tombstone (a deleted key)." }
         }
-    }
-}
-
-/// Returns the first `digits` hex digits of `path`.
-fn path_prefix(path: TreePath, digits: u8) -> String {
-    let value = path.value >> (4 * u32::from(path.digit_count - digits));
-    format!("{value:0digits$x}", digits = usize::from(digits))
-}
-
-fn css_class(subrange: &RangeComparison) -> &'static str {
-    match subrange {
-        RangeComparison { equal: true, local_entries: 0, .. } => "empty",
-        RangeComparison { equal: true, .. } => "same",
-        _ => "differs",
-    }
-}
-
-fn tooltip(subrange: &RangeComparison, local_name: &str, peer: &str) -> String {
-    match subrange.equal {
-        true => format!("identical: {}", format::pluralize(subrange.local_entries, "entry", "entries")),
-        false => format!(
-            "{local_name} has {}, {peer} has {}",
-            format::format_count(subrange.local_entries),
-            format::format_count(subrange.remote_entries)
-        ),
+        @if differing_keys.is_none() && !whole_range.equal {
+            p.quiet { "This range has too many entries to list all keys that differ. Select a subrange." }
+        }
     }
 }

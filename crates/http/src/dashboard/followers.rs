@@ -100,7 +100,7 @@ pub(super) fn render_fleet(view: &FollowersView, roster: RosterCounts) -> Markup
                 @if fleet.followers == 0 {
                     p.quiet { "No follower is connected." }
                 } @else {
-                    (render_counts(fleet))
+                    (render_counts(fleet, roster))
                     div.charts { (render_staleness(fleet)) (render_versions(fleet)) }
                 }
                 (render_slots(slots))
@@ -109,10 +109,12 @@ pub(super) fn render_fleet(view: &FollowersView, roster: RosterCounts) -> Markup
     }
 }
 
-fn render_counts(fleet: &FleetView) -> Markup {
+/// The fleet's total counts a follower twice for a few seconds after it has moved, so the roster takes precedence.
+fn render_counts(fleet: &FleetView, roster: RosterCounts) -> Markup {
     html! {
         dl {
-            div { dt { "connected" } dd { (format_count(fleet.followers)) } }
+            div { dt { "connected" } dd { (format_count(fleet.followers.saturating_sub(roster.unnamed))) } }
+            @if roster.unnamed > 0 { div { dt { "unnamed, or just moved" } dd { (format_count(roster.unnamed)) } } }
             div { dt { "relays" } dd { (format_count(fleet.relays)) } }
             div { dt { "greatest depth" } dd { (pluralize(fleet.depth_max.into(), "hop", "hops")) } }
             @if let Some(stalest) = &fleet.stalest {

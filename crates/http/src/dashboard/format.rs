@@ -96,6 +96,20 @@ pub(super) fn display_name(name: &[u8]) -> String {
     }
 }
 
+/// Replaces the middle of a name that has more than `chars_max` characters, because names tend to differ at their ends.
+pub(super) fn shorten(name: &str, chars_max: usize) -> String {
+    let count = name.chars().count();
+    if count <= chars_max {
+        return name.to_owned();
+    }
+    let tail = chars_max / 2;
+    name.chars()
+        .take(chars_max.saturating_sub(tail + 1))
+        .chain(['\u{2026}'])
+        .chain(name.chars().skip(count - tail))
+        .collect()
+}
+
 /// Returns false for control characters, and for invisible characters that change the direction or appearance
 /// of the surrounding text.
 pub(super) fn is_printable(character: char) -> bool {

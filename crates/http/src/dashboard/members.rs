@@ -6,9 +6,10 @@
 //!
 //! The CSS classes are `same` (green, healthy), `differs` (amber, degraded) and `away` (red, unavailable).
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use api::Liveness;
+use api::{Liveness, Repairs};
 use maud::{Markup, PreEscaped, html};
 use model::NodeId;
 use service::{ClusterView, MemberView, PairView, UnixMillis};
@@ -31,7 +32,7 @@ const STALEST_PAIRS_MAX: usize = 8;
 pub(super) fn render_members(
     view: &ClusterView,
     catching_up: &[NodeId],
-    now_ms: u64,
+    repairs: &Repairs,
     member_filter: &str,
 ) -> Markup {
     let mut matching: Vec<&MemberView> = view
@@ -66,7 +67,7 @@ pub(super) fn render_members(
             div.scrolls {
                 table {
                     thead { tr { th { "name" } th { "state" } th { "has all writes up to" } th { "last in sync with " (view.node.name) } } }
-                    tbody { @for member in matching.iter().take(MEMBER_ROWS_MAX) { (render_member_row(member, view, catching_up, now_ms)) } }
+                    tbody { @for member in matching.iter().take(MEMBER_ROWS_MAX) { (render_member_row(member, view, catching_up, repairs)) } }
                 }
             }
             @if matching.len() > MEMBER_ROWS_MAX {
@@ -76,13 +77,24 @@ pub(super) fn render_members(
     }
 }
 
-/// Returns the URL of a member's dashboard. The address of a member that serves HTTPS already includes the
-/// scheme.
-fn dashboard_url(http_address: &str) -> String {
-    if http_address.contains("://") { format!("{http_address}/") } else { format!("http://{http_address}/") }
+/// Describes a member's part in its running session with this node, by the direction of most entries.
+fn describe_role(member: &MemberView, view: &ClusterView, repairs: &Repairs) -> Option<String> {
+    let session =
+        repairs.repairs.iter().find(|session| session.peer_id == member.id && session.outcome.is_none())?;
+    Some(match session.sent.cmp(&session.received) {
+        Ordering::Greater => "being repaired".to_owned(),
+        Ordering::Less => format!("repairing {}", view.node.name),
+        Ordering::Equal => "being compared".to_owned(),
+    })
 }
 
-fn render_member_row(member: &MemberView, view: &ClusterView, catching_up: &[NodeId], now_ms: u64) -> Markup {
+fn render_member_row(
+    member: &MemberView,
+    view: &ClusterView,
+    catching_up: &[NodeId],
+    repairs: &Repairs,
+) -> Markup {
+    let now_ms = repairs.now_ms;
     let is_local = member.id == view.node.id;
     let (class, state) = match member.liveness {
         Liveness::Alive if catching_up.contains(&member.id) => ("differs", "catching up"),
@@ -96,14 +108,14 @@ fn render_member_row(member: &MemberView, view: &ClusterView, catching_up: &[Nod
         tr aria-current=[is_local.then_some("true")] {
             th scope="row" {
                 @if is_local { (member.name) }
-                @else if let Some(http) = &member.http { a href={ (dashboard_url(http)) "#from-member" } { (member.name) } }
+                @else if let Some(http) = &member.http { a href={ (api::member_url(http)) "/#from-member" } { (member.name) } }
                 @else { (member.name) }
                 @if let Some(zone) = &member.zone { " " small { "zone " (zone) } }
             }
             td {
                 span.state.(class) { (state) }
                 @if member.leaving { " " small { "leaving" } }
-                @if member.repair.is_some() { " " small { "being repaired" } }
+                @if let Some(role) = describe_role(member, view, repairs) { " " small { (role) } }
                 @if let Some(refusal_reason) = &member.refused { " " small { (refusal_reason) } }
                 @if member.clock_ahead_ms > 0 { " " small { "clock is " (duration(member.clock_ahead_ms)) " ahead" } }
             }
@@ -117,9 +129,9 @@ fn render_member_row(member: &MemberView, view: &ClusterView, catching_up: &[Nod
     }
 }
 
-/// Renders a drop-down list of the reachable peers, or a text input in a large cluster.
+/// Renders a drop-down list of the peers, or a text input in a large cluster.
 pub(super) fn render_peer_picker(view: &ClusterView, selected_peer: &str) -> Markup {
-    let peers = || view.members.iter().filter(|member| member.id != view.node.id && !is_unreachable(member));
+    let peers = || view.members.iter().filter(|member| member.id != view.node.id);
     html! {
         @if view.members.len() > MEMBER_ROWS_MAX { input #peer name="peer" value=(selected_peer) autocomplete="off"; }
         @else {

@@ -8,7 +8,9 @@
 //! | `followers` | the home page's sections on followers, and on a follower's upstream |
 //! | `roster` | the list of all followers |
 //! | `bundles` | the agents of bundles |
-//! | `differences` | the comparison of this node with another member |
+//! | `differences`, `merkle_tree` | the comparison of this node with another member, and its drawing |
+//! | `cluster` | the drawings of the members and of the relays |
+//! | `live` | the pages that update themselves |
 //! | `keys` | the key browser and editor |
 //! | `usage` | the keys and bytes of the key browser's folders |
 //! | `history` | the changes of a key, with diffs and undo buttons |
@@ -24,12 +26,13 @@
 //! The page handlers only read data. The page's script sends all writes through the HTTP API. Browsers block
 //! such API requests from other origins, which prevents cross-site request forgery.
 //!
-//! There is no build step and no framework. To keep the overview up to date, the script receives new HTML as
+//! There is no build step and no framework. To keep a page up to date, the script receives new HTML as
 //! server-sent events and patches the parts of the DOM that differ.
 
 mod access_tokens;
 mod bundles;
 mod charts;
+mod cluster;
 mod collections;
 mod conflicts;
 mod differences;
@@ -39,7 +42,9 @@ mod followers;
 mod format;
 mod history;
 mod keys;
+mod live;
 mod members;
+mod merkle_tree;
 mod overview;
 mod page;
 mod roster;
@@ -48,37 +53,24 @@ mod sign_in;
 mod summary;
 mod usage;
 
-use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
 use api::{KeyRange, Show};
-use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::Response;
-use futures_util::future::select;
-use futures_util::stream::unfold;
-use futures_util::{FutureExt, StreamExt};
+use futures_util::FutureExt;
 use maud::{Markup, html};
 use model::{Key, SiblingSelection};
-use service::{
-    Access, AccessError, ListPage, ListRequest, ListRow, ReadOptions, RosterRequest, Service, ServiceHandle,
-};
+use service::{Access, ListPage, ListRequest, ListRow, ReadOptions, Service};
 
-use self::overview::{OverviewData, render_overview};
-use self::page::{PageResult, Tab, asset_response, build_response, html_response, now_ms, render_layout};
+use self::page::{PageResult, Tab, asset_response, html_response, now_ms, render_layout};
 pub(crate) use self::sign_in::{handle_unauthenticated, sign_in, sign_in_page};
 use crate::problem::{Problem, ProblemKind, redact_problem};
 use crate::request::extensions::AdmittedRequest;
 use crate::request::target::{self, Query, check_key_length, take_parsed};
 use crate::state::app::App;
-
-/// The interval between updates of an open overview page.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// The maximum length of a member name in a query.
-const NAME_BYTES_MAX: usize = 256;
 
 /// Serves a dashboard page, a static asset, or the stream of live updates.
 pub(crate) async fn dashboard<S: Service>(
@@ -90,16 +82,15 @@ pub(crate) async fn dashboard<S: Service>(
     let path = parts.uri.path();
     let (tab, page) = match path.strip_prefix("/dashboard/").unwrap_or(path) {
         "/" => {
-            let member_filter = parse_member_filter(parts)?;
-            let data = load_overview_data(&app.service, access).await?;
-            let main = render_overview(&data, &member_filter);
-            return Ok(html_response(
-                StatusCode::OK,
-                render_layout(app, &data.cluster.node, access, Tab::Overview, "Overview", &main),
-            ));
+            // The overview is part of the API, whose errors are JSON.
+            let overview = live::page(app, parts, access, Tab::Overview).await?;
+            (Tab::Overview, std::future::ready(Ok(overview)).boxed())
         }
-        "live" => return stream_overview(app, parts, access),
-        "differences" => (Tab::Differences, differences_page(app, parts, access).boxed()),
+        "live" => return live::stream(app, parts, access, Tab::Overview),
+        "live-differences" => return live::stream(app, parts, access, Tab::Differences),
+        "live-cluster" => return live::stream(app, parts, access, Tab::Cluster),
+        "differences" => (Tab::Differences, live::page(app, parts, access, Tab::Differences).boxed()),
+        "cluster" => (Tab::Cluster, live::page(app, parts, access, Tab::Cluster).boxed()),
         "followers" => (Tab::Followers, followers_page(app, parts, access).boxed()),
         "bundles" => (Tab::Bundles, bundles::page(app, parts, access).boxed()),
         "keys" => (Tab::Keys, keys_page(app, parts, access).boxed()),
@@ -118,84 +109,12 @@ pub(crate) async fn dashboard<S: Service>(
             (problem.kind.status(), problem.kind.title().to_owned(), render_problem(&problem))
         }
     };
-    Ok(html_response(status, render_layout(app, &node, access, tab, &title, &main)))
+    let live_url = tab.live_url().filter(|_| status == StatusCode::OK);
+    Ok(html_response(status, render_layout(app, &node, access, tab, live_url, &title, &main)))
 }
 
 fn render_problem(problem: &Problem) -> Markup {
     html! { section { h1 { (problem.kind.title()) } p { (problem.detail) } } }
-}
-
-async fn load_overview_data<S: Service>(
-    service: &ServiceHandle<S>,
-    access: &Access,
-) -> Result<OverviewData, AccessError> {
-    Ok(OverviewData {
-        cluster: service.cluster_view(access).await?,
-        catching_up: service.members_catching_up(access)?,
-        repairs: service.repairs(access).await?,
-        // For each pair of members, the time at which they were last verified to be in sync.
-        pairs: service.member_pairs(access)?,
-        followers: service.followers_view(access)?,
-        roster: service
-            .list_followers(access, &RosterRequest::default())
-            .map(|roster| roster.counts)
-            .unwrap_or_default(),
-        conflict_count: service.conflict_count(access)?,
-        history: service.status_history(access)?,
-        // A *drill* is a simulated partition: an operator isolates this node for a limited time.
-        isolated_until_ms: service.drills(access)?.isolated_until_ms,
-    })
-}
-
-fn parse_member_filter(parts: &Parts) -> Result<String, Problem> {
-    take_member_name(&mut Query::parse(parts.uri.query(), &["member"])?, "member")
-}
-
-fn take_member_name(query: &mut Query, parameter: &str) -> Result<String, Problem> {
-    let name = query.take(parameter).unwrap_or_default();
-    if name.len() > NAME_BYTES_MAX {
-        let detail = format!("A member name is limited to {NAME_BYTES_MAX} bytes. Use a shorter one.");
-        return Err(Problem::new(ProblemKind::BadParameter, detail));
-    }
-    Ok(String::from_utf8_lossy(&name).into_owned())
-}
-
-/// Streams the rendered overview as server-sent events, until the node shuts down or the access token is
-/// revoked.
-fn stream_overview<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Result<Response, Problem> {
-    let (member_filter, permit) = (parse_member_filter(parts)?, app.try_acquire_stream_permit()?);
-    let service = app.service.clone();
-    let shutdown = Box::pin(service.wait_for_shutdown());
-    let updates = unfold(
-        (service, member_filter, access.clone(), permit),
-        |(service, member_filter, access, permit)| async {
-            tokio::time::sleep(REFRESH_INTERVAL).await;
-            let markup = render_overview(&load_overview_data(&service, &access).await.ok()?, &member_filter)
-                .into_string();
-            // JSON encoding escapes line breaks, which would otherwise end the event.
-            let event = format!("data: {}\n\n", serde_json::Value::String(markup));
-            Some((Ok::<_, Infallible>(event), (service, member_filter, access, permit)))
-        },
-    );
-    let stop = select(shutdown, Box::pin(app.service.wait_for_revocation(access)));
-    let body = Body::from_stream(updates.take_until(stop));
-    Ok(build_response(StatusCode::OK, body, "text/event-stream", "no-store"))
-}
-
-async fn differences_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
-    let admin = app.service.admin(access)?;
-    if app.service.is_follower() {
-        let detail =
-            "This node is a follower, and only members can be compared. Open the dashboard of a member.";
-        return Err(Problem::new(ProblemKind::MemberRequired, detail));
-    }
-    let mut query = Query::parse(parts.uri.query(), &["peer", "range"])?;
-    let peer = take_member_name(&mut query, "peer")?;
-    let range = target::parse_tree_path(&String::from_utf8_lossy(&query.take("range").unwrap_or_default()))?;
-    let view = app.service.cluster_view(access).await?;
-    let comparison = if peer.is_empty() { None } else { Some(admin.compare(peer.clone(), range).await) };
-    let comparison = comparison.map(|comparison| comparison.map_err(Problem::from));
-    Ok(("Differences".to_owned(), differences::render_page(&view, comparison.as_ref(), &peer)))
 }
 
 async fn followers_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {

@@ -61,6 +61,7 @@ pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Marku
         section #verdict class=(summary.severity.css_class()) {
             h1 { (summary.title) }
             @for sentence in &summary.detail { p { (sentence) } }
+            @if let Some(session) = data.repairs.repairs.iter().find(|session| session.outcome.is_none()) { (render_progress(session)) }
             @if let Some(until) = data.isolated_until_ms {
                 p { strong { "A partition drill is isolating " (view.node.name) " from the other members until " (utc_time(until, now_ms)) "." } }
             }
@@ -68,7 +69,7 @@ pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Marku
             (render_timeline(&data.history, summary.severity, now_ms))
         }
         @if !view.members.is_empty() {
-            (render_members(view, &data.catching_up, now_ms, member_filter))
+            (render_members(view, &data.catching_up, &data.repairs, member_filter))
             (render_sync_matrix(view, &data.pairs, now_ms))
         }
         (render_fleet(&data.followers, data.roster))
@@ -88,11 +89,7 @@ fn render_repairs(view: &Repairs) -> Markup {
             @for session in &running {
                 div.running {
                     p { (describe_running_repair(session)) }
-                    // `estimate` is the estimated number of differing keys.
-                    @if session.estimate > 0 {
-                        progress aria-label="keys exchanged" max=(session.estimate)
-                            value=((session.sent + session.received).min(session.estimate)) {}
-                    }
+                    (render_progress(session))
                 }
             }
             @if running.is_empty() {
@@ -111,6 +108,15 @@ fn render_repairs(view: &Repairs) -> Markup {
                     }
                 }
             }
+        }
+    }
+}
+
+fn render_progress(session: &RepairSession) -> Markup {
+    html! {
+        // `estimate` is the estimated number of differing keys.
+        @if session.estimate > 0 {
+            progress aria-label="keys exchanged" max=(session.estimate) value=((session.sent + session.received).min(session.estimate)) {}
         }
     }
 }
@@ -254,6 +260,43 @@ mod tests {
 
     use super::*;
     use crate::dashboard::fixtures::{NOW, cluster_view, member, repairs_view, running_session};
+
+    fn overview_with(repairs: Repairs, followers: FollowersView, roster: RosterCounts) -> String {
+        let data = OverviewData {
+            cluster: cluster_view(
+                (1..=3).map(|id| member(id, Liveness::Alive, 1_000)).collect(),
+                1_000,
+                false,
+            ),
+            catching_up: Vec::new(),
+            pairs: Vec::new(),
+            repairs,
+            followers,
+            roster,
+            conflict_count: 0,
+            history: Vec::new(),
+            isolated_until_ms: None,
+        };
+        render_overview(&data, "").into_string()
+    }
+
+    #[test]
+    fn source_of_a_repair_is_not_called_repaired() {
+        let fetching = RepairSession { sent: 0, received: 2_500, ..running_session() };
+        let page =
+            overview_with(repairs_view(Some(fetching)), FollowersView::default(), RosterCounts::default());
+        assert!(page.contains("repairing n1") && !page.contains("being repaired"), "{page}");
+        assert!(page.find("<progress").unwrap() < page.find("id=\"members\"").unwrap(), "{page}");
+    }
+
+    #[test]
+    fn followers_that_have_moved_do_not_count_as_connected_twice() {
+        let mut followers = FollowersView::default();
+        followers.fleet.followers = 21;
+        let roster = RosterCounts { connected: 16, disconnected: 4, unnamed: 5, ..RosterCounts::default() };
+        let page = overview_with(repairs_view(None), followers, roster);
+        assert!(page.contains("<dt>connected</dt><dd>16</dd>"), "{page}");
+    }
 
     /// The page size determines the load time, which matters most in a large, unhealthy cluster.
     #[test]

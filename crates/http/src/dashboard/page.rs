@@ -33,6 +33,7 @@ const CONTENT_SECURITY_POLICY: HeaderValue = HeaderValue::from_static(
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tab {
     Overview,
+    Cluster,
     Differences,
     Keys,
     Conflicts,
@@ -42,8 +43,9 @@ pub(super) enum Tab {
 }
 
 /// The navigation bar: each tab with its URL path and its label.
-pub(super) const TABS: [(Tab, &str, &str); 7] = [
+pub(super) const TABS: [(Tab, &str, &str); 8] = [
     (Tab::Overview, "/", "Overview"),
+    (Tab::Cluster, "/dashboard/cluster", "Cluster"),
     (Tab::Differences, "/dashboard/differences", "Differences"),
     (Tab::Keys, "/dashboard/keys", "Keys"),
     (Tab::Conflicts, "/dashboard/conflicts", "Conflicts"),
@@ -51,6 +53,22 @@ pub(super) const TABS: [(Tab, &str, &str); 7] = [
     (Tab::Bundles, "/dashboard/bundles", "Bundles"),
     (Tab::Tokens, "/dashboard/tokens", "Tokens"),
 ];
+
+impl Tab {
+    pub(super) fn label(self) -> &'static str {
+        TABS.iter().find(|(tab, ..)| *tab == self).map_or("", |(_, _, label)| label)
+    }
+
+    /// Returns the URL of the page's updates, if it has any.
+    pub(super) fn live_url(self) -> Option<&'static str> {
+        match self {
+            Tab::Overview => Some("/dashboard/live"),
+            Tab::Cluster => Some("/dashboard/live-cluster"),
+            Tab::Differences => Some("/dashboard/live-differences"),
+            _ => None,
+        }
+    }
+}
 
 fn render_head(title: &str, is_live: bool) -> Markup {
     html! {
@@ -78,16 +96,17 @@ pub(super) fn render_anonymous_page(title: &str, main: &Markup) -> Markup {
     }
 }
 
-/// Renders a complete page with `main` as its main content. Only the overview updates itself.
+/// Renders a complete page with `main` as its main content.
 pub(super) fn render_layout<S: Service>(
     app: &App<S>,
     node: &NodeView,
     access: &Access,
     tab: Tab,
+    live_url: Option<&str>,
     title: &str,
     main: &Markup,
 ) -> Markup {
-    let is_live = tab == Tab::Overview;
+    let is_live = live_url.is_some();
     let tabs = TABS.into_iter().filter(|(item, ..)| match item {
         Tab::Overview | Tab::Keys | Tab::Conflicts => true,
         Tab::Tokens if app.service.check_can_manage_access_tokens(access).is_err() => false,
@@ -113,7 +132,7 @@ pub(super) fn render_layout<S: Service>(
                     // The script shows a warning here if the live updates stop.
                     p #stale role="status" {}
                 }
-                main #main data-live=[is_live.then_some("/dashboard/live")] { (main) }
+                main #main data-live=[live_url] { (main) }
                 footer {
                     "This page shows the cluster as seen by " (node.name) ". All times are based on its clock."
                     @if let Some(name) = access.name() { (render_sign_out(name)) }

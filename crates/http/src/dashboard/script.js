@@ -17,7 +17,7 @@ function patchElement(current, next) {
   });
 }
 
-// Updates the overview from server-sent events while the page is visible.
+// Updates a page from server-sent events while the page is visible.
 function startLiveUpdates(main) {
   const stale = document.querySelector("#stale");
   let events, updatedAt = new Date();

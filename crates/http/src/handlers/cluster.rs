@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use api::{AgreementView, ClusterDetails, Health, LeaveState, Ready, WarningType};
+use api::{AgreementView, Health, LeaveState, Ready, WarningType};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -23,8 +23,7 @@ pub(crate) async fn cluster<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
-    let view = app.service.cluster_view(&access).await?;
-    json_response(&ClusterDetails::new(view, &app.service.members_catching_up(&access)?))
+    json_response(&app.service.cluster_details(&access).await?)
 }
 
 /// Serves `/v1/cluster/agreement`, which reports when each pair of members was last verified in sync.

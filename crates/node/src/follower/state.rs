@@ -189,10 +189,6 @@ impl FollowerState {
     pub fn member_url(&self) -> Option<String> {
         let published = self.published.borrow();
         let link = published.status.as_ref()?.link.as_ref()?;
-        // A member advertises its address without a scheme unless it uses HTTPS.
-        let with_scheme = |address: &String| {
-            if address.contains("://") { address.clone() } else { format!("http://{address}") }
-        };
-        if link.depth == 1 { Some(link.url.clone()) } else { link.member_url.as_ref().map(with_scheme) }
+        if link.depth == 1 { Some(link.url.clone()) } else { link.member_url.as_deref().map(api::member_url) }
     }
 }

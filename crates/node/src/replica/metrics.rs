@@ -67,6 +67,11 @@ impl FlushMetrics {
 }
 
 impl MetricsCollector {
+    /// Returns the server certificate, if HTTPS is enabled.
+    pub fn https(&self) -> Option<&CertificateResolver> {
+        self.certificate.as_deref()
+    }
+
     pub fn new(
         data_dir: Option<&Path>,
         transport: Option<Transport>,

@@ -93,11 +93,11 @@ fn convert_snapshot_error(error: &SnapshotError) -> ServiceError {
 }
 
 /// The count and hash of the whole range, the same for each subrange, and the entries if they were listed.
-type HashedRange = (TreePart, Vec<TreePart>, Option<Vec<TreeEntry>>);
+pub type HashedRange = (TreePart, Vec<TreePart>, Option<Vec<TreeEntry>>);
 
 /// Replaces the digests in a summary with keyed hashes, which are safe to show to clients. `root_hash`
 /// computes the keyed hash of any range, not only of the root.
-fn to_hashed_range(summary: RangeSummary, digest_key: &[u8; 32]) -> HashedRange {
+pub fn to_hashed_range(summary: RangeSummary, digest_key: &[u8; 32]) -> HashedRange {
     let to_tree_part =
         |digest: RangeDigest| TreePart { count: digest.count, hash: digest.root_hash(digest_key) };
     let to_entry = |(key, digest)| TreeEntry { key, hash: entry_hash(digest, digest_key) };

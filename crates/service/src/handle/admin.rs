@@ -100,7 +100,7 @@ impl<S: Service> AdminHandle<'_, S> {
     }
 
     pub async fn compare(&self, peer: String, path: TreePath) -> Result<TreeComparison, ServiceError> {
-        self.service.compare(peer, path).await
+        self.service.compare(peer, path, self.access.access_token().map(str::to_owned)).await
     }
 
     pub async fn start_repair(&self, peer: String) -> Result<RepairBegun, ServiceError> {

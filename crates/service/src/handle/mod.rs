@@ -426,6 +426,21 @@ impl<S: Service> ServiceHandle<S> {
         Ok(self.service.member_endpoints())
     }
 
+    /// Returns the cluster view with the details of each member.
+    pub async fn cluster_details(
+        &self,
+        access: &Access,
+    ) -> Result<api::ClusterDetails<crate::UnixMillis>, AccessError> {
+        let details =
+            api::ClusterDetails::new(self.cluster_view(access).await?, &self.service.members_catching_up());
+        Ok(details.with_broken_links(&self.service.members_with_broken_link()))
+    }
+
+    pub async fn peer_views(&self, access: &Access) -> Result<Vec<api::ClusterDetails>, AccessError> {
+        access.check_authenticated()?;
+        Ok(self.service.peer_views(access.access_token().map(str::to_owned)).await)
+    }
+
     pub fn members_catching_up(&self, access: &Access) -> Result<Vec<NodeId>, AccessError> {
         access.check_authenticated()?;
         Ok(self.service.members_catching_up())

@@ -520,7 +520,12 @@ impl AdminService for FakeService {
         Ok(transfer::build_tree_range(path, self.state.lock().unwrap().entries.keys()))
     }
 
-    async fn compare(&self, peer: String, path: TreePath) -> Result<TreeComparison, ServiceError> {
+    async fn compare(
+        &self,
+        peer: String,
+        path: TreePath,
+        _: Option<String>,
+    ) -> Result<TreeComparison, ServiceError> {
         self.start_call().await?;
         Ok(transfer::compare(peer, path, self.state.lock().unwrap().entries.keys()))
     }
@@ -598,6 +603,14 @@ impl TelemetryService for FakeService {
     }
 
     fn members_catching_up(&self) -> Vec<model::NodeId> {
+        Vec::new()
+    }
+
+    fn members_with_broken_link(&self) -> Vec<model::NodeId> {
+        Vec::new()
+    }
+
+    async fn peer_views(&self, _: Option<String>) -> Vec<api::ClusterDetails> {
         Vec::new()
     }
 

@@ -42,7 +42,8 @@ pub fn compare<'a>(peer: String, path: TreePath, keys: impl Iterator<Item = &'a 
         peer,
         path,
         whole_range: total,
-        subranges: vec![total; 16],
+        subranges: if path.digit_count < 16 { vec![total; 16] } else { Vec::new() },
+        differing_subranges: Vec::new(),
         differing_keys: Some(differing_keys),
     }
 }

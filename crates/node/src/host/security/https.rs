@@ -122,6 +122,11 @@ impl CertificateResolver {
         Some(*blake3::hash(current.cert.first()?).as_bytes())
     }
 
+    /// Returns the CAs by which clients verify this node, if its certificate has a file of them beside it.
+    pub fn client_cas(&self) -> Option<Vec<u8>> {
+        Some(self.client_cas.read().clone()).filter(|pem| !pem.is_empty())
+    }
+
     /// Returns the expiry of the current certificate.
     pub fn expiry(&self) -> Option<CertificateExpiry> {
         let current = self.current.read();

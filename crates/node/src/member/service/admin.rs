@@ -36,8 +36,13 @@ impl MemberService {
         self.abort_on_disk_hang(super::recovery::recover(write, request)).await
     }
 
-    pub async fn compare(&self, peer: String, path: TreePath) -> Result<TreeComparison, ServiceError> {
-        super::tree::compare(self.member_for_read()?, &peer, path).await
+    pub async fn compare(
+        &self,
+        peer: String,
+        path: TreePath,
+        access_token: Option<String>,
+    ) -> Result<TreeComparison, ServiceError> {
+        super::tree::compare(&self.node_state, self.member_for_read()?, &peer, path, access_token).await
     }
 
     pub async fn start_repair(&self, peer: String) -> Result<RepairBegun, ServiceError> {

@@ -11,6 +11,7 @@ mod followers;
 mod history;
 mod import;
 mod leave_evict;
+mod peer_http;
 pub(super) mod quorum;
 mod quorum_batches;
 mod quorum_writes;

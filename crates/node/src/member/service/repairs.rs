@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use api::{Governor, RepairBegun, Repairs};
-use gossip::core::{Event, ServingState};
+use gossip::core::{Event, MemberStatus, ServingState};
 use gossip::liveness::LivenessState;
 use gossip::repair::governor::GovernorStatus;
 use service::{ServiceError, find_node};
@@ -50,6 +50,12 @@ impl ActiveMember {
 
     /// Returns the ID and name of a peer, or an error if the member is unknown, down, or this node itself.
     pub fn find_live_peer(&self, name_or_id: &str) -> Result<(model::NodeId, String), ServiceError> {
+        let MemberStatus { id, name, state, .. } = self.find_peer(name_or_id)?;
+        if state == LivenessState::Down { Err(ServiceError::MemberDown { name }) } else { Ok((id, name)) }
+    }
+
+    /// Returns a peer, or an error if the member is unknown or this node itself.
+    pub fn find_peer(&self, name_or_id: &str) -> Result<MemberStatus, ServiceError> {
         let status = self.status.borrow();
         if let ServingState::StoreFailed(reason) = &status.serving {
             return Err(ServiceError::WritesStopped { reason: format!("the store has stopped: {reason}") });
@@ -57,14 +63,10 @@ impl ActiveMember {
         let Some(member) = find_node(&status.members, name_or_id, |member| (member.id, &member.name)) else {
             return Err(no_such_member_error(&status, name_or_id));
         };
-        let name = member.name.clone();
         if member.id == status.node {
-            return Err(ServiceError::NotAPeer { name });
+            return Err(ServiceError::NotAPeer { name: member.name.clone() });
         }
-        if member.state == LivenessState::Down {
-            return Err(ServiceError::MemberDown { name });
-        }
-        Ok((member.id, name))
+        Ok(member.clone())
     }
 }
 

@@ -2,6 +2,7 @@
 
 use api::ExtraWarningType;
 use gossip::core::{MemberStatus, Status};
+use model::NodeId;
 use service::{UnixMillis, Warning};
 
 use crate::host::clock::wall_ms;
@@ -31,6 +32,11 @@ impl NodeState {
                 format_truncated_list(&links)
             ),
         })
+    }
+
+    pub fn members_with_broken_link(&self) -> Vec<NodeId> {
+        let Some(member) = self.member() else { return Vec::new() };
+        unreached_members(&member.status.borrow()).map(|peer| peer.id).collect()
     }
 
     /// Returns the names of the members to which the link is broken.

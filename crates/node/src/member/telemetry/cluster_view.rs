@@ -25,13 +25,7 @@ impl NodeState {
         let Some(member) = self.member() else { return Vec::new() };
         let status = member.status.borrow();
         let staying = status.members.iter().filter(|peer| !peer.leaving && peer.state != LivenessState::Down);
-        // A member advertises its address without a scheme unless it uses HTTPS.
-        let addresses = staying.filter_map(|peer| peer.http.as_ref());
-        addresses
-            .map(
-                |address| if address.contains("://") { address.clone() } else { format!("http://{address}") },
-            )
-            .collect()
+        staying.filter_map(|peer| peer.http.as_deref().map(api::member_url)).collect()
     }
 
     pub(crate) fn cluster_view(&self) -> ClusterView {

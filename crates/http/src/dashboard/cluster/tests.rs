@@ -1,0 +1,79 @@
+//! Tests the drawings at the largest supported sizes. With `SCREENSHOTS=DIR`, it saves the page there.
+
+use api::{ClusterDetails, FollowerState, Liveness, RosterEntry};
+use model::NodeId;
+
+use super::{links, relays};
+use crate::dashboard::fixtures::{cluster_view, member};
+
+fn follower(name: String, upstream: String, relay: bool) -> RosterEntry {
+    RosterEntry {
+        name,
+        state: FollowerState::Connected,
+        zone: None,
+        version: "1.0.0".into(),
+        relay,
+        upstream: Some(upstream),
+        staleness_ms: None,
+        warnings: Vec::new(),
+        last_seen: String::new(),
+    }
+}
+
+fn cluster_in_zones(count: u64) -> ClusterDetails<service::UnixMillis> {
+    let members = (1..=count).map(|id| service::MemberView {
+        zone: Some(["eu-north", "us-east", "ap-south"][id as usize % 3].to_owned()),
+        ..member(id, if id == count { Liveness::Down } else { Liveness::Alive }, 1_000)
+    });
+    ClusterDetails::new(cluster_view(members.collect(), 1_000, false), &[NodeId(3)])
+        .with_broken_links(&[NodeId(count - 2)])
+}
+
+#[test]
+fn largest_cluster_shows_its_problems_in_a_small_drawing() {
+    let mut followers: Vec<RosterEntry> = (0..10_000)
+        .map(|number| match number {
+            0..40 => follower(format!("relay-{number}"), format!("n{}", number % 20 + 1), true),
+            40..1_000 => follower(format!("relay-{number}"), format!("relay-{}", number % 40), true),
+            _ => follower(format!("edge-{number}"), format!("relay-{}", number % 1_000), false),
+        })
+        .collect();
+    followers[7_777].state = FollowerState::Missing;
+    followers[9_000].upstream = None;
+    let view = cluster_in_zones(256);
+    let members: Vec<&str> = view.members.iter().map(|member| member.view.name.as_str()).collect();
+    let links = links::render(&view, &[]).into_string();
+    let relays = relays::render(&members, &followers, "").into_string();
+    if let Some(dir) = std::env::var_os("SCREENSHOTS") {
+        let ring = links::render(&cluster_in_zones(10), &[]).into_string();
+        let style = include_str!("../style.css");
+        let page = format!(
+            "<meta charset=utf-8><meta name=viewport content='width=device-width'><style>{style}</style><main><div class=drawings>{links}{relays}{ring}</div></main>"
+        );
+        std::fs::write(std::path::Path::new(&dir).join("largest-cluster.html"), page).unwrap();
+    }
+    assert!(links.len() + relays.len() < 60_000, "{} and {} bytes", links.len(), relays.len());
+    assert_eq!(links.matches("<g class=\"member").count(), 256);
+    assert!(links.contains("n1 does not reach n254.") && links.contains("n256 is unreachable"), "{links}");
+    assert!(
+        relays.contains("10,000 followers") && relays.contains("1 follower has no way to a member"),
+        "{relays}"
+    );
+    assert!(relays.contains(">relay-777</text>"), "the relay of the missing follower has no row: {relays}");
+    assert!(relays.matches("class=\"branch").count() < 30, "{relays}");
+}
+
+#[test]
+fn cycles_and_markup_in_reports_are_harmless() {
+    let name = "<script>".to_owned();
+    let followers = [
+        follower(name.clone(), "n1".into(), true),
+        follower("n1".into(), name.clone(), true),
+        follower("a".into(), "b".into(), true),
+        follower("b".into(), "a".into(), true),
+    ];
+    for upstream in ["", "a", &name] {
+        let page = relays::render(&["n1"], &followers, upstream).into_string();
+        assert!(!page.contains("<script") && page.matches("class=\"branch").count() == 3, "{page}");
+    }
+}
