@@ -63,8 +63,9 @@ step_scripts() {
     require actionlint
     actionlint
     require_python_packages lints ruff==0.17.8 mypy==2.5.0
-    ruff check --no-cache tests/{cluster/regions,deploy/production,frozen/rust_api}
-    ruff format --no-cache --check tests/{cluster/regions,deploy/production,frozen/rust_api}
+    ruff check --no-cache .ci/pictures tests/{cluster/regions,deploy/production,frozen/rust_api}
+    ruff format --no-cache --check .ci/pictures tests/{cluster/regions,deploy/production,frozen/rust_api}
+    mypy --strict --cache-dir=/dev/null .ci/pictures
     mypy --strict --cache-dir=/dev/null tests/cluster/regions
     mypy --strict --cache-dir=/dev/null tests/deploy/production
     mypy --strict --cache-dir=/dev/null tests/frozen/rust_api
