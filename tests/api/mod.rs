@@ -11,6 +11,7 @@ mod invalid_input;
 mod openapi;
 mod quorum;
 mod routes;
+mod shares;
 mod types;
 mod watch;
 mod watch_snapshots;

@@ -19,7 +19,7 @@ use serde_json::Value;
 use service::MetricKind;
 
 /// Metrics that can be absent on a healthy node, or during its first minute.
-const OPTIONAL_METRICS: [&str; 12] = [
+const OPTIONAL_METRICS: [&str; 13] = [
     "mangrove_follower_warning",
     "mangrove_link_broken",
     "mangrove_certificate_expiry_timestamp_seconds",
@@ -30,6 +30,7 @@ const OPTIONAL_METRICS: [&str; 12] = [
     "mangrove_repair_failures_total",
     "mangrove_repair_limit_bytes_per_second",
     "mangrove_repair_remaining_seconds",
+    "mangrove_share_refusals_total",
     "mangrove_token_expiry_timestamp_seconds",
     "mangrove_watermark_lag_seconds",
 ];

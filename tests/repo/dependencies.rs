@@ -20,7 +20,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("sim", &["follow", "gossip", "merkle", "model", "requests", "storage"]),
     ("transport", &["credentials", "gossip", "model", "storage"]),
     ("service", &["api", "model"]),
-    ("listener", &[]),
+    ("listener", &["service"]),
     ("http", &["api", "listener", "model", "service"]),
     ("redis", &["api", "listener", "model", "service"]),
     ("client", &["api", "credentials", "model"]),

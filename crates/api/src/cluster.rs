@@ -368,6 +368,8 @@ pub enum ExtraWarningType {
     QuotaNearlyFull,
     /// The cluster has quotas, but the version of some members ignores them.
     QuotaIgnored,
+    /// An access token holds its whole share of the node's watches, exports or connections.
+    ShareReached,
 }
 
 impl ExtraWarningType {
@@ -379,6 +381,7 @@ impl ExtraWarningType {
         Self::CertificateRefused,
         Self::QuotaNearlyFull,
         Self::QuotaIgnored,
+        Self::ShareReached,
     ];
 
     /// Returns the name used in JSON and in metric labels.
@@ -390,6 +393,7 @@ impl ExtraWarningType {
             Self::CertificateRefused => "certificate-refused",
             Self::QuotaNearlyFull => "quota-nearly-full",
             Self::QuotaIgnored => "quota-ignored",
+            Self::ShareReached => "share-reached",
         }
     }
 }

@@ -167,6 +167,7 @@ impl From<ServiceError> for Problem {
             | ServiceError::TooManySiblings { .. }
             | ServiceError::ContextTooLarge { .. }
             | ServiceError::TooManyWatches { .. }
+            | ServiceError::ShareReached(_)
             | ServiceError::DiskNearlyFull { .. } => limit_problem(&error),
             ServiceError::WrongType { .. }
             | ServiceError::NotAnInteger
@@ -392,6 +393,10 @@ fn limit_problem(error: &ServiceError) -> Problem {
                  Its history cannot be shortened while garbage collection waits for a member; `mangrove \
                  status` shows which member. Write to another key. This key can still be deleted."
             ),
+        ),
+        ServiceError::ShareReached(error) => Problem::retryable(
+            Kind::Overloaded,
+            format!("{} Close some, use another node, or try again later.", to_sentence(&error.to_string())),
         ),
         ServiceError::TooManyWatches { limit } => Problem::retryable(
             Kind::Overloaded,
@@ -884,7 +889,7 @@ kinds! {
     /// The node's disk or storage engine failed.
     WritesStopped SERVICE_UNAVAILABLE "writes-stopped" "This node has stopped writing" MAYBE_STORED
         "Read the key at another node before you write again.";
-    /// The node has reached its limit of requests, watches or memory for bodies.
+    /// The node has reached its limit of requests, watches or memory for bodies, or the access token has reached its share.
     Overloaded SERVICE_UNAVAILABLE "overloaded" "Too many concurrent requests" NOT_STORED
         "Use another node, or try again after `Retry-After`.";
     /// Fewer members or zones are reachable than `w` or `r` requires.

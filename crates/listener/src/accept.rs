@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 
 use crate::connections::{ConnectionActivity, Connections};
+use crate::shares::{ConnectionShare, TokenConnections};
 use crate::{ClientDrain, ClientSocket, LogThrottle, TlsConfig};
 
 /// The delay after an accept error that is not specific to one connection, such as running out of file
@@ -106,6 +107,7 @@ pub struct Connection {
     /// Whether the connection exceeds the per-address limit. The handler must then only send an error.
     pub is_over_limit: bool,
     pub activity: Arc<ConnectionActivity>,
+    pub share: Arc<ConnectionShare>,
     pub close_signal: CloseSignal,
     pub options: Arc<ServeOptions>,
 }
@@ -165,6 +167,7 @@ pub async fn serve(ports: Vec<Port>, options: ServeOptions, shutdown: impl Futur
         options.connections_per_address_max,
         options.idle_time_before_eviction,
     );
+    let token_connections = TokenConnections::new(options.idle_time_before_eviction);
     let rejection_permits = Arc::new(Semaphore::new(CONCURRENT_REJECTIONS_MAX));
     let rejection_log = LogThrottle::new(REJECTION_LOG_INTERVAL);
     let options = Arc::new(options);
@@ -203,6 +206,7 @@ pub async fn serve(ports: Vec<Port>, options: ServeOptions, shutdown: impl Futur
             address,
             is_over_limit: address_permit.is_none(),
             activity: Arc::clone(&activity),
+            share: ConnectionShare::new(&token_connections, address.ip(), Arc::clone(&activity)),
             close_signal: CloseSignal(address_permit.is_some().then(|| close_sender.subscribe())),
             options: Arc::clone(&options),
         });

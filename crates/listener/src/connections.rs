@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -18,6 +18,7 @@ const IDLE_SCAN_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct ConnectionActivity {
     state: Mutex<ActivityState>,
+    task: OnceLock<AbortHandle>,
 }
 
 #[derive(Debug)]
@@ -47,7 +48,7 @@ impl ConnectionActivity {
             evicted: false,
             tolerates_slow_reader: false,
         });
-        Arc::new(Self { state })
+        Arc::new(Self { state, task: OnceLock::new() })
     }
 
     /// Marks the start of a request. Returns `None` if the connection was evicted, in which case the request
@@ -73,6 +74,15 @@ impl ConnectionActivity {
 
     pub fn tolerates_slow_reader(&self) -> bool {
         self.state.lock().tolerates_slow_reader
+    }
+
+    pub(crate) fn idle_since(&self) -> Option<Instant> {
+        self.state.lock().idle_since
+    }
+
+    /// Closes the connection if it has stayed idle since `idle_since`, and returns whether it did.
+    pub(crate) fn try_close(&self, idle_since: Instant) -> bool {
+        self.task.get().filter(|_| self.try_evict(idle_since)).map(AbortHandle::abort).is_some()
     }
 
     /// Marks the connection as evicted if it has stayed idle since `idle_since`. Returns whether the
@@ -154,6 +164,7 @@ impl Connections {
         connection: impl Future<Output = ()> + Send + 'static,
     ) {
         let task = self.tasks.spawn(connection);
+        activity.task.get_or_init(|| task.clone());
         self.admitted.insert(
             task.id(),
             ConnectionEntry {

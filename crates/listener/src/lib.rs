@@ -8,6 +8,7 @@ mod budget;
 mod connections;
 mod drain;
 mod log_throttle;
+mod shares;
 mod socket;
 mod tls;
 
@@ -16,5 +17,6 @@ pub use budget::{BudgetExhausted, BudgetReservation, MemoryBudget, RequestLimits
 pub use connections::{ActiveRequest, ConnectionActivity};
 pub use drain::{ClientDrain, DrainGuard};
 pub use log_throttle::LogThrottle;
+pub use shares::ConnectionShare;
 pub use socket::ClientSocket;
 pub use tls::TlsConfig;

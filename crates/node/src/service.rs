@@ -27,6 +27,7 @@ use crate::follower::FollowerNodeService;
 use crate::host::clock::wall_ms;
 use crate::host::traces::Tracer;
 use crate::member::{MemberService, access_tokens, token_rotation};
+use crate::replica::access_tokens::has_other_token;
 use crate::replica::operations::GroupReader;
 use crate::replica::{Replica, export, listing, tree, usage, watches};
 
@@ -206,6 +207,11 @@ impl AdminService for NodeService {
             Self::Member(member) => access_tokens::authenticate(member, access_token).await,
             Self::Follower(follower) => follower.authenticate(access_token).await,
         }
+    }
+
+    async fn has_other_access_token(&self, name: &str) -> bool {
+        let Some(replica) = self.replica() else { return false };
+        replica.blocking_limiter.run(|| has_other_token(&replica, name)).await
     }
 
     async fn list_access_tokens(&self) -> Result<Vec<AccessToken>, ServiceError> {

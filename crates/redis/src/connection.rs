@@ -29,14 +29,16 @@ const LINGER_TIME: Duration = Duration::from_secs(1);
 
 /// Serves one connection until it closes.
 pub(crate) async fn serve<S: Service>(connection: Connection, server: Arc<Server<S>>) -> io::Result<()> {
-    let Connection { mut socket, address, is_over_limit, activity, mut close_signal, options } = connection;
+    let Connection { mut socket, address, is_over_limit, activity, share, mut close_signal, options } =
+        connection;
     if is_over_limit {
         server.options.metrics.record_rejected_connection();
         return socket.refuse(b"-ERR max number of clients reached\r\n").await;
     }
     socket.enable_keepalive(KEEPALIVE_TIME);
     let _counted = server.options.metrics.open_connection();
-    let (session, input_timeout) = (Session::new(server, address), options.header_timeout);
+    let session = Session::new(server, address, Some(share));
+    let input_timeout = options.header_timeout;
     let Some(tls) = options.tls.clone() else {
         return Client::new(socket, session).run(&activity, close_signal, input_timeout).await;
     };

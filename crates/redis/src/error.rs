@@ -181,6 +181,7 @@ impl From<ServiceError> for CommandError {
             }
             ServiceError::MembersOutdated { .. }
             | ServiceError::TooManyWatches { .. }
+            | ServiceError::ShareReached(_)
             | ServiceError::Timeout { .. } => Self::unavailable(error.to_string()),
             error => Self::refused(error.to_string()),
         }

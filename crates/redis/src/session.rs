@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::Bytes;
-use listener::BudgetExhausted;
+use listener::{BudgetExhausted, ConnectionShare};
 use service::{Access, Service, ServiceError};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -44,6 +44,8 @@ const ATOMIC_COMMANDS_MAX: usize = 128;
 pub(crate) struct Session<S> {
     server: Arc<Server<S>>,
     address: SocketAddr,
+    /// `None` if the session has no connection of its own.
+    share: Option<Arc<ConnectionShare>>,
     id: i64,
     name: Option<Bytes>,
     database: Database,
@@ -86,11 +88,12 @@ pub(crate) struct Pipeline {
 }
 
 impl<S: Service> Session<S> {
-    pub fn new(server: Arc<Server<S>>, address: SocketAddr) -> Self {
+    pub fn new(server: Arc<Server<S>>, address: SocketAddr, share: Option<Arc<ConnectionShare>>) -> Self {
         let (service, limits) = (&server.service, &server.options.limits);
         let output_memory = MemoryCharge::new(&limits.response_memory, address.ip());
         Self {
             address,
+            share,
             id: server.last_client_id.fetch_add(1, Ordering::Relaxed) + 1,
             name: None,
             database: Database::zero(&server.options.db0_prefix),
@@ -477,8 +480,11 @@ impl<S: Service> Session<S> {
     async fn authenticate(&mut self, password: &[u8]) -> Result<(), CommandError> {
         if self.server.service.requires_access_token() {
             let access_token = String::from_utf8_lossy(password).trim().to_owned();
-            self.access =
-                Ok(self.server.service.authenticate(&access_token).await?.with_address(Some(self.address)));
+            let access = self.server.service.authenticate(&access_token).await?;
+            if let Some(share) = &self.share {
+                share.claim(&self.server.service, &access).await.inspect_err(|_| self.is_closing = true)?;
+            }
+            self.access = Ok(access.with_address(Some(self.address)));
             self.access_token = Some(access_token);
         }
         if let Some(forwarding) = &mut self.forwarding {

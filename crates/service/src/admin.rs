@@ -38,6 +38,9 @@ pub trait AdminService {
     fn authenticate(&self, access_token: &str)
     -> impl Future<Output = Result<Identity, ServiceError>> + Send;
 
+    /// Returns whether the node stores a valid access token with another name. It returns false if it cannot tell.
+    fn has_other_access_token(&self, name: &str) -> impl Future<Output = bool> + Send;
+
     /// Returns all valid access tokens, sorted by name.
     ///
     /// # Errors

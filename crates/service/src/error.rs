@@ -2,7 +2,7 @@
 
 use model::ValueType;
 
-use crate::{AccessError, ValidationError};
+use crate::{AccessError, ShareError, ValidationError};
 
 /// An error returned by a [`crate::Service`].
 ///
@@ -179,6 +179,9 @@ pub enum ServiceError {
         /// The maximum number of watches, including long polls.
         limit: usize,
     },
+    /// The client's access token holds its whole share of a resource. Nothing was read or stored.
+    #[error(transparent)]
+    ShareReached(#[from] ShareError),
     /// No member has this name or id.
     #[error("no member {name}")]
     NoSuchMember {

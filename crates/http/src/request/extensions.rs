@@ -2,10 +2,12 @@
 
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
+use listener::ConnectionShare;
 use service::Access;
 use tokio::sync::OwnedMutexGuard;
 
@@ -13,11 +15,12 @@ use crate::problem::{Problem, ProblemKind};
 use crate::request::body::{RequestBody, SharedBody};
 
 /// A request extension that describes the client's connection.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone)]
 pub(crate) struct ClientInfo {
     pub address: SocketAddr,
     /// Whether the connection exceeds the per-address limit, in which case every request on it is rejected.
     pub over_connection_limit: bool,
+    pub share: Arc<ConnectionShare>,
 }
 
 const TOO_MANY_CONNECTIONS_DETAIL: &str = "Your address has reached its connection limit on this node. Reuse \

@@ -135,6 +135,11 @@ async fn admit_and_run<S: Service>(
         }
         access => access?.with_address(ClientInfo::address(&parts)),
     };
+    if let Some(client) =
+        parts.extensions.get::<ClientInfo>().filter(|_| route.auth != AuthRequirement::Probe)
+    {
+        client.share.claim(&app.service, &access).await?;
+    }
     let audit_guard = AuditGuard::start(route.auth, &parts, &access, &app.audit_log);
     let (is_get, client_addr, is_admin) =
         (parts.method == Method::GET, ClientInfo::address(&parts), access.is_admin());

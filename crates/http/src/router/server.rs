@@ -53,7 +53,11 @@ async fn serve_connection(
     read_limit: ReadLimit,
 ) -> io::Result<()> {
     // A connection over the limit is served as usual, and `check_connection_limit` rejects its request.
-    let client = ClientInfo { address: connection.address, over_connection_limit: connection.is_over_limit };
+    let client = ClientInfo {
+        address: connection.address,
+        over_connection_limit: connection.is_over_limit,
+        share: connection.share,
+    };
     let context = ConnectionContext { client, router, activity: connection.activity };
     let (options, shutdown) = (connection.options, &mut connection.close_signal);
     let Some(tls) = options.tls.clone() else {
@@ -90,10 +94,12 @@ fn serve_http<S: AsyncRead + AsyncWrite + Send + Unpin + 'static, F: Future<Outp
     shutdown: F,
 ) -> impl Future<Output = hyper::Result<()>> + Send + use<S, F> {
     let client_drain = options.client_drain.clone();
+    let keeps_alive = !client.over_connection_limit;
     let service = service_fn(move |request: Request<Incoming>| {
         let is_draining = client_drain.is_active();
         let mut request = request.map(Body::new);
-        request.extensions_mut().insert(client);
+        request.extensions_mut().insert(client.clone());
+        let share = Arc::clone(&client.share);
         // This is `None` if the connection has been evicted. The request must then not run, because its
         // response would be lost.
         let started_request =
@@ -102,7 +108,7 @@ fn serve_http<S: AsyncRead + AsyncWrite + Send + Unpin + 'static, F: Future<Outp
             let (active_request, response) =
                 started_request.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionAborted))?;
             let Ok(mut response) = response.await;
-            if is_draining && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            if (is_draining || share.is_refused()) && response.status() != StatusCode::SWITCHING_PROTOCOLS {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             if response.extensions().get::<TolerateSlowReader>().is_some() {
@@ -112,7 +118,7 @@ fn serve_http<S: AsyncRead + AsyncWrite + Send + Unpin + 'static, F: Future<Outp
         }
     });
     let connection = http1::Builder::new()
-        .keep_alive(!client.over_connection_limit)
+        .keep_alive(keeps_alive)
         .timer(TokioTimer::new())
         .header_read_timeout(options.header_timeout)
         .max_buf_size(READ_BUFFER_BYTES_MAX)

@@ -60,6 +60,8 @@ async fn served_metrics_match_metric_table() {
     served.insert("mangrove_member_identical_age_seconds");
     // The fake service has no token that expires. `tests/api/credentials/tokens.rs` checks this metric.
     served.insert("mangrove_token_expiry_timestamp_seconds");
+    // No token has reached its share. `tests/api/shares.rs` checks this metric.
+    served.insert("mangrove_share_refusals_total");
     // The fake service omits the metrics that a real node collects about itself. The end-to-end tests check
     // that every metric in the table is served.
     for metric in all_metrics().filter(|metric| text.contains(&format!("# TYPE {} ", metric.name))) {

@@ -11,6 +11,9 @@ const CONNECTIONS_DEFAULT: usize = 4_096;
 /// The file descriptors reserved for the store, peer connections and all other uses.
 const RESERVED_FILE_DESCRIPTORS: usize = 256;
 
+/// The last of these exports needs an admin token.
+pub const CONCURRENT_EXPORTS_MAX: usize = 4;
+
 /// The maximum numbers of concurrent client connections and watches.
 pub struct ConnectionLimits {
     pub connections: usize,

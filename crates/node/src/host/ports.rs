@@ -5,13 +5,13 @@ use std::sync::Arc;
 use command::exit::FatalError;
 use http_api::{ClientDrain, RequestLimits, RouterOptions, ServeOptions};
 use listener::TlsConfig;
-use service::{AccessPolicy, Service, ServiceHandle};
+use service::{AccessPolicy, Service, ServiceHandle, ShareLimits};
 use settings::Settings;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::connection_limits::{self, ConnectionLimits};
+use super::connection_limits::{self, CONCURRENT_EXPORTS_MAX, ConnectionLimits};
 use super::process::resident_bytes;
 use super::tasks;
 
@@ -65,8 +65,15 @@ pub fn spawn_server<S: Service>(
     draining: &CancellationToken,
 ) -> JoinHandle<()> {
     let policy = if settings.require_token { AccessPolicy::RequireAccessToken } else { AccessPolicy::Open };
+    let limits = connection_limits::from_settings(settings);
+    let share_limits = ShareLimits {
+        watches: limits.watches,
+        exports: CONCURRENT_EXPORTS_MAX - 1,
+        connections: limits.connections,
+        connections_per_address: limits.connections_per_address,
+    };
     // The front ends receive only this handle, so they cannot bypass its permission checks.
-    let service = ServiceHandle::new(Arc::new(service), policy);
+    let service = ServiceHandle::new(Arc::new(service), policy).with_share_limits(share_limits);
     let mut router_options = RouterOptions {
         allowed_hosts: settings.allowed_hosts(),
         // Whether `/readyz` succeeds while the node cannot reach any other member.
@@ -94,7 +101,7 @@ pub fn spawn_server<S: Service>(
     router_options.redis_executor = Some(redis_api::executor(service.clone(), redis_options.clone()));
     let redis_port = redis.map(|listener| redis_api::port(listener, service.clone(), redis_options));
     let http_port = http_api::port(http, http_api::router(service, router_options));
-    let options = serve_options(settings, &connection_limits::from_settings(settings));
+    let options = serve_options(settings, &limits);
     let server = listener::serve(
         [http_port].into_iter().chain(redis_port).collect(),
         ServeOptions { tls, client_drain: client_drain.clone(), ..options },

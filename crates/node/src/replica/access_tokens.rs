@@ -12,6 +12,7 @@ use blake3::Hash;
 use model::{Entry, Hlc, Key, Scope, Sibling, prefix_from_percent, prefix_to_percent};
 use serde::{Deserialize, Serialize};
 use service::{Identity, Rights, ServiceError};
+use storage::{LIST_BYTES_MAX, ListingQuery, ListingRow};
 use transport::access_token::{AccessToken, key_prefix};
 
 use super::Replica;
@@ -123,6 +124,20 @@ pub fn look_up(replica: &Replica, access_token: AccessToken) -> Result<Identity,
     let (_, rights) =
         stored_tokens.find(|(stored_hash, _)| *stored_hash == hash).ok_or_else(unknown_token_error)?;
     Ok(Identity { name: access_token.name, rights })
+}
+
+/// Returns whether a valid token has another name than `name`. This may block on the disk.
+pub fn has_other_token(replica: &Replica, name: &str) -> bool {
+    let query = ListingQuery {
+        prefix: key_prefix(),
+        now: Hlc::end_of_millisecond(replica.now_for_expiry().now_ms),
+        list_reserved_keys: true,
+        ..ListingQuery::default()
+    };
+    let own_key = storage_key(name);
+    replica.store.list(&query, 2, LIST_BYTES_MAX).is_ok_and(|page| {
+        page.rows.iter().any(|row| matches!(row, ListingRow::Key(key, _) if Some(key) != own_key.as_ref()))
+    })
 }
 
 // Tests that the stored format does not change.

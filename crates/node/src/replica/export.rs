@@ -15,9 +15,9 @@ use super::Replica;
 use super::errors::to_service_error;
 use super::tree::entry_hash;
 use crate::host::clock::wall_ms;
+use crate::host::connection_limits::CONCURRENT_EXPORTS_MAX;
 use crate::host::tasks;
 
-pub const CONCURRENT_EXPORTS_MAX: usize = 4;
 const STOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A chunk ends once it reaches `CHUNK_BYTES` or `CHUNK_ROWS`.
 pub const CHUNK_BYTES: usize = 1 << 20;

@@ -147,6 +147,7 @@ impl Replica {
         let Supervisor { settings, watchdog, .. } = &**supervisor;
         metrics.observe_flushes(&store, watchdog.tracker(DiskOperation::Flush));
         let watches_max = connection_limits::from_settings(settings).watches;
+        let admin_watches = if settings.require_token { service::admin_watches_min(watches_max) } else { 0 };
         let replica = Arc::new(Self {
             cluster,
             context_token_key: ContextTokenKey::derive(&digest_key),
@@ -161,7 +162,7 @@ impl Replica {
             store,
             acknowledges_before_flush: settings.durability == Durability::Interval && !settings.is_follower(),
             is_durable_elsewhere: settings.is_follower(),
-            watches: Watches::new(run_id, watches_max, settings.response_memory_max),
+            watches: Watches::new(run_id, watches_max, admin_watches, settings.response_memory_max),
             serving,
             expiry_clock,
             clock_lead_ms: AtomicU64::new(0),

@@ -20,8 +20,8 @@ use walkdir::WalkDir;
 
 use super::batch;
 use super::compaction::Compactor;
-use super::export::CONCURRENT_EXPORTS_MAX;
 use super::tree::TREE_READS_MAX;
+use crate::host::connection_limits::CONCURRENT_EXPORTS_MAX;
 use crate::host::disk::disk_space::{DiskMeasurement, DiskSpace, ROOM_BYTES_MIN};
 use crate::host::disk::files::NodeFiles;
 use crate::host::disk::watchdog::{DiskOperation, Watchdog};

@@ -104,7 +104,7 @@ impl<S: Service> Executor<S> {
             database,
             access: Ok(access),
             write_report: Some(WriteReport::default()),
-            ..Session::new(Arc::new(server), follower)
+            ..Session::new(Arc::new(server), follower, None)
         };
         session.output.protocol = Protocol::Resp3;
         Some((mode, session))

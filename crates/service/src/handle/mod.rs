@@ -2,6 +2,7 @@
 
 mod admin;
 mod reads;
+mod shares;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,9 @@ use model::{ClusterId, Key, NodeId, Scope, SpanRef, TraceParent};
 
 pub use self::admin::AdminHandle;
 pub use self::reads::ReadGroupHandle;
+use self::shares::hold;
 use crate::Permission::{Read, Write};
+use crate::shares::{Resource, ShareLimits, Shares};
 use crate::{
     Access, AccessError, AccessPolicy, Acknowledgement, BatchOperation, BatchRequest, BatchResponse,
     ChangeStream, ClusterView, DeleteRequest, DeleteResponse, EventEncoder, EventStream, ExportStream,
@@ -35,18 +38,19 @@ const ACCESS_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub struct ServiceHandle<S> {
     service: Arc<S>,
     policy: AccessPolicy,
+    shares: Arc<Shares>,
 }
 
 impl<S> Clone for ServiceHandle<S> {
     fn clone(&self) -> Self {
-        Self { service: Arc::clone(&self.service), policy: self.policy }
+        Self { service: Arc::clone(&self.service), shares: Arc::clone(&self.shares), policy: self.policy }
     }
 }
 
 /// Authentication.
 impl<S: Service> ServiceHandle<S> {
     pub fn new(service: Arc<S>, policy: AccessPolicy) -> Self {
-        Self { service, policy }
+        Self { service, shares: Shares::new(ShareLimits::UNLIMITED), policy }
     }
 
     pub fn requires_access_token(&self) -> bool {
@@ -273,29 +277,33 @@ impl<S: Service> ServiceHandle<S> {
         encoder: EventEncoder,
     ) -> Result<EventStream, ServiceError> {
         access.check_prefix(Read, &request.prefix)?;
+        let permit = self.acquire_share(access, Resource::Watches, || false).await?;
         let events =
             self.service.watch(request, encoder).await.map_err(|error| access.redact_error(error))?;
-        Ok(events.take_until(self.wait_for_revocation(access)).boxed())
+        Ok(hold(events, permit).take_until(self.wait_for_revocation(access)).boxed())
     }
 
     /// The stream only signals changes and carries no data, so it does not end when the access token is
     /// revoked. The caller must authenticate again before it reads the key after a change.
     pub async fn watch_key(&self, access: &Access, key: Key) -> Result<ChangeStream, ServiceError> {
         access.check_key(Read, &key)?;
-        self.service.watch_key(key).await.map_err(|error| access.redact_error(error))
+        let permit = self.acquire_share(access, Resource::Watches, || false).await?;
+        let changes = self.service.watch_key(key).await.map_err(|error| access.redact_error(error))?;
+        Ok(hold(changes, permit).boxed())
     }
 
     /// If the client's access token is revoked, the stream ends early, without the trailer that marks a
     /// complete export.
     pub async fn export(&self, access: &Access, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
         access.check_prefix(Read, &prefix)?;
+        let permit = self.acquire_share(access, Resource::Exports, || false).await?;
         let chunks = self
             .service
             .export(prefix, access.is_admin())
             .await
             .map_err(|error| access.redact_error(error))?;
         let (revocation, access) = (self.wait_for_revocation(access), access.clone());
-        Ok(chunks
+        Ok(hold(chunks, permit)
             .map(move |chunk| chunk.map_err(|error| access.redact_error(error)))
             .take_until(revocation)
             .boxed())
@@ -418,7 +426,9 @@ impl<S: Service> ServiceHandle<S> {
 impl<S: Service> ServiceHandle<S> {
     pub async fn cluster_view(&self, access: &Access) -> Result<ClusterView, AccessError> {
         access.check_authenticated()?;
-        Ok(access.redact_cluster_view(self.service.cluster_view().await))
+        let mut view = self.service.cluster_view().await;
+        view.node.warnings.extend(self.shares.warnings());
+        Ok(access.redact_cluster_view(view))
     }
 
     pub fn member_endpoints(&self, access: &Access) -> Result<api::EndpointsView, AccessError> {
@@ -484,7 +494,11 @@ impl<S: Service> ServiceHandle<S> {
 
     /// Needs no access token, because load balancers have none.
     pub fn readiness(&self, access: &Access) -> Readiness {
-        access.redact_readiness(self.service.readiness())
+        let mut readiness = self.service.readiness();
+        if let Readiness::Ready(warnings) = &mut readiness {
+            warnings.extend(self.shares.warnings());
+        }
+        access.redact_readiness(readiness)
     }
 
     /// Starts a tracing span for a request, or returns `None` if the request is not traced.

@@ -448,6 +448,10 @@ impl AdminService for FakeService {
         Ok(Identity { name: access_token.to_owned(), rights })
     }
 
+    async fn has_other_access_token(&self, _: &str) -> bool {
+        true
+    }
+
     async fn list_access_tokens(&self) -> Result<Vec<AccessToken>, ServiceError> {
         self.start_call().await?;
         let mut tokens = vec![WithFollowRight { token: access_token_view("web", None), follow: None }];

@@ -51,6 +51,9 @@ pub(crate) async fn all_metrics<S: Service>(
         states.iter().map(move |(state, count)| ([bundle.as_str(), state.name()], *count))
     });
     encoder.write_series(&BUNDLE_AGENTS, agents);
+    let refusals = app.service.count_share_refusals(&access)?;
+    encoder
+        .write_series(&SHARE_REFUSALS, refusals.iter().map(|row| ([&*row.token, row.resource], row.count)));
     app.metrics.encode(&mut encoder);
     let (in_flight, requests_max) = app.options.limits.permit_usage();
     encoder.write_value(&REQUESTS_IN_FLIGHT, in_flight);

@@ -76,6 +76,7 @@ table! {
              link-broken (a live member cannot be reached from this one), \
              certificate-expires (a renewal is overdue), certificate-refused (a new certificate was not loaded), \
              quota-nearly-full (a prefix uses nine tenths of its quota), quota-ignored (an older member ignores quotas), \
+             share-reached (an access token holds its whole share of a resource), \
              data-lost (no member could heal a loss of data), \
              store-moved-aside (a store that could not be opened is still on disk), repair-stalled (no \
              repair with a majority has completed recently), foreign-seed (a seed belongs to another \
@@ -125,6 +126,9 @@ table! {
             "1 while the values under catalogue_prefix do not expire, because this node may have missed their renewals.";
         WATCHES Gauge "mangrove_watches" [] "Open watches and long polls.";
         WATCHES_MAX Gauge "mangrove_watches_max" [] "The limit on open watches and long polls.";
+        SHARE_REFUSALS Counter "mangrove_share_refusals_total" ["token", "resource"]
+            "The watches, exports and connections that were refused because an access token had reached its share. \
+             Only the 100 series with the latest refusals exist.";
         WATCH_QUEUED_BYTES Gauge "mangrove_watch_waiting_bytes" []
             "Bytes of events that are queued for watch clients.";
     }

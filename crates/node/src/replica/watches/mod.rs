@@ -53,6 +53,8 @@ pub struct Watches {
     /// Part of every event ID, because sequence numbers are valid only within one incarnation.
     incarnation: WriterId,
     watches_max: usize,
+    /// The limit, plus the watches beyond it that only admins may open.
+    permits_max: usize,
     permits: Arc<Semaphore>,
     snapshot_steps: Semaphore,
     registry: Mutex<Registry>,
@@ -157,12 +159,19 @@ pub struct WatchStats {
 }
 
 impl Watches {
-    /// Creates an empty registry that allows `watches_max` concurrent watches.
-    pub fn new(incarnation: WriterId, watches_max: usize, response_memory_max: u64) -> Arc<Self> {
+    /// Creates an empty registry that allows `watches_max` concurrent watches, and `admin_watches` more.
+    pub fn new(
+        incarnation: WriterId,
+        watches_max: usize,
+        admin_watches: usize,
+        response_memory_max: u64,
+    ) -> Arc<Self> {
+        let permits_max = watches_max.saturating_add(admin_watches).min(Semaphore::MAX_PERMITS);
         Arc::new(Self {
             incarnation,
             watches_max,
-            permits: Arc::new(Semaphore::new(watches_max)),
+            permits_max,
+            permits: Arc::new(Semaphore::new(permits_max)),
             snapshot_steps: Semaphore::new(SNAPSHOT_STEPS_MAX),
             registry: Mutex::default(),
             dispatcher_wakeup: Arc::default(),
@@ -177,7 +186,7 @@ impl Watches {
 
     pub fn stats(&self) -> WatchStats {
         WatchStats {
-            open: self.watches_max.saturating_sub(self.permits.available_permits()),
+            open: self.permits_max.saturating_sub(self.permits.available_permits()),
             max: self.watches_max,
             queued_bytes: self.memory.queued_bytes.load(Ordering::Relaxed),
         }
