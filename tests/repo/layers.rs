@@ -41,7 +41,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "http/src/handlers",
         &[
-            "access_tokens batch cluster discovery docs followers forwarded_redis history list metrics quotas reports roster transfer tree",
+            "access_tokens batch cluster discovery docs followers forwarded_redis history list metrics quotas reports roster transfer tree usage",
             "kv",
             "update watch",
             "forward",
