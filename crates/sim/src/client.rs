@@ -309,7 +309,11 @@ impl World {
         // The client knows the sibling that it has just put. It gets a token only if the entry has no other
         // siblings.
         let own_sibling_count = usize::from(is_put);
-        if self.retain_context_tokens_from_writes && should_issue_context_token(entry, own_sibling_count) {
+        // A real client never gets a token for a reserved key, such as a quota.
+        if self.retain_context_tokens_from_writes
+            && !key.is_reserved()
+            && should_issue_context_token(entry, own_sibling_count)
+        {
             let sibling_dots = entry.siblings().iter().map(Sibling::dot).collect();
             let member = self.hosts.get(&host).and_then(|h| h.member());
             let context_token = member.map(|member| mint_context_token(member, key, entry, sibling_dots));

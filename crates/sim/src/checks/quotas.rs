@@ -42,7 +42,7 @@ impl World {
             return None;
         }
         let result = verify_table(member, &quotas);
-        let keys = keys_of_values(op.kind, op_key).into_iter().filter(|key| !key.is_reserved());
+        let keys = keys_of_values(op.kind, op_key).into_iter();
         let observation = QuotaObservation {
             host: op.host,
             incarnation: member.incarnation,
