@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use axum::extract::State;
-use axum::http::{StatusCode, Uri};
+use axum::extract::{FromRequestParts, State};
+use axum::http::StatusCode;
+use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use service::{QUOTA_PREFIX_BYTES_MAX, Service};
 
@@ -25,10 +26,9 @@ pub(crate) async fn list<S: Service>(
 pub(crate) async fn set<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
-    uri: Uri,
+    QuotaPrefix(prefix): QuotaPrefix,
     JsonBody(body): JsonBody,
 ) -> Result<Response, Problem> {
-    let prefix = parse_prefix(&uri)?;
     let limit_bytes = JsonFields::parse(&body, &["limit_bytes"])?.take_number("limit_bytes")?;
     json_response(&app.service.admin(&access)?.set_quota(prefix, limit_bytes).await?)
 }
@@ -36,15 +36,25 @@ pub(crate) async fn set<S: Service>(
 pub(crate) async fn remove<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
-    uri: Uri,
+    QuotaPrefix(prefix): QuotaPrefix,
 ) -> Result<Response, Problem> {
-    app.service.admin(&access)?.remove_quota(parse_prefix(&uri)?).await?;
+    app.service.admin(&access)?.remove_quota(prefix).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-/// The parameter is required, so that nobody limits all keys by omitting it.
-fn parse_prefix(uri: &Uri) -> Result<Vec<u8>, Problem> {
-    let prefix = Query::parse(uri.query(), &["prefix"])?.take("prefix");
+/// Extracts the parameter `prefix`. It is required, so that nobody limits all keys by omitting it.
+pub(crate) struct QuotaPrefix(Vec<u8>);
+
+impl<S: Sync> FromRequestParts<S> for QuotaPrefix {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
+        parse_prefix(parts.uri.query()).map(Self)
+    }
+}
+
+fn parse_prefix(query: Option<&str>) -> Result<Vec<u8>, Problem> {
+    let prefix = Query::parse(query, &["prefix"])?.take("prefix");
     prefix.filter(|prefix| prefix.len() <= QUOTA_PREFIX_BYTES_MAX).ok_or_else(|| {
         let detail = format!(
             "The request needs a 'prefix' of at most {QUOTA_PREFIX_BYTES_MAX} bytes. Use prefix=team-a/, for example, or \
