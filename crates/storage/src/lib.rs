@@ -64,7 +64,7 @@ pub use store::stored_bytes;
 pub use store::{
     BatchMergeOutcome, CompactionScheduler, DEFERRED_INDEX_BYTES_MAX, DamagedRecord, DamagedRecordInfo,
     DataLoss, DiskState, EditedEntry, EntryCounts, FlushCallback, FlushEvent, GapStatus, GcBounds,
-    GcProgress, KeyDigests, KeyRange, LIST_BYTES_MAX, LISTED_DAMAGED_RECORDS_MAX, ListingPage, ListingQuery,
+    GcProgress, KeyCursor, KeyDigests, LIST_BYTES_MAX, LISTED_DAMAGED_RECORDS_MAX, ListingPage, ListingQuery,
     ListingRow, LossHandler, LossHandlerError, OpenReport, PerKey, PurgeProgress, RangePage, ReadFailure,
     RecordBatch, RecordBatchBuilder, ReplicationLog, SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, ScrubBatch, Seq,
     SnapshotId, SnapshotPage, SnapshotRow, Store, StoreError, StoreSnapshot, StoredEntry, Tally,

@@ -9,8 +9,8 @@ use model::{Context, Entry, Expiry, Hlc, Key, Sibling};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use storage::{
-    Engine, EngineKind, GcBounds, KeyRange, MemoryEngine, Space, Store, Tally, ValuePart, enclosing_prefixes,
-    read_all,
+    Engine, EngineKind, GcBounds, KeyCursor, MemoryEngine, Space, Store, Tally, ValuePart,
+    enclosing_prefixes, read_all,
 };
 
 use crate::common::*;
@@ -70,12 +70,11 @@ fn tombstone_row_count(engine: &dyn Engine) -> usize {
 
 fn walk(store: &Store, prefix: &[u8]) -> Vec<(Key, u128)> {
     let mut rows = Vec::new();
-    let mut after = None;
+    let mut cursor = KeyCursor::new(prefix, None, None);
     loop {
-        let page = store.key_digests(KeyRange { prefix, after: after.as_ref(), last: None }, 50).unwrap();
+        let page = store.key_digests(&mut cursor, 50).unwrap();
         rows.extend(page.rows);
-        after = page.resume_after;
-        if after.is_none() {
+        if page.resume_after.is_none() {
             return rows;
         }
     }
@@ -107,7 +106,7 @@ fn writes_during_a_recount_count_once() {
         let engine = Arc::new(MemoryEngine::new());
         let mut gc_bounds = GcBounds::default();
         let mut times = 1..;
-        // The second run finds the rows of the first, and completes them again.
+        // The second run finds the rows of the first.
         for _ in 0..2 {
             let store = Store::open(engine.clone(), DIGEST_KEY, gc_bounds, &mut |_| {}).unwrap();
             times.by_ref().take(400).for_each(|ms| change_randomly(&store, ms, rng));
@@ -142,6 +141,35 @@ fn deletes_write_a_further_row_only_while_a_prefix_needs_it() {
 
     delete(&open_store(engine.clone()), &key("a/2"), dot(30, 1));
     assert_eq!(tombstone_row_count(&*engine), 1);
+}
+
+fn count_recount_steps(store: &Store, prefix: &[u8]) -> usize {
+    let tally = store.track(prefix);
+    std::iter::from_fn(|| store.recount(&tally).unwrap().then_some(())).count()
+}
+
+#[test]
+fn small_prefix_waits_for_a_scan_only_if_rows_are_missing() {
+    let engine = Arc::new(MemoryEngine::new());
+    let store = open_store(engine.clone());
+    store
+        .merge(
+            &(0..9_000).map(|n| (key(format!("b/{n}")), single_value(dot(1, 1), b"v"))).collect::<Vec<_>>(),
+        )
+        .unwrap();
+    assert_eq!(count_recount_steps(&store, b"a/"), 0);
+    delete(&store, &key("a/1"), dot(10, 1));
+    delete(&store, &key("a/2"), dot(10, 1));
+    assert_eq!(count_recount_steps(&open_store(engine.clone()), b"a/"), 0);
+
+    // An older version would not have written this row.
+    let mut batch = storage::Batch::new();
+    batch.remove(Space::Tombstones, &[&[u8::MAX; 8][..], b"a/2"].concat()[..]);
+    engine.apply(&batch).unwrap();
+    let store = open_store(engine.clone());
+    let tally = store.track(b"a/");
+    assert!(count_recount_steps(&store, b"a/") > 0);
+    assert_matches_records(&store, &*engine, &tally);
 }
 
 fn large_values_count_with_their_whole_size(kind: EngineKind) {

@@ -2,15 +2,17 @@
 //! have only markers. Together with the key index, it lists all stored keys of a prefix.
 //!
 //! Only tallies and scoped followers need it, so a store maintains it only from its first use, or if it opens with rows.
-//! Another version may have written without maintaining it, so each run completes it with one scan of the headers.
+//! Another version may have written without maintaining it, so the start compares it with the records. If it is
+//! incomplete, its first use completes it with a scan of all headers.
 //!
 //! Its rows are in the tombstone index, under a time that no tombstone has. A stale row is harmless.
 
 use std::ops::{Bound, ControlFlow};
 
-use model::{Hlc, Key};
+use model::Key;
 
-use super::txn::{WriteTxn, encode_index_row};
+use super::scan::Fingerprint;
+use super::txn::WriteTxn;
 use super::{Store, StoreError, StoreState, record};
 use crate::engine::{Engine, EngineError, Space, ValuePart};
 
@@ -31,17 +33,30 @@ pub(super) enum IndexProgress {
 }
 
 impl IndexProgress {
-    /// An index that has rows stays in use, so that they are removed together with their records.
-    pub(super) fn at_open(engine: &dyn Engine) -> IndexProgress {
-        match read_keys(engine, Bound::Unbounded, Bound::Unbounded, 1) {
-            Ok(keys) if keys.is_empty() => IndexProgress::Unused,
+    /// An index that has rows stays in use, so that they are removed together with their records. `expected` is the
+    /// fingerprint of the tokens of all records without a value.
+    pub(super) fn at_open(engine: &dyn Engine, expected: &Fingerprint) -> IndexProgress {
+        let mut stored = Fingerprint::default();
+        let from = Bound::Included(&ROW_PREFIX[..]);
+        let result =
+            engine.range(Space::Tombstones, from, Bound::Unbounded, ValuePart::Prefix(0), &mut |row, _| {
+                stored.add(decode_row(row).map_or(0, |key| key.token().0));
+                ControlFlow::Continue(())
+            });
+        match result {
+            Ok(()) if stored == Fingerprint::default() => IndexProgress::Unused,
+            Ok(()) if stored == *expected => IndexProgress::Complete,
             _ => IndexProgress::ScannedUpTo(Box::default()),
         }
     }
 }
 
+fn decode_row(row: &[u8]) -> Option<Key> {
+    Key::new(row.strip_prefix(&ROW_PREFIX)?.to_vec()).ok()
+}
+
 pub(super) fn encode_row(key: &[u8]) -> Box<[u8]> {
-    encode_index_row(Hlc::from_u64(u64::from_be_bytes(ROW_PREFIX)), key)
+    [&ROW_PREFIX, key].concat().into()
 }
 
 /// Returns the first `limit` keys of the index between the bounds.
@@ -63,7 +78,7 @@ pub(super) fn read_keys(
         to.as_ref().map(|row| &**row),
         ValuePart::Prefix(0),
         &mut |row, _| {
-            keys.extend(row.strip_prefix(&ROW_PREFIX).and_then(|key| Key::new(key.to_vec()).ok()));
+            keys.extend(decode_row(row));
             if keys.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         },
     )?;
@@ -72,7 +87,7 @@ pub(super) fn read_keys(
 
 impl Store {
     /// Does one step of completing the index. Returns false if the index was already complete.
-    pub(super) fn index_deleted_keys(&self) -> Result<bool, StoreError> {
+    pub(super) fn complete_deleted_keys(&self) -> Result<bool, StoreError> {
         let Some(after) = start_scan(&mut *self.lock_if_open()?) else { return Ok(false) };
         let (keys, progress) = self.scan_deleted_keys(&after)?;
         let mut unindexed_keys = Vec::new();
@@ -121,7 +136,14 @@ impl Store {
 
 /// Puts the index to use, and returns the engine key after which its scan continues.
 fn start_scan(state: &mut StoreState) -> Option<Box<[u8]>> {
+    // The tree also has the entries with only markers.
+    let has_only_live_keys =
+        state.tree.root().count == state.stats.live_keys && state.stats.tombstone_stats.awaiting_purge == 0;
     match &state.deleted_keys {
+        IndexProgress::Unused if has_only_live_keys => {
+            state.deleted_keys = IndexProgress::Complete;
+            None
+        }
         IndexProgress::Unused => {
             state.deleted_keys = IndexProgress::ScannedUpTo(Box::default());
             Some(Box::default())

@@ -10,23 +10,47 @@ use super::txn::EntryState;
 use super::{GcCursor, Store, StoreError, StoreState, deleted_keys};
 use crate::engine::{INLINE_PREFIX_BYTES, Space};
 
-/// The keys of a prefix that follow one key, up to and including another.
-#[derive(Debug, Clone, Copy)]
-pub struct KeyRange<'a> {
-    /// The prefix of all keys in the range.
-    pub prefix: &'a [u8],
-    /// `None` starts the range at the first key of the prefix.
-    pub after: Option<&'a Key>,
-    /// `None` ends the range at the last key of the prefix.
-    pub last: Option<&'a Key>,
+/// A position in the stored keys of a prefix.
+///
+/// One of the two indexes may have few keys among many that the engine has yet to compact away. A search of it for the next
+/// keys would then pass the same rows in every step, so the cursor reads ahead, and each step ends at a key that it knows.
+#[derive(Debug)]
+pub struct KeyCursor {
+    range: KeyRange,
+    live: Lookahead,
+    deleted: Lookahead,
 }
 
-/// The digests of the first keys of a [`KeyRange`].
+/// The keys of a prefix that follow one key, up to and including another. `None` leaves that end open.
+#[derive(Debug, Clone)]
+struct KeyRange {
+    prefix: Box<[u8]>,
+    after: Option<Key>,
+    last: Option<Key>,
+}
+
+/// The keys that one index had after a cursor's position when it was read.
+#[derive(Debug, Default)]
+struct Lookahead {
+    keys: Vec<Key>,
+    is_exhausted: bool,
+}
+
+/// The next keys of a cursor.
+pub(super) struct KeyStep {
+    range: KeyRange,
+    /// The keys that the range is expected to have.
+    pub(super) expected_keys: Vec<Key>,
+    is_last: bool,
+    limit: usize,
+}
+
+/// The digests of the next keys of a [`KeyCursor`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyDigests {
     /// The entries that are in the Merkle tree, in key order.
     pub rows: Vec<(Key, u128)>,
-    /// The last key that was examined, unless the range has ended.
+    /// The inclusive end of the examined range, unless the cursor has reached its own end.
     pub resume_after: Option<Key>,
     /// The number of keys that were examined.
     pub examined_count: usize,
@@ -46,15 +70,65 @@ impl RecordHead {
     }
 }
 
-impl KeyRange<'_> {
+impl KeyCursor {
+    /// Returns a cursor for the keys of a prefix that follow `after`, up to and including `last`.
+    #[must_use]
+    pub fn new(prefix: &[u8], after: Option<Key>, last: Option<Key>) -> KeyCursor {
+        let range = KeyRange { prefix: prefix.into(), after, last };
+        KeyCursor { range, live: Lookahead::default(), deleted: Lookahead::default() }
+    }
+
+    /// Returns the end of the range that the cursor has passed.
+    #[must_use]
+    pub fn position(&self) -> Option<&Key> {
+        self.range.after.as_ref()
+    }
+
+    /// Moves past the `keys` that a step has really found. Returns the new position, or `None` at the end.
+    pub(super) fn advance(&mut self, step: KeyStep, keys: &[Key]) -> Option<Key> {
+        let is_full = keys.len() == step.limit;
+        let position = if is_full { keys.last().cloned() } else { step.range.last.filter(|_| !step.is_last) };
+        self.range.after.clone_from(&position);
+        position
+    }
+}
+
+impl Lookahead {
+    /// Drops the keys before the range, and reads further ones unless `count` remain.
+    fn refill(
+        &mut self,
+        range: &KeyRange,
+        count: usize,
+        read: impl FnOnce(&KeyRange, usize) -> Result<Vec<Key>, StoreError>,
+    ) -> Result<(), StoreError> {
+        self.keys.retain(|key| Some(key) > range.after.as_ref());
+        let missing_count = count.saturating_sub(self.keys.len());
+        if missing_count > 0 && !self.is_exhausted {
+            let after = self.keys.last().or(range.after.as_ref()).cloned();
+            let keys = read(&KeyRange { after, ..range.clone() }, missing_count)?;
+            self.is_exhausted = keys.len() < missing_count;
+            self.keys.extend(keys);
+        }
+        Ok(())
+    }
+}
+
+fn first_keys(mut keys: Vec<Key>, limit: usize) -> Vec<Key> {
+    keys.sort();
+    keys.dedup();
+    keys.truncate(limit);
+    keys
+}
+
+impl KeyRange {
     fn start(&self) -> Bound<&[u8]> {
-        let after = self.after.map(Key::as_bytes).filter(|after| *after >= self.prefix);
-        after.map_or(Bound::Included(self.prefix), Bound::Excluded)
+        let after = self.after.as_ref().map(Key::as_bytes).filter(|after| **after >= *self.prefix);
+        after.map_or(Bound::Included(&self.prefix), Bound::Excluded)
     }
 
     fn end(&self) -> Bound<Vec<u8>> {
-        let prefix_end = prefix_successor(self.prefix);
-        match self.last.map(Key::as_bytes) {
+        let prefix_end = prefix_successor(&self.prefix);
+        match self.last.as_ref().map(Key::as_bytes) {
             Some(last) if prefix_end.as_deref().is_none_or(|end| last < end) => {
                 Bound::Included(last.to_vec())
             }
@@ -75,14 +149,13 @@ impl Store {
         after: Option<&Key>,
         limit: usize,
     ) -> Result<Vec<(Key, u64)>, StoreError> {
-        let mut after = after.cloned();
+        let mut range = KeyRange { prefix: prefix.into(), after: after.cloned(), last: None };
         let mut sizes = Vec::new();
         // All keys of a read may be deleted before their records are read.
         while sizes.is_empty() {
-            let keys =
-                self.live_keys(KeyRange { prefix, after: after.as_ref(), last: None }, limit.max(1))?;
+            let keys = self.live_keys(&range, limit.max(1))?;
             let Some(last) = keys.last() else { break };
-            after = Some(last.clone());
+            range.after = Some(last.clone());
             for key in keys {
                 if let Some(head) = self.read_head(&key)?.filter(|head| head.header.is_live) {
                     let bytes = head.state(&key, &GcCursor::default()).bytes();
@@ -93,20 +166,22 @@ impl Store {
         Ok(sizes)
     }
 
-    /// Examines the first `limit` stored keys of a range. Each key's result was true at some time during the call.
+    /// Examines up to `limit` of the next stored keys of a cursor. Each key's result was true at some time during the call.
+    /// The cursor must not be used after its end.
     ///
-    /// The first call of a run scans the headers of all records, unless [`Store::recount`] has done that.
+    /// The first call of a run may scan the headers of all records, unless [`Store::recount`] has completed a tally.
     ///
     /// # Errors
     /// Returns an error if the store has stopped or cannot be read.
-    pub fn key_digests(&self, range: KeyRange<'_>, limit: usize) -> Result<KeyDigests, StoreError> {
-        while self.index_deleted_keys()? {}
+    pub fn key_digests(&self, cursor: &mut KeyCursor, limit: usize) -> Result<KeyDigests, StoreError> {
+        while self.complete_deleted_keys()? {}
+        let step = self.plan_step(cursor, limit)?;
         let state = self.lock_if_open()?;
-        let keys = self.stored_keys(&state, range, limit)?;
+        let keys = self.stored_keys(&state, &step)?;
         let gc_cursor = state.gc_cursor.clone();
         drop(state);
         let examined_count = keys.len();
-        let resume_after = keys.last().filter(|_| examined_count == limit).cloned();
+        let resume_after = cursor.advance(step, &keys);
         let mut rows = Vec::with_capacity(examined_count);
         for key in keys {
             let digest = self.read_head(&key)?.and_then(|head| head.state(&key, &gc_cursor).tree_digest());
@@ -115,26 +190,35 @@ impl Store {
         Ok(KeyDigests { rows, resume_after, examined_count })
     }
 
-    /// Returns the first `limit` keys of a range that have a record, and perhaps some that have none. The write lock keeps
-    /// keys from moving between the two indexes, of which that of deleted keys must be complete.
+    /// Chooses the range of a cursor's next `limit` keys, without the write lock.
+    pub(super) fn plan_step(&self, cursor: &mut KeyCursor, limit: usize) -> Result<KeyStep, StoreError> {
+        cursor.live.refill(&cursor.range, limit, |range, count| self.live_keys(range, count))?;
+        cursor.deleted.refill(&cursor.range, limit, |range, count| self.deleted_keys(range, count))?;
+        let expected_keys = first_keys([&cursor.live.keys[..], &cursor.deleted.keys].concat(), limit);
+        let is_last = expected_keys.len() < limit;
+        let last = if is_last { cursor.range.last.clone() } else { expected_keys.last().cloned() };
+        Ok(KeyStep { range: KeyRange { last, ..cursor.range.clone() }, expected_keys, is_last, limit })
+    }
+
+    /// Returns the first keys of a step that have a record, and perhaps some that have none. The write lock keeps keys
+    /// from moving between the two indexes, of which that of deleted keys must be complete.
     pub(super) fn stored_keys(
         &self,
         _write_lock: &StoreState,
-        range: KeyRange<'_>,
-        limit: usize,
+        step: &KeyStep,
     ) -> Result<Vec<Key>, StoreError> {
-        let end = range.end();
-        let deleted =
-            deleted_keys::read_keys(&*self.engine, range.start(), end.as_ref().map(Vec::as_slice), limit);
-        let mut keys = deleted.map_err(|error| self.fail_read("an index cannot be read", error))?;
-        keys.extend(self.live_keys(range, limit)?);
-        keys.sort();
-        keys.dedup();
-        keys.truncate(limit);
-        Ok(keys)
+        let mut keys = self.deleted_keys(&step.range, step.limit)?;
+        keys.extend(self.live_keys(&step.range, step.limit)?);
+        Ok(first_keys(keys, step.limit))
     }
 
-    fn live_keys(&self, range: KeyRange<'_>, limit: usize) -> Result<Vec<Key>, StoreError> {
+    fn deleted_keys(&self, range: &KeyRange, limit: usize) -> Result<Vec<Key>, StoreError> {
+        let end = range.end();
+        deleted_keys::read_keys(&*self.engine, range.start(), end.as_ref().map(Vec::as_slice), limit)
+            .map_err(|error| self.fail_read("an index cannot be read", error))
+    }
+
+    fn live_keys(&self, range: &KeyRange, limit: usize) -> Result<Vec<Key>, StoreError> {
         let end = range.end();
         self.read_index_keys((range.start(), end.as_ref().map(Vec::as_slice)), false, limit, 0)
     }

@@ -104,7 +104,7 @@ pub use gc_bounds::GcBounds;
 use gc_bounds::{AtomicGcBounds, GcCursor};
 pub use key_index::DEFERRED_INDEX_BYTES_MAX;
 use key_index::DeferredIndexKeys;
-pub use key_order::{KeyDigests, KeyRange};
+pub use key_order::{KeyCursor, KeyDigests};
 pub use list::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow};
 use maintenance::RESIZE_ENTRIES_PER_STEP;
 pub use merge::BatchMergeOutcome;

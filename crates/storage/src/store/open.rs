@@ -122,6 +122,7 @@ impl Store {
             }
             reset_metadata(&*engine, &digest_key, checksum.as_mut())?;
         }
+        let deleted_keys = IndexProgress::at_open(&*engine, &scan_result.expected_fingerprints.deleted_keys);
         let StartupScanResult { tree, tokens, stats, conflicts, report, .. } = scan_result;
         tracing::info!(
             entries = report.intact_record_count,
@@ -131,7 +132,6 @@ impl Store {
         saved_sketch::remove(&*engine);
         let sealer = Sealer { root: tree.root(), digest_key: &digest_key };
         let hints = SharedHints::open(&*engine, (!report.fully_verified).then_some(sealer));
-        let deleted_keys = IndexProgress::at_open(&*engine);
         let store = Store {
             engine,
             digest_key,

@@ -72,6 +72,8 @@ pub(crate) struct IndexFingerprints {
     pub(super) key_index: Fingerprint,
     /// The fingerprint of the rows of the expiry and tombstone indexes.
     pub(super) time_indexes: Fingerprint,
+    /// The fingerprint of the tokens of all other keys. The scan computes it only from the records.
+    pub(super) deleted_keys: Fingerprint,
 }
 
 /// A partial result that a reader thread sends for part of a slice.
@@ -209,6 +211,7 @@ impl StartupScanResult {
         chunk.conflict_tokens.iter().for_each(|token| self.conflicts.add(*token));
         self.expected_fingerprints.key_index.merge(&chunk.expected_fingerprints.key_index);
         self.expected_fingerprints.time_indexes.merge(&chunk.expected_fingerprints.time_indexes);
+        self.expected_fingerprints.deleted_keys.merge(&chunk.expected_fingerprints.deleted_keys);
         self.damaged_records.extend(chunk.damaged_records);
         self.report.intact_record_count
     }
@@ -321,6 +324,8 @@ impl Scanner<'_> {
                 chunk.tokens.push(token);
                 if entry_state.is_live() {
                     chunk.expected_fingerprints.key_index.add(token);
+                } else {
+                    chunk.expected_fingerprints.deleted_keys.add(token);
                 }
                 chunk.digests.extend(entry_state.tree_digest().map(|digest| (token, digest)));
             }
@@ -333,6 +338,7 @@ impl Scanner<'_> {
             ScanMode::Verify => IndexFingerprints {
                 key_index: self.key_index_fingerprint()?,
                 time_indexes: txn::time_index_fingerprint(self.engine)?,
+                ..IndexFingerprints::default()
             },
             _ if self.engine.properties().may_lose_writes_out_of_order => {
                 IndexFingerprints { key_index: self.key_index_fingerprint()?, ..IndexFingerprints::default() }

@@ -11,7 +11,7 @@ use merkle::RangeDigest;
 use model::Key;
 use parking_lot::Mutex;
 
-use super::key_order::KeyRange;
+use super::key_order::KeyCursor;
 use super::txn::{EntryState, WriteTxn};
 use super::{Seq, Store, StoreError, deleted_keys};
 use crate::engine::Space;
@@ -27,6 +27,8 @@ struct SharedTally {
     prefix: Box<[u8]>,
     /// It changes only under the store's write lock.
     count: Mutex<Count>,
+    /// A step of the recount holds this lock, and takes the store's write lock inside it.
+    cursor: Mutex<KeyCursor>,
 }
 
 #[derive(Debug)]
@@ -146,38 +148,34 @@ impl Store {
         state.tallies.remove_unused();
         let totals = Totals { last_change: self.last_assigned_seq(), ..Totals::default() };
         let count = Mutex::new(Count { totals, counted_up_to: None });
-        let tally = Tally(Arc::new(SharedTally { prefix: prefix.into(), count }));
+        let cursor = Mutex::new(KeyCursor::new(prefix, None, None));
+        let tally = Tally(Arc::new(SharedTally { prefix: prefix.into(), count, cursor }));
         state.tallies.0.insert(prefix.into(), tally.clone());
         tally
     }
 
     /// Does one bounded step of the recount of a tally from this store, and returns whether more work remains. The first
-    /// recount of a run also scans the headers of all records.
+    /// recount of a run may also scan the headers of all records.
     ///
     /// # Errors
     /// Returns an error if the store has stopped or cannot be read.
     pub fn recount(&self, tally: &Tally) -> Result<bool, StoreError> {
+        let mut cursor = tally.0.cursor.lock();
         if tally.totals().is_complete {
             return Ok(false);
         }
-        if self.index_deleted_keys()? {
+        if self.complete_deleted_keys()? {
             return Ok(true);
         }
-        let after = tally.0.count.lock().counted_up_to.clone();
-        let range = KeyRange { prefix: tally.prefix(), after: after.as_ref(), last: None };
         // The records are read before the lock is taken, so that writers do not wait for a cold disk.
-        let expected_keys = self.stored_keys(&*self.lock_if_open()?, range, KEYS_PER_RECOUNT_STEP)?;
+        let step = self.plan_step(&mut cursor, KEYS_PER_RECOUNT_STEP)?;
         let mut prefetched = BTreeMap::new();
-        for key in &expected_keys {
-            prefetched.insert(key, (self.write_counters.get(key.token().0), self.read_head(key)?));
+        for key in &step.expected_keys {
+            prefetched.insert(key.clone(), (self.write_counters.get(key.token().0), self.read_head(key)?));
         }
         let mut state = self.lock_if_open()?;
         let mut totals = tally.totals();
-        // Another thread may have taken this step meanwhile.
-        if totals.is_complete || tally.0.count.lock().counted_up_to != after {
-            return Ok(!totals.is_complete);
-        }
-        let keys = self.stored_keys(&state, range, KEYS_PER_RECOUNT_STEP)?;
+        let keys = self.stored_keys(&state, &step)?;
         let mut stale_rows = WriteTxn::for_gc(0);
         for key in &keys {
             let head = match prefetched.get(key) {
@@ -191,8 +189,13 @@ impl Store {
                 }
             }
         }
-        totals.is_complete = keys.len() < KEYS_PER_RECOUNT_STEP;
-        *tally.0.count.lock() = Count { totals, counted_up_to: keys.last().cloned() };
+        let counted_up_to = cursor.advance(step, &keys);
+        totals.is_complete = counted_up_to.is_none();
+        if totals.is_complete {
+            // This releases the keys that the cursor has read ahead.
+            *cursor = KeyCursor::new(&[], None, None);
+        }
+        *tally.0.count.lock() = Count { totals, counted_up_to };
         if self.has_write_capacity() {
             self.commit(&mut state, stale_rows)?;
         }

@@ -284,7 +284,7 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// Adds the changes to the index of deleted keys.
-    fn index_deleted_keys(&mut self) {
+    fn add_deleted_key_rows(&mut self) {
         for change in &self.changes {
             let rows = match (change.old_state.is_deleted(), change.new_state.is_deleted()) {
                 (false, true) => &mut self.index_puts,
@@ -364,7 +364,7 @@ impl Store {
     pub(super) fn commit(&self, state: &mut StoreState, mut txn: WriteTxn<'_>) -> Result<Seq, StoreError> {
         let write_count = txn.write_count();
         if state.deleted_keys != IndexProgress::Unused {
-            txn.index_deleted_keys();
+            txn.add_deleted_key_rows();
         }
         let batch = txn.build_batch(state.checksum.as_mut());
         if batch.is_load() {
