@@ -1,9 +1,14 @@
 //! What a scoped follower replicates: the prefixes of its [`Scope`], and the access tokens, which its clients need while
 //! it is offline. A full follower has no scope.
 
+use std::sync::LazyLock;
+
 use merkle::RangeDigest;
 use model::{Key, RESERVED_PREFIX, Scope};
 use storage::{Seq, Store, StoreError, Tally};
+
+static TOKEN_PREFIX: LazyLock<Vec<u8>> =
+    LazyLock::new(|| [RESERVED_PREFIX, Key::ACCESS_TOKEN_INFIX].concat());
 
 /// Returns whether a node with the scope `outer` has all keys of one with the scope `inner`.
 pub(crate) fn includes(outer: Option<&Scope>, inner: Option<&Scope>) -> bool {
@@ -12,8 +17,7 @@ pub(crate) fn includes(outer: Option<&Scope>, inner: Option<&Scope>) -> bool {
 
 /// Returns whether a follower with this scope stores the key.
 pub fn replicates(scope: Option<&Scope>, key: &[u8]) -> bool {
-    scope.is_none_or(|scope| scope.covers(key))
-        || key.strip_prefix(RESERVED_PREFIX).is_some_and(|rest| rest.starts_with(Key::ACCESS_TOKEN_INFIX))
+    scope.is_none_or(|scope| scope.covers(key)) || key.starts_with(&TOKEN_PREFIX)
 }
 
 /// The tallies of a scope in one store.
@@ -26,7 +30,7 @@ pub(crate) struct TrackedScope {
 
 impl TrackedScope {
     pub fn new(scope: Scope, store: &Store) -> Self {
-        let mut tallies = vec![store.track(&[RESERVED_PREFIX, Key::ACCESS_TOKEN_INFIX].concat())];
+        let mut tallies = vec![store.track(&TOKEN_PREFIX)];
         tallies.extend(scope.prefixes().map(|prefix| store.track(prefix)));
         Self { scope, tallies }
     }

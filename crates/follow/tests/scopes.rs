@@ -133,6 +133,43 @@ fn walk_on_a_thin_link_ends_while_writes_and_collection_continue() {
 }
 
 #[test]
+fn walk_ends_although_the_feed_alone_fills_the_link() {
+    let mut fleet = fleet_with_flags(1_000);
+    fleet.run_on_thin_link();
+    let node = start_scoped(&mut fleet, MemoryDisk::default());
+    for step in 1..=900 {
+        let value: Vec<u8> = (0..40_000).map(|_| fleet.rng.random()).collect();
+        fill(fleet.store(MEMBER), [key("flags/large")], 10 * step, value);
+        fleet.run_on_thin_link();
+    }
+    assert_eq!(fleet.status(node).traffic.sessions_completed, 1, "{:?}", fleet.status(node));
+}
+
+#[test]
+fn restarted_follower_walks_only_the_prefixes_that_differ() {
+    let mut fleet = fleet_with_flags(5_000);
+    let node = start_scoped(&mut fleet, MemoryDisk::default());
+    let mut disk = stop(&mut fleet, node);
+    follow::Disk::reopen(&mut disk).unwrap();
+    let walked_keys = fleet.member.upstream.status().walked_keys;
+    fill(fleet.store(MEMBER), [key("sites/oslo/1")], 2, "new");
+    let node = start_scoped(&mut fleet, disk);
+    assert_has_scope(&fleet, node);
+    assert_eq!(fleet.member.upstream.status().walked_keys, walked_keys + 1);
+}
+
+#[test]
+fn wider_scope_does_not_admit_another_cluster() {
+    let mut fleet = fleet_with_flags(10);
+    let node = start_scoped(&mut fleet, MemoryDisk::default());
+    let disk = stop(&mut fleet, node);
+    fleet.member.status.cluster = model::ClusterId([1; 16]);
+    let node = fleet.start(leaf_config(), disk);
+    let failures: Vec<_> = fleet.status(node).failures.into_iter().map(|failure| failure.kind).collect();
+    assert_eq!(failures, [follow::FailureKind::Refused(Refusal::Cluster)]);
+}
+
+#[test]
 fn scoped_child_cannot_ask_for_other_keys() {
     let page = |prefix, after, contents| ChildFrame::Session {
         number: 1,

@@ -138,7 +138,7 @@ impl Follower {
             id: FollowerId(rng.random()),
             replica: None,
             staged: None,
-            search: Search::new(config.seeds.clone(), rules),
+            search: Search::new(config.seeds.clone(), config.scope.is_some(), rules),
             link: None,
             last_heartbeat: (env.now.mono, Vacancy::default()),
             disconnected_since: Some(env.now.mono),
@@ -156,7 +156,6 @@ impl Follower {
             rng,
             config,
         };
-        follower.search.is_scoped = follower.config.scope.is_some();
         follower.adopt(recovered, env);
         follower
     }
@@ -406,7 +405,9 @@ impl Follower {
             let bounds = replica.meta.bounds;
             return if self.needs_new_copy() { self.create_replica(welcome, bounds, disk) } else { Ok(()) };
         }
-        let served_lineage = self.served().map(|served| served.lineage);
+        // A replica with a narrower scope is not served now, but clients have seen its data.
+        let served_lineage =
+            self.replica.as_ref().filter(|replica| replica.is_filled()).map(|replica| replica.meta.lineage);
         if rules.is_enabled(Rule::ResetNeedsSeed) {
             if self.search.confirmed_lineage != Some(welcome.lineage) {
                 return Err(FailureKind::UnconfirmedLineage);

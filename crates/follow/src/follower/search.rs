@@ -74,7 +74,7 @@ pub(super) struct Search {
     /// The index of the seed that has led to the last upstream.
     pub entry_seed: Option<usize>,
     pub goal: Goal,
-    pub is_scoped: bool,
+    is_scoped: bool,
     rules: Rules,
     attempts: BTreeMap<u64, Attempt>,
     last_connection: u64,
@@ -98,13 +98,13 @@ pub(super) struct Search {
 }
 
 impl Search {
-    pub fn new(seeds: Vec<Address>, rules: Rules) -> Self {
+    pub fn new(seeds: Vec<Address>, is_scoped: bool, rules: Rules) -> Self {
         Self {
             seeds,
             near_seeds: Vec::new(),
             entry_seed: None,
             goal: Goal::Any,
-            is_scoped: false,
+            is_scoped,
             rules,
             attempts: BTreeMap::new(),
             last_connection: 0,
@@ -376,7 +376,8 @@ mod tests {
 
     #[test]
     fn an_outage_does_not_delay_the_search_for_a_better_upstream() {
-        let (mut search, mut rng) = (Search::new(Vec::new(), Rules::default()), StdRng::seed_from_u64(1));
+        let (mut search, mut rng) =
+            (Search::new(Vec::new(), false, Rules::default()), StdRng::seed_from_u64(1));
         let mut next_delay = |goal| {
             search.goal = goal;
             search.stop(&mut Vec::new());

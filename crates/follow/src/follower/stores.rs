@@ -69,7 +69,7 @@ impl Follower {
         })
     }
 
-    /// Does one step of recounting the scope, and returns whether there was any. A walk then skips the equal prefixes.
+    /// Does one step of recounting the scope, and returns whether there was any.
     fn recount_scope(&self) -> bool {
         let Some(Replica { store, scope: Some(scope), .. }) = self.target() else { return false };
         // A failure stops the store, which the next poll handles.

@@ -3,8 +3,7 @@
 use std::collections::VecDeque;
 
 use merkle::RangeDigest;
-use model::Key;
-use storage::{KeyDigests, KeyRange, Store, Tally};
+use storage::{KeyCursor, KeyDigests, Store, Tally};
 
 use super::failure::FailureKind;
 use super::replica::Replica;
@@ -12,10 +11,10 @@ use crate::frames::{KEYS_PER_PAGE_MAX, OPEN_PAGES_MAX, Page, PageContents, Sessi
 
 pub(super) struct WalkReceiver {
     pub number: u32,
-    /// The prefixes that have not been read to their end, with their positions in the scope.
-    prefixes: VecDeque<(u8, Tally)>,
-    /// The end of the last page of the first prefix.
-    after: Option<Key>,
+    /// The prefixes that have not been started, each with its position in the scope and the upstream's digest.
+    prefixes: VecDeque<(u8, Tally, RangeDigest)>,
+    /// The differing prefix that is being read.
+    current: Option<(u8, KeyCursor)>,
     /// For each unanswered page, its form with keys if only its digest was sent.
     open_pages: VecDeque<Option<Page>>,
     /// The pages whose keys the upstream has asked for.
@@ -24,24 +23,22 @@ pub(super) struct WalkReceiver {
 }
 
 impl WalkReceiver {
-    /// Starts a walk of the prefixes that may differ from the upstream's `digests`.
+    /// Starts a walk of the prefixes that differ from the upstream's `digests`.
     pub fn open(number: u32, digests: &[RangeDigest], replica: &Replica) -> Result<Self, FailureKind> {
         let scope = replica.scope.as_ref().filter(|scope| scope.tallies.len() == digests.len());
         let scope = scope.ok_or_else(FailureKind::unexpected_frame)?;
         // The root is known even while the tallies are being recounted.
         let is_equal =
             digests.iter().copied().fold(RangeDigest::ZERO, RangeDigest::add) == replica.store.root();
-        let mut prefixes = VecDeque::new();
-        for ((position, tally), digest) in (0..).zip(&scope.tallies).zip(digests) {
-            let totals = tally.totals();
-            if !(is_equal || (totals.is_complete && totals.digest == *digest)) {
-                prefixes.push_back((position, tally.clone()));
-            }
-        }
+        let prefixes = (0..)
+            .zip(&scope.tallies)
+            .zip(digests)
+            .map(|((position, tally), digest)| (position, tally.clone(), *digest));
+        let prefixes = if is_equal { VecDeque::new() } else { prefixes.collect() };
         Ok(Self {
             number,
             prefixes,
-            after: None,
+            current: None,
             open_pages: VecDeque::new(),
             wanted_pages: Vec::new(),
             is_closed: false,
@@ -62,11 +59,13 @@ impl WalkReceiver {
     }
 
     fn can_read(&self) -> bool {
-        !self.prefixes.is_empty() && self.open_pages.len() < OPEN_PAGES_MAX
+        // After a start, the walk waits for the recount, which is much cheaper than the pages of an equal prefix.
+        let is_counted = self.prefixes.front().is_some_and(|(_, tally, _)| tally.totals().is_complete);
+        (self.current.is_some() || is_counted) && self.open_pages.len() < OPEN_PAGES_MAX
     }
 
     fn can_close(&self) -> bool {
-        !self.is_closed && self.prefixes.is_empty() && self.open_pages.is_empty()
+        !self.is_closed && self.prefixes.is_empty() && self.current.is_none() && self.open_pages.is_empty()
     }
 
     /// Returns whether [`WalkReceiver::step`] has work to do.
@@ -89,18 +88,20 @@ impl WalkReceiver {
     }
 
     fn read_page(&mut self, store: &Store) -> Result<Option<Page>, FailureKind> {
-        let Some((prefix, tally)) = self.prefixes.front() else { return Ok(None) };
-        let range = KeyRange { prefix: tally.prefix(), after: self.after.as_ref(), last: None };
-        let KeyDigests { rows, resume_after, .. } = store.key_digests(range, KEYS_PER_PAGE_MAX)?;
+        if self.current.is_none() {
+            let differing =
+                self.prefixes.pop_front().filter(|(_, tally, digest)| tally.totals().digest != *digest);
+            self.current =
+                differing.map(|(position, tally, _)| (position, KeyCursor::new(tally.prefix(), None, None)));
+        }
+        let Some((prefix, cursor)) = &mut self.current else { return Ok(None) };
+        let after = cursor.position().cloned();
+        let KeyDigests { rows, resume_after, .. } = store.key_digests(cursor, KEYS_PER_PAGE_MAX)?;
         let digest = PageContents::digest_of(&rows);
-        let page = Page {
-            prefix: *prefix,
-            after: std::mem::replace(&mut self.after, resume_after.clone()),
-            last: resume_after,
-            contents: PageContents::Digest(digest),
-        };
+        let page =
+            Page { prefix: *prefix, after, last: resume_after, contents: PageContents::Digest(digest) };
         if page.last.is_none() {
-            self.prefixes.pop_front();
+            self.current = None;
         }
         let with_keys = Page { contents: PageContents::Keys(rows), ..page.clone() };
         // The keys of an empty page cost nothing, and save a round trip.

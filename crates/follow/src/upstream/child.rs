@@ -25,7 +25,7 @@ use crate::frames::{
 };
 use crate::roster::ReportBatch;
 use crate::rules::{Rule, Rules};
-use crate::scope::{TrackedScope, replicates};
+use crate::scope::{TrackedScope, includes, replicates};
 
 /// A child is disconnected if it acknowledges nothing, or leaves a session unanswered, for this long. A long
 /// heartbeat interval extends the limit.
@@ -234,7 +234,12 @@ impl Child {
 
     fn recheck_token(&mut self, authorizer: &dyn Authorizer, now: Duration) -> Result<(), Refusal> {
         if self.rules.is_enabled(Rule::RecheckTokens) {
-            authorizer.authorize(self.access_token.as_deref()).ok_or(Refusal::Token)?;
+            let grant = authorizer.authorize(self.access_token.as_deref()).ok_or(Refusal::Token)?;
+            // A relay may have admitted the child before it learned that tokens are required.
+            let scope = self.scope.as_ref().map(|tracked| &tracked.scope);
+            if !includes(grant.scope.as_ref(), scope) && self.rules.is_enabled(Rule::TokenLimitsScope) {
+                return Err(Refusal::Token);
+            }
         }
         self.token_checked_at = now;
         Ok(())
@@ -345,8 +350,11 @@ impl Child {
         if self.feed_end().is_none()
             && self.rules.is_enabled(Rule::FeedContinuesInWalk)
             && let Round::Walk(walk) = &mut self.round
+            // While the link is full, the walk and the feed take turns, so that neither starves the other.
+            && (walk.has_had_turn || self.outbox.has_capacity())
         {
             walk.feed_end = log_end;
+            walk.has_had_turn = false;
         }
         let Some(position) = self.position.filter(|_| self.can_start_feed_round(source)) else { return };
         let (last_bounds, last_fresh_as_of) = self.last_round;

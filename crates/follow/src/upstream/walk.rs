@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use gossip::compression::FrameCompressor;
 use merkle::RangeDigest;
 use model::Key;
-use storage::{KeyDigests, KeyRange, Seq, StoreError};
+use storage::{KeyCursor, KeyDigests, Seq, StoreError};
 
 use super::Source;
 use super::differing::DifferingKeys;
@@ -21,9 +21,11 @@ pub(super) struct WalkSender {
     pub number: u32,
     /// The walk continues once the feed has reached this position.
     pub feed_end: Seq,
+    /// Whether the walk has had a step since `feed_end` was set.
+    pub has_had_turn: bool,
     scope: TrackedScope,
-    /// The unanswered pages. The first one shrinks to the part that has not been compared yet.
-    pages: VecDeque<Page>,
+    /// The parts of the unanswered pages that have not been compared yet.
+    pages: VecDeque<(KeyCursor, PageContents)>,
     /// The answer to the page that was compared last, which follows its entries.
     answer: Option<Control>,
     differing: DifferingKeys,
@@ -38,6 +40,7 @@ impl WalkSender {
         Self {
             number,
             feed_end: position,
+            has_had_turn: false,
             scope,
             pages: VecDeque::new(),
             answer: None,
@@ -52,8 +55,8 @@ impl WalkSender {
     pub fn handle_frame(&mut self, frame: SessionFrame) -> Option<()> {
         match frame {
             _ if self.is_closed => return None,
-            SessionFrame::Page(page) if self.pages.len() < OPEN_PAGES_MAX && self.is_in_scope(&page) => {
-                self.pages.push_back(page);
+            SessionFrame::Page(page) if self.pages.len() < OPEN_PAGES_MAX => {
+                self.pages.push_back(self.open_page(page)?)
             }
             SessionFrame::Close { .. } if self.pages.is_empty() => self.is_closed = true,
             _ => return None,
@@ -61,14 +64,16 @@ impl WalkSender {
         Some(())
     }
 
-    fn is_in_scope(&self, page: &Page) -> bool {
-        let Some(tally) = self.scope.tallies.get(usize::from(page.prefix)) else { return false };
-        match &page.contents {
-            PageContents::Keys(keys) if self.rules.is_enabled(Rule::SendOnlyScope) => {
-                keys.iter().all(|(key, _)| key.as_bytes().starts_with(tally.prefix()))
-            }
-            PageContents::Keys(_) | PageContents::Digest(_) => true,
+    /// Returns `None` if the page is not within the scope.
+    fn open_page(&self, page: Page) -> Option<(KeyCursor, PageContents)> {
+        let prefix = self.scope.tallies.get(usize::from(page.prefix))?.prefix();
+        if let PageContents::Keys(keys) = &page.contents
+            && keys.iter().any(|(key, _)| !key.as_bytes().starts_with(prefix))
+            && self.rules.is_enabled(Rule::SendOnlyScope)
+        {
+            return None;
         }
+        Some((KeyCursor::new(prefix, page.after, page.last), page.contents))
     }
 
     /// Returns whether [`WalkSender::step`] has work to do.
@@ -83,6 +88,7 @@ impl WalkSender {
 
     /// Does a bounded amount of work, and returns the number of keys that it has examined.
     pub fn step(&mut self, source: &Source, outbox: &mut Outbox) -> Result<u64, StoreError> {
+        self.has_had_turn = true;
         let examined_count = if self.differing.is_empty() { self.compare(source)? } else { 0 };
         self.differing.send_frame(source, outbox, self.compressor.as_mut(), self.rules)?;
         if let Some(answer) = self.answer.take_if(|_| self.differing.is_empty()) {
@@ -96,12 +102,10 @@ impl WalkSender {
 
     /// Compares the next keys of the oldest page, and returns their number.
     fn compare(&mut self, source: &Source) -> Result<usize, StoreError> {
-        let Some(page) = self.pages.front_mut() else { return Ok(0) };
-        let Some(tally) = self.scope.tallies.get(usize::from(page.prefix)) else { return Ok(0) };
-        let range = KeyRange { prefix: tally.prefix(), after: page.after.as_ref(), last: page.last.as_ref() };
+        let Some((cursor, contents)) = self.pages.front_mut() else { return Ok(0) };
         let KeyDigests { rows, resume_after, examined_count } =
-            source.store.key_digests(range, KEYS_PER_STEP)?;
-        let wants_keys = match &mut page.contents {
+            source.store.key_digests(cursor, KEYS_PER_STEP)?;
+        let wants_keys = match contents {
             PageContents::Digest(remainder) => {
                 let own = PageContents::digest_of(&rows);
                 let has_more_keys = own.count > remainder.count;
@@ -118,8 +122,6 @@ impl WalkSender {
         if wants_keys || resume_after.is_none() {
             self.pages.pop_front();
             self.answer = Some(Control::PageDone { wants_keys });
-        } else {
-            page.after = resume_after;
         }
         Ok(examined_count)
     }
