@@ -350,3 +350,14 @@ fn set_warns_only_of_members_that_may_ignore_the_quota() {
     cluster.nodes[1].stop();
     wait_for_warning("warning: this member is not connected to n2");
 }
+
+#[test]
+fn deletes_of_absent_keys_use_no_space() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
+    let api = cluster.api(0);
+    set_quota(api, "a/", "0");
+    let absent = api.get("a/absent");
+    let headers = [("mangrove-context", absent.header("mangrove-context").unwrap())];
+    assert!(api.send(Method::DELETE, "/v1/kv/a/absent", &headers, "").unwrap().is_success());
+    assert_eq!(usage(api), 0);
+}

@@ -108,11 +108,13 @@ impl QuotaTransaction {
         if self.rules.is_enabled(Rule::QuotaCheckedPerOperation) {
             *self.uncommitted_bytes.borrow_mut().entry(quota.index).or_default() += change.bytes;
         }
-        if change.enlarges_payload && !quota.totals().is_complete {
-            quota
-                .counters
-                .provisional_bytes
-                .fetch_add(change.bytes.try_into().unwrap_or(0), Ordering::Relaxed);
+        if !quota.totals().is_complete {
+            // The store's write lock keeps other writers out.
+            let provisional_bytes = &quota.counters.provisional_bytes;
+            provisional_bytes.store(
+                provisional_bytes.load(Ordering::Relaxed).saturating_add_signed(change.bytes),
+                Ordering::Relaxed,
+            );
         }
     }
 }

@@ -53,7 +53,7 @@ pub struct Quota {
 #[derive(Debug, Default)]
 struct QuotaCounters {
     refused_writes: AtomicU64,
-    /// The growth that was admitted while the tally was incomplete.
+    /// The net growth that was admitted while the tally was incomplete.
     provisional_bytes: AtomicU64,
 }
 
