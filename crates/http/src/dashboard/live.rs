@@ -95,7 +95,7 @@ fn require_member<S: Service>(service: &ServiceHandle<S>, reason: &str) -> Resul
 fn take_name(query: &mut Query, parameter: &str) -> Result<String, Problem> {
     let name = query.take(parameter).unwrap_or_default();
     if name.len() > NAME_BYTES_MAX {
-        let detail = format!("A member name is limited to {NAME_BYTES_MAX} bytes. Use a shorter one.");
+        let detail = format!("The name of a node is limited to {NAME_BYTES_MAX} bytes. Use a shorter one.");
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
     Ok(String::from_utf8_lossy(&name).into_owned())

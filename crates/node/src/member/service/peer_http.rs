@@ -1,7 +1,9 @@
 //! Asks other members over their HTTP ports, which may be reachable although their gossip ports are not.
 //!
-//! These requests carry the access token of the client on whose behalf they are made, so they gain no rights.
+//! These requests carry the access token of the client on whose behalf they are made, so they gain no rights. Another host may
+//! have taken over the address of a member that is down, so the token goes only to a verified peer or to this machine.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use api::ClusterDetails;
@@ -23,18 +25,18 @@ impl NodeState {
         peer: &MemberStatus,
         access_token: Option<String>,
     ) -> Result<Client, String> {
-        let url = peer.http.as_deref().map(api::member_url).ok_or("its HTTP address is unknown")?;
-        let https = self.metrics.https();
-        if https.is_some() && !url.starts_with("https://") {
-            return Err("it does not serve HTTPS".to_owned());
+        let address = peer.http.as_deref().ok_or("its HTTP address is unknown")?;
+        if access_token.is_some() && !may_receive_token(address) {
+            return Err("it does not serve HTTPS, so this node does not pass on your access token".to_owned());
         }
+        let url = api::member_url(address);
         let options = ClientOptions {
             connect_time_max: response_timeout(TIMEOUT),
             request_time_max: response_timeout(TIMEOUT),
             retry_time_max: Duration::ZERO,
             answer_bytes_max: RESPONSE_BYTES_MAX,
             token: access_token,
-            authorities: https.and_then(|https| https.client_cas()),
+            authorities: self.metrics.https().and_then(|https| https.client_cas()),
         };
         // The client may read the system's certificates from the disk.
         let client = tokio::task::spawn_blocking(move || Client::with([url], options)).await;
@@ -53,5 +55,25 @@ impl NodeState {
     async fn peer_view(&self, peer: &MemberStatus, access_token: Option<String>) -> Option<ClusterDetails> {
         let view = self.peer_client(peer, access_token).await.ok()?.cluster_details().await.ok()?;
         (view.node.id == peer.id).then_some(view)
+    }
+}
+
+fn may_receive_token(address: &str) -> bool {
+    address.starts_with("https://")
+        || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn token_never_crosses_a_network_in_clear_text() {
+        let addresses = [
+            "https://b.example:7710",
+            "127.0.0.1:7720",
+            "10.0.0.2:7710",
+            "b.example:7710",
+            "http://b.example",
+        ];
+        assert_eq!(addresses.map(super::may_receive_token), [true, true, false, false, false]);
     }
 }

@@ -86,9 +86,11 @@ impl Comparer<'_> {
 
     async fn read_over_gossip(&self, path: TreePath) -> Option<HashedRange> {
         let prefix = to_token_prefix(path).ok()?;
-        let request = |reply| Event::RangeQuery(RangeQuery { reply, peer: self.peer.id, prefix });
         let timeout = response_timeout(PEER_TIMEOUT);
-        match self.member.pending_requests.request(&self.member.events, timeout, request).await {
+        let response = self.member.pending_requests.request(&self.member.events, timeout, |reply| {
+            Event::RangeQuery(RangeQuery { reply, peer: self.peer.id, prefix })
+        });
+        match response.await {
             Ok(CoreResponse::Range(Some(summary))) => {
                 Some(to_hashed_range(*summary, &self.member.replica.digest_key.0))
             }
