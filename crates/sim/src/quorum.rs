@@ -118,6 +118,13 @@ impl World {
         }
     }
 
+    /// The new request counts the members that the coordinator knows now, which may include one that joined after the group.
+    fn repeat_as_single_request(&mut self, host: HostId, mut pending: PendingWrite) {
+        pending.expectation =
+            pending.expectation.and_then(|earlier| self.repeated_expectation(host, &earlier));
+        self.send_single_request(host, pending);
+    }
+
     fn send_single_request(&mut self, host: HostId, pending: PendingWrite) {
         let key = pending.key.clone();
         let entry = pending.entry.clone();
@@ -153,7 +160,7 @@ impl World {
             (Some(PendingOp::Group(waiters)), response) => {
                 for (pending, result) in waiters.into_iter().zip(results_of(response)) {
                     match needs_single_request(result, pending.deadline.saturating_sub(self.now)) {
-                        true => self.send_single_request(host, pending),
+                        true => self.repeat_as_single_request(host, pending),
                         false => self.complete_write(host, pending, result),
                     }
                 }
