@@ -10,7 +10,7 @@ use super::terminal::Terminal;
 use super::{read_page, repo_root};
 use crate::support::{Api, PortBlock, WAIT_TIMEOUT, mangrove, run, wait_until};
 
-const INSTALL: &str = "cargo install --locked --profile dist --path crates/node";
+const INSTALL: &str = "cargo install --quiet --locked --path crates/node";
 const RUN: &str = "cargo run --release -- dev";
 
 /// Every command runs as written, except for the ports and the two build commands.
