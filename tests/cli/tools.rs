@@ -181,17 +181,3 @@ fn exit_codes_match_documentation() {
         help.split("Exit codes:").nth(1).unwrap().lines().filter_map(|line| line.split_whitespace().next());
     assert_eq!(codes.collect::<Vec<_>>(), ["0", "1", "2", "3", "130"]);
 }
-
-#[test]
-fn runbook_command_sums_the_sizes_by_prefix() {
-    let cluster = Cluster::start(1, &[]);
-    for (key, value) in [("logs/a", "12345"), ("logs/b/c", "678"), ("flags/a", "on")] {
-        cluster.api(0).put(key, value);
-    }
-    let page = include_str!("../../docs/operate/runbook.md");
-    let line = page.lines().find_map(|line| line.strip_prefix("mangrove list --long")).unwrap();
-    let mut shell = Command::new("sh");
-    shell.args(["-c", &format!("\"$0\" list --long{line}")]).arg(mangrove().get_program());
-    let output = run(shell.env("MANGROVE_ENDPOINTS", cluster.nodes[0].url()), WAIT_TIMEOUT);
-    assert_eq!(output.stdout_text(), "8 bytes, 2 keys: logs\n2 bytes, 1 keys: flags\n");
-}

@@ -152,7 +152,9 @@ async fn cluster_details_keep_every_field_of_the_view_and_accept_older_nodes() {
     assert_eq!(details.members_catching_up(), [id]);
 
     for member in response["members"].as_array_mut().unwrap() {
-        member.as_object_mut().unwrap().remove("catching_up").unwrap();
+        for added in ["catching_up", "link_broken"] {
+            member.as_object_mut().unwrap().remove(added).unwrap();
+        }
     }
     assert_eq!(response, json!(view));
     let details = client_of_newer_node(&response).await.cluster_details().await.unwrap();

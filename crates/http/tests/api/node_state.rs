@@ -60,13 +60,14 @@ async fn cluster_view_has_expected_json() {
                     "last_identical": "2023-11-14T22:13:20.123Z",
                     "holds_until": "2023-11-14T22:13:19.123Z", "clock_ahead_ms": 0, "repair": null,
                     "refused": null, "http": null, "gossip": "127.0.0.1:7711", "catching_up": false,
+                    "link_broken": false,
                 },
                 {
                     "id": "0000000000000002", "name": "b", "zone": null, "liveness": "suspect", "leaving": true,
                     "joined": "2023-11-14T22:13:10.000Z", "root": null,
                     "last_identical": null, "holds_until": null, "clock_ahead_ms": 7_500, "repair": "running",
                     "refused": "wire versions 1 to 2 were offered, this node speaks 3 to 4", "http": null, "gossip": "127.0.0.1:7711",
-                    "catching_up": false,
+                    "catching_up": false, "link_broken": false,
                 },
             ],
         })
