@@ -164,3 +164,27 @@ fn demoted_relay_does_not_take_the_slot_of_another_unreachable_relay() {
     let callers = [relay, Hello { id: FollowerId(2), ..leaf }].map(|hello| fleet.connect(None, hello));
     assert_eq!(callers.map(|caller| fleet.transcripts[&caller].refusal()), [Some(Refusal::Full), None]);
 }
+
+#[test]
+fn follower_stays_with_the_relays_of_its_site_and_returns_to_them() {
+    let mut fleet = Fleet::new(10);
+    let relays = [fleet.start_relay(4, None), fleet.start_relay(4, None)];
+    let seeds = relays.map(address).to_vec();
+    let leaf = fleet.start(FollowerConfig { seeds, ..leaf_config() }, MemoryDisk::default());
+    fleet.run_for(secs(5));
+    let first =
+        relays.into_iter().find(|relay| fleet.upstream_url(leaf) == Some(address(*relay).url)).unwrap();
+    let second = relays.into_iter().find(|relay| *relay != first).unwrap();
+
+    fleet.make_unreachable(first);
+    fleet.run_for(secs(5));
+    assert_eq!(fleet.upstream_url(leaf), Some(address(second).url));
+
+    fleet.make_unreachable(second);
+    fleet.run_for(secs(120));
+    assert_eq!(fleet.upstream_url(leaf), Some(address(MEMBER).url));
+
+    fleet.unreachable.remove(&first);
+    fleet.run_for(secs(61));
+    assert_eq!(fleet.upstream_url(leaf), Some(address(first).url));
+}

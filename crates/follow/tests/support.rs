@@ -102,6 +102,8 @@ pub struct Fleet {
     pub deliveries: Option<Vec<(Duration, usize, Bytes)>>,
     /// If set, the member's bytes wait here, until `run_on_thin_link` delivers them.
     thin_link: Option<VecDeque<(Endpoint, Bytes)>>,
+    /// The nodes that refuse connections.
+    pub unreachable: BTreeSet<usize>,
     /// The features of new connections.
     pub features: follow::LinkFeatures,
     pub rng: StdRng,
@@ -129,6 +131,7 @@ impl Fleet {
             piece_bytes_max: None,
             deliveries: None,
             thin_link: None,
+            unreachable: BTreeSet::new(),
             features: follow::LinkFeatures::ALL,
             rng: StdRng::seed_from_u64(1),
             pipes: BTreeMap::new(),
@@ -239,6 +242,17 @@ impl Fleet {
         self.send(child, &ChildFrame::Heartbeat(Box::new(Heartbeat { acked_bytes, ..Heartbeat::default() })));
     }
 
+    /// Closes the connections of a node's children, and refuses new ones.
+    pub fn make_unreachable(&mut self, node: usize) {
+        self.unreachable.insert(node);
+        let children =
+            self.pipes.keys().filter(|end| matches!(end, (owner, Connection::Child(_)) if *owner == node));
+        for (_, connection) in Vec::from_iter(children.copied()) {
+            self.execute(node, Action::Close { connection });
+            self.events.push_back((node, Event::Closed { connection }));
+        }
+    }
+
     pub fn run_for(&mut self, duration: Duration) {
         let end = self.now + duration;
         self.settle();
@@ -303,6 +317,10 @@ impl Fleet {
         match action {
             Action::Dial { id, address: dialed } => {
                 let peer = (0..=self.followers.len()).find(|peer| address(*peer) == dialed).unwrap();
+                if self.unreachable.contains(&peer) {
+                    let error = follow::DialError::Unreachable("connection refused".into());
+                    return self.events.push_back((node, Event::DialFailed { id, error }));
+                }
                 self.last_child += 1;
                 let ends = [(node, Connection::Upstream(id)), (peer, Connection::Child(self.last_child))];
                 self.pipes.extend([(ends[0], ends[1]), (ends[1], ends[0])]);

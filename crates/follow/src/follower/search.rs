@@ -38,7 +38,7 @@ pub(super) enum Goal {
     Any,
     /// An upstream that is fresher, or fewer hops from a member.
     Better,
-    /// An upstream in the branch of a near seed.
+    /// An upstream in the branch of a near seed, or of any seed if none is known to be near.
     Nearer,
 }
 
@@ -73,6 +73,10 @@ pub(super) struct Search {
     pub near_seeds: Vec<usize>,
     /// The index of the seed that has led to the last upstream.
     pub entry_seed: Option<usize>,
+    /// The URL of the last lost upstream's own upstream, if that is outside the branches of all seeds.
+    outside_url: Option<String>,
+    /// Whether the last upstream is outside the branches of all seeds, as a member is for a site whose relays have failed.
+    is_outside: bool,
     pub goal: Goal,
     is_scoped: bool,
     rules: Rules,
@@ -103,6 +107,8 @@ impl Search {
             seeds,
             near_seeds: Vec::new(),
             entry_seed: None,
+            outside_url: None,
+            is_outside: false,
             goal: Goal::Any,
             is_scoped,
             rules,
@@ -122,8 +128,7 @@ impl Search {
     }
 
     /// Starts a search now. It tries `hint` first and then the seeds, the near ones first, but `avoided` last.
-    /// `hint` came from the
-    /// node at `hinted_by`.
+    /// `hint` came from the node at `hinted_by`. If it leads out of the seeds' branches, it is tried after the seeds.
     pub fn start(
         &mut self,
         hint: Option<(Address, &Address)>,
@@ -134,15 +139,23 @@ impl Search {
         seeds.shuffle(rng);
         let is_near =
             |seed: &Address| self.seed_index(seed).is_some_and(|index| self.near_seeds.contains(&index));
-        seeds.retain(|seed| self.goal != Goal::Nearer || is_near(seed));
+        seeds.retain(|seed| self.goal != Goal::Nearer || self.near_seeds.is_empty() || is_near(seed));
         seeds.sort_by_key(|seed| (avoided.is_some_and(|avoided| avoided.url == seed.url), !is_near(seed)));
-        let hint = hint.filter(|(hint, hinted_by)| !self.is_downgrade(hinted_by, hint)).map(|(hint, _)| hint);
-        seeds.retain(|seed| hint.as_ref().is_none_or(|hint| hint.url != seed.url));
-        self.candidates = hint
-            .into_iter()
-            .chain(seeds)
-            .map(|address| Candidate { address, referrers: Vec::new() })
-            .collect();
+        self.outside_url = None;
+        if let Some((hint, hinted_by)) = hint.filter(|(hint, hinted_by)| !self.is_downgrade(hinted_by, hint))
+        {
+            let has_lost_seed = avoided.is_some() && self.seed_index(hinted_by).is_some();
+            if (has_lost_seed || self.is_outside) && self.seed_index(&hint).is_none() {
+                self.outside_url = Some(hint.url.clone());
+                let usable_count = seeds.iter().filter(|seed| seed.url != hinted_by.url).count();
+                seeds.insert(usable_count, hint);
+            } else {
+                seeds.retain(|seed| seed.url != hint.url);
+                seeds.insert(0, hint);
+            }
+        }
+        self.candidates =
+            seeds.into_iter().map(|address| Candidate { address, referrers: Vec::new() }).collect();
         self.excluded = avoided.map(|avoided| avoided.url.clone()).into_iter().collect();
         (self.is_running, self.next_start_at, self.retries_left) = (true, None, RETRIES_PER_SEARCH);
     }
@@ -160,7 +173,8 @@ impl Search {
     }
 
     pub fn knows_nearer_seed(&self) -> bool {
-        !self.near_seeds.is_empty() && self.entry_seed.is_some_and(|index| !self.near_seeds.contains(&index))
+        let is_far = self.entry_seed.is_some_and(|index| !self.near_seeds.contains(&index));
+        self.is_outside || (is_far && !self.near_seeds.is_empty())
     }
 
     /// Changes the goal. A search for a nearer upstream shares neither its candidates nor its backoff with the others.
@@ -281,7 +295,9 @@ impl Search {
         let attempt = self.attempts.remove(&id)?;
         self.stop(actions);
         let Candidate { address, referrers } = &attempt.candidate;
-        self.entry_seed = self.seed_index(referrers.first().unwrap_or(address)).or(self.entry_seed);
+        let entry = referrers.first().unwrap_or(address);
+        self.entry_seed = self.seed_index(entry).or(self.entry_seed);
+        self.is_outside = self.outside_url.as_ref() == Some(&entry.url);
         Some(Accepted {
             address: attempt.candidate.address,
             welcome,
