@@ -352,6 +352,13 @@ fn set_warns_only_of_members_that_may_ignore_the_quota() {
 }
 
 #[test]
+fn quota_with_a_wildcard_gets_a_warning() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
+    let output = run_cli(cluster.api(0), &["quota", "set", "a/*", "1MiB"]).expect_code(0);
+    assert!(output.stderr.contains("no wildcards"), "{}", output.stderr);
+}
+
+#[test]
 fn deletes_of_absent_keys_use_no_space() {
     let cluster = Cluster::start(1, FAST_REPAIR);
     let api = cluster.api(0);

@@ -102,6 +102,11 @@ async fn set(SetArgs { prefix, limit, common }: SetArgs) -> Result<(), CliError>
             list_names(&view.unconfirmed_members)
         ));
     }
+    if prefix.ends_with(b"*") {
+        print_stderr(
+            "warning: a prefix has no wildcards, so this quota covers only keys that contain the star",
+        );
+    }
     if quota.usage_bytes > quota.limit_bytes {
         print_stderr("warning: the prefix already exceeds the quota, so new keys are refused");
     }
