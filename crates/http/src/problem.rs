@@ -458,7 +458,7 @@ fn access_token_problem(error: &ServiceError) -> Problem {
             Kind::AccessTokenExists,
             format!(
                 "The access token '{}' already exists, and its secret cannot be retrieved. Get a new secret with \
-                 `mangrove token rotate`, revoke it first, or choose another name.",
+                 `mangrove token rotate`, or choose another name for other permissions.",
                 excerpt(name)
             ),
         ),

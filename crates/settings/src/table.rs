@@ -362,7 +362,7 @@ define_settings! {
 
         memory: bool {
             summary: "Keep the follower's replica in memory and write nothing to disk",
-            details: "The follower downloads all data at every start.",
+            details: "The follower repeats its initial sync at every start.",
             syntax: SWITCH,
             default: false,
         }
@@ -375,7 +375,7 @@ define_settings! {
             syntax: SCOPE,
             expected: "1 to 16 percent-encoded prefixes of up to 256 bytes without spaces or wildcards, like flags/,sites/oslo/",
             default: None,
-            default_help: "all keys",
+            default_help: "the access file's scope, or all keys",
             example: "flags/",
         }
 
