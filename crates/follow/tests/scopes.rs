@@ -221,3 +221,20 @@ fn follower_serves_its_old_store_only_if_that_includes_the_new_scope() {
         );
     }
 }
+
+#[test]
+fn follower_with_a_full_disk_stops_serving_the_store_of_its_old_scope() {
+    let mut fleet = fleet_with_flags(10);
+    let node = start_scoped(&mut fleet, MemoryDisk::default());
+    let disk = MemoryDisk { is_full: true, ..stop(&mut fleet, node) };
+    let node = fleet.start(FollowerConfig { scope: Some("flags/".parse().unwrap()), ..leaf_config() }, disk);
+    delete(fleet.store(MEMBER), "flags/1", 2);
+    fleet.run_for(secs(35));
+    assert!(fleet.followers[&node].follower.served().is_none());
+
+    fleet.store(node).set_peer_budget(u64::MAX);
+    fleet.run_for(secs(90));
+    assert!(fleet.followers[&node].follower.served().is_some());
+    assert_eq!(value_of(fleet.store(node), "flags/1"), None);
+    assert_eq!(value_of(fleet.store(node), "flags/2").unwrap(), "on");
+}

@@ -182,6 +182,8 @@ pub struct MemoryDisk {
     pub meta_write_count: u64,
     /// Whether a new store lacks room for values, until the test raises its budget.
     pub fits_only_one_copy: bool,
+    /// The same, but giving up the old store does not help.
+    pub is_full: bool,
 }
 
 impl MemoryDisk {
@@ -226,7 +228,7 @@ impl Disk for MemoryDisk {
     fn create_store(&mut self, digest_key: &DigestKey) -> io::Result<(u64, Arc<Store>)> {
         let engine = Arc::new(MemoryEngine::new());
         self.stores.push((Arc::clone(&engine), open_store(engine, digest_key)));
-        if self.fits_only_one_copy {
+        if self.fits_only_one_copy || self.is_full {
             self.store().set_peer_budget(0);
         }
         Ok((self.stores.len() as u64 - 1, Arc::clone(self.store())))

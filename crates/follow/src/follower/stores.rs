@@ -138,6 +138,9 @@ impl Follower {
     }
 
     /// Gives up the served replica if the disk has room for only one copy. The staged one continues as an initial sync.
+    ///
+    /// A replica of an earlier scope is given up even if that does not make enough room. It receives no deletes and no
+    /// revocations, and has keys that the operator wants removed.
     fn make_room_for_staged(&mut self, env: &mut FollowerEnv<'_>) {
         let link = self.link.as_ref().filter(|link| link.has_omissions);
         let Some((link, staged)) = link.zip(self.staged.as_ref()) else {
@@ -145,9 +148,11 @@ impl Follower {
         };
         let has_lasted = env.now.mono >= *self.short_of_room_since.get_or_insert(env.now.mono) + SHORTAGE_MIN;
         let missing_bytes = (!link.is_in_session()).then_some(link.omitted_bytes);
+        let has_earlier_scope =
+            self.replica.as_ref().is_some_and(|replica| replica.meta.scope != staged.meta.scope);
         let must_choose = has_lasted
             && !link.has_room_for_omissions(staged)
-            && env.disk.has_room_for_one_copy(missing_bytes);
+            && (has_earlier_scope || env.disk.has_room_for_one_copy(missing_bytes));
         let Some(mut staged) = self.staged.take_if(|_| must_choose) else { return };
         tracing::warn!(
             "the disk has no room for a second copy; this follower serves nothing until the new one is complete"
