@@ -352,10 +352,12 @@ fn set_warns_only_of_members_that_may_ignore_the_quota() {
 }
 
 #[test]
-fn quota_with_a_wildcard_gets_a_warning() {
+fn quota_that_probably_misses_its_keys_gets_a_warning() {
     let cluster = Cluster::start(1, FAST_REPAIR);
-    let output = run_cli(cluster.api(0), &["quota", "set", "a/*", "1MiB"]).expect_code(0);
-    assert!(output.stderr.contains("no wildcards"), "{}", output.stderr);
+    for prefix in ["a/*", "a/,b/", "a/\r"] {
+        let output = run_cli(cluster.api(0), &["quota", "set", prefix, "1MiB"]).expect_code(0);
+        assert!(output.stderr.contains("one literal prefix"), "{}", output.stderr);
+    }
 }
 
 #[test]

@@ -436,7 +436,7 @@ impl fmt::Display for Refusal {
             Self::Protocol => "closed the link because of a protocol error",
             Self::Scope => {
                 "may not send all the keys that this follower asks for; set --follow-prefix to prefixes that the access \
-                 token allows and that the upstream has"
+                 token allows and that the upstream has, or restart the follower if its access file has a new scope"
             }
         })
     }

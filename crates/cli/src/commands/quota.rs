@@ -102,9 +102,9 @@ async fn set(SetArgs { prefix, limit, common }: SetArgs) -> Result<(), CliError>
             list_names(&view.unconfirmed_members)
         ));
     }
-    if prefix.ends_with(b"*") {
+    if prefix.iter().any(|byte| matches!(byte, b'*' | b',') || byte.is_ascii_control()) {
         print_stderr(
-            "warning: a prefix has no wildcards, so this quota covers only keys that contain the star",
+            "warning: a quota has one literal prefix, so its star, comma or control character matches only itself",
         );
     }
     if quota.usage_bytes > quota.limit_bytes {
