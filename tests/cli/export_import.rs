@@ -544,6 +544,7 @@ fn read_token_exports_its_keys_but_no_access_tokens() {
         assert!(status.ends_with(expected.as_bytes()), "{}", status.escape_ascii());
         stream
     };
-    let _stalled = ["200", "200", "200", "503"].map(start_export);
+    let _stalled = ["200", "200", "503"].map(start_export);
+    export(&some, "p/").expect_code(0);
     export(&operator, "p/").expect_code(0);
 }
