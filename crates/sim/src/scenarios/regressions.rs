@@ -56,7 +56,7 @@ fn seeds_reach_their_cases_without_violations() {
         (Case::FloorAheadOfClock, retimed(typed(2_077_345, 0), 37)),
         (Case::BackupLacksRemovedMember, typed(3_093_636, 0)),
         (Case::TtlUpdateAndDeleteRemoved, typed(3_099_362, 0)),
-        (Case::RelaysSwapped, retimed(unpadded(typed(9_001_535, 5)), 128)),
+        (Case::RelaysSwapped, retimed(unpadded(typed(9_001_535, 5)), 157)),
         (Case::DotOnlyInToken, retimed(plain(68_000_180, 0), 2)),
     ];
     let (mut failures, mut exemptions) = (Vec::new(), ExemptionCounts::default());
