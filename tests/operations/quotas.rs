@@ -359,14 +359,3 @@ fn quota_that_probably_misses_its_keys_gets_a_warning() {
         assert!(output.stderr.contains("one literal prefix"), "{}", output.stderr);
     }
 }
-
-#[test]
-fn deletes_of_absent_keys_use_no_space() {
-    let cluster = Cluster::start(1, FAST_REPAIR);
-    let api = cluster.api(0);
-    set_quota(api, "a/", "0");
-    let absent = api.send(Method::DELETE, "/v1/kv/a/absent", &[], "").unwrap();
-    let headers = [("mangrove-context", absent.header("mangrove-context").unwrap())];
-    assert!(api.send(Method::DELETE, "/v1/kv/a/absent", &headers, "").unwrap().is_success());
-    assert_eq!(usage(api), 0);
-}

@@ -240,12 +240,6 @@ impl EntryEditor<'_> {
         client_context: Option<&ClientContext>,
     ) -> Result<(Option<Entry>, PlainWriteEffect), WriteRejection> {
         let created = self.visibility().count(&entry) == 0;
-        // Deletes always pass a quota, so one that can remove nothing must not add a tombstone.
-        let removes_nothing = self.quotas.is_some()
-            && matches!(operation, WriteOp::Delete)
-            && entry.is_blank()
-            && client_context.is_some_and(|client| client.context().latest_dots().next().is_none());
-        let client_context = client_context.filter(|_| !removes_nothing);
         let size_before = self.quotas.map(|quotas| quotas.measure(&entry));
         let (entry, dot) = self.write(entry, operation, client_context)?;
         if let (Some(quotas), Some(size_before), Some(entry)) = (self.quotas, size_before, &entry) {
