@@ -92,11 +92,16 @@ impl JsonFields {
         })
     }
 
-    /// Removes and returns a required field that is a whole number of at least 0.
+    /// Removes and returns a required field that is a whole number from 0 to `i64::MAX`. As in JSON Schema, `1.0` is whole.
     pub fn take_number(&mut self, name: &str) -> Result<u64, Problem> {
         let index = self.0.iter().position(|(field_name, _)| field_name == name);
-        index.and_then(|index| self.0.swap_remove(index).1.as_u64()).ok_or_else(|| {
-            bad_field(format!("'{name}' must be a whole number of at least 0. Send {{\"{name}\": 1048576}}."))
+        let value = index.map(|index| self.0.swap_remove(index).1);
+        let number =
+            value.and_then(|value| value.as_i64().or_else(|| value.as_f64()?.to_string().parse().ok()));
+        number.and_then(|number| u64::try_from(number).ok()).ok_or_else(|| {
+            bad_field(format!(
+                "'{name}' must be a whole number of at least 0, below 2^63. Send {{\"{name}\": 1048576}}."
+            ))
         })
     }
 
