@@ -77,6 +77,13 @@ fn seeds_with_scopes_have_no_violations() {
     }
 }
 
+/// The follower's scope is widened after its cluster has been replaced, so it serves nothing and needs a reset.
+#[test]
+fn follower_with_a_wider_scope_is_reset() {
+    let options = PlanOptions { followers: 5, use_scopes: true, use_quotas: true, ..PlanOptions::default() };
+    run_passing(&Plan::random(102_011_401, options), "scopes");
+}
+
 #[test]
 fn seed_determines_the_run() {
     let trace_hash = |seed| run(&plan(seed), false).trace_hash;

@@ -49,6 +49,7 @@ use crate::frames::{
     Address, Bounds, ChildFrame, FollowerId, Heartbeat, Hello, Path, Position, Refusal, SILENT_INTERVALS_MAX,
     STALE_AFTER, Vacancy, Welcome, to_millis,
 };
+use crate::lineage::Lineage;
 use crate::roster::RunId;
 use crate::rules::{Rule, Rules};
 use crate::scope::includes;
@@ -249,6 +250,11 @@ impl Follower {
         includes(replica.meta.scope.as_ref(), self.config.scope.as_ref()).then(|| replica.served())
     }
 
+    /// Returns the lineage of the data that clients have seen, even if a wider scope keeps it from being served now.
+    pub fn served_lineage(&self) -> Option<Lineage> {
+        self.replica.as_ref().filter(|replica| replica.is_filled()).map(|replica| replica.meta.lineage)
+    }
+
     pub fn status(&self) -> FollowerStatus {
         let reports_failures =
             self.disconnected_since.is_some() && self.config.rules.is_enabled(Rule::ReportBlocked);
@@ -405,9 +411,7 @@ impl Follower {
             let bounds = replica.meta.bounds;
             return if self.needs_new_copy() { self.create_replica(welcome, bounds, disk) } else { Ok(()) };
         }
-        // A replica with a narrower scope is not served now, but clients have seen its data.
-        let served_lineage =
-            self.replica.as_ref().filter(|replica| replica.is_filled()).map(|replica| replica.meta.lineage);
+        let served_lineage = self.served_lineage();
         if rules.is_enabled(Rule::ResetNeedsSeed) {
             if self.search.confirmed_lineage != Some(welcome.lineage) {
                 return Err(FailureKind::UnconfirmedLineage);

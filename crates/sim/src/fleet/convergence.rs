@@ -120,7 +120,7 @@ impl World {
     /// Returns whether none of a follower's seeds is a ready member that it could follow.
     fn lacks_seed(&self, id: FollowerId) -> bool {
         let Some(host) = self.fleet.followers.get(&id) else { return false };
-        let cluster = self.follower(id).and_then(Follower::served).map(|served| served.lineage.cluster);
+        let cluster = self.follower(id).and_then(Follower::served_lineage).map(|served| served.cluster);
         let cluster = cluster.filter(|cluster| self.ready_member_of(*cluster).is_some());
         !self.ready_members().any(|(id, member)| {
             host.settings.seeds.contains(&Node::Member(id))
@@ -130,16 +130,14 @@ impl World {
 
     /// Returns whether a follower has a generation that the members lack, and that is ahead of a member's clock.
     fn has_future_generation(&self, id: FollowerId) -> bool {
-        let Some(served) = self.follower(id).and_then(Follower::served) else { return false };
-        self.ready_members().filter(|(_, member)| member.cluster == served.lineage.cluster).any(
-            |(id, member)| {
-                let next_timestamp = self
-                    .hosts
-                    .get(&id)
-                    .and_then(|host| member.clock.peek_next(host.wall_clock.unix_ms(self.now)));
-                lineage_of(member) != served.lineage && next_timestamp < Some(served.lineage.generation)
-            },
-        )
+        let Some(served) = self.follower(id).and_then(Follower::served_lineage) else { return false };
+        self.ready_members().filter(|(_, member)| member.cluster == served.cluster).any(|(id, member)| {
+            let next_timestamp = self
+                .hosts
+                .get(&id)
+                .and_then(|host| member.clock.peek_next(host.wall_clock.unix_ms(self.now)));
+            lineage_of(member) != served && next_timestamp < Some(served.generation)
+        })
     }
 
     /// Returns whether a timestamp is so far ahead of a member's clock that the watermark cannot reach it in time.
@@ -159,14 +157,15 @@ impl World {
     /// cluster that it replaces, and the reason.
     fn required_reset(&self, id: FollowerId) -> Option<(HostId, Option<ClusterId>, Exemption)> {
         let follower = self.follower(id)?;
-        let (served, (_, bounds)) = (follower.served()?, follower.status().replica?);
-        let Some((host, member)) = self.ready_member_of(served.lineage.cluster) else {
+        let served_lineage = follower.served_lineage()?;
+        let (_, bounds) = follower.status().replica?;
+        let Some((host, member)) = self.ready_member_of(served_lineage.cluster) else {
             let seeds = &self.fleet.followers.get(&id)?.settings.seeds;
             let (host, _) = self.ready_members().find(|(id, _)| seeds.contains(&Node::Member(*id)))?;
-            return Some((host, Some(served.lineage.cluster), Exemption::FollowerNeedsReset));
+            return Some((host, Some(served_lineage.cluster), Exemption::FollowerNeedsReset));
         };
         let lineage = lineage_of(member);
-        if lineage.succeeds(&served.lineage) {
+        if lineage.succeeds(&served_lineage) {
             return None;
         }
         // The follower's upstream may have advanced its bounds a moment before the other members.
@@ -174,10 +173,11 @@ impl World {
         let member_bounds = peers
             .map(|(_, peer)| Bounds::from(peer.core.meta().stability.gc_bounds()))
             .reduce(Bounds::union)?;
-        if lineage != served.lineage || !member_bounds.includes(bounds) {
+        if lineage != served_lineage || !member_bounds.includes(bounds) {
             return Some((host, None, Exemption::FollowerNeedsReset));
         }
         // A lost write remains on a follower until the watermark passes it, which may take arbitrarily long.
+        let served = follower.served()?;
         let rows = served.store.read_range(None, 0, u64::MAX, usize::MAX, usize::MAX).ok()?.rows;
         let is_gc_blocked = self.gc_blocked_clusters().contains(&member.cluster);
         let exemption = rows.iter().find_map(|(key, stored)| {
