@@ -147,3 +147,22 @@ fn status_of_large_cluster_reports_a_membership_change_immediately() {
         assert_eq!(cluster.nodes[&id(1)].status.as_ref().unwrap().members.len(), member_count);
     }
 }
+
+/// A member that is down may return with another release, so the status must not vouch for its capabilities.
+#[test]
+fn connection_that_follows_a_goodbye_confirms_no_capabilities() {
+    let mut cluster = TestCluster::new(2, 1, CoreConfig::default());
+    cluster.run_for(Duration::from_secs(3));
+    let incarnation = cluster.nodes[&id(2)].incarnation;
+    cluster.stop(id(2));
+    cluster.run_for(Duration::from_secs(1));
+    cluster.handle_event(
+        id(1),
+        Event::Connected { peer: id(2), incarnation, address: None, capabilities: Capabilities::ALL },
+    );
+    cluster.handle_event(id(1), Event::Disconnected { peer: id(2), is_outbound: true });
+    cluster.run_for(Duration::from_secs(10));
+    let status = cluster.nodes[&id(1)].status.as_ref().unwrap();
+    let member = status.members.iter().find(|member| member.id == id(2)).unwrap();
+    assert_eq!(member.capabilities, None);
+}

@@ -185,12 +185,15 @@ impl Core {
         let verified_root = verified.and_then(|verified| Some((verified.root?, verified.at.mono)));
         let root = reported.into_iter().chain(verified_root).max_by_key(|(_, at)| *at);
         let last_identical_ms = self.node.meta.last_identical_ms.get(&id).copied();
+        let state = if is_local { LivenessState::Alive } else { self.peers.liveness().state(id) };
+        // A connection that is reported late records capabilities of a member that is already down.
+        let capabilities = self.peers.known_capabilities(id).filter(|_| state != LivenessState::Down);
         MemberStatus {
             id,
             name,
             zone: if is_local { zones.own() } else { zones.of(id) }.map(str::to_owned),
             is_zone_confirmed: is_local || zones.is_confirmed(id),
-            state: if is_local { LivenessState::Alive } else { self.peers.liveness().state(id) },
+            state,
             // Set if the member's connection works but its heartbeats do not arrive.
             connection_only_since: self.peers.liveness().connection_only_since(id),
             link_broken_since: self.peers.links.broken_since(id),
@@ -209,7 +212,7 @@ impl Core {
                 counters: session.counters(),
             }),
             skew_ms: self.peers.skew_ms(id).unwrap_or(0),
-            capabilities: if is_local { Some(Capabilities::ALL) } else { self.peers.known_capabilities(id) },
+            capabilities: if is_local { Some(Capabilities::ALL) } else { capabilities },
         }
     }
 
