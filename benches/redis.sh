@@ -81,6 +81,7 @@ for _ in $(seq "$rounds"); do
         if [ -n "${BASELINE:-}" ]; then measure "$engine, baseline" "$BASELINE" "${node[@]}" --engine "$engine"; fi
     done
 done >"$directory/results"
+if [ -n "${SAMPLES:-}" ]; then cat "$directory/results"; exit; fi
 echo "medians of $rounds rounds, in requests per second and in microseconds of CPU time per request:"
 sort -t $'\t' -k1,2 -k3,3n "$directory/results" |
     awk -F'\t' -v rounds="$rounds" '(NR - 1) % rounds == int(rounds / 2) { printf "%-16s %-34s %9.1f\n", $1, $2, $3 }'

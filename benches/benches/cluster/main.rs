@@ -15,6 +15,7 @@ mod nodes;
 mod options;
 mod replica_fault;
 mod rows;
+mod samples;
 mod steps;
 mod system;
 mod table;
@@ -56,12 +57,8 @@ fn main() -> ExitCode {
             }
         }
     }
-    if !options.writes_only {
-        print!("{}", compare(engines, &options).to_text(&options));
-        return ExitCode::SUCCESS;
-    }
-    match compare_durable_writes(engines, &options) {
-        Ok(systems) => print!("{}", durable_writes::to_text(&systems, &options)),
+    match report(engines, &options) {
+        Ok(text) => print!("{text}"),
         Err(error) => {
             eprintln!("cluster: {error}");
             return ExitCode::FAILURE;
@@ -70,21 +67,43 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
+/// Runs the selected measurements, and returns the output.
+fn report(engines: Vec<Mangrove>, options: &Options) -> io::Result<String> {
+    if options.writes_only {
+        let systems = compare_durable_writes(engines, options)?;
+        if options.prints_samples {
+            return Ok(durable_writes::to_samples(&systems));
+        }
+        return Ok(durable_writes::to_text(&systems, options));
+    }
+    let table = compare(engines, options);
+    if options.prints_samples {
+        return table.to_samples().map_err(io::Error::other);
+    }
+    Ok(table.to_text(options))
+}
+
 /// Returns the name and the runs of each selected system.
 fn compare_durable_writes(
     mut engines: Vec<Mangrove>,
     options: &Options,
 ) -> io::Result<Vec<(String, Vec<Run>)>> {
-    let includes_nats = options.round_trip_ms == 0 && options.fault != Some(ReplicaFault::SlowDisk);
-    let mut nats = Nats::installed().filter(|_| includes_nats).unwrap_or_default();
+    let includes_peers = options.round_trip_ms == 0 && options.fault != Some(ReplicaFault::SlowDisk);
+    let etcd = Etcd::installed().filter(|etcd| includes_peers && options.is_selected(&etcd.name()));
+    let mut nats = Nats::installed().filter(|_| includes_peers).unwrap_or_default();
     nats.retain(|nats| nats.durabilities().contains(&Durability::Fsync) && options.is_selected(&nats.name()));
     engines.retain(|engine| options.is_selected(&engine.name()));
-    let names = engines.iter().map(System::name).chain(nats.iter().map(System::name));
+    let names = engines
+        .iter()
+        .map(System::name)
+        .chain(etcd.iter().map(System::name))
+        .chain(nats.iter().map(System::name));
     let mut systems: Vec<(String, Vec<Run>)> = names.map(|name| (name, Vec::new())).collect();
     for _ in 0..options.repeat {
         let engine_runs = engines.iter().map(|engine| block_on(durable_writes::run_once(engine, options)));
+        let etcd_runs = etcd.iter().map(|etcd| block_on(durable_writes::run_once(etcd, options)));
         let nats_runs = nats.iter().map(|nats| block_on(durable_writes::run_once(nats, options)));
-        for ((name, runs), run) in systems.iter_mut().zip(engine_runs.chain(nats_runs)) {
+        for ((name, runs), run) in systems.iter_mut().zip(engine_runs.chain(etcd_runs).chain(nats_runs)) {
             runs.push(run.map_err(|error| io::Error::other(format!("{name}: {error}")))?);
         }
     }

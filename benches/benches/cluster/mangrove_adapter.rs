@@ -62,9 +62,10 @@ impl System for Mangrove {
         &[Durability::Fsync, Durability::Deferred]
     }
 
-    /// Quorum writes are always flushed to disk, so deferred durability applies only to `Acks::One`.
+    /// A quorum comes first, because etcd and NATS always wait for one. Quorum writes are always flushed to disk, so
+    /// deferred durability applies only to `Acks::One`.
     fn ack_levels(&self, durability: Durability) -> &[Acks] {
-        if durability == Durability::Fsync { &[Acks::One, Acks::Majority] } else { &[Acks::One] }
+        if durability == Durability::Fsync { &[Acks::Majority, Acks::One] } else { &[Acks::One] }
     }
 
     fn node_command(&self, slots: &[NodeSlot], node: usize, durability: Durability) -> io::Result<Command> {

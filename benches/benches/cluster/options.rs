@@ -26,7 +26,7 @@ pub struct Options {
     #[arg(long = "rate", value_name = "N,...", default_value = "500", value_delimiter = ',')]
     #[arg(value_parser = number_in::<u32>(0..=1_000_000))]
     pub rates: Vec<u32>,
-    /// Repeat each recovery, clean start and write rate N times, and show the median
+    /// Repeat each measurement except the loading N times, and show the median
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = number_in::<usize>(1..=99))]
     pub repeat: usize,
     /// Duration of each write rate measurement
@@ -56,10 +56,10 @@ pub struct Options {
     /// Add this round-trip time between the nodes. Only Mangrove can simulate it, so the other systems are skipped
     #[arg(long = "rtt", value_name = "MILLISECONDS", default_value_t = 0, value_parser = number_in::<u64>(0..=1_000))]
     pub round_trip_ms: u64,
-    /// Measure only the loading, the disk usage and the steps that --steps lists
+    /// Measure only the loading, the disk usage and the steps in which one node is down
     #[arg(long = "recovery")]
     recovery_only: bool,
-    /// Measure only these steps, which always run in the order below. Implies --recovery [default: all]
+    /// Measure only these steps, which always run in the order below [default: all]
     #[arg(long, value_name = "STEP,...", value_delimiter = ',')]
     steps: Vec<Step>,
     /// Measure this `mangrove` executable instead of the code that the benchmark was built with
@@ -74,6 +74,9 @@ pub struct Options {
     /// With --writes, give one replica this fault after a second
     #[arg(long, requires = "writes_only")]
     pub fault: Option<ReplicaFault>,
+    /// Print each measured value as a line of JSON instead of the table, and fail if a system stops early
+    #[arg(long = "samples")]
+    pub prints_samples: bool,
     /// Shorten all defaults for a smoke test. The latency and the idle cost are then not meaningful
     #[arg(long)]
     quick: bool,
@@ -81,7 +84,7 @@ pub struct Options {
     filter: NameFilter,
 }
 
-/// A measurement in which one node is down or returns.
+/// A measurement on the cluster that has the loaded rows.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Step {
     /// The node was down while all rows were loaded
@@ -96,6 +99,10 @@ pub enum Step {
     Killed,
     /// The node was stopped, and has missed overwrites and deletes
     Changed,
+    /// The time until a write is readable on all nodes
+    Latency,
+    /// The CPU time, traffic and memory of idle nodes
+    Idle,
     /// The write rate while the node is down
     PutWhileDown,
 }
@@ -130,12 +137,15 @@ impl Options {
         }
     }
 
-    pub fn is_recovery_only(&self) -> bool {
-        self.recovery_only || !self.steps.is_empty()
+    pub fn has_write_rates(&self) -> bool {
+        !self.recovery_only && self.steps.is_empty()
     }
 
     pub fn has_step(&self, step: Step) -> bool {
-        self.steps.is_empty() || self.steps.contains(&step)
+        if !self.steps.is_empty() {
+            return self.steps.contains(&step);
+        }
+        !self.recovery_only || !matches!(step, Step::Latency | Step::Idle)
     }
 
     pub fn row_source(&self) -> &Rows {

@@ -46,7 +46,7 @@ pub async fn run_all<S: System>(system: &S, options: &Options) -> Column {
 
 async fn measure<S: System>(system: &S, options: &Options, column: &mut Column) -> io::Result<()> {
     let durabilities = system.durabilities();
-    if durabilities.contains(&Durability::Deferred) && !options.is_recovery_only() {
+    if durabilities.contains(&Durability::Deferred) && options.has_write_rates() {
         with_cluster(system, Durability::Deferred, options, async |cluster| {
             cluster.measure_write_rates(options, column).await
         })
@@ -54,12 +54,19 @@ async fn measure<S: System>(system: &S, options: &Options, column: &mut Column) 
     }
     with_cluster(system, durabilities[0], options, async |cluster| {
         cluster.measure_recovery(options, column).await?;
-        if !options.is_recovery_only() {
-            cluster.measure_visibility(options, column).await?;
-            cluster.measure_idle(options, column).await;
-            if durabilities[0] == Durability::Fsync {
-                cluster.measure_write_rates(options, column).await?;
+        if options.has_step(Step::Latency) {
+            for round in 0..options.repeat as u64 {
+                cluster.measure_visibility(round, options, column).await?;
             }
+        }
+        if options.has_step(Step::Idle) {
+            sleep(options.settle_delay()).await;
+            for _ in 0..options.repeat {
+                cluster.measure_idle(options, column).await;
+            }
+        }
+        if options.has_write_rates() && durabilities[0] == Durability::Fsync {
+            cluster.measure_write_rates(options, column).await?;
         }
         // This step is last, because a faster system stores more rows in it, which would distort the other results.
         if options.has_step(Step::PutWhileDown) {
@@ -219,7 +226,12 @@ impl<S: System> Cluster<'_, S> {
 
     /// Measures replication latency by writing rows to the leader and polling the other two nodes until both
     /// have each row.
-    async fn measure_visibility(&mut self, options: &Options, column: &mut Column) -> io::Result<()> {
+    async fn measure_visibility(
+        &mut self,
+        round: u64,
+        options: &Options,
+        column: &mut Column,
+    ) -> io::Result<()> {
         self.wait_converged().await?;
         let (system, slots, acks) =
             (self.system, self.nodes.slots(), self.system.ack_levels(self.durability)[0]);
@@ -229,7 +241,7 @@ impl<S: System> Cluster<'_, S> {
             system.connect(&slots[(self.leader + 2) % NODES], acks).await?,
         ];
         let mut latencies = Vec::new();
-        let first = options.rows + 2 * options.missed_rows();
+        let first = options.rows + 2 * options.missed_rows() + round * options.visibility_samples();
         for number in first..first + options.visibility_samples() {
             let ((key, value), started_at) = (options.row_source().get(number), Instant::now());
             let seq = writer.put(&key, &value).await?;
@@ -244,7 +256,6 @@ impl<S: System> Cluster<'_, S> {
     }
 
     async fn measure_idle(&self, options: &Options, column: &mut Column) {
-        sleep(options.settle_delay()).await;
         let (cpu_before, bytes_before, started_at) =
             (cpu_time(&self.nodes), loopback_bytes().unwrap_or(0), Instant::now());
         sleep(options.idle_duration).await;

@@ -50,7 +50,7 @@ pub trait System {
     /// Returns the supported durability modes, with the default first.
     fn durabilities(&self) -> &[Durability];
 
-    /// Returns the acknowledgement levels supported with `durability`, with the default first.
+    /// Returns the acknowledgement levels supported with `durability`. All steps use the first.
     fn ack_levels(&self, durability: Durability) -> &[Acks];
 
     /// Returns the command that starts a node, with either an empty or an existing data directory.

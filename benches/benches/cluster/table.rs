@@ -5,6 +5,7 @@ use std::fmt::Write;
 use bench::bench::stats::Samples;
 
 use crate::options::Options;
+use crate::samples::sample_line;
 
 /// A situation in which a node fetches rows from the other two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,6 +164,20 @@ impl Table {
             self.notes.push(format!("{} stopped early: {error}", column.name));
         }
         self.columns.push(column);
+    }
+
+    /// Returns all measured values, or the reason why they are incomplete.
+    pub fn to_samples(&self) -> Result<String, String> {
+        let mut text = String::new();
+        for column in &self.columns {
+            if let Some(error) = &column.error {
+                return Err(format!("{} stopped early: {error}", column.name));
+            }
+            for (metric, value) in &column.metrics {
+                text += &sample_line(&column.name, &format!("{metric:?}"), *value);
+            }
+        }
+        Ok(text)
     }
 
     pub fn to_text(&self, options: &Options) -> String {

@@ -16,6 +16,7 @@ use crate::load::connect_clients;
 use crate::nodes::{NODES, cpu_time};
 use crate::options::Options;
 use crate::replica_fault::ReplicaFault;
+use crate::samples::sample_line;
 use crate::system::{Acks, Client, Durability, System};
 
 /// The rate of this first part of a run is shown separately, because an engine can defer its work for that long.
@@ -97,6 +98,17 @@ impl<S: System> Cluster<'_, S> {
         let (node, pid, _) = busiest.ok_or(io::ErrorKind::NotFound)?;
         fault.inject(&self.nodes.slots()[*node], *pid)
     }
+}
+
+/// Returns all measured values of the named systems.
+pub fn to_samples(systems: &[(String, Vec<Run>)]) -> String {
+    let mut text = String::new();
+    for (name, runs) in systems {
+        for (title, _, figure) in ROWS {
+            text.extend(runs.iter().map(|run| sample_line(name, title, figure(run))));
+        }
+    }
+    text
 }
 
 /// Returns the table of the named systems and their runs.

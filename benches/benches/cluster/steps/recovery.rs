@@ -56,7 +56,7 @@ impl<S: System> Cluster<'_, S> {
         Ok(())
     }
 
-    /// Measures the write rate with the default acknowledgement. Each repetition stops a node that is current.
+    /// Measures the write rate while one node is down. Each repetition stops a node that is current.
     pub(super) async fn measure_write_rate_with_node_down(
         &mut self,
         options: &Options,
