@@ -31,16 +31,19 @@ pub struct Run {
     early_rate: f64,
     median_ms: f64,
     p99_ms: f64,
+    /// Each client waits for its write, so a stall delays too few writes to show in a percentile.
+    longest_ms: f64,
     cpu_us_per_write: f64,
 }
 
 type Figure = fn(&Run) -> f64;
 
-const ROWS: [(&str, usize, Figure); 5] = [
+const ROWS: [(&str, usize, Figure); 6] = [
     ("writes/s", 0, |run| run.rate),
     ("writes/s in the first 2 s", 0, |run| run.early_rate),
     ("median latency, ms", 2, |run| run.median_ms),
     ("p99 latency, ms", 2, |run| run.p99_ms),
+    ("longest write, ms", 0, |run| run.longest_ms),
     ("CPU time of all nodes, µs/write", 0, |run| run.cpu_us_per_write),
 ];
 
@@ -80,6 +83,7 @@ impl<S: System> Cluster<'_, S> {
             early_rate: early_count as f64 / elapsed.min(EARLY_PERIOD).as_secs_f64(),
             median_ms: latencies.percentile(50),
             p99_ms: latencies.percentile(99),
+            longest_ms: latencies.percentile(100),
             cpu_us_per_write: (cpu_time(&self.nodes) - cpu_before).as_secs_f64() * 1e6 / count as f64,
         })
     }
