@@ -203,7 +203,7 @@ fn client_env_works_with_windows_line_ends() {
 /// Runs the manual's nightly export in a member's folder, with the shell and the environment of cron.
 fn check_crontab_line(folder: &Path) {
     let line =
-        include_str!("../../docs/operate/backup.md").lines().find_map(|line| line.strip_prefix("0 2 * * * "));
+        include_str!("../../docs/operate/backup.md").lines().find_map(|line| line.strip_prefix("0 4 * * * "));
     let script = line
         .unwrap()
         .replace("/srv/a.example", "\"$FOLDER\"")
