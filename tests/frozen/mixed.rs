@@ -273,6 +273,10 @@ fn typed_writes_reach_members_and_followers_of_both_versions(old_binary: &str) {
             roster => Err(roster.to_string()),
         }
     });
+    let drawing = api.fetch("/dashboard/cluster").unwrap().text();
+    assert!(drawing.contains("2 followers are not drawn"), "{drawing}");
+    let overview = api.fetch("/").unwrap().text();
+    assert!(overview.contains("connected and named"), "{overview}");
     run_cli(api, &["followers", "wait", "--timeout", "5s"]).expect_code(1);
     run_cli(api, &["followers", "wait", "--ignore-unnamed"]).expect_code(0);
     for (index, expected) in [(1, "new connected"), (old, "new connected, old connected")] {

@@ -28,14 +28,17 @@ pub(super) async fn page<S: Service>(
         Vec::new()
     };
     let everyone = RosterRequest { limit: usize::MAX, ..RosterRequest::default() };
-    let followers =
-        service.list_followers(access, &everyone).map(|roster| roster.followers).unwrap_or_default();
+    let (followers, counts) = service
+        .list_followers(access, &everyone)
+        .map(|roster| (roster.followers, roster.counts))
+        .unwrap_or_default();
     let followers: Vec<_> = followers.into_iter().map(|follower| follower.inner).collect();
     let members: Vec<&str> = view.members.iter().map(|member| member.view.name.as_str()).collect();
     Ok(html! {
         section #cluster {
             h1 { "The cluster" }
             div.drawings { (links::render(&view, &peer_views)) (relays::render(&members, &followers, upstream)) }
+            (relays::render_unnamed(counts.unnamed))
         }
     })
 }

@@ -113,7 +113,7 @@ pub(super) fn render_fleet(view: &FollowersView, roster: RosterCounts) -> Markup
 fn render_counts(fleet: &FleetView, roster: RosterCounts) -> Markup {
     html! {
         dl {
-            div { dt { "connected" } dd { (format_count(fleet.followers.saturating_sub(roster.unnamed))) } }
+            div { dt { "connected" @if roster.unnamed > 0 { " and named" } } dd { (format_count(fleet.followers.saturating_sub(roster.unnamed))) } }
             @if roster.unnamed > 0 { div { dt { "unnamed, or just moved" } dd { (format_count(roster.unnamed)) } } }
             div { dt { "relays" } dd { (format_count(fleet.relays)) } }
             div { dt { "greatest depth" } dd { (pluralize(fleet.depth_max.into(), "hop", "hops")) } }

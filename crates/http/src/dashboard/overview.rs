@@ -16,7 +16,7 @@ use super::conflicts;
 use super::followers::{render_fleet, render_upstream, summarize_follower};
 use super::format::{duration, format_bytes, format_count, pluralize, time_ago, utc_time};
 use super::members::{render_members, render_sync_matrix};
-use super::summary::{describe_running_repair, summarize_status};
+use super::summary::{describe_running_repair, largest_running_repair, summarize_status};
 
 /// The number of characters of a root hash that are displayed, which is enough to compare by eye.
 const ROOT_CHARS: usize = 12;
@@ -61,7 +61,7 @@ pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Marku
         section #verdict class=(summary.severity.css_class()) {
             h1 { (summary.title) }
             @for sentence in &summary.detail { p { (sentence) } }
-            @if let Some(session) = data.repairs.repairs.iter().find(|session| session.outcome.is_none()) { (render_progress(session)) }
+            @if let Some(session) = largest_running_repair(&data.repairs) { (render_progress(session)) }
             @if let Some(until) = data.isolated_until_ms {
                 p { strong { "A partition drill is isolating " (view.node.name) " from the other members until " (utc_time(until, now_ms)) "." } }
             }

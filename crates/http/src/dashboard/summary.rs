@@ -104,9 +104,7 @@ pub(super) fn summarize_status(
         summary.severity = Severity::Unavailable;
     }
     summary.detail.extend(view.node.warnings.iter().map(|warning| warning.detail.clone()));
-    summary.detail.extend(
-        repairs.repairs.iter().find(|session| session.outcome.is_none()).map(describe_running_repair),
-    );
+    summary.detail.extend(largest_running_repair(repairs).map(describe_running_repair));
     summary
 }
 
@@ -249,6 +247,10 @@ fn summarize_some_unreachable(view: &ClusterView, unreachable: &[&MemberView], n
     StatusSummary { severity: Severity::Unavailable, title, detail }
 }
 
+pub(super) fn largest_running_repair(repairs: &Repairs) -> Option<&RepairSession> {
+    repairs.repairs.iter().filter(|session| session.outcome.is_none()).max_by_key(|session| session.estimate)
+}
+
 pub(super) fn describe_running_repair(session: &RepairSession) -> String {
     let peer = &session.peer;
     match session.phase {
@@ -277,6 +279,16 @@ mod tests {
     fn summary_text(view: &ClusterView, session: Option<RepairSession>) -> String {
         let summary = summarize_status(view, &[], &repairs_view(session));
         format!("{:?}: {}\n{}", summary.severity, summary.title, summary.detail.join("\n"))
+    }
+
+    #[test]
+    fn comparison_does_not_hide_a_running_repair() {
+        let comparison = RepairSession { phase: RepairPhase::Opening, estimate: 0, ..running_session() };
+        let mut repairs = repairs_view(Some(comparison));
+        repairs.repairs.push(running_session());
+        let view = cluster_view(vec![member(1, Liveness::Alive, 9_000)], 9_000, false);
+        let detail = summarize_status(&view, &[], &repairs).detail;
+        assert!(detail.iter().any(|sentence| sentence.starts_with("Repairing with n3")), "{detail:?}");
     }
 
     #[test]

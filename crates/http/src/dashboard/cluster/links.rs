@@ -36,15 +36,18 @@ struct Point {
 /// What the members have reported about their links.
 #[derive(Default)]
 struct Links {
-    /// The members whose views are known.
+    /// The members that would have reported each of their broken links.
     reporters: BTreeSet<NodeId>,
     /// The first member of each pair does not reach the second.
     broken: BTreeSet<(NodeId, NodeId)>,
 }
 
 impl Links {
-    fn add<Time>(&mut self, view: &ClusterDetails<Time>) {
-        self.reporters.insert(view.node.id);
+    fn add<Time>(&mut self, view: &ClusterDetails<Time>, own_version: &str) {
+        // The view of another version may omit `link_broken`.
+        if view.node.version == own_version {
+            self.reporters.insert(view.node.id);
+        }
         let unreached =
             view.members.iter().filter(|member| member.link_broken || member.view.liveness == Liveness::Down);
         self.broken.extend(unreached.map(|member| (view.node.id, member.view.id)));
@@ -62,8 +65,8 @@ impl Links {
 
 pub(super) fn render(view: &ClusterDetails<UnixMillis>, peer_views: &[ClusterDetails]) -> Markup {
     let mut links = Links::default();
-    links.add(view);
-    peer_views.iter().for_each(|peer_view| links.add(peer_view));
+    links.add(view, &view.node.version);
+    peer_views.iter().for_each(|peer_view| links.add(peer_view, &view.node.version));
     let mut zones = Zones::new();
     for member in &view.members {
         zones.entry(member.view.zone.as_deref()).or_default().push(member);
@@ -77,7 +80,7 @@ pub(super) fn render(view: &ClusterDetails<UnixMillis>, peer_views: &[ClusterDet
                 @if is_ring { (render_ring(&zones, &links)) } @else { (render_grid(&zones, &links, view.node.id)) }
                 figcaption {
                     "\u{d7} marks a broken link, or a member that " (view.node.name) " finds unreachable. ! marks one that is suspect or catching up. "
-                    @if is_ring { "A dotted link is unknown, because neither of its members has answered " (view.node.name) " over HTTP." }
+                    @if is_ring { "A dotted link is unknown, because its members run another version, or have not answered " (view.node.name) ". With access tokens, it asks them only over HTTPS." }
                     @else { "Only the broken links of " (view.node.name) " are drawn." }
                 }
             }

@@ -80,6 +80,15 @@ pub(super) fn render(members: &[&str], followers: &[RosterEntry], upstream: &str
     }
 }
 
+/// Counts the connected followers that the drawing lacks, because the roster does not name them.
+pub(super) fn render_unnamed(count: u64) -> Markup {
+    html! {
+        @if count > 0 {
+            p.quiet { (pluralize(count, "follower is", "followers are")) " not drawn. Those of older versions are unnamed, as is one that has just moved." }
+        }
+    }
+}
+
 /// Returns the roots and the relays below them. A parent precedes its children.
 fn build_branches<'a>(roots: &[&'a str], followers: &[&'a RosterEntry]) -> Vec<Branch<'a>> {
     let mut children: BTreeMap<&str, Vec<&RosterEntry>> = BTreeMap::new();

@@ -77,3 +77,18 @@ fn cycles_and_markup_in_reports_are_harmless() {
         assert!(!page.contains("<script") && page.matches("class=\"branch").count() == 3, "{page}");
     }
 }
+
+#[test]
+fn link_between_members_of_another_version_is_unknown() {
+    let members = (1..=3).map(|id| member(id, Liveness::Alive, 1_000)).collect();
+    let view = ClusterDetails::new(cluster_view(members, 1_000, false), &[]);
+    let mut peer_view: ClusterDetails = serde_json::from_value(serde_json::to_value(&view).unwrap()).unwrap();
+    peer_view.node.id = NodeId(2);
+    assert_eq!(count_unknown_links(&view, &peer_view), 0);
+    peer_view.node.version = "0.0.1".into();
+    assert_eq!(count_unknown_links(&view, &peer_view), 1);
+}
+
+fn count_unknown_links(view: &ClusterDetails<service::UnixMillis>, peer_view: &ClusterDetails) -> usize {
+    links::render(view, std::slice::from_ref(peer_view)).into_string().matches("link unknown").count()
+}
