@@ -4,6 +4,9 @@ mod access_control;
 mod bulk_operations;
 mod catalogue;
 mod combined_writes;
+// Other systems limit the backlog to 128 connections by default.
+#[cfg(target_os = "linux")]
+mod connection_burst;
 pub mod credentials;
 mod expiry;
 mod idle_connections;

@@ -4,6 +4,7 @@
 //! one shutdown. [`RequestLimits`] bounds the requests and the memory of all ports together.
 
 mod accept;
+mod bind;
 mod budget;
 mod connections;
 mod drain;
@@ -13,6 +14,7 @@ mod socket;
 mod tls;
 
 pub use accept::{CloseSignal, Connection, Port, ServeOptions, TLS_FIRST_BYTE, serve};
+pub use bind::bind;
 pub use budget::{BudgetExhausted, BudgetReservation, MemoryBudget, RequestLimits};
 pub use connections::{ActiveRequest, ConnectionActivity};
 pub use drain::{ClientDrain, DrainGuard};

@@ -163,5 +163,5 @@ async fn acquire(
 ) -> Result<(FollowerDisk, ClientListeners), FatalError> {
     let mut retry = Retry::new(settings.start_wait);
     let disk = retry.run(async || FollowerDisk::open(settings, supervisor)).await?;
-    Ok((disk, retry.run(async || ClientListeners::bind(settings).await).await?))
+    Ok((disk, retry.run(async || ClientListeners::bind(settings)).await?))
 }

@@ -1,5 +1,6 @@
 //! Binds the ports for HTTP and Redis clients, serves them, and drains them at shutdown.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use command::exit::FatalError;
@@ -22,19 +23,18 @@ pub struct ClientListeners {
 }
 
 impl ClientListeners {
-    pub async fn bind(settings: &Settings) -> Result<Self, FatalError> {
-        let bind = async |name, address, flag| {
-            TcpListener::bind(address)
-                .await
-                .map_err(|error| FatalError::from_bind_error(name, address, flag, &error))
-        };
-        let http = bind("HTTP", settings.http, "--http").await?;
+    pub fn bind(settings: &Settings) -> Result<Self, FatalError> {
+        let http = bind_port("HTTP", settings.http, "--http")?;
         let redis = match settings.redis {
-            Some(address) => Some(bind("Redis", address, "--redis").await?),
+            Some(address) => Some(bind_port("Redis", address, "--redis")?),
             None => None,
         };
         Ok(Self { http, redis })
     }
+}
+
+fn bind_port(name: &'static str, address: SocketAddr, flag: &'static str) -> Result<TcpListener, FatalError> {
+    listener::bind(address).map_err(|error| FatalError::from_bind_error(name, address, flag, &error))
 }
 
 /// Cancels `stop` once `shutdown` is cancelled and the clients have been drained. A node that

@@ -61,7 +61,7 @@ impl NodeResources {
         // If the gossip port is unavailable, the client ports are released until the next attempt, so that
         // clients do not hang on an open port that nothing serves yet.
         let bind_ports = async || {
-            let listeners = ClientListeners::bind(settings).await?;
+            let listeners = ClientListeners::bind(settings)?;
             let (transport, inbox) = runtime.start(settings, gate.clone(), keys.clone()).await?;
             Ok((listeners, transport, inbox))
         };
