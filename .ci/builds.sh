@@ -37,6 +37,12 @@ build_program() {
     program=$(target_directory)/$1/mangrove
 }
 
+# Usage: build_benchmark NAME. Prints the path of its executable.
+build_benchmark() {
+    cargo bench --profile release --locked --no-run -p mangrove-benches --bench "$1" --message-format json-render-diagnostics |
+        sed -n 's/.*"kind":\["bench"\].*"executable":"\([^"]*\)".*/\1/p'
+}
+
 # Usage: install_clients DIRECTORY. Builds both packages, and installs them there. Python then imports from there.
 install_clients() {
     quietly python3 -m build --outdir "$1/dist" clients/python

@@ -4,14 +4,14 @@
 source .ci/tests.sh
 
 # Each tier also includes the steps of the tiers above it.
-quick_steps=(fmt scripts build tiers test slow clippy)
+quick_steps=(fmt scripts figures build tiers test slow clippy)
 default_steps=(deny advisories site package clients recipes large api redis migration nginx metrics chart browser containers simulate doc semver)
 release_steps=(heavy seeds fuzz optimized)
 # Each released commit has an archive of its data.
 for archive in tests/frozen/*.tar.gz; do release_steps+=("upgrade:$(basename "$archive" .tar.gz)"); done
 if [ -n "${MANGROVE_OLD_PROGRAM:-}" ]; then release_steps=("${release_steps[@]/#upgrade:*/upgrade}"); fi
 release_steps+=(production chaos recovery cuts regions applications:{faults,crowd} fjall long:{sim,month,storage,power,system} memory:{sled,fjall} msrv kubernetes source:{compose,release})
-other_steps=(image search)
+other_steps=(image search benchmarks)
 # These steps need only CPU time, so they run at the lowest priority while tests wait. `simulate` comes first, so that
 # `cargo test` gets the build lock before Clippy does.
 background_steps=(simulate clippy doc semver)
@@ -69,6 +69,14 @@ step_scripts() {
     mypy --strict --cache-dir=/dev/null tests/cluster/regions
     mypy --strict --cache-dir=/dev/null tests/deploy/production
     mypy --strict --cache-dir=/dev/null tests/frozen/rust_api
+}
+
+tools_figures() { require_python_packages lints ruff==0.17.8 mypy==2.5.0; }
+step_figures() {
+    ruff check --no-cache benches/publish
+    ruff format --no-cache --check benches/publish
+    mypy --strict --cache-dir=/dev/null --exclude /test_ benches/publish
+    python3 -B -m unittest discover --start-directory benches/publish
 }
 
 step_build() { build_tests; }
@@ -390,6 +398,19 @@ step_applications() {
     cargo build --release --locked -p mangrove-client --example application
     build_program release
     python3 "tests/deploy/applications/$script" "$program"
+}
+
+tools_benchmarks() {
+    if [ -x "$shared/current-peers" ]; then PATH=$("$shared/current-peers" "$cache/peers"):$PATH; fi
+    require python3 etcd nats-server redis-server redis-benchmark redis-cli wrk
+}
+step_benchmarks() {
+    local cluster peers
+    build_program release
+    cargo build --profile dist --locked --bin mangrove
+    cluster=$(build_benchmark cluster)
+    peers=$(build_benchmark peers)
+    python3 -B benches/publish measure --release "$program" --dist "$(target_directory)/dist/mangrove" --cluster "$cluster" --peers "$peers"
 }
 
 step_msrv() {

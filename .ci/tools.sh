@@ -52,7 +52,7 @@ install_tool() {
     cargo-nextest) install_cargo_tool "$1" 0.9.148 ;;
     chromedriver) install_from_debian chromium-driver ;;
     consul) install_from_conda "$1" consul=1.7 ;;
-    debootstrap | docker-compose | openssl | strace) install_from_debian "$1" ;;
+    debootstrap | docker-compose | openssl | strace | wrk) install_from_debian "$1" ;;
     etcd | etcdctl) install_from_conda "$1" etcd=3.4 ;;
     garage) install_from_conda "$1" garage=2.2 ;;
     haproxy) install_haproxy ;;
@@ -66,7 +66,7 @@ install_tool() {
     prometheus | prometheus-redis-exporter) update_debian_index && extract_from_debian "$1" "usr/bin/$1" ;;
     promtool) install_promtool ;;
     pzstd) install_from_debian zstd ;;
-    redis-cli) install_from_debian redis-tools ;;
+    redis-benchmark | redis-cli) install_from_debian redis-tools ;;
     redis-server) install_from_conda "$1" redis-server=8.8 ;;
     shellcheck) install_from_conda "$1" shellcheck=0.11 || install_from_debian shellcheck ;;
     traefik) install_from_conda "$1" traefik=3.7 ;;

@@ -1,0 +1,84 @@
+"""The list of the published benchmarks. Together they must take less than an hour on two cores."""
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+
+import outputs
+
+# How a reader runs each program.
+PUBLISHED_PROGRAMS = {
+    "cluster": "cargo bench --profile release -p mangrove-benches --bench cluster --",
+    "peers": "cargo bench --profile release -p mangrove-benches --bench peers --",
+    "release": "target/release/mangrove",
+}
+
+
+@dataclass(frozen=True)
+class Benchmark:
+    """A command, in which `{cluster}`, `{peers}`, `{release}` and `{dist}` stand for programs.
+
+    Each round runs it once for each subject, so that the machine's noise affects them alike.
+    """
+
+    name: str
+    command: str
+    parse: Callable[[str], Iterator[outputs.Sample]]
+    # The additional arguments of each subject. `{round}` stands for the number of the round.
+    subjects: dict[str, str] = field(default_factory=lambda: {"": ""})
+    rounds: int = 3
+
+    @property
+    def published_command(self) -> str:
+        return self.command.format(**PUBLISHED_PROGRAMS)
+
+
+SLED = {"sled": "--samples --binary {release} --only sled"}
+DIST = {"dist": "--samples --binary {dist} --only sled"}
+FJALL = {"fjall": "--samples --binary {release} --only fjall"}
+ETCD = {"etcd": "--samples --only etcd"}
+NATS = {"nats": "--samples --only default"}
+NATS_FSYNC = {"nats": "--samples --only fsync"}
+
+BENCHMARKS = [
+    Benchmark("writes", "{cluster} --writes", outputs.cluster, SLED | DIST | FJALL | ETCD | NATS_FSYNC),
+    Benchmark("writes-256", "{cluster} --writes --clients 256", outputs.cluster, SLED | FJALL | NATS_FSYNC),
+    Benchmark("frozen", "{cluster} --writes --fault frozen", outputs.cluster, SLED),
+    Benchmark("slow-disk", "{cluster} --writes --fault slow-disk", outputs.cluster, SLED),
+    # Loading takes most of the time, so the program repeats each step on the same rows.
+    Benchmark(
+        "recovery",
+        "{cluster} --rows 1000000 --batch 100 --clients 256 --repeat 3 --idle 8"
+        " --steps refill,start,killed,changed,latency,idle",
+        outputs.cluster,
+        SLED | FJALL | ETCD | NATS,
+        rounds=1,
+    ),
+    # The restarts above begin a pass of the scrub, so those nodes are not idle.
+    Benchmark(
+        "idle",
+        "{cluster} --rows 100000 --repeat 3 --idle 8 --steps idle",
+        outputs.cluster,
+        SLED | FJALL | ETCD | NATS,
+        rounds=1,
+    ),
+    Benchmark("repair", "{release} bench repair --differ 0,1,100,10000 --rtt 0,80ms --repeat 1 --json", outputs.repair),
+    Benchmark(
+        "repair-load", "{release} bench load --with-repair --keys 200000 --seconds 3 --json", outputs.load_with_repair
+    ),
+    Benchmark("redis", "env SAMPLES=yes benches/redis.sh {release} 3 50000", outputs.redis, rounds=1),
+    # The inputs are fixed, so every run counts the same bytes.
+    Benchmark("reconciliation", "{peers} --differ 1,100,10000 --no-upkeep --json", outputs.reconciliation, rounds=1),
+    Benchmark("followers", "{release} bench fleet --part fill,idle --json", outputs.fleet),
+    Benchmark(
+        "simulated-followers",
+        "{release} simulate --followers 10000, --json",
+        outputs.simulated_fleet,
+        {"": "--fleet-seed {round}"},
+    ),
+    Benchmark(
+        "members",
+        "{release} bench fleet --part members --rounds 1 --writes 20 --restart-seconds 20 --json",
+        outputs.fleet,
+        rounds=1,
+    ),
+]

@@ -1,0 +1,74 @@
+"""Summarizes measured values, and compares Mangrove's with those of its peers."""
+
+from dataclasses import dataclass
+from statistics import median
+
+from results import Results
+
+PEERS = ("etcd", "nats", "redis")
+
+
+def format_number(value: float) -> str:
+    """Rounds to three significant digits."""
+    rounded = float(f"{value:.3g}")
+    return f"{rounded:,.0f}" if rounded >= 100 else f"{rounded:g}"
+
+
+def format_values(values: list[float], scale: float = 1) -> str:
+    """Returns the median, and the range if it shows after rounding."""
+    if not values:
+        return ""
+    low = format_number(min(values) * scale)
+    high = format_number(max(values) * scale)
+    middle = format_number(median(values) * scale)
+    return middle if low == high else f"{middle} ({low} to {high})"
+
+
+@dataclass(frozen=True)
+class Ratio:
+    """How many times better Mangrove is than its best peer. The range pairs the extreme runs of both."""
+
+    peer: str
+    value: float
+    low: float
+    high: float
+
+
+@dataclass(frozen=True)
+class Figure:
+    title: str
+    unit: str
+    benchmark: str
+    metric: str
+    # The factor that converts a measured value to the unit.
+    scale: float = 1
+    is_higher_better: bool = False
+    has_ratio: bool = True
+
+    @property
+    def label(self) -> str:
+        return f"{self.title}, {self.unit}" if self.unit else self.title
+
+    def values(self, results: Results, subject: str) -> list[float]:
+        return results.values(self.benchmark, subject, self.metric)
+
+    def cell(self, results: Results, subject: str = "") -> str:
+        return format_values(self.values(results, subject), self.scale)
+
+    def ratio(self, results: Results) -> Ratio | None:
+        """Compares the default engine in the README's build. Returns `None` if no peer has a ratio."""
+        if not self.has_ratio:
+            return None
+        ours = self.values(results, "sled")
+        ratios = []
+        for peer in PEERS:
+            theirs = self.values(results, peer)
+            if not theirs:
+                continue
+            top, bottom = (ours, theirs) if self.is_higher_better else (theirs, ours)
+            ratios.append(Ratio(peer, median(top) / median(bottom), min(top) / max(bottom), max(top) / min(bottom)))
+        return min(ratios, key=lambda ratio: ratio.value, default=None)
+
+
+def rate(title: str, unit: str, benchmark: str, metric: str) -> Figure:
+    return Figure(title, f"1,000 {unit}/s", benchmark, metric, scale=1e-3, is_higher_better=True)
