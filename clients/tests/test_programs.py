@@ -110,7 +110,7 @@ def test_frozen_python_process_knows_that_its_mirror_is_stale(node: Cluster) -> 
         # This call holds the interpreter's lock, so the mirror's thread cannot run before the next line.
         sys.setswitchinterval(1000)
         ctypes.PyDLL(None).sleep(6)
-        print(mirror.stale, mirror)
+        print(f"{mirror.stale} {mirror}")
     """
     output = subprocess.check_output([sys.executable, "-c", code], env=os.environ | node.environment, text=True)
     assert output == "True <Mirror of 'ready', stale=True: {'ready': ''}>\n"
