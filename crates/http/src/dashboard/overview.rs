@@ -295,7 +295,7 @@ mod tests {
         followers.fleet.followers = 21;
         let roster = RosterCounts { connected: 16, disconnected: 4, unnamed: 5, ..RosterCounts::default() };
         let page = overview_with(repairs_view(None), followers, roster);
-        assert!(page.contains("<dt>connected</dt><dd>16</dd>"), "{page}");
+        assert!(page.contains("<dt>connected and named</dt><dd>16</dd>"), "{page}");
     }
 
     /// The page size determines the load time, which matters most in a large, unhealthy cluster.
