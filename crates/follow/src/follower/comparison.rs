@@ -9,7 +9,7 @@ use crate::frames::ChildFrame;
 
 pub(super) enum Comparison {
     Session(Box<SessionReceiver>),
-    Walk(WalkReceiver),
+    Walk(Box<WalkReceiver>),
 }
 
 impl Comparison {

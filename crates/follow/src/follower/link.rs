@@ -260,7 +260,8 @@ impl Link {
             cx.replica,
             digests.iter().fold(0, |count, digest| digest.count.saturating_add(count)),
         );
-        self.start_comparison(Comparison::Walk(WalkReceiver::open(number, digests, cx.replica)?));
+        let walk = WalkReceiver::open(number, digests, cx.replica)?;
+        self.start_comparison(Comparison::Walk(Box::new(walk)));
         Ok(())
     }
 
