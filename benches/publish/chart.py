@@ -71,7 +71,7 @@ def describe(results: Results) -> str:
 def draw(results: Results) -> str:
     ratios = headline_ratios(results)
     bottom = TOP + ROW_HEIGHT * len(ratios)
-    height = bottom + 52
+    height = bottom + 70
     version = results.setup.versions["mangrove"]
     peers = f"{peer_title(results, 'etcd')} and {peer_title(results, 'nats')}"
     parts = [
@@ -84,10 +84,13 @@ def draw(results: Results) -> str:
         text(
             16,
             bottom + 22,
-            "NATS waits for the disk only in the rows of durable writes. The others always do.",
+            "NATS waits for the disk only in the rows of durable writes. Mangrove and etcd always do.",
             "quiet",
         ),
-        text(16, bottom + 40, f"Bars are medians, and lines are ranges. Measured on {results.setup.machine}.", "quiet"),
+        text(
+            16, bottom + 40, 'Bars are medians, and lines are ranges. "About equal" means that they overlap.', "quiet"
+        ),
+        text(16, bottom + 58, f"Measured on {results.setup.machine}. etcd was not run with 256 clients.", "quiet"),
     ]
     for tick, label in TICKS.items():
         parts.append(text(position(tick), TOP - 6, label, "quiet", "middle"))

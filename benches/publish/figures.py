@@ -71,4 +71,4 @@ class Figure:
 
 
 def rate(title: str, unit: str, benchmark: str, metric: str) -> Figure:
-    return Figure(title, f"1,000 {unit}/s", benchmark, metric, scale=1e-3, is_higher_better=True)
+    return Figure(title, f"thousand {unit}/s", benchmark, metric, scale=1e-3, is_higher_better=True)

@@ -21,6 +21,7 @@ WRITES = [
     Figure("The longest of them", "ms", "slow-disk", "longest write, ms"),
     WRITES_256,
     Figure("Their p99", "ms", "writes-256", "p99 latency, ms"),
+    Figure("The longest of them", "ms", "writes-256", "longest write, ms"),
     Figure("CPU time of all nodes for each", "µs", "writes-256", "CPU time of all nodes, µs/write"),
 ]
 
@@ -39,8 +40,8 @@ RECOVERY = [
 ]
 
 IDLE_CPU = Figure("Idle CPU time, 100,000 keys", "ms/s for all nodes", "idle", "IdleCpu")
-MEMORY = Figure("Memory", "MiB for each node", "recovery", "Memory")
-DISK = Figure("Disk space", "bytes for each key", "recovery", "DiskPerRow")
+MEMORY = Figure("Memory, 1,000,000 keys", "MiB for each node", "recovery", "Memory")
+DISK = Figure("Disk space, 1,000,000 keys", "bytes for each key", "recovery", "DiskPerRow")
 COSTS = [
     # The benchmark polls NATS more slowly than the others, so a ratio would flatter Mangrove.
     Figure("Median time until all nodes have a write", "ms", "recovery", "VisibilityMedian", has_ratio=False),
@@ -48,6 +49,7 @@ COSTS = [
     IDLE_CPU,
     Figure("The same with 1,000,000 keys, during Mangrove's daily scrub", "", "recovery", "IdleCpu"),
     Figure("Idle traffic, 100,000 keys", "B/s for all nodes", "idle", "IdleBytes"),
+    Figure("Memory, 100,000 keys", "MiB for each node", "idle", "Memory"),
     MEMORY,
     DISK,
 ]
@@ -152,7 +154,7 @@ def comparison(results: Results, figures: list[Figure], systems: Mapping[str, st
     for figure in figures:
         ratio = figure.ratio(results)
         cells = [figure.cell(results, system) for system in systems]
-        rows.append([figure.label, *cells, f"{ratio.value:.2f}" if ratio else ""])
+        rows.append([figure.label, *cells, f"{ratio.value:#.2g}" if ratio else ""])
     return table(results, [figure.benchmark for figure in figures], rows)
 
 
