@@ -149,6 +149,12 @@ fn broken_links_and_few_neighbours_cause_no_violations() {
     assert_exemptions("links", (0..30).map(run));
 }
 
+/// The members join at timestamps that are in a later step than their wall clocks.
+#[test]
+fn watermark_of_a_large_idle_cluster_passes_a_join_from_a_fast_clock() {
+    run_passing(&Plan::random(929, PlanOptions { use_links: true, ..PlanOptions::default() }), "links");
+}
+
 /// Random plans have too few members to reach the default limit for broadcasts of the membership.
 fn run_with_sampling(seed: u64) -> RunStats {
     let mut plan = Plan::random(seed, PlanOptions::default());

@@ -41,8 +41,8 @@ pub(super) struct PublishTimer {
     /// The wall-clock step in which the store or the membership last changed. It is `None` once the node has
     /// published in a different step.
     last_change_step: Option<u64>,
-    /// Like `last_change_step`, but it stays set.
-    latest_change_step: u64,
+    /// The wall-clock time of that change. It stays set.
+    latest_change_ms: u64,
     /// Whether the node skipped its publication in the last step.
     idle: bool,
     /// No publication starts before this time.
@@ -70,8 +70,8 @@ impl PublishTimer {
     }
 
     fn record_change(&mut self, now: Now) {
-        self.latest_change_step = now.wall_ms / STEP_MS;
-        self.last_change_step = Some(self.latest_change_step);
+        self.latest_change_ms = now.wall_ms;
+        self.last_change_step = Some(now.wall_ms / STEP_MS);
     }
 
     /// Postpones a publication that is not possible now.
@@ -134,6 +134,18 @@ impl GarbageCollector {
         }
     }
 
+    /// Returns the step that the watermark should pass before this node becomes idle.
+    ///
+    /// A change's timestamp can be in a later step than the wall clock. A small cluster then passes it with its next idle
+    /// publications. A large one would need two idle intervals, so it assumes the latest possible timestamp.
+    fn latest_change_step(&self, node: &LocalNode) -> u64 {
+        let wall_ms = self.publish_timer.latest_change_ms;
+        if self.is_eager(node) {
+            return wall_ms / STEP_MS;
+        }
+        wall_ms.saturating_add(SKEW_MS_MAX).max(node.meta.stability.reconfigured_at.millis()) / STEP_MS
+    }
+
     /// Publishes, or skips this step if the node is idle.
     pub(super) fn publish_if_useful(
         &mut self,
@@ -147,15 +159,17 @@ impl GarbageCollector {
         // then rises once instead of once per member.
         let is_idle_publication_due =
             env.now.mono + Duration::from_millis(STEP_MS / 2) >= timer.last_published_at + IDLE_INTERVAL;
+        let change_step = self.latest_change_step(node);
+        let has_passed_change = node.meta.stability.published_at.millis() / STEP_MS > change_step;
         // Every publication raises a component on all other members, so a node that always reported that would never
         // be idle.
         let has_reported_change = self.publications.get(node.meta.node).is_some_and(|last| {
-            last.reconfiguration_times_hash.is_some()
-                && last.min_component.millis() / STEP_MS > timer.latest_change_step
+            last.reconfiguration_times_hash.is_some() && last.min_component.millis() / STEP_MS > change_step
         });
         if timer.requested_deadline.is_some()
             || !timer.has_published_all_changes()
             || is_idle_publication_due
+            || (!has_passed_change && !self.is_eager(node))
             || (!has_reported_change && self.could_publication_raise_watermark(node))
             || is_publication_needed_for_progress(node, peers, env)
         {
