@@ -87,10 +87,10 @@ pub(crate) fn handle_unauthenticated<S: Service>(
     problem: Problem,
 ) -> Result<Response, Problem> {
     let page_name = path.strip_prefix("/dashboard/").unwrap_or_default();
-    match (page_name, problem.kind) {
-        (_, kind) if kind != ProblemKind::Unauthorized => Err(problem),
-        // `live` is the overview's event stream, which cannot display a form.
-        ("live", _) => Err(problem),
+    match problem.kind {
+        kind if kind != ProblemKind::Unauthorized => Err(problem),
+        // An event stream cannot display a form.
+        _ if TABS.iter().any(|(tab, ..)| tab.live_url() == Some(path)) => Err(problem),
         _ if page_name == "key" || TABS.iter().any(|(_, tab_path, _)| *tab_path == path) => {
             Ok(sign_in_prompt(None))
         }

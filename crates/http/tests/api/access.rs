@@ -266,6 +266,14 @@ async fn lists_creates_and_revokes_access_tokens() {
 }
 
 #[tokio::test]
+async fn dashboard_streams_ask_for_a_token() {
+    let api = api_with_auth();
+    for path in ["/dashboard/live", "/dashboard/live-cluster", "/dashboard/live-differences"] {
+        assert_eq!(api.get(path).await.status, 401, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn sign_in_sets_http_only_same_site_cookie() {
     let api = api_with_auth();
     let form_headers = [("content-type", "application/x-www-form-urlencoded")];
