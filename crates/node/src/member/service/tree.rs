@@ -108,7 +108,7 @@ impl Comparer<'_> {
 
     fn no_summary_error(&self, reason: &str) -> ServiceError {
         ServiceError::NotReady {
-            reason: format!("{} did not return a summary of the range: {reason}", self.peer.name),
+            reason: format!("the member {} did not return a summary of the range: {reason}", self.peer.name),
         }
     }
 
