@@ -56,13 +56,15 @@ run_tests() {
 
 step_fmt() { cargo fmt --all --check; }
 
+require_python_lints() { require_python_packages lints ruff==0.17.8 mypy==2.5.0; }
+
 step_scripts() {
     require shellcheck
     shellcheck --external-sources --check-sourced .cargo/run .ci/{run,measure-test,release,check-release,site} deploy/debian/build deploy/bundles/run-nginx \
         tests/cluster/regions/wan deploy/debian/post{inst,rm} deploy/systemd/{back-up,copy-settings,install,run-agent}
     require actionlint
     actionlint
-    require_python_packages lints ruff==0.17.8 mypy==2.5.0
+    require_python_lints
     ruff check --no-cache .ci/pictures tests/{cluster/regions,deploy/production,frozen/rust_api}
     ruff format --no-cache --check .ci/pictures tests/{cluster/regions,deploy/production,frozen/rust_api}
     mypy --strict --cache-dir=/dev/null .ci/pictures
@@ -71,7 +73,7 @@ step_scripts() {
     mypy --strict --cache-dir=/dev/null tests/frozen/rust_api
 }
 
-tools_figures() { require_python_packages lints ruff==0.17.8 mypy==2.5.0; }
+tools_figures() { require_python_lints; }
 step_figures() {
     ruff check --no-cache benches/publish
     ruff format --no-cache --check benches/publish
