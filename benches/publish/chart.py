@@ -3,9 +3,9 @@
 import math
 from html import escape
 
-from figures import Figure, Ratio
+from figures import PEER_NAMES, Figure, Ratio
 from results import Results
-from tables import HEADLINES, NAMES, peer_title
+from tables import HEADLINES, peer_title
 
 WIDTH = 750
 TOP = 84
@@ -39,7 +39,7 @@ def text(x: float, y: float, content: str, style: str = "", anchor: str = "start
 
 
 def verdict(ratio: Ratio) -> str:
-    peer = NAMES[ratio.peer]
+    peer = PEER_NAMES[ratio.peer]
     if ratio.low <= 1 <= ratio.high:
         return f"about equal to {peer}"
     if ratio.value > 1:

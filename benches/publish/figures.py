@@ -5,7 +5,7 @@ from statistics import median
 
 from results import Results
 
-PEERS = ("etcd", "nats", "redis")
+PEER_NAMES = {"etcd": "etcd", "nats": "NATS", "redis": "Redis"}
 
 
 def format_number(value: float) -> str:
@@ -61,7 +61,7 @@ class Figure:
             return None
         ours = self.values(results, "sled")
         ratios = []
-        for peer in PEERS:
+        for peer in PEER_NAMES:
             theirs = self.values(results, peer)
             if not theirs:
                 continue

@@ -2,10 +2,8 @@
 
 from collections.abc import Mapping, Sequence
 
-from figures import Figure, rate
+from figures import PEER_NAMES, Figure, rate
 from results import Results
-
-NAMES = {"etcd": "etcd", "nats": "NATS", "redis": "Redis"}
 
 WRITES_32 = rate("Durable writes, 32 clients", "writes", "writes", "writes/s")
 WRITES_256 = rate("Durable writes, 256 clients", "writes", "writes-256", "writes/s")
@@ -178,7 +176,7 @@ def pairs(
 
 
 def peer_title(results: Results, peer: str) -> str:
-    return f"{NAMES[peer]} {results.setup.versions[peer]}"
+    return f"{PEER_NAMES[peer]} {results.setup.versions[peer]}"
 
 
 def describe_run(results: Results) -> str:
