@@ -31,11 +31,6 @@ pub fn cpu_time(nodes: &LocalCluster) -> Duration {
     nodes.pids().filter_map(CpuSample::read).map(|sample| sample.total()).sum()
 }
 
-/// Samples each running node. The difference of two samples is more precise than that of two totals.
-pub fn sample_cpu(nodes: &LocalCluster) -> Vec<CpuSample> {
-    nodes.pids().map(|pid| CpuSample::read(pid).unwrap_or_default()).collect()
-}
-
 /// Waits up to 20 s for the nodes to use less than a quarter of a core.
 pub async fn wait_until_quiet(nodes: &LocalCluster) {
     const INTERVAL: Duration = Duration::from_millis(500);

@@ -13,7 +13,7 @@ use command::usage::loopback_bytes;
 use tokio::time::{sleep, timeout};
 
 use crate::load::write_rows;
-use crate::nodes::{NODES, create_cluster, resident_bytes, sample_cpu, to_io_error};
+use crate::nodes::{NODES, create_cluster, resident_bytes, to_io_error};
 use crate::options::{Options, Step};
 use crate::system::{Acks, Client, Durability, System, Target};
 use crate::table::{Column, Metric};
@@ -256,14 +256,12 @@ impl<S: System> Cluster<'_, S> {
     }
 
     async fn measure_idle(&self, options: &Options, column: &mut Column) {
-        let cpu_before = sample_cpu(&self.nodes);
+        let cpu_before = self.nodes.sample_cpu();
         let bytes_before = loopback_bytes().unwrap_or(0);
         let started_at = Instant::now();
         sleep(options.idle_duration).await;
         let seconds = started_at.elapsed().as_secs_f64();
-        let cpu_after = sample_cpu(&self.nodes);
-        let cpu_time: Duration =
-            cpu_after.iter().zip(&cpu_before).map(|(now, before)| now.since(before)).sum();
+        let cpu_time = self.nodes.cpu_time_since(&cpu_before);
         column.set(Metric::IdleCpu, cpu_time.as_secs_f64() * 1_000.0 / seconds);
         column.set(Metric::IdleBytes, (loopback_bytes().unwrap_or(0) - bytes_before) as f64 / seconds);
         column.set(Metric::Memory, resident_bytes(&self.nodes) as f64 / NODES as f64 / f64::from(1 << 20));

@@ -27,6 +27,7 @@ pub use self::follower::FollowerOptions;
 pub use self::slot::NodeSlot;
 use self::slot::{PORTS, reserve_follower_ports, reserve_slots};
 use crate::error::CliError;
+use crate::usage::CpuSample;
 
 /// The time limit for a node to exit after it is killed.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -126,6 +127,17 @@ impl LocalCluster {
     /// Returns the process IDs of the running nodes, in index order.
     pub fn pids(&self) -> impl Iterator<Item = u32> {
         self.running().map(|(_, child)| child.pid)
+    }
+
+    /// Samples the CPU time of each running node, in index order.
+    pub fn sample_cpu(&self) -> Vec<CpuSample> {
+        self.pids().map(|pid| CpuSample::read(pid).unwrap_or_default()).collect()
+    }
+
+    /// Returns the total CPU time that the nodes have used since `earlier`, a result of [`Self::sample_cpu`].
+    /// Samples are paired by position, so the same nodes must be running.
+    pub fn cpu_time_since(&self, earlier: &[CpuSample]) -> Duration {
+        self.sample_cpu().iter().zip(earlier).map(|(now, before)| now.since(before)).sum()
     }
 
     /// Returns the process ID of a node, or `None` if it is not running.

@@ -213,15 +213,12 @@ impl BenchCluster {
         Ok(self.cluster.wipe(index)?)
     }
 
-    /// Samples the CPU time of each running node, in index order.
     pub(crate) fn sample_cpu(&self) -> Vec<CpuSample> {
-        self.cluster.pids().map(|pid| CpuSample::read(pid).unwrap_or_default()).collect()
+        self.cluster.sample_cpu()
     }
 
-    /// Returns the total CPU time that the nodes have used since `earlier`, a result of [`Self::sample_cpu`].
-    /// Samples are paired by position, so the same nodes must be running.
     pub(crate) fn cpu_time_since(&self, earlier: &[CpuSample]) -> Duration {
-        self.sample_cpu().iter().zip(earlier).map(|(now, before)| now.since(before)).sum()
+        self.cluster.cpu_time_since(earlier)
     }
 
     /// Waits until the nodes have finished the background work of earlier writes, such as checkpoints, or until
