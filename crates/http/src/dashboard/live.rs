@@ -53,29 +53,38 @@ impl LivePage {
         })
     }
 
+    /// Fails if this node has no such page, or if the client may not see it.
+    fn check<S: Service>(&self, service: &ServiceHandle<S>, access: &Access) -> Result<(), Problem> {
+        match self {
+            Self::Overview { .. } => Ok(()),
+            Self::Differences { .. } => {
+                service.admin(access)?;
+                require_member(service, "only members can be compared")
+            }
+            Self::Cluster { .. } => require_member(service, "only members know the whole cluster"),
+        }
+    }
+
     /// Renders the page's main content, which is also the payload of each update.
     async fn render<S: Service>(
         &self,
         service: &ServiceHandle<S>,
         access: &Access,
     ) -> Result<Markup, Problem> {
+        self.check(service, access)?;
         match self {
             Self::Overview { member_filter } => {
                 Ok(render_overview(&load_overview_data(service, access).await?, member_filter))
             }
             Self::Differences { peer, range } => {
                 let admin = service.admin(access)?;
-                require_member(service, "only members can be compared")?;
                 let view = service.cluster_view(access).await?;
                 let comparison =
                     if peer.is_empty() { None } else { Some(admin.compare(peer.clone(), *range).await) };
                 let comparison = comparison.map(|comparison| comparison.map_err(Problem::from));
                 Ok(differences::render_page(&view, comparison.as_ref(), peer))
             }
-            Self::Cluster { upstream } => {
-                require_member(service, "only members know the whole cluster")?;
-                cluster::page(service, access, upstream).await
-            }
+            Self::Cluster { upstream } => cluster::page(service, access, upstream).await,
         }
     }
 }
@@ -131,6 +140,7 @@ pub(super) fn stream<S: Service>(
     tab: Tab,
 ) -> Result<Response, Problem> {
     let page = LivePage::parse(tab, parts)?;
+    page.check(&app.service, access)?;
     let permit = app.try_acquire_stream_permit()?;
     let service = app.service.clone();
     let shutdown = Box::pin(service.wait_for_shutdown());

@@ -115,6 +115,7 @@ async fn access_token_prefixes_apply_to_every_route() {
         ("GET", "/dashboard/conflicts?prefix=etc", 403),
         ("GET", "/dashboard/key?key=etc", 403),
         ("GET", "/dashboard/differences", 403),
+        ("GET", "/dashboard/live-differences", 403),
         ("GET", "/v1/export?prefix=app/", 200),
         ("GET", "/v1/export?prefix=app", 403),
         ("GET", "/v1/export", 403),

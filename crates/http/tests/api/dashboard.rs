@@ -173,9 +173,11 @@ async fn follower_shows_its_upstream_instead_of_the_members() {
     {
         assert!(!page.contains(unexpected), "{unexpected}: {page}");
     }
-    let differences = api.get("/dashboard/differences").await;
-    assert_eq!(differences.status, 409);
-    assert!(differences.text().contains("Open the dashboard of a member."));
+    for page in ["differences", "cluster", "live-differences", "live-cluster"] {
+        let response = api.get(&format!("/dashboard/{page}")).await;
+        assert_eq!(response.status, 409, "{page}");
+        assert!(response.text().contains("Open the dashboard of a member."));
+    }
     assert_eq!(api.get("/dashboard/key?key=a").await.status, 200);
 }
 
