@@ -62,8 +62,8 @@ pub(crate) fn check_key_length(name: &str, bytes: Option<Vec<u8>>) -> Result<Opt
 pub(crate) fn parse_tree_path(digits: &str) -> Result<TreePath, Problem> {
     let is_hex = digits.bytes().all(|digit| digit.is_ascii_hexdigit());
     if !is_hex || digits.len() > TOKEN_HEX_DIGITS {
-        let detail = "The path after /v1/tree/ must be 0 to 16 hexadecimal digits, the prefix of a token \
-                      range. Start at /v1/tree, and append the digit of a subrange to descend into it.";
+        let detail = "A range of the tree must be 0 to 16 hexadecimal digits, the prefix of its tokens. \
+                      Start with no digits, and append the digit of a subrange to descend into it.";
         return Err(Problem::new(ProblemKind::BadTreePath, detail));
     }
     let value = u64::from_str_radix(digits, 16).unwrap_or(0);
