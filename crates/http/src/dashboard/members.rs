@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use api::{Liveness, Repairs};
 use maud::{Markup, PreEscaped, html};
 use model::NodeId;
-use service::{ClusterView, MemberView, PairView, UnixMillis};
+use service::{ClusterView, MemberView, PairView, UnixMillis, find_node};
 
 use super::format::{duration, format_count, pluralize, time_ago};
 use super::summary::is_unreachable;
@@ -131,12 +131,14 @@ fn render_member_row(
 
 /// Renders a drop-down list of the peers, or a text input in a large cluster.
 pub(super) fn render_peer_picker(view: &ClusterView, selected_peer: &str) -> Markup {
-    let peers = || view.members.iter().filter(|member| member.id != view.node.id);
+    let peers = view.members.iter().filter(|member| member.id != view.node.id);
+    let selected_id =
+        find_node(&view.members, selected_peer, |member| (member.id, &member.name)).map(|member| member.id);
     html! {
         @if view.members.len() > MEMBER_ROWS_MAX { input #peer name="peer" value=(selected_peer) autocomplete="off"; }
         @else {
             select #peer name="peer" {
-                @for member in peers() { option selected[member.name == selected_peer] { (member.name) } }
+                @for member in peers { option selected[Some(member.id) == selected_id] { (member.name) } }
             }
         }
     }

@@ -11,6 +11,17 @@ fn percent_encode(text: &str) -> String {
 }
 
 #[tokio::test]
+async fn picker_selects_the_peer_by_name_or_id() {
+    let api = TestApi::new();
+    let cluster = api.get("/v1/cluster").await.json();
+    let peer = cluster["members"].as_array().unwrap().iter().find(|member| member["name"] == "b").unwrap();
+    for name_or_id in ["b", peer["id"].as_str().unwrap()] {
+        let page = api.get(&format!("/dashboard/differences?peer={name_or_id}")).await.text();
+        assert!(page.contains("<option selected>b</option>"), "{page}");
+    }
+}
+
+#[tokio::test]
 async fn every_page_has_strict_content_security_policy() {
     let api = TestApi::new();
     api.put("/v1/kv/a", "1").await;
