@@ -355,7 +355,8 @@ fn partitioned_member_is_compared_over_https() {
     );
     wait_response(0, "/dashboard/cluster", &[], "n1 and n2 do not reach each other.");
     wait_response(1, "/v1/kv/only-at-n2", &["-XPUT", "-dx", "-w%{http_code}"], "201");
-    wait_response(0, "/dashboard/differences?peer=n2", &[], "only-at-n2");
+    wait_response(0, "/dashboard/differences?peer=n2", &[], r#"<th scope="row"><bdi>only-at-n2<"#);
+    wait_response(1, "/dashboard/differences?peer=n1", &[], "/dashboard/key?key=only-at-n2");
 }
 
 #[test]

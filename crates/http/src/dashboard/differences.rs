@@ -81,7 +81,7 @@ fn render_keys(view: &ClusterView, comparison: &TreeComparison) -> Markup {
                 tbody {
                     @for key_diff in keys {
                         tr {
-                            th scope="row" { a href={ "/dashboard/key?key=" (key_diff.key.to_percent()) } { bdi { (format::display_key(&key_diff.key)) } } }
+                            th scope="row" { (render_key(key_diff)) }
                             td { (if key_diff.has_local_entry { "present" } else { "missing" }) }
                             td { (if key_diff.has_remote_entry { if key_diff.has_local_entry { "different" } else { "present" } } else { "missing" }) }
                         }
@@ -93,5 +93,14 @@ fn render_keys(view: &ClusterView, comparison: &TreeComparison) -> Markup {
         @if differing_keys.is_none() && !whole_range.equal {
             p.quiet { "This range has too many entries to list all keys that differ. Select a subrange." }
         }
+    }
+}
+
+/// Links to the key's page, unless only the peer has the key.
+fn render_key(difference: &KeyDifference) -> Markup {
+    let text = html! { bdi { (format::display_key(&difference.key)) } };
+    html! {
+        @if difference.has_local_entry { a href={ "/dashboard/key?key=" (difference.key.to_percent()) } { (text) } }
+        @else { (text) }
     }
 }
