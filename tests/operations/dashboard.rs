@@ -320,6 +320,14 @@ fn cluster_drawing_shows_zones_broken_links_and_relays() {
     assert_eq!(browser.take_console_log(), [""; 0]);
 }
 
+fn fetch_over_https(cluster: &Cluster, index: usize, token: &str, path: &str, options: &[&str]) -> String {
+    let mut curl = Command::new("curl");
+    curl.args(["-sS", "--cacert", "ca.crt", "--oauth2-bearer", token])
+        .args(options)
+        .current_dir(cluster.temp_dir());
+    run(curl.arg(format!("https://{}{path}", cluster.api(index).address)), WAIT_TIMEOUT).stdout_text()
+}
+
 /// The member asks its peer with the viewer's token, and verifies the peer with the CA beside its own certificate.
 #[test]
 fn partitioned_member_is_compared_over_https() {
@@ -331,7 +339,7 @@ fn partitioned_member_is_compared_over_https() {
     std::fs::write(dir.join("ca.crt"), authority.ca_pem()).unwrap();
     std::fs::write(dir.join("node.pem"), [issued.cert, issued.key].concat()).unwrap();
     run(mangrove().args(["secret", "new", "secret"]).current_dir(&dir), WAIT_TIMEOUT).expect_code(0);
-    let authorization = format!("Authorization: Bearer {}", operator_token(&dir.join("secret")));
+    let operator = operator_token(&dir.join("secret"));
     for node in &mut cluster.nodes {
         let mut command = node.command();
         command.current_dir(&dir);
@@ -339,10 +347,7 @@ fn partitioned_member_is_compared_over_https() {
     }
     let wait_response = |index: usize, path: &str, options: &[&str], expected: &str| {
         wait_until(format!("{path} has {expected}"), WAIT_TIMEOUT, || {
-            let mut curl = Command::new("curl");
-            curl.args(["-sS", "--cacert", "ca.crt", "-H", &authorization]).args(options).current_dir(&dir);
-            let text = run(curl.arg(format!("https://{}{path}", cluster.api(index).address)), WAIT_TIMEOUT)
-                .stdout_text();
+            let text = fetch_over_https(&cluster, index, &operator, path, options);
             if text.contains(expected) { Ok(()) } else { Err(text) }
         });
     };
@@ -357,6 +362,18 @@ fn partitioned_member_is_compared_over_https() {
     wait_response(1, "/v1/kv/only-at-n2", &["-XPUT", "-dx", "-w%{http_code}"], "201");
     wait_response(0, "/dashboard/differences?peer=n2", &[], r#"<th scope="row"><bdi>only-at-n2<"#);
     wait_response(1, "/dashboard/differences?peer=n1", &[], "/dashboard/key?key=only-at-n2");
+
+    let new_admin = ["-HContent-Type:application/json", r#"-d{"name": "new", "admin": true}"#];
+    let created = fetch_over_https(&cluster, 0, &operator, "/v1/tokens", &new_admin);
+    let created: serde_json::Value = serde_json::from_str(&created).unwrap();
+    let page = fetch_over_https(
+        &cluster,
+        0,
+        created["token"].as_str().unwrap(),
+        "/dashboard/differences?peer=n2",
+        &[],
+    );
+    assert!(page.contains("it does not know your access token"), "{page}");
 }
 
 #[test]

@@ -99,7 +99,7 @@ impl Comparer<'_> {
     }
 
     async fn read_over_http(&self, client: &Client, path: TreePath) -> Result<HashedRange, String> {
-        let range = client.tree(&path.to_hex()).await.map_err(|error| error.to_string())?;
+        let range = client.tree(&path.to_hex()).await.map_err(describe_http_error)?;
         if range.node_id != self.peer.id {
             return Err("another node has its address".to_owned());
         }
@@ -146,6 +146,17 @@ impl Comparer<'_> {
                 .zip(remote_entries)
                 .map(|(local, remote)| find_differing_keys(local, remote)),
         })
+    }
+}
+
+/// The peer's own text for a refused token would read as if this node had refused it.
+fn describe_http_error(error: client::Error) -> String {
+    match error {
+        client::Error::Problem(problem) if problem.status == 401 => {
+            "it does not know your access token, so sign in with an older one or with the operator's"
+                .to_owned()
+        }
+        error => error.to_string(),
     }
 }
 
