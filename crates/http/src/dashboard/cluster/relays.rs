@@ -67,11 +67,13 @@ pub(super) fn render(members: &[&str], followers: &[RosterEntry], upstream: &str
                 (pluralize(total + detached_count, "follower", "followers"))
                 @if !upstream.is_empty() { " below " bdi { (upstream) } " (" a href="/dashboard/cluster" { "all" } ")" }
             }
-            figure {
-                svg.drawing viewBox={ "0 0 " (WIDTH) " " (rows.len() * ROW_HEIGHT) } role="group" aria-label="the tree of relays" {
-                    @for (number, row) in rows.iter().enumerate() { (render_row(&branches, &rows, number, row, total)) }
+            @if !rows.is_empty() {
+                figure {
+                    svg.drawing viewBox={ "0 0 " (WIDTH) " " (rows.len() * ROW_HEIGHT) } role="group" aria-label="the tree of relays" {
+                        @for (number, row) in rows.iter().enumerate() { (render_row(&branches, &rows, number, row, total)) }
+                    }
+                    figcaption { "Each row counts the followers below a member or a relay. ! marks those that have a warning or are not connected. Select a name to go down." }
                 }
-                figcaption { "Each row counts the followers below a member or a relay. ! marks those that have a warning or are not connected. Select a name to go down." }
             }
             @if detached_count > 0 {
                 p.note.differs { a href="/dashboard/followers" { (pluralize(detached_count, "follower has", "followers have")) " no way to a member." } }

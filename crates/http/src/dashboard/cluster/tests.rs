@@ -92,3 +92,10 @@ fn link_between_members_of_another_version_is_unknown() {
 fn count_unknown_links(view: &ClusterDetails<service::UnixMillis>, peer_view: &ClusterDetails) -> usize {
     links::render(view, std::slice::from_ref(peer_view)).into_string().matches("link unknown").count()
 }
+
+#[test]
+fn node_without_followers_has_no_drawing() {
+    let page =
+        relays::render(&["n1", "n2"], &[follower("edge".into(), "n1".into(), false)], "n2").into_string();
+    assert!(page.contains("0 followers") && !page.contains("<figure"), "{page}");
+}
