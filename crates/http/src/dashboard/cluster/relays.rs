@@ -59,6 +59,9 @@ pub(super) fn render(members: &[&str], followers: &[RosterEntry], upstream: &str
     let total: u64 =
         branches.iter().filter(|branch| branch.parent.is_none()).map(|branch| branch.follower_count).sum();
     let detached_count = if upstream.is_empty() { followers.len() as u64 - total } else { 0 };
+    // The roster has only the name of a follower's upstream.
+    let ambiguous_relay =
+        followers.iter().find(|follower| follower.relay && members.contains(&follower.name.as_str()));
     let mut rows = Vec::new();
     add_rows(&branches, &choose_shown(&branches), None, &mut rows);
     html! {
@@ -74,6 +77,9 @@ pub(super) fn render(members: &[&str], followers: &[RosterEntry], upstream: &str
                     }
                     figcaption { "Each row counts the followers below a member or a relay. ! marks those that have a warning or are not connected. Select a name to go down." }
                 }
+            }
+            @if let Some(relay) = ambiguous_relay {
+                p.note.differs { "A relay and a member are both named " bdi { (relay.name) } ", so the relay's followers are drawn below the member. Give the relay another name." }
             }
             @if detached_count > 0 {
                 p.note.differs { a href="/dashboard/followers" { (pluralize(detached_count, "follower has", "followers have")) " no way to a member." } }

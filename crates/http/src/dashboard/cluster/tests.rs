@@ -99,3 +99,11 @@ fn node_without_followers_has_no_drawing() {
         relays::render(&["n1", "n2"], &[follower("edge".into(), "n1".into(), false)], "n2").into_string();
     assert!(page.contains("0 followers") && !page.contains("<figure"), "{page}");
 }
+
+#[test]
+fn relay_with_the_name_of_a_member_is_pointed_out() {
+    let followers = [follower("n1".into(), "n2".into(), true), follower("edge".into(), "n1".into(), false)];
+    let page = relays::render(&["n1", "n2"], &followers, "").into_string();
+    assert!(page.contains("2 followers") && page.contains("both named <bdi>n1</bdi>"), "{page}");
+    assert!(!relays::render(&["n2"], &followers, "").into_string().contains("both named"));
+}
