@@ -612,6 +612,8 @@ tests:
         values: 0+1x70
       - series: mangrove_follower_refusals_total{job="mangrove", instance="n1", reason="token"}
         values: 0x30 6+6x39
+      - series: mangrove_follower_refusals_total{job="mangrove", instance="n1", reason="scope"}
+        values: 0x30 6+6x39
       - series: mangrove_follower_refusals_total{job="mangrove", instance="n1", reason="full"}
         values: 0x9 500x20 506+6x39
     promql_expr_test:
@@ -622,6 +624,8 @@ tests:
         eval_time: 50m
         exp_samples:
           - labels: ALERTS{alertname="MangroveFollowersRefused", alertstate="firing", severity="ticket", job="mangrove", reason="token"}
+            value: 1
+          - labels: ALERTS{alertname="MangroveFollowersRefused", alertstate="firing", severity="ticket", job="mangrove", reason="scope"}
             value: 1
           - labels: ALERTS{alertname="MangroveFollowerSlotsFull", alertstate="firing", severity="ticket", job="mangrove"}
             value: 1

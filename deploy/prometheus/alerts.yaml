@@ -215,7 +215,7 @@ groups:
         # A refused follower retries at least every 10 s, so a single one exceeds the threshold.
         expr: |
           sum by (job, reason)
-            (rate(mangrove_follower_refusals_total{reason=~"token|cluster|generation|watermark"}[5m])) > 0.05
+            (rate(mangrove_follower_refusals_total{reason=~"token|scope|cluster|generation|watermark"}[5m])) > 0.05
         for: 10m
         labels:
           severity: ticket
