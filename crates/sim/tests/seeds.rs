@@ -162,6 +162,12 @@ fn run_with_sampling(seed: u64) -> RunStats {
     run_passing(&plan, "sampling")
 }
 
+/// After each publication of one member, its first session is refused because the GC bounds differ.
+#[test]
+fn vector_is_offered_again_after_a_refused_session() {
+    run_with_sampling(829);
+}
+
 #[test]
 #[ignore = "slow: .ci/run slow runs it"]
 fn incremental_membership_gossip_causes_no_violations() {

@@ -205,7 +205,7 @@ impl GarbageCollector {
             info.vector = vector
                 .map(|vector| PackedVector::pack(self.member_numbering(node), info.published_at, &vector));
             info.publications = self.take_unsent_publications(peer, info.published_at, node);
-            self.offered_vectors.insert(peer, node.meta.stability.vector.checksum());
+            self.offered_vectors.insert(peer, vector_checksum(node));
             self.charge_traffic(info.publications.len(), node, now);
         }
         info
@@ -234,7 +234,7 @@ impl GarbageCollector {
     fn has_news_for(&self, peer: NodeId, node: &LocalNode) -> bool {
         let sent_seq = self.sent_publication_seq.get(&peer).copied().unwrap_or_default();
         self.publications.has_updates_for_peer(sent_seq, peer)
-            || self.merged_vectors.get(&peer) != Some(&node.meta.stability.vector.checksum())
+            || self.merged_vectors.get(&peer) != Some(&vector_checksum(node))
     }
 
     fn take_unsent_publications(
@@ -317,6 +317,12 @@ impl GarbageCollector {
 fn summary_vector_at(timestamp: Hlc, node: &LocalNode) -> SummaryVector {
     let stability = &node.meta.stability;
     stability.full_vector(node.meta.node, stability.own_component_at(timestamp), &node.meta.membership)
+}
+
+/// Covers this node's own component too. A session that is refused delivers the publication, but merges no vector.
+fn vector_checksum(node: &LocalNode) -> u64 {
+    let stability = &node.meta.stability;
+    stability.vector.checksum().wrapping_add(stability.published_at.as_u64())
 }
 
 fn local_publisher_state(node: &LocalNode) -> PublisherState {
