@@ -376,6 +376,7 @@ fn nodes_recover_from_a_sample_of_the_faults() {
         Case(BadSector, Member, "fjall", AtStart),
         Case(DiskUnreadable, Leaf, "sled", AtStart),
         Case(LinkFlaky, Leaf, "fjall", WhileRunning),
+        Case(LinkFlaky, Member, "sled", AtStart),
         Case(ClockAhead, Relay, "fjall", AtStart),
         Case(DiskNearlyFull, ScopedRelay, "fjall", WhileRunning),
         Case(FlippedBit, ScopedLeaf, "fjall", WhileRunning),

@@ -5,7 +5,7 @@ use api::ExtraWarningType;
 use api::format::{format_bytes, format_count};
 use gossip::core::{CatchUpStatus, ServingState, Status};
 use model::NodeId;
-use service::{UnixMillis, Warning};
+use service::{UnixMillis, Warning, to_sentence};
 
 use crate::host::clock::wall_ms;
 use crate::member::state::NodeState;
@@ -29,10 +29,13 @@ impl NodeState {
     /// Returns a sentence that explains why this member is not ready yet, if it is waiting to catch up.
     pub fn catch_up_wait_reason(&self) -> Option<String> {
         let member = self.member()?;
+        // Only a ready node lists warnings, so the reason includes the one that explains a long wait.
+        let stall =
+            self.repair_stall().map(|stall| to_sentence(&stall.description) + " ").unwrap_or_default();
         let status = member.status.borrow();
         let catch_up = catch_up(&status).filter(|catch_up| catch_up.is_waiting)?;
         Some(format!(
-            "catching up after a start: {}. Requests that reach this node are answered, possibly with stale data. It is \
+            "catching up after a start: {}. {stall}Requests that reach this node are answered, possibly with stale data. It is \
              ready once it is current, or after --catch-up-wait ({}).",
             describe_progress(&status, catch_up),
             humantime::format_duration(self.supervisor.settings.catch_up_wait)
