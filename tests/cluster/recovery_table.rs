@@ -375,6 +375,7 @@ fn nodes_recover_from_a_sample_of_the_faults() {
         Case(BadSector, Member, "sled", AtStart),
         Case(BadSector, Member, "fjall", AtStart),
         Case(DiskUnreadable, Leaf, "sled", AtStart),
+        Case(DiskUnreadable, Leaf, "fjall", AtStart),
         Case(LinkFlaky, Leaf, "fjall", WhileRunning),
         Case(LinkFlaky, Member, "sled", AtStart),
         Case(ClockAhead, Relay, "fjall", AtStart),

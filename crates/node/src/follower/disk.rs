@@ -20,7 +20,10 @@ use follow::{Disk, FollowerMeta, RecoveredReplica};
 use model::{DigestKey, NodeId};
 use settings::Settings;
 use storage::small_file::{self, SmallFileError};
-use storage::{EngineKind, EngineOptions, EngineProfile, GcBounds, MemoryEngine, REPLICAS_DIR, Store};
+use storage::{
+    EngineError, EngineKind, EngineOptions, EngineProfile, GcBounds, MemoryEngine, REPLICAS_DIR, Store,
+    StoreError,
+};
 
 use super::damaged_copy::{self, META_FILE};
 use crate::host::disk::disk_space::{DiskMeasurement, ROOM_BYTES_MIN};
@@ -162,12 +165,13 @@ impl FollowerDisk {
                 requested.name()
             ))));
         }
-        let opened = kind.open(&dir, &self.options).map_err(|error| match error.is_damage() {
-            true => RecoveryError::damaged(error),
-            false => fatal(&error),
-        })?;
+        let opened =
+            kind.open(&dir, &self.options).map_err(|error| RecoveryError::from_engine(files, error))?;
         let store = Store::open(opened.engine, meta.digest_key.clone(), meta.gc_bounds(), &mut |_| {})
-            .map_err(|error| fatal(&error))?;
+            .map_err(|error| match error {
+                StoreError::Engine(error) => RecoveryError::from_engine(files, error),
+                error => fatal(&error),
+            })?;
         // A read fails by itself if its record is damaged or unreadable, so the other records can still be served.
         let report = store.open_report();
         let has_lost_records =
@@ -281,6 +285,14 @@ enum RecoveryError {
 impl RecoveryError {
     fn damaged(reason: impl ToString) -> Self {
         Self::Damaged(reason.to_string())
+    }
+
+    fn from_engine(files: &NodeFiles, error: EngineError) -> Self {
+        match error {
+            EngineError::Io { .. } => Self::Fatal(files.transient_dir_error(error)),
+            _ if error.is_damage() => Self::damaged(error),
+            _ => Self::Fatal(files.unusable_dir_error(error)),
+        }
     }
 }
 

@@ -87,8 +87,8 @@ impl Replicator {
         let recovered = loop {
             match self.disk.recover() {
                 Ok(recovered) => break recovered,
-                Err(error) if !self.disk.has_room() => {
-                    if !self.wait_for_room(&error) {
+                Err(error) if error.is_transient() || !self.disk.has_room() => {
+                    if !self.wait_for_disk(&error) {
                         return Ok(());
                     }
                 }
@@ -131,12 +131,14 @@ impl Replicator {
         Ok(())
     }
 
-    /// Reports that the store cannot be opened until the disk accepts writes, and waits for that. Returns false if the
-    /// node must stop.
-    fn wait_for_room(&mut self, error: &FatalError) -> bool {
-        tracing::error!(%error, "the store cannot be opened; this follower tries again once the disk accepts writes");
-        let status = FollowerStatus { store_error: Some(error.to_string()), ..FollowerStatus::default() };
-        self.state.publish(None, status);
+    /// Reports that the store cannot be opened, and pauses until the disk accepts writes. Returns false if the node must
+    /// stop.
+    fn wait_for_disk(&mut self, error: &FatalError) -> bool {
+        let store_error = Some(error.to_string());
+        if self.state.status().store_error != store_error {
+            tracing::error!(%error, "the store cannot be opened; this follower keeps trying");
+        }
+        self.state.publish(None, FollowerStatus { store_error, ..FollowerStatus::default() });
         while self.connections.next_events(Some(CHECK_INTERVAL)).is_some() {
             if self.disk.has_room() {
                 return true;

@@ -193,6 +193,11 @@ impl NodeFiles {
         FatalError::DataDirUnusable { path: self.path(), reason: reason.to_string(), is_transient: false }
     }
 
+    /// Like [`Self::unusable_dir_error`], but for a cause that may end by itself.
+    pub fn transient_dir_error(&self, reason: impl ToString) -> FatalError {
+        FatalError::DataDirUnusable { path: self.path(), reason: reason.to_string(), is_transient: true }
+    }
+
     /// Converts an error from reading a file. A damaged file makes the data directory corrupt, and any other
     /// error makes it unusable.
     fn convert_read_error(&self, error: SmallFileError) -> FatalError {

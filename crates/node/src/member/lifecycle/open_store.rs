@@ -111,7 +111,7 @@ impl StoreOpener {
     /// Returns an error that makes the caller retry. The node has already locked the data directory, so the
     /// cause is probably temporary, such as a full disk.
     fn transient_error(&self, reason: impl ToString) -> FatalError {
-        transient_error(&self.files, reason)
+        self.files.transient_dir_error(reason)
     }
 
     fn engine_error(&self, error: EngineError) -> FatalError {
@@ -270,14 +270,10 @@ impl StoreOpener {
     }
 }
 
-fn transient_error(files: &NodeFiles, reason: impl ToString) -> FatalError {
-    FatalError::DataDirUnusable { path: files.path(), reason: reason.to_string(), is_transient: true }
-}
-
 /// Records a loss until it is healed or accepted. A failure does not keep a member from its peers, which may heal it.
 fn remember_loss(node_state: &NodeState, files: &NodeFiles, meta: &Meta) -> Result<(), FatalError> {
     match node_state.damage.loss.record(files, meta) {
-        Err(error) if !meta.has_other_members() => Err(transient_error(files, error)),
+        Err(error) if !meta.has_other_members() => Err(files.transient_dir_error(error)),
         _ => Ok(()),
     }
 }
@@ -290,7 +286,7 @@ fn record_data_loss(files: &NodeFiles, meta: &mut Meta) -> Result<(), FatalError
         );
     }
     let saved = startup::persist_data_loss(meta, Rules::default(), |meta| files.try_save_meta(meta));
-    saved.map_err(|error| transient_error(files, error))
+    saved.map_err(|error| files.transient_dir_error(error))
 }
 
 /// Returns the reason why the store is unreadable, if the cause is damaged data on disk.
