@@ -696,7 +696,7 @@ fn earlier_version_refuses_a_scoped_follower_and_its_directory() {
     node.stop();
     let scope_flag = node.flags.remove(0);
     let output = run(&mut command_with_binary(&old_binary, node), WAIT_TIMEOUT).expect_code(2);
-    assert!(output.stderr.contains("version 2"), "{}", output.stderr);
+    assert!(output.stderr.contains("written by a newer version"), "{}", output.stderr);
     let export = node.data_dir.with_extension("export");
     assert!(
         !run(Command::new(&old_binary).arg("salvage").arg(&node.data_dir).arg(export), WAIT_TIMEOUT)
