@@ -82,6 +82,8 @@ fn send_concurrently(cluster: &Cluster, requests: &[(usize, &str)]) {
     cluster.api(0).isolate("10m");
     for (index, request) in requests {
         assert!(send_unchecked(cluster.api(*index), request).is_success(), "{request}");
+        // Within one millisecond, the timestamps of different members need not follow the order of the requests.
+        std::thread::sleep(Duration::from_millis(1));
     }
     cluster.heal(0);
     cluster.wait_equal_roots();
