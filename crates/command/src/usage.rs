@@ -36,19 +36,20 @@ impl CpuSample {
         Duration::from_millis(self.ticks.saturating_mul(1000 / TICKS_PER_SECOND))
     }
 
-    /// Returns the CPU time used since `earlier`. The result has nanosecond resolution, or 10 ms resolution
-    /// if a thread has exited in between.
+    /// Returns the CPU time used since `earlier`. The result has nanosecond resolution, but can be 10 ms
+    /// off if a thread has exited in between.
     pub fn since(&self, earlier: &Self) -> Duration {
-        // The per-thread times are more precise, but a thread's time disappears when the thread exits.
-        let earlier_threads_still_exist = !self.thread_nanos.is_empty()
-            && earlier.thread_nanos.keys().all(|id| self.thread_nanos.contains_key(id));
-        if !earlier_threads_still_exist {
-            return self.total().saturating_sub(earlier.total());
-        }
         let thread_delta = |(id, nanos): (&u32, &u64)| {
             nanos.saturating_sub(earlier.thread_nanos.get(id).copied().unwrap_or(0))
         };
-        Duration::from_nanos(self.thread_nanos.iter().map(thread_delta).sum())
+        let of_live_threads = Duration::from_nanos(self.thread_nanos.iter().map(thread_delta).sum());
+        let earlier_threads_still_exist = !self.thread_nanos.is_empty()
+            && earlier.thread_nanos.keys().all(|id| self.thread_nanos.contains_key(id));
+        if earlier_threads_still_exist {
+            return of_live_threads;
+        }
+        // Only the ticks include an exited thread, but they can miss a short piece of work altogether.
+        self.total().saturating_sub(earlier.total()).max(of_live_threads)
     }
 }
 
@@ -121,6 +122,7 @@ mod tests {
         let earlier = sample(10, &[(1, 500), (2, 100)]);
         assert_eq!(sample(11, &[(1, 700), (2, 100), (3, 40)]).since(&earlier), Duration::from_nanos(240));
         assert_eq!(sample(13, &[(1, 700)]).since(&earlier), Duration::from_millis(30));
+        assert_eq!(sample(10, &[(1, 700)]).since(&earlier), Duration::from_nanos(200));
     }
 
     #[test]
