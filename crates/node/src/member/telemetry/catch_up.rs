@@ -29,15 +29,17 @@ impl NodeState {
     /// Returns a sentence that explains why this member is not ready yet, if it is waiting to catch up.
     pub fn catch_up_wait_reason(&self) -> Option<String> {
         let member = self.member()?;
+        let progress = {
+            let status = member.status.borrow();
+            let catch_up = catch_up(&status).filter(|catch_up| catch_up.is_waiting)?;
+            describe_progress(&status, catch_up)
+        };
         // Only a ready node lists warnings, so the reason includes the one that explains a long wait.
         let stall =
             self.repair_stall().map(|stall| to_sentence(&stall.description) + " ").unwrap_or_default();
-        let status = member.status.borrow();
-        let catch_up = catch_up(&status).filter(|catch_up| catch_up.is_waiting)?;
         Some(format!(
-            "catching up after a start: {}. {stall}Requests that reach this node are answered, possibly with stale data. It is \
-             ready once it is current, or after --catch-up-wait ({}).",
-            describe_progress(&status, catch_up),
+            "catching up after a start: {progress}. {stall}Requests that reach this node are answered, possibly with stale \
+             data. It is ready once it is current, or after --catch-up-wait ({}).",
             humantime::format_duration(self.supervisor.settings.catch_up_wait)
         ))
     }
