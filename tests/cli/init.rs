@@ -272,7 +272,7 @@ fn moved_folders_form_a_cluster_and_one_file_connects_a_follower_and_an_agent() 
     wait_for("hello", &|| run_in(dir, &["get", "greeting", "--token-file=pasted"]));
     let http = ports.next_address().to_string();
     let _follower = serve(&["--follow-token-file=edge", "--memory", "--http", &http]);
-    wait_for("hello", &|| run_in(dir, &["get", "greeting", "--endpoint", &http]));
+    wait_for("hello", &|| run_in(dir, &["get", "greeting", "--token-file=edge", "--endpoint", &http]));
     fs::create_dir(dir.join("web")).unwrap();
     fs::write(dir.join("web/file"), "first").unwrap();
     as_admin("bundle publish web web").expect_code(0);

@@ -1,5 +1,6 @@
 //! Tests of followers on real processes.
 
+mod access;
 mod bad_input;
 mod commands;
 mod fleet;

@@ -291,6 +291,8 @@ impl From<AccessError> for Problem {
         let detail = error.to_string();
         match error {
             AccessError::Unauthenticated => unauthorized(&detail),
+            AccessError::UnauthenticatedAtFollower => Problem::new(ProblemKind::Unauthorized, detail)
+                .with_header(header::WWW_AUTHENTICATE, CHALLENGE),
             AccessError::Forbidden { .. } | AccessError::AccessTokensDisabled => {
                 Problem::new(ProblemKind::Forbidden, detail)
             }

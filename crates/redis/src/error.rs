@@ -116,10 +116,10 @@ impl CommandError {
         Self::unavailable("this node is at capacity; try again, or use another node")
     }
 
-    pub fn unauthenticated() -> Self {
+    fn unauthenticated(remedy: &str) -> Self {
         Self::with_prefix(
             ErrorPrefix::NoAuth,
-            "Authentication required. Use an access token as the password.",
+            format!("Authentication required. Use an access token as the password{remedy}."),
         )
     }
 }
@@ -132,7 +132,10 @@ pub(crate) fn excerpt(argument: &[u8]) -> Cow<'_, str> {
 impl From<AccessError> for CommandError {
     fn from(error: AccessError) -> Self {
         match error {
-            AccessError::Unauthenticated => Self::unauthenticated(),
+            AccessError::Unauthenticated => Self::unauthenticated(""),
+            AccessError::UnauthenticatedAtFollower => {
+                Self::unauthenticated(", or let this follower's clients read some keys with --open-prefix")
+            }
             error => Self::with_prefix(ErrorPrefix::NoPerm, error.to_string()),
         }
     }

@@ -98,10 +98,7 @@ impl<S: Service> Session<S> {
             name: None,
             database: Database::zero(&server.options.db0_prefix),
             access_token: None,
-            access: match service.requires_access_token() {
-                true => Err(CommandError::unauthenticated()),
-                false => Ok(service.unauthenticated_access().with_address(Some(address))),
-            },
+            access: access_without_token(service, address),
             is_overloaded: false,
             transaction: None,
             write_group: WriteGroup::new(MemoryCharge::new(&limits.request_memory, address.ip())),
@@ -162,17 +159,25 @@ impl<S: Service> Session<S> {
         let started_at = Instant::now();
         let permit = Arc::clone(&self.server.options.limits.permits).try_acquire_owned().ok();
         self.is_overloaded = permit.is_none();
-        if let Some(access_token) = self.access_token.as_deref().filter(|_| !self.is_overloaded) {
-            let access = self.server.service.authenticate(access_token).await;
-            self.access =
-                access.map(|access| access.with_address(Some(self.address))).map_err(|error| match error {
-                    ServiceError::BadAccessToken { reason } => {
-                        CommandError::with_prefix(ErrorPrefix::NoAuth, reason)
-                    }
-                    error => error.into(),
-                });
+        if !self.is_overloaded && (self.access_token.is_some() || self.access.is_err()) {
+            self.access = self.current_access().await;
         }
         Pipeline { started_at, _permit: permit }
+    }
+
+    async fn current_access(&mut self) -> Result<Access, CommandError> {
+        let service = &self.server.service;
+        let Some(access_token) = self.access_token.as_deref().filter(|_| service.requires_access_token())
+        else {
+            return access_without_token(service, self.address);
+        };
+        match service.authenticate(access_token).await {
+            Ok(access) => Ok(access.with_address(Some(self.address))),
+            Err(ServiceError::BadAccessToken { reason }) => {
+                Err(CommandError::with_prefix(ErrorPrefix::NoAuth, reason))
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 
     pub fn end_pipeline(&self, pipeline: Pipeline) {
@@ -488,7 +493,8 @@ impl<S: Service> Session<S> {
             self.access_token = Some(access_token);
         }
         if let Some(forwarding) = &mut self.forwarding {
-            forwarding.set_password(password);
+            // A follower may learn only later that its cluster requires tokens.
+            self.access_token = forwarding.set_password(password).map(str::to_owned);
         }
         Ok(())
     }
@@ -504,6 +510,15 @@ impl<S: Service> Session<S> {
         self.output.protocol = protocol.unwrap_or(self.output.protocol);
         Ok(server_info::hello(self.output.protocol, self.id))
     }
+}
+
+fn access_without_token<S: Service>(
+    service: &service::ServiceHandle<S>,
+    address: SocketAddr,
+) -> Result<Access, CommandError> {
+    let access = service.unauthenticated_access().with_address(Some(address));
+    access.check_admitted()?;
+    Ok(access)
 }
 
 fn request_bytes(arguments: &[Bytes]) -> usize {

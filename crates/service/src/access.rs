@@ -7,7 +7,7 @@ use api::{FollowRight, FollowersView};
 use model::{Key, Operation, Scope, prefix_to_percent};
 use thiserror::Error;
 
-use crate::{Author, ClusterView, Readiness, ServiceError, Warning};
+use crate::{AccessPolicy, Author, ClusterView, Readiness, ServiceError, Warning};
 
 /// The text that non-admins see in place of details that could reveal keys or member names.
 pub const REDACTED_DETAIL: &str = "Use an admin token to see the reason.";
@@ -15,14 +15,9 @@ pub const REDACTED_DETAIL: &str = "Use an admin token to see the reason.";
 /// The text that non-admins see in place of the URLs of a follower's seeds and upstreams, and of scopes in the roster.
 pub const REDACTED_URL: &str = "(hidden)";
 
-/// Whether the clients of a node must authenticate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AccessPolicy {
-    /// Every client has admin rights.
-    Open,
-    /// A client has only the rights of its access token.
-    RequireAccessToken,
-}
+/// The reason why a revoked follower is not ready. Every client sees it, because such a follower verifies no token.
+pub const FOLLOWER_REVOKED_REASON: &str = "this follower serves nothing, because its cluster has refused its own access \
+    token as revoked, expired or missing: put one from `mangrove token new NAME --follow` in its --follow-token-file.";
 
 /// The permissions of an access token. The default allows nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -61,6 +56,13 @@ pub enum AccessError {
     /// The node requires an access token, and the client has none.
     #[error("The request has no access token")]
     Unauthenticated,
+    /// The same at a follower, whose operator has a further remedy.
+    #[error(
+        "This follower requires an access token from `mangrove token new`: send 'Authorization: Bearer TOKEN', or set \
+         MANGROVE_TOKEN for the command line. To let local programs read some keys without one, start the follower \
+         with --open-prefix."
+    )]
+    UnauthenticatedAtFollower,
     /// The client's access token lacks a permission. `detail` explains which one.
     #[error("{detail}")]
     Forbidden { detail: String },
@@ -105,10 +107,10 @@ pub struct Access {
 
 #[derive(Clone)]
 enum Client {
-    /// A client of a node that does not require access tokens.
-    Unrestricted,
+    /// A client that arrived while the node required no token. It counts as `Anonymous` if the policy changes.
+    Unrestricted(AccessPolicy),
     /// A client without an access token, on a node that requires one.
-    Anonymous,
+    Anonymous(AccessPolicy),
     Authenticated(Arc<VerifiedToken>),
 }
 
@@ -121,10 +123,8 @@ struct VerifiedToken {
 
 impl Access {
     pub(crate) fn unauthenticated(policy: AccessPolicy, scope: Option<Scope>) -> Self {
-        let client = match policy {
-            AccessPolicy::Open => Client::Unrestricted,
-            AccessPolicy::RequireAccessToken => Client::Anonymous,
-        };
+        let client =
+            if policy.requires_token() { Client::Anonymous(policy) } else { Client::Unrestricted(policy) };
         Access { client, author: Author::default(), scope }
     }
 
@@ -152,7 +152,7 @@ impl Access {
     fn verified_token(&self) -> Option<&VerifiedToken> {
         match &self.client {
             Client::Authenticated(verified) => Some(verified),
-            Client::Unrestricted | Client::Anonymous => None,
+            Client::Unrestricted(_) | Client::Anonymous(_) => None,
         }
     }
 
@@ -172,26 +172,43 @@ impl Access {
 
     pub fn is_admin(&self) -> bool {
         match &self.client {
-            Client::Unrestricted => true,
-            Client::Anonymous => false,
+            Client::Unrestricted(policy) => !policy.requires_token(),
+            Client::Anonymous(_) => false,
             Client::Authenticated(verified) => verified.identity.rights.admin,
         }
     }
 
     fn prefixes(&self, permission: Permission) -> &[Vec<u8>] {
-        let Some(verified) = self.verified_token() else { return &[] };
-        match permission {
-            Permission::Read => &verified.identity.rights.read,
-            Permission::Write => &verified.identity.rights.write,
+        match (&self.client, permission) {
+            (Client::Unrestricted(policy) | Client::Anonymous(policy), Permission::Read) => {
+                policy.open_prefixes()
+            }
+            (Client::Unrestricted(_) | Client::Anonymous(_), Permission::Write) => &[],
+            (Client::Authenticated(verified), Permission::Read) => &verified.identity.rights.read,
+            (Client::Authenticated(verified), Permission::Write) => &verified.identity.rights.write,
         }
     }
 
     /// Checks that the client has a valid access token, if the node requires one.
-    pub(crate) fn check_authenticated(&self) -> Result<(), AccessError> {
-        match self.client {
-            Client::Anonymous => Err(AccessError::Unauthenticated),
-            Client::Unrestricted | Client::Authenticated(_) => Ok(()),
+    pub fn check_authenticated(&self) -> Result<(), AccessError> {
+        match &self.client {
+            Client::Authenticated(_) => Ok(()),
+            Client::Unrestricted(policy) if !policy.requires_token() => Ok(()),
+            Client::Unrestricted(policy) | Client::Anonymous(policy) => Err(policy.missing_token_error()),
         }
+    }
+
+    /// Completes when a client without a token loses its admin rights, because the node has started to require one.
+    pub(crate) async fn wait_until_restricted(&self) {
+        match &self.client {
+            Client::Unrestricted(policy) => policy.wait_until_token_is_required().await,
+            Client::Anonymous(_) | Client::Authenticated(_) => std::future::pending().await,
+        }
+    }
+
+    /// Like [`Self::check_authenticated`], but also admits a client that can read open prefixes.
+    pub fn check_admitted(&self) -> Result<(), AccessError> {
+        if self.prefixes(Permission::Read).is_empty() { self.check_authenticated() } else { Ok(()) }
     }
 
     /// Checks that the client has `permission` on a key. Reserved keys, which hold the cluster's internal
@@ -220,7 +237,7 @@ impl Access {
     /// Checks that this node holds all keys under a prefix. A scoped follower refuses even writes and admins, so that
     /// no client takes a key for absent, and no value from outside the scope passes through it.
     pub fn check_scope(&self, prefix: &[u8]) -> Result<(), AccessError> {
-        self.check_authenticated()?;
+        self.check_admitted()?;
         match &self.scope {
             Some(scope) if !scope.covers(prefix) => Err(AccessError::OutsideScope(scope.clone())),
             _ => Ok(()),
@@ -234,6 +251,7 @@ impl Access {
         if self.is_admin() || allowed.iter().any(|allowed_prefix| prefix.starts_with(allowed_prefix)) {
             return Ok(());
         }
+        self.check_authenticated()?;
         let verb = match permission {
             Permission::Read => "read",
             Permission::Write => "write",
@@ -265,7 +283,7 @@ impl Access {
 
     /// Checks that the client may read or write at least some keys.
     pub fn check_has_any_key_permission(&self) -> Result<(), AccessError> {
-        self.check_authenticated()?;
+        self.check_admitted()?;
         let has_prefixes = |permission| !self.prefixes(permission).is_empty();
         if self.is_admin() || has_prefixes(Permission::Read) || has_prefixes(Permission::Write) {
             return Ok(());
@@ -279,6 +297,7 @@ impl Access {
 
     /// Checks that the client may send reports for a bundle.
     pub fn check_can_report(&self, bundle: &str) -> Result<(), AccessError> {
+        self.check_authenticated()?;
         self.check_can_read_bundle(bundle)?;
         if self.is_admin() || self.verified_token().is_some_and(|verified| verified.identity.rights.report) {
             return Ok(());
@@ -305,7 +324,7 @@ impl Access {
     /// Replaces `detail` with a placeholder unless the client is an admin, because the text can reveal the
     /// names of keys, members and directories.
     fn redact(&self, detail: &mut String) {
-        if !self.is_admin() {
+        if !self.is_admin() && detail != FOLLOWER_REVOKED_REASON {
             REDACTED_DETAIL.clone_into(detail);
         }
     }

@@ -113,6 +113,11 @@ impl Settings {
         self.secret.is_some() || self.secret_file.is_some()
     }
 
+    /// Returns true if these settings alone keep a client without a token from all keys.
+    fn protects_all_keys(&self) -> bool {
+        self.require_token && self.open_prefix.is_empty()
+    }
+
     /// Returns the `host:port` at which other nodes reach this node. `bound` is the address that was actually
     /// bound. It differs from the `gossip` setting if that setting has port 0.
     #[must_use]

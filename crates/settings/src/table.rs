@@ -379,6 +379,17 @@ define_settings! {
             example: "flags/",
         }
 
+        open_prefix: Vec<Vec<u8>> {
+            summary: "Let the follower's clients read the keys with these prefixes without a token",
+            details: "A follower requires tokens if its cluster does. Anyone who can reach the follower can read these \
+                keys, so an address other than loopback needs `insecure`.",
+            syntax: KEY_PREFIXES,
+            expected: "up to 64 percent-encoded prefixes without spaces or wildcards, like flags/,services/, or *",
+            default: Vec::new(),
+            default_help: "no keys",
+            example: "flags/",
+        }
+
         staleness_max: Option<Duration> {
             summary: "Respond to reads and /readyz with 503 while the follower's data is staler than this",
             details: "Choose at least three times `follow_heartbeat`.",
@@ -521,8 +532,8 @@ define_settings! {
 
         require_token: bool {
             summary: "Require clients to present an access token (see mangrove token)",
-            details: "Set it on all nodes, and give them a cluster secret, from which the built-in admin \
-                token is derived.",
+            details: "Set it on all members, and give them a cluster secret, from which the built-in admin \
+                token is derived. Their followers then require tokens too.",
             syntax: SWITCH,
             default: false,
         }

@@ -19,14 +19,20 @@ pub(super) fn validate(
     }
     // Each hint is the first of three alternatives in the message below, so it ends with a comma.
     let gossip_hint = "set a cluster secret with --secret-file (mangrove secret new FILE creates one), ";
-    let http_hint =
-        "require access tokens with --require-token and encrypt with --http-cert and --http-key, ";
-    let is_http_protected = settings.require_token && settings.http_cert.is_some();
+    let (http_risk, http_hint) = if settings.open_prefix.is_empty() {
+        (
+            "anyone could read and write data",
+            "require access tokens with --require-token and encrypt with --http-cert and --http-key, ",
+        )
+    } else {
+        ("anyone could read the open prefixes", "remove --open-prefix, ")
+    };
+    let is_http_protected = settings.protects_all_keys() && settings.http_cert.is_some();
     // A follower does not open the gossip port.
     let is_gossip_protected = settings.has_secret() || settings.is_follower();
     for (key, address, is_protected, risk, hint) in [
-        ("http", Some(settings.http), is_http_protected, "anyone could read and write data", http_hint),
-        ("redis", settings.redis, is_http_protected, "anyone could read and write data", http_hint),
+        ("http", Some(settings.http), is_http_protected, http_risk, http_hint),
+        ("redis", settings.redis, is_http_protected, http_risk, http_hint),
         ("gossip", Some(settings.gossip), is_gossip_protected, "anyone could join the cluster", gossip_hint),
     ] {
         let Some(address) = address else { continue };
@@ -191,6 +197,7 @@ fn reject_follower_settings(
         ("memory", settings.memory),
         ("staleness_max", settings.staleness_max.is_some()),
         ("follow_prefix", settings.follow_prefix.is_some()),
+        ("open_prefix", !settings.open_prefix.is_empty()),
         ("follow_token", settings.follow_token.is_some()),
         ("follow_token_file", settings.follow_token_file.is_some()),
         ("follow_cert", settings.follow_cert.is_some()),

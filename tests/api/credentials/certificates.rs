@@ -210,6 +210,7 @@ fn followers_and_agents_take_a_renewed_certificate_without_a_restart() {
     let leaf = setup.cluster.add_follower("f1", &[0], &flags);
     setup.start_node(leaf);
     setup.cluster.nodes[leaf].wait_ready();
-    setup.wait_for_output(leaf, &["put", "k", "forwarded"], "");
-    setup.wait_for_output(leaf, &["get", "k"], "forwarded");
+    setup.cli(valid, &["token", "new", "app", "--read", "--write", "--output=app.token"]).expect_code(0);
+    setup.wait_for_output(leaf, &["put", "k", "forwarded", "--token-file=app.token"], "");
+    setup.wait_for_output(leaf, &["get", "k", "--token-file=app.token"], "forwarded");
 }

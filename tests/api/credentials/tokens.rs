@@ -284,5 +284,8 @@ fn expiry_is_announced_until_the_token_is_rotated_and_a_follower_takes_the_new_o
     assert!(!wait_for_notice("1 key has conflicting values").contains("expires"));
     assert_days_left(90);
     assert_eq!(parse_json(&operate(&["status", "--json"]))["members"][0]["keys"], 1);
-    cluster.nodes[follower].wait_view("the key", |view| view.keys == 1);
+    wait_until("the follower has the key", WAIT_TIMEOUT, || {
+        let (_, view) = fetch(cluster.api(follower), &fs::read_to_string(&file).unwrap(), "/v1/cluster");
+        if view.contains("\"keys\":1,") { Ok(()) } else { Err(view) }
+    });
 }

@@ -86,7 +86,9 @@ class Trial:
         self.as_admin(
             f"mangrove put probe {value}; mkdir -p web; echo {value} >web/file; mangrove bundle publish web web"
         )
-        self.follower.wait_for(f"curl -fsS http://127.0.0.1:7710/v1/kv/probe | grep -x {value}")
+        read = "mangrove get probe --endpoint http://127.0.0.1:7710"
+        self.follower.wait_for(f"{read} --token-file /etc/mangrove/node/follower.access | grep -x {value}")
+        self.follower.wait_for(f"{read} 2>&1 | grep -e --open-prefix")
         for host in [self.follower, self.agent]:
             host.wait_for(f"grep -x {value} /var/lib/mangrove-bundles/web/current/file")
         wait_until(lambda: self.as_admin("mangrove bundle status web | grep '2 current'"))

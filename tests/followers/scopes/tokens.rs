@@ -67,7 +67,7 @@ fn access_file_is_all_that_a_scoped_follower_needs() {
     setup
         .operate("token new oslo --follow-prefix flags/,sites/oslo/ --access-file DIR/oslo.access")
         .expect_code(0);
-    let index = setup.add_follower("oslo", "oslo.access", &[]);
+    let index = setup.add_follower("oslo", "oslo.access", &["--open-prefix=*"]);
     setup.cluster.nodes[index].start_and_wait();
     let (member, follower) = (setup.cluster.api(0), setup.cluster.api(index));
     assert_eq!(follower.get_text("flags/a").as_deref(), Some("on"));
@@ -118,7 +118,8 @@ fn upstreams_enforce_the_scope_of_a_token() {
     setup.cluster.nodes[relay].start_and_wait();
     for upstream in [0, relay] {
         let seed = format!("--follow={}", setup.cluster.nodes[upstream].url());
-        let index = setup.add_follower(&format!("f{upstream}"), "oslo.token", &[&seed]);
+        let index =
+            setup.add_follower(&format!("f{upstream}"), "oslo.token", &[&seed, "--open-prefix=flags/"]);
         let node = &mut setup.cluster.nodes[index];
         node.start();
         wait_readiness(node, 503, "--follow-prefix");

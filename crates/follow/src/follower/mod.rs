@@ -8,10 +8,12 @@
 //! | `missing` | the keys whose patches did not apply |
 //! | `replica` | the store and its metadata |
 //! | `stores` | recovering from the faults of the disk |
+//! | `access` | whether clients may read the replica |
 //! | `reconcile` | the rule for one key |
 //! | `reporter` | the reports for the roster |
 //! | `failure`, `status` | reports for operators |
 
+mod access;
 mod comparison;
 mod failure;
 mod link;
@@ -203,6 +205,7 @@ impl Follower {
     pub fn poll(&mut self, env: &mut FollowerEnv<'_>) -> Vec<Action> {
         let now = env.now.mono;
         let stores_due_at = self.poll_stores(env);
+        self.poll_access(env);
         if let Err(failure) = self.poll_link(now) {
             self.end_link(failure.into(), now);
         }
@@ -382,9 +385,7 @@ impl Follower {
         else {
             return;
         };
-        if let Some(replica) = self.staged.as_mut().or(self.replica.as_mut()) {
-            replica.meta.requires_token = welcome.requires_token;
-        }
+        self.set_requires_token(welcome.requires_token);
         tracing::info!(upstream = %address.url, "following");
         self.close_link();
         self.traffic.links_opened += 1;

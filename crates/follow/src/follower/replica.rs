@@ -61,7 +61,7 @@ pub struct FollowerMeta {
     /// The follower is *behind* while this is lower than the watermark in `bounds`.
     pub complete: Option<Hlc>,
     pub membership_hash: u64,
-    /// Whether the last upstream required access tokens.
+    /// Whether the last upstream required access tokens. The follower's clients then need them too.
     pub requires_token: bool,
     /// The scope of the store. Version 2 of the encoding appends it to the other fields.
     #[serde(skip)]
@@ -263,6 +263,19 @@ impl Replica {
     /// Returns whether the metadata on disk names this replica.
     pub fn is_saved(&self) -> bool {
         self.saved.is_some()
+    }
+
+    /// Saves a change of who may read the replica, which must not wait until the store changes. The rest of the saved
+    /// metadata stays as it is, so that this works without a flush, and with a stopped store.
+    pub fn save_access(&mut self, disk: &mut dyn Disk) -> io::Result<()> {
+        let Some(saved) = &mut self.saved else { return Ok(()) };
+        let FollowerMeta { requires_token, .. } = self.meta;
+        if saved.requires_token != requires_token {
+            let meta = FollowerMeta { requires_token, ..saved.clone() };
+            disk.save_meta(&meta)?;
+            *saved = meta;
+        }
+        Ok(())
     }
 
     /// Applies entries from a round with this watermark.

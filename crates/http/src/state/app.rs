@@ -8,7 +8,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
 use listener::{BudgetReservation, ClientDrain, LogThrottle, RequestLimits};
-use service::{Access, AccessError, Service, ServiceHandle};
+use service::{Access, Service, ServiceHandle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::headers::{AS_OF, STALE, timestamp_header};
@@ -143,14 +143,24 @@ impl<S: Service> App<S> {
                 Ok(access)
             }
             // Access to particular keys is checked later, once the keys are known.
-            (_, auth_result) => auth_result,
+            (AuthRequirement::KeyAccess, auth_result) => {
+                let access = auth_result?;
+                access.check_admitted()?;
+                Ok(access)
+            }
+            (_, auth_result) => {
+                let access = auth_result?;
+                access.check_authenticated()?;
+                Ok(access)
+            }
         }
     }
 
     async fn authenticate(&self, parts: &Parts) -> Result<Access, Problem> {
-        let access_token = access::extract_access_token(parts, self.options.https)?;
-        let access_token = access_token.ok_or(AccessError::Unauthenticated)?;
-        Ok(self.service.authenticate(access_token).await?)
+        match access::extract_access_token(parts, self.options.https)? {
+            Some(access_token) => Ok(self.service.authenticate(access_token).await?),
+            None => Ok(self.service.unauthenticated_access()),
+        }
     }
 
     /// Reads a value from the request body, and reserves memory for it from the request budget. The caller

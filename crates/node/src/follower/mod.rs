@@ -31,7 +31,7 @@ mod telemetry;
 
 use std::sync::Arc;
 
-use ::service::Service;
+use ::service::{AccessPolicy, Service, ServiceHandle};
 use command::exit::FatalError;
 use http_api::ClientDrain;
 use model::NodeId;
@@ -114,6 +114,7 @@ pub async fn run<S: Service>(
         admission,
         forwarder: Arc::new(forwarder),
     });
+    let service = ServiceHandle::new(Arc::new(service), AccessPolicy::Follower(Arc::clone(&state.policy)));
     let client_drain = ClientDrain::new(settings.drain_time);
     let server =
         spawn_server(service, &settings, listeners, &state.metrics.redis, tls, &client_drain, &draining);

@@ -209,6 +209,9 @@ impl Replicator {
     }
 
     fn publish(&self, follower: &Follower, state: &mut LoopState) -> Result<(), FatalError> {
+        if let Some(requires_token) = follower.cluster_requires_token() {
+            self.state.policy.inherit(requires_token);
+        }
         state.served = match (follower.served(), state.served.take()) {
             (None, _) => None,
             (Some(progress), Some((Serving { replica, .. }, is_serving)))

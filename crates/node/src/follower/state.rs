@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use follow::frames::STALE_AFTER;
 use follow::{FollowerStatus, ServedReplica};
 use model::NodeId;
-use service::ServiceError;
+use service::{FollowerPolicy, ServiceError};
 use settings::Settings;
 use tokio::sync::watch;
 
@@ -85,6 +85,7 @@ pub struct FollowerState {
     pub seeds: SeedUrls,
     /// The indexes of the near seeds, or none while they are unknown.
     pub near_seeds: parking_lot::Mutex<Vec<usize>>,
+    pub policy: Arc<FollowerPolicy>,
     pub staleness_max: Option<Duration>,
     pub heartbeat_interval: Duration,
     pub value_bytes_max: usize,
@@ -119,6 +120,7 @@ impl FollowerState {
                 .clone()
                 .unwrap_or_else(|| settings.advertised_http_address(bound_address, bound_address)),
             seeds,
+            policy: Arc::new(FollowerPolicy::new(settings.require_token, settings.open_prefix.clone())),
             staleness_max: settings.staleness_max,
             heartbeat_interval: settings.follow_heartbeat,
             value_bytes_max: usize::try_from(settings.value_bytes_max).unwrap_or(usize::MAX),

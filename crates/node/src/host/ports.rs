@@ -6,7 +6,7 @@ use std::sync::Arc;
 use command::exit::FatalError;
 use http_api::{ClientDrain, RequestLimits, RouterOptions, ServeOptions};
 use listener::TlsConfig;
-use service::{AccessPolicy, Service, ServiceHandle, ShareLimits};
+use service::{Service, ServiceHandle, ShareLimits};
 use settings::Settings;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -56,7 +56,7 @@ pub(crate) fn stop_after_drain(
 
 /// Serves clients until `draining` is cancelled. The returned task finishes when the last connection has closed.
 pub fn spawn_server<S: Service>(
-    service: S,
+    service: ServiceHandle<S>,
     settings: &Settings,
     ClientListeners { http, redis }: ClientListeners,
     redis_metrics: &Arc<redis_api::Metrics>,
@@ -64,7 +64,6 @@ pub fn spawn_server<S: Service>(
     client_drain: &ClientDrain,
     draining: &CancellationToken,
 ) -> JoinHandle<()> {
-    let policy = if settings.require_token { AccessPolicy::RequireAccessToken } else { AccessPolicy::Open };
     let limits = connection_limits::from_settings(settings);
     let share_limits = ShareLimits {
         watches: limits.watches,
@@ -73,7 +72,7 @@ pub fn spawn_server<S: Service>(
         connections_per_address: limits.connections_per_address,
     };
     // The front ends receive only this handle, so they cannot bypass its permission checks.
-    let service = ServiceHandle::new(Arc::new(service), policy).with_share_limits(share_limits);
+    let service = service.with_share_limits(share_limits);
     let mut router_options = RouterOptions {
         allowed_hosts: settings.allowed_hosts(),
         // Whether `/readyz` succeeds while the node cannot reach any other member.

@@ -38,11 +38,13 @@ impl Forwarding {
         Self { forwarder, authorization: None, overdue_writes: VecDeque::new() }
     }
 
-    /// Keeps the client's password, because the member may require a token even if this follower does not.
-    pub fn set_password(&mut self, password: &[u8]) {
+    /// Keeps the client's password, because the member may require a token even if this follower does not. Returns
+    /// the password if it can be a token.
+    pub fn set_password<'a>(&mut self, password: &'a [u8]) -> Option<&'a str> {
         let password = password.trim_ascii();
         let may_be_token = password.len() <= PASSWORD_BYTES_MAX && password.iter().all(u8::is_ascii_graphic);
         self.authorization = may_be_token.then(|| [b"Bearer ", password].concat().into());
+        if may_be_token { str::from_utf8(password).ok() } else { None }
     }
 
     /// Sends an encoded request once, and returns exactly `reply_count` replies.

@@ -22,7 +22,7 @@ use crate::{
 /// under another name.
 pub struct AdminHandle<'a, S> {
     pub(super) service: &'a S,
-    pub(super) policy: AccessPolicy,
+    pub(super) policy: &'a AccessPolicy,
     pub(super) access: &'a Access,
 }
 
@@ -32,7 +32,7 @@ impl<S: Service> AdminHandle<'_, S> {
     /// token that is valid on the other members.
     pub(super) fn check_access_tokens_enabled(&self) -> Result<(), AccessError> {
         // A follower refers every such request to a member.
-        if self.policy == AccessPolicy::RequireAccessToken || self.service.forwarder().is_some() {
+        if self.policy.requires_token() || self.service.forwarder().is_some() {
             Ok(())
         } else {
             Err(AccessError::AccessTokensDisabled)

@@ -43,7 +43,11 @@ pub struct ServiceHandle<S> {
 
 impl<S> Clone for ServiceHandle<S> {
     fn clone(&self) -> Self {
-        Self { service: Arc::clone(&self.service), shares: Arc::clone(&self.shares), policy: self.policy }
+        Self {
+            service: Arc::clone(&self.service),
+            shares: Arc::clone(&self.shares),
+            policy: self.policy.clone(),
+        }
     }
 }
 
@@ -54,13 +58,13 @@ impl<S: Service> ServiceHandle<S> {
     }
 
     pub fn requires_access_token(&self) -> bool {
-        self.policy == AccessPolicy::RequireAccessToken
+        self.policy.requires_token()
     }
 
-    /// Returns the access of a client that has no access token. Such a client has no rights if the node
-    /// requires tokens, and admin rights otherwise.
+    /// Returns the access of a client that has no access token. Such a client may only read the open prefixes if the
+    /// node requires tokens, and has admin rights otherwise.
     pub fn unauthenticated_access(&self) -> Access {
-        Access::unauthenticated(self.policy, self.scope().cloned())
+        Access::unauthenticated(self.policy.clone(), self.scope().cloned())
     }
 
     /// Verifies an access token and returns the access that it grants. Errors are redacted as for a client
@@ -72,11 +76,13 @@ impl<S: Service> ServiceHandle<S> {
     }
 
     /// Returns a future that completes a few seconds after the client's access token has expired or was
-    /// revoked. It never completes for a client without a token.
+    /// revoked. For a client without a token, it completes if the node starts to require one.
     pub fn wait_for_revocation(&self, access: &Access) -> impl Future<Output = ()> + Send + 'static + use<S> {
         let (service, access) = (Arc::clone(&self.service), access.clone());
         async move {
-            let Some(access_token) = access.access_token() else { return std::future::pending().await };
+            let Some(access_token) = access.access_token() else {
+                return access.wait_until_restricted().await;
+            };
             loop {
                 tokio::time::sleep(ACCESS_RECHECK_INTERVAL).await;
                 if matches!(
@@ -92,7 +98,7 @@ impl<S: Service> ServiceHandle<S> {
     /// Checks that the client is an admin, and returns the operations that only admins may use.
     pub fn admin<'a>(&'a self, access: &'a Access) -> Result<AdminHandle<'a, S>, AccessError> {
         access.check_admin()?;
-        Ok(AdminHandle { service: &self.service, policy: self.policy, access })
+        Ok(AdminHandle { service: &self.service, policy: &self.policy, access })
     }
 
     /// Checks that the client may list, create and revoke access tokens.

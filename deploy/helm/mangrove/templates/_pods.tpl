@@ -77,7 +77,7 @@ securityContext:
 - name: MANGROVE_REQUIRE_TOKEN
   value: {{ $root.Values.auth.enabled | quote }}
 - name: MANGROVE_INSECURE
-  value: {{ not (and $root.Values.auth.enabled $root.Values.tls.enabled) | quote }}
+  value: {{ not (and $root.Values.auth.enabled $root.Values.tls.enabled (not (last .).open_prefix)) | quote }}
 {{- if $root.Values.tls.enabled }}
 - name: MANGROVE_HTTP_CERT
   value: /etc/mangrove/tls/tls.crt

@@ -54,7 +54,7 @@
     {{- end -}}
   {{- end -}}
 {{- end -}}
-{{- range $key := list "memory" "staleness_max" "follow_prefix" -}}
+{{- range $key := list "memory" "staleness_max" "follow_prefix" "open_prefix" -}}
   {{- if get $.Values.settings $key -}}
     {{- fail (printf "settings.%s applies only to followers: move it to followers.settings." $key) -}}
   {{- end -}}

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use listener::TlsConfig;
-use service::Service;
+use service::{AccessPolicy, Service, ServiceHandle};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -35,8 +35,10 @@ impl Node {
         systemd::spawn_notifier(move || member_status(&node_state), draining.clone());
         let service =
             MemberService::new(Arc::clone(&self.node_state), self.client_drain.clone(), draining.clone());
+        let policy =
+            if settings.require_token { AccessPolicy::RequireAccessToken } else { AccessPolicy::Open };
         spawn_server(
-            into_service(service),
+            ServiceHandle::new(Arc::new(into_service(service)), policy),
             settings,
             listeners,
             &self.node_state.metrics.redis,
