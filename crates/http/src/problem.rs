@@ -192,6 +192,7 @@ impl From<ServiceError> for Problem {
             | ServiceError::DrillsNotAllowed => member_problem(&error),
             ServiceError::BadAccessToken { .. }
             | ServiceError::NoSuchAccessToken { .. }
+            | ServiceError::NoMajorityForAccessToken
             | ServiceError::AccessTokenExists { .. } => access_token_problem(&error),
             ServiceError::FollowersDisabled => Problem::new(
                 Kind::FollowersDisabled,
@@ -463,6 +464,11 @@ fn access_token_problem(error: &ServiceError) -> Problem {
                  `mangrove token rotate`, or choose another name for other permissions.",
                 excerpt(name)
             ),
+        ),
+        ServiceError::NoMajorityForAccessToken => Problem::retryable(
+            Kind::TooFewMembers,
+            "Creating, rotating or importing a token needs a majority of the members, because this one may have \
+             missed a revocation. No token was stored; try again at a member that reaches a majority.",
         ),
         ServiceError::BadAccessToken { reason } => unauthorized(to_sentence(reason).trim_end_matches('.')),
         _ => Problem::internal(error.to_string()),

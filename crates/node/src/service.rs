@@ -209,6 +209,10 @@ impl AdminService for NodeService {
         }
     }
 
+    async fn authenticate_with_majority(&self, access_token: &str) -> Result<Identity, ServiceError> {
+        access_tokens::authenticate_with_majority(self.member()?, access_token).await
+    }
+
     async fn has_other_access_token(&self, name: &str) -> bool {
         let Some(replica) = self.replica() else { return false };
         replica.blocking_limiter.run(|| has_other_token(&replica, name)).await

@@ -38,6 +38,15 @@ pub trait AdminService {
     fn authenticate(&self, access_token: &str)
     -> impl Future<Output = Result<Identity, ServiceError>> + Send;
 
+    /// Like [`AdminService::authenticate`], but also rejects a token that a majority of the members has revoked.
+    ///
+    /// # Errors
+    /// Same as that method and a quorum read.
+    fn authenticate_with_majority(
+        &self,
+        access_token: &str,
+    ) -> impl Future<Output = Result<Identity, ServiceError>> + Send;
+
     /// Returns whether the node stores a valid access token with another name. It returns false if it cannot tell.
     fn has_other_access_token(&self, name: &str) -> impl Future<Output = bool> + Send;
 

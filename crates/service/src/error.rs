@@ -224,6 +224,9 @@ pub enum ServiceError {
         /// The name from the request.
         name: String,
     },
+    /// No majority of the members has confirmed that the client may issue an access token. Nothing has changed.
+    #[error("issuing an access token needs a majority of the members")]
+    NoMajorityForAccessToken,
     /// An access token with this name already exists. Nothing has changed.
     #[error("access token {name} already exists")]
     AccessTokenExists {

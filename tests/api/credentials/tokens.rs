@@ -95,6 +95,62 @@ fn previous_tokens_last_for_the_overlap_and_a_revoked_one_never_returns() {
 }
 
 #[test]
+fn revoked_admin_gets_no_token_from_a_member_that_has_missed_the_revocation() {
+    let (mut cluster, secret) = start_with_access_tokens(3);
+    let (operator, n1, n3) = (operator_token(&secret), cluster.api(0), cluster.api(2));
+    let operate =
+        |arguments: &[&str]| run_cli_with_token(&operator, n1, arguments).expect_code(0).stdout_text();
+    let export = cluster.temp_dir().join("export").display().to_string();
+    operate(&["token", "new", "gone", "--admin"]);
+    operate(&["export", &export]);
+    operate(&["token", "revoke", "gone"]);
+    operate(&["token", "new", "web", "--read"]);
+    let attempts: [&[&str]; 3] = [
+        &["token", "new", "later", "--admin"],
+        &["token", "rotate", "web"],
+        &["import", &export, "--tokens", "--bring-back", "--yes"],
+    ];
+    let assert_refused = |admin: &str, arguments: &[&str], reason: &str| {
+        let message = run_cli_with_token(admin, n3, arguments).expect_code(1).stderr;
+        assert!(message.contains(reason), "{message}");
+    };
+    let names = ["first", "second", "third"];
+    let admins = names.map(|name| operate(&["token", "new", name, "--admin"]));
+    admins.iter().for_each(|admin| wait_for_status(n3, admin, 200));
+    cluster.nodes[2].stop();
+    names.iter().for_each(|name| drop(operate(&["token", "revoke", name])));
+    cluster.nodes[..2].iter_mut().for_each(|node| node.stop());
+    for node in &mut cluster.nodes {
+        node.flags.retain(|flag| !FAST_REPAIR.contains(&flag.as_str()));
+        node.flags.extend(["--anti-entropy=off", "--rumors=off", "--catch-up-wait=0s"].map(str::to_owned));
+    }
+
+    // The node must give up on the others before a command gives up on the node.
+    let mut impatient = cluster.nodes[2].command();
+    impatient.env_remove(RESPONSE_VARIABLE).env_remove(SUSPICION_VARIABLE);
+    cluster.nodes[2].start_with(impatient);
+    cluster.nodes[2].wait_ready();
+    std::thread::scope(|scope| {
+        for (admin, arguments) in admins.iter().zip(attempts) {
+            scope.spawn(move || assert_refused(admin, arguments, "needs a majority"));
+        }
+    });
+
+    cluster.nodes[2].stop();
+    [0, 2].into_iter().for_each(|index| cluster.nodes[index].start_and_wait());
+    wait_until("n3 has a quorum", WAIT_TIMEOUT, || {
+        let (status, text) = fetch(n3, &operator, "/v1/kv/absent?r=quorum");
+        if status == 404 { Ok(()) } else { Err(text) }
+    });
+    for (admin, arguments) in admins.iter().zip(attempts) {
+        assert_eq!(fetch(n3, admin, "/v1/tokens").0, 200, "n3 has missed the revocation");
+        assert_refused(admin, arguments, "was revoked");
+    }
+    let (_, tokens) = fetch(n3, &operator, "/v1/tokens");
+    assert_eq!(tokens.matches("\"name\"").count(), 1, "{tokens}");
+}
+
+#[test]
 fn unconfirmed_revocation_is_repeated_at_the_other_endpoints() {
     const UNCONFIRMED: &str =
         "HTTP/1.1 204 No Content\r\nMangrove-Warning: No majority has confirmed it.\r\n\r\n";

@@ -63,6 +63,8 @@ fn parse_lifetime(text: &str) -> Result<Duration, String> {
 /// Every token can see the cluster's status and metrics. --read and --write grant access to the keys with a
 /// prefix, or to all keys. For example, this token can read everything and write under app/: mangrove token
 /// new web --read --write app/
+///
+/// A majority of the members must be reachable.
 #[derive(Debug, Args)]
 struct NewTokenArgs {
     /// Name of the token: letters, digits, '.', '_' and '-', not starting with '.'

@@ -77,11 +77,6 @@ pub(crate) async fn rotate<S: Service>(
 /// Replaces the advice that applies only to ordinary keys.
 fn rotation_problem(error: ServiceError) -> Problem {
     match error {
-        ServiceError::TooFewMembers { .. } | ServiceError::TooFewResponses { .. } => Problem::retryable(
-            ProblemKind::TooFewMembers,
-            "A rotation needs a majority of the members, because this one may have missed a revocation. Try \
-             again later, or create a token with another name.",
-        ),
         ServiceError::TooManySiblings { limit } => Problem::new(
             ProblemKind::TooManySiblings,
             format!("The token already has {limit} valid secrets. Wait, or rotate it with an overlap of 0s."),
@@ -272,7 +267,8 @@ pub(crate) mod spec {
             .problems(&[
                 STATUS_PROBLEMS,
                 JSON_BODY_PROBLEMS,
-                &[BadTtl, AccessTokenExists, MemberRequired, NotReady, WritesStopped, DiskNearlyFull],
+                &[BadTtl, AccessTokenExists, TooFewMembers],
+                &[MemberRequired, NotReady, WritesStopped, DiskNearlyFull],
             ])
     }
 

@@ -201,6 +201,10 @@ pub(crate) mod spec {
             .parameters(params::import_params())
             .request_body(&body_description, [bytes(EXPORT_MEDIA_TYPE)])
             .json_response::<Imported>("The outcome for each value.")
-            .problems(&[COMMON_PROBLEMS, WRITE_BODY_PROBLEMS, &[BadExport, MemberRequired, Timeout]])
+            .problems(&[
+                COMMON_PROBLEMS,
+                WRITE_BODY_PROBLEMS,
+                &[BadExport, MemberRequired, Timeout, TooFewMembers],
+            ])
     }
 }

@@ -39,6 +39,26 @@ impl<S: Service> AdminHandle<'_, S> {
         }
     }
 
+    /// Issues tokens, but only for a client whose own token a majority has not revoked. That client could otherwise
+    /// get a new token from a member that has missed the revocation.
+    async fn issue_tokens<T>(
+        &self,
+        issue: impl Future<Output = Result<T, ServiceError>>,
+    ) -> Result<T, ServiceError> {
+        let confirm_and_issue = async {
+            if let Some(access_token) = self.access.access_token() {
+                self.service.authenticate_with_majority(access_token).await?;
+            }
+            issue.await
+        };
+        confirm_and_issue.await.map_err(|error| match error {
+            ServiceError::TooFewMembers { .. } | ServiceError::TooFewResponses { .. } => {
+                ServiceError::NoMajorityForAccessToken
+            }
+            error => error,
+        })
+    }
+
     pub async fn list_access_tokens(&self) -> Result<Vec<AccessToken>, ServiceError> {
         self.check_access_tokens_enabled()?;
         self.service.list_access_tokens().await
@@ -53,7 +73,7 @@ impl<S: Service> AdminHandle<'_, S> {
         check_prefix_count("read", request.rights.read.len())?;
         check_prefix_count("write", request.rights.write.len())?;
         check_follow_right(&request.rights)?;
-        self.service.create_access_token(request).await
+        self.issue_tokens(self.service.create_access_token(request)).await
     }
 
     pub async fn rotate_access_token(
@@ -63,7 +83,7 @@ impl<S: Service> AdminHandle<'_, S> {
         ttl: Option<Duration>,
     ) -> Result<NewAccessToken, ServiceError> {
         self.check_access_tokens_enabled()?;
-        self.service.rotate_access_token(name, overlap, ttl).await
+        self.issue_tokens(self.service.rotate_access_token(name, overlap, ttl)).await
     }
 
     pub async fn revoke_access_token(&self, name: String) -> Result<bool, ServiceError> {
@@ -84,7 +104,9 @@ impl<S: Service> AdminHandle<'_, S> {
                 || (request.includes_tokens && exported.key.is_access_token())
         });
         request.author = self.access.author();
-        self.service.import(request).await
+        let has_tokens = request.entries.iter().any(|exported| exported.key.is_access_token());
+        let import = self.service.import(request);
+        if has_tokens { self.issue_tokens(import).await } else { import.await }
     }
 
     pub async fn recover(&self, mut request: crate::RecoveryRequest) -> Result<api::Recovered, ServiceError> {

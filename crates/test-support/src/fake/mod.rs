@@ -448,6 +448,10 @@ impl AdminService for FakeService {
         Ok(Identity { name: access_token.to_owned(), rights })
     }
 
+    async fn authenticate_with_majority(&self, access_token: &str) -> Result<Identity, ServiceError> {
+        self.authenticate(access_token).await
+    }
+
     async fn has_other_access_token(&self, _: &str) -> bool {
         true
     }

@@ -5,17 +5,17 @@ use std::time::Duration;
 use api::{WithFollowRight, WithReportRight, WithScope};
 use command::test_timeouts::response_timeout;
 use gossip::clock::ExpiryClockReading;
-use model::{Hlc, HowMany, Key, Preconditions, Sibling, Tags};
-use requests::WriteOp;
+use model::{Entry, Hlc, HowMany, Key, Preconditions, Sibling, Tags};
+use requests::operations::EntryEditor;
+use requests::{WriteOp, WriteRejection};
 use service::{
-    AccessTokenRequest, Identity, NewAccessToken, PutRequest, ReadOptions, Rights, ServiceError, UnixMillis,
-    WriteOptions,
+    AccessTokenRequest, Identity, NewAccessToken, ReadOptions, Rights, ServiceError, UnixMillis, WriteOptions,
 };
 use storage::{LIST_BYTES_MAX, ListingQuery, ListingRow};
 use transport::access_token::{AccessToken, OPERATOR_NAME, key_prefix};
 
 use super::MemberService;
-use super::write::to_put_op;
+use super::edit::edit_key;
 use crate::host::disk::disk_space::ROOM_BYTES_MIN;
 use crate::replica::Replica;
 use crate::replica::access_tokens::{
@@ -26,8 +26,8 @@ use crate::replica::errors::to_service_error;
 /// The number of keys that are read from the store at a time when listing tokens.
 const PAGE_ROWS: usize = 1_000;
 
-/// How long a revocation waits for other members.
-const REVOKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a read or a write of a token waits for other members.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Verifies an access token and returns its rights. If several tokens share a name as siblings, each of them
 /// is valid.
@@ -53,6 +53,51 @@ pub(crate) async fn authenticate(service: &MemberService, text: &str) -> Result<
     member.replica.blocking_limiter.run(|| look_up(&member.replica, access_token)).await
 }
 
+pub(crate) async fn authenticate_with_majority(
+    service: &MemberService,
+    text: &str,
+) -> Result<Identity, ServiceError> {
+    if let Some(key) = storage_key(&parse(text)?.name) {
+        fetch_from_majority(service, key).await?;
+    }
+    authenticate(service, text).await
+}
+
+/// Merges what a majority of the members has under a token's key into the local store.
+pub(super) async fn fetch_from_majority(service: &MemberService, key: Key) -> Result<(), ServiceError> {
+    let timeout = Some(response_timeout(QUORUM_TIMEOUT));
+    service.get(key, ReadOptions { r: HowMany::Quorum, timeout, ..ReadOptions::default() }).await.map(drop)
+}
+
+/// Applies `edit`, which adds a secret to a token's key, and waits for a majority. Returns the view of that secret.
+pub(super) async fn store_secret(
+    service: &MemberService,
+    name: &str,
+    key: &Key,
+    edit: impl Fn(Entry, &EntryEditor<'_>) -> Result<Entry, WriteRejection> + Sync,
+) -> Result<Option<service::AccessToken>, ServiceError> {
+    let timeout = Some(response_timeout(QUORUM_TIMEOUT));
+    let store = async {
+        let write =
+            service.admit_write(&WriteOptions { w: HowMany::Quorum, timeout, ..WriteOptions::default() })?;
+        let ((), updated) =
+            edit_key(&write.serving, key, |entry, editor| Ok((Some(edit(entry, editor)?), ()))).await?;
+        write.announce(key, &updated);
+        let now = write.serving.member.replica.now_for_expiry();
+        match write.acknowledge(key, &updated).await {
+            // The secret will spread even if too few members have confirmed it, so the client needs it.
+            Ok(()) | Err(ServiceError::TooFewCopies { .. }) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(latest(updated.entry.siblings().iter()).and_then(|sibling| to_view(name, sibling, now)))
+    };
+    service.abort_on_disk_hang(store).await
+}
+
+pub(super) fn latest<'a>(siblings: impl Iterator<Item = &'a Sibling>) -> Option<&'a Sibling> {
+    siblings.max_by_key(|sibling| sibling.dot().hlc)
+}
+
 pub(crate) async fn list(service: &MemberService) -> Result<Vec<service::AccessToken>, ServiceError> {
     let replica = service.replica_for_read()?;
     let result = tokio::task::spawn_blocking(move || read_all_access_tokens(&replica)).await;
@@ -72,25 +117,12 @@ pub(crate) async fn create(
     let stored_json = stored_json.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
     check_room(service)?;
     let conditions = Preconditions { if_none_match: Some(Tags::Any), ..Preconditions::default() };
-    let options = WriteOptions { conditions, ..WriteOptions::default() };
-    let (value, content_type) = (stored_json.into(), Some("application/json".to_owned()));
-    let request = PutRequest {
-        key: key.clone(),
-        value,
-        content_type,
-        context: None,
-        add_as_sibling: false,
-        ttl,
-        options: options.clone(),
-    };
-    let write_result = service
-        .write(&key, None, &options, to_put_op(request), |member, _, entry| {
-            entry
-                .siblings()
-                .last()
-                .and_then(|sibling| to_view(&name, sibling, member.replica.now_for_expiry()))
-        })
-        .await;
+    let content_type = Some("application/json".to_owned());
+    let put = WriteOp::Put { value: stored_json.into(), content_type, ttl, add_as_sibling: false };
+    let write_result = store_secret(service, &name, &key, |entry, editor| {
+        Ok(editor.write(editor.require(&conditions, entry)?, &put, None)?.0.unwrap_or_default())
+    })
+    .await;
     let view = write_result.map_err(|error| match error {
         ServiceError::ConditionFailed { .. } => exists_error(),
         error => error,
@@ -132,7 +164,7 @@ pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<bool, 
     // is the consistency level of the write.
     let quorum_options = WriteOptions {
         w: HowMany::Quorum,
-        timeout: Some(response_timeout(REVOKE_TIMEOUT)),
+        timeout: Some(response_timeout(QUORUM_TIMEOUT)),
         ..single_node_options.clone()
     };
     // A successful result says whether a quorum has the delete.
@@ -144,16 +176,11 @@ pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<bool, 
     };
     // The delete does not cover the new secret of a rotation that this member has missed. A quorum read fetches that for a second
     // delete. It comes last, so that slow members cannot delay the first one.
-    let read_options = ReadOptions {
-        r: HowMany::Quorum,
-        timeout: Some(response_timeout(REVOKE_TIMEOUT)),
-        ..ReadOptions::default()
-    };
-    let read = service.get(key.clone(), read_options);
+    let read = fetch_from_majority(service, key.clone());
     let has_read_quorum = match result {
         Ok(_) => read.await.is_ok(),
         // This member may have missed the token, so only a quorum can tell that there is none.
-        Err(ServiceError::ConditionFailed { .. }) => read.await.map(|_| true)?,
+        Err(ServiceError::ConditionFailed { .. }) => read.await.map(|()| true)?,
         Err(_) => false,
     };
     if has_read_quorum {
@@ -234,7 +261,7 @@ fn read_all_access_tokens(replica: &Replica) -> Result<Vec<service::AccessToken>
 
 /// Returns the description of a token that clients see, which omits the secret and its hash. Returns `None`
 /// if the stored value is malformed.
-pub(super) fn to_view(
+fn to_view(
     name: &str,
     sibling: &Sibling,
     now_for_expiry: ExpiryClockReading,

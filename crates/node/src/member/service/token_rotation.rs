@@ -7,19 +7,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use command::test_timeouts::response_timeout;
-use model::{Entry, Hlc, HowMany, Sibling};
+use model::{Entry, Hlc, Sibling};
 use requests::operations::EntryEditor;
 use requests::{WriteOp, WriteRejection};
-use service::{NewAccessToken, ReadOptions, ServiceError, WriteOptions};
+use service::{NewAccessToken, ServiceError};
 use transport::access_token::AccessToken;
 
 use super::MemberService;
-use super::access_tokens::{check_room, to_view, with_secret};
-use super::edit::edit_key;
+use super::access_tokens::{check_room, fetch_from_majority, latest, store_secret, with_secret};
 use crate::replica::access_tokens::{StoredAccessToken, storage_key, unexpired_tokens};
-
-const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn rotate(
     service: &MemberService,
@@ -31,23 +27,10 @@ pub(crate) async fn rotate(
     let key = storage_key(name).ok_or_else(no_such_token_error)?;
     check_room(service)?;
     // A token that a majority has revoked must get no new secret. The quorum read fetches such a revocation first.
-    let (quorum, timeout) = (HowMany::Quorum, Some(response_timeout(QUORUM_TIMEOUT)));
-    service.get(key.clone(), ReadOptions { r: quorum, timeout, ..ReadOptions::default() }).await?;
+    fetch_from_majority(service, key.clone()).await?;
     let access_token = AccessToken::random(name);
-    let result = service.abort_on_disk_hang(async {
-        let write = service.admit_write(&WriteOptions { w: quorum, timeout, ..WriteOptions::default() })?;
-        let ((), updated) = edit_key(&write.serving, &key, |entry, editor| {
-            Ok((Some(replace_secrets(entry, editor, &access_token, overlap, ttl)?), ()))
-        })
-        .await?;
-        write.announce(&key, &updated);
-        let now = write.serving.member.replica.now_for_expiry();
-        match write.acknowledge(&key, &updated).await {
-            // The rotation will spread even if too few members have confirmed it, so the client needs the secret.
-            Ok(()) | Err(ServiceError::TooFewCopies { .. }) => {}
-            Err(error) => return Err(error),
-        }
-        Ok(latest(updated.entry.siblings().iter()).and_then(|sibling| to_view(name, sibling, now)))
+    let result = store_secret(service, name, &key, |entry, editor| {
+        replace_secrets(entry, editor, &access_token, overlap, ttl)
     });
     let view = result.await.map_err(|error| match error {
         ServiceError::ConditionFailed { .. } => no_such_token_error(),
@@ -94,10 +77,6 @@ fn plan_new_secret(
     // A fast clock may have put the creation time in the future.
     let ttl = ttl.or_else(|| time_until_expiry(current, current.dot().hlc.millis().min(now_ms)));
     Some((value.into(), ttl))
-}
-
-fn latest<'a>(siblings: impl Iterator<Item = &'a Sibling>) -> Option<&'a Sibling> {
-    siblings.max_by_key(|sibling| sibling.dot().hlc)
 }
 
 fn time_until_expiry(sibling: &Sibling, from_ms: u64) -> Option<Duration> {
