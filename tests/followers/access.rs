@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use hyper::Method;
 
-use super::MEMBER_FLAGS;
+use super::{MEMBER_FLAGS, wait_readiness};
 use crate::redis::add_follower;
 use crate::support::{
     Api, Cluster, RedisClient, WAIT_TIMEOUT, WatchClient, assert_fails, mangrove, operator_token, run,
@@ -168,4 +168,93 @@ fn open_connections_lose_their_access_when_the_cluster_turns_on_tokens() {
     setup.cluster.nodes.iter_mut().filter(|node| node.is_started()).for_each(|node| node.kill9());
     setup.cluster.nodes[index].start_and_wait();
     assert_needs_token(follower, PROTECTED);
+}
+
+#[test]
+fn revoked_follower_serves_nothing_until_it_has_a_valid_token() {
+    let mut setup = Setup::start(1, &["--require-token"]);
+    let client = setup.operate("token new app --read");
+    setup.create_follower_token("f1");
+    let (index, redis_address) = setup.start_follower(&[0], &["--open-prefix=flags/"]);
+    let follower = setup.cluster.api(index);
+    let mut watch = WatchClient::open(follower, "prefix=flags/", None);
+    let mut redis = RedisClient::connect(redis_address);
+    redis.expect(&[(&format!("AUTH {client}"), "OK"), ("GET sessions/1", "ada")]);
+
+    setup.operate("token revoke f1");
+    wait_for_session(follower, &client, 503, "--follow-token-file");
+    while watch.next_event().is_some() {}
+    redis.expect(&[("GET sessions/1", "LOADING*")]);
+    assert_eq!(follower.get("flags/dark").status, 503);
+    assert_eq!(fetch_with(follower, &client, "/v1/export").unwrap().0, 503);
+
+    setup.cluster.nodes.iter_mut().for_each(|node| node.kill9());
+    setup.cluster.nodes[index].start();
+    wait_readiness(&setup.cluster.nodes[index], 503, "--follow-token-file");
+    assert_eq!(fetch_with(follower, &client, "/v1/kv/sessions/1").unwrap().0, 503);
+
+    setup.cluster.nodes[0].start_and_wait();
+    setup.create_follower_token("f2");
+    wait_for_session(follower, &client, 200, "ada");
+    setup.cluster.nodes.iter_mut().for_each(|node| node.kill9());
+    setup.cluster.nodes[index].start_and_wait();
+}
+
+#[test]
+fn follower_keeps_serving_if_another_cluster_refuses_its_token() {
+    let mut setup = Setup::start(1, &["--require-token"]);
+    let client = setup.operate("token new app --read");
+    setup.create_follower_token("f1");
+    let (index, _) = setup.start_follower(&[0], &[]);
+    let member = &mut setup.cluster.nodes[0];
+    member.kill9();
+    member.wipe();
+    member.start_and_wait();
+    setup.cluster.nodes[index].wait_log("Create a token with", 1);
+    assert_eq!(
+        fetch_with(setup.cluster.api(index), &client, "/v1/kv/sessions/1"),
+        Ok((200, "ada".to_owned()))
+    );
+}
+
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn member_that_is_cut_off_neither_revokes_a_follower_nor_revives_one() {
+    let mut setup = Setup::start(3, &["--require-token", "--catch-up-wait=0s"]);
+    let client = setup.operate("token new app --read");
+    setup.create_follower_token("old");
+    let (index, _) = setup.start_follower(&[0, 2], &[]);
+    let follower = setup.cluster.api(index);
+    wait_until("n3 has the follower's token", WAIT_TIMEOUT, || {
+        let (_, tokens) = fetch_with(setup.cluster.api(2), &setup.operator, "/v1/tokens")?;
+        if tokens.contains("old") && tokens.contains("app") { Ok(()) } else { Err(tokens) }
+    });
+    setup.cluster.nodes[2].stop();
+    setup.operate("token revoke old");
+    wait_for_session(follower, &client, 503, "--follow-token-file");
+    // Leaves running either the majority, or only n3, which misses every change.
+    let switch = |setup: &mut Setup, running: &[usize]| {
+        let members = &mut setup.cluster.nodes[..3];
+        members.iter_mut().filter(|node| node.is_started()).for_each(|node| node.stop());
+        running.iter().for_each(|index| members[*index].start());
+        running.iter().for_each(|index| members[*index].wait_ready());
+    };
+
+    let links = setup.cluster.nodes[index].log().matches("following upstream=").count();
+    switch(&mut setup, &[2]);
+    setup.cluster.nodes[index].wait_log("following upstream=", links + 1);
+    assert_eq!(fetch_with(follower, &client, "/v1/kv/sessions/1").unwrap().0, 503);
+
+    switch(&mut setup, &[0, 1]);
+    wait_until("a majority issues a token", WAIT_TIMEOUT, || {
+        let (status, text) = fetch_with(setup.cluster.api(0), &setup.operator, "/v1/kv/absent?r=quorum")?;
+        if status == 404 { Ok(()) } else { Err(text) }
+    });
+    setup.create_follower_token("new");
+    wait_for_session(follower, &client, 200, "ada");
+    let refusal = format!("{} rejected", setup.cluster.nodes[2].url());
+    let refusals = setup.cluster.nodes[index].log().matches(&refusal).count();
+    switch(&mut setup, &[2]);
+    setup.cluster.nodes[index].wait_log(&refusal, refusals + 1);
+    assert_eq!(fetch_with(follower, &client, "/v1/kv/sessions/1"), Ok((200, "ada".to_owned())));
 }

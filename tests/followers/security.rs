@@ -43,7 +43,7 @@ fn relay_checks_tokens_and_disconnects_a_revoked_follower() {
     let relay = cluster.add_relay("r1", &[0], &[&token_flag("relay.token")]);
     cluster.nodes[relay].start_and_wait();
 
-    // A client's token does not allow following, even at a relay that requires no tokens of its clients.
+    // A client's token does not allow following, even at a relay that was started without `--require-token`.
     let flags = [FAST_HEARTBEAT, &["--require-token", &token_flag("leaf.token")]].concat().join(" ");
     let leaf = cluster.add_follower("f1", &[relay], &flags.split(' ').collect::<Vec<_>>());
     cluster.nodes[leaf].start();
@@ -62,10 +62,10 @@ fn relay_checks_tokens_and_disconnects_a_revoked_follower() {
     wait_value(follower, &client, "app/k", "2");
 
     operate(&["token", "revoke", "leaf"]);
-    wait_readiness(&cluster.nodes[leaf], 200, "token");
+    wait_readiness(&cluster.nodes[leaf], 503, "--follow-token-file");
     operate(&["put", "app/k", "3"]);
     wait_value(cluster.api(relay), &client, "app/k", "3");
-    wait_value(follower, &client, "app/k", "2");
+    assert_eq!(run_cli_with_token(&client, follower, &["get", "app/k"]).code(), Some(1));
 }
 
 #[test]

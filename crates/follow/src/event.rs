@@ -111,6 +111,8 @@ pub enum DialError {
     Disabled,
     /// The node rejected the access token, with this explanation.
     Unauthorized(String),
+    /// A node of the follower's own cluster no longer accepts the access token, and is current enough to know that.
+    Revoked(String),
     /// The node cannot accept followers now, with this explanation.
     NotReady(String),
 }

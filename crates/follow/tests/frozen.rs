@@ -277,10 +277,12 @@ fn frame_encoding_is_stable() {
 #[test]
 fn stored_encodings_are_stable() {
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/follower.txt"));
-    for (name, complete, scope) in [
-        ("FollowerMeta", Some(at(1)), None),
-        ("FollowerMeta before the initial sync", None, None),
-        ("FollowerMeta with a scope", Some(at(1)), Some(scope())),
+    for (name, complete, scope, is_revoked) in [
+        ("FollowerMeta", Some(at(1)), None, false),
+        ("FollowerMeta before the initial sync", None, None, false),
+        ("FollowerMeta with a scope", Some(at(1)), Some(scope()), false),
+        ("FollowerMeta of a revoked follower", Some(at(1)), None, true),
+        ("FollowerMeta of a revoked follower with a scope", Some(at(1)), Some(scope()), true),
     ] {
         let meta = FollowerMeta {
             store_number: 300,
@@ -291,6 +293,7 @@ fn stored_encodings_are_stable() {
             membership_hash: u64::MAX / 5,
             requires_token: true,
             scope,
+            is_revoked,
         };
         golden.check_round_trip(name, &meta, &meta.encode(), FollowerMeta::decode);
     }

@@ -25,7 +25,7 @@ pub(crate) const AS_OF: HeaderName = HeaderName::from_static("mangrove-as-of");
 /// `Mangrove-Hops`: the number of followers that have forwarded the request.
 pub(crate) const HOPS: HeaderName = HeaderName::from_static(service::HOPS_HEADER);
 /// The cluster of the follower that has forwarded a request.
-pub(crate) const CLUSTER: HeaderName = HeaderName::from_static("mangrove-cluster");
+pub(crate) const CLUSTER: HeaderName = HeaderName::from_static(service::CLUSTER_HEADER);
 
 /// `traceparent`: the caller's tracing span, as defined by W3C Trace Context.
 pub(crate) const TRACE_PARENT: HeaderName = HeaderName::from_static("traceparent");

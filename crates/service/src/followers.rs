@@ -86,6 +86,9 @@ pub const MAJORITY_REQUIRED: &str = "required";
 /// In a response, this value states that the node is cut off or catching up.
 pub const MAJORITY_UNREACHABLE: &str = "unreachable";
 
+/// In a request, this header makes a node of another cluster refuse the request.
+pub const CLUSTER_HEADER: &str = "mangrove-cluster";
+
 /// The number of followers that have forwarded a request. In the response to a probe, it marks a seed as a follower.
 pub const HOPS_HEADER: &str = "mangrove-hops";
 /// The header from which a follower learns the zone of a seed.

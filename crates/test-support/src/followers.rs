@@ -198,6 +198,7 @@ impl MemoryDisk {
             complete: Some(Hlc::ZERO),
             membership_hash: 0,
             requires_token: false,
+            is_revoked: false,
             scope: None,
         });
         disk

@@ -41,7 +41,7 @@ impl FailureKind {
             Self::Dial(DialError::Unreachable(_)) | Self::Closed | Self::TimedOut => "unreachable",
             Self::Dial(DialError::Unsupported(_)) => "unsupported",
             Self::Dial(DialError::Disabled) => "disabled",
-            Self::Dial(DialError::Unauthorized(_)) => Refusal::Token.name(),
+            Self::Dial(DialError::Unauthorized(_) | DialError::Revoked(_)) => Refusal::Token.name(),
             Self::Dial(DialError::NotReady(_)) => Refusal::NotReady.name(),
             Self::Refused(refusal) => refusal.name(),
             Self::UnconfirmedLineage => Refusal::Generation.name(),
@@ -88,7 +88,7 @@ impl fmt::Display for Failure {
             FailureKind::Dial(DialError::Disabled) => {
                 write!(f, "{url} accepts no followers; start it with --followers-max")
             }
-            FailureKind::Dial(DialError::Unauthorized(reason)) => {
+            FailureKind::Dial(DialError::Unauthorized(reason) | DialError::Revoked(reason)) => {
                 write!(f, "{url} {}: {reason}", Refusal::Token)
             }
             FailureKind::Dial(DialError::NotReady(reason)) => {

@@ -46,7 +46,7 @@ use self::search::{Accepted, Goal, Search};
 pub use self::status::{BLOCKED_AFTER, FollowerStatus, LinkStatus, MemberClock};
 use self::stores::{Halt, ReopenBackoff};
 use crate::codec;
-use crate::event::{Action, Connection, Event};
+use crate::event::{Action, Connection, DialError, Event};
 use crate::frames::{
     Address, Bounds, ChildFrame, FollowerId, Heartbeat, Hello, Path, Position, Refusal, SILENT_INTERVALS_MAX,
     STALE_AFTER, Vacancy, Welcome, to_millis,
@@ -110,6 +110,8 @@ pub struct Follower {
     disconnected_since: Option<Duration>,
     /// The time at which the last link ended, or at which the follower started.
     link_ended_at: Duration,
+    /// The time of the last refusal of the follower's token, or of the start after it, while the follower is revoked.
+    revoked_at: Option<Duration>,
     halt: Option<Halt>,
     reopen_backoff: ReopenBackoff,
     /// The reason why `replica` is damaged, if it is.
@@ -146,6 +148,7 @@ impl Follower {
             last_heartbeat: (env.now.mono, Vacancy::default()),
             disconnected_since: Some(env.now.mono),
             link_ended_at: env.now.mono,
+            revoked_at: None,
             halt: None,
             reopen_backoff: ReopenBackoff::default(),
             damage: None,
@@ -169,6 +172,9 @@ impl Follower {
         match event {
             Event::Connected { id } => self.send_hello(id, env.now.mono),
             Event::DialFailed { id, error } => {
+                if matches!(error, DialError::Revoked(_)) {
+                    self.handle_revocation(env.now.mono);
+                }
                 self.search.fail(id, FailureKind::Dial(error), &mut self.actions)
             }
             Event::Closed { connection: Connection::Upstream(id) } if is_link(id) => {
@@ -279,6 +285,7 @@ impl Follower {
             failures: if reports_failures { self.search.failures.clone() } else { Vec::new() },
             store_error: self.halt.as_ref().map(|halt| halt.reason.clone()),
             damage: self.damage.clone(),
+            is_revoked: self.is_revoked(),
             member_clock: self.member_clock,
             report: Some(Arc::clone(&self.reporter.report)),
             reports_reach_member: self.reporter.reaches_member(),
@@ -317,7 +324,7 @@ impl Follower {
 
     /// Returns the state that a relay passes on to its children.
     fn source(&self, now: Duration) -> Option<Source> {
-        self.relay.as_ref().filter(|_| !self.needs_new_copy())?;
+        self.relay.as_ref().filter(|_| !self.needs_new_copy() && !self.is_revoked())?;
         let replica = self
             .replica
             .as_ref()
@@ -450,6 +457,7 @@ impl Follower {
             membership_hash: 0,
             requires_token: welcome.requires_token,
             scope: self.config.scope.clone(),
+            is_revoked: self.is_revoked(),
         };
         let mut replica = Replica::new(store, meta, WriterId(self.rng.random()), self.config.rules);
         replica.is_staged = self.served().is_some();
@@ -574,6 +582,7 @@ impl Follower {
         // A relay with a full disk falls behind, and then cannot start the session that a caller needs.
         let is_ready = self.staged.is_none()
             && !self.needs_new_copy()
+            && !self.is_revoked()
             && self.replica.as_ref().is_some_and(Replica::is_filled)
             && !self.link.as_ref().is_some_and(|link| link.has_omissions);
         self.relay.as_ref().filter(|_| is_ready).map(Upstream::vacancy).unwrap_or_default()

@@ -66,26 +66,41 @@ pub struct FollowerMeta {
     /// The scope of the store. Version 2 of the encoding appends it to the other fields.
     #[serde(skip)]
     pub scope: Option<Scope>,
+    /// Whether the cluster has refused the follower's token. Version 3 then has a zero byte before any scope.
+    #[serde(skip)]
+    pub is_revoked: bool,
 }
+
+/// No scope starts with this byte, because it would have no prefixes.
+const REVOKED_MARKER: u8 = 0;
 
 impl FollowerMeta {
     /// The latest version of the encoding.
-    pub const VERSION: u32 = 2;
+    pub const VERSION: u32 = 3;
 
-    /// Returns the oldest version that can hold this metadata. An older program thus refuses only a partial copy.
+    /// Returns the oldest version that can hold this metadata. An older program thus refuses only a partial or revoked copy.
     pub fn version(&self) -> u32 {
-        if self.scope.is_some() { 2 } else { 1 }
+        match (self.is_revoked, &self.scope) {
+            (true, _) => 3,
+            (false, Some(_)) => 2,
+            (false, None) => 1,
+        }
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        self.scope
-            .iter()
-            .fold(codec::serialize(self, Vec::new()), |bytes, scope| codec::serialize(scope, bytes))
+        let mut bytes = codec::serialize(self, Vec::new());
+        if self.is_revoked {
+            bytes.push(REVOKED_MARKER);
+        }
+        self.scope.iter().fold(bytes, |bytes, scope| codec::serialize(scope, bytes))
     }
 
     /// Decodes any version up to [`FollowerMeta::VERSION`].
     pub fn decode(mut bytes: &[u8]) -> Result<Self, FrameError> {
         let mut meta: Self = codec::deserialize_first(&mut bytes)?;
+        if let Some(rest) = bytes.strip_prefix(&[REVOKED_MARKER]) {
+            (meta.is_revoked, bytes) = (true, rest);
+        }
         if !bytes.is_empty() {
             meta.scope = Some(codec::deserialize(bytes)?);
         }
@@ -269,9 +284,9 @@ impl Replica {
     /// metadata stays as it is, so that this works without a flush, and with a stopped store.
     pub fn save_access(&mut self, disk: &mut dyn Disk) -> io::Result<()> {
         let Some(saved) = &mut self.saved else { return Ok(()) };
-        let FollowerMeta { requires_token, .. } = self.meta;
-        if saved.requires_token != requires_token {
-            let meta = FollowerMeta { requires_token, ..saved.clone() };
+        let FollowerMeta { requires_token, is_revoked, .. } = self.meta;
+        if (saved.requires_token, saved.is_revoked) != (requires_token, is_revoked) {
+            let meta = FollowerMeta { requires_token, is_revoked, ..saved.clone() };
             disk.save_meta(&meta)?;
             *saved = meta;
         }

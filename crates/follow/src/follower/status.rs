@@ -32,6 +32,8 @@ pub struct FollowerStatus {
     pub store_error: Option<String>,
     /// The reason why the replica is damaged. The follower then serves only the intact keys, until it has a new copy.
     pub damage: Option<String>,
+    /// Whether the cluster has refused the follower's token, so that it serves nothing.
+    pub is_revoked: bool,
     /// The last time that an upstream has reported.
     pub member_clock: Option<MemberClock>,
     /// The follower's current report for the roster, and whether its link carries that to a member.

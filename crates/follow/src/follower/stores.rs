@@ -37,6 +37,9 @@ impl Follower {
         if !self.config.rules.is_enabled(Rule::NewScopeFillsNewStore) {
             recovered.meta.scope.clone_from(&self.config.scope);
         }
+        if recovered.meta.is_revoked {
+            self.revoked_at.get_or_insert(env.now.mono);
+        }
         let (has_lost_records, rules) = (recovered.has_lost_records, self.config.rules);
         self.replica = Some(Replica::recover(recovered, WriterId(self.rng.random()), rules));
         if has_lost_records && rules.is_enabled(Rule::RestartEmptyAfterLoss) {

@@ -14,9 +14,11 @@ use follow::{Address, DialError, LinkFeatures};
 use http_api::websocket::{self, WebSocket};
 use hyper::http::request::Builder;
 use hyper::{Request, StatusCode, header};
+use model::ClusterId;
+use parking_lot::Mutex;
 use service::{
-    FOLLOW_FEATURES_HEADER, FOLLOW_PROTOCOL, FollowerConnection, MAJORITY_HEADER, MAJORITY_REQUIRED,
-    MAJORITY_UNREACHABLE,
+    CLUSTER_HEADER, FOLLOW_FEATURES_HEADER, FOLLOW_PROTOCOL, FollowerConnection, MAJORITY_HEADER,
+    MAJORITY_REQUIRED, MAJORITY_UNREACHABLE,
 };
 use settings::Settings;
 use tokio::sync::watch;
@@ -39,6 +41,8 @@ pub(super) struct Dialer {
     pub seeds: SeedUrls,
     token_file: Option<PathBuf>,
     access_token: watch::Sender<Option<AccessToken>>,
+    /// The last node that has accepted a token. If it refuses that token later, it must know of a revocation.
+    last_accepted: Arc<Mutex<Option<Target>>>,
     accepts_compression: bool,
 }
 
@@ -49,6 +53,7 @@ impl Dialer {
             seeds: SeedUrls::new(settings.follow.clone()),
             token_file: settings.follow_token_file.clone(),
             access_token: watch::Sender::new(settings.follow_token.clone()),
+            last_accepted: Arc::default(),
             accepts_compression: settings.repair_compression,
         };
         dialer.reload_token().map_err(FatalError::InvalidSettings)?;
@@ -86,10 +91,11 @@ impl Dialer {
         self.access_token.borrow().as_ref().map(|token| format!("Bearer {}", token.encode()))
     }
 
-    /// Returns a future that opens a connection.
+    /// Returns a future that opens a connection. Only a node of `cluster` can cause [`DialError::Revoked`].
     pub fn dial(
         &self,
         address: Address,
+        cluster: Option<ClusterId>,
     ) -> impl Future<Output = Result<Box<dyn FollowerConnection>, DialError>> + Send + use<> {
         let certificate = self.seed_client.certificate();
         let client = match address.certificate_hash {
@@ -107,42 +113,100 @@ impl Dialer {
             LinkFeatures { compression: self.accepts_compression, ..LinkFeatures::ALL }.names().join(", ");
         let authorization = self.authorization();
         let has_alternative = self.seeds.count() > 1 && self.seeds.to_vec().contains(&address.url);
-        let request = move |protocol: &str| {
-            let request = Request::get(format!("{}/v1/follow", address.url))
-                .header(header::CONNECTION, "upgrade")
-                .header(header::UPGRADE, protocol)
-                .header(FOLLOW_FEATURES_HEADER, &features);
-            authorization.iter().fold(request, |request, value| request.header(header::AUTHORIZATION, value))
-        };
-        let seed_client = self.seed_client();
+        let (seed_client, last_accepted) = (self.seed_client(), Arc::clone(&self.last_accepted));
         async move {
             let client = client.map_err(|error| unreachable_error(&error))?;
-            let mut first_request = request(FOLLOW_PROTOCOL);
-            if has_alternative {
-                first_request = first_request.header(MAJORITY_HEADER, MAJORITY_REQUIRED);
-            }
-            let mut result = upgrade(&client, first_request).await;
+            let target = Target { url: address.url, authorization };
+            let call = Call { client, target: &target, features };
+            let mut conditions = Conditions { requires_majority: has_alternative, cluster: None };
+            let mut result = call.connect(conditions).await;
             if has_alternative && matches!(&result, Ok(Err(refusal)) if refusal.is_outdated) {
                 tokio::time::sleep(OUTDATED_SEED_DELAY).await;
-                result = upgrade(&client, request(FOLLOW_PROTOCOL)).await;
+                conditions.requires_majority = false;
+                result = call.connect(conditions).await;
             }
-            let mut refusal = match result.inspect_err(|_| seed_client.handle_failure())? {
-                Ok(stream) => return Ok(Box::new(stream) as Box<dyn FollowerConnection>),
+            let refusal = match result.inspect_err(|_| seed_client.handle_failure())? {
+                Ok(stream) => {
+                    *last_accepted.lock() = Some(target);
+                    return Ok(stream);
+                }
                 Err(refusal) => refusal,
             };
-            if refusal.may_be_due_to_proxy() {
-                let request = request(websocket::PROTOCOL)
-                    .header(header::SEC_WEBSOCKET_VERSION, websocket::VERSION)
-                    .header(header::SEC_WEBSOCKET_PROTOCOL, websocket::SUBPROTOCOL)
-                    .header(header::SEC_WEBSOCKET_KEY, STANDARD.encode(rand::random::<[u8; 16]>()));
-                match upgrade(&client, request).await {
-                    Ok(Ok(stream)) => return Ok(Box::new(WebSocket::client(stream))),
-                    Ok(Err(second)) if second.problem.is_some() => refusal = second,
-                    _ => {}
-                }
-            }
-            Err(to_dial_error(refusal))
+            // A node of another cluster refuses every token, and an outdated one refuses those that it has not received.
+            let requires_majority = last_accepted.lock().as_ref() != Some(&target);
+            let is_revoked = refusal.is_about_token()
+                && cluster.is_some()
+                && matches!(
+                    call.connect(Conditions { requires_majority, cluster }).await,
+                    Ok(Err(second)) if second.is_about_token()
+                );
+            Err(match to_dial_error(refusal) {
+                DialError::Unauthorized(reason) if is_revoked => DialError::Revoked(reason),
+                error => error,
+            })
         }
+    }
+}
+
+/// A node, and the token that the follower presents to it.
+#[derive(PartialEq)]
+struct Target {
+    url: String,
+    authorization: Option<String>,
+}
+
+/// What a node must check before it looks at the token. It responds with 503 if a condition fails.
+#[derive(Clone, Copy)]
+struct Conditions {
+    requires_majority: bool,
+    cluster: Option<ClusterId>,
+}
+
+/// The requests of one dial.
+struct Call<'a> {
+    client: Http,
+    target: &'a Target,
+    features: String,
+}
+
+impl Call<'_> {
+    fn request(&self, protocol: &str, conditions: Conditions) -> Builder {
+        let mut request = Request::get(format!("{}/v1/follow", self.target.url))
+            .header(header::CONNECTION, "upgrade")
+            .header(header::UPGRADE, protocol)
+            .header(FOLLOW_FEATURES_HEADER, &self.features);
+        if let Some(authorization) = &self.target.authorization {
+            request = request.header(header::AUTHORIZATION, authorization);
+        }
+        if conditions.requires_majority {
+            request = request.header(MAJORITY_HEADER, MAJORITY_REQUIRED);
+        }
+        if let Some(cluster) = conditions.cluster {
+            request = request.header(CLUSTER_HEADER, cluster.to_string());
+        }
+        request
+    }
+
+    /// Asks for the upgrade, and for a WebSocket if a proxy may have prevented that.
+    async fn connect(
+        &self,
+        conditions: Conditions,
+    ) -> Result<Result<Box<dyn FollowerConnection>, Refusal>, DialError> {
+        let refusal = match upgrade(&self.client, self.request(FOLLOW_PROTOCOL, conditions)).await? {
+            Ok(stream) => return Ok(Ok(Box::new(stream))),
+            Err(refusal) if refusal.may_be_due_to_proxy() => refusal,
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+        let request = self
+            .request(websocket::PROTOCOL, conditions)
+            .header(header::SEC_WEBSOCKET_VERSION, websocket::VERSION)
+            .header(header::SEC_WEBSOCKET_PROTOCOL, websocket::SUBPROTOCOL)
+            .header(header::SEC_WEBSOCKET_KEY, STANDARD.encode(rand::random::<[u8; 16]>()));
+        Ok(match upgrade(&self.client, request).await {
+            Ok(Ok(stream)) => Ok(Box::new(WebSocket::client(stream))),
+            Ok(Err(second)) if second.problem.is_some() => Err(second),
+            _ => Err(refusal),
+        })
     }
 }
 
@@ -193,6 +257,10 @@ impl Refusal {
         let majority = response.headers.get(MAJORITY_HEADER);
         let is_outdated = majority.is_some_and(|value| value == MAJORITY_UNREACHABLE);
         Self { status: response.status, problem: serde_json::from_slice(&body).ok(), is_outdated }
+    }
+
+    fn is_about_token(&self) -> bool {
+        self.status == StatusCode::UNAUTHORIZED && self.problem.is_some()
     }
 
     /// A proxy either rejects an upgrade that it does not know, or removes the header before the node sees it.

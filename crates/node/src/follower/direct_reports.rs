@@ -101,7 +101,7 @@ impl DirectReporter {
     }
 
     async fn send_to(&self, seed: String, frame: &[u8]) -> Option<UpstreamFrame> {
-        let mut stream = self.dialer.dial(Address::new(seed)).await.ok()?;
+        let mut stream = self.dialer.dial(Address::new(seed), None).await.ok()?;
         stream.write_all(frame).await.ok()?;
         stream.flush().await.ok()?;
         let (mut reader, mut buffer) = (FrameReader::default(), [0; 64]);

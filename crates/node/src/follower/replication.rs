@@ -200,7 +200,8 @@ impl Replicator {
             match action {
                 Action::Dial { id, address } => {
                     self.dialer.refresh_token();
-                    self.connections.dial(id, self.dialer.dial(address));
+                    let cluster = self.state.status().replica.map(|(lineage, _)| lineage.cluster);
+                    self.connections.dial(id, self.dialer.dial(address, cluster));
                 }
                 Action::Send { connection, chunks } => self.connections.send(connection, chunks),
                 Action::Close { connection } => self.connections.close(connection),
@@ -221,8 +222,9 @@ impl Replicator {
             }
             (Some(progress), _) => Some(self.start_serving(progress)?),
         };
-        let serving = state.served.as_ref().map(|(serving, _)| serving.clone());
         let status = follower.status();
+        let serving =
+            state.served.as_ref().filter(|_| !status.is_revoked).map(|(serving, _)| serving.clone());
         if let Some(Serving { replica, .. }) = &serving {
             let lead_ms =
                 clock_error_ms(&status).and_then(|error_ms| u64::try_from(error_ms).ok()).unwrap_or(0);
@@ -233,8 +235,9 @@ impl Replicator {
             .reports_reach_member
             .send_if_modified(|current| std::mem::replace(current, reaches_member) != reaches_member);
         if let Some((Serving { progress, .. }, is_serving)) = &state.served {
-            let is_fresh = !self.state.exceeds_staleness_max(progress.staleness(time_since_boot()));
-            is_serving.send_if_modified(|current| std::mem::replace(current, is_fresh) != is_fresh);
+            let may_serve = !status.is_revoked
+                && !self.state.exceeds_staleness_max(progress.staleness(time_since_boot()));
+            is_serving.send_if_modified(|current| std::mem::replace(current, may_serve) != may_serve);
         }
         // Closing a replaced store can take long, so it must not happen under the lock.
         let _previous = self.state.serving();

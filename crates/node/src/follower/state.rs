@@ -41,7 +41,7 @@ pub struct Serving {
 
 #[derive(Default)]
 pub struct Published {
-    /// `None` until the initial sync has completed.
+    /// `None` until the initial sync has completed, and while the follower is revoked.
     pub serving: Option<Serving>,
     /// `None` while the store is being opened.
     pub status: Option<FollowerStatus>,

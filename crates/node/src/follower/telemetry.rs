@@ -27,6 +27,7 @@ impl FollowerState {
             (None, _) if self.published.borrow().status.is_none() => {
                 return Some("opening the store.".into());
             }
+            (None, _) if self.status().is_revoked => return Some(service::FOLLOWER_REVOKED_REASON.into()),
             (None, _) if self.status().store_error.is_some() => {
                 "this follower's store is not open".to_owned()
             }
