@@ -81,7 +81,8 @@ x-settings: &settings
   MANGROVE_REDIS: 0.0.0.0:7712
   # This setting confirms that clients are unauthenticated and unencrypted. That is safe here, because the ports below are
   # published only on 127.0.0.1. To serve other machines, replace it with MANGROVE_REQUIRE_TOKEN, MANGROVE_HTTP_CERT and
-  # MANGROVE_HTTP_KEY: see docs/operate/credentials.md.
+  # MANGROVE_HTTP_KEY: see docs/operate/credentials.md. Without tokens, a node answers only to IP addresses and to the names
+  # that it knows, so add any other name to the end of its MANGROVE_HTTP_NAMES.
   MANGROVE_INSECURE: "true"
   # Allows clients to isolate a node temporarily (mangrove drill, mangrove bench repair --cluster).
   MANGROVE_ALLOW_DRILLS: ${MANGROVE_ALLOW_DRILLS:-off}
@@ -113,6 +114,7 @@ services:
       <<: *settings
       MANGROVE_NAME: n1
       MANGROVE_ADVERTISE: n1:7711
+      MANGROVE_HTTP_NAMES: n1
     ports:
       - "127.0.0.1:${N1_PORT:-7710}:7710"
       - "127.0.0.1:${N1_REDIS_PORT:-7712}:7712"
@@ -127,6 +129,7 @@ services:
       <<: *settings
       MANGROVE_NAME: n2
       MANGROVE_ADVERTISE: n2:7711
+      MANGROVE_HTTP_NAMES: n2
     ports:
       - "127.0.0.1:${N2_PORT:-7720}:7710"
       - "127.0.0.1:${N2_REDIS_PORT:-7722}:7712"
@@ -141,6 +144,7 @@ services:
       <<: *settings
       MANGROVE_NAME: n3
       MANGROVE_ADVERTISE: n3:7711
+      MANGROVE_HTTP_NAMES: n3
     ports:
       - "127.0.0.1:${N3_PORT:-7730}:7710"
       - "127.0.0.1:${N3_REDIS_PORT:-7732}:7712"
@@ -162,6 +166,7 @@ services:
     entrypoint: ["/usr/bin/tini", "--", "/bin/sh", "-c", "exec mangrove serve --relay http://$$HOSTNAME:7710"]
     environment:
       MANGROVE_FOLLOW: http://n1:7710,http://n2:7710,http://n3:7710
+      MANGROVE_HTTP_NAMES: follower
       # As on the members, HTTP is unauthenticated, and published only on 127.0.0.1.
       MANGROVE_INSECURE: "true"
     ports:

@@ -9,6 +9,7 @@ mod combined_writes;
 mod connection_burst;
 pub mod credentials;
 mod expiry;
+mod host_names;
 mod idle_connections;
 mod invalid_input;
 mod openapi;

@@ -395,3 +395,24 @@ fn services_that_balance_clients_get_the_session_affinity() {
     let names: Vec<&Value> = services.iter().map(|service| &service["metadata"]["name"]).collect();
     assert_eq!(names, ["mangrove-follower", "mangrove"]);
 }
+
+#[test]
+#[ignore = "needs Helm; .ci/run chart runs it"]
+fn nodes_without_tokens_know_the_names_of_their_services() {
+    let names = |values: &str, kind: &str| {
+        let manifest = Manifest::render(values);
+        let env = manifest.all(kind)[0].pointer("/spec/template/spec/containers/0/env").unwrap();
+        let lists =
+            env.as_array().unwrap().iter().filter(|variable| variable["name"] == "MANGROVE_HTTP_NAMES");
+        Vec::from_iter(lists.flat_map(|list| list["value"].as_str().unwrap().split(',').map(str::to_owned)))
+    };
+    let member = names("httpNames={store.example}", "StatefulSet");
+    assert_eq!(member[0], "$(MANGROVE_NAME).mangrove-headless.default.svc.cluster.local");
+    for name in ["mangrove", "mangrove.default", "mangrove.default.svc.cluster.local", "store.example"] {
+        assert!(member.contains(&name.to_owned()), "{name}: {member:?}");
+    }
+    assert!(names("ipv6=false", "Deployment").contains(&"mangrove-follower.default.svc".to_owned()));
+    assert!(names("ipv6=false", "DaemonSet").contains(&"mangrove-local".to_owned()));
+    assert_eq!(names("extraEnv[0].name=MANGROVE_HTTP_NAMES,extraEnv[0].value=own", "StatefulSet"), ["own"]);
+    assert!(names("auth.enabled=true,followers.existingTokenSecret=token", "StatefulSet").is_empty());
+}

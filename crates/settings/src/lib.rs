@@ -22,6 +22,7 @@ use std::net::SocketAddr;
 
 use http_api::AllowedHosts;
 use thiserror::Error;
+use transport::certificate::host_from_address;
 
 pub use credentials::{AccessFile, FollowerDefaults, read_small_file};
 
@@ -125,17 +126,25 @@ impl Settings {
         self.advertise.clone().unwrap_or_else(|| bound.to_string())
     }
 
-    /// Returns the host names that clients may use, as listed in the `http_names` setting. If the list is
-    /// empty and HTTP listens on a non-loopback address, any name is allowed, because other machines
-    /// typically connect by name.
+    /// Returns the host names that clients may use: those in `http_names`, and those under which other settings
+    /// name the node or its cluster. DNS rebinding gives a web page no token, so a node that requires one and serves
+    /// other machines accepts any name, unless `http_names` is set.
     #[must_use]
     pub fn allowed_hosts(&self) -> AllowedHosts {
         let allows_any = if self.http_names.is_empty() {
-            !self.http.ip().is_loopback()
+            self.protects_all_keys() && !self.http.ip().is_loopback()
         } else {
             self.http_names.iter().any(|name| name == "*")
         };
-        if allows_any { AllowedHosts::Any } else { AllowedHosts::Named(self.http_names.clone()) }
+        if allows_any {
+            return AllowedHosts::Any;
+        }
+        let gossip_hosts =
+            self.advertise.iter().chain(&self.join).filter_map(|address| host_from_address(address));
+        let relay_url = self.relay.as_ref().and_then(|url| url.parse::<hyper::Uri>().ok());
+        let names = self.http_names.iter().map(String::as_str).chain([self.name.as_str()]);
+        let names = names.chain(gossip_hosts).chain(relay_url.as_ref().and_then(hyper::Uri::host));
+        AllowedHosts::Named(names.map(|name| name.trim_end_matches('.').to_owned()).collect())
     }
 
     /// Returns the HTTP address that this node advertises, as `host:port`. If the node has a certificate, the

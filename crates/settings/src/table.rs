@@ -81,13 +81,13 @@ define_settings! {
         http_names: Vec<String> {
             summary: "The host names that clients use to reach this node",
             details: "Requests for any other name are refused. This stops web pages from reaching the node \
-                through a visitor's browser (DNS rebinding). IP addresses and `localhost` are always \
-                accepted, and `*` accepts any name. With a certificate (`http_cert`), the node advertises \
+                through a visitor's browser (DNS rebinding). IP addresses, `localhost`, and the names in \
+                `name`, `advertise`, `join` and `relay` are always accepted, and `*` accepts any name. With a certificate (`http_cert`), the node advertises \
                 the first name to the other members.",
             syntax: HOST_NAMES,
             expected: "host names without ports, like store.example,n1.store.example, or *",
             default: Vec::new(),
-            default_help: "only `localhost` if HTTP is served on loopback, otherwise any name",
+            default_help: "any name if the node has `require_token` and serves other machines, otherwise no further names",
             example: "store.example",
         }
 

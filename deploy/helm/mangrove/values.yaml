@@ -17,6 +17,9 @@ imagePullSecrets: []
 nameOverride: ""
 fullnameOverride: ""
 clusterDomain: cluster.local
+# Further host names that clients use, such as that of an Ingress. Without auth.enabled, or if this list is not empty,
+# the nodes answer only to these, to the names of the Services and to IP addresses. "*" accepts any name.
+httpNames: []
 # Set this if the pods' primary addresses are IPv6 addresses.
 ipv6: false
 

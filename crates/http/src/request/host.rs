@@ -68,7 +68,8 @@ fn check_host(allowed_names: &[String], raw_host: &[u8]) -> Result<(), Problem> 
     let host_excerpt: String = String::from_utf8_lossy(raw_host).chars().take(100).collect();
     let detail = format!(
         "The host name {host_excerpt:?} is not allowed, because a web page could use it for DNS rebinding. \
-         Use the node's IP address, or start the node with its names in --http-names."
+         Use the node's IP address, or add the name to the node's setting http_names (--http-names, MANGROVE_HTTP_NAMES, \
+         or httpNames in the Helm chart)."
     );
     Err(Problem::new(ProblemKind::UnknownHost, detail))
 }

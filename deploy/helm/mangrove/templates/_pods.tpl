@@ -57,6 +57,26 @@ securityContext:
 {{- if kindIs "float64" . }}{{ toJson . }}{{ else if kindIs "slice" . }}{{ join "," . }}{{ else }}{{ . }}{{ end -}}
 {{- end }}
 
+{{/* The setting http_names, or nothing if tokens protect all keys or extraEnv sets it. Takes (list ROOT ROLE SETTINGS). */}}
+{{- define "mangrove.httpNames" -}}
+{{- $root := first . -}}
+{{- $isMember := eq (index . 1) "member" -}}
+{{- $isNeeded := or (not $root.Values.auth.enabled) $root.Values.httpNames (last .).open_prefix -}}
+{{- range ternary $root.Values.extraEnv $root.Values.followers.extraEnv $isMember -}}
+  {{- if eq .name "MANGROVE_HTTP_NAMES" }}{{ $isNeeded = false }}{{ end -}}
+{{- end -}}
+{{- $fullname := include "mangrove.fullname" $root -}}
+{{- $hosts := list (print $fullname "-follower") (print $fullname "-local") -}}
+{{- /* With TLS, a member advertises the first name. */ -}}
+{{- if $isMember }}{{ $hosts = list (print "$(MANGROVE_NAME)." $fullname "-headless") (print $fullname "-headless") $fullname }}{{ end -}}
+{{- $names := list -}}
+{{- range $hosts -}}
+  {{- $host := print . "." $root.Release.Namespace -}}
+  {{- $names = concat $names (list (print $host ".svc." $root.Values.clusterDomain) (print $host ".svc") $host .) -}}
+{{- end -}}
+{{- if $isNeeded }}{{ concat $names (default list $root.Values.httpNames) | join "," }}{{ end -}}
+{{- end }}
+
 {{/* The environment of a member or follower. Takes (list ROOT ROLE SETTINGS). */}}
 {{- define "mangrove.nodeEnv" -}}
 {{- $root := first . -}}
@@ -74,6 +94,10 @@ securityContext:
   value: /data/node
 - name: MANGROVE_HTTP
   value: {{ ternary "[::]:7710" "0.0.0.0:7710" $root.Values.ipv6 | quote }}
+{{- with include "mangrove.httpNames" . }}
+- name: MANGROVE_HTTP_NAMES
+  value: {{ quote . }}
+{{- end }}
 - name: MANGROVE_REQUIRE_TOKEN
   value: {{ $root.Values.auth.enabled | quote }}
 - name: MANGROVE_INSECURE
