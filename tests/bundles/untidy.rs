@@ -86,7 +86,7 @@ fn old_version_that_cannot_be_removed_blocks_nothing() {
 }
 
 #[test]
-fn private_file_causes_a_warning_or_stays_private_and_is_not_shown() {
+fn private_file_stays_private_by_default_and_is_not_shown() {
     let ((cluster, agent), source) = (start(), write_source("one"));
     let (api, dir, key) = (cluster.api(0), source.path().to_str().unwrap(), source.path().join("tls.key"));
     let diff =
@@ -95,10 +95,11 @@ fn private_file_causes_a_warning_or_stays_private_and_is_not_shown() {
     set_mode(&key, 0o600);
     assert!(!(diff(&[]) + &diff(&["--json"])).contains("password"));
     assert!(diff(&["--show-private"]).contains("password"));
-    assert!(run_bundle(api, "publish", &[dir]).expect_code(0).stderr.contains("tls.key"));
+    run_bundle(api, "publish", &[dir, "--no-keep-private"]).expect_code(0);
     agent.run_once().expect_code(0);
-    let warning = run_bundle(api, "publish", &[dir, "--keep-private"]).expect_code(0).stderr;
-    assert!(warning.contains("agent older than") && warning.lines().count() == 1, "{warning}");
+    assert_eq!(mode(&agent.path("web/current/tls.key")), mode(&agent.path("web/current/version")));
+    let warning = run_bundle(api, "publish", &[dir]).expect_code(0).stderr;
+    assert!(warning.contains("tls.key") && warning.contains("--no-keep-private"), "{warning}");
     // An older agent leaves this mode.
     fs::read_dir(agent.path("web/archives"))
         .unwrap()

@@ -7,6 +7,7 @@ mod engines;
 mod file_damage;
 mod last_copy;
 mod maintenance;
+mod private_files;
 mod record_recovery;
 mod stalls;
 mod store_damage;

@@ -29,9 +29,13 @@ pub struct SourceOptions {
     #[arg(long)]
     follow_links: bool,
 
-    /// Let only the agent's user read the files that other users cannot read here
-    #[arg(long)]
+    /// Let only the agent's user read the files that other users cannot read here (the default)
+    #[arg(long, overrides_with = "no_keep_private")]
     keep_private: bool,
+
+    /// Let all users of the servers read those files, unless .bundleprivate lists them
+    #[arg(long, overrides_with = "keep_private")]
+    no_keep_private: bool,
 }
 
 #[derive(Default)]
@@ -199,7 +203,7 @@ impl Source {
             !targets.is_empty() && resolve(path).is_some_and(|target| targets.contains(&target))
         };
         source.private.extend(source.files.keys().filter(is_copy).cloned());
-        if options.keep_private {
+        if options.keep_private || !options.no_keep_private {
             source.kept_private = &source.restricted - &source.private;
             source.private.extend(source.restricted.clone());
         }
@@ -223,12 +227,8 @@ impl Source {
             || self.files.keys().filter(|path| *path != PRIVATE_LIST && !self.private.contains(*path));
         let warnings = [
             warning(
-                "without --keep-private, all users of the servers may read these private files",
-                self.restricted.difference(&self.private),
-            ),
-            // Reports do not show the version of an agent.
-            warning(
-                "any agent older than 0.9.1 lets all users of its server read these private files",
+                "only the agent's user can read these private files on the servers; list them in .bundleprivate, or pass \
+                 --no-keep-private if a service with another user needs them",
                 self.kept_private.iter(),
             ),
             warning(

@@ -13,7 +13,7 @@ use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
 use std::num::NonZeroUsize;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Instant;
@@ -51,7 +51,7 @@ pub(crate) struct ExportArgs {
     file: PathBuf,
 
     /// Treat FILE as a directory and write one file per key, named after the key without the prefix. This is
-    /// the layout that import --dir reads. Exits with 3 if keys were skipped because they are not valid paths
+    /// the layout that import --dir reads. Only you can read new files. Exits with 3 if keys were skipped because they are not valid paths
     #[arg(long)]
     dir: bool,
 
@@ -88,6 +88,8 @@ pub(crate) struct ExportArgs {
 
 /// Only the owner may read an export, because it contains all of the cluster's data.
 const OWNER_ONLY_MODE: u32 = 0o600;
+/// The names of the files are keys, which can be secret too.
+const OWNER_ONLY_DIRECTORY_MODE: u32 = 0o700;
 
 /// An export counts as stale if it is complete only up to this long before its start.
 const STALE_AFTER_MS: i64 = 10 * 60_000;
@@ -514,7 +516,7 @@ async fn export_to_directory(arguments: &ExportArgs, prefix: &[u8]) -> Result<()
     } else {
         (arguments.endpoints.connect()?, None)
     };
-    fs::create_dir_all(directory).map_err(write_error)?;
+    create_private_directory(directory).map_err(write_error)?;
     let mut writer = DirectoryWriter { directory, written_inodes: HashSet::new() };
     let (mut summary, mut skipped, mut progress) =
         (DirectoryExportSummary::default(), Vec::new(), StatusLine::new(0, json));
@@ -620,7 +622,7 @@ impl DirectoryWriter<'_> {
             _ => {}
         }
         // Replace the file atomically, so that a concurrent reader sees either the old or the new value.
-        let mut file = start_replacement(&path, 0o666)?;
+        let mut file = start_replacement(&path, OWNER_ONLY_MODE)?;
         file.write_all(value)?;
         match file.commit_without_sync() {
             Ok(file) => {
@@ -643,7 +645,7 @@ impl DirectoryWriter<'_> {
                 match path.symlink_metadata() {
                     Ok(existing) if existing.is_dir() => {}
                     Ok(_) => return Ok(Err(SkipReason::PathBlocked)),
-                    Err(error) if error.kind() == ErrorKind::NotFound => fs::create_dir(&path)?,
+                    Err(error) if error.kind() == ErrorKind::NotFound => create_private_directory(&path)?,
                     Err(error) => return Err(error),
                 }
             }
@@ -651,6 +653,10 @@ impl DirectoryWriter<'_> {
         }
         Ok(Ok(path))
     }
+}
+
+fn create_private_directory(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(OWNER_ONLY_DIRECTORY_MODE).create(path)
 }
 
 /// Turns a "file name too long" error into a skipped key, so that the export continues.

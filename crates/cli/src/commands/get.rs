@@ -17,8 +17,8 @@ use crate::arguments::keys::{self, NonOptionParser};
 use crate::arguments::options::{PartArgs, ReadArgs};
 use crate::endpoint::EndpointArgs;
 
-/// The permissions of a new `--output` file, before the umask is applied.
-const FILE_MODE: u32 = 0o666;
+/// The permissions of a new `--output` file. The value may be a secret.
+const FILE_MODE: u32 = 0o600;
 
 /// The formats that `-o` selects in other tools.
 const OUTPUT_FORMATS: [&str; 5] = ["json", "yaml", "text", "table", "wide"];
@@ -31,7 +31,7 @@ pub(crate) struct GetArgs {
     #[arg(value_name = "KEY", value_parser = NonOptionParser, allow_negative_numbers = true)]
     key: OsString,
 
-    /// Write the value to this file (- for stdout)
+    /// Write the value to this file (- for stdout). Only you can read a new file
     #[arg(long, short, value_name = "FILE", conflicts_with_all = ["siblings", "json"])]
     output: Option<PathBuf>,
 

@@ -18,6 +18,7 @@ use crate::host::disk::files::{StoreUse, is_follower_directory, update_member_fi
 const NO_SPACE_MESSAGE: &str = "No space left on device";
 
 pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
+    crate::host::disk::files::create_only_private_files();
     let display_path = arguments.data_dir.display();
     let not_a_data_dir = || {
         CliError::Refused(format!(

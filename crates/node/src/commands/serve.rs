@@ -19,6 +19,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::follower;
+use crate::host::disk::files::create_only_private_files;
 use crate::host::{logging, systemd, tasks};
 use crate::member::{self, NodeExit};
 use crate::replica::Supervisor;
@@ -33,6 +34,7 @@ const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(250);
 /// follower shares its machine with an application, so it counts as having one core.
 pub(crate) fn run(arguments: &ServeArgs) -> Result<(), CliError> {
     let loaded = arguments.load_settings()?;
+    create_only_private_files();
     restart::record_program_path();
     #[cfg(target_os = "linux")]
     allocator::configure(&loaded.settings, arguments.can_load_settings_again());

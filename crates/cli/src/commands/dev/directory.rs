@@ -34,7 +34,7 @@ impl Drop for DevDirectory {
 impl DevDirectory {
     /// Creates or opens the directory and locks it. Rejects a non-empty directory that has no marker.
     pub(super) fn open(path: &Path) -> Result<Self, CliError> {
-        fs::create_dir_all(path).map_err(|error| directory_error(path, &error))?;
+        files::create_dir_durably(path).map_err(|error| directory_error(path, &error))?;
         let path = path.canonicalize().map_err(|error| directory_error(path, &error))?;
         let marker_path = path.join(MARKER_FILE_NAME);
         if !is_valid_marker(&marker_path) {

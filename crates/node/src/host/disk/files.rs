@@ -10,6 +10,7 @@ use gossip::meta::{Meta, MetaError};
 use gossip::policy::reopen::PROBE_INTERVAL;
 use model::{ClusterId, Entry, Key, NodeId};
 use parking_lot::Mutex;
+use rustix::fs::Mode;
 use storage::small_file::{self, SmallFileError};
 use storage::{
     DamagedRecord, DataDir, DataDirError, EngineKind, QuarantineError, QuarantineWriter, REPLICAS_DIR,
@@ -35,6 +36,12 @@ const DAMAGED_FILE: &str = "damaged";
 pub struct DamagedFileError {
     path: PathBuf,
     error: std::io::Error,
+}
+
+/// Makes every file that this process creates private, whichever library creates it. The operator may have made a
+/// data directory that other users can enter.
+pub(crate) fn create_only_private_files() {
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
 
 /// Whether a store may have writes that are only in its commit log.

@@ -7,7 +7,10 @@ pub mod exchange;
 mod recorder;
 mod rollback;
 
+use std::fs::Permissions;
 use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::UNIX_EPOCH;
@@ -61,6 +64,15 @@ fn read_seal(files: &NodeFiles) -> u64 {
     reservation ^ created.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as u64
 }
 
+/// Closes an existing directory of logs to other users, because the logs hold replaced and deleted values.
+fn make_private(dir: &Path) {
+    if dir.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o077 != 0)
+        && let Err(error) = std::fs::set_permissions(dir, Permissions::from_mode(0o700))
+    {
+        tracing::warn!(%error, "other users may be able to read the directory `history`");
+    }
+}
+
 impl ChangeHistory {
     /// Call this before the clock is opened.
     pub fn start(
@@ -68,6 +80,7 @@ impl ChangeHistory {
         files: &Arc<NodeFiles>,
         is_new_member: bool,
     ) -> Result<Arc<Self>, FatalError> {
+        make_private(&files.dir().file_path("history"));
         let start = |name, bytes_max, retention, prefixes, link| {
             let dir = files.dir().file_path("history").join(name);
             let config =
