@@ -175,19 +175,13 @@ fn compare_with_valkey(mut cluster: Cluster, address: SocketAddr, commands_per_r
         println!("seed {seed}");
         let mut generator = Generator { random: StdRng::seed_from_u64(seed), unused_days: 0.. };
         let mut clients = [address, valkey_address].map(RedisClient::connect);
-        // Database 0 contains the other databases, so a round uses either it or them.
-        let uses_database_zero = seed % 4 == 0;
         for client in &mut clients {
-            client.expect(&[
-                ("FLUSHALL", "OK"),
-                (if uses_database_zero { "SELECT 0" } else { "SELECT 1" }, "OK"),
-            ]);
+            client.expect(&[("FLUSHALL", "OK")]);
         }
         cluster.wait_equal_roots();
         let (mut history, mut queued, mut is_in_transaction) = (Vec::new(), Vec::new(), false);
         for command in std::iter::repeat_with(|| generator.command()).take(commands_per_round) {
-            if (uses_database_zero && command[0] == "SELECT") || (is_in_transaction && command[0] == "HELLO")
-            {
+            if is_in_transaction && command[0] == "HELLO" {
                 continue;
             }
             let started_at = Instant::now();

@@ -1,6 +1,7 @@
 //! Tests the Redis port of real nodes.
 
 mod bad_input;
+mod database_zero;
 mod differential;
 mod followers;
 mod monitoring;
@@ -275,7 +276,7 @@ fn scan_returns_every_key_once() {
 }
 
 #[test]
-fn flushing_the_whole_store_needs_a_setting() {
+fn flushing_keys_of_other_clients_needs_a_setting() {
     let (mut cluster, address, mut client) = start_node(&[]);
     let refusal = "REFUSED this would delete every key*";
     client.expect(&[
@@ -288,13 +289,13 @@ fn flushing_the_whole_store_needs_a_setting() {
         ("FLUSHALL", refusal),
         ("FLUSHDB", "OK"),
         ("SELECT 0", "OK"),
-        ("KEYS *", "[a, redis/10/c]"),
+        ("MGET a redis/1/b redis/10/c", "[1, nil, 3]"),
     ]);
     cluster.nodes[0].stop();
     assert_eq!(client.read(), None);
     cluster.nodes[0].flags.push("--redis-flush-all".to_owned());
     cluster.nodes[0].start_and_wait();
-    RedisClient::connect(address).expect(&[("FLUSHALL", "OK"), ("DBSIZE", "0")]);
+    RedisClient::connect(address).expect(&[("FLUSHALL", "OK"), ("EXISTS a redis/10/c", "0")]);
 }
 
 #[test]

@@ -73,7 +73,7 @@ fn tokens_limit_commands_to_their_prefixes() {
     // Stored tokens are invisible, and survive FLUSHALL.
     admin.expect(&[
         (&format!("AUTH {operator}"), "OK"),
-        ("KEYS *", "[log/a, redis/1/a]"),
+        ("KEYS *", "[log/a]"),
         ("FLUSHALL", "OK"),
         ("SCAN 0", "[0, []]"),
     ]);

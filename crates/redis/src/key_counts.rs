@@ -14,6 +14,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::database::Database;
+use crate::keyspace::count_keys;
 
 /// How long `INFO` waits for new counts before it reports the previous ones.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -97,10 +98,7 @@ impl KeyCounts {
         for (database, counts) in self.readable(access, selected) {
             let previous = *counts.lock();
             if previous.keys.is_none_or(Count::is_outdated) {
-                let mut keys = 0;
-                for range in own_ranges(&database) {
-                    keys += service.count(access, range).await?;
-                }
+                let keys = count_keys(service, access, &database).await?;
                 counts.lock().keys = Some(Count::new(keys, keys * MICROS_PER_KEY));
             }
             if previous.keys_with_ttl.is_none_or(Count::is_outdated) {
@@ -117,7 +115,8 @@ async fn count_keys_with_ttl<S: Service>(
     access: &Access,
     database: &Database,
 ) -> Result<Count, ServiceError> {
-    let (mut ranges, mut count, mut lifetime_micros) = (own_ranges(database), 0, 0);
+    let mut ranges: Vec<KeyRange> = database.sections(b"").into_iter().map(|section| section.range).collect();
+    let (mut count, mut lifetime_micros) = (0, 0);
     while let Some(range) = ranges.pop() {
         let request = ListRequest {
             range: range.clone(),
@@ -128,8 +127,8 @@ async fn count_keys_with_ttl<S: Service>(
         };
         let page = service.list(access, request).await?;
         for row in page.rows {
-            let ListRow::Key(_, Some(item)) = row else { continue };
-            count += u64::from(item.expires_ms.is_some());
+            let ListRow::Key(key, Some(item)) = row else { continue };
+            count += u64::from(item.expires_ms.is_some() && database.name(key.as_bytes()).is_some());
             lifetime_micros += MICROS_PER_RECORD + item.size * MICROS_PER_BYTE;
         }
         ranges.extend(
@@ -137,24 +136,4 @@ async fn count_keys_with_ttl<S: Service>(
         );
     }
     Ok(Count::new(count, lifetime_micros))
-}
-
-/// Returns the ranges of the keys that belong to no other database. Monitors add the databases up, so each key must count
-/// once.
-fn own_ranges(database: &Database) -> Vec<KeyRange> {
-    let (mut ranges, mut rest) = (Vec::new(), KeyRange::prefix(database.prefix(b"")));
-    if database.is_whole_store() {
-        let mut others: Vec<Vec<u8>> = database.all().skip(1).map(|other| other.prefix(b"")).collect();
-        others.sort();
-        for mut prefix in others {
-            ranges.push(KeyRange { end: Some(prefix.clone()), ..rest.clone() });
-            // Replacing the final slash with the next byte gives the first key after the database.
-            prefix.pop();
-            prefix.push(b'/' + 1);
-            rest.start = Some(prefix);
-        }
-    }
-    ranges.retain(|range| range.start < range.end);
-    ranges.push(rest);
-    ranges
 }

@@ -1,34 +1,23 @@
 //! Runs the commands that access keys.
 
+mod ranges;
+
 use std::net::IpAddr;
 use std::time::Duration;
 
-use api::history::UndoMode;
-use api::{KeyRange, Show};
-use bytes::Bytes;
-use model::{Action, Condition, Key, NewTtl, Operation, Outcome, ValueType};
-use service::{
-    Access, ListRequest, ListRow, MemoryPermit, RangeDeleteRequest, Service, ServiceError, UpdateRequest,
-    WriteOptions,
-};
+use model::{Action, Condition, Key, NewTtl, Operation, Outcome};
+use service::{Access, MemoryPermit, Service, ServiceError, UpdateRequest, WriteOptions};
 use tokio::task::coop::consume_budget;
 
+pub(crate) use self::ranges::count_keys;
 use crate::Server;
-use crate::commands::{DataCommand, KeyCommand, KeyFilter, scan_reply};
-use crate::database::Database;
+use crate::commands::{DataCommand, KeyCommand};
 use crate::error::CommandError;
 use crate::forwarding::Forwarding;
 use crate::forwarding::wire::WriteReport;
 use crate::memory::MemoryCharge;
 use crate::output::Output;
 use crate::reply::Reply;
-
-/// The number of keys that `KEYS` reads at a time.
-const LIST_PAGE_KEYS: usize = 1_000;
-/// A greater `COUNT` of a `SCAN` is reduced to this.
-const SCAN_COUNT_MAX: usize = 10_000;
-/// One `SCAN` reads at most this many pages of the store.
-const SCAN_PAGES_MAX: usize = 64;
 
 /// The memory for each key of a command with several keys.
 const COMMAND_OVERHEAD_BYTES: usize = size_of::<KeyCommand>() + size_of::<Reply>();
@@ -68,16 +57,7 @@ impl<S: Service> Keyspace<'_, S> {
                 Ok(combine(replies))
             }
             DataCommand::Rename { from, to } => self.rename(from, to).await,
-            DataCommand::Keys(filter) => self.list(&filter).await,
-            DataCommand::Scan { cursor, filter, type_name, count } => {
-                self.scan(cursor, &filter, type_name, count).await
-            }
-            DataCommand::Count(database) => {
-                let count =
-                    self.server.service.count(self.access, KeyRange::prefix(database.prefix(b""))).await?;
-                Ok(Reply::Integer(count.cast_signed()))
-            }
-            DataCommand::Flush(databases) => self.flush(&databases).await,
+            DataCommand::Range(command) => self.run_on_range(command).await,
         }
     }
 
@@ -211,127 +191,6 @@ impl<S: Service> Keyspace<'_, S> {
                 Operation { condition: Condition::Unchanged(value.hash), ..Action::Delete.into() },
             )
             .await?;
-        }
-        Ok(Reply::OK)
-    }
-
-    async fn list(&mut self, filter: &KeyFilter) -> Result<Reply, CommandError> {
-        let (mut range, mut names) = (KeyRange::prefix(filter.prefix()), Vec::new());
-        loop {
-            let (keys, next) = self.list_page(range.clone(), LIST_PAGE_KEYS).await?;
-            self.collect_names(keys, filter, &mut names).await?;
-            let Some(next) = next else { return Ok(Reply::Array(names)) };
-            range.start = Some(next.as_bytes().to_vec());
-        }
-    }
-
-    /// Returns the first keys of a range, and the key at which the rest starts.
-    async fn list_page(
-        &mut self,
-        range: KeyRange,
-        limit: usize,
-    ) -> Result<(Vec<Key>, Option<Key>), CommandError> {
-        self.read_memory = None;
-        let request = ListRequest { range, reverse: false, delimiter: Vec::new(), show: Show::Keys, limit };
-        let page = self.server.service.list(self.access, request).await?;
-        self.read_memory = page.memory;
-        let keys = page
-            .rows
-            .into_iter()
-            .filter_map(|row| if let ListRow::Key(key, _) = row { Some(key) } else { None });
-        Ok((keys.collect(), page.next_page_key))
-    }
-
-    /// A cursor is a number, so it can only be a position in the hash order of the whole store. A prefix with few keys
-    /// needs no cursor, and is read from the key index instead.
-    async fn scan(
-        &mut self,
-        mut cursor: u64,
-        filter: &KeyFilter,
-        type_name: Option<Bytes>,
-        count: usize,
-    ) -> Result<Reply, CommandError> {
-        let is_wanted = |found: ValueType| {
-            type_name.as_ref().is_none_or(|name| name.eq_ignore_ascii_case(found.name().as_bytes()))
-        };
-        let (mut remaining, mut names) = (count.clamp(1, SCAN_COUNT_MAX), Vec::new());
-        if cursor == 0
-            && let (keys, None) =
-                self.list_page(KeyRange::prefix(filter.prefix()), remaining.max(LIST_PAGE_KEYS)).await?
-        {
-            let _memory = self.charge_request(keys.iter().map(|key| key.as_bytes().len()).sum())?;
-            let mut wanted = Vec::new();
-            for key in keys {
-                if type_name.is_none() || self.value_type(key.clone()).await?.is_some_and(is_wanted) {
-                    wanted.push(key);
-                }
-            }
-            self.collect_names(wanted, filter, &mut names).await?;
-            return Ok(scan_reply(0, names));
-        }
-        self.read_memory = None;
-        for _ in 0..SCAN_PAGES_MAX {
-            let page = self.server.service.scan(self.access, filter.prefix(), cursor).await?;
-            (cursor, remaining) = (page.next_cursor, remaining.saturating_sub(page.keys.len()));
-            let keys = page.keys.into_iter().filter_map(|(key, found)| is_wanted(found).then_some(key));
-            self.collect_names(keys.collect(), filter, &mut names).await?;
-            if cursor == 0 || remaining == 0 {
-                break;
-            }
-        }
-        Ok(scan_reply(cursor, names))
-    }
-
-    async fn value_type(&mut self, key: Key) -> Result<Option<ValueType>, CommandError> {
-        Ok(self.apply(key, Action::Read.into()).await?.previous.map(|value| value.contents.value_type()))
-    }
-
-    async fn collect_names(
-        &mut self,
-        keys: Vec<Key>,
-        filter: &KeyFilter,
-        names: &mut Vec<Reply>,
-    ) -> Result<(), CommandError> {
-        for key in keys {
-            consume_budget().await;
-            let name = filter.database.name(key.as_bytes()).unwrap_or_default();
-            if filter.pattern.matches(name) {
-                names.push(self.output.admit(Reply::Bulk(Bytes::copy_from_slice(name)))?);
-            }
-        }
-        Ok(())
-    }
-
-    async fn flush(&mut self, databases: &[Database]) -> Result<Reply, CommandError> {
-        if !self.server.options.allows_flush_all {
-            if databases.iter().any(Database::is_whole_store) {
-                return Err(CommandError::refused(
-                    "this would delete every key of the cluster, including those written over HTTP; use FLUSHDB on a \
-                     database from 1 to 15, or start the node with --redis-db0-prefix or --redis-flush-all",
-                ));
-            }
-            if databases.len() > 1 {
-                return Err(CommandError::refused(
-                    "this would delete the keys of all databases; use FLUSHDB, or start the node with --redis-flush-all",
-                ));
-            }
-        }
-        for database in databases {
-            let range = KeyRange::prefix(database.prefix(b""));
-            // Routine flushes would displace the saved values of real mistakes.
-            let mut request = RangeDeleteRequest {
-                range,
-                undo: UndoMode::Off,
-                is_flush: true,
-                ..RangeDeleteRequest::default()
-            };
-            while let Some(next) = self.server.service.delete_range(self.access, request.clone()).await?.next
-            {
-                request.range.start = Some(next.as_bytes().to_vec());
-            }
-            if let Some(report) = &mut self.write_report {
-                report.record_flush(request.range.prefix);
-            }
         }
         Ok(Reply::OK)
     }

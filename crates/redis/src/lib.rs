@@ -54,7 +54,7 @@ const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Options {
     /// Whether one command may delete the keys of all databases.
     pub allows_flush_all: bool,
-    /// The prefix of database 0. If it is empty, that database is the whole store.
+    /// The prefix of database 0. If it is empty, that database has all keys outside the other databases and the bundles.
     pub db0_prefix: String,
     /// A group of pipelined commands needs one permit.
     pub limits: RequestLimits,

@@ -56,7 +56,7 @@ pub(crate) enum SubscriptionKind {
 struct Subscription {
     /// `None` for a subscription to one channel.
     pattern: Option<Pattern>,
-    /// The databases whose channels may match, with database 0 last.
+    /// The databases whose channels may match.
     databases: Vec<Database>,
     events: EventStream,
 }
@@ -161,13 +161,15 @@ impl Subscription {
         let may_match_any_database =
             pattern.is_some() && CHANNEL_START.iter().zip(&literal).all(|(expected, byte)| expected == byte);
         let (prefixes, databases) = match parse_channel(&literal, selected) {
-            Some((database, key_name)) => (vec![database.prefix(key_name)], vec![database]),
+            Some((database, key_name)) => {
+                (vec![database.prefix(key_name)], vec![database.seen_from(key_name)])
+            }
             // Traefik sends such a pattern, and must not need a token that reads everything.
             None if may_match_any_database => {
                 // The subscription would stay silent about keys that a scoped follower does not hold.
                 let key_pattern = name.splitn(2, |byte| *byte == b':').nth(1).unwrap_or_default();
                 access.check_scope(&selected.prefix(&Pattern::parse(key_pattern)?.literal_prefix()))?;
-                (access.readable_prefixes(&selected.common_prefix())?, selected.all().rev().collect())
+                (access.readable_prefixes(&selected.common_prefix())?, selected.all().collect())
             }
             None => {
                 return Err(CommandError::new(
@@ -187,8 +189,7 @@ impl Subscription {
         Ok(Self { pattern, databases, events: select_all(streams).boxed() })
     }
 
-    /// Returns the message for a change of `key`, if the subscription matches it. Database 0 can contain the keys of all
-    /// others, so a pattern that matches both channels of a key gets only the more specific one.
+    /// Returns the message for a change of `key`, if the subscription matches it.
     fn message(&self, name: &Bytes, key: &[u8], event: &'static str) -> Option<Reply> {
         let mut channels = self.databases.iter().filter_map(|database| {
             let key_name = database.name(key)?;

@@ -108,14 +108,14 @@ define_settings! {
             expected: "up to 256 letters, digits and -_./: that end with / or : and do not overlap redis/1/ to \
                 redis/15/, like redis/0/",
             default: None,
-            default_help: "database 0 is the whole store",
+            default_help: "database 0 has all keys outside the other databases and the bundles",
             example: "redis/0/",
         }
 
         redis_flush_all: bool {
             summary: "Allow the Redis commands FLUSHALL, and FLUSHDB on a database 0 that has no prefix",
-            details: "Without `redis_db0_prefix`, both delete every key of the cluster, including those written \
-                over HTTP. Many frameworks send FLUSHDB to clear their cache.",
+            details: "Without `redis_db0_prefix`, both also delete the keys that were written over HTTP, \
+                except bundles. Many frameworks send FLUSHDB to clear their cache.",
             syntax: SWITCH,
             default: false,
         }

@@ -6,8 +6,8 @@ use model::{Action, Condition, Contents, Operation};
 
 use super::arguments::{Arguments, ExpiryUnit, ScanOptions, to_integer};
 use super::{
-    Command, DataCommand, KeyCommand, KeyFilter, Translated, check_existence, on_each_key, on_key,
-    reply_with_number,
+    Command, DataCommand, KeyCommand, KeyFilter, RangeCommand, Translated, check_existence, on_each_key,
+    on_key, on_range, reply_with_number,
 };
 use crate::database::Database;
 use crate::error::CommandError;
@@ -113,25 +113,23 @@ pub(super) fn rename(mut arguments: Arguments) -> Translated {
 }
 
 pub(super) fn keys(mut arguments: Arguments) -> Translated {
-    Ok(Command::Data(DataCommand::Keys(KeyFilter {
-        database: arguments.database.clone(),
-        pattern: Pattern::parse(&arguments.bytes()?)?,
-    })))
+    let pattern = Pattern::parse(&arguments.bytes()?)?;
+    on_range(RangeCommand::Keys(KeyFilter::new(&arguments.database, pattern)))
 }
 
 pub(super) fn scan(mut arguments: Arguments) -> Translated {
     let (database, cursor) = (arguments.database.clone(), arguments.cursor()?);
     let ScanOptions { pattern, type_name, count } = arguments.scan_options()?;
-    Ok(Command::Data(DataCommand::Scan { cursor, filter: KeyFilter { database, pattern }, type_name, count }))
+    on_range(RangeCommand::Scan { cursor, filter: KeyFilter::new(&database, pattern), type_name, count })
 }
 
 pub(super) fn dbsize(arguments: Arguments) -> Translated {
-    Ok(Command::Data(DataCommand::Count(arguments.database)))
+    on_range(RangeCommand::Count(arguments.database))
 }
 
 fn flush(databases: Vec<Database>, mut arguments: Arguments) -> Translated {
     match (arguments.keyword().as_deref(), arguments.remaining.len()) {
-        (None | Some("SYNC" | "ASYNC"), 0) => Ok(Command::Data(DataCommand::Flush(databases))),
+        (None | Some("SYNC" | "ASYNC"), 0) => on_range(RangeCommand::Flush(databases)),
         _ => Err(CommandError::syntax()),
     }
 }

@@ -15,7 +15,7 @@ use service::{Access, AccessError, Permission};
 
 pub use self::table::command_names;
 pub(crate) use self::table::{COMMANDS, CommandSpec, Flag, look_up};
-use crate::database::Database;
+use crate::database::{Database, Section};
 use crate::error::CommandError;
 use crate::notifications::SubscriptionKind;
 use crate::pattern::Pattern;
@@ -40,13 +40,13 @@ pub(crate) enum DataCommand {
         from: Key,
         to: Key,
     },
+    Range(RangeCommand),
+}
+
+/// A command that reads through or deletes the keys of a database.
+pub(crate) enum RangeCommand {
     Keys(KeyFilter),
-    Scan {
-        cursor: u64,
-        filter: KeyFilter,
-        type_name: Option<Bytes>,
-        count: usize,
-    },
+    Scan { cursor: u64, filter: KeyFilter, type_name: Option<Bytes>, count: usize },
     Count(Database),
     Flush(Vec<Database>),
 }
@@ -102,6 +102,14 @@ impl DataCommand {
                 access.check_key(Permission::Write, from)?;
                 access.check_key(Permission::Write, to)
             }
+            Self::Range(command) => command.check_access(access),
+        }
+    }
+}
+
+impl RangeCommand {
+    fn check_access(&self, access: &Access) -> Result<(), AccessError> {
+        match self {
             Self::Keys(filter) | Self::Scan { filter, .. } => {
                 access.check_prefix(Permission::Read, &filter.prefix())
             }
@@ -124,6 +132,14 @@ impl KeyCommand {
 }
 
 impl KeyFilter {
+    pub fn new(database: &Database, pattern: Pattern) -> Self {
+        Self { database: database.seen_from(&pattern.literal_prefix()), pattern }
+    }
+
+    pub fn sections(&self) -> Vec<Section> {
+        self.database.sections(&self.pattern.literal_prefix())
+    }
+
     /// Returns the start of all matching keys in the store.
     pub fn prefix(&self) -> Vec<u8> {
         self.database.prefix(&self.pattern.literal_prefix())
@@ -136,6 +152,10 @@ fn on_key(
     to_reply: impl FnOnce(Outcome) -> Reply + Send + Sync + 'static,
 ) -> Translated {
     Ok(Command::Data(DataCommand::Key(KeyCommand::new(key, operation, to_reply))))
+}
+
+fn on_range(command: RangeCommand) -> Translated {
+    Ok(Command::Data(DataCommand::Range(command)))
 }
 
 /// Combines commands on several keys. A single one stays a [`KeyCommand`], which a transaction can run atomically

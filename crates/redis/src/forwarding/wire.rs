@@ -103,17 +103,25 @@ pub fn decode_response(mut body: Bytes, reply_count: usize) -> Option<(Vec<Reply
     let replies = decode_replies(&mut body, reply_count, DEPTH_MAX)?;
     let Reply::Array(report) = decode_reply(&mut body, 1)? else { return None };
     // The keys are copied, so that an overdue write does not keep the whole body in memory.
-    let expected = report.chunks(2).map(|pair| match pair {
-        [Reply::Bulk(key), Reply::Bulk(dot)] => Some(ExpectedState::HasWrite {
-            key: Key::new(key.to_vec()).ok()?,
-            dot: Dot::parse(str::from_utf8(dot).ok()?)?,
-        }),
-        [Reply::Bulk(prefix), Reply::Null] => {
-            Some(ExpectedState::EmptyRange(KeyRange::prefix(prefix.to_vec())))
+    let mut expected = Vec::new();
+    for pair in report.chunks(2) {
+        match pair {
+            [Reply::Bulk(key), Reply::Bulk(dot)] => expected.push(ExpectedState::HasWrite {
+                key: Key::new(key.to_vec()).ok()?,
+                dot: Dot::parse(str::from_utf8(dot).ok()?)?,
+            }),
+            // The flush of a database 0 without a prefix leaves the foreign keys.
+            [Reply::Bulk(prefix), Reply::Null] if prefix.is_empty() => {
+                let own = Database::zero("").sections(b"").into_iter().filter(|section| !section.is_shared);
+                expected.extend(own.map(|section| ExpectedState::EmptyRange(section.range)));
+            }
+            [Reply::Bulk(prefix), Reply::Null] => {
+                expected.push(ExpectedState::EmptyRange(KeyRange::prefix(prefix.to_vec())));
+            }
+            _ => return None,
         }
-        _ => None,
-    });
-    body.is_empty().then_some((replies, expected.collect::<Option<_>>()?))
+    }
+    body.is_empty().then_some((replies, expected))
 }
 
 fn decode_replies(input: &mut Bytes, count: usize, depth_max: usize) -> Option<Vec<Reply>> {

@@ -5,7 +5,7 @@ use model::Action;
 use service::Service;
 
 use super::{Session, Transaction, request_bytes};
-use crate::commands::{Command, CommandSpec, DataCommand, Flag, SessionCommand};
+use crate::commands::{Command, CommandSpec, DataCommand, Flag, RangeCommand, SessionCommand};
 use crate::error::CommandError;
 use crate::forwarding::invalid_response;
 use crate::forwarding::wire::{self, Mode, PIPELINE_BYTES_MAX, PIPELINE_COMMANDS_MAX};
@@ -39,7 +39,7 @@ impl<S: Service> Session<S> {
                     }
                     true
                 }
-                command => matches!(command, DataCommand::Flush(_)),
+                command => matches!(command, DataCommand::Range(RangeCommand::Flush(_))),
             };
         }
         // The queue takes over the charge for this command.
