@@ -90,7 +90,7 @@ fn requests_and_replies_are_limited_in_size() {
     ]);
     // A value that cannot be returned is not deleted.
     client.send_bytes(format!("MULTI\nMGET{}\nGETDEL large\nEXEC\n", " large".repeat(31)));
-    assert!((0..4).map(|_| client.read_text()).last().unwrap().ends_with("request fewer keys at a time]"));
+    assert!((0..4).map(|_| client.read_text()).last().unwrap().ends_with("request fewer keys at a time"));
     // An idle connection holds no memory, however large its last command was.
     let mut idle_clients: Vec<RedisClient> = (0..60).map(|_| RedisClient::connect(address)).collect();
     idle_clients.iter_mut().for_each(|client| client.expect(&[(&format!("ECHO {value}"), &value)]));

@@ -181,7 +181,13 @@ fn compare_with_valkey(mut cluster: Cluster, address: SocketAddr, commands_per_r
         cluster.wait_equal_roots();
         let (mut history, mut queued, mut is_in_transaction) = (Vec::new(), Vec::new(), false);
         for command in std::iter::repeat_with(|| generator.command()).take(commands_per_round) {
-            if is_in_transaction && command[0] == "HELLO" {
+            // A transaction cannot have a flush beside other commands, or a listing between two writes.
+            let may_be_refused = match command[0].as_str() {
+                "HELLO" | "FLUSHDB" | "FLUSHALL" => true,
+                "KEYS" | "SCAN" | "DBSIZE" => !queued.is_empty(),
+                _ => false,
+            };
+            if is_in_transaction && may_be_refused {
                 continue;
             }
             let started_at = Instant::now();

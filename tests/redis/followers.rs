@@ -235,8 +235,8 @@ fn forwarded_requests_keep_their_format_and_malformed_ones_store_nothing() {
     assert!(response.starts_with(":1\r\n*2\r\n$3\r\np/n\r\n$"), "{response}");
     assert!(response.lines().last().and_then(model::Dot::parse).is_some(), "{response}");
     let response =
-        post(MEDIA_TYPE, "transaction 0 \"\" 1\r\nGET p/n\r\nSELECT 1\r\nFLUSHDB\r\n".into()).text();
-    assert_eq!(response, "*3\r\n$1\r\n1\r\n+OK\r\n+OK\r\n*2\r\n$8\r\nredis/1/\r\n_\r\n");
+        post(MEDIA_TYPE, "transaction 0 \"\" 1\r\nKEYS p/*\r\nSELECT 1\r\nFLUSHDB\r\n".into()).text();
+    assert_eq!(response, "*3\r\n*1\r\n$3\r\np/n\r\n+OK\r\n+OK\r\n*2\r\n$8\r\nredis/1/\r\n_\r\n");
 
     cluster.api(0).put("p/large", "v".repeat(1_000_000));
     let response = post(MEDIA_TYPE, request.to_owned() + &"GET large\r\n".repeat(50));

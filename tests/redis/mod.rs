@@ -8,6 +8,7 @@ mod monitoring;
 mod programs;
 mod security;
 mod tools;
+mod transactions;
 
 use std::net::SocketAddr;
 

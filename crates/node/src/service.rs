@@ -115,6 +115,21 @@ impl DataService for NodeService {
         self.member()?.start_updates(request).await
     }
 
+    async fn start_transaction(
+        &self,
+        request: service::TransactionRequest<'_>,
+        collector: &mut dyn service::OutcomeCollector,
+    ) -> Result<service::PendingTransaction, service::TransactionError> {
+        let keys = request.keys();
+        for key in &keys {
+            self.wait_for_catalogue(key.as_bytes()).await;
+        }
+        match self {
+            Self::Member(member) => member.start_transaction(request, &keys, collector).await,
+            Self::Follower(follower) => follower.start_transaction(request, &keys, collector).await,
+        }
+    }
+
     fn begin_reads(&self) -> Option<Box<dyn ReadGroup>> {
         let replica = self.replica_for_read().ok()?;
         Some(match self {

@@ -5,6 +5,9 @@ use std::borrow::Cow;
 use model::Key;
 use service::{AccessError, ServiceError};
 
+/// The upgrade step for programs whose transactions cannot be atomic.
+pub(crate) const TRANSACTIONS_UPGRADE_STEP: &str = "see \"Redis transactions\" in the changelog of 0.14.0";
+
 /// The first word of an error reply, from which clients choose their exception.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ErrorPrefix {

@@ -1,11 +1,11 @@
 //! Runs the commands that access keys.
 
+mod atomic;
 mod ranges;
 
 use std::net::IpAddr;
-use std::time::Duration;
 
-use model::{Action, Condition, Key, NewTtl, Operation, Outcome};
+use model::{Action, Key, Operation, Outcome};
 use service::{Access, MemoryPermit, Service, ServiceError, UpdateRequest, WriteOptions};
 use tokio::task::coop::consume_budget;
 
@@ -18,9 +18,6 @@ use crate::forwarding::wire::WriteReport;
 use crate::memory::MemoryCharge;
 use crate::output::Output;
 use crate::reply::Reply;
-
-/// The memory for each key of a command with several keys.
-const COMMAND_OVERHEAD_BYTES: usize = size_of::<KeyCommand>() + size_of::<Reply>();
 
 /// A client's view of the store during one command.
 pub(crate) struct Keyspace<'a, S> {
@@ -47,16 +44,9 @@ impl<S: Service> Keyspace<'_, S> {
         command.check_access(self.access)?;
         match command {
             DataCommand::Key(command) => self.run_on_key(command).await,
-            DataCommand::Each(commands, combine) => {
-                // A command and its reply need several times the memory of their key in the request.
-                let _memory = self.charge_request(commands.len() * COMMAND_OVERHEAD_BYTES)?;
-                let mut replies = Vec::with_capacity(commands.len());
-                for command in commands {
-                    replies.push(self.run_on_key(command).await?);
-                }
-                Ok(combine(replies))
+            DataCommand::Atomic(command) => {
+                Ok(self.run_atomically(vec![command]).await?.pop().ok_or_else(missing_outcome)?)
             }
-            DataCommand::Rename { from, to } => self.rename(from, to).await,
             DataCommand::Range(command) => self.run_on_range(command).await,
         }
     }
@@ -65,21 +55,6 @@ impl<S: Service> Keyspace<'_, S> {
         let mut memory = MemoryCharge::new(&self.server.options.limits.request_memory, self.client);
         memory.set(bytes).map_err(|_| CommandError::overloaded())?;
         Ok(memory)
-    }
-
-    /// Runs commands on one key as a single update.
-    pub async fn run_atomically(&mut self, commands: Vec<KeyCommand>) -> Result<Vec<Reply>, CommandError> {
-        let Some(key) = commands.first().map(|command| command.key.clone()) else { return Ok(Vec::new()) };
-        let (operations, converters): (Vec<_>, Vec<_>) =
-            commands.into_iter().map(|command| (command.operation, command.to_reply)).unzip();
-        let is_destructive: Vec<bool> = operations.iter().map(returns_removed_value).collect();
-        if is_destructive.contains(&true) {
-            self.reserve_for_value()?;
-        }
-        let outcomes = self.update(key, operations).await?.into_iter().zip(converters).zip(is_destructive);
-        let replies = outcomes
-            .map(|((outcome, to_reply), is_destructive)| self.admit(to_reply(outcome?), is_destructive));
-        Ok(replies.map(Reply::from).collect())
     }
 
     /// Runs the commands of a [`crate::write_group::WriteGroup`].
@@ -173,26 +148,6 @@ impl<S: Service> Keyspace<'_, S> {
         self.read_memory = pending.memory;
         let to_error = |error| CommandError::from(error).naming(named_key.as_ref());
         Ok(pending.response.outcomes.into_iter().map(|outcome| outcome.map_err(to_error)).collect())
-    }
-
-    /// Copies a value, and then deletes the original unless another client has changed it meanwhile.
-    async fn rename(&mut self, from: Key, to: Key) -> Result<Reply, CommandError> {
-        let source = self.apply(from.clone(), Action::Read.into()).await?;
-        let value = source.previous.ok_or_else(|| CommandError::new("no such key"))?;
-        // The writes reserve no memory of their own, so they cannot wait for this permit.
-        let _memory = self.read_memory.take();
-        if from != to {
-            let ttl = source
-                .previous_ttl
-                .map_or(NewTtl::None, |ttl| NewTtl::After(ttl.max(Duration::from_millis(1))));
-            self.apply(to, Action::Replace { contents: value.contents, ttl }.into()).await?;
-            self.apply(
-                from,
-                Operation { condition: Condition::Unchanged(value.hash), ..Action::Delete.into() },
-            )
-            .await?;
-        }
-        Ok(Reply::OK)
     }
 }
 

@@ -7,7 +7,7 @@
 //! | [`parser`] | splits the input into requests, with bounded memory |
 //! | `commands` | defines every command, and translates its arguments without any I/O |
 //! | `session` | keeps a connection's state, and runs its commands |
-//! | `keyspace` | runs the commands that access keys |
+//! | `keyspace` | runs the commands that access keys, and transactions |
 //! | `write_group` | collects consecutive writes to one key |
 //! | `forwarding` | carries the writes of a follower's clients to a member |
 //! | `notifications` | turns watches into keyspace notifications |

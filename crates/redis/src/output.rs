@@ -104,6 +104,11 @@ impl Output {
         part
     }
 
+    /// Takes back a part that was accepted.
+    pub fn withdraw(&mut self, part: &Reply) {
+        self.current_bytes = self.current_bytes.saturating_sub(part.size());
+    }
+
     /// Appends the reply to the current command.
     pub fn push(&mut self, reply: &Reply) {
         self.push_all(std::slice::from_ref(reply));

@@ -3,6 +3,7 @@
 mod executor;
 mod follower;
 mod reads;
+mod transaction;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use tokio::sync::OwnedSemaphorePermit;
 pub use self::executor::executor;
 use self::follower::ForwardQueue;
 use self::reads::OpenReadGroup;
+use self::transaction::{Transaction, transaction_aborted};
 use crate::commands::{self, Command, CommandSpec, DataCommand, Flag, Hello, KeyCommand, SessionCommand};
 use crate::database::Database;
 use crate::error::{CommandError, ErrorPrefix};
@@ -38,8 +40,6 @@ const REQUEST_BYTES_MAX: usize = 32 * 1024 * 1024;
 const ARGUMENT_BYTES_MIN: usize = 4 * 1024;
 const UNAUTHENTICATED_LIMITS: Limits =
     Limits { argument_bytes_max: ARGUMENT_BYTES_MIN, request_bytes_max: 16 * 1024 };
-/// The maximum number of a transaction's commands that form one update, which holds the store's write lock.
-const ATOMIC_COMMANDS_MAX: usize = 128;
 
 pub(crate) struct Session<S> {
     server: Arc<Server<S>>,
@@ -68,17 +68,6 @@ pub(crate) struct Session<S> {
     pub output: Output,
     /// Whether the connection closes once its output is sent.
     pub is_closing: bool,
-}
-
-/// The commands between `MULTI` and `EXEC`.
-struct Transaction {
-    /// The commands are translated only when they run, because some depend on the time.
-    requests: Vec<(&'static CommandSpec, Vec<Bytes>)>,
-    bytes: usize,
-    /// The database that the next queued command will use.
-    database: Database,
-    /// Whether a command was refused. `EXEC` then runs none.
-    has_failed: bool,
 }
 
 /// A group of commands that arrived together.
@@ -343,72 +332,6 @@ impl<S: Service> Session<S> {
         }
     }
 
-    fn fail_transaction(&mut self) {
-        if let Some(transaction) = &mut self.transaction {
-            (transaction.has_failed, transaction.requests, transaction.bytes) = (true, Vec::new(), 0);
-        }
-    }
-
-    /// Adds a command to the transaction. As in Redis, a missing permission fails the whole transaction, but an invalid
-    /// argument fails only its command.
-    fn queue(&mut self, spec: &'static CommandSpec, arguments: Vec<Bytes>) -> Result<Reply, CommandError> {
-        if let Some(transaction) = self.transaction.as_mut().filter(|transaction| !transaction.has_failed) {
-            match spec.translate(arguments.clone(), &transaction.database) {
-                Ok(Command::Data(command)) => {
-                    command.check_access(self.access.as_ref().map_err(Clone::clone)?)?
-                }
-                Ok(Command::Session(SessionCommand::Select(database))) => transaction.database = database,
-                Err(error) if spec.has(Flag::Script) && error.prefix == ErrorPrefix::Refused => {
-                    return Err(error);
-                }
-                _ => {}
-            }
-            transaction.bytes += request_bytes(&arguments);
-            if transaction.bytes > REQUEST_BYTES_MAX {
-                return Err(request_too_long());
-            }
-            transaction.requests.push((spec, arguments));
-            self.charge_input(0).map_err(|BudgetExhausted| CommandError::overloaded())?;
-        }
-        Ok(Reply::Status("QUEUED"))
-    }
-
-    /// Runs a transaction. Consecutive commands on one key form one atomic update.
-    async fn exec(&mut self) -> Result<Reply, CommandError> {
-        let transaction = self.transaction.take().ok_or_else(|| CommandError::new("EXEC without MULTI"))?;
-        if transaction.has_failed {
-            return Err(transaction_aborted(" previous errors."));
-        }
-        if self.forwarding.is_some() && transaction.requests.iter().any(|(spec, _)| spec.has(Flag::Write)) {
-            return self.forward_transaction(transaction).await;
-        }
-        let mut replies = Vec::with_capacity(transaction.requests.len());
-        let mut group: Vec<KeyCommand> = Vec::new();
-        for (spec, arguments) in transaction.requests {
-            let command = spec.translate(arguments, &self.database);
-            let extends_group = matches!(&command, Ok(Command::Data(DataCommand::Key(next)))
-                if group.len() < ATOMIC_COMMANDS_MAX && group.last().is_none_or(|last| last.key == next.key));
-            if !extends_group {
-                self.run_group(&mut group, &mut replies).await;
-            }
-            match command {
-                Ok(Command::Data(DataCommand::Key(command))) => group.push(command),
-                Ok(command) => replies.push(self.run(command).await.into()),
-                Err(error) => replies.push(Reply::Error(error)),
-            }
-        }
-        self.run_group(&mut group, &mut replies).await;
-        Ok(Reply::Array(replies))
-    }
-
-    async fn run_group(&mut self, group: &mut Vec<KeyCommand>, replies: &mut Vec<Reply>) {
-        let (count, commands) = (group.len(), std::mem::take(group));
-        match async { self.keyspace()?.run_atomically(commands).await }.await {
-            Ok(group_replies) => replies.extend(group_replies),
-            Err(error) => replies.extend(std::iter::repeat_n(Reply::Error(error), count)),
-        }
-    }
-
     fn keyspace(&mut self) -> Result<Keyspace<'_, S>, CommandError> {
         let access = self.access.as_ref().map_err(Clone::clone)?;
         Ok(Keyspace {
@@ -455,14 +378,7 @@ impl<S: Service> Session<S> {
                 let access = self.access.as_ref().map_err(Clone::clone)?;
                 return Ok(server_info::info(&self.server, access, &self.database, &sections).await);
             }
-            SessionCommand::Multi => {
-                self.transaction = Some(Transaction {
-                    requests: Vec::new(),
-                    bytes: 0,
-                    database: self.database.clone(),
-                    has_failed: false,
-                });
-            }
+            SessionCommand::Multi => self.transaction = Some(Transaction::new(self.database.clone())),
             SessionCommand::Discard => {
                 drop(self.transaction.take().ok_or_else(|| CommandError::new("DISCARD without MULTI"))?)
             }
@@ -529,8 +445,4 @@ fn request_too_long() -> CommandError {
     CommandError::refused(format!(
         "a command or transaction may have at most {REQUEST_BYTES_MAX} bytes, counting {ARGUMENT_OVERHEAD_BYTES} more for each argument"
     ))
-}
-
-fn transaction_aborted(reason: &str) -> CommandError {
-    CommandError::with_prefix(ErrorPrefix::ExecAbort, format!("Transaction discarded because of{reason}"))
 }

@@ -9,6 +9,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`operations`] | [`EntryEditor`], through which every write of every protocol changes an entry |
+//! | [`transaction`] | applying operations to several keys, either all or none |
 //! | [`coordinator`] | the limits on writes, and the replacement of siblings by context |
 //! | [`quotas`] | the limits on the bytes under key prefixes |
 //! | [`import`] | importing values from an export |
@@ -24,6 +25,7 @@ pub mod operations;
 pub mod quotas;
 pub mod reads;
 pub mod recovery;
+pub mod transaction;
 pub mod undo;
 
 use std::time::Duration;

@@ -88,6 +88,17 @@ pub trait DataService {
         request: crate::UpdatesRequest,
     ) -> impl Future<Output = Result<crate::PendingUpdates, ServiceError>> + Send;
 
+    /// Runs steps on any keys atomically, without waiting for the disk or for other members, which receive the keys
+    /// separately. If none of the steps is a write, this is a local read.
+    ///
+    /// # Errors
+    /// A limit or a quota refuses the whole transaction. Quotas apply to its net growth.
+    fn start_transaction(
+        &self,
+        request: crate::TransactionRequest<'_>,
+        collector: &mut dyn crate::OutcomeCollector,
+    ) -> impl Future<Output = Result<crate::PendingTransaction, crate::TransactionError>> + Send;
+
     /// Admits a group of reads, or returns `None` if the node cannot serve them.
     fn begin_reads(&self) -> Option<Box<dyn crate::ReadGroup>>;
 

@@ -1,6 +1,7 @@
 //! The requests that a follower serves in its own way. If one needs a member after all, it fails with
 //! `ServiceError::MemberRequired`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use follow::frames::to_millis;
@@ -73,6 +74,19 @@ impl FollowerNodeService {
             return self.member_required();
         }
         operations::read(&self.state.serving_for_read()?.replica, &request).await
+    }
+
+    pub async fn start_transaction(
+        &self,
+        request: service::TransactionRequest<'_>,
+        keys: &BTreeSet<&Key>,
+        collector: &mut dyn service::OutcomeCollector,
+    ) -> Result<service::PendingTransaction, service::TransactionError> {
+        if request.is_write() {
+            return Err(self.state.member_required_error().into());
+        }
+        let replica = self.state.serving_for_read()?.replica;
+        crate::replica::transaction::read(&replica, request.steps, keys, collector).await
     }
 
     pub async fn batch(&self, request: BatchRequest) -> Result<BatchResponse, ServiceError> {

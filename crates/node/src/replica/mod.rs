@@ -17,6 +17,7 @@ pub mod operations;
 pub mod responses;
 mod scrub;
 mod supervisor;
+pub mod transaction;
 pub mod tree;
 pub mod usage;
 pub mod watches;

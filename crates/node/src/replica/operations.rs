@@ -28,7 +28,11 @@ pub(crate) async fn read(replica: &Replica, request: &UpdateRequest) -> Result<P
     Ok(PendingUpdate { response, acknowledgement: None, memory })
 }
 
-fn evaluate(entry: &Entry, operation: &Operation, visibility: Visibility) -> Result<Outcome, ServiceError> {
+pub(super) fn evaluate(
+    entry: &Entry,
+    operation: &Operation,
+    visibility: Visibility,
+) -> Result<Outcome, ServiceError> {
     operations::read(entry, operation, visibility).map_err(|error| operation_error(error, &[]))
 }
 

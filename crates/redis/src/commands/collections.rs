@@ -13,16 +13,16 @@ use crate::reply::Reply;
 type Fields = BTreeMap<Bytes, Bytes>;
 
 /// Reads a hash. A missing key is an empty hash.
-fn read_hash(key: Key, to_reply: impl FnOnce(Fields) -> Reply + Send + Sync + 'static) -> Translated {
-    on_key(key, read(ValueType::Hash), |outcome| match contents(outcome) {
+fn read_hash(key: Key, to_reply: impl Fn(Fields) -> Reply + Send + Sync + 'static) -> Translated {
+    on_key(key, read(ValueType::Hash), move |outcome| match contents(outcome) {
         Some(Contents::Hash(fields)) => to_reply(fields),
         _ => to_reply(Fields::new()),
     })
 }
 
 /// Reads a set. A missing key is an empty set.
-fn read_set(key: Key, to_reply: impl FnOnce(BTreeSet<Bytes>) -> Reply + Send + Sync + 'static) -> Translated {
-    on_key(key, read(ValueType::Set), |outcome| match contents(outcome) {
+fn read_set(key: Key, to_reply: impl Fn(BTreeSet<Bytes>) -> Reply + Send + Sync + 'static) -> Translated {
+    on_key(key, read(ValueType::Set), move |outcome| match contents(outcome) {
         Some(Contents::Set(elements)) => to_reply(elements),
         _ => to_reply(BTreeSet::new()),
     })

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use model::{Action, Condition, Contents, Operation};
+use model::{Action, Condition, Contents, Operation, Outcome};
+use service::Step;
 
 use super::arguments::{Arguments, ExpiryUnit, ScanOptions, to_integer};
 use super::{
-    Command, DataCommand, KeyCommand, KeyFilter, RangeCommand, Translated, check_existence, on_each_key,
-    on_key, on_range, reply_with_number,
+    AtomicCommand, Command, DataCommand, KeyCommand, KeyFilter, RangeCommand, Translated, check_existence,
+    on_each_key, on_key, on_range, reply_with_number,
 };
 use crate::database::Database;
 use crate::error::CommandError;
@@ -109,7 +110,12 @@ pub(super) fn ttl(mut arguments: Arguments, unit: Duration) -> Translated {
 }
 
 pub(super) fn rename(mut arguments: Arguments) -> Translated {
-    Ok(Command::Data(DataCommand::Rename { from: arguments.key()?, to: arguments.key()? }))
+    let step = Step::Rename { from: arguments.key()?, to: arguments.key()? };
+    let to_reply = |outcome: Outcome| match outcome.number {
+        0 => Reply::Error(CommandError::new("no such key")),
+        _ => Reply::OK,
+    };
+    Ok(Command::Data(DataCommand::Atomic(AtomicCommand::single(step, Box::new(to_reply)))))
 }
 
 pub(super) fn keys(mut arguments: Arguments) -> Translated {

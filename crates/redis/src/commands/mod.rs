@@ -11,7 +11,7 @@ mod unsupported;
 
 use bytes::Bytes;
 use model::{Action, Key, Operation, Outcome, ValueType};
-use service::{Access, AccessError, Permission};
+use service::{Access, AccessError, Permission, Step};
 
 pub use self::table::command_names;
 pub(crate) use self::table::{COMMANDS, CommandSpec, Flag, look_up};
@@ -34,12 +34,7 @@ pub(crate) enum Command {
 /// A command that accesses keys.
 pub(crate) enum DataCommand {
     Key(KeyCommand),
-    /// Runs a command on each of several keys, and combines the replies.
-    Each(Vec<KeyCommand>, fn(Vec<Reply>) -> Reply),
-    Rename {
-        from: Key,
-        to: Key,
-    },
+    Atomic(AtomicCommand),
     Range(RangeCommand),
 }
 
@@ -55,7 +50,30 @@ pub(crate) enum RangeCommand {
 pub(crate) struct KeyCommand {
     pub key: Key,
     pub operation: Operation,
-    pub to_reply: Box<dyn FnOnce(Outcome) -> Reply + Send + Sync>,
+    pub to_reply: ToReply,
+}
+
+/// Builds the reply to one operation. A transaction that starts again calls it again.
+pub(crate) type ToReply = Box<dyn Fn(Outcome) -> Reply + Send + Sync>;
+/// Builds the reply to a command from the replies to its steps.
+pub(crate) type Combine = fn(Vec<Reply>) -> Reply;
+
+/// A command that runs as a transaction, or as a part of one.
+pub(crate) struct AtomicCommand {
+    pub steps: Vec<(Step, ToReply)>,
+    pub combine: Combine,
+}
+
+impl AtomicCommand {
+    fn single(step: Step, to_reply: ToReply) -> Self {
+        Self { steps: vec![(step, to_reply)], combine: |mut replies| replies.pop().unwrap_or(Reply::Null) }
+    }
+}
+
+impl From<KeyCommand> for AtomicCommand {
+    fn from(KeyCommand { key, operation, to_reply }: KeyCommand) -> Self {
+        Self::single(Step::Apply(key, operation), to_reply)
+    }
 }
 
 /// The keys of a database whose names match a pattern.
@@ -91,17 +109,11 @@ pub(crate) struct Hello {
 impl DataCommand {
     /// Checks all permissions in advance, so that a command is never refused halfway. The service checks them again.
     pub fn check_access(&self, access: &Access) -> Result<(), AccessError> {
-        let check = |command: &KeyCommand| {
-            access.check_operations(&command.key, std::slice::from_ref(&command.operation))
-        };
         match self {
-            Self::Key(command) => check(command),
-            Self::Each(commands, _) => commands.iter().try_for_each(check),
-            Self::Rename { from, to } => {
-                access.check_key(Permission::Read, from)?;
-                access.check_key(Permission::Write, from)?;
-                access.check_key(Permission::Write, to)
+            Self::Key(command) => {
+                access.check_operations(&command.key, std::slice::from_ref(&command.operation))
             }
+            Self::Atomic(command) => command.steps.iter().try_for_each(|(step, _)| step.check_access(access)),
             Self::Range(command) => command.check_access(access),
         }
     }
@@ -125,7 +137,7 @@ impl KeyCommand {
     fn new(
         key: Key,
         operation: impl Into<Operation>,
-        to_reply: impl FnOnce(Outcome) -> Reply + Send + Sync + 'static,
+        to_reply: impl Fn(Outcome) -> Reply + Send + Sync + 'static,
     ) -> Self {
         Self { key, operation: operation.into(), to_reply: Box::new(to_reply) }
     }
@@ -149,7 +161,7 @@ impl KeyFilter {
 fn on_key(
     key: Key,
     operation: impl Into<Operation>,
-    to_reply: impl FnOnce(Outcome) -> Reply + Send + Sync + 'static,
+    to_reply: impl Fn(Outcome) -> Reply + Send + Sync + 'static,
 ) -> Translated {
     Ok(Command::Data(DataCommand::Key(KeyCommand::new(key, operation, to_reply))))
 }
@@ -158,14 +170,18 @@ fn on_range(command: RangeCommand) -> Translated {
     Ok(Command::Data(DataCommand::Range(command)))
 }
 
-/// Combines commands on several keys. A single one stays a [`KeyCommand`], which a transaction can run atomically
-/// with its neighbors.
-fn on_each_key(commands: Vec<KeyCommand>, combine: fn(Vec<Reply>) -> Reply) -> Translated {
+/// Combines commands on several keys. A single one stays a [`KeyCommand`], which needs no transaction.
+fn on_each_key(commands: Vec<KeyCommand>, combine: Combine) -> Translated {
     match <[KeyCommand; 1]>::try_from(commands) {
         Ok([KeyCommand { key, operation, to_reply }]) => {
             on_key(key, operation, move |outcome| combine(vec![to_reply(outcome)]))
         }
-        Err(commands) => Ok(Command::Data(DataCommand::Each(commands, combine))),
+        Err(commands) => {
+            let steps = commands
+                .into_iter()
+                .map(|command| (Step::Apply(command.key, command.operation), command.to_reply));
+            Ok(Command::Data(DataCommand::Atomic(AtomicCommand { steps: steps.collect(), combine })))
+        }
     }
 }
 

@@ -85,7 +85,7 @@ fn find(hash: &[u8]) -> Result<Script, CommandError> {
         }
         CommandError::refused(format!(
             "unknown script {}. Mangrove runs no scripts except those that docs/build/redis.md lists, because a script \
-             cannot be atomic across members. Use MULTI for commands on one key, and a store with a leader for locks.",
+             cannot be atomic across members. Use MULTI, which is atomic on one member, and a store with a leader for locks.",
             excerpt(hash)
         ))
     })

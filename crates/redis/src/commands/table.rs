@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use self::Flag::{NeverQueued, NoAuth, NoMulti, ReadOnly, Script, SetsMode, WhileSubscribed, Write};
+use self::Flag::{NeverQueued, NoAuth, NoMulti, ReadOnly, SetsMode, WhileSubscribed, Write};
 use super::SessionCommand::{Subscribe, Unsubscribe};
 use super::arguments::Arguments;
 use super::arguments::ExpiryUnit::{Millis, Seconds, UnixMillis, UnixSeconds};
@@ -21,8 +21,6 @@ use crate::reply::Reply;
 pub(crate) enum Flag {
     ReadOnly,
     Write,
-    /// The command runs a script. An unknown script fails its whole transaction, as an unknown command does.
-    Script,
     /// The command needs no access token.
     NoAuth,
     /// The command runs at once inside a transaction.
@@ -118,8 +116,8 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     spec("scard", 2, &[ReadOnly], ONE_KEY, collections::scard),
     spec("sscan", -3, &[ReadOnly], ONE_KEY, collections::sscan),
     spec("zscan", -3, &[ReadOnly], ONE_KEY, collections::zscan),
-    spec("eval", -3, &[Write, Script], NO_KEYS, scripts::eval),
-    spec("evalsha", -3, &[Write, Script], NO_KEYS, scripts::evalsha),
+    spec("eval", -3, &[Write], NO_KEYS, scripts::eval),
+    spec("evalsha", -3, &[Write], NO_KEYS, scripts::evalsha),
     spec("script", -2, &[], NO_KEYS, scripts::script),
     spec("multi", 1, &[NoMulti, SetsMode], NO_KEYS, |_| session(SessionCommand::Multi)),
     spec("exec", 1, &[NeverQueued], NO_KEYS, |_| Ok(Command::Exec)),
@@ -232,7 +230,7 @@ impl CommandSpec {
             Write => Some(Reply::Status("write")),
             NoAuth => Some(Reply::Status("no_auth")),
             NoMulti => Some(Reply::Status("no_multi")),
-            NeverQueued | Script | SetsMode | WhileSubscribed => None,
+            NeverQueued | SetsMode | WhileSubscribed => None,
         });
         let mut fields = vec![self.name.into(), Reply::Integer(self.arity), Reply::Set(flags.collect())];
         fields.extend(self.keys.map(Reply::Integer));

@@ -6,7 +6,7 @@ use crate::error::{CommandError, excerpt};
 const DATA_COMMANDS: &[(&str, &str)] = &[
     (
         "eval_ro evalsha_ro function fcall fcall_ro",
-        "Mangrove has no Lua interpreter, because a script cannot be atomic across members. Use MULTI for commands on one key, \
+        "Mangrove has no Lua interpreter, because a script cannot be atomic across members. Use MULTI, which is atomic on one member, \
          and a store with a leader for locks",
     ),
     (
@@ -45,8 +45,8 @@ const DATA_COMMANDS: &[(&str, &str)] = &[
         "dump restore migrate",
         "Mangrove does not use the RDB format. To copy data from Redis, follow docs/build/migration.md",
     ),
-    ("msetnx", "Nothing is atomic across keys. Use SETNX for each key"),
-    ("renamenx", "Nothing is atomic across keys. Use RENAME"),
+    ("msetnx", "It could succeed on two members at once. Use SETNX for each key"),
+    ("renamenx", "It could succeed on two members at once. Use RENAME"),
     ("spop", "Two members could pop the same element. Use SMEMBERS and SREM"),
     ("getset", "Redis has deprecated it. Use SET with the option GET"),
     ("smismember srandmember", "Sets are small, so use SMEMBERS or SISMEMBER"),

@@ -70,6 +70,9 @@ impl<S: Service> Session<S> {
         &mut self,
         transaction: Transaction,
     ) -> Result<Reply, CommandError> {
+        if transaction.may_return_deleted_value() {
+            self.output.reserve(self.server.service.limits().value_bytes_max)?;
+        }
         let forwarded = transaction.requests.iter().filter(|(spec, _)| spec.is_forwardable());
         let forwarded: Vec<_> = forwarded.map(|(_, arguments)| arguments.clone()).collect();
         let mut forwarded_replies = match self.forward(Mode::Transaction, forwarded).await?.pop() {

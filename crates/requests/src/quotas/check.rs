@@ -70,6 +70,44 @@ impl QuotaTransaction {
         (!is_exempt).then_some(QuotaCheck { key, transaction: self })
     }
 
+    /// Charges the net growth of several writes to their quotas, unless one quota refuses it. Each write has its key's
+    /// entries before and after. The caller must hold the store's write lock.
+    pub(crate) fn admit_together<'a>(
+        &self,
+        writes: impl Iterator<Item = (&'a Key, WriteKind, &'a Entry, &'a Entry)>,
+    ) -> Result<(), WriteLimitError> {
+        let mut totals: BTreeMap<usize, (&Quota, WriteKind, Change)> = BTreeMap::new();
+        for (key, kind, before, after) in writes {
+            let Some(check) = self.check_for(key) else { continue };
+            let change = Change::between(check.measure(before), check.measure(after));
+            // A key that is created and deleted again leaves a new tombstone.
+            let enlarges_payload = kind == WriteKind::Value && (change.enlarges_payload || before.is_blank());
+            for (_, quota) in enclosing_prefixes(&self.table.quotas, key.as_bytes()) {
+                let (_, total_kind, total) =
+                    totals.entry(quota.index).or_insert((quota, kind, Change::default()));
+                total.bytes += change.bytes;
+                total.enlarges_payload |= enlarges_payload;
+                if kind == WriteKind::Value {
+                    *total_kind = kind;
+                }
+            }
+        }
+        for &(quota, kind, total) in totals.values() {
+            if self.applies_to(kind) {
+                self.check(
+                    quota,
+                    Change { enlarges_payload: total.enlarges_payload && total.bytes > 0, ..total },
+                )?;
+            }
+        }
+        totals.values().for_each(|&(quota, _, total)| self.charge(quota, total));
+        Ok(())
+    }
+
+    fn applies_to(&self, kind: WriteKind) -> bool {
+        kind == WriteKind::Value || !self.rules.is_enabled(Rule::RemovalsIgnoreQuotas)
+    }
+
     fn usage_bytes(&self, quota: &Quota, totals: Totals) -> u64 {
         if totals.keys == 0 && !self.rules.is_enabled(Rule::UsageIncludesTombstones) {
             return 0;
@@ -127,10 +165,19 @@ pub(crate) struct EntrySize {
 }
 
 /// What one operation does to the size of its entry.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 struct Change {
     bytes: i64,
     enlarges_payload: bool,
+}
+
+impl Change {
+    fn between(before: EntrySize, after: EntrySize) -> Self {
+        Self {
+            bytes: after.stored_bytes.cast_signed() - before.stored_bytes.cast_signed(),
+            enlarges_payload: after.payload_bytes > before.payload_bytes,
+        }
+    }
 }
 
 /// The quotas of one key during a transaction.
@@ -157,12 +204,8 @@ impl QuotaCheck<'_> {
         after: &Entry,
     ) -> Result<(), WriteLimitError> {
         let transaction = self.transaction;
-        let after = self.measure(after);
-        let change = Change {
-            bytes: after.stored_bytes.cast_signed() - before.stored_bytes.cast_signed(),
-            enlarges_payload: after.payload_bytes > before.payload_bytes,
-        };
-        if kind == WriteKind::Value || !transaction.rules.is_enabled(Rule::RemovalsIgnoreQuotas) {
+        let change = Change::between(before, self.measure(after));
+        if transaction.applies_to(kind) {
             self.quotas().try_for_each(|quota| transaction.check(quota, change))?;
         }
         self.quotas().for_each(|quota| transaction.charge(quota, change));

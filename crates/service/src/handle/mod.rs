@@ -3,6 +3,7 @@
 mod admin;
 mod reads;
 mod shares;
+mod transactions;
 
 use std::sync::Arc;
 use std::time::Duration;

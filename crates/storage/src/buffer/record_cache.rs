@@ -14,7 +14,7 @@ use quick_cache::sync::{Cache, DefaultLifecycle, GuardResult};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 
 use super::key_prefix;
-use crate::engine::{Batch, EngineError, Space, WriteOp};
+use crate::engine::{Batch, BatchKind, EngineError, Space, WriteOp};
 
 /// Larger records are not cached. The lookup is a small part of their cost, and each would evict many small ones.
 const RECORD_BYTES_MAX: usize = 2 << 10;
@@ -111,6 +111,10 @@ impl RecordCache {
 
     /// Forgets the records that `batch` replaces or removes. Caches its new records if `should_cache` is true.
     pub fn apply(&self, batch: &Batch, should_cache: bool) {
+        // The old records leave the cache before the first new one appears.
+        if should_cache && batch.kind == BatchKind::Atomic {
+            self.apply(batch, false);
+        }
         let writes = batch.writes().iter().map(WriteOp::as_parts);
         for (_, key, record) in writes.filter(|(space, ..)| *space == Space::Entries) {
             match record.filter(|_| should_cache).and_then(|record| CachedRecord::new(key, record)) {

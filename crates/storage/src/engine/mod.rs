@@ -163,6 +163,8 @@ pub(crate) enum BatchKind {
     ScatteredLoad,
     /// No client waits for the batch's flush. During a load, it may be written like a batch of that load.
     Background,
+    /// A reader that has seen one record of the batch must also see all others.
+    Atomic,
 }
 
 impl BatchKind {

@@ -16,6 +16,7 @@
 //! |---|---|
 //! | `txn` | write transactions, which update records, indexes, the tree, counters and snapshots together |
 //! | `update` | the writes of clients |
+//! | `transaction` | reading and writing several keys in one step |
 //! | `merge` | merging batches of entries from other nodes |
 //! | `load`, `record_batch` | bulk loads, and their encoded input |
 //! | `write_counters` | detecting whether a record has changed since a writer read it outside the lock |
@@ -83,6 +84,7 @@ mod snapshot;
 mod snapshot_page;
 mod tally;
 mod token_filter;
+mod transaction;
 mod txn;
 mod update;
 mod write_counters;
@@ -121,6 +123,7 @@ pub use scan::read_all;
 pub use snapshot::{SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, SnapshotId, StoreSnapshot};
 pub use snapshot_page::{SnapshotPage, SnapshotRow, UnverifiedRecord};
 pub use tally::{Tally, Totals, enclosing_prefixes};
+pub use transaction::{StoreTransaction, TransactionWrites};
 use txn::EntryStats;
 pub use update::PerKey;
 use write_counters::{StripedWriteCounters, WriteCount};

@@ -201,6 +201,10 @@ impl<'a> WriteTxn<'a> {
         }
     }
 
+    pub(super) fn atomic(keys: usize) -> WriteTxn<'a> {
+        WriteTxn { kind: BatchKind::Atomic, ..WriteTxn::with_capacity(keys) }
+    }
+
     pub(super) fn for_load(keys: usize) -> WriteTxn<'a> {
         WriteTxn { kind: BatchKind::Load, ..WriteTxn::with_capacity(keys) }
     }

@@ -69,7 +69,8 @@ impl Store {
                 result => result?,
             };
             bytes += loaded.record_len;
-            let outcome = self.add_update(&prepared, loaded, compute, &state.gc_cursor, &mut txn)?;
+            let address = (key, token, &prepared.engine_key[..]);
+            let outcome = self.add_update(address, loaded, compute, &state.gc_cursor, &mut txn)?;
             if let Ok(UpdateOutcome { entry, changed, .. }) = &outcome {
                 bytes += entry.estimated_size();
                 unchanged_keys.extend((!changed).then_some(key.as_bytes()));
@@ -116,9 +117,9 @@ impl Store {
     }
 
     /// Adds the update of one key to a transaction. The outcome lacks its sequence number.
-    fn add_update<'a, E>(
+    pub(super) fn add_update<'a, E>(
         &self,
-        &PreparedKey { key, token, ref engine_key, .. }: &PreparedKey<'a>,
+        (key, token, engine_key): (&'a Key, u64, &[u8]),
         loaded: LoadedRecord,
         compute_new_entry: impl FnOnce(Entry) -> Result<Option<Entry>, E>,
         gc_cursor: &GcCursor,

@@ -324,6 +324,15 @@ impl DataService for FakeService {
         Ok(service::PendingUpdates { responses, acknowledgement: None })
     }
 
+    /// Only the Redis port has transactions, and its tests use real nodes.
+    async fn start_transaction(
+        &self,
+        _: service::TransactionRequest<'_>,
+        _: &mut dyn service::OutcomeCollector,
+    ) -> Result<service::PendingTransaction, service::TransactionError> {
+        Err(ServiceError::Internal { reason: "the fake service has no transactions".into() }.into())
+    }
+
     fn begin_reads(&self) -> Option<Box<dyn service::ReadGroup>> {
         None
     }

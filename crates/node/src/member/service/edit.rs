@@ -1,6 +1,6 @@
 //! Changes the entries of clients in the store, once the disk and the clock allow it, and records the changes.
 //!
-//! Every write of a client takes this path, except imports and recoveries. Nothing here waits for a flush or notifies peers.
+//! Every write of a client takes this path, except transactions, imports and recoveries. Nothing here waits for a flush or notifies peers.
 
 use std::cell::RefCell;
 use std::sync::Arc;

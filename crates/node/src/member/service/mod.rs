@@ -23,6 +23,7 @@ mod reports;
 mod responses;
 mod roster;
 pub mod token_rotation;
+mod transaction;
 mod tree;
 mod update;
 mod write;

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use history::removals::{Target, fingerprint};
-use model::{Action, Condition, Entry, Key, Operation, Outcome, ValueType};
+use model::{Action, Condition, Entry, Key, Operation, ValueType};
 use requests::operations::{EntryEditor, OperationError};
 use requests::should_issue_context_token;
 use service::{
@@ -164,41 +164,40 @@ pub(super) fn finish_updates(
     updated: &UpdateOutcome,
 ) {
     for (request, response) in requests.iter().zip(&*responses) {
-        record_removals(serving, &request.key, &request.operations, &response.outcomes, updated);
+        for (operation, outcome) in request.operations.iter().zip(&response.outcomes) {
+            if let Ok(outcome) = outcome {
+                record_removals(serving, &request.key, operation, outcome.number, updated);
+            }
+        }
     }
     if let Some((request, response)) = requests.iter().zip(responses).next_back() {
         response.key_state = serving.member.describe_key(request, &updated.entry);
     }
 }
 
-/// Records what the successful operations of an update have asked to remove, even if it was absent.
-fn record_removals(
+/// Records what a successful operation has asked to remove, even if it was absent. `number` is that of its outcome.
+pub(super) fn record_removals(
     serving: &ServingMember,
     key: &Key,
-    operations: &[Operation],
-    outcomes: &[Result<Outcome, ServiceError>],
+    operation: &Operation,
+    number: i64,
     updated: &UpdateOutcome,
 ) {
-    for (operation, outcome) in operations.iter().zip(outcomes) {
-        let Ok(Outcome { number, .. }) = outcome else { continue };
-        let record = |target| {
-            if *number > 0 || operation.condition == Condition::Always {
-                let latest = updated.entry.context().max_timestamp();
-                let stamp = if updated.changed { latest } else { serving.member.removal_stamp(latest) };
-                serving.recorder.record_removal(key, target, *number > 0, stamp);
-            }
-        };
-        match &operation.action {
-            Action::Delete => record(Target::Key),
-            // A whole hash or set excludes all other names.
-            Action::Replace { contents, .. } if contents.value_type() != ValueType::String => {
-                record(Target::Key)
-            }
-            Action::RemoveFields(names) | Action::RemoveElements(names) => {
-                names.iter().for_each(|name| record(Target::Name(fingerprint(name))));
-            }
-            _ => {}
+    let record = |target| {
+        if number > 0 || operation.condition == Condition::Always {
+            let latest = updated.entry.context().max_timestamp();
+            let stamp = if updated.changed { latest } else { serving.member.removal_stamp(latest) };
+            serving.recorder.record_removal(key, target, number > 0, stamp);
         }
+    };
+    match &operation.action {
+        Action::Delete => record(Target::Key),
+        // A whole hash or set excludes all other names.
+        Action::Replace { contents, .. } if contents.value_type() != ValueType::String => record(Target::Key),
+        Action::RemoveFields(names) | Action::RemoveElements(names) => {
+            names.iter().for_each(|name| record(Target::Name(fingerprint(name))));
+        }
+        _ => {}
     }
 }
 
@@ -214,11 +213,16 @@ impl ActiveMember {
         KeyState {
             etag: values.last().map(|value| value.etag()),
             expires_ms: values.last().and_then(|value| time.to_wall_ms(value.ttl.expiry)),
-            dot: entry.context().latest_dots().max_by_key(|dot| (dot.writer == self.incarnation, dot.hlc)),
+            dot: self.last_write(entry),
             sibling_count: values.len(),
             context: should_issue_context_token(entry, known.map_or(0, |value| value.sibling_count))
                 .then(|| self.replica.issue_context_token(&request.key, entry, self.membership_hash())),
         }
+    }
+
+    /// Returns the ID of this node's last write to an entry, or else of the entry's last write.
+    pub(super) fn last_write(&self, entry: &Entry) -> Option<model::Dot> {
+        entry.context().latest_dots().max_by_key(|dot| (dot.writer == self.incarnation, dot.hlc))
     }
 
     pub(super) fn operation_error(&self, error: OperationError) -> ServiceError {
