@@ -60,20 +60,23 @@ impl Member {
         }
     }
 
-    /// Runs the actions in one transaction, and returns which of them a quota has refused.
-    fn refusals(&self, key: &Key, actions: Vec<Action>) -> Vec<bool> {
-        let operations: Vec<Operation> = actions.into_iter().map(Operation::from).collect();
+    /// Runs the actions in one transaction, and returns whether the quotas have admitted it.
+    fn transact(&self, key: &Key, actions: Vec<Action>) -> bool {
         let result = self.with_coordinator(|coordinator| {
-            coordinator.run_operations(key, &operations, &Preconditions::default())
-        });
-        let outcomes = result.unwrap().outcomes.into_iter();
-        outcomes
-            .map(|outcome| match outcome {
-                Ok(_) => false,
-                Err(OperationError::LimitExceeded(WriteLimitError::QuotaExceeded { .. })) => true,
-                Err(error) => panic!("{error}"),
+            coordinator.transact(&[key].into(), &mut |_| true, |transaction| {
+                for action in actions {
+                    transaction.apply::<OperationError>(key, &Operation::from(action))?.unwrap();
+                }
+                Ok(())
             })
-            .collect()
+        });
+        match result {
+            Ok(_) => true,
+            Err(UpdateError::Rejected(OperationError::LimitExceeded(WriteLimitError::QuotaExceeded {
+                ..
+            }))) => false,
+            Err(error) => panic!("{error}"),
+        }
     }
 
     fn set_quota(&self, prefix: &str, limit_bytes: u64) {
@@ -139,16 +142,21 @@ fn every_enclosing_quota_applies() {
 }
 
 #[test]
-fn operations_of_one_transaction_succeed_and_fail_separately() {
+fn transaction_is_admitted_or_refused_by_its_net_growth() {
     let member = Member::new();
     let set = |name: &'static str| Action::SetFields(vec![(name.into(), vec![0; 500].into())]);
-    member.refusals(&key("a/hash"), vec![set("first")]);
+    let hash = key("a/hash");
+    assert!(member.transact(&hash, vec![set("first")]));
     member.set_quota("a/", 800);
     let remove = Action::RemoveFields(vec!["first".into()]);
     let extend = Action::UpdateTtl(Some(Duration::from_secs(60)));
-    let refusals =
-        member.refusals(&key("a/hash"), vec![set("second"), remove, set("third"), set("fourth"), extend]);
-    assert_eq!(refusals, [true, false, false, true, false]);
+    let stored = member.store.get(&hash).unwrap();
+    assert!(!member.transact(&hash, vec![remove.clone(), set("second"), set("third")]));
+    assert_eq!(member.store.get(&hash).unwrap(), stored);
+    assert!(member.transact(&hash, vec![set("second"), remove]));
+    member.set_quota("a/", 0);
+    assert!(!member.transact(&hash, vec![Action::Delete, set("second")]));
+    assert!(member.transact(&hash, vec![extend, Action::Delete]));
 }
 
 #[test]

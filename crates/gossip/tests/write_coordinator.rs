@@ -24,8 +24,7 @@ fn a_write_survives_the_merge_with_a_floor_that_is_ahead_of_the_clock() {
         Ok(coordinator.write(&key("k"), &put, None, &Preconditions::default())?.updated.entry)
     };
     let add_element: Write = |coordinator| {
-        let operations = [Action::AddElements(vec!["v".into()]).into()];
-        Ok(coordinator.run_operations(&key("k"), &operations, &Preconditions::default())?.updated.entry)
+        Ok(coordinator.run_operation(&key("k"), &Action::AddElements(vec!["v".into()]).into())?.entry)
     };
     for write in [put, add_element] {
         let mut remote = Entry::default();

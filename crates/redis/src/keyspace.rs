@@ -64,24 +64,19 @@ impl<S: Service> Keyspace<'_, S> {
         let mut converters = Vec::with_capacity(commands.len());
         for KeyCommand { key, operation, to_reply } in commands {
             converters.push((key.clone(), grows_collection(&operation), to_reply));
-            updates.push(UpdateRequest {
-                key,
-                operations: vec![operation],
-                options: WriteOptions::default(),
-                describes_key,
-            });
+            updates.push(UpdateRequest { key, operation, options: WriteOptions::default(), describes_key });
         }
         let pending = self.server.service.start_updates(self.access, updates).await?;
         self.output.hold_for(pending.acknowledgement);
         let replies =
             pending.responses.into_iter().zip(converters).map(|(response, (key, names_key, to_reply))| {
-                let mut response = response?;
+                let response = response?;
                 if let (Some(report), Some(dot)) = (&mut self.write_report, response.key_state.dot) {
                     report.record_write(key.clone(), dot);
                 }
-                let outcome = response.outcomes.pop().ok_or_else(missing_outcome)?;
-                let outcome =
-                    outcome.map_err(|error| CommandError::from(error).naming(names_key.then_some(&key)))?;
+                let outcome = response
+                    .outcome
+                    .map_err(|error| CommandError::from(error).naming(names_key.then_some(&key)))?;
                 self.output.admit(to_reply(outcome))
             });
         Ok(replies.map(Reply::from).collect())
@@ -109,15 +104,6 @@ impl<S: Service> Keyspace<'_, S> {
     }
 
     async fn apply(&mut self, key: Key, operation: Operation) -> Result<Outcome, CommandError> {
-        let outcome = self.update(key, vec![operation]).await?.pop();
-        outcome.ok_or_else(missing_outcome)?
-    }
-
-    async fn update(
-        &mut self,
-        key: Key,
-        operations: Vec<Operation>,
-    ) -> Result<Vec<Result<Outcome, CommandError>>, CommandError> {
         self.read_memory = None;
         // An update rarely waits, so a long pipeline would otherwise keep other connections from running.
         consume_budget().await;
@@ -125,19 +111,17 @@ impl<S: Service> Keyspace<'_, S> {
             forwarding.check_readable(&key).await?;
         }
         let reported_key = self.write_report.is_some().then(|| key.clone());
-        let named_key = operations.iter().any(grows_collection).then(|| key.clone());
+        let named_key = grows_collection(&operation).then(|| key.clone());
         let request = UpdateRequest {
             key,
-            operations,
+            operation,
             options: WriteOptions::default(),
             describes_key: reported_key.is_some(),
         };
         let is_write = request.is_write();
         let pending = self.server.service.start_update(self.access, request).await?;
-        if !is_write {
-            for outcome in pending.response.outcomes.iter().flatten() {
-                self.server.options.metrics.record_read(outcome.number == 1);
-            }
+        if !is_write && let Ok(outcome) = &pending.response.outcome {
+            self.server.options.metrics.record_read(outcome.number == 1);
         }
         if let (Some(report), Some(key), Some(dot)) =
             (&mut self.write_report, reported_key, pending.response.key_state.dot)
@@ -146,8 +130,7 @@ impl<S: Service> Keyspace<'_, S> {
         }
         self.output.hold_for(pending.acknowledgement);
         self.read_memory = pending.memory;
-        let to_error = |error| CommandError::from(error).naming(named_key.as_ref());
-        Ok(pending.response.outcomes.into_iter().map(|outcome| outcome.map_err(to_error)).collect())
+        pending.response.outcome.map_err(|error| CommandError::from(error).naming(named_key.as_ref()))
     }
 }
 

@@ -25,7 +25,7 @@ impl WriteGroup {
         let operation = &command.operation;
         operation.is_write()
             && !operation.returns_previous
-            && access.check_operations(&command.key, std::slice::from_ref(operation)).is_ok()
+            && access.check_operation(&command.key, operation).is_ok()
     }
 
     /// Adds a command whose request had this size. Returns false if the group is full and must run now.

@@ -193,15 +193,6 @@ pub struct PlainWriteEffect {
     pub dot: Dot,
 }
 
-/// The result of a list of operations.
-#[derive(Debug)]
-pub struct OperationsOutcome {
-    /// The updated entry, and the sequence number that must be durable before the operations are acknowledged.
-    pub updated: UpdateOutcome,
-    /// The result of each operation. None of them is [`OperationError::NeedsReservation`].
-    pub outcomes: Vec<Result<Outcome, OperationError>>,
-}
-
 /// The reason why a write was not applied.
 #[derive(Debug)]
 pub enum WriteRejection {
@@ -252,26 +243,21 @@ impl EntryEditor<'_> {
         Ok((entry, PlainWriteEffect { created, dot }))
     }
 
-    /// Applies `operations` in order, and returns their results. A failed operation does not stop the later ones.
+    /// Like [`Self::apply`], but tells the failure of the operation from the need to repeat the whole edit.
     ///
     /// # Errors
     /// Returns an error if the clock needs a reservation. The caller must then discard `entry`.
-    pub fn apply_all<E>(
+    pub fn try_apply(
         &self,
         entry: &mut Entry,
-        operations: &[Operation],
-        convert_error: impl Fn(OperationError) -> E,
-    ) -> Result<Vec<Result<Outcome, E>>, WriteRejection> {
-        let mut outcomes = Vec::with_capacity(operations.len());
-        for operation in operations {
-            match self.apply(entry, operation) {
-                Err(OperationError::NeedsReservation(required)) => {
-                    return Err(WriteRejection::NeedsReservation(required));
-                }
-                outcome => outcomes.push(outcome.map_err(&convert_error)),
+        operation: &Operation,
+    ) -> Result<Result<Outcome, OperationError>, WriteRejection> {
+        match self.apply(entry, operation) {
+            Err(OperationError::NeedsReservation(required)) => {
+                Err(WriteRejection::NeedsReservation(required))
             }
+            outcome => Ok(outcome),
         }
-        Ok(outcomes)
     }
 }
 
@@ -297,23 +283,18 @@ impl WriteCoordinator<'_> {
         Ok(WriteOutcome { updated, created: effect.created, dot: effect.dot })
     }
 
-    /// Applies `operations` to `key` in one update of the store, if the preconditions hold. A failed operation does
-    /// not stop the later ones.
+    /// Applies `operation` to `key`. If the operation itself fails, the entry is unchanged.
     ///
     /// # Errors
-    /// Returns an error if the store fails or if all operations are rejected with a [`WriteRejection`].
-    pub fn run_operations(
+    /// Returns an error if the store fails, or if the clock needs a reservation.
+    pub fn run_operation(
         &self,
         key: &Key,
-        operations: &[Operation],
-        conditions: &Preconditions,
-    ) -> Result<OperationsOutcome, UpdateError<WriteRejection>> {
-        let mut outcomes = Vec::new();
-        let updated = self.edit(key, conditions, |mut entry, editor| {
-            outcomes = editor.apply_all(&mut entry, operations, std::convert::identity)?;
-            Ok(Some(entry))
-        })?;
-        Ok(OperationsOutcome { updated, outcomes })
+        operation: &Operation,
+    ) -> Result<UpdateOutcome, UpdateError<WriteRejection>> {
+        self.edit(key, &Preconditions::default(), |mut entry, editor| {
+            editor.try_apply(&mut entry, operation).map(|_| Some(entry))
+        })
     }
 
     /// Calls `edit` with the stored entry under the store's write lock, if the preconditions hold.

@@ -220,16 +220,14 @@ impl Access {
         self.check_prefix(permission, key.as_bytes())
     }
 
-    /// Checks that the client may apply `operations` to a key. An operation that returns a value, such as an
+    /// Checks that the client may apply `operation` to a key. An operation that returns a value, such as an
     /// increment, also needs the permission to read.
-    pub fn check_operations(&self, key: &Key, operations: &[Operation]) -> Result<(), AccessError> {
-        if operations.iter().any(Operation::is_write) {
+    pub fn check_operation(&self, key: &Key, operation: &Operation) -> Result<(), AccessError> {
+        if operation.is_write() {
             self.check_key(Permission::Write, key)?;
-        }
-        if operations.iter().all(|operation| operation.is_write() && !operation.reveals_value())
-            && !operations.is_empty()
-        {
-            return Ok(());
+            if !operation.reveals_value() {
+                return Ok(());
+            }
         }
         self.check_key(Permission::Read, key)
     }

@@ -69,8 +69,8 @@ pub trait DataService {
         request: DeleteRequest,
     ) -> impl Future<Output = Result<DeleteResponse, ServiceError>> + Send;
 
-    /// Applies operations to one key in one atomic update, without waiting for the disk or for other members. If
-    /// none of the operations is a write, this is a local read.
+    /// Applies an operation to one key, without waiting for the disk or for other members. If it is not a write, this is
+    /// a local read.
     ///
     /// # Errors
     /// May return any [`ServiceError`]. An operation that fails by itself has its error in the response.

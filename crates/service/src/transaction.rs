@@ -36,7 +36,7 @@ impl Step {
 
     pub fn check_access(&self, access: &Access) -> Result<(), AccessError> {
         match self {
-            Self::Apply(key, operation) => access.check_operations(key, std::slice::from_ref(operation)),
+            Self::Apply(key, operation) => access.check_operation(key, operation),
             Self::Rename { from, to } => {
                 access.check_key(Permission::Read, from)?;
                 access.check_key(Permission::Write, from)?;

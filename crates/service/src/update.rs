@@ -5,13 +5,12 @@ use model::{Key, Operation, Outcome};
 
 use crate::{Author, MemoryPermit, ServiceError, WriteOptions};
 
-/// Operations on one key, which take effect together.
+/// One operation on one key. Several operations need a [`crate::TransactionRequest`].
 #[derive(Debug, Clone)]
 pub struct UpdateRequest {
     pub key: Key,
-    /// The operations, in order. A failed operation does not stop the later ones.
-    pub operations: Vec<Operation>,
-    /// The replication requirement, and the preconditions for all operations.
+    pub operation: Operation,
+    /// The replication requirement and preconditions.
     pub options: WriteOptions,
     /// Whether the response describes the key's state after the update.
     pub describes_key: bool,
@@ -19,15 +18,15 @@ pub struct UpdateRequest {
 
 impl UpdateRequest {
     pub fn is_write(&self) -> bool {
-        self.operations.iter().any(Operation::is_write)
+        self.operation.is_write()
     }
 }
 
 /// The result of an update.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UpdateResponse {
-    /// The result of each operation.
-    pub outcomes: Vec<Result<Outcome, ServiceError>>,
+    /// The result of the operation. After an error, the key is unchanged.
+    pub outcome: Result<Outcome, ServiceError>,
     /// The default, unless [`UpdateRequest::describes_key`] is set.
     pub key_state: KeyState,
 }

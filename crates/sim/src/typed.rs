@@ -83,9 +83,9 @@ impl World {
                 });
             }
         };
-        let operations = [action.into()];
+        let operation = action.into();
         self.coordinate_typed_write(request, Some(op), |coordinator| {
-            Ok(coordinator.run_operations(key, &operations, &unconditional)?.updated)
+            coordinator.run_operation(key, &operation)
         })
     }
 

@@ -89,15 +89,14 @@ impl Update {
     }
 
     pub fn into_request(self, key: Key, options: WriteOptions) -> UpdateRequest {
-        UpdateRequest { key, operations: vec![self.action.into()], options, describes_key: true }
+        UpdateRequest { key, operation: self.action.into(), options, describes_key: true }
     }
 }
 
 impl UpdateKind {
     /// Interprets the service's response to [`Update::into_request`].
-    pub fn interpret(self, key: &Key, mut response: UpdateResponse) -> Result<Updated, Problem> {
-        let number =
-            response.outcomes.pop().ok_or_else(|| Problem::internal("an update has no outcome"))??.number;
+    pub fn interpret(self, key: &Key, response: UpdateResponse) -> Result<Updated, Problem> {
+        let number = response.outcome?.number;
         let status = match self {
             Self::Increment => StatusCode::OK,
             Self::Ttl if number == 0 => return Err(key_not_found(key, "Nothing is stored under")),

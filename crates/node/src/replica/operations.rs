@@ -6,25 +6,19 @@ use gossip::clock::ExpiryClockReading;
 use model::{Entry, Key, Operation, Outcome};
 use requests::coordinator::Visibility;
 use requests::operations;
-use service::{PendingUpdate, ReadGroup, ServiceError, UpdateRequest, UpdateResponse};
+use service::{KeyState, PendingUpdate, ReadGroup, ServiceError, UpdateRequest, UpdateResponse};
 use storage::StoreError;
 
 use super::Replica;
 use super::errors::{operation_error, to_service_error};
 
-/// Evaluates operations that are not writes.
+/// Evaluates an operation that is not a write.
 pub(crate) async fn read(replica: &Replica, request: &UpdateRequest) -> Result<PendingUpdate, ServiceError> {
     let mut memory = None;
     let entry = replica.read_entry_reserving(&request.key, &mut memory).await?.unwrap_or_default();
     let visibility = replica.visibility_at(replica.read_time(&request.key, replica.now_for_expiry()));
-    let response = UpdateResponse {
-        outcomes: request
-            .operations
-            .iter()
-            .map(|operation| evaluate(&entry, operation, visibility))
-            .collect(),
-        ..UpdateResponse::default()
-    };
+    let outcome = evaluate(&entry, &request.operation, visibility);
+    let response = UpdateResponse { outcome, key_state: KeyState::default() };
     Ok(PendingUpdate { response, acknowledgement: None, memory })
 }
 

@@ -110,9 +110,7 @@ impl DataCommand {
     /// Checks all permissions in advance, so that a command is never refused halfway. The service checks them again.
     pub fn check_access(&self, access: &Access) -> Result<(), AccessError> {
         match self {
-            Self::Key(command) => {
-                access.check_operations(&command.key, std::slice::from_ref(&command.operation))
-            }
+            Self::Key(command) => access.check_operation(&command.key, &command.operation),
             Self::Atomic(command) => command.steps.iter().try_for_each(|(step, _)| step.check_access(access)),
             Self::Range(command) => command.check_access(access),
         }

@@ -151,7 +151,7 @@ impl<S: Service> ServiceHandle<S> {
         access: &Access,
         mut request: UpdateRequest,
     ) -> Result<PendingUpdate, ServiceError> {
-        access.check_operations(&request.key, &request.operations)?;
+        access.check_operation(&request.key, &request.operation)?;
         check_timeout(request.options.timeout)?;
         request.options.author = access.author();
         let mut pending =
@@ -167,7 +167,7 @@ impl<S: Service> ServiceHandle<S> {
         updates: Vec<UpdateRequest>,
     ) -> Result<PendingUpdates, ServiceError> {
         for update in &updates {
-            access.check_operations(&update.key, &update.operations)?;
+            access.check_operation(&update.key, &update.operation)?;
         }
         let request = UpdatesRequest { author: access.author(), updates };
         let PendingUpdates { responses, mut acknowledgement } =
@@ -263,7 +263,7 @@ impl<S: Service> ServiceHandle<S> {
                 BatchOperation::Get(key, _) => access.check_key(Read, key)?,
                 BatchOperation::Put(put) => access.check_key(Write, &put.key)?,
                 BatchOperation::Delete(delete) => access.check_key(Write, &delete.key)?,
-                BatchOperation::Update(update) => access.check_operations(&update.key, &update.operations)?,
+                BatchOperation::Update(update) => access.check_operation(&update.key, &update.operation)?,
             }
         }
         check_timeout(request.timeout)?;

@@ -22,7 +22,7 @@ impl ReadGroupHandle {
         key: &Key,
         operation: &Operation,
     ) -> Option<Result<Outcome, ServiceError>> {
-        if operation.is_write() || access.check_operations(key, std::slice::from_ref(operation)).is_err() {
+        if operation.is_write() || access.check_operation(key, operation).is_err() {
             return None;
         }
         Some(self.0.try_read(key, operation)?.map_err(|error| access.redact_error(error)))

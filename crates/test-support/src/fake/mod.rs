@@ -304,10 +304,10 @@ impl DataService for FakeService {
     /// Reports that every operation has changed one item. The system tests cover the operations themselves.
     async fn start_update(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
         self.start_member_call().await?;
-        let outcomes = vec![Ok(model::Outcome { number: 1, ..Default::default() }); request.operations.len()];
+        let outcome = Ok(model::Outcome { number: 1, ..Default::default() });
         self.state.lock().unwrap().updates.push(request);
         Ok(PendingUpdate {
-            response: UpdateResponse { outcomes, ..Default::default() },
+            response: UpdateResponse { outcome, key_state: Default::default() },
             acknowledgement: None,
             memory: None,
         })

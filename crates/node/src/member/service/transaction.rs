@@ -9,8 +9,7 @@ use model::{Action, Key, NewTtl, Operation, Outcome};
 use requests::operations::OperationError;
 use requests::transaction::Transaction;
 use service::{
-    OutcomeCollector, PendingTransaction, ServiceError, Step, TransactionError, TransactionRequest,
-    WriteOptions,
+    OutcomeCollector, PendingTransaction, Step, TransactionError, TransactionRequest, WriteOptions,
 };
 use storage::{Seq, StoreError, UpdateError};
 
@@ -178,15 +177,6 @@ impl MemberService {
             return Ok(Err(error));
         }
         apply(transaction, from, Cow::Owned(Action::Delete.into()), applied)
-    }
-
-    pub(super) fn check_space_for_operation(
-        &self,
-        key: &Key,
-        operation: &Operation,
-    ) -> Result<(), ServiceError> {
-        let Some(bytes) = operation.action.added_bytes() else { return Ok(()) };
-        self.node_state.supervisor.disk_space.admit_write(key.as_bytes().len() + bytes)
     }
 }
 

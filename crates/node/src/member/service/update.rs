@@ -51,13 +51,16 @@ impl MemberService {
         serving: &ServingMember,
         request: &UpdateRequest,
     ) -> Result<(UpdateResponse, UpdateOutcome), ServiceError> {
-        self.check_space_for_update(request)?;
+        self.check_space_for_operation(&request.key, &request.operation)?;
         let (mut responses, updated) = edit_key(serving, &request.key, |stored, editor| {
             apply_updates(&serving.member, &[request], stored, editor)
         })
         .await?;
         finish_updates(serving, &[request], &mut responses, &updated);
-        Ok((responses.pop().unwrap_or_default(), updated))
+        let response = responses
+            .pop()
+            .ok_or_else(|| ServiceError::Internal { reason: "an update has no response".into() })?;
+        Ok((response, updated))
     }
 
     /// Admits the updates of a pipeline once, and applies them in groups.
@@ -75,26 +78,20 @@ impl MemberService {
     }
 
     pub(super) fn admit_update(&self, request: UpdateRequest) -> KeyWrite {
-        match self.check_space_for_update(&request) {
+        match self.check_space_for_operation(&request.key, &request.operation) {
             Ok(()) => KeyWrite::Update(request),
             Err(error) => KeyWrite::Refused(error),
         }
     }
 
-    fn check_space_for_update(&self, request: &UpdateRequest) -> Result<(), ServiceError> {
-        added_bytes(request).map_or(Ok(()), |bytes| {
-            self.node_state.supervisor.disk_space.admit_write(request.key.as_bytes().len() + bytes)
-        })
+    pub(super) fn check_space_for_operation(
+        &self,
+        key: &Key,
+        operation: &Operation,
+    ) -> Result<(), ServiceError> {
+        let Some(bytes) = operation.action.added_bytes() else { return Ok(()) };
+        self.node_state.supervisor.disk_space.admit_write(key.as_bytes().len() + bytes)
     }
-}
-
-/// Returns the size of what an update adds, or `None` if it only removes.
-pub(super) fn added_bytes(request: &UpdateRequest) -> Option<usize> {
-    request
-        .operations
-        .iter()
-        .filter_map(|operation| operation.action.added_bytes())
-        .reduce(usize::saturating_add)
 }
 
 /// Applies updates, and queues their rumors. Returns their results, and the sequence number that covers them.
@@ -142,16 +139,16 @@ pub(super) fn apply_updates(
     let mut responses = PerKey::with_capacity(requests.len());
     let started_at = (requests.len() > 1).then(Instant::now);
     for request in requests {
-        let outcomes =
-            editor.apply_all(&mut entry, &request.operations, |error| member.operation_error(error))?;
+        let outcome =
+            editor.try_apply(&mut entry, &request.operation)?.map_err(|error| member.operation_error(error));
         let is_last = responses.len() + 1 == requests.len()
             || started_at.is_some_and(|started_at| started_at.elapsed() > LOCK_TIME_MAX);
         // `finish_updates` describes the final state, which needs no lock.
         if is_last {
-            responses.push(UpdateResponse { outcomes, key_state: KeyState::default() });
+            responses.push(UpdateResponse { outcome, key_state: KeyState::default() });
             break;
         }
-        responses.push(UpdateResponse { outcomes, key_state: member.describe_key(request, &entry) });
+        responses.push(UpdateResponse { outcome, key_state: member.describe_key(request, &entry) });
     }
     Ok((Some(entry), responses))
 }
@@ -164,10 +161,8 @@ pub(super) fn finish_updates(
     updated: &UpdateOutcome,
 ) {
     for (request, response) in requests.iter().zip(&*responses) {
-        for (operation, outcome) in request.operations.iter().zip(&response.outcomes) {
-            if let Ok(outcome) = outcome {
-                record_removals(serving, &request.key, operation, outcome.number, updated);
-            }
+        if let Ok(outcome) = &response.outcome {
+            record_removals(serving, &request.key, &request.operation, outcome.number, updated);
         }
     }
     if let Some((request, response)) = requests.iter().zip(responses).next_back() {
@@ -208,8 +203,7 @@ impl ActiveMember {
         }
         let time = self.replica.now_for_expiry();
         let values = self.replica.visibility_at(time).values(entry);
-        let is_increment = |operation: &Operation| matches!(operation.action, Action::Increment { .. });
-        let known = values.last().filter(|_| request.operations.last().is_some_and(is_increment));
+        let known = values.last().filter(|_| matches!(request.operation.action, Action::Increment { .. }));
         KeyState {
             etag: values.last().map(|value| value.etag()),
             expires_ms: values.last().and_then(|value| time.to_wall_ms(value.ttl.expiry)),

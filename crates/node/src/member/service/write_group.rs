@@ -11,7 +11,7 @@ use storage::{PerKey, UpdateOutcome};
 
 use super::ServingMember;
 use super::edit::{Edit, edit_group};
-use super::update::{added_bytes, apply_updates, finish_updates};
+use super::update::{apply_updates, finish_updates};
 use super::write::PlainWrite;
 
 /// A group holds the store's write lock, for which all other writes and the protocol wait.
@@ -31,7 +31,7 @@ impl KeyWrite {
     fn added_bytes(&self) -> usize {
         match self {
             Self::Plain(_, PlainWrite { op: WriteOp::Put { value, .. }, .. }) => value.len(),
-            Self::Update(request) => added_bytes(request).unwrap_or(0),
+            Self::Update(request) => request.operation.action.added_bytes().unwrap_or(0),
             Self::Plain(..) | Self::Refused(_) => 0,
         }
     }
@@ -56,6 +56,7 @@ enum Step<'a> {
 }
 
 /// A step that has been applied to its entry.
+#[expect(clippy::large_enum_variant, reason = "a box would cost every pipelined write an allocation")]
 enum Effect<'a> {
     Plain(&'a PlainWrite, PlainWriteEffect),
     Run(&'a [&'a UpdateRequest], PerKey<UpdateResponse>),
