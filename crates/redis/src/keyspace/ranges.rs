@@ -13,6 +13,7 @@ use super::Keyspace;
 use crate::commands::{KeyFilter, RangeCommand, scan_reply};
 use crate::database::{Database, Section};
 use crate::error::CommandError;
+use crate::memory::MemoryCharge;
 use crate::reply::Reply;
 
 /// The number of keys that `KEYS` reads at a time.
@@ -112,16 +113,24 @@ impl<S: Service> Keyspace<'_, S> {
         Ok(Reply::Array(names))
     }
 
-    /// Returns the keys that start with the filter's literal prefix, unless there are more than `limit`.
-    async fn list_few(&mut self, filter: &KeyFilter, limit: usize) -> Result<Option<Vec<Key>>, CommandError> {
-        let (mut pages, mut keys) = (KeyPages::new(&filter.database, filter.sections()), Vec::new());
+    /// Returns the keys that start with the filter's literal prefix, unless there are more than `limit`. The charge covers them.
+    async fn list_few(
+        &mut self,
+        filter: &KeyFilter,
+        limit: usize,
+    ) -> Result<Option<(Vec<Key>, MemoryCharge)>, CommandError> {
+        let mut pages = KeyPages::new(&filter.database, filter.sections());
+        let mut keys: Vec<Key> = Vec::new();
+        let mut memory = self.charge_request(0)?;
         while let Some(page) = pages.next(&self.server.service, self.access, limit + 1).await? {
             keys.extend(page);
             if keys.len() > limit {
                 return Ok(None);
             }
+            let bytes = keys.iter().map(|key| key.as_bytes().len()).sum();
+            memory.set(bytes).map_err(|_| CommandError::overloaded())?;
         }
-        Ok(Some(keys))
+        Ok(Some((keys, memory)))
     }
 
     /// A cursor is a number, so it can only be a position in the hash order of the whole store. A prefix with few keys
@@ -138,9 +147,8 @@ impl<S: Service> Keyspace<'_, S> {
         };
         let (mut remaining, mut names) = (count.clamp(1, SCAN_COUNT_MAX), Vec::new());
         if cursor == 0
-            && let Some(keys) = self.list_few(filter, remaining.max(LIST_PAGE_KEYS)).await?
+            && let Some((keys, _memory)) = self.list_few(filter, remaining.max(LIST_PAGE_KEYS)).await?
         {
-            let _memory = self.charge_request(keys.iter().map(|key| key.as_bytes().len()).sum())?;
             let mut wanted = Vec::new();
             for key in keys {
                 if type_name.is_none() || self.value_type(key.clone()).await?.is_some_and(is_wanted) {
