@@ -1,6 +1,7 @@
 //! Tests that damage never destroys the last good copy of the data, and that an operator can return to that copy.
 
 mod campaign;
+mod refusal;
 mod total_loss;
 
 use std::collections::BTreeMap;
@@ -126,22 +127,21 @@ fn loss_reaches_neither_followers_nor_backups_until_it_is_accepted() {
             (cluster.api(0), cluster.api(1), cluster.temp_dir().join("backups"));
         fs::create_dir(&backups).unwrap();
         let back_up = || {
-            let output = run_cli(member, &["export", backups.to_str().unwrap(), "--keep=1"]).expect_code(0);
-            assert_ne!(
-                output.stdout_text().contains("complete up to"),
-                output.stderr.contains("has lost data")
-            );
-            (output.stderr.contains("has lost data"), fs::read_dir(&backups).unwrap().count())
+            let output = run_cli(member, &["export", backups.to_str().unwrap(), "--keep=1"]);
+            (output.code(), fs::read_dir(&backups).unwrap().count())
         };
-        assert_eq!(back_up(), (false, 1));
+        assert_eq!(back_up(), (Some(0), 1));
         cluster.nodes[0].stop();
         damage_one_value(&cluster.nodes[0].data_dir);
-        cluster.nodes[0].start_and_wait();
+        cluster.nodes[0].start();
+        wait_readiness(member, "data-lost");
         cluster.nodes[0].kill9();
-        cluster.nodes[0].start_and_wait();
+        cluster.nodes[0].start();
+        wait_readiness(member, "data-lost");
         assert_eq!(member.metric(r#"mangrove_warning{type="data-lost"}"#), 1.0);
         wait_readiness(follower, "has lost data");
-        assert_eq!((member.get_value("key/30"), back_up()), (None, (true, 2)));
+        assert_eq!(back_up(), (Some(1), 1));
+        assert_eq!(follower.try_put("forwarded", "v").unwrap().status, 503);
 
         let agent = Agent::new(cluster.temp_dir(), "new-agent", &cluster.nodes[0].url());
         assert!(agent.run_once().expect_code(1).stderr.contains("data-lost"));
@@ -160,7 +160,7 @@ fn loss_reaches_neither_followers_nor_backups_until_it_is_accepted() {
         assert!(!member.fetch("/readyz").unwrap().text().contains("data-lost"));
         cluster.wait_equal_roots();
         assert!(follower.list_keys("").iter().eq(values.keys()));
-        assert_eq!(back_up(), (false, 2), "only the newest export and the incomplete one remain");
+        assert_eq!(back_up(), (Some(0), 1));
     }
 }
 

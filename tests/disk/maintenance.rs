@@ -72,7 +72,8 @@ fn convert_and_recovery_preserve_directory_mode() {
     convert(&node.data_dir, &["fjall"]).expect_code(0);
     assert_eq!(mode(&engine), 0o750);
     corrupt_journal(&engine);
-    node.start_and_wait();
+    node.start();
+    node.wait_log("data-lost", 1);
     assert!(node.data_dir.join("engine.damaged.1").exists());
     assert_eq!(mode(&engine), 0o750);
 }

@@ -136,7 +136,7 @@ fn scrub_finds_and_repairs_damage_under_load() {
 }
 
 #[test]
-fn single_node_continues_without_damaged_record_and_reports_it() {
+fn single_node_continues_without_damaged_record_once_the_loss_is_accepted() {
     let mut cluster = Cluster::start(1, NO_SCRUB);
     let api = cluster.api(0);
     for number in 0..KEYS {
@@ -146,19 +146,20 @@ fn single_node_continues_without_damaged_record_and_reports_it() {
     corrupt_records(&cluster.nodes[0], &[key(7)]);
     cluster.nodes[0].start_and_wait();
     assert_eq!(api.fetch("/v1/kv/k/7").unwrap().status, 503);
-    cluster.nodes[0].wait_log("continuing with the remaining data", 1);
+    cluster.nodes[0].wait_log("not healed: there is no other member", 1);
     let report = damage_report(api);
     assert_eq!(report["healed"], false);
     assert_eq!((&report["held_again"], &report["held_by_none"]), (&0.into(), &1.into()));
-    cluster.nodes[0].wait_ready();
+    for target in ["/readyz", "/v1/kv/k/7", "/v1/kv/k/8"] {
+        let response = api.fetch(target).unwrap();
+        assert!(response.status == 503 && response.text().contains("accept-loss"), "{}", response.text());
+    }
+    assert_eq!(parse_json(&run_cli(api, &["status", "--json"]))["members"][0]["damage"], report);
+    run_cli(api, &["accept-loss", "--yes"]).expect_code(0);
     assert_eq!(api.get_value(&key(7)), None);
     for number in (0..KEYS).filter(|number| *number != 7) {
         assert!(api.get_value(&key(number)) == Some(value(number)), "{}", key(number));
     }
-    assert_eq!(
-        parse_json(&run_cli(api, &["status", "--json"]).expect_code(0))["members"][0]["damage"],
-        report
-    );
     api.put(&key(7), "again");
     assert_eq!(api.get_text(&key(7)).as_deref(), Some("again"));
 }

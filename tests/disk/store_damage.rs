@@ -205,19 +205,45 @@ fn no_node_reports_recovery_when_all_stores_are_lost() {
     cluster.wait_equal_roots();
     cluster.nodes.iter_mut().for_each(|node| node.stop());
     cluster.nodes.iter().for_each(corrupt_engine);
-    cluster.start_all();
+    cluster.nodes.iter_mut().for_each(Node::start);
     for node in &cluster.nodes {
         let full_log = wait_until("the node logs the outcome", WAIT_TIMEOUT, || {
             let log = node.log();
-            if log.contains("continuing with the remaining data") { Ok(log) } else { Err(log) }
+            if log.contains("not healed: every member") { Ok(log) } else { Err(log) }
         });
         assert!(full_log.contains("moved aside") && !full_log.contains(" healed "), "{full_log}");
         assert!(node.data_dir.join("engine.damaged.1/why").exists());
     }
     for api in cluster.apis() {
         assert_eq!(api.fetch("/v1/cluster").unwrap().json()["damage"]["healed"], false);
-        assert!(api.fetch("/readyz").unwrap().text().contains("data-lost"));
+        for target in ["/readyz", "/v1/kv/k", "/v1/kv/k?r=quorum"] {
+            let response = api.fetch(target).unwrap();
+            assert!(response.status == 503 && response.text().contains("data-lost"), "{}", response.text());
+        }
     }
+    run_cli(cluster.api(1), &["accept-loss", "--yes"]).expect_code(0);
+    cluster.start_all();
+    cluster.assert_everywhere("k", None);
+}
+
+#[test]
+fn new_member_refuses_clients_if_the_only_source_of_its_data_has_lost_it() {
+    let slow_repair = ["--repair-max-bytes-per-second=128KiB"];
+    let mut cluster = Cluster::start(1, &slow_repair);
+    (0..100).for_each(|number| drop(cluster.api(0).put(&key(number), random_bytes(number as u64, 100_000))));
+    cluster.add_node("n2", &slow_repair).start();
+    cluster.nodes[1].wait_view("two members", |view| view.members.len() == 2);
+    cluster.nodes.iter_mut().for_each(|node| node.stop());
+    corrupt_engine(&cluster.nodes[0]);
+    for node in &mut cluster.nodes {
+        node.flags.clear();
+        node.start();
+    }
+    wait_until("n2 reports the loss", WAIT_TIMEOUT, || {
+        let response = cluster.api(1).fetch("/v1/kv/k")?;
+        assert_eq!(response.status, 503);
+        response.text().contains("data-lost").then_some(()).ok_or(response.text())
+    });
 }
 
 /// The engine can read all of its rows here, so recovering a copy of it would yield the same corrupt records.

@@ -512,10 +512,10 @@ fn member_problem(error: &ServiceError) -> Problem {
 /// Hides from non-admins why the node is not serving, because the reason can mention keys and members.
 pub(crate) fn redact_problem(mut problem: Problem, is_admin: bool) -> Problem {
     if !is_admin && matches!(problem.kind, ProblemKind::NotReady | ProblemKind::WritesStopped) {
-        problem.detail = format!(
-            "This node cannot serve the request now. {REDACTED_DETAIL} Try again, or use another node."
-        )
-        .into();
+        let reason = service::public_reason(&problem.detail).unwrap_or(REDACTED_DETAIL);
+        problem.detail =
+            format!("This node cannot serve the request now. {reason} Try again, or use another node.")
+                .into();
     }
     problem
 }

@@ -148,6 +148,13 @@ impl DataService for NodeService {
         listing::list(self.replica_for_read()?, request).await
     }
 
+    async fn list_for_restore(&self, request: ListRequest) -> Result<ListPage, ServiceError> {
+        match self {
+            Self::Member(member) => listing::list(member.for_recovery().replica_for_read()?, request).await,
+            Self::Follower(_) => self.list(request).await,
+        }
+    }
+
     async fn list_conflicts(
         &self,
         prefixes: Vec<Vec<u8>>,
@@ -177,6 +184,7 @@ impl DataService for NodeService {
             }
         }
         match self {
+            Self::Member(member) if request.is_for_restore => member.for_recovery().batch(request).await,
             Self::Member(member) => member.batch(request).await,
             Self::Follower(follower) => follower.batch(request).await,
         }
@@ -234,7 +242,7 @@ impl AdminService for NodeService {
     }
 
     async fn list_access_tokens(&self) -> Result<Vec<AccessToken>, ServiceError> {
-        access_tokens::list(self.member()?).await
+        access_tokens::list(&self.member()?.for_recovery()).await
     }
 
     async fn create_access_token(&self, request: AccessTokenRequest) -> Result<NewAccessToken, ServiceError> {
@@ -251,7 +259,7 @@ impl AdminService for NodeService {
     }
 
     async fn revoke_access_token(&self, name: String) -> Result<bool, ServiceError> {
-        access_tokens::revoke(self.member()?, &name).await
+        access_tokens::revoke(&self.member()?.for_recovery(), &name).await
     }
 
     async fn export(&self, prefix: Vec<u8>, is_admin: bool) -> Result<ExportStream, ServiceError> {
@@ -263,11 +271,11 @@ impl AdminService for NodeService {
     }
 
     async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {
-        self.member()?.import(request).await
+        self.member()?.for_recovery().import(request).await
     }
 
     async fn recover(&self, request: RecoveryRequest) -> Result<Recovered, ServiceError> {
-        self.member()?.recover(request).await
+        self.member()?.for_recovery().recover(request).await
     }
 
     fn quotas(&self) -> Result<&dyn service::QuotaService, ServiceError> {
@@ -341,7 +349,7 @@ impl FollowerService for NodeService {
     }
 
     async fn reset_followers(&self, replaces: Option<ClusterId>) -> Result<FollowersReset, ServiceError> {
-        self.member()?.reset_followers(replaces).await
+        self.member()?.for_recovery().reset_followers(replaces).await
     }
 
     fn scope(&self) -> Option<&Scope> {

@@ -15,10 +15,6 @@ pub const REDACTED_DETAIL: &str = "Use an admin token to see the reason.";
 /// The text that non-admins see in place of the URLs of a follower's seeds and upstreams, and of scopes in the roster.
 pub const REDACTED_URL: &str = "(hidden)";
 
-/// The reason why a revoked follower is not ready. Every client sees it, because such a follower verifies no token.
-pub const FOLLOWER_REVOKED_REASON: &str = "this follower serves nothing, because its cluster has refused its own access \
-    token as revoked, expired or missing: put one from `mangrove token new NAME --follow` in its --follow-token-file.";
-
 /// The permissions of an access token. The default allows nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Rights {
@@ -322,8 +318,8 @@ impl Access {
     /// Replaces `detail` with a placeholder unless the client is an admin, because the text can reveal the
     /// names of keys, members and directories.
     fn redact(&self, detail: &mut String) {
-        if !self.is_admin() && detail != FOLLOWER_REVOKED_REASON {
-            REDACTED_DETAIL.clone_into(detail);
+        if !self.is_admin() {
+            crate::public_reason(detail).unwrap_or(REDACTED_DETAIL).clone_into(detail);
         }
     }
 

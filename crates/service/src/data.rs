@@ -119,6 +119,14 @@ pub trait DataService {
     /// Same as [`Self::get`].
     fn list(&self, request: ListRequest) -> impl Future<Output = Result<ListPage, ServiceError>> + Send;
 
+    /// Like [`Self::list`], but a member that waits for a restore responds too.
+    fn list_for_restore(
+        &self,
+        request: ListRequest,
+    ) -> impl Future<Output = Result<ListPage, ServiceError>> + Send {
+        self.list(request)
+    }
+
     /// Returns about `limit` keys that have more than one unexpired value and start with one of `prefixes`, in no
     /// useful order. The first page has the cursor 0.
     ///
@@ -440,6 +448,8 @@ impl ListItem {
 pub struct BatchRequest {
     /// The client, for the history of keys.
     pub author: crate::Author,
+    /// Whether a member that waits for a restore runs the batch too. Only an admin's batch of deletes keeps this flag.
+    pub is_for_restore: bool,
     /// The operations, in execution order. Each write has its own preconditions, but `w` and `timeout` apply
     /// to the whole batch.
     pub operations: Vec<BatchOperation>,

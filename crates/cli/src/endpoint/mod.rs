@@ -258,6 +258,19 @@ impl EndpointArgs {
         .await
     }
 
+    /// Like `connect_to_first_ready_member`, but also accepts a member that has lost data, and waits for a restore.
+    pub(crate) async fn connect_for_restore(&self) -> Result<RemoteClient, CliError> {
+        self.connect_to_first(async |remote: &RemoteClient| {
+            if let Err(error) = remote.ensure_serving().await
+                && !remote.client.cluster().await.is_ok_and(|view| loss_warning(&view).is_some())
+            {
+                return Err(error);
+            }
+            remote.refuse_follower().await
+        })
+        .await
+    }
+
     /// Returns a client for the first endpoint that passes `check`, and prefers one that reaches a majority.
     async fn connect_to_first(
         &self,
@@ -419,6 +432,11 @@ fn unknown_member_error(view: &ClusterView, name_or_id: &str) -> CliError {
 /// Returns whether the responding node is a member that is catching up. Unlike one that is behind, it answers requests.
 pub(crate) fn is_catching_up(details: &client::ClusterDetails) -> bool {
     details.members_catching_up().contains(&details.node.id) && details.forgetting.behind.is_none()
+}
+
+/// Returns the responding node's warning that it has lost data which no member could heal.
+pub(crate) fn loss_warning(view: &ClusterView) -> Option<&api::Warning> {
+    view.node.warnings.iter().find(|warning| warning.kind == api::WarningType::DataLost.name())
 }
 
 /// Returns whether the node at `address` (`host:port`) reports that it is ready.

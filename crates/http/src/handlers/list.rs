@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::handlers::forward::Forwarding;
 use crate::handlers::kv;
-use crate::headers::CONTEXT;
+use crate::headers::{CONTEXT, IMPORT};
 use crate::problem::{Problem, ProblemKind, redact_problem};
 use crate::request::accept::{self, with_vary_accept};
 use crate::request::extensions::{AdmittedRequest, ClientInfo};
@@ -85,9 +85,11 @@ async fn list_range<S: Service>(
     let use_ndjson = accepts_ndjson(&parts.headers);
     let limit = parse_limit(query.take("limit"), if use_ndjson { u64::MAX } else { LIST_LIMIT_MAX as u64 })?;
     let ListOptions { mut request, as_text } = parse_list_options(range, query)?;
+    let is_import = parts.headers.contains_key(IMPORT);
     if use_ndjson {
         let listing = StreamedListing {
             request,
+            is_import,
             as_text,
             remaining: limit.unwrap_or(u64::MAX),
             access: access.clone(),
@@ -99,7 +101,8 @@ async fn list_range<S: Service>(
     }
     request.limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(LIST_LIMIT_DEFAULT);
     let has_delimiter = !request.delimiter.is_empty();
-    let ListPage { rows, next_page_key: next, memory: _memory } = app.service.list(access, request).await?;
+    let ListPage { rows, next_page_key: next, memory: _memory } =
+        list_page(&app.service, access, request, is_import).await?;
     // As in S3, a `delimiter` groups the keys that share a prefix up to that delimiter into one row.
     let as_common_prefix = |row: &ListRow| match row {
         ListRow::CommonPrefix(prefix) => Some(prefix.clone()),
@@ -263,6 +266,7 @@ const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// pages, so a slow client ties up only the memory of two pages, which are charged to the budget for responses.
 /// The last line of the response reports whether the listing is complete.
 struct StreamedListing {
+    is_import: bool,
     pub request: ListRequest,
     /// Whether to return values as text if they are valid UTF-8.
     pub as_text: bool,
@@ -280,6 +284,19 @@ struct EncodedPage {
     row_count: u64,
     /// The key from which the stream continues, or `None` if the chunk ends with the last line.
     next: Option<Key>,
+}
+
+async fn list_page<S: Service>(
+    service: &ServiceHandle<S>,
+    access: &Access,
+    request: ListRequest,
+    is_import: bool,
+) -> Result<ListPage, ServiceError> {
+    if is_import {
+        service.list_for_restore(access, request).await
+    } else {
+        service.list(access, request).await
+    }
 }
 
 /// Reads the first page and returns the streaming response. A HEAD request gets no body.
@@ -327,7 +344,8 @@ impl StreamedListing {
     async fn read_page<S: Service>(&self, service: &ServiceHandle<S>) -> Result<EncodedPage, ServiceError> {
         let limit =
             usize::try_from(self.remaining).map_or(ROWS_PER_PAGE, |remaining| remaining.min(ROWS_PER_PAGE));
-        let mut page = service.list(&self.access, ListRequest { limit, ..self.request.clone() }).await?;
+        let request = ListRequest { limit, ..self.request.clone() };
+        let mut page = list_page(service, &self.access, request, self.is_import).await?;
         let row_count = page.rows.len() as u64;
         let (next, last_line) = match page.next_page_key.take() {
             Some(next) if self.remaining > row_count => (Some(next), None),

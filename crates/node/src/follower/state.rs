@@ -161,7 +161,7 @@ impl FollowerState {
         let staleness = self.staleness();
         let is_syncing = self.published.borrow().is_syncing(self.heartbeat_interval);
         let reaches_majority = is_syncing && staleness.is_some_and(|staleness| staleness < STALE_AFTER);
-        Contact { reaches_majority, staleness, has_lost_data: false }
+        Contact { reaches_majority, staleness }
     }
 
     pub fn is_too_stale(&self) -> bool {

@@ -141,7 +141,7 @@ mod tests {
         ) -> u64 {
             for now in seconds.clone() {
                 let staleness = sync(now).map(|sync| Duration::from_secs(now - sync));
-                let contact = Contact { reaches_majority, staleness, has_lost_data: false };
+                let contact = Contact { reaches_majority, staleness };
                 let time_ms = self.clock.update(Duration::from_secs(now), now * 1_000, contact);
                 self.time_ms = time_ms.unwrap_or(self.time_ms);
             }

@@ -58,8 +58,6 @@ pub struct Contact {
     pub reaches_majority: bool,
     /// The node has received every write that a majority had this long ago.
     pub staleness: Option<Duration>,
-    /// Whether damage may have taken some of those writes.
-    pub has_lost_data: bool,
 }
 
 /// Returns the current contact, quickly and without blocking.

@@ -193,6 +193,20 @@ impl<S: Service> ServiceHandle<S> {
         self.service.list(request).await.map_err(|error| access.redact_error(error))
     }
 
+    /// Like `list`, for an import that looks for the keys that were added since its export. An admin may list the keys, but
+    /// not the values, of a member that waits for a restore.
+    pub async fn list_for_restore(
+        &self,
+        access: &Access,
+        request: ListRequest,
+    ) -> Result<ListPage, ServiceError> {
+        if !access.is_admin() || request.show != api::Show::Keys {
+            return self.list(access, request).await;
+        }
+        access.check_prefix(Read, &request.range.prefix)?;
+        self.service.list_for_restore(request).await
+    }
+
     /// Lists the conflicts under `prefix`, omitting the keys that the client may not read.
     pub async fn list_conflicts(
         &self,
@@ -268,6 +282,9 @@ impl<S: Service> ServiceHandle<S> {
         }
         check_timeout(request.timeout)?;
         request.author = access.author();
+        request.is_for_restore = request.is_for_restore
+            && access.is_admin()
+            && request.operations.iter().all(|operation| matches!(operation, BatchOperation::Delete(_)));
         let redact = |error| access.redact_error(error);
         let BatchResponse { outcomes, memory } = self.service.batch(request).await.map_err(redact)?;
         Ok(BatchResponse {

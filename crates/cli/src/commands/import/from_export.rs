@@ -77,7 +77,7 @@ pub(super) async fn run(
             "the export is read twice, first to preview the changes: specify a file, not a pipe".to_owned(),
         ));
     }
-    let remote = endpoints.connect_to_first_ready_member().await?;
+    let remote = endpoints.connect_for_restore().await?;
     if arguments.tokens {
         output::print_stderr(
             "warning: --tokens also brings back tokens that were revoked after the export: check `mangrove token list`",
@@ -201,7 +201,8 @@ async fn restore_pass(job: &ImportJob<'_>, dry_run: bool) -> Result<ImportReport
             show: Show::Keys,
             ..Listing::default()
         };
-        let rows = job.remote.client.list_stream(&listing).map_ok(|row| row.name().clone());
+        let client = job.remote.client.clone().for_import();
+        let rows = client.list_stream(&listing).map_ok(|row| row.name().clone());
         let added_keys = rows.try_filter(|key| ready(!exported_tokens.contains(&key.token())));
         let mut added_keys = pin!(added_keys.try_chunks(DELETE_BATCH_KEYS));
         while let Some(keys) = added_keys.next().await {
@@ -213,7 +214,7 @@ async fn restore_pass(job: &ImportJob<'_>, dry_run: bool) -> Result<ImportReport
                     |key: &Key| Changed { key: key.to_percent(), change: DELETED_CHANGE_LABEL.to_owned() };
                 report.record_changes(keys.iter().map(change));
             } else {
-                delete_keys(&job.remote.client.clone().for_import(), &keys, BatchOptions::default()).await?;
+                delete_keys(&client, &keys, BatchOptions::default()).await?;
             }
         }
     }

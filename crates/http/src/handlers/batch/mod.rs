@@ -24,7 +24,7 @@ use service::{
 use self::parse::{deserialize_operations, parse_operation};
 use crate::handlers::forward::Forwarding;
 use crate::handlers::update::{UpdateKind, Updated};
-use crate::headers::{CONTEXT, COPIES, SIBLINGS};
+use crate::headers::{CONTEXT, COPIES, IMPORT, SIBLINGS};
 use crate::problem::{ExtendedDocument, Problem, ProblemKind, key_not_found, overloaded, redact_problem};
 use crate::request::body::BodyLimits;
 use crate::request::extensions::{AdmittedRequest, BodyGuard};
@@ -78,8 +78,14 @@ pub(crate) async fn run_batch<S: Service>(
         service::BatchOperation::Get(key, _) => as_of.for_prefix(&app, key.as_bytes()),
         _ => as_of,
     });
-    let request =
-        BatchRequest { operations, w: write_replicas, timeout, trace: trace_span, ..BatchRequest::default() };
+    let request = BatchRequest {
+        operations,
+        w: write_replicas,
+        timeout,
+        trace: trace_span,
+        is_for_restore: parts.headers.contains_key(IMPORT),
+        ..BatchRequest::default()
+    };
     match (app.service.batch(&access, request).await, forwarding) {
         (Err(ServiceError::MemberRequired { .. }), Some((forwarding, bytes))) => {
             forward_batch(forwarding, bytes, format, charge_budget).await

@@ -377,6 +377,7 @@ impl Node {
         let env =
             Env { now: member.monotonic_clock.now(), store: &member.replica.store, clock: &*member.clock };
         let rollback_detector = RollbackDetector::new(&meta);
+        let was_caught_up = meta.caught_up;
         let (core, initial_actions) = Core::start(self.core_config(), meta, contact, rand::random(), env);
         let protocol = ProtocolDriver {
             core,
@@ -390,6 +391,7 @@ impl Node {
             io_runtime: tokio::runtime::Handle::current(),
             replica_spans: traces::ReplicaSpans::default(),
             rollback_detector,
+            was_caught_up,
             has_left: false,
         };
         self.run_protocol(protocol, initial_actions, inbox, events_rx, is_process_restart, stop_signals).await

@@ -272,7 +272,7 @@ impl StoreOpener {
 
 /// Records a loss until it is healed or accepted. A failure does not keep a member from its peers, which may heal it.
 fn remember_loss(node_state: &NodeState, files: &NodeFiles, meta: &Meta) -> Result<(), FatalError> {
-    match node_state.damage.loss.record(files, meta) {
+    match node_state.damage.loss.record(files, (meta.cluster, meta.node)) {
         Err(error) if !meta.has_other_members() => Err(files.transient_dir_error(error)),
         _ => Ok(()),
     }

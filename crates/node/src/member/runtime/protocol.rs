@@ -59,6 +59,8 @@ pub struct ProtocolDriver {
     /// request that the peer coordinates.
     pub replica_spans: ReplicaSpans,
     pub rollback_detector: RollbackDetector,
+    /// Whether the node was caught up according to the metadata that it saved last.
+    pub was_caught_up: bool,
     /// True once this node has left its cluster.
     pub has_left: bool,
 }
@@ -343,12 +345,14 @@ impl Runtime for NodeRuntime<'_> {
 
     fn save_meta(&mut self, meta: Box<Meta>) -> io::Result<()> {
         // If a crash came between these two writes in the other order, the next start would take the loss for healed.
-        if meta.caught_up && self.driver.core.has_recovered_from_all_behind() {
-            self.driver
-                .node_state
-                .damage
-                .loss
-                .settle(&self.driver.member, /* had_complete_peer */ false);
+        let has_caught_up =
+            !std::mem::replace(&mut self.driver.was_caught_up, meta.caught_up) && meta.caught_up;
+        if has_caught_up && self.driver.core.has_recovered_from_all_behind() {
+            // A member that had just joined or was restored now has the same incomplete data as the others.
+            let ProtocolDriver { node_state, member, files, .. } = &*self.driver;
+            let loss = &node_state.damage.loss;
+            loss.record(files, (meta.cluster, meta.node)).map_err(io::Error::other)?;
+            loss.settle(member, /* had_complete_peer */ false);
         }
         self.driver.files.save_meta(&meta).map_err(io::Error::other)
     }

@@ -50,6 +50,7 @@ pub(crate) async fn authenticate(service: &MemberService, text: &str) -> Result<
     // Authenticate even if the node is not ready to serve data, because that is when operators most need
     // access. Reads and writes check readiness separately.
     let member = service.node_state.member().ok_or_else(|| service.not_ready_error())?;
+    service.check_stored_tokens(&member)?;
     member.replica.blocking_limiter.run(|| look_up(&member.replica, access_token)).await
 }
 
@@ -58,7 +59,8 @@ pub(crate) async fn authenticate_with_majority(
     text: &str,
 ) -> Result<Identity, ServiceError> {
     if let Some(key) = storage_key(&parse(text)?.name) {
-        fetch_from_majority(service, key).await?;
+        // An import of tokens is also part of a restore.
+        fetch_from_majority(&service.for_recovery(), key).await?;
     }
     authenticate(service, text).await
 }

@@ -20,7 +20,10 @@ impl MemberService {
                 .disk_space
                 .admit_write(siblings.map(|sibling| sibling.value().len()).sum())?;
         }
-        self.abort_on_disk_hang(import::import(write, request)).await
+        let tokens = self.tokens_to_confirm(&request);
+        let imported = self.abort_on_disk_hang(import::import(write, request)).await?;
+        self.abort_on_disk_hang(self.confirm_tokens(tokens)).await?;
+        Ok(imported)
     }
 
     pub async fn recover(&self, request: service::RecoveryRequest) -> Result<api::Recovered, ServiceError> {

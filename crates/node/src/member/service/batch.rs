@@ -47,7 +47,7 @@ async fn run_operations(
     service: &MemberService,
     request: BatchRequest,
 ) -> Result<(BatchProgress, Option<MultiKeyWrite>), ServiceError> {
-    let BatchRequest { author, operations, w, timeout, trace } = request;
+    let BatchRequest { author, operations, w, timeout, trace, is_for_restore: _ } = request;
     let mut progress = BatchProgress::default();
     if let Some(keys) = keys_if_read_only(&operations) {
         let member = service.member_for_read()?;

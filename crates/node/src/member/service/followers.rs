@@ -56,6 +56,8 @@ impl MemberService {
 
     pub async fn reset_followers(&self, replaces: Option<ClusterId>) -> Result<FollowersReset, ServiceError> {
         let (replica, key) = (self.replica_for_read()?, reset_key());
+        // A reset also accepts a loss.
+        self.revoke_unconfirmed_tokens().await?;
         // The followers of a replaced cluster may have been offline during the earlier reset.
         let previous = Lineage::of_member(replica.cluster, replica.read_entry(&key).await?.as_ref());
         let value = reset_value(replaces.or(previous.replaces));
@@ -76,7 +78,6 @@ impl NodeState {
         Contact {
             reaches_majority: self.reaches_majority(),
             staleness: as_of.map(|as_of| now.mono.saturating_sub(as_of.mono)),
-            has_lost_data: self.damage.loss.exists(),
         }
     }
 

@@ -11,6 +11,7 @@ mod followers;
 mod history;
 mod import;
 mod leave_evict;
+mod loss;
 mod peer_http;
 pub(super) mod quorum;
 mod quorum_batches;
@@ -57,6 +58,8 @@ pub struct MemberService {
     /// The names of the tokens whose last revocation at this member lacked a majority. Its repetition can therefore succeed.
     unconfirmed_revocations: Arc<Mutex<BTreeSet<String>>>,
     pub reports: Arc<MemberReports>,
+    /// See [`Self::for_recovery`].
+    is_for_recovery: bool,
 }
 
 /// This node's state as a cluster member, and a snapshot of the protocol state that a request needs. The
@@ -77,6 +80,7 @@ impl MemberService {
             replication_permits: Arc::new(Semaphore::new(quorum_batches::IN_FLIGHT_MAX)),
             history_permits: Arc::new(Semaphore::new(history::CONCURRENT_TASKS_MAX)),
             unconfirmed_revocations: Arc::default(),
+            is_for_recovery: false,
         };
         service.spawn_history_responder();
         service
@@ -109,6 +113,9 @@ impl MemberService {
 
     fn member_for_access(&self, access: AccessKind) -> Result<ServingMember, ServiceError> {
         let member = self.node_state.member().ok_or_else(|| self.not_ready_error())?;
+        if self.refuses_because_of_loss(&member) {
+            return Err(self.not_ready_error());
+        }
         let snapshot = requests::serving_snapshot(&member.status.borrow(), access, member.limits.rules);
         snapshot
             .map(|snapshot| ServingMember { member, snapshot, recorder: Recorder::default() })

@@ -175,16 +175,17 @@ impl DamageTracker {
         };
         let is_healed =
             self.loss.settle(member, /* had_complete_peer */ !is_single_node && !were_all_behind);
+        if let Some(reason) = self.loss.refusal() {
+            tracing::error!("{reason}");
+        }
         let mut report = self.report.lock();
         let Some(report) = report.as_mut() else { return };
         report.recovered_count += recovered;
         report.unrecoverable_count += unrecoverable;
         report.resolved = is_healed;
         let outcome = match (is_single_node, were_all_behind) {
-            (true, _) => "continuing with the remaining data: there is no other member",
-            (_, true) => {
-                "continuing with the remaining data: every member has lost records, or was restored from a backup"
-            }
+            (true, _) => "not healed: there is no other member",
+            (_, true) => "not healed: every member has lost records, or was restored from a backup",
             _ => "healed",
         };
         // In the log line, `found` describes the damage, and "healed" means that recovery is complete.

@@ -1,8 +1,11 @@
 //! Remembers a loss of data across restarts, until other members have healed it or an operator has accepted it.
 //!
-//! A loss is *final* if the member has resumed without a peer that had all data. While it has any loss, a member feeds no
-//! followers, because theirs may be the last intact copies, and admits no members, which would feed them.
-//! An operator accepts a final loss by resetting the followers.
+//! A loss is *final* if the member has resumed without a peer that had all data. While it has any loss, a member serves no
+//! clients. It feeds no followers, because theirs may be the last intact copies, and admits no members, which would
+//! feed them. An operator accepts a final loss by resetting the followers.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use api::WarningType;
 use follow::lineage::{Lineage, reset_key};
@@ -10,7 +13,7 @@ use gossip::meta::Meta;
 use model::{ClusterId, NodeId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use service::{UnixMillis, Warning};
+use service::{DATA_LOST_REASON, UnixMillis, Warning};
 use storage::small_file::{self, SmallFileError};
 
 use super::ActiveMember;
@@ -28,11 +31,16 @@ struct Loss {
     found_at_ms: u64,
     /// The followers' generation at the time when the loss became final.
     final_generation: Option<u64>,
+    /// The fingerprints of the access tokens that an operator has imported since the loss.
+    #[serde(default)]
+    confirmed_tokens: BTreeSet<String>,
 }
 
 #[derive(Debug, Default)]
 pub struct LossRecord {
     loss: Mutex<Option<Loss>>,
+    /// Whether `loss` is set. Every request reads this, so it needs no lock.
+    exists: AtomicBool,
     /// Serializes changes, so that readers of `loss` never wait for the disk.
     file_lock: Mutex<()>,
 }
@@ -41,26 +49,58 @@ impl LossRecord {
     /// Reads the file. A damaged one counts as a loss.
     pub fn load(&self, files: &NodeFiles, meta: &Meta) -> Result<(), SmallFileError> {
         let _file_lock = self.file_lock.lock();
+        let owner = (meta.cluster, meta.node);
         let saved = match small_file::load(&files.dir().file_path(LOSS_FILE)) {
-            Err(SmallFileError::Damaged { .. }) => Some(Loss::new(meta)),
+            Err(SmallFileError::Damaged { .. }) => Some(Loss::new(owner)),
             saved => {
-                saved?.map(|saved| serde_json::from_slice(&saved.bytes).unwrap_or_else(|_| Loss::new(meta)))
+                saved?.map(|saved| serde_json::from_slice(&saved.bytes).unwrap_or_else(|_| Loss::new(owner)))
             }
         };
-        let mut loss = self.loss.lock();
-        *loss = loss.take().or(saved).filter(|loss| loss.owner == (meta.cluster, meta.node));
+        let current = self.loss.lock().clone();
+        self.set(current.or(saved).filter(|loss| loss.owner == owner));
         Ok(())
     }
 
     /// Durably records a loss, unless there already is one.
-    pub fn record(&self, files: &NodeFiles, meta: &Meta) -> Result<(), SmallFileError> {
+    pub fn record(&self, files: &NodeFiles, owner: (ClusterId, NodeId)) -> Result<(), SmallFileError> {
         let _file_lock = self.file_lock.lock();
-        let loss = self.loss.lock().get_or_insert_with(|| Loss::new(meta)).clone();
+        let loss = self.loss.lock().clone().unwrap_or_else(|| Loss::new(owner));
+        // New damage may have undone a revocation that followed an import.
+        let loss = Loss { confirmed_tokens: BTreeSet::new(), ..loss };
+        self.set(Some(loss.clone()));
         loss.save(files)
     }
 
+    fn set(&self, loss: Option<Loss>) {
+        let mut current = self.loss.lock();
+        self.exists.store(loss.is_some(), Ordering::SeqCst);
+        *current = loss;
+    }
+
     pub fn exists(&self) -> bool {
-        self.loss.lock().is_some()
+        self.exists.load(Ordering::SeqCst)
+    }
+
+    fn matches(&self, predicate: impl FnOnce(&Loss) -> bool) -> bool {
+        self.exists() && self.loss.lock().as_ref().is_some_and(predicate)
+    }
+
+    pub fn is_final(&self) -> bool {
+        self.matches(|loss| loss.final_generation.is_some())
+    }
+
+    /// Durably records that these access tokens stay valid when the loss is accepted.
+    pub fn confirm_tokens(&self, files: &NodeFiles, fingerprints: Vec<String>) -> Result<(), SmallFileError> {
+        let _file_lock = self.file_lock.lock();
+        let Some(mut loss) = self.loss.lock().clone() else { return Ok(()) };
+        loss.confirmed_tokens.extend(fingerprints);
+        loss.save(files)?;
+        self.set(Some(loss));
+        Ok(())
+    }
+
+    pub fn is_token_confirmed(&self, fingerprint: &str) -> bool {
+        self.matches(|loss| loss.confirmed_tokens.contains(fingerprint))
     }
 
     /// Records the outcome once the member serves again, and returns whether the loss is over.
@@ -75,7 +115,7 @@ impl LossRecord {
         if let Err(error) = loss.save(&member.files) {
             tracing::error!(%error, "cannot record that the loss of data is final");
         }
-        *self.loss.lock() = Some(loss);
+        self.set(Some(loss));
         false
     }
 
@@ -92,28 +132,41 @@ impl LossRecord {
     }
 
     fn remove(&self, files: &NodeFiles) {
-        *self.loss.lock() = None;
+        self.set(None);
         if let Err(error) = small_file::remove(&files.dir().file_path(LOSS_FILE)) {
             tracing::warn!(%error, "cannot remove the record of a loss; the next start checks it again");
         }
     }
 
+    /// Returns the reason why a member that is otherwise ready serves no clients.
+    pub fn refusal(&self) -> Option<&'static str> {
+        let loss = self.loss.lock();
+        let loss = loss.as_ref()?;
+        Some(match loss.final_generation {
+            Some(_) => loss.reason(),
+            None => "checking whether the lost records were recovered",
+        })
+    }
+
     /// Returns the warning for a loss that no other member can heal.
     pub fn warning(&self, has_peers: bool) -> Option<Warning> {
-        let loss = self.loss.lock().clone().filter(|loss| loss.final_generation.is_some() || !has_peers)?;
+        let loss = self.loss.lock();
+        let loss = loss.as_ref().filter(|loss| loss.final_generation.is_some() || !has_peers)?;
         Some(Warning {
             kind: WarningType::DataLost.name().to_owned(),
             since: Some(UnixMillis(loss.found_at_ms)),
-            detail: "This node's store was damaged, and no member could heal it (data-lost), so keys may be missing, outdated or undeleted. \
-                     Its followers keep their copies and receive no updates. Restore the data, and then run `mangrove accept-loss`."
-                .into(),
+            detail: loss.reason().to_owned(),
         })
     }
 }
 
 impl Loss {
-    fn new(meta: &Meta) -> Self {
-        Self { owner: (meta.cluster, meta.node), found_at_ms: wall_ms(), final_generation: None }
+    fn new(owner: (ClusterId, NodeId)) -> Self {
+        Self { owner, found_at_ms: wall_ms(), final_generation: None, confirmed_tokens: BTreeSet::new() }
+    }
+
+    fn reason(&self) -> &'static str {
+        DATA_LOST_REASON
     }
 
     fn save(&self, files: &NodeFiles) -> Result<(), SmallFileError> {

@@ -135,6 +135,12 @@ impl Drop for WritePermit {
 }
 
 impl ActiveMember {
+    /// Returns whether the store has found damage, or could not read all records when it opened. Nobody then knows which
+    /// keys are affected.
+    pub fn has_unhandled_damage(&self) -> bool {
+        self.replica.store.has_found_damage() || !self.replica.store.open_report().is_healthy()
+    }
+
     /// Waits until the store can accept a write without blocking on the disk. The wait occupies no worker
     /// thread, so other requests are still served.
     ///

@@ -6,7 +6,7 @@ use gossip::core::{LeavingStatus, MemberStatus, ServingState, Status};
 use gossip::liveness::LivenessState;
 use gossip::meta::Meta;
 use gossip::stability::BehindReason;
-use service::{Readiness, UnixMillis, Warning, to_sentence};
+use service::{Readiness, STORE_UNUSABLE_REASON, UnixMillis, Warning, to_sentence};
 use storage::DamagedDir;
 
 use crate::host::disk::disk_space::ROOM_BYTES_MIN;
@@ -54,6 +54,13 @@ impl NodeState {
             return Some(leave_message(&status) + advice);
         }
         if let Some(reason) = member.replica.store.stop_reason() {
+            let report = member.replica.store.open_report();
+            if status.members.len() == 1 && !report.is_healthy() && !report.has_io_error() {
+                return Some(format!(
+                    "the store has stopped: {}. {STORE_UNUSABLE_REASON}",
+                    reason.trim_end_matches('.')
+                ));
+            }
             return Some(format!("the store has stopped: {reason}"));
         }
         // The clock may issue timestamps only up to a limit that it has saved on disk (its reservation).
@@ -67,7 +74,7 @@ impl NodeState {
             return Some(reason);
         }
         match &status.serving {
-            ServingState::Ready => None,
+            ServingState::Ready => self.damage.loss.refusal().map(str::to_owned),
             ServingState::Starting => {
                 Some("starting: waiting up to 2 s for the first response from another member".into())
             }

@@ -23,10 +23,9 @@ struct Sample {
 impl Sample {
     fn take(replica: &Replica) -> Self {
         let (taken_at, contact) = (time_since_boot(), replica.contact());
-        let staleness = contact.staleness.filter(|_| !contact.has_lost_data);
         Self {
             taken_at,
-            staleness,
+            staleness: contact.staleness,
             reaches_majority: contact.reaches_majority,
             seq: replica.store.last_change_seq(),
         }

@@ -1,0 +1,29 @@
+//! The reasons for not serving that every client may see.
+//!
+//! They name no key, member or path. An operator needs them most when the node trusts none of
+//! its stored access tokens.
+
+/// The reason of a member whose loss no other member could heal.
+pub const DATA_LOST_REASON: &str = "This node's store was damaged, and no member could heal it (data-lost), so keys may be \
+    missing, outdated or undeleted. Restore what you can with `mangrove import FILE --restore --delete-added --tokens`, and then \
+    run `mangrove accept-loss`. If the node requires tokens, pass the cluster secret as --token-file.";
+
+/// The reason of a cluster's only member whose store is too damaged to accept a restore.
+pub const STORE_UNUSABLE_REASON: &str = "This node's store is too damaged to use, and it has no other member. Stop it, save its \
+    keys with `mangrove salvage DIR FILE`, start it with an empty data directory, and restore that file or a backup with \
+    `mangrove import FILE`.";
+
+/// The reason why a member that may still be healed refuses a stored access token.
+pub const TOKENS_DOUBTED_REASON: &str = "This node has lost records, so it cannot check access tokens until it is healed. To \
+    manage it meanwhile, pass the cluster secret as --token-file.";
+
+/// The reason of a follower whose cluster has refused its token.
+pub const FOLLOWER_REVOKED_REASON: &str = "This follower serves nothing, because its cluster has refused its own access token \
+    as revoked, expired or missing. Put one from `mangrove token new NAME --follow` in its --follow-token-file.";
+
+/// Returns the part of `detail` that every client may see, if it has one.
+pub fn public_reason(detail: &str) -> Option<&'static str> {
+    [DATA_LOST_REASON, STORE_UNUSABLE_REASON, TOKENS_DOUBTED_REASON, FOLLOWER_REVOKED_REASON]
+        .into_iter()
+        .find(|reason| detail.contains(reason))
+}
