@@ -18,5 +18,6 @@ mod recovery_table;
 mod rejoin;
 mod replication;
 mod restored;
+mod second_cluster;
 pub mod tls;
 mod zones;

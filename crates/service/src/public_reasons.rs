@@ -8,6 +8,12 @@ pub const DATA_LOST_REASON: &str = "This node's store was damaged, and no member
     missing, outdated or undeleted. Restore what you can with `mangrove import FILE --restore --delete-added --tokens`, and then \
     run `mangrove accept-loss`. If the node requires tokens, pass the cluster secret as --token-file.";
 
+/// The reason of a node that has founded a cluster at the address of another cluster's member.
+pub const SECOND_CLUSTER_REASON: &str = "Another cluster expects one of its members at this node's address, so this node has \
+    probably lost its disk and founded a second cluster (data-lost). Stop it, save its writes with `mangrove salvage DIR FILE`, \
+    start it with an empty data directory and --join, and run `mangrove import FILE`. Only if it is meant to be a separate \
+    cluster, run `mangrove accept-loss` instead.";
+
 /// The reason of a cluster's only member whose store is too damaged to accept a restore.
 pub const STORE_UNUSABLE_REASON: &str = "This node's store is too damaged to use, and it has no other member. Stop it, save its \
     keys with `mangrove salvage DIR FILE`, start it with an empty data directory, and restore that file or a backup with \
@@ -23,7 +29,13 @@ pub const FOLLOWER_REVOKED_REASON: &str = "This follower serves nothing, because
 
 /// Returns the part of `detail` that every client may see, if it has one.
 pub fn public_reason(detail: &str) -> Option<&'static str> {
-    [DATA_LOST_REASON, STORE_UNUSABLE_REASON, TOKENS_DOUBTED_REASON, FOLLOWER_REVOKED_REASON]
-        .into_iter()
-        .find(|reason| detail.contains(reason))
+    [
+        DATA_LOST_REASON,
+        SECOND_CLUSTER_REASON,
+        STORE_UNUSABLE_REASON,
+        TOKENS_DOUBTED_REASON,
+        FOLLOWER_REVOKED_REASON,
+    ]
+    .into_iter()
+    .find(|reason| detail.contains(reason))
 }

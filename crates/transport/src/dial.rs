@@ -106,7 +106,27 @@ pub(super) async fn dial(
             .await
         {
             Ok(connection) => return Ok(connection),
-            Err(error) => keep_most_informative(&mut best_error, error),
+            Err(error) => {
+                // Another node with the cluster secret has the peer's address, perhaps the peer itself after losing its disk. It
+                // learns that only from a hello, so send one under the name that all members share, and drop the connection.
+                let any_member = tls_keys.as_ref().and_then(|tls_keys| tls_keys.server_name(None, address));
+                if matches!(&error, DialError::Untrusted { tls_error, .. } if tls_error.is_wrong_name)
+                    && purpose == ConnectionPurpose::Frames
+                    && any_member != server_name
+                {
+                    let _ = dial_address(
+                        shared,
+                        tls_keys.as_deref(),
+                        any_member,
+                        identity,
+                        peer,
+                        remote,
+                        purpose,
+                    )
+                    .await;
+                }
+                keep_most_informative(&mut best_error, error);
+            }
         }
     }
     Err(best_error.unwrap_or(DialError::Resolve {

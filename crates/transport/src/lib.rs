@@ -29,6 +29,7 @@
 //! | `handshake`, `identity`, `refusal` | The first exchange on a connection |
 //! | `closer` | Closing a connection from another task |
 //! | `duplicate_node` | Detection of two processes with the same node ID |
+//! | `foreign_calls` | Calls from the members of another cluster |
 //! | `events` | The events for the driver, and its inbox |
 //! | `isolation`, `delay` | Simulated partitions and latency |
 //! | `rpc` | Small requests and their responses |
@@ -52,6 +53,7 @@ mod dial;
 mod dns_cache;
 mod duplicate_node;
 mod events;
+mod foreign_calls;
 mod gate;
 mod handshake;
 mod identity;
@@ -80,6 +82,7 @@ pub use credentials::{access_token, secret};
 use datagrams::{AddressedDatagram, Datagram};
 use events::EventSender;
 pub use events::{Direction, DisconnectReason, Inbox, JoinReply, TransportEvent};
+pub use foreign_calls::ForeignCall;
 pub use gossip::policy::outgoing::OutFrame;
 pub use join::JoinError;
 pub use keys::{Certificates, ClusterKeys, KeysError, crypto_provider};

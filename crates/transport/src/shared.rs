@@ -22,6 +22,7 @@ use super::keys::ClusterKeys;
 use super::limits::Limits;
 use super::log_throttle::LogThrottle;
 use super::peer::Peer;
+use crate::foreign_calls::ForeignCall;
 use crate::gate::DurabilityGate;
 use crate::identity::Identity;
 use crate::inbound::InboundLinks;
@@ -58,6 +59,7 @@ pub(super) struct Shared {
     pub dns_cache: Mutex<DnsCache>,
     /// `None` until the node's identity is set.
     pub local_incarnation: watch::Sender<Option<Arc<LocalIncarnation>>>,
+    pub foreign_call: watch::Sender<Option<ForeignCall>>,
     /// The current TLS credentials and heartbeat keys. Always `None` if the transport was started without
     /// them.
     keys: watch::Sender<Option<Arc<ClusterKeys>>>,
@@ -100,6 +102,7 @@ impl Shared {
             preconnected: Mutex::default(),
             dns_cache,
             local_incarnation: watch::Sender::new(None),
+            foreign_call: watch::Sender::new(None),
             keys: watch::Sender::new(keys.map(Arc::new)),
             cipher,
             shutdown_started: CancellationToken::new(),

@@ -131,6 +131,8 @@ pub(super) async fn connect(
 pub(super) struct TlsError {
     pub kind: BadInputKind,
     pub message: String,
+    /// Whether the peer's certificate is trusted, but lacks the expected name.
+    pub is_wrong_name: bool,
 }
 
 impl TlsError {
@@ -162,7 +164,13 @@ impl TlsError {
             ),
             other => (BadInputKind::TlsProtocol, format!("TLS 1.3 protocol error: {other}")),
         };
-        TlsError { kind, message }
+        let is_wrong_name = matches!(
+            error,
+            Error::InvalidCertificate(
+                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
+            )
+        );
+        TlsError { kind, message, is_wrong_name }
     }
 }
 

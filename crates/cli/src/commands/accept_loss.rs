@@ -43,6 +43,11 @@ pub(crate) async fn run(arguments: AcceptLossArgs) -> Result<(), CliError> {
         }
         return output::print("no endpoint reports a loss, so nothing was changed\n");
     };
+    if loss_warning(&view).is_some_and(|warning| warning.detail == service::SECOND_CLUSTER_REASON) {
+        output::print_stderr(
+            "warning: another cluster expects a member at this node's address, and the two will never merge",
+        );
+    }
     let prompt = format!(
         "{} will serve its data as it is, every follower will replace its copy with that data, and access tokens that were \
          not imported since the loss may be revoked",

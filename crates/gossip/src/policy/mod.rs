@@ -14,6 +14,7 @@
 //! | [`outgoing`] | the per-peer send queue |
 //! | [`reopen`] | the backoff before a stopped store is opened again |
 //! | [`runtime`] | executing the core's actions through a trait that each driver implements |
+//! | [`second_cluster`] | deciding whether a node has founded a cluster at the address of a member that lost its disk |
 //! | [`seeds`] | deciding when a member polls its seeds and how it reacts to their responses |
 //! | [`store`] | executing the core's store actions |
 
@@ -24,6 +25,7 @@ pub mod merges;
 pub mod outgoing;
 pub mod reopen;
 pub mod runtime;
+pub mod second_cluster;
 pub mod seeds;
 pub mod startup;
 pub mod store;

@@ -14,7 +14,7 @@ use storage::{EngineKind, KeySample, REPLICAS_DIR, SalvageDamage};
 
 use crate::follower::damaged_copy::{self, DAMAGED_COPY_DIR};
 use crate::host::disk::files::read_member_meta;
-use crate::member::LOSS_FILE;
+use crate::member::has_recorded_damage;
 use crate::replica::export::{CHUNK_BYTES, ExportEncoder};
 
 const PRINTED_KEYS_MAX: usize = 10;
@@ -152,7 +152,7 @@ fn find_source(dir: &Path) -> Result<Source, String> {
         .ok_or("it has no readable file `member` or `follower`: specify the node's --data-dir")?;
     let known_loss = match is_moved_aside {
         true => Some("the member found this store damaged"),
-        false if dir.join(LOSS_FILE).exists() || dir.join("engine.lost").exists() => {
+        false if has_recorded_damage(dir) || dir.join("engine.lost").exists() => {
             Some("the member had already lost data")
         }
         false => (!meta.caught_up).then_some("the member had not caught up with the others"),

@@ -24,4 +24,4 @@ mod text;
 
 pub use self::lifecycle::{NodeExit, run};
 pub use self::service::{MemberService, access_tokens, token_rotation};
-pub use self::state::loss::LOSS_FILE;
+pub use self::state::loss::has_recorded_damage;

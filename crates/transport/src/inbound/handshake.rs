@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
+use gossip::bootstrap::JoinRequest;
 use gossip::policy::connections::{HelloIds, HelloRejection, check_hello};
 use model::NodeId;
 use tokio::io::AsyncWriteExt;
@@ -19,6 +20,7 @@ use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 use super::limiter::ConnectionPermit;
 use crate::counters::{BadInputKind, increment};
 use crate::events::{DisconnectReason, JoinReply, TransportEvent};
+use crate::foreign_calls::ForeignCall;
 use crate::handshake::{
     ConnectionPurpose, FirstFrame, HEADER_BYTES, HandshakeRequest, HandshakeResponse, Hello, Welcome,
 };
@@ -81,7 +83,7 @@ async fn accept_tls(shared: &Shared, stream: TcpStream, remote: SocketAddr) -> O
     match timeout(shared.limits.handshake_timeout, accept(keys.as_deref(), stream)).await {
         Ok(Ok(peer_stream)) => return Some(peer_stream),
         Ok(Err(error)) => match TlsError::from_io_error(&error) {
-            Some(TlsError { kind, message: reason }) => {
+            Some(TlsError { kind, message: reason, .. }) => {
                 shared.report_bad_input(remote, kind, format_args!("refused a caller: {reason}"))
             }
             None => shared.report_bad_input(
@@ -191,6 +193,9 @@ impl InboundConnection {
     /// and closes the connection.
     async fn handle_join_request(&mut self, request: Bytes) {
         increment(&self.shared.counters.joins);
+        if let Ok(JoinRequest { cluster: Some(cluster), gossip, .. }) = JoinRequest::decode(&request) {
+            self.shared.report_if_foreign(ForeignCall { cluster, caller_address: gossip, callee: None });
+        }
         let (reply, receiver) = JoinReply::new();
         let event = TransportEvent::JoinRequest { request, remote: self.remote, reply };
         let shared = Arc::clone(&self.shared);
@@ -236,6 +241,12 @@ impl InboundConnection {
             return None;
         };
         if let Some((code, bad_input_kind, reason)) = find_refusal_reason(&local_incarnation, &hello) {
+            let caller_address = hello.contact.gossip;
+            self.shared.report_if_foreign(ForeignCall {
+                cluster: hello.cluster,
+                caller_address,
+                callee: hello.to,
+            });
             self.refuse(code, bad_input_kind, reason).await;
             return None;
         }

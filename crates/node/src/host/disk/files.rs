@@ -121,6 +121,7 @@ fn decode_meta(dir: &DataDir, bytes: &[u8]) -> Result<Meta, FatalError> {
 /// | `reserve` | no data, only disk space that is released when the disk is full |
 /// | `damaged` | the raw bytes of damaged records |
 /// | `loss` | a loss of data that is neither healed nor accepted |
+/// | `former-peers` | the members that a node joins after losing its disk, until it has joined |
 #[derive(Debug)]
 pub struct NodeFiles {
     dir: DataDir,

@@ -26,6 +26,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use transport::{Inbox, TransportEvent};
 
+use super::second_cluster::FORMER_PEERS_FILE;
 use super::{Node, random_bytes};
 use crate::host::clock::MonotonicClock;
 use crate::member::peers::query_seed;
@@ -43,9 +44,16 @@ const SEED_LOG_DELAY: Duration = Duration::from_secs(2);
 /// an earlier cluster still exists.
 pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalError> {
     let (monotonic_clock, rules) = (MonotonicClock::start(), node.node_state.limits.rules);
+    let former_peers = node.load_former_peers();
+    let has_former_peers = !former_peers.is_empty();
+    let mut seeds = node.settings.join.clone();
+    seeds.extend(former_peers.into_iter().filter(|peer| !node.settings.join.contains(peer)));
     let settings = BootstrapSettings {
-        request: node.join_request.clone(),
-        seeds: node.settings.join.clone(),
+        request: JoinRequest {
+            can_found: node.join_request.can_found && !has_former_peers,
+            ..node.join_request.clone()
+        },
+        seeds,
         // The node uses this cluster ID and this digest key (the key for hashing entries) only if it founds a
         // cluster.
         cluster: identity::cluster_id(random_bytes(), rules),
@@ -71,7 +79,7 @@ pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalE
             match step {
                 BootstrapStep::Dial { attempt, seed } => {
                     let (transport, request) =
-                        (node.transport.clone(), Bytes::from(node.join_request.encode()));
+                        (node.transport.clone(), Bytes::from(bootstrap.request().encode()));
                     attempts.spawn(async move { (attempt, query_seed(&transport, &seed, request).await) });
                 }
                 BootstrapStep::Founded { cluster, digest_key } => {
@@ -85,7 +93,7 @@ pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalE
                 }
             }
         }
-        report_progress(&bootstrap, &monotonic_clock, node, &mut logged_statuses);
+        report_progress(&bootstrap, &monotonic_clock, node, has_former_peers, &mut logged_statuses);
     }
 }
 
@@ -94,6 +102,7 @@ fn report_progress(
     bootstrap: &Bootstrap,
     monotonic_clock: &MonotonicClock,
     node: &Node,
+    has_former_peers: bool,
     logged_statuses: &mut BTreeMap<String, String>,
 ) {
     let now = monotonic_clock.now();
@@ -101,7 +110,14 @@ fn report_progress(
     if !node.settings.can_found() {
         advise_founding(&mut report.seeds);
     }
-    node.node_state.set_starting(report.to_string());
+    let mut status = report.to_string();
+    if has_former_peers {
+        status += &format!(
+            "; this node has lost its disk, and joins its former peers. If their cluster is gone, delete the file \
+             {FORMER_PEERS_FILE} in the data directory, and restart the node"
+        );
+    }
+    node.node_state.set_starting(status);
     if report.rounds > 0 {
         record_changed_statuses(report.seeds, now.mono, logged_statuses)
             .for_each(|(seed, seed_status)| tracing::info!(%seed, "{seed_status}"));
@@ -165,7 +181,7 @@ fn create_cluster(node: &Node, cluster: ClusterId, digest_key: DigestKey) -> Res
 // `gossip::policy::seeds`.
 
 impl Node {
-    fn encode_join_request(&self, cluster: ClusterId) -> Bytes {
+    pub(super) fn encode_join_request(&self, cluster: ClusterId) -> Bytes {
         JoinRequest { cluster: Some(cluster), ..self.join_request.clone() }.encode().into()
     }
 
@@ -183,7 +199,7 @@ impl Node {
     }
 }
 
-fn local_cluster_summary(member: &ActiveMember) -> ClusterSummary {
+pub(super) fn local_cluster_summary(member: &ActiveMember) -> ClusterSummary {
     let member_count = member.status.borrow().members.len();
     member.replica.blocking_limiter.run_without_permit(|| {
         ClusterSummary::from_store(member.replica.cluster, member_count, &member.replica.store)

@@ -7,6 +7,7 @@ mod duplicate_node;
 mod open_store;
 mod rejoin;
 mod resources;
+mod second_cluster;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -83,7 +84,7 @@ enum IncarnationExit {
     /// The node was evicted, has completed its quarantine file, and either was leaving or is configured to rejoin.
     Evicted,
     /// The node was the only member of a cluster without data. It abandoned that cluster in order to join the
-    /// cluster of its seeds.
+    /// cluster of its seeds or of its former peers.
     ClusterDissolved,
     /// The store has stopped, and the next incarnation opens it again. After a damaged record, the storage engine stays
     /// open, and is reused.
@@ -264,6 +265,7 @@ impl Node {
                         new_meta = bootstrap::find_cluster(self, inbox) => new_meta?,
                     };
                     self.save_meta(&new_meta)?;
+                    self.forget_former_peers();
                     new_meta
                 }
             };
@@ -284,6 +286,7 @@ impl Node {
                 IncarnationExit::Evicted => return self.handle_eviction(),
                 IncarnationExit::ClusterDissolved => {
                     self.files.remove_cluster_data()?;
+                    self.node_state.damage.loss.discard(&self.files);
                     // The values of one cluster must not be restored in another.
                     let _ =
                         tokio::time::timeout(DRAIN_TIMEOUT, self.node_state.changes.purge(Vec::new())).await;
@@ -401,7 +404,7 @@ impl Node {
     ///
     /// - The node shuts down.
     /// - The store has stopped, and can be opened again.
-    /// - The node must switch to its seeds' cluster, or rejoin or exit after an eviction.
+    /// - The node must switch to the cluster of its seeds or former peers, or rejoin or exit after an eviction.
     /// - Another process has this node's identity.
     /// - The thread exits.
     async fn run_protocol(
@@ -415,6 +418,9 @@ impl Node {
     ) -> Result<IncarnationExit, FatalError> {
         let StopSignals { shutdown, draining } = stop_signals;
         let member = Arc::clone(&protocol.member);
+        let meta = protocol.core.meta();
+        let founded_at =
+            meta.membership.addition(meta.node).map(|addition| addition.added_at).unwrap_or_default();
         self.node_state.set_member(Arc::clone(&member));
         damage::DamageTracker::spawn_recovery_check(&self.node_state, &member);
         member.spawn_quota_counter(draining.clone());
@@ -446,6 +452,7 @@ impl Node {
             () = shutdown.cancelled() => Ok(IncarnationExit::Stopped),
             engine = damage::wait_until_must_reopen(&member, &self.reopen_backoff) => Ok(IncarnationExit::StoreStopped(engine)),
             dissolved = bootstrap::wait_until_must_dissolve(self, &member, is_process_restart) => dissolved.map(|()| IncarnationExit::ClusterDissolved),
+            called = self.wait_until_former_peers_call(&member, founded_at) => called.map(|()| IncarnationExit::ClusterDissolved),
             () = self.wait_until_eviction_ends_incarnation(&member) => Ok(IncarnationExit::Evicted),
             duplicate_error = self.wait_until_duplicate_detected(&member) => Err(duplicate_error),
             result = &mut result_rx => return to_incarnation_exit(result),

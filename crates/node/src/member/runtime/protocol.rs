@@ -115,7 +115,7 @@ impl ProtocolDriver {
         };
         background.tracker.clone().track(|| self.execute(initial_actions, &mut background))?;
         let mut load_sampler = LoadSampler::new(Instant::now().into());
-        let member = Arc::clone(&self.member);
+        let (member, node_state) = (Arc::clone(&self.member), Arc::clone(&self.node_state));
         let mut next_key_batch_at = Instant::now();
         let mut connectivity_logger = ConnectivityLogger::default();
         let mut join_screen =
@@ -136,6 +136,10 @@ impl ProtocolDriver {
                 () = sleep_until(load_sampler.window_end(self.core.is_repairing()).into()) => {
                     connectivity_logger.poll(&self.node_state);
                     Event::ForegroundLoad(load_sampler.finish_window(&self.node_state.latency, Instant::now().into()))
+                }
+                () = node_state.damage.loss.changed.notified() => {
+                    self.update_serving(&member.status.borrow().serving);
+                    continue;
                 }
                 Some(ScreenedJoin { request, reply, is_address_verified }) = join_screen.next() => {
                     if reply.is_abandoned() {
@@ -189,6 +193,13 @@ impl ProtocolDriver {
         let mut node_runtime = NodeRuntime { driver: self, background };
         let result = actions.into_iter().try_for_each(|action| runtime::execute(&mut node_runtime, action));
         result.map_err(|error| error.to_string())
+    }
+
+    /// Lets watches start, or ends them. Any other loss is found before the incarnation has served a client.
+    fn update_serving(&self, state: &ServingState) {
+        let is_serving = matches!(state, ServingState::Ready | ServingState::Leaving)
+            && !self.node_state.damage.loss.is_second_cluster();
+        self.serving.send_if_modified(|serving| std::mem::replace(serving, is_serving) != is_serving);
     }
 
     fn handle_frame(&mut self, peer: NodeId, incarnation: WriterId, bytes: &[u8]) -> Option<Event> {
@@ -398,8 +409,7 @@ impl Runtime for NodeRuntime<'_> {
     fn update_status(&mut self, status: Status) {
         // Update `serving` before `status`. A client's request to watch keys checks both. In the other order,
         // the request could pass the check of `status` and then be rejected because `serving` is still false.
-        let is_serving = matches!(status.serving, ServingState::Ready | ServingState::Leaving);
-        self.driver.serving.send_if_modified(|serving| std::mem::replace(serving, is_serving) != is_serving);
+        self.driver.update_serving(&status.serving);
         self.driver.member.was_leaving.fetch_or(status.leaving.is_some(), Ordering::SeqCst);
         // Every member counts as down until its first heartbeat.
         if status.serving != ServingState::Starting {

@@ -29,7 +29,7 @@ impl MemberService {
     /// Fails if the stored access tokens may be missing or outdated.
     pub(super) fn check_stored_tokens(&self, member: &ActiveMember) -> Result<(), ServiceError> {
         let loss = &self.node_state.damage.loss;
-        if !loss.exists() && !member.has_unhandled_damage() {
+        if !loss.is_damage() && !member.has_unhandled_damage() {
             return Ok(());
         }
         let reason = self.node_state.not_serving_reason().unwrap_or_default();
@@ -60,7 +60,7 @@ impl MemberService {
     /// Revokes the tokens that a final loss may have brought back. Call this before the loss is accepted.
     pub(super) async fn revoke_unconfirmed_tokens(&self) -> Result<(), ServiceError> {
         let loss = &self.node_state.damage.loss;
-        if !loss.is_final() {
+        if !loss.is_final() || !loss.is_damage() {
             return Ok(());
         }
         let replica = self.replica_for_read()?;

@@ -5,6 +5,7 @@
 //! feed them. An operator accepts a final loss by resetting the followers.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use api::WarningType;
@@ -13,14 +14,15 @@ use gossip::meta::Meta;
 use model::{ClusterId, NodeId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use service::{DATA_LOST_REASON, UnixMillis, Warning};
+use service::{DATA_LOST_REASON, SECOND_CLUSTER_REASON, UnixMillis, Warning};
 use storage::small_file::{self, SmallFileError};
+use tokio::sync::Notify;
 
 use super::ActiveMember;
 use crate::host::clock::wall_ms;
 use crate::host::disk::files::NodeFiles;
 
-pub const LOSS_FILE: &str = "loss";
+const LOSS_FILE: &str = "loss";
 const FILE_VERSION: u32 = 1;
 
 /// The contents of the file, which are JSON.
@@ -31,6 +33,9 @@ struct Loss {
     found_at_ms: u64,
     /// The followers' generation at the time when the loss became final.
     final_generation: Option<u64>,
+    /// Whether the node has lost its whole disk, and founded a second cluster. The store that it has now is intact.
+    #[serde(default)]
+    is_second_cluster: bool,
     /// The fingerprints of the access tokens that an operator has imported since the loss.
     #[serde(default)]
     confirmed_tokens: BTreeSet<String>,
@@ -41,6 +46,8 @@ pub struct LossRecord {
     loss: Mutex<Option<Loss>>,
     /// Whether `loss` is set. Every request reads this, so it needs no lock.
     exists: AtomicBool,
+    /// Wakes the protocol thread when `loss` changes.
+    pub changed: Notify,
     /// Serializes changes, so that readers of `loss` never wait for the disk.
     file_lock: Mutex<()>,
 }
@@ -66,15 +73,45 @@ impl LossRecord {
         let _file_lock = self.file_lock.lock();
         let loss = self.loss.lock().clone().unwrap_or_else(|| Loss::new(owner));
         // New damage may have undone a revocation that followed an import.
-        let loss = Loss { confirmed_tokens: BTreeSet::new(), ..loss };
+        let loss = Loss { confirmed_tokens: BTreeSet::new(), is_second_cluster: false, ..loss };
         self.set(Some(loss.clone()));
         loss.save(files)
+    }
+
+    /// Records that the member has founded a second cluster, as a final loss. Does nothing if there already is a loss.
+    pub fn record_second_cluster(&self, member: &ActiveMember, node: NodeId) -> Result<(), SmallFileError> {
+        let _file_lock = self.file_lock.lock();
+        if self.exists() {
+            return Ok(());
+        }
+        let loss = Loss::new((member.replica.cluster, node));
+        let loss = Loss { is_second_cluster: true, final_generation: generation(member), ..loss };
+        self.set(Some(loss.clone()));
+        loss.save(&member.files)
+    }
+
+    pub fn is_second_cluster(&self) -> bool {
+        self.matches(|loss| loss.is_second_cluster)
+    }
+
+    /// Returns whether the store may have lost records or writes.
+    pub fn is_damage(&self) -> bool {
+        self.matches(|loss| !loss.is_second_cluster)
+    }
+
+    /// Forgets the loss of a cluster that the node has dissolved.
+    pub fn discard(&self, files: &NodeFiles) {
+        let _file_lock = self.file_lock.lock();
+        if self.exists() {
+            self.remove(files);
+        }
     }
 
     fn set(&self, loss: Option<Loss>) {
         let mut current = self.loss.lock();
         self.exists.store(loss.is_some(), Ordering::SeqCst);
         *current = loss;
+        self.changed.notify_one();
     }
 
     pub fn exists(&self) -> bool {
@@ -162,11 +199,17 @@ impl LossRecord {
 
 impl Loss {
     fn new(owner: (ClusterId, NodeId)) -> Self {
-        Self { owner, found_at_ms: wall_ms(), final_generation: None, confirmed_tokens: BTreeSet::new() }
+        Self {
+            owner,
+            found_at_ms: wall_ms(),
+            final_generation: None,
+            is_second_cluster: false,
+            confirmed_tokens: BTreeSet::new(),
+        }
     }
 
     fn reason(&self) -> &'static str {
-        DATA_LOST_REASON
+        if self.is_second_cluster { SECOND_CLUSTER_REASON } else { DATA_LOST_REASON }
     }
 
     fn save(&self, files: &NodeFiles) -> Result<(), SmallFileError> {
@@ -178,7 +221,16 @@ impl Loss {
     }
 }
 
-fn generation(member: &ActiveMember) -> Option<u64> {
+/// Returns whether the store in a stopped node's data directory is known to have lost records or writes.
+pub fn has_recorded_damage(dir: &Path) -> bool {
+    let path = dir.join(LOSS_FILE);
+    let saved = small_file::load(&path).ok().flatten();
+    let loss = saved.and_then(|saved| serde_json::from_slice::<Loss>(&saved.bytes).ok());
+    loss.map_or(path.exists(), |loss| !loss.is_second_cluster)
+}
+
+/// Returns the time of the last reset of the followers, or `None` if the store cannot be read.
+pub fn generation(member: &ActiveMember) -> Option<u64> {
     let reset = member.replica.store.get(&reset_key()).ok()?;
     Some(Lineage::of_member(member.replica.cluster, reset.as_ref()).generation.as_u64())
 }
