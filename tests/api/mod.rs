@@ -17,6 +17,7 @@ mod quorum;
 mod routes;
 mod shares;
 mod types;
+mod unread_siblings;
 mod watch;
 mod watch_snapshots;
 mod write_groups;

@@ -8,7 +8,8 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 /// Disables background replication, so that data only moves between nodes as part of a client request.
-const NO_AUTO_REPLICATION: &[&str] = &["--rumors", "off", "--anti-entropy", "off", "--allow-drills"];
+pub(super) const NO_AUTO_REPLICATION: &[&str] =
+    &["--rumors", "off", "--anti-entropy", "off", "--allow-drills"];
 
 #[track_caller]
 fn send(api: Api, method: Method, target: &str, headers: &[(&str, &str)], body: &str) -> Response {
@@ -298,7 +299,7 @@ fn preconditions_are_checked_atomically_with_write() {
     run_cli(cluster.api(2), &["delete", "k", "--if-match", etag, "--w", "quorum"]).expect_code(0);
     assert_fails(run_cli(cluster.api(2), &["delete", "k", "--if-match", "*"]), 1, "There is no value");
 
-    // `If-Match` must list every sibling, so that a client cannot replace a value that it has not read.
+    // `If-Match` must list the latest sibling, and replaces all that it lists.
     send(api1, Method::PUT, "/v1/kv/s?add=true", &[], "a");
     send(api1, Method::PUT, "/v1/kv/s?add=true", &[], "b");
     let document = api1.get("s?siblings=true").json();
@@ -309,7 +310,7 @@ fn preconditions_are_checked_atomically_with_write() {
         .map(|sibling| format!("\"{}\"", sibling["etag"].as_str().unwrap()))
         .collect();
     let put_if_match = |etags: &str| send(api1, Method::PUT, "/v1/kv/s", &[("if-match", etags)], "both");
-    let rejection = put_if_match(&etags[0]);
+    let rejection = put_if_match(&etags[1]);
     assert_problem(&rejection, 412, "condition-failed");
     assert!(rejection.text().contains("2 siblings"), "{}", rejection.text());
     assert_eq!(put_if_match(&etags.join(", ")).header("mangrove-siblings"), Some("1"));

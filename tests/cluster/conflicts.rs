@@ -39,7 +39,6 @@ fn concurrent_writes_stay_siblings_until_resolved() {
         let response = api.get("key");
         assert_eq!((response.status, response.header("mangrove-siblings")), (200, Some("2")));
         assert_eq!(response.body, winner.body, "all nodes must return the same sibling");
-        assert_eq!(response.header("mangrove-context"), None, "a partial read must have no context token");
         assert_eq!(api.siblings("key").values, string_set(&["one side", "other side"]));
     }
     // The later write is returned, because all nodes share one system clock.

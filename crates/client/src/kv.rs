@@ -2,7 +2,7 @@
 //!
 //! A key can have several concurrent values, called siblings. A *context token* is an opaque version vector
 //! that records which siblings the client has seen. A write that sends the token back replaces exactly those
-//! siblings. A response includes a token only if the client then knows every sibling of the key.
+//! siblings. The token of a response covers only the values that the client has read or written.
 //!
 //! `HowMany` is a consistency level: the number of members that a read or write must reach.
 
@@ -32,7 +32,7 @@ pub struct Written {
     pub siblings: usize,
     /// The written value's entity tag, without quotes.
     pub etag: String,
-    /// The context token for the next write. It is present only if the key has no other siblings.
+    /// The context token for the next write. It covers the written value, but no other sibling.
     pub context: Option<String>,
     /// The time at which the value expires (RFC 3339), or `None` if it never expires.
     pub expires: Option<String>,
@@ -43,7 +43,7 @@ pub struct Written {
 pub struct Deleted {
     /// The number of siblings that remain because the context token did not cover them.
     pub siblings: usize,
-    /// The context token for the next write. It is present only if no sibling remains.
+    /// The context token for the next write. It covers none of the remaining siblings.
     pub context: Option<String>,
 }
 
@@ -55,8 +55,8 @@ pub struct Read {
     pub value: Option<Value>,
     /// The number of siblings.
     pub siblings: usize,
-    /// The context token for the next write. It is absent if the key has siblings that this result does not
-    /// include, or if the key was never written. A deleted key has a token.
+    /// The context token for the next write. It covers only `value`, so that write keeps all other siblings. A
+    /// missing key has a token too.
     pub context: Option<String>,
 }
 
@@ -274,7 +274,7 @@ impl BufferedResponse {
         self.header_str(EXPIRES_HEADER).map(str::to_owned)
     }
 
-    fn sibling_count(&self) -> Result<usize, Error> {
+    pub(crate) fn sibling_count(&self) -> Result<usize, Error> {
         let count = self.header_str(SIBLINGS_HEADER).and_then(|count| count.parse().ok());
         count.ok_or_else(|| self.decode_error("the Mangrove-Siblings header is missing"))
     }
@@ -308,7 +308,8 @@ pub struct PutOptions {
     pub w: HowMany,
     /// The maximum time to wait for `w` members, from 1 ms to 20 s. The node's default is 5 s.
     pub timeout: Option<Duration>,
-    /// If set, the write succeeds only if the key has a value and these entity tags match every sibling.
+    /// If set, the write succeeds only if these entity tags match the key's newest value. Without `context`, it
+    /// then replaces only the siblings that they match.
     pub if_match: Option<Tags>,
     /// If set, the write succeeds only if these entity tags match no sibling. With [`Tags::Any`], the key
     /// must have no value.
@@ -325,7 +326,8 @@ pub struct DeleteOptions {
     pub w: HowMany,
     /// The maximum time to wait for `w` members.
     pub timeout: Option<Duration>,
-    /// If set, the delete succeeds only if the key has a value and these entity tags match every sibling.
+    /// If set, the delete succeeds only if these entity tags match the key's newest value. Without `context`, it
+    /// then deletes only the siblings that they match.
     pub if_match: Option<Tags>,
     /// If set, the delete succeeds only if these entity tags match no sibling.
     pub if_none_match: Option<Tags>,

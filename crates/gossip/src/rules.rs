@@ -77,7 +77,7 @@ define_rules! {
     /// sibling when a node that still has it returns.
     ExactContexts(H3) = "a context keeps the latest timestamp of every writer; only the watermark may compact it",
     /// A client that saw only one sibling could otherwise overwrite the other siblings without seeing them.
-    ContextCoversOnlyReturnedSiblings(H4) = "a read that does not return every sibling returns no context token",
+    ContextCoversOnlyReturnedSiblings(H4) = "a write with a context token replaces only the siblings that the read returned",
     /// Writes on both sides of a partition can together exceed the sibling limit. If merges enforced the
     /// limit, the replicas would never converge.
     MergeAcceptsAnySize(H5) = "limits apply to client writes, never to merges between members",

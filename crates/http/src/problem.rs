@@ -537,7 +537,8 @@ fn write_precondition_failed(etag: Option<String>, sibling_count: usize, context
         0 => "There is no value under the key".to_owned(),
         1 => "The key's value does not satisfy the condition".to_owned(),
         _ => format!(
-            "The key has {sibling_count} siblings, and If-Match must list them all (GET it with ?siblings=true)"
+            "The key has {sibling_count} siblings, which do not satisfy the condition (to shorten their TTL, \
+             If-Match must list them all)"
         ),
     };
     let detail = format!(
@@ -749,7 +750,7 @@ kinds! {
     /// A follower tried to connect to a node that accepts no followers.
     FollowersDisabled FORBIDDEN "followers-disabled" "This node accepts no followers" NOT_STORED
         "Start a member with `--followers-max` or a follower with `--relay`, or follow another node.";
-    /// The key has no value. If a value was deleted, the response has a `Mangrove-Context`.
+    /// The key has no value. A PUT with the response's `Mangrove-Context` spares a concurrent one.
     KeyNotFound NOT_FOUND "key-not-found" "No value under this key" NOT_STORED
         "Write a value first, if you expect one.";
     /// No member has this name or id. If the member was removed, `detail` says when and by whom.

@@ -9,7 +9,8 @@
 //!
 //! A token is the unpadded base64url encoding of the following fields (sizes in bytes):
 //!
-//! * The version (1).
+//! * The version (1). It is 4 if the client has not received all siblings, and otherwise 3.
+//! * Only in version 4: the number (4) and the dots (16 each) of the siblings that the client has received.
 //! * The hash of the cluster's membership when the token was issued (8).
 //! * The entry's maximum expiry, which is the latest expiry of any write that the entry has seen (8).
 //! * The entry's causal context, in the canonical encoding.
@@ -21,7 +22,9 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use thiserror::Error;
 
-use crate::{ClusterId, Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId, canonical};
+use crate::{
+    ClusterId, Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Kind, Sibling, WriterId, canonical,
+};
 
 /// The writes to a key that a client has seen.
 ///
@@ -36,12 +39,17 @@ use crate::{ClusterId, Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling
 /// Finally, a client context records the entry's maximum expiry. A fully expired entry is removed from all
 /// disks. A node that lacks the entry needs this expiry to tell whether the entry has expired or has not
 /// arrived yet.
+///
+/// A context is *partial* if the entry had *unread* siblings, which the client has not received. A read with a partial
+/// context still waits for all writes of the entry, but a write with it replaces only the received siblings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientContext {
     context: Context,
     dots_below_floor: Vec<Dot>,
     membership_hash: u64,
     max_expiry: Expiry,
+    /// Set if the context is partial.
+    received_dots: Option<Vec<Dot>>,
 }
 
 impl ClientContext {
@@ -51,7 +59,33 @@ impl ClientContext {
         let context = entry.context().clone();
         let dots = entry.siblings().iter().map(|sibling| sibling.dot());
         let dots_below_floor = dots.filter(|dot| dot.hlc <= context.floor()).collect();
-        Self { context, dots_below_floor, membership_hash, max_expiry: entry.max_expiry() }
+        Self::from_parts(context, dots_below_floor, membership_hash, entry.max_expiry())
+    }
+
+    /// Creates the context of a client that received all siblings of `entry` except those with the dots `unread`, which
+    /// must be in ascending order.
+    ///
+    /// The floor is below all unread siblings, and at most `floor_max`. A lower floor shortens the token of an entry
+    /// that has many siblings by few writers.
+    pub fn from_partial_read(entry: &Entry, unread: &[Dot], floor_max: Hlc, membership_hash: u64) -> Self {
+        let below_unread =
+            unread.first().map_or(Hlc::MAX, |dot| Hlc::from_u64(dot.hlc.as_u64().saturating_sub(1)));
+        let floor = entry.context().floor().min(floor_max).min(below_unread);
+        let sibling_dots = || entry.siblings().iter().map(Sibling::dot);
+        let mut context = Context::default();
+        context.raise_floor(floor);
+        entry.context().latest_dots().chain(sibling_dots()).for_each(|dot| context.insert(dot));
+        let dots_below_floor = sibling_dots().filter(|dot| dot.hlc <= floor).collect();
+        let mut client_context =
+            Self::from_parts(context, dots_below_floor, membership_hash, entry.max_expiry());
+        if !unread.is_empty() {
+            let is_received = |sibling: &&Sibling| {
+                sibling.kind() != Kind::ResetMarker && unread.binary_search(&sibling.dot()).is_err()
+            };
+            client_context.received_dots =
+                Some(entry.siblings().iter().filter(is_received).map(Sibling::dot).collect());
+        }
+        client_context
     }
 
     /// Creates a client context from the fields of a token.
@@ -61,7 +95,30 @@ impl ClientContext {
         membership_hash: u64,
         max_expiry: Expiry,
     ) -> Self {
-        Self { context, dots_below_floor, membership_hash, max_expiry }
+        Self { context, dots_below_floor, membership_hash, max_expiry, received_dots: None }
+    }
+
+    /// Returns whether the entry had siblings that the client has not received.
+    pub fn is_partial(&self) -> bool {
+        self.received_dots.is_some()
+    }
+
+    /// Returns the dots of the siblings that a write with a partial context must remove, in ascending order. The result is
+    /// empty for any other context.
+    pub fn received_dots(&self) -> &[Dot] {
+        self.received_dots.as_deref().unwrap_or_default()
+    }
+
+    /// Returns whether a node has seen all [received dots](ClientContext::received_dots). Until it has, it cannot record
+    /// that a write replaces them. The arguments are those of [`ClientContext::is_satisfied_by`].
+    pub fn can_write_to(&self, stored_entry: &Entry, watermark: Hlc, horizon: Hlc) -> bool {
+        let is_known = |dot: &Dot| dot.hlc <= watermark || stored_entry.context().covers(*dot);
+        self.received_dots().iter().all(is_known) || self.max_expiry.is_expired_at(horizon)
+    }
+
+    /// Returns the number of dots in the token. Each takes 16 bytes before the base64 encoding.
+    pub fn dot_count(&self) -> usize {
+        self.context.writer_count() + self.dots_below_floor.len() + self.received_dots().len()
     }
 
     /// Returns the context of the entry that the client read.
@@ -131,9 +188,15 @@ impl ClientContext {
     /// memberships match, and only up to the node's own watermark. Any other value on the node survives as a
     /// sibling. If such a value had already been replaced, the next merge with an up-to-date replica drops
     /// it.
+    ///
+    /// The result is empty for a partial context. A version vector cannot cover a dot without the earlier dots of its
+    /// writer, and these may belong to an unread sibling, or to a value that only an unread sibling has replaced.
     #[must_use]
     pub fn to_write_context(&self, membership_hash: u64, watermark: Hlc) -> Context {
         let mut context = Context::default();
+        if self.is_partial() {
+            return context;
+        }
         if membership_hash == self.membership_hash {
             context.raise_floor(self.context.floor().min(watermark));
         }
@@ -143,6 +206,8 @@ impl ClientContext {
 }
 
 const VERSION: u8 = 3;
+/// A node that predates partial contexts refuses this version, and so cannot replace an unread sibling.
+const PARTIAL_VERSION: u8 = 4;
 const MAC_BYTES: usize = 16;
 /// The maximum length of a token, in characters. This is enough for 1,024 dots, counting those in the version
 /// vector and those below the floor.
@@ -174,9 +239,15 @@ impl ContextTokenKey {
     }
 }
 
-fn compute_mac(mac_key: &ContextTokenKey, cluster: &ClusterId, key: &Key, body: &[u8]) -> [u8; MAC_BYTES] {
+fn compute_mac(
+    mac_key: &ContextTokenKey,
+    cluster: &ClusterId,
+    key: &Key,
+    version: u8,
+    body: &[u8],
+) -> [u8; MAC_BYTES] {
     let mut hasher = blake3::Hasher::new_keyed(&mac_key.0);
-    hasher.update(&[VERSION]);
+    hasher.update(&[version]);
     hasher.update(&cluster.0);
     hasher.update(&(key.as_bytes().len() as u16).to_be_bytes());
     hasher.update(key.as_bytes());
@@ -193,21 +264,29 @@ pub fn mint(
     key: &Key,
     client_context: &ClientContext,
 ) -> String {
-    let dot_count = client_context.context().writer_count() + client_context.dots_below_floor().len();
     // The capacity covers the version (1), the membership hash (8), the expiry (8), the floor and the
     // writer count (12), the dots (16 each) and the MAC.
-    let mut bytes = Vec::with_capacity(1 + 8 + 8 + 12 + 16 * dot_count + MAC_BYTES);
-    bytes.push(VERSION);
+    let mut bytes = Vec::with_capacity(1 + 8 + 8 + 12 + 16 * client_context.dot_count() + MAC_BYTES);
+    let version = if client_context.is_partial() { PARTIAL_VERSION } else { VERSION };
+    bytes.push(version);
+    if let Some(dots) = &client_context.received_dots {
+        bytes.extend_from_slice(&(dots.len() as u32).to_be_bytes());
+        write_dots(&mut bytes, dots);
+    }
     bytes.extend_from_slice(&client_context.membership_hash().to_be_bytes());
     bytes.extend_from_slice(&client_context.max_expiry().as_u64().to_be_bytes());
     canonical::write_context(&mut bytes, client_context.context());
-    for dot in client_context.dots_below_floor() {
+    write_dots(&mut bytes, client_context.dots_below_floor());
+    let mac = compute_mac(mac_key, cluster, key, version, bytes.get(1..).unwrap_or_default());
+    bytes.extend_from_slice(&mac);
+    URL_SAFE_NO_PAD.encode(bytes)
+}
+
+fn write_dots(bytes: &mut Vec<u8>, dots: &[Dot]) {
+    for dot in dots {
         bytes.extend_from_slice(&dot.writer.0.to_be_bytes());
         bytes.extend_from_slice(&dot.hlc.as_u64().to_be_bytes());
     }
-    let mac = compute_mac(mac_key, cluster, key, bytes.get(1..).unwrap_or_default());
-    bytes.extend_from_slice(&mac);
-    URL_SAFE_NO_PAD.encode(bytes)
 }
 
 /// Verifies that `cluster` minted the token for `key`, and returns the decoded client context.
@@ -224,25 +303,35 @@ pub fn verify(
     let (version, rest) = bytes.split_first().ok_or(ContextTokenError::Malformed)?;
     let mac_offset = rest.len().checked_sub(MAC_BYTES).ok_or(ContextTokenError::Malformed)?;
     let (body, received_mac) = rest.split_at_checked(mac_offset).ok_or(ContextTokenError::Malformed)?;
-    if *version != VERSION {
+    if !matches!(*version, VERSION | PARTIAL_VERSION) {
         return Err(ContextTokenError::Malformed);
     }
     // The comparison runs in constant time so that timing does not leak the MAC.
-    let expected_mac = compute_mac(mac_key, cluster, key, body);
+    let expected_mac = compute_mac(mac_key, cluster, key, *version, body);
     let difference = expected_mac.iter().zip(received_mac).fold(0, |acc, (a, b)| acc | (a ^ b));
     if difference != 0 {
         return Err(ContextTokenError::InvalidMac);
     }
-    parse_body(body).ok_or(ContextTokenError::Malformed)
+    let client_context = if *version == VERSION { parse_body(body) } else { parse_partial_body(body) };
+    client_context.ok_or(ContextTokenError::Malformed)
+}
+
+fn parse_partial_body(body: &[u8]) -> Option<ClientContext> {
+    let (dot_bytes, rest) = split_counted_dots(body)?;
+    Some(ClientContext { received_dots: Some(parse_dots(dot_bytes)?), ..parse_body(rest)? })
+}
+
+/// Splits `bytes` after a list of dots that starts with their number. Returns the encoded dots and the remainder.
+fn split_counted_dots(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (count, rest) = bytes.split_first_chunk::<4>()?;
+    rest.split_at_checked((u32::from_be_bytes(*count) as usize).checked_mul(16)?)
 }
 
 fn parse_body(body: &[u8]) -> Option<ClientContext> {
     let (membership_hash, rest) = body.split_first_chunk::<8>()?;
     let (expiry, rest) = rest.split_first_chunk::<8>()?;
     let (floor, rest) = rest.split_first_chunk::<8>()?;
-    let (writer_count, rest) = rest.split_first_chunk::<4>()?;
-    let (version_vector_bytes, dot_bytes) =
-        rest.split_at_checked((u32::from_be_bytes(*writer_count) as usize).checked_mul(16)?)?;
+    let (version_vector_bytes, dot_bytes) = split_counted_dots(rest)?;
     let mut context = Context::default();
     context.raise_floor(Hlc::from_u64(u64::from_be_bytes(*floor)));
     parse_dots(version_vector_bytes)?.into_iter().for_each(|dot| context.insert(dot));
@@ -371,6 +460,43 @@ mod tests {
             assert!(
                 client_context.is_satisfied_by(Some(&stored_entry), delete_dot.hlc, Hlc::ZERO, 49),
                 "the watermark has passed the delete, so waiting for it would not help"
+            );
+        }
+    }
+
+    /// Tries every set of unread siblings, every position of the floor, and both memberships.
+    #[test]
+    fn partial_context_replaces_exactly_the_received_siblings() {
+        let dots = [dot(5, 1), dot(6, 2), dot(7, 1), dot(8, 3), dot(9, 1)];
+        let (mac_key, key) = (ContextTokenKey([1; 32]), Key::new("k").unwrap());
+        for (mask, floor) in (0..32).flat_map(|mask| (4..10).map(move |floor| (mask, floor))) {
+            let mut entry = Entry::default();
+            dots.iter().for_each(|dot| entry.insert(sibling(*dot)));
+            entry.raise_floor(Hlc::new(floor, 0));
+            let unread: Vec<Dot> =
+                (0..5).filter(|index| mask >> index & 1 == 1).map(|index| dots[index]).collect();
+            let issued = ClientContext::from_partial_read(&entry, &unread, Hlc::MAX, 7);
+            let token = mint(&mac_key, &ClusterId([2; 16]), &key, &issued);
+            assert_eq!(verify(&mac_key, &ClusterId([2; 16]), &key, &token).as_ref(), Ok(&issued));
+            assert_eq!(URL_SAFE_NO_PAD.decode(token).unwrap()[0], if mask == 0 { 3 } else { 4 });
+            for membership_hash in [7, 8] {
+                let context = issued.to_write_context(membership_hash, Hlc::new(20, 0));
+                let is_replaced = |dot: &Dot| context.covers(*dot) || issued.received_dots().contains(dot);
+                assert_eq!(
+                    Vec::from_iter(dots.into_iter().filter(|dot| !is_replaced(dot))),
+                    unread,
+                    "{floor}"
+                );
+            }
+            assert!(issued.is_satisfied_by(Some(&entry), Hlc::ZERO, Hlc::ZERO, 0));
+            assert!(
+                dots.iter().all(|dot| issued.context().covers(*dot)),
+                "a read waits for unread siblings too"
+            );
+            assert!(issued.can_write_to(&entry, Hlc::ZERO, Hlc::ZERO));
+            assert_eq!(
+                issued.can_write_to(&Entry::default(), Hlc::ZERO, Hlc::ZERO),
+                issued.received_dots().is_empty()
             );
         }
     }

@@ -128,6 +128,17 @@ fn context_token_encoding_is_unchanged() {
             context_token::verify(&mac_key, &CLUSTER, &key, std::str::from_utf8(bytes).unwrap())
         };
         golden.check_round_trip(name, &client_context, encoded.as_bytes(), verify);
+        if let [oldest, _, ..] = entry.siblings() {
+            let partial =
+                ClientContext::from_partial_read(&entry, &[oldest.dot()], Hlc::MAX, 0x0123_4567_89ab_cdef);
+            let encoded = context_token::mint(&mac_key, &CLUSTER, &key, &partial);
+            golden.check_round_trip(
+                &format!("{name}, of which the oldest is unread"),
+                &partial,
+                encoded.as_bytes(),
+                verify,
+            );
+        }
     }
     golden.finish();
 }

@@ -29,8 +29,8 @@ pub enum SiblingSelection {
     Winner,
     /// All unexpired siblings.
     All,
-    /// Like `All`, but the response has no context token if the key has several siblings. This is for HEAD
-    /// requests: the token would let the client replace siblings that a response without a body cannot show.
+    /// Like `All`, but the context token covers only the winner. This is for HEAD requests, because a response
+    /// without a body cannot show the other siblings.
     AllWithoutBody,
 }
 
@@ -156,8 +156,8 @@ impl FromStr for Tags {
 /// The conditions that a key's visible siblings must meet for a write to proceed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Preconditions {
-    /// `If-Match`: the key must have a value, and every sibling must match. This prevents a client from
-    /// replacing a sibling that it has not seen.
+    /// `If-Match`: the key must have a value, and the winner (the sibling with the greatest dot) must match. A write
+    /// without a context token then replaces only the siblings that match.
     pub if_match: Option<Tags>,
     /// `If-None-Match`: no sibling may match.
     pub if_none_match: Option<Tags>,
@@ -173,13 +173,14 @@ impl Preconditions {
     pub fn are_met_by(&self, visible_siblings: &[Value]) -> bool {
         // `Tags::names` tests whether the tags match an ETag. Its last argument allows weak tags, which only
         // `If-None-Match` accepts.
-        let matches_all = |tags: &Tags| {
-            !visible_siblings.is_empty()
-                && visible_siblings.iter().all(|sibling| tags.names(&sibling.etag(), false))
+        let matches_winner = |tags: &Tags| {
+            let winner = visible_siblings.iter().max_by_key(|sibling| sibling.dot);
+            winner.is_some_and(|winner| tags.names(&winner.etag(), false))
         };
         let matches_none =
             |tags: &Tags| !visible_siblings.iter().any(|sibling| tags.names(&sibling.etag(), true));
-        self.if_match.as_ref().is_none_or(matches_all) && self.if_none_match.as_ref().is_none_or(matches_none)
+        self.if_match.as_ref().is_none_or(matches_winner)
+            && self.if_none_match.as_ref().is_none_or(matches_none)
     }
 }
 
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn preconditions_apply_to_all_visible_siblings() {
+    fn if_match_tests_the_winner_and_if_none_match_every_sibling() {
         let value = |millis| {
             let dot = Dot { hlc: Hlc::new(millis, 0), writer: WriterId(1) };
             let mut entry = crate::Entry::default();
@@ -252,7 +253,8 @@ mod tests {
             with_if_match(tags_of(&[&first])).are_met_by(&only_first)
                 && !with_if_match(tags_of(&[&second])).are_met_by(&only_first)
         );
-        assert!(!with_if_match(tags_of(&[&second])).are_met_by(&both), "one sibling does not match");
+        assert!(with_if_match(tags_of(&[&second])).are_met_by(&both));
+        assert!(!with_if_match(tags_of(&[&first])).are_met_by(&both), "a read returns the other sibling");
         assert!(with_if_match(tags_of(&[&second, &first])).are_met_by(&both));
         let with_if_none_match = |if_none_match| Preconditions { if_match: None, if_none_match };
         assert!(

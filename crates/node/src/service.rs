@@ -96,6 +96,10 @@ impl DataService for NodeService {
         }
     }
 
+    fn empty_context_token(&self, key: &Key) -> Option<String> {
+        self.replica().map(|replica| replica.empty_context_token(key))
+    }
+
     async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
         self.member()?.delete(request).await
     }

@@ -21,13 +21,15 @@
 //! so one fast clock cannot remove values (`Rule::HorizonByMajority`). Until its removal, an expired value is
 //! an ordinary sibling: writes replace it, and it counts towards the limits.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::membership::MembershipVersion;
 use gossip::rules::{Rule, Rules};
 use model::{
-    ClientContext, Context, Dot, Entry, Expiry, Hlc, Kind, Sibling, Ttl, TtlAdoption, Value, WriterId,
+    ClientContext, Context, Dot, Entry, Expiry, Hlc, Kind, Sibling, Ttl, TtlAdoption, Value, ValueType,
+    WriterId,
 };
 use thiserror::Error;
 
@@ -171,6 +173,27 @@ impl Visibility {
         entry.values_at(Hlc::end_of_millisecond(self.now_ms), self.adoption)
     }
 
+    /// Returns the dots of the siblings that form `values`, in ascending order. These must be some of the
+    /// [values](Self::values) of `entry`.
+    pub fn dots_of(self, entry: &Entry, values: &[Value]) -> Vec<Dot> {
+        let now = Hlc::end_of_millisecond(self.now_ms);
+        let is_visible = |(sibling, ttl): &(&Sibling, Ttl)| {
+            sibling.kind() != Kind::ResetMarker && !ttl.expiry.is_expired_at(now)
+        };
+        let with_ttls = entry.siblings().iter().zip(entry.ttls(self.adoption));
+        let visible: Vec<&Sibling> = with_ttls.filter(is_visible).map(|(sibling, _)| sibling).collect();
+        // Each plain sibling but the newest is a value by itself. The other siblings form one value for each type.
+        let newest_plain =
+            visible.iter().rfind(|sibling| sibling.kind() == Kind::Plain).map(|sibling| sibling.dot());
+        let value_id = |sibling: &Sibling| -> (ValueType, Option<Dot>) {
+            let is_separate = sibling.kind() == Kind::Plain && Some(sibling.dot()) != newest_plain;
+            (sibling.kind().value_type(), is_separate.then_some(sibling.dot()))
+        };
+        let ids: BTreeSet<_> =
+            values.iter().filter_map(|value| entry.sibling(value.dot)).map(value_id).collect();
+        visible.into_iter().filter(|sibling| ids.contains(&value_id(sibling))).map(Sibling::dot).collect()
+    }
+
     /// Returns the number of values that have not expired.
     pub fn count(self, entry: &Entry) -> usize {
         entry.value_count_at(Hlc::end_of_millisecond(self.now_ms), self.adoption)
@@ -243,10 +266,8 @@ pub fn delete(
         return Ok(Some(delete_without_dot(&entry, &client_context)));
     }
     entry.write(&client_context, dot, None);
-    let entry = compact_context(entry, watermark, limits);
-    // The context size limit does not apply to deletes, so a key that rejects puts can still be deleted.
-    check_sibling_limit(&entry, limits)?;
-    Ok(Some(entry))
+    // No limit applies to deletes, so a key that rejects puts can still be deleted, also one sibling at a time.
+    Ok(Some(compact_context(entry, watermark, limits)))
 }
 
 /// Raises the context's floor to the watermark, and drops the per-writer timestamps that the floor covers.

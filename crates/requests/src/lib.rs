@@ -16,9 +16,11 @@
 //! | [`recovery`] | applying the writes that only a removed member had |
 //! | [`undo`] | returning a key to its state before a recorded change |
 //! | [`reads`] | which members take part in a read, and what the client receives |
+//! | [`context_tokens`] | which siblings the context token of a response covers |
 //!
 //! A `Rule` is a safety rule that only the simulator can disable.
 
+pub mod context_tokens;
 pub mod coordinator;
 pub mod import;
 pub mod operations;
@@ -31,7 +33,7 @@ pub mod undo;
 use std::time::Duration;
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use gossip::clock::{Now, ReservationRequired};
@@ -39,14 +41,15 @@ use gossip::core::{ServingState, Status, TimeSource};
 use gossip::liveness::LivenessState;
 use gossip::membership::MembershipVersion;
 use gossip::rules::{Rule, Rules};
-use model::{ClientContext, Dot, Entry, Hlc, HowMany, Key, Operation, Outcome, Preconditions, WriterId};
+use model::{
+    ClientContext, Dot, Entry, Expiry, Hlc, HowMany, Key, Operation, Outcome, Preconditions, Tags, WriterId,
+};
 use storage::{GcBounds, PerKey, Store, StoreError, UpdateError, UpdateOutcome};
 use thiserror::Error;
 
 use self::coordinator::{WriteLimitError, WriteLimits};
 use self::operations::{EntryEditor, OperationError, PlainWriteError};
 use self::quotas::{QuotaTransaction, Quotas, WriteKind};
-use self::reads::can_issue_context_token;
 
 /// The kind of access that a client request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -201,6 +204,9 @@ pub enum WriteRejection {
     LimitExceeded(WriteLimitError),
     /// A precondition failed. Contains the stored entry.
     ConditionFailed(Entry),
+    /// The node cannot replace a sibling that the client has read, because it has not received that sibling yet. See
+    /// [`ClientContext::can_write_to`].
+    ContextNotReplicated,
 }
 
 impl From<PlainWriteError> for WriteRejection {
@@ -222,16 +228,32 @@ impl EntryEditor<'_> {
         if is_met { Ok(entry) } else { Err(WriteRejection::ConditionFailed(entry)) }
     }
 
+    /// Returns the dots of the visible siblings that `If-Match` does not name, in ascending order. They are the
+    /// [`Self::spared_dots`] of a write with these conditions.
+    pub fn unmatched_dots(&self, conditions: &Preconditions, entry: &Entry) -> Vec<Dot> {
+        let (Some(tags @ Tags::These(_)), [_, _, ..]) = (&conditions.if_match, entry.siblings()) else {
+            return Vec::new();
+        };
+        let mut values = self.visibility().values(entry);
+        values.retain(|value| !tags.names(&value.etag(), false));
+        self.visibility().dots_of(entry, &values)
+    }
+
     /// Like [`Self::write`], but also checks the quotas, and reports whether the key had a value.
     ///
     /// # Errors
-    /// See [`Self::write`].
+    /// Returns the errors of [`Self::write`], and [`WriteRejection::ContextNotReplicated`].
     pub fn apply_plain(
         &self,
         entry: Entry,
         operation: &WriteOp,
         client_context: Option<&ClientContext>,
     ) -> Result<(Option<Entry>, PlainWriteEffect), WriteRejection> {
+        if client_context
+            .is_some_and(|context| !context.can_write_to(&entry, self.snapshot.watermark, self.horizon))
+        {
+            return Err(WriteRejection::ContextNotReplicated);
+        }
         let created = self.visibility().count(&entry) == 0;
         let size_before = self.quotas.map(|quotas| quotas.measure(&entry));
         let (entry, dot) = self.write(entry, operation, client_context)?;
@@ -243,21 +265,47 @@ impl EntryEditor<'_> {
         Ok((entry, PlainWriteEffect { created, dot }))
     }
 
-    /// Like [`Self::apply`], but tells the failure of the operation from the need to repeat the whole edit.
+    /// Returns the dots and expiry times of the spared siblings of `entry`.
+    fn spared_expiries(&self, entry: &Entry) -> BTreeMap<Dot, Expiry> {
+        let with_ttls = entry.siblings().iter().zip(entry.ttls(self.visibility().adoption));
+        let spared = with_ttls.filter(|(sibling, _)| self.is_spared(sibling));
+        spared.map(|(sibling, ttl)| (sibling.dot(), ttl.expiry)).collect()
+    }
+
+    /// Checks that a write which has turned `before` into `after` makes no spared sibling expire sooner. A TTL update
+    /// applies to the whole key, so it cannot spare any.
     ///
     /// # Errors
-    /// Returns an error if the clock needs a reservation. The caller must then discard `entry`.
+    /// Returns [`WriteRejection::ConditionFailed`] otherwise.
+    fn require_spared_ttls(&self, before: Entry, after: &Entry) -> Result<(), WriteRejection> {
+        let new_expiries = self.spared_expiries(after);
+        let is_kept = |(dot, old): (Dot, Expiry)| new_expiries.get(&dot).is_some_and(|new| *new >= old);
+        if self.spared_expiries(&before).into_iter().all(is_kept) {
+            Ok(())
+        } else {
+            Err(WriteRejection::ConditionFailed(before))
+        }
+    }
+
+    /// Like [`Self::apply`], but tells the failure of the operation from the refusal of the whole edit.
+    ///
+    /// # Errors
+    /// Returns an error if the clock needs a reservation, or if a spared sibling would expire sooner. The caller must then
+    /// discard `entry`.
     pub fn try_apply(
         &self,
         entry: &mut Entry,
         operation: &Operation,
     ) -> Result<Result<Outcome, OperationError>, WriteRejection> {
-        match self.apply(entry, operation) {
-            Err(OperationError::NeedsReservation(required)) => {
-                Err(WriteRejection::NeedsReservation(required))
-            }
-            outcome => Ok(outcome),
+        let before = if self.spared_dots.is_empty() { None } else { Some(entry.clone()) };
+        let outcome = self.apply(entry, operation);
+        if let Err(OperationError::NeedsReservation(required)) = outcome {
+            return Err(WriteRejection::NeedsReservation(required));
         }
+        if let Some(before) = before {
+            self.require_spared_ttls(before, entry)?;
+        }
+        Ok(outcome)
     }
 }
 
@@ -310,6 +358,8 @@ impl WriteCoordinator<'_> {
         let quotas = self.begin_quota_transaction()?;
         self.store.update(key, |entry| {
             let editor = EntryEditor { quotas: quotas.check_for(key), ..self.editor() };
+            let spared_dots = &editor.unmatched_dots(conditions, &entry);
+            let editor = EntryEditor { spared_dots, ..editor };
             edit(editor.require(conditions, entry)?, &editor)
         })
     }
@@ -364,45 +414,7 @@ impl WriteCoordinator<'_> {
             horizon,
             expiry_rules,
             quotas: None,
+            spared_dots: &[],
         }
-    }
-}
-
-/// Decides whether the response to a write includes a *context token* for `entry`: a signed record of the
-/// writes that the client has seen.
-///
-/// A write with the context token replaces every sibling, so the client must know them all. The client knows
-/// only the values that it has just written. `own_sibling_count` is their number: 1 after a put, and 0 after
-/// a delete or a failed precondition. A key that was never written (a blank entry) gets no context token.
-pub fn should_issue_context_token(entry: &Entry, own_sibling_count: usize) -> bool {
-    can_issue_context_token(entry, own_sibling_count) && !entry.is_blank()
-}
-
-#[cfg(test)]
-mod tests {
-    use model::{Context, Ttl};
-
-    use super::coordinator::NewValue;
-    use super::*;
-
-    fn dot(millis: u64) -> Dot {
-        Dot { hlc: Hlc::new(millis, 0), writer: WriterId(millis) }
-    }
-
-    fn add_sibling(entry: Entry, millis: u64) -> Entry {
-        let value = NewValue { value: "v".into(), content_type: None, ttl: Ttl::NONE };
-        let (context, limits) = (Context::default(), WriteLimits::default());
-        coordinator::put(entry, Some(&context), dot(millis), value, Hlc::ZERO, &limits).unwrap()
-    }
-
-    #[test]
-    fn issues_context_token_only_if_client_knows_every_sibling() {
-        let single = add_sibling(Entry::default(), 10);
-        assert!(should_issue_context_token(&single, 1));
-        assert!(!should_issue_context_token(&single, 0));
-        assert!(!should_issue_context_token(&add_sibling(single.clone(), 20), 1));
-        let tombstone = coordinator::delete(single, None, dot(30), Hlc::ZERO, &WriteLimits::default());
-        assert!(should_issue_context_token(&tombstone.unwrap().unwrap(), 0));
-        assert!(!should_issue_context_token(&Entry::default(), 0));
     }
 }

@@ -1,5 +1,5 @@
-//! Coordinates a client's read: which members take part, which siblings are returned, and whether the client
-//! receives a *context token*, a signed record of the writes that it has seen.
+//! Coordinates a client's read: which members take part, which siblings are returned, and what goes into the
+//! client's *context token*, a signed record of the writes that it has seen.
 //!
 //! The caller reads the local entry and calls [`ReadCoordinator::plan`]. It then carries out the plan and
 //! passes the resulting entry to [`ReadCoordinator::select`].
@@ -7,10 +7,8 @@
 use gossip::rules::{Rule, Rules};
 use model::{ClientContext, Entry, Hlc, Kind, SiblingSelection, Value};
 
+use super::context_tokens::client_context;
 use super::coordinator::Visibility;
-
-/// A counter, hash or set with more siblings gets no context token, because each sibling can add 16 bytes to it.
-const TOKEN_SIBLINGS_MAX: usize = 64;
 
 /// Plans a read and selects its result. All expiry checks use the same point in time.
 #[derive(Clone, Copy, Debug)]
@@ -41,8 +39,8 @@ pub struct ReadOutcome {
     pub siblings: Vec<Value>,
     /// The number of unexpired siblings, including those that were not selected.
     pub sibling_count: usize,
-    /// Whether the response includes a context token for the entry.
-    pub issues_context_token: bool,
+    /// The contents of the response's context token, if it has one.
+    pub client_context: Option<ClientContext>,
 }
 
 impl ReadCoordinator {
@@ -69,12 +67,11 @@ impl ReadCoordinator {
         }
     }
 
-    /// Selects the siblings of `entry` that the client receives, and decides whether it gets a context token.
+    /// Selects the siblings of `entry` that the client receives, and the context for its token.
     ///
-    /// A write that presents the context token replaces every sibling of the entry. The client therefore gets
-    /// a token only if it receives the values of all siblings. If a sibling is hidden as expired, the client
-    /// gets no token either: this node's clock may be fast, and other nodes may still return that sibling.
-    pub fn select(&self, entry: &Entry, selection: SiblingSelection) -> ReadOutcome {
+    /// A write with the token replaces only the returned values. It also spares a sibling that is hidden as expired,
+    /// because this node's clock may be fast, and other nodes may still return that sibling.
+    pub fn select(&self, entry: &Entry, selection: SiblingSelection, membership_hash: u64) -> ReadOutcome {
         let mut siblings = self.visibility.values(entry);
         siblings.reverse();
         let sibling_count = siblings.len();
@@ -86,19 +83,20 @@ impl ReadCoordinator {
             SiblingSelection::All => sibling_count,
             SiblingSelection::Winner | SiblingSelection::AllWithoutBody => sibling_count.min(1),
         };
-        let known_count = siblings.iter().take(returned_value_count).map(|value| value.sibling_count).sum();
-        let issues_context_token = can_issue_context_token(entry, known_count)
-            || !self.rules.is_enabled(Rule::ContextCoversOnlyReturnedSiblings);
-        ReadOutcome { siblings, sibling_count, issues_context_token }
+        let returned = siblings.get(..returned_value_count).unwrap_or_default();
+        let returned_count: usize = returned.iter().map(|value| value.sibling_count).sum();
+        let stored_count =
+            entry.siblings().iter().filter(|sibling| sibling.kind() != Kind::ResetMarker).count();
+        let client_context = if returned_count == stored_count
+            || !self.rules.is_enabled(Rule::ContextCoversOnlyReturnedSiblings)
+        {
+            client_context(entry, |_| true, membership_hash)
+        } else {
+            let returned_dots = self.visibility.dots_of(entry, returned);
+            client_context(entry, |dot| returned_dots.binary_search(&dot).is_ok(), membership_hash)
+        };
+        ReadOutcome { siblings, sibling_count, client_context }
     }
-}
-
-/// Returns whether a client that knows `known_count` of the entry's siblings may get a context token for it. The client
-/// need not know reset markers, because writes preserve them.
-pub(super) fn can_issue_context_token(entry: &Entry, known_count: usize) -> bool {
-    let kinds = || entry.siblings().iter().map(|sibling| sibling.kind());
-    kinds().filter(|kind| *kind != Kind::ResetMarker).count() == known_count
-        && (kinds().len() <= TOKEN_SIBLINGS_MAX || kinds().all(|kind| kind == Kind::Plain))
 }
 
 #[cfg(test)]
@@ -122,11 +120,15 @@ mod tests {
         put(entry, Some(&Context::default()), dot(millis), value, Hlc::ZERO, &WriteLimits::default()).unwrap()
     }
 
-    /// Returns the times of the selected siblings, the sibling count, and whether a token is issued.
-    fn select(now_ms: u64, entry: &Entry, selection: SiblingSelection) -> (Vec<u64>, usize, bool) {
-        let outcome = coordinator(now_ms).select(entry, selection);
+    /// Returns the times of the selected siblings, the sibling count, and the times of the siblings that the token covers.
+    fn select(now_ms: u64, entry: &Entry, selection: SiblingSelection) -> (Vec<u64>, usize, Vec<u64>) {
+        let outcome = coordinator(now_ms).select(entry, selection, 0);
         let times = outcome.siblings.iter().map(|sibling| sibling.dot.hlc.millis()).collect();
-        (times, outcome.sibling_count, outcome.issues_context_token)
+        let client_context = outcome.client_context.unwrap();
+        let context = client_context.to_write_context(0, Hlc::ZERO);
+        let is_covered = |dot: &Dot| context.covers(*dot) || client_context.received_dots().contains(dot);
+        let covered = entry.siblings().iter().map(|sibling| sibling.dot()).filter(is_covered);
+        (times, outcome.sibling_count, covered.map(|dot| dot.hlc.millis()).collect())
     }
 
     #[test]
@@ -145,19 +147,19 @@ mod tests {
     }
 
     #[test]
-    fn issues_context_token_only_if_client_sees_every_sibling() {
+    fn context_token_covers_only_the_returned_siblings() {
         use SiblingSelection::{All, AllWithoutBody, Winner};
         let single = add_sibling(Entry::default(), 10, Expiry::NEVER);
         for selection in [Winner, All, AllWithoutBody] {
-            assert_eq!(select(50, &single, selection), (vec![10], 1, true));
+            assert_eq!(select(50, &single, selection), (vec![10], 1, vec![10]));
         }
         let two_siblings = add_sibling(single, 20, Expiry::at(Hlc::new(100, 0)));
-        assert_eq!(select(50, &two_siblings, Winner), (vec![20], 2, false));
-        assert_eq!(select(50, &two_siblings, All), (vec![20, 10], 2, true));
-        assert_eq!(select(50, &two_siblings, AllWithoutBody), (vec![20, 10], 2, false));
-        assert_eq!(select(100, &two_siblings, All), (vec![10], 1, false));
+        assert_eq!(select(50, &two_siblings, Winner), (vec![20], 2, vec![20]));
+        assert_eq!(select(50, &two_siblings, All), (vec![20, 10], 2, vec![10, 20]));
+        assert_eq!(select(50, &two_siblings, AllWithoutBody), (vec![20, 10], 2, vec![20]));
+        assert_eq!(select(100, &two_siblings, All), (vec![10], 1, vec![10]));
         let tombstone =
             delete(two_siblings, None, dot(30), Hlc::ZERO, &WriteLimits::default()).unwrap().unwrap();
-        assert_eq!(select(50, &tombstone, Winner), (vec![], 0, true));
+        assert_eq!(select(50, &tombstone, Winner), (vec![], 0, vec![]));
     }
 }

@@ -59,6 +59,10 @@ pub trait DataService {
         options: ReadOptions,
     ) -> impl Future<Output = Result<Option<GetResponse>, ServiceError>> + Send;
 
+    /// Returns the context token of a client that has found no entry under `key`, or `None` if this node serves no data.
+    /// A write with that token replaces nothing.
+    fn empty_context_token(&self, key: &Key) -> Option<String>;
+
     /// Deletes the siblings that the context token covers, or all siblings if there is no token. Returns once
     /// the delete is durable.
     ///
@@ -288,8 +292,7 @@ pub struct PutResponse {
     pub sibling_count: usize,
     /// The new sibling's entity tag, without quotes. It matches `[0-9A-Za-z_-]+`.
     pub etag: String,
-    /// A context token that covers the entry. Implementations must omit it if the key has other siblings,
-    /// because a token must not cover values that the client has not seen.
+    /// A context token that covers the new sibling, but none of the others.
     pub context: Option<String>,
     /// The ID of the write.
     pub dot: Option<model::Dot>,
@@ -304,7 +307,7 @@ pub struct GetResponse {
     pub siblings: Vec<SiblingData>,
     /// The number of unexpired siblings, including those that were not selected.
     pub sibling_count: usize,
-    /// A context token that covers the whole entry. It is set only if the response includes every sibling.
+    /// A context token that covers the returned siblings, but none of the others.
     pub context: Option<String>,
     /// The memory that is reserved for this response.
     pub memory: MemoryPermit,
@@ -349,7 +352,7 @@ pub struct DeleteRequest {
 pub struct DeleteResponse {
     /// The number of siblings that remain because the context token did not cover them, usually 0.
     pub remaining_sibling_count: usize,
-    /// A context token that covers the tombstone. Implementations must omit it if any sibling remains.
+    /// A context token that covers the delete, but none of the remaining siblings.
     pub context: Option<String>,
 }
 
@@ -496,7 +499,7 @@ pub struct BatchGetResponse {
     pub winner: Option<SiblingData>,
     /// The key's number of siblings.
     pub sibling_count: usize,
-    /// A context token. It is set only if the response includes every sibling.
+    /// A context token that covers the winner, but none of the other siblings.
     pub context: Option<String>,
 }
 

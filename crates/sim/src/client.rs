@@ -19,17 +19,15 @@ use model::{
     ClientContext, ClusterId, Dot, Entry, Expiry, Hash, HowMany, Key, Preconditions, Sibling, Tags,
     context_token,
 };
-use requests::{
-    AccessKind, WriteCoordinator, WriteOp, WriteOutcome, WriteRejection, serving_snapshot,
-    should_issue_context_token,
-};
+use requests::context_tokens::context_after_write;
+use requests::{AccessKind, WriteCoordinator, WriteOp, WriteOutcome, WriteRejection, serving_snapshot};
 use storage::{UpdateError, UpdateOutcome};
 
 use crate::exemption::Exemption;
 use crate::host::{HostId, Waiter};
 use crate::ledger::{ClientDelete, LedgerWrite};
 use crate::quorum::ReplicationRequirement;
-use crate::reads::mint_context_token;
+use crate::reads::{membership_hash, mint_context_token};
 use crate::typed::TypedOp;
 use crate::world::World;
 
@@ -87,6 +85,8 @@ pub struct ReceivedContextToken {
     pub(crate) returned_dots: BTreeSet<Dot>,
     /// The entity tags of those siblings.
     pub(crate) etags: Vec<String>,
+    /// Whether the key had further siblings.
+    pub(crate) is_partial: bool,
 }
 
 /// The parameters that reads and writes have in common.
@@ -197,6 +197,9 @@ impl World {
     }
 
     pub(crate) fn remember_context_token(&mut self, context_token: ReceivedContextToken) {
+        if context_token.is_partial && !self.retain_context_tokens_from_writes {
+            return;
+        }
         self.context_tokens.push(context_token);
         if self.context_tokens.len() > CONTEXT_TOKENS_MAX {
             self.context_tokens.remove(0);
@@ -304,29 +307,29 @@ impl World {
             Ok(outcome) => outcome,
             Err(rejection) => return *rejection,
         };
-        let previous_dots = previous.siblings().iter().map(Sibling::dot).collect();
+        let previous_dots = self.dots_replaced_without_token(host, &previous, &conditions);
         let entry = &updated.entry;
-        // The client knows the sibling that it has just put. It gets a token only if the entry has no other
-        // siblings.
-        let own_sibling_count = usize::from(is_put);
         // A real client never gets a token for a reserved key, such as a quota.
-        if self.retain_context_tokens_from_writes
-            && !key.is_reserved()
-            && should_issue_context_token(entry, own_sibling_count)
-        {
-            let sibling_dots = entry.siblings().iter().map(Sibling::dot).collect();
-            let member = self.hosts.get(&host).and_then(|h| h.member());
-            let context_token = member.map(|member| mint_context_token(member, key, entry, sibling_dots));
+        if self.retain_context_tokens_from_writes && !key.is_reserved() {
+            // The client knows only the sibling that it has just put.
+            let own_dots = if is_put { vec![dot] } else { Vec::new() };
+            let context_token = self.hosts.get(&host).and_then(|h| h.member()).and_then(|member| {
+                let context = context_after_write(entry, &own_dots, membership_hash(member))?;
+                Some(mint_context_token(member, key, entry, &context, own_dots.into_iter().collect()))
+            });
             // `record_write` below gives this write the ID `last_write_id + 1`.
             self.pending_write_tokens
                 .extend(context_token.map(|context_token| (self.last_write_id + 1, context_token)));
         }
         // A write with a context token replaces the siblings that the client read. A write without one
-        // replaces all siblings that the node had stored.
+        // replaces siblings that the node had stored.
         let client_seen_dots =
             context_token.map_or(previous_dots, |context_token| context_token.returned_dots.clone());
         let mut replaced_dots = client_seen_dots.clone();
         replaced_dots.extend(self.unreadable_dots_in_context(cluster, key, client_context.as_ref()));
+        if client_context.as_ref().is_some_and(ClientContext::is_partial) {
+            replaced_dots.extend(self.expired_dots_of_full_key(host, &previous));
+        }
         // Keep the dot only if the entry recorded it. A delete records none if it has nothing to write, or
         // if a safety rule (`Rule::DeleteMakesDot`) is disabled.
         let dot = Some(dot).filter(|dot| updated.changed && updated.entry.context().covers(*dot));
@@ -344,6 +347,33 @@ impl World {
             }
         }
         self.replicate_write(request, required_members, updated, dot)
+    }
+
+    /// Returns the dots of the expired siblings if `entry` is at the limit on siblings. No token covers those, so a write
+    /// with a partial one removes them to make room.
+    fn expired_dots_of_full_key(&self, host: HostId, entry: &Entry) -> Vec<Dot> {
+        if entry.siblings().len() < self.limits.siblings_max {
+            return Vec::new();
+        }
+        let visibility = self.visibility(host);
+        let visible = visibility.dots_of(entry, &visibility.values(entry));
+        entry.siblings().iter().map(Sibling::dot).filter(|dot| !visible.contains(dot)).collect()
+    }
+
+    /// Returns the dots of all siblings of `entry`, except those of the visible values that `If-Match` does not name.
+    fn dots_replaced_without_token(
+        &self,
+        host: HostId,
+        entry: &Entry,
+        conditions: &Preconditions,
+    ) -> BTreeSet<Dot> {
+        let mut dots: BTreeSet<Dot> = entry.siblings().iter().map(Sibling::dot).collect();
+        if let Some(tags) = &conditions.if_match {
+            let mut unread = self.visibility(host).values(entry);
+            unread.retain(|value| !tags.names(&value.etag(), false));
+            dots.retain(|dot| unread.iter().all(|value| value.dot != *dot));
+        }
+        dots
     }
 
     /// Replicates the most recent write, and acknowledges it once it is durable on enough members.
@@ -408,6 +438,9 @@ impl World {
                 Err(UpdateError::Rejected(WriteRejection::ConditionFailed(_))) => {
                     return Err(Box::new(OpResult::RequirementUnmet("precondition failed".into())));
                 }
+                Err(UpdateError::Rejected(WriteRejection::ContextNotReplicated)) => {
+                    return refuse("the node lacks a sibling that the write replaces".into());
+                }
                 Err(UpdateError::Store(error)) => {
                     self.handle_disk_failure(host, &error.to_string());
                     return refuse(error.to_string());
@@ -435,6 +468,8 @@ impl World {
         // A delete has no `value_hash`.
         let is_delete_or_expired =
             |write: &LedgerWrite| write.value_hash.is_none() || self.ledger.is_expired(write);
+        // A partial context replaces only the siblings that the read returned.
+        let client_context = client_context.filter(|client_context| !client_context.is_partial());
         let covers = |dot| client_context.is_some_and(|client_context| client_context.context().covers(dot));
         let writes = self.ledger.writes_for_key(cluster, key);
         writes
@@ -559,8 +594,8 @@ impl RequestOptions {
 pub enum Condition {
     /// `If-None-Match: *`, which requires that the key has no value.
     IfNoneMatch,
-    /// `If-Match` with the entity tags that came with the context token, which requires that the key has
-    /// exactly the siblings that the client read. Without a token, the client sends `If-Match: *`.
+    /// `If-Match` with the entity tags that came with the context token, which requires that the client has
+    /// read the key's winner. Without a token, the client sends `If-Match: *`.
     IfMatch {
         /// Whether the client also sends the context token.
         with_context_token: bool,

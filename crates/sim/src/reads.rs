@@ -196,9 +196,10 @@ impl World {
         };
         let Some(entry) = stored_entry else { return OpResult::Read(Vec::new(), None) };
         let selection = if all_siblings { SiblingSelection::All } else { SiblingSelection::Winner };
-        let outcome = self.read_coordinator(host, member).select(entry, selection);
+        let outcome = self.read_coordinator(host, member).select(entry, selection, membership_hash(member));
         let dots = outcome.siblings.iter().map(|value| value.dot).collect();
-        let token = outcome.issues_context_token.then(|| mint_context_token(member, key, entry, dots));
+        let token =
+            outcome.client_context.map(|context| mint_context_token(member, key, entry, &context, dots));
         // Simulated clients list values from oldest to newest.
         OpResult::Read(outcome.siblings.iter().rev().map(|value| to_text(&value.contents)).collect(), token)
     }
@@ -220,19 +221,28 @@ fn to_text(contents: &Contents) -> Bytes {
     }
 }
 
+pub(crate) fn membership_hash(member: &Member) -> u64 {
+    member.status.as_ref().map(|status| status.membership_version.short_hash()).unwrap_or_default()
+}
+
 /// Creates the context token for a client that read `entry`. `returned_dots` holds the dots (write IDs) of
 /// the siblings that the client received.
 pub(crate) fn mint_context_token(
     member: &Member,
     key: &Key,
     entry: &Entry,
+    client_context: &ClientContext,
     returned_dots: BTreeSet<Dot>,
 ) -> ReceivedContextToken {
-    let membership_hash =
-        member.status.as_ref().map(|status| status.membership_version.short_hash()).unwrap_or_default();
-    let client_context = ClientContext::from_entry(entry, membership_hash);
-    let encoded = context_token::mint(&member.context_token_key, &member.cluster, key, &client_context);
+    let encoded = context_token::mint(&member.context_token_key, &member.cluster, key, client_context);
     let etags = entry.siblings().iter().filter(|sibling| returned_dots.contains(&sibling.dot()));
     let etags = etags.map(|sibling| sibling.etag()).collect();
-    ReceivedContextToken { key: key.clone(), encoded, cluster: member.cluster, returned_dots, etags }
+    ReceivedContextToken {
+        key: key.clone(),
+        encoded,
+        cluster: member.cluster,
+        returned_dots,
+        etags,
+        is_partial: client_context.is_partial(),
+    }
 }

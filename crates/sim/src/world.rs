@@ -48,7 +48,7 @@ pub struct SimConfig {
     /// The limits on client writes. The `rules` field above overrides `limits.rules`.
     pub limits: WriteLimits,
     /// Whether clients save the context tokens (causal contexts) from write responses for later requests.
-    /// They always save the tokens from reads.
+    /// They always save the tokens from reads that return all siblings, and the others only with this flag.
     pub retain_context_tokens_from_writes: bool,
     /// Whether quorum reads skip the comparison of digests and always merge the members' entries. A real node
     /// skips the comparison while it has no RPC connection to a peer.

@@ -8,7 +8,7 @@ use sim::{Rule, Rules};
 /// Each row has a rule, the lowest seed that fails without the rule, and the check that fails. If a change to
 /// the protocol or to plan generation invalidates a row, the test prints a replacement seed.
 const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
-    (Rule::DeleteMakesDot, 1, "purged"),
+    (Rule::DeleteMakesDot, 0, "purged"),
     (Rule::NoDotReuse, 6, "dots"),
     (Rule::ExactContexts, 0, "covered"),
     (Rule::ContextCoversOnlyReturnedSiblings, 0, "covered"),
@@ -26,7 +26,7 @@ const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::JoinReplacesDownMember, 9, "roster"),
     (Rule::CapOwnComponentUntilValidated, 78, "purged"),
     (Rule::MarkBehindIfBelowWatermark, 1, "watermark"),
-    (Rule::ContextDeleteMakesDot, 1, "knowing"),
+    (Rule::ContextDeleteMakesDot, 17, "knowing"),
     (Rule::ReplacementIsEviction, 9, "roster"),
     (Rule::EntryKeepsLatestExpiry, 32, "vector"),
     (Rule::TtlCountsFromHorizon, 29, "expired"),

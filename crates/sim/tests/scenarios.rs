@@ -39,7 +39,7 @@ scenario_tests! {
     h1_tombstone_stays_until_all_members_have_it: DeleteMakesDot,
     h2_restored_node_uses_new_writer_id: NoDotReuse,
     h3_context_is_pruned_only_by_watermark: ExactContexts,
-    h4_partial_read_returns_no_token: ContextCoversOnlyReturnedSiblings,
+    h4_token_covers_only_returned_siblings: ContextCoversOnlyReturnedSiblings,
     h5_merge_ignores_sibling_limit: MergeAcceptsAnySize,
     h6_sessions_complete_under_steady_writes: SessionUsesSnapshotRoots,
     h7_tree_diff_finds_what_sketch_misses: RetryDiffAtFullWidth,

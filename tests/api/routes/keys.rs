@@ -70,7 +70,6 @@ pub fn get(cluster: &mut Cluster) {
     for api in cluster.apis() {
         let latest = request_get(api, "/v1/kv/get/s", &[], 200);
         assert_eq!((latest.text().as_str(), latest.header("mangrove-siblings")), ("two", Some("2")));
-        assert_eq!(latest.header("mangrove-context"), None, "a partial read must have no context token");
         let head = request(api, Method::HEAD, "/v1/kv/get/s", &[], "", 200);
         assert_eq!((head.body.len(), head.header("content-length")), (0, Some("3")));
         assert_eq!(head.header("etag"), latest.header("etag"));

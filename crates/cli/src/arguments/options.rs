@@ -29,8 +29,8 @@ pub(crate) struct WriteArgs {
     #[command(flatten)]
     pub(crate) quorum: WriteQuorumArgs,
 
-    /// Proceed only if the value still has this ETag. For siblings, list all ETags, separated by commas.
-    /// Use * to match any value
+    /// Proceed only if the latest value has this ETag. Siblings remain, unless you add their ETags after
+    /// commas. Use * to match any value
     #[arg(long, value_name = "ETAG", value_parser = parse_etags)]
     pub(crate) if_match: Option<Tags>,
 

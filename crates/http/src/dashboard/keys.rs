@@ -291,7 +291,7 @@ struct WritePrecondition<'a> {
     /// The context token, which records the writes that the page has seen.
     context: Option<&'a str>,
     /// The ETags of the displayed siblings, formatted for `If-Match`. The page uses them only if the read
-    /// returned no context token, which happens if some siblings have expired. If `context` and `etags` are
+    /// returned no context token, which happens if it would be too long. If `context` and `etags` are
     /// both `None`, the key had no value.
     etags: Option<String>,
 }

@@ -167,7 +167,8 @@ async fn read_key<S: Service>(
     let include_siblings = options.siblings != SiblingSelection::Winner;
     let part_label = options.part.as_ref().map(Part::label);
     let Some(entry) = app.service.get(access, key.clone(), options).await? else {
-        return Err(key_not_found(key, "Nothing is stored under"));
+        let context = if part_label.is_none() { app.service.empty_context_token(key) } else { None };
+        return Err(with_context_header(key_not_found(key, "Nothing is stored under"), context)?);
     };
     if let Some(label) = part_label.filter(|_| entry.siblings.is_empty() && entry.sibling_count > 0) {
         let detail = format!("The key has no such {label}. Omit '{label}' to read the whole key.");
@@ -249,16 +250,17 @@ fn value_response(winner: &SiblingData, request_headers: &HeaderMap) -> Result<R
     Ok(response)
 }
 
-/// Returns the 404 for a deleted or expired key. The response may include the context token. That is safe
-/// because the key has no siblings, so a write with this token cannot replace a value that the client has not
-/// seen.
+/// Returns the 404 for a deleted or expired key.
 fn tombstone_response(key: &Key, context: Option<String>) -> Result<Response, Problem> {
-    let mut problem =
+    let problem =
         key_not_found(key, "No value remains under").with_header(SIBLINGS, HeaderValue::from(0_u64));
-    if let Some(context_token) = context {
-        problem = problem.with_header(CONTEXT, context_header_value(context_token)?);
-    }
-    Err(problem)
+    Err(with_context_header(problem, context)?)
+}
+
+/// Adds the context token to a 404. A write with that token spares a value that another client creates in the meantime.
+fn with_context_header(problem: Problem, context: Option<String>) -> Result<Problem, Problem> {
+    let Some(context_token) = context else { return Ok(problem) };
+    Ok(problem.with_header(CONTEXT, context_header_value(context_token)?))
 }
 
 fn empty_response(status: StatusCode) -> Response {

@@ -58,7 +58,7 @@ pub(crate) const SIBLINGS: HeaderSpec =
     ("Mangrove-Siblings", "The key's number of siblings; 0 if it was deleted.");
 pub(crate) const CONTEXT: HeaderSpec = (
     "Mangrove-Context",
-    "The context token for the next write. Present only if the client has seen every sibling.",
+    "The context token for the next write. That write replaces only the values that the client has read or written.",
 );
 pub(crate) const EXPIRES: HeaderSpec =
     ("Mangrove-Expires", "The expiry time of the value, in RFC 3339. Absent if the value does not expire.");

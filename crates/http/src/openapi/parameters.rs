@@ -202,7 +202,8 @@ pub(crate) fn write_conditions() -> [Parameter; 2] {
         header(
             "If-Match",
             etag_list_schema(),
-            "Write only if the value is still one of these versions. With `*`, write only if a value exists.",
+            "Write only if the latest value is one of these versions, and keep the siblings that are not listed. \
+             With `*`, write only if a value exists.",
         ),
         header(
             "If-None-Match",

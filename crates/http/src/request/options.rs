@@ -4,9 +4,8 @@
 //! *Siblings* are the concurrent values of one key. A *context token* records the writes to a key that a
 //! client has seen.
 //!
-//! A write without a context token replaces all siblings, but a plain GET returns only one of them.
-//! `If-Match` on a write therefore succeeds only if it lists every sibling. Otherwise the write could
-//! overwrite values that the client has not seen.
+//! A plain GET returns only the latest sibling. `If-Match` on a write therefore tests that sibling, and a write
+//! without a context token then replaces only the siblings that the header lists.
 
 use std::time::Duration;
 

@@ -335,10 +335,8 @@ impl Replica {
         self.flusher.wait_durable(written_seq).await
     }
 
-    /// Returns a context token that covers all of `entry`.
-    pub fn issue_context_token(&self, key: &Key, entry: &Entry, membership_hash: u64) -> String {
-        let context = ClientContext::from_entry(entry, membership_hash);
-        context_token::mint(&self.context_token_key, &self.cluster, key, &context)
+    pub fn issue_context_token(&self, key: &Key, context: &ClientContext) -> String {
+        context_token::mint(&self.context_token_key, &self.cluster, key, context)
     }
 }
 

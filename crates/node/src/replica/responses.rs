@@ -1,11 +1,11 @@
 //! Converts entries to the responses that clients receive.
 //!
 //! A *context token* is a signed string that records which writes a client has seen. A write with a context
-//! token replaces all values that the token covers. A response therefore includes a token only if the client
-//! has seen all of the values that it covers.
+//! token replaces all values that the token covers. The token of a response therefore covers only the values
+//! that the response returns.
 
 use gossip::clock::ExpiryClockReading;
-use model::{Contents, Entry, Key, Part, SiblingSelection, Value};
+use model::{ClientContext, Contents, Entry, Key, Part, SiblingSelection, Value};
 use service::{BatchGetResponse, GetResponse, ServiceError, SiblingData, render};
 
 use super::Replica;
@@ -43,6 +43,11 @@ fn narrow_to_part(value: Value, part: &Part) -> Result<Option<Value>, ServiceErr
 }
 
 impl Replica {
+    /// Returns the context token for a key without an entry.
+    pub(crate) fn empty_context_token(&self, key: &Key) -> String {
+        self.issue_context_token(key, &ClientContext::default())
+    }
+
     /// Builds the response to a read that resulted in `entry`.
     pub(crate) fn build_get_response(
         &self,
@@ -53,17 +58,15 @@ impl Replica {
         membership_hash: u64,
     ) -> Result<GetResponse, ServiceError> {
         let time = self.read_time(key, self.now_for_expiry());
-        let mut outcome = self.read_coordinator(time).select(entry, selection);
+        let mut outcome = self.read_coordinator(time).select(entry, selection, membership_hash);
         if let Some((part, winner)) = part.and_then(|part| Some((part, outcome.siblings.drain(..).next()?))) {
             outcome.siblings.extend(narrow_to_part(winner, part)?);
-            outcome.issues_context_token = false;
+            outcome.client_context = None;
         }
         Ok(GetResponse {
             siblings: outcome.siblings.into_iter().map(|value| to_sibling_data(value, time)).collect(),
             sibling_count: outcome.sibling_count,
-            context: outcome
-                .issues_context_token
-                .then(|| self.issue_context_token(key, entry, membership_hash)),
+            context: outcome.client_context.map(|context| self.issue_context_token(key, &context)),
             memory: None,
         })
     }
@@ -77,7 +80,10 @@ impl Replica {
         part: Option<&Part>,
         membership_hash: u64,
     ) -> Result<BatchGetResponse, ServiceError> {
-        let Some(entry) = entry else { return Ok(BatchGetResponse::default()) };
+        let Some(entry) = entry else {
+            let context = part.is_none().then(|| self.empty_context_token(key));
+            return Ok(BatchGetResponse { context, ..BatchGetResponse::default() });
+        };
         let response =
             self.build_get_response(key, entry, SiblingSelection::Winner, part, membership_hash)?;
         Ok(BatchGetResponse {

@@ -72,6 +72,8 @@ pub struct EntryEditor<'a> {
     /// The quotas of the key. Only [`Self::apply`] and [`Self::apply_plain`] check them, so imports, recoveries and undos are
     /// exempt.
     pub quotas: Option<QuotaCheck<'a>>,
+    /// The siblings that a write without a context keeps because its client has not read them, in ascending order.
+    pub spared_dots: &'a [Dot],
 }
 
 /// Evaluates an operation that is not a write.
@@ -184,6 +186,10 @@ impl EntryEditor<'_> {
         }
     }
 
+    pub(crate) fn is_spared(&self, sibling: &Sibling) -> bool {
+        self.spared_dots.binary_search(&sibling.dot()).is_ok()
+    }
+
     fn is_enabled(&self, rule: Rule) -> bool {
         self.limits.rules.is_enabled(rule)
     }
@@ -284,7 +290,9 @@ impl EntryEditor<'_> {
         }
         remove_markers_of_absent_value(entry);
         let has_other_type = |sibling: &Sibling| {
-            sibling.kind().value_type() != value_type && sibling.kind() != Kind::ResetMarker
+            sibling.kind().value_type() != value_type
+                && sibling.kind() != Kind::ResetMarker
+                && !self.is_spared(sibling)
         };
         if self.is_enabled(Rule::WriteRemovesOtherTypes) && entry.siblings().iter().any(has_other_type) {
             let before = BeforeReset::of_counter(entry);

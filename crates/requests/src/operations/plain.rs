@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use gossip::clock::ReservationRequired;
-use model::{ClientContext, Context, Dot, Entry, Hlc, Sibling, Ttl};
+use model::{ClientContext, Context, Dot, Entry, Hlc, Kind, Sibling, Ttl};
 
 use super::{EntryEditor, OperationError};
 use crate::WriteOp;
@@ -48,7 +48,7 @@ impl EntryEditor<'_> {
     /// Returns an error if the write exceeds a limit, or if the clock cannot issue a timestamp.
     pub fn write(
         &self,
-        entry: Entry,
+        mut entry: Entry,
         operation: &WriteOp,
         client_context: Option<&ClientContext>,
     ) -> Result<(Option<Entry>, Dot), PlainWriteError> {
@@ -58,18 +58,43 @@ impl EntryEditor<'_> {
         let mut context = client_context.map(|context| {
             coordinator::effective_context(context, snapshot.membership_version, snapshot.watermark, rules)
         });
+        let mut replaced_dots = Vec::new();
+        if let Some(partial) = client_context.filter(|context| context.is_partial()) {
+            replaced_dots = self.dots_replaced_by_partial_context(&mut entry, partial);
+        } else if context.is_none() && !self.spared_dots.is_empty() {
+            context = Some(Context::default());
+            replaced_dots
+                .extend(entry.siblings().iter().filter(|sibling| !self.is_spared(sibling)).map(Sibling::dot));
+        }
         let value = match operation {
             WriteOp::Delete => None,
             WriteOp::Put { value, content_type, ttl, add_as_sibling } => {
                 if *add_as_sibling {
                     // The empty context replaces no sibling.
                     context = Some(Context::default());
+                    replaced_dots.clear();
                 }
                 let ttl = Ttl::fixed(self.expiry_after(*ttl)?);
                 Some(NewValue { value: value.clone(), content_type: content_type.clone(), ttl })
             }
         };
-        Ok((self.overwrite(entry, context.as_ref(), dot, value)?, dot))
+        Ok((self.overwrite(entry, context.as_ref(), &replaced_dots, dot, value)?, dot))
+    }
+
+    /// Returns the siblings that a write with a partial context replaces.
+    ///
+    /// No read returns an expired sibling, so no token covers one. A key at the limit on siblings therefore loses those,
+    /// or it could refuse every write with a token for as long as the expiry horizon stands still.
+    fn dots_replaced_by_partial_context(&self, entry: &mut Entry, partial: &ClientContext) -> Vec<Dot> {
+        // With their adopted TTLs stored, the expired siblings that remain cannot return under the new value.
+        let expired = self.store_ttls_and_find_expired(entry);
+        let mut dots = partial.received_dots().to_vec();
+        if entry.siblings().iter().filter(|sibling| sibling.kind() == Kind::Plain).count()
+            >= self.limits.siblings_max
+        {
+            dots.extend(expired);
+        }
+        dots
     }
 
     /// Makes the plain values of `entry` expire after `ttl_max` at the latest. The caller must then [write](Self::write)
@@ -101,21 +126,26 @@ impl EntryEditor<'_> {
         entry: &mut Entry,
         value: Option<NewValue>,
     ) -> Result<(), OperationError> {
-        if let Some(written) = self.overwrite(entry.clone(), None, self.next_dot(entry)?, value)? {
+        if let Some(written) = self.overwrite(entry.clone(), None, &[], self.next_dot(entry)?, value)? {
             *entry = written;
         }
         Ok(())
     }
 
-    /// Replaces or deletes the siblings that `context` covers, or all siblings if it is `None`.
+    /// Replaces or deletes the siblings that `context` covers, or all siblings if it is `None`, and also those with
+    /// `replaced_dots`.
     fn overwrite(
         &self,
-        entry: Entry,
+        mut entry: Entry,
         context: Option<&Context>,
+        replaced_dots: &[Dot],
         dot: Dot,
         value: Option<NewValue>,
     ) -> Result<Option<Entry>, PlainWriteError> {
         let (before, watermark) = (self.before_reset(&entry), self.snapshot.watermark);
+        if !replaced_dots.is_empty() {
+            entry.remove_siblings(|sibling| replaced_dots.contains(&sibling.dot()));
+        }
         let mut written = match value {
             Some(value) => Some(coordinator::put(entry, context, dot, value, watermark, self.limits)?),
             None => coordinator::delete(entry, context, dot, watermark, self.limits)?,

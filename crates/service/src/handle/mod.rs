@@ -135,6 +135,11 @@ impl<S: Service> ServiceHandle<S> {
         self.service.get(key, options).await.map_err(|error| access.redact_error(error))
     }
 
+    /// Needs no permission, because the token neither reveals nor replaces anything.
+    pub fn empty_context_token(&self, key: &Key) -> Option<String> {
+        self.service.empty_context_token(key)
+    }
+
     pub async fn delete(
         &self,
         access: &Access,

@@ -35,8 +35,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::ContextCoversOnlyReturnedSiblings,
         description: "Two nodes write the same key on opposite sides of a partition. A client later reads \
-                only one of the two siblings. If that read returned a context token, the client's next write \
-                would replace the sibling that it never saw.",
+                only one of the two siblings. If that read's context token covered both, the client's next \
+                write would replace the sibling that it never saw.",
         configure: default_config,
         script: overwrite_after_partial_read,
     },
@@ -101,9 +101,7 @@ fn overwrite_after_partial_read(world: &mut World) -> Result<(), Violation> {
     if value_count != 1 {
         return world.scenario_error("expected a plain read to return one value");
     }
-    if let Some(context_token) = context_token {
-        world.put_acked(h(1), 1, "three", Some(&context_token))?;
-    }
+    world.put_acked(h(1), 1, "three", context_token.as_ref())?;
     let (sibling_count, _) = world.read_all_siblings(h(2), 1)?;
     if sibling_count == 2 { Ok(()) } else { world.scenario_error("expected two siblings") }
 }

@@ -75,6 +75,7 @@ impl Cluster {
             horizon: self.bounds.horizon,
             expiry_rules: self.bounds.expiry_rules,
             quotas: None,
+            spared_dots: &[],
         };
         let (text, name) =
             (Bytes::from(event.amount().to_string()), |name: char| Bytes::from(name.to_string()));

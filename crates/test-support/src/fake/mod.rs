@@ -264,6 +264,10 @@ impl DataService for FakeService {
         Ok(PutResponse { created: previous_count == 0, sibling_count, etag, context, dot: None, expires_ms })
     }
 
+    fn empty_context_token(&self, _: &Key) -> Option<String> {
+        None
+    }
+
     async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
         // A fake follower has seen no context.
         if options.r != HowMany::default() || options.context.is_some() {

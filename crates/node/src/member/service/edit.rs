@@ -89,6 +89,12 @@ fn try_edit_group<'a, I, T>(
             Err(WriteRejection::ConditionFailed(stored)) => {
                 results.push(Err(member.condition_failed_error(key, &stored)));
             }
+            // This error makes clients and followers repeat the write at another node.
+            Err(WriteRejection::ContextNotReplicated) => {
+                let reason = "it has not received the value that the context token covers yet; use the node that \
+                              issued the token, or read the key again";
+                results.push(Err(ServiceError::NotReady { reason: reason.into() }));
+            }
             Err(WriteRejection::NeedsReservation(required)) => {
                 return Ok(Attempt { results, needed_reservation: Some(required) });
             }

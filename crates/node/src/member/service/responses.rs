@@ -1,7 +1,7 @@
 //! Builds the responses to writes.
 
-use model::{Entry, Key, Kind, Sibling};
-use requests::should_issue_context_token;
+use model::{Dot, Entry, Key, Kind, Sibling};
+use requests::context_tokens::context_after_write;
 use service::{DeleteResponse, PutResponse, ServiceError};
 
 use crate::member::state::ActiveMember;
@@ -28,7 +28,7 @@ impl ActiveMember {
             etag: written_sibling.map(Sibling::etag).unwrap_or_default(),
             dot: written_sibling.map(Sibling::dot),
             expires_ms: written_sibling.and_then(|sibling| time.to_wall_ms(sibling.expiry())),
-            context: self.context_token_if_all_siblings_known(key, entry, 1),
+            context: self.context_token_after_write(key, entry, written_sibling.map(Sibling::dot).as_slice()),
         }
     }
 
@@ -37,32 +37,34 @@ impl ActiveMember {
         let visible_count = self.replica.visibility().count(entry);
         DeleteResponse {
             remaining_sibling_count: visible_count,
-            context: self.context_token_if_all_siblings_known(key, entry, 0),
+            context: self.context_token_after_write(key, entry, &[]),
         }
     }
 
     /// Builds the error for a failed precondition, with the ETag of the value that a GET would return.
     ///
-    /// The error includes a context token only if the key has no stored values. Otherwise the token would let
-    /// the client replace values that it has not seen.
+    /// The error includes a context token only if the key has no stored values. Otherwise the client must read them.
     pub(crate) fn condition_failed_error(&self, key: &Key, stored_entry: &Entry) -> ServiceError {
         let visible = self.replica.visibility().values(stored_entry);
         ServiceError::ConditionFailed {
             etag: visible.last().map(|sibling| sibling.etag()),
             siblings: visible.len(),
-            context: self.context_token_if_all_siblings_known(key, stored_entry, 0),
+            context: if stored_entry.is_live() {
+                None
+            } else {
+                self.context_token_after_write(key, stored_entry, &[])
+            },
         }
     }
 
-    /// Issues a context token after a write, but only if the client knows all siblings in `entry`.
-    /// `known_sibling_count` is 1 after a PUT, for the client's own value, and 0 otherwise.
-    fn context_token_if_all_siblings_known(
+    /// Issues the context token after a write. It covers only the siblings with `own_dots`, which the client knows.
+    pub(super) fn context_token_after_write(
         &self,
         key: &Key,
         entry: &Entry,
-        known_sibling_count: usize,
+        own_dots: &[Dot],
     ) -> Option<String> {
-        should_issue_context_token(entry, known_sibling_count)
-            .then(|| self.replica.issue_context_token(key, entry, self.membership_hash()))
+        let context = context_after_write(entry, own_dots, self.membership_hash())?;
+        Some(self.replica.issue_context_token(key, &context))
     }
 }

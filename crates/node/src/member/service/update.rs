@@ -6,7 +6,6 @@ use futures_util::FutureExt;
 use history::removals::{Target, fingerprint};
 use model::{Action, Condition, Entry, Key, Operation, ValueType};
 use requests::operations::{EntryEditor, OperationError};
-use requests::should_issue_context_token;
 use service::{
     BatchOutcome, KeyState, PendingUpdate, PendingUpdates, ServiceError, UpdateRequest, UpdateResponse,
     UpdatesRequest, WriteOptions,
@@ -139,6 +138,10 @@ pub(super) fn apply_updates(
     let mut responses = PerKey::with_capacity(requests.len());
     let started_at = (requests.len() > 1).then(Instant::now);
     for request in requests {
+        let editor = EntryEditor {
+            spared_dots: &editor.unmatched_dots(&request.options.conditions, &entry),
+            ..*editor
+        };
         let outcome =
             editor.try_apply(&mut entry, &request.operation)?.map_err(|error| member.operation_error(error));
         let is_last = responses.len() + 1 == requests.len()
@@ -202,15 +205,23 @@ impl ActiveMember {
             return KeyState::default();
         }
         let time = self.replica.now_for_expiry();
-        let values = self.replica.visibility_at(time).values(entry);
-        let known = values.last().filter(|_| matches!(request.operation.action, Action::Increment { .. }));
+        let visibility = self.replica.visibility_at(time);
+        let values = visibility.values(entry);
+        // Only an increment returns its value.
+        let context = match values.last() {
+            Some(counter) if matches!(request.operation.action, Action::Increment { .. }) => {
+                let own_dots = visibility.dots_of(entry, std::slice::from_ref(counter));
+                self.context_token_after_write(&request.key, entry, &own_dots)
+            }
+            _ if entry.is_live() => None,
+            _ => self.context_token_after_write(&request.key, entry, &[]),
+        };
         KeyState {
             etag: values.last().map(|value| value.etag()),
             expires_ms: values.last().and_then(|value| time.to_wall_ms(value.ttl.expiry)),
             dot: self.last_write(entry),
             sibling_count: values.len(),
-            context: should_issue_context_token(entry, known.map_or(0, |value| value.sibling_count))
-                .then(|| self.replica.issue_context_token(&request.key, entry, self.membership_hash())),
+            context,
         }
     }
 

@@ -3,18 +3,23 @@
 //! A write is applied under the store's write lock. Once it is durable, it is acknowledged, and the gossip protocol
 //! pushes it to the other members as a *rumor*.
 
+use std::time::Duration;
+
 use gossip::core::{Event, TimeSource};
 use history::removals::Target;
 use model::{ClientContext, Entry, Hlc, Key, Preconditions};
 use requests::operations::EntryEditor;
 use requests::{PlainWriteEffect, WriteOp};
-use service::{PutRequest, ServiceError, WriteOptions};
+use service::{PutRequest, ReadOptions, ServiceError, WriteOptions};
 use storage::StoreError;
 
 use super::edit::{Edit, edit_key};
 use super::{MemberService, ServingMember};
 use crate::member::state::ActiveMember;
 use crate::replica::errors::to_service_error;
+
+/// How long a write waits for the siblings that it must replace. Its client tries another node afterwards.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl MemberService {
     /// Applies a client's write if its preconditions hold, and waits until it is durable on as many members
@@ -37,6 +42,9 @@ impl MemberService {
             let write = self.admit_write(options)?;
             let plain =
                 PlainWrite::new(&write.serving.member, key, op, context_token, options.conditions.clone())?;
+            if plain.client_context.as_ref().is_some_and(|context| !context.received_dots().is_empty()) {
+                Box::pin(self.catch_up(key, context_token)).await;
+            }
             let (effect, mut updated) =
                 edit_key(&write.serving, key, |stored, editor| plain.apply(stored, editor)).await?;
             plain.record_removal(&write.serving, key, effect);
@@ -49,6 +57,13 @@ impl MemberService {
             Ok(response)
         })
         .await
+    }
+
+    /// Fetches the writes of a context token that this node lacks. If that fails, the write itself reports it.
+    async fn catch_up(&self, key: &Key, context_token: Option<&str>) {
+        let context = context_token.map(str::to_owned);
+        let options = ReadOptions { context, timeout: Some(CATCH_UP_TIMEOUT), ..ReadOptions::default() };
+        let _ = self.get(key.clone(), options).await;
     }
 }
 
@@ -91,6 +106,8 @@ impl PlainWrite {
     }
 
     pub fn apply(&self, stored: Entry, editor: &EntryEditor<'_>) -> Edit<PlainWriteEffect> {
+        let editor =
+            EntryEditor { spared_dots: &editor.unmatched_dots(&self.conditions, &stored), ..*editor };
         editor.apply_plain(editor.require(&self.conditions, stored)?, &self.op, self.client_context.as_ref())
     }
 
