@@ -69,7 +69,7 @@ export interface Entry {
   readonly contentType: string;
   readonly expires?: Date;
   readonly siblings: number;
-  /** Only `get` sets this, and only if the key has no other siblings. */
+  /** Only `get` sets this. A write with it, or with `ifMatch: etag`, keeps the key's other siblings. */
   readonly context?: string;
 }
 

@@ -97,6 +97,18 @@ def test_siblings_can_be_merged(kv: Client, key: str) -> None:
     assert kv.put(key, "ab", context=read.context, if_match=[entry.etag for entry in read.entries]).siblings == 1
 
 
+def test_update_keeps_the_sibling_that_get_did_not_return(kv: Client, key: str) -> None:
+    context = kv.siblings(key).context
+    assert [kv.put(key, value, context=context).siblings for value in "ab"] == [1, 2]
+    entry = kv.get(key)
+    assert entry
+    kv.put(key, entry.text + "c", context=entry.context)
+    entry = kv.get(key)
+    assert entry
+    kv.put(key, entry.text + "d", if_match=entry.etag)
+    assert [entry.text for entry in kv.siblings(key).entries] == ["bcd", "a"]
+
+
 def test_counter_keeps_64_bits(kv: Client, key: str) -> None:
     assert (kv.increment(key), kv.increment(key, -3, ttl=3600)) == (1, -2)
     assert (entry := kv.get(key)) and entry.expires and json.loads(entry.text) == -2

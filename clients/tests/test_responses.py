@@ -235,6 +235,14 @@ def test_registration_repeats_a_renewal_and_deletes_with_its_context(connect: Co
     assert requests == [("PUT", None), ("PUT", None), ("DELETE", "seen")]
 
 
+def test_registration_replaces_the_siblings_that_a_conditional_write_keeps(connect: Connect, mock: Mock) -> None:
+    mock.refuses_watches = True
+    mock.send(response(204, headers="Mangrove-Siblings: 2\r\n"), None, STORED, None, STORED, None, STORED, None)
+    with connect(endpoints=mock.url).register("a", "", ttl=10**8):
+        requests = [(request.command, request.headers["If-None-Match"]) for request in mock.requests]
+        assert requests == [("PUT", "*"), ("PUT", None)]
+
+
 def test_prefix_delete_continues_with_one_undo_and_admits_a_partial_result(connect: Connect, mock: Mock) -> None:
     kv = connect(endpoints=mock.url)
     first = response(200, '{"keys":2,"next":"a%2Bb","undo":{"id":"u"}}')

@@ -37,7 +37,10 @@ export class Client {
 
   /** @type {api.Client["siblings"]} */
   async siblings(key, options = {}) {
-    return (await this.#read(key, { siblings: "true" }, options, wire.readSiblings)) ?? { entries: [] };
+    return this.#readExisting(key, { siblings: "true" }, options, wire.readSiblings).catch((error) => {
+      ignoreMissingKey(error);
+      return { entries: [], context: error.context };
+    });
   }
 
   /** @type {api.Client["put"]} */
@@ -221,12 +224,23 @@ export class Client {
    * @param {(response: Response) => Promise<T>} read
    */
   #read(key, query, options, read) {
+    return this.#readExisting(key, query, options, read).catch(ignoreMissingKey);
+  }
+
+  /**
+   * @template T
+   * @param {api.Key} key
+   * @param {wire.Query} query
+   * @param {api.ReadOptions} options
+   * @param {(response: Response) => Promise<T>} read
+   */
+  #readExisting(key, query, options, read) {
     const { r, context } = options;
     const target = wire.keyTarget(key, { ...query, r });
     const attemptTimeout = ATTEMPT_TIMEOUT + (r || context ? MEMBERS_TIMEOUT : 0);
     const headers = { "Mangrove-Context": context };
     const request = { method: "GET", target, headers, read, attemptTimeout, repeatable: true };
-    return this.#send(request, options).catch(ignoreMissingKey);
+    return this.#send(request, options);
   }
 
   /**

@@ -5,13 +5,15 @@ const NOT_STORED = ["not-ready", "overloaded", "too-few-members", "disk-nearly-f
 export class MangroveError extends Error {
   /**
    * @param {string} message
-   * @param {{type?: string, status?: number, cause?: unknown}} details
+   * @param {{type?: string, status?: number, context?: string, cause?: unknown}} details
    */
   constructor(message, details = {}) {
     super(message, details);
     this.name = new.target.name;
     this.type = details.type;
     this.status = details.status;
+    /** The context token of the response, which a missing key has too. */
+    this.context = details.context;
   }
 }
 export class UnavailableError extends MangroveError {}
@@ -41,7 +43,8 @@ export function responseError(url, { status, headers }, body, repeatable) {
   // An unknown parameter means that the node is older than this client, and another node may be newer.
   else if (NOT_STORED.includes(type) || type === "unknown-parameter" || status === 429) Kind = UnavailableError;
   else if (status >= 500) Kind = repeatable ? UnavailableError : OutcomeUnknownError;
-  return new Kind(`${url} responded with ${status} (${type ?? "unknown"}): ${detail}`, { type, status });
+  const context = headers?.get("Mangrove-Context") ?? undefined;
+  return new Kind(`${url} responded with ${status} (${type ?? "unknown"}): ${detail}`, { type, status, context });
 }
 
 /** @param {string} body */

@@ -159,14 +159,11 @@ export class Registration {
   async #renew(retryFor) {
     this.#dueAt = now() + this.#ttl / 3;
     const limits = { retryFor, stop: this.#closed.signal };
-    try {
-      this.#written = await this.#put(
-        this.#written ? { ifMatch: this.#written.etag } : { ifNoneMatch: "*" },
-        "",
-        limits,
-      );
-    } catch (error) {
-      ignoreFailedCondition(error);
+    const condition = this.#written ? { ifMatch: this.#written.etag } : { ifNoneMatch: "*" };
+    const written = await this.#put(condition, "", limits).catch(ignoreFailedCondition);
+    if (written) this.#written = written;
+    // A conditional write keeps older siblings, which would outlast the registration.
+    if (!written || written.siblings > 1) {
       this.#written = await this.#put({}, "", limits);
       this.#sharedUntil = now() + this.#ttl;
     }

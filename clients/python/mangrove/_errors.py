@@ -12,6 +12,8 @@ class MangroveError(Exception):
         super().__init__(message)
         self.type = type
         self.status = status
+        # The context token of the response, which a missing key has too.
+        self._context: str | None = None
 
 
 class UnavailableError(MangroveError):

@@ -98,7 +98,9 @@ class Exchanger:
             return request.read(Reply(response.headers, body))
         if response.status == 503 and response.headers.get("Mangrove-Majority") == "unreachable":
             raise CutOffError(f"{route.url} is cut off from the majority", "not-ready", 503)
-        raise response_error(route.url, response.status, body, request.repeatable)
+        error = response_error(route.url, response.status, body, request.repeatable)
+        error._context = response.headers.get("Mangrove-Context")
+        raise error
 
     async def _start(self, route: Route, request: Request[T], wait: float, should_close: bool) -> Response:
         headers = {

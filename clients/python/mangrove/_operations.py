@@ -145,10 +145,7 @@ class BaseClient:
     async def _read(
         self, target: str, read: Callable[[Reply], T], r: Members, context: str | None, timeout: Timeout
     ) -> T | None:
-        request = Request("GET", target, read, {"Mangrove-Context": context})
-        if r or context:
-            request.attempt_timeout += MEMBERS_TIMEOUT
-        return await self._send_unless_missing(request, timeout)
+        return await self._send_unless_missing(read_request(target, read, r, context), timeout)
 
     async def _write(
         self,
@@ -170,6 +167,13 @@ class BaseClient:
             raise
 
 
+def read_request(target: str, read: Callable[[Reply], T], r: Members, context: str | None) -> Request[T]:
+    request = Request("GET", target, read, {"Mangrove-Context": context})
+    if r or context:
+        request.attempt_timeout += MEMBERS_TIMEOUT
+    return request
+
+
 class Operations(BaseClient):
     """The methods that return one result. `AsyncClient` inherits them, and `Client` wraps them."""
 
@@ -184,7 +188,12 @@ class Operations(BaseClient):
     ) -> Siblings:
         """Returns all concurrent values. To merge them, `put` a value with the result's `context`."""
         target = wire.key_target(key, siblings="true", r=r)
-        return await self._read(target, wire.read_siblings, r, context, timeout) or Siblings([], None)
+        try:
+            return await self._send(read_request(target, wire.read_siblings, r, context), timeout)
+        except RejectedError as error:
+            if error.type == "key-not-found":
+                return Siblings([], error._context)
+            raise
 
     async def put(
         self,

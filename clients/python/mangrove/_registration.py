@@ -155,9 +155,12 @@ class BaseRegistration:
     async def _renew(self, retry_for: float | None) -> None:
         self._due_at = time.monotonic() + self._ttl / 3
         condition = write_headers(None, self._written.etag, None) if self._written else write_headers(None, None, "*")
-        try:
+        is_alone = False
+        with suppress(ConditionFailedError):
             self._written = await self._put(condition, "", self._closed, retry_for)
-        except ConditionFailedError:
+            is_alone = self._written.siblings <= 1
+        # A conditional write keeps older siblings, which would outlast the registration.
+        if not is_alone:
             self._written = await self._put({}, "", self._closed, retry_for)
             self._shared_until = time.monotonic() + self._ttl
         self._expires_at = time.monotonic() + self._ttl

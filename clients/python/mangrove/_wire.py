@@ -34,7 +34,7 @@ class Reply:
 
 @dataclass(frozen=True)
 class Entry:
-    """A value of a key. Only `get` sets `context`, and only if the key has no other siblings."""
+    """A value of a key. Only `get` sets `context`. A write with it, or with `if_match=etag`, keeps other siblings."""
 
     key: str
     value: bytes

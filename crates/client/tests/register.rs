@@ -122,6 +122,19 @@ fn put_event(key: &str, content_type: &str) -> String {
 }
 
 #[tokio::test]
+async fn replaces_the_siblings_that_a_conditional_write_keeps() {
+    let server = ManualServer::start().await;
+    let (client, key) = (Client::new([server.address()]).unwrap(), key("k"));
+    let writes = async {
+        let response = "HTTP/1.1 204 OK\r\nconnection: close\r\netag: \"e\"\r\nmangrove-siblings: 2\r\n\r\n";
+        server.accept().await.send(response).await;
+        let repeated = confirm(server.accept().await, "only").await;
+        assert!(repeated.starts_with("PUT") && !repeated.contains("-match:"), "{repeated}");
+    };
+    drop(join!(client.register(&key, "", HOUR), writes).0.unwrap());
+}
+
+#[tokio::test]
 async fn marks_a_shared_value_before_it_deletes_only_that_value() {
     let server = ManualServer::start().await;
     let (registration, _watch) = register_shared_key(&server).await;

@@ -47,6 +47,7 @@ struct Stored {
     value: Bytes,
     etag: Tags,
     context: Option<String>,
+    has_siblings: bool,
 }
 
 impl Holder {
@@ -59,14 +60,15 @@ impl Holder {
             Some(stored) => PutOptions { if_match: Some(stored.etag.clone()), ..PutOptions::default() },
             None => PutOptions { if_none_match: Some(Tags::Any), ..PutOptions::default() },
         };
-        let stored = match self.put(client, value, condition).await {
-            Err(error) if is_failed_condition(&error) => {
-                self.shared_at = Some(Instant::now());
-                self.put(client, value, PutOptions::default()).await?
-            }
-            result => result?,
+        let is_alone = match self.put(client, value, condition).await {
+            Err(error) if is_failed_condition(&error) => false,
+            result => !self.stored.insert(result?).has_siblings,
         };
-        self.stored = Some(stored);
+        // A conditional write keeps older siblings, which would outlast the registration.
+        if !is_alone {
+            self.shared_at = Some(Instant::now());
+            self.stored = Some(self.put(client, value, PutOptions::default()).await?);
+        }
         // This write has not replaced a value that only another node has, so such a value counts until it expires.
         self.unconfirmed.retain(|_, at| at.elapsed() < self.ttl);
         Ok(())
@@ -100,7 +102,7 @@ impl Holder {
             Err(Error::Problem(problem)) if problem.status == 403 => return Ok(()),
             result => result?.siblings,
         };
-        // No token covers only some of the siblings. The next renewal of the other process replaces them all.
+        // If another process holds the key too, its next renewal replaces all siblings.
         if siblings.iter().any(|sibling| !unconfirmed.contains_key(&sibling.value)) {
             return Ok(());
         }
@@ -157,6 +159,7 @@ impl Holder {
             value: value.clone(),
             etag: Tags::These(vec![response.etag()?]),
             context: response.context(),
+            has_siblings: response.sibling_count().is_ok_and(|count| count > 1),
         })
     }
 
