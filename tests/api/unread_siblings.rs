@@ -116,6 +116,29 @@ fn conditional_loops_lose_no_update_and_add_no_sibling() {
 }
 
 #[test]
+fn careful_client_can_go_on_after_a_merge_has_exceeded_the_limit_on_siblings() {
+    let cluster = Cluster::start(2, super::quorum::NO_AUTO_REPLICATION);
+    cluster.apis().into_iter().for_each(|api| add_siblings(api, "k", &["unread"; 33]));
+    let api = cluster.api(0);
+    wait_until("the siblings are merged", WAIT_TIMEOUT, || match api.fetch("/v1/kv/k?r=all")? {
+        merged if merged.header("mangrove-siblings") == Some("66") => Ok(()),
+        merged => Err(merged.text()),
+    });
+    for (response_header, request_header) in VERSION_HEADERS {
+        let read = api.get("k");
+        let written =
+            send(api, Method::PUT, "k", &[(request_header, read.header(response_header).unwrap())], "new");
+        assert_eq!(
+            (written.status, written.header("mangrove-siblings")),
+            (204, Some("66")),
+            "{}",
+            written.text()
+        );
+    }
+    assert_eq!(send(api, Method::PUT, "k?add=true", &[], "more").status, 409);
+}
+
+#[test]
 fn token_of_a_missing_or_expired_key_spares_a_concurrent_write() {
     let cluster = Cluster::start(1, &["--forget-deletes", "off"]);
     let api = cluster.api(0);
@@ -140,7 +163,7 @@ fn conditional_ttl_update_extends_an_unread_sibling_but_never_shortens_it() {
     let api = cluster.api(0);
     add_siblings(api, "k", &["unread", "read"]);
     assert!(send(api, Method::PATCH, "k?ttl=2h", &[], "").is_success());
-    for (target, status) in [("k?ttl=1h", 412), ("k?ttl=3h", 204)] {
+    for (target, status) in [("k?ttl=1h", 409), ("k?ttl=3h", 204)] {
         let read = api.get("k");
         let updated = send(api, Method::PATCH, target, &[("if-match", read.header("etag").unwrap())], "");
         assert_eq!(updated.status, status, "{}", updated.text());

@@ -165,6 +165,7 @@ impl From<ServiceError> for Problem {
             ServiceError::ValueTooLarge { limit_bytes } => value_too_large(limit_bytes),
             ServiceError::ResponseTooLarge { .. }
             | ServiceError::TooManySiblings { .. }
+            | ServiceError::ShortensUnreadSibling
             | ServiceError::ContextTooLarge { .. }
             | ServiceError::TooManyWatches { .. }
             | ServiceError::ShareReached(_)
@@ -389,6 +390,11 @@ fn limit_problem(error: &ServiceError) -> Problem {
                  Mangrove-Context of the response, so that the write replaces them."
             ),
         ),
+        ServiceError::ShortensUnreadSibling => Problem::new(
+            Kind::TooManySiblings,
+            "The TTL would also shorten the life of a sibling that If-Match does not list. GET the key with \
+             ?siblings=true, and list all their ETags, or merge them first.",
+        ),
         ServiceError::ContextTooLarge { limit } => Problem::new(
             Kind::ContextTooLarge,
             format!(
@@ -536,10 +542,7 @@ fn write_precondition_failed(etag: Option<String>, sibling_count: usize, context
     let reason = match sibling_count {
         0 => "There is no value under the key".to_owned(),
         1 => "The key's value does not satisfy the condition".to_owned(),
-        _ => format!(
-            "The key has {sibling_count} siblings, which do not satisfy the condition (to shorten their TTL, \
-             If-Match must list them all)"
-        ),
+        _ => format!("The key has {sibling_count} siblings, which do not satisfy the condition"),
     };
     let detail = format!(
         "{reason}, according to this node. Nothing was stored; GET the key, and write again with the ETag \
@@ -814,7 +817,7 @@ kinds! {
     /// `w` or `r` exceeds the number of members or zones.
     ClusterTooSmall CONFLICT "not-so-many-members" "The cluster has too few members" NOT_STORED
         "Use `quorum` or `all`, or give the members zones.";
-    /// The key would have more than 64 siblings after the write.
+    /// The write would add a sibling to a key that has 64, or shorten the life of one that its `If-Match` omits.
     TooManySiblings CONFLICT "too-many-siblings" "Too many siblings" NOT_STORED
         "GET with `?siblings=true`, merge the values, and write with the context token of the response.";
     /// The key has another type than the request needs, as when a field of a counter is requested.

@@ -90,6 +90,9 @@ pub enum WriteLimitError {
         "the key would have {siblings} siblings, but the limit is {max}; read them all and write with their context"
     )]
     TooManySiblings { siblings: usize, max: usize },
+    /// A TTL update applies to all siblings, but its `If-Match` omits one that would expire sooner.
+    #[error("the TTL update would shorten the life of a sibling that If-Match does not list")]
+    ShortensUnreadSibling,
     /// The write would leave too many components.
     #[error("the key would have more than {COMPONENTS_MAX} fields, elements or contributions")]
     TooManyComponents,
@@ -298,8 +301,12 @@ fn delete_without_dot(entry: &Entry, client_context: &Context) -> Entry {
     Entry::from_parts(context, remaining.cloned().collect(), entry.max_expiry()).unwrap_or_default()
 }
 
+pub(crate) fn count_plain_siblings(entry: &Entry) -> usize {
+    entry.siblings().iter().filter(|sibling| sibling.kind() == Kind::Plain).count()
+}
+
 fn check_sibling_limit(entry: &Entry, limits: &WriteLimits) -> Result<(), WriteLimitError> {
-    let siblings = entry.siblings().iter().filter(|sibling| sibling.kind() == Kind::Plain).count();
+    let siblings = count_plain_siblings(entry);
     if siblings > limits.siblings_max {
         return Err(WriteLimitError::TooManySiblings { siblings, max: limits.siblings_max });
     }

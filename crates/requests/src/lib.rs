@@ -276,14 +276,14 @@ impl EntryEditor<'_> {
     /// applies to the whole key, so it cannot spare any.
     ///
     /// # Errors
-    /// Returns [`WriteRejection::ConditionFailed`] otherwise.
-    fn require_spared_ttls(&self, before: Entry, after: &Entry) -> Result<(), WriteRejection> {
+    /// Returns [`WriteLimitError::ShortensUnreadSibling`] otherwise. A failed condition would invite a retry that must fail too.
+    fn require_spared_ttls(&self, before: &Entry, after: &Entry) -> Result<(), WriteRejection> {
         let new_expiries = self.spared_expiries(after);
         let is_kept = |(dot, old): (Dot, Expiry)| new_expiries.get(&dot).is_some_and(|new| *new >= old);
-        if self.spared_expiries(&before).into_iter().all(is_kept) {
+        if self.spared_expiries(before).into_iter().all(is_kept) {
             Ok(())
         } else {
-            Err(WriteRejection::ConditionFailed(before))
+            Err(WriteRejection::LimitExceeded(WriteLimitError::ShortensUnreadSibling))
         }
     }
 
@@ -303,7 +303,7 @@ impl EntryEditor<'_> {
             return Err(WriteRejection::NeedsReservation(required));
         }
         if let Some(before) = before {
-            self.require_spared_ttls(before, entry)?;
+            self.require_spared_ttls(&before, entry)?;
         }
         Ok(outcome)
     }

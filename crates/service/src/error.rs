@@ -66,6 +66,9 @@ pub enum ServiceError {
         /// The maximum number of siblings.
         limit: usize,
     },
+    /// A conditional TTL update would make a sibling expire sooner that the client has not read. Nothing was stored.
+    #[error("the key has an unread sibling")]
+    ShortensUnreadSibling,
     /// The key's context (its version vector) would have too many components after the write. A context has
     /// one component per writer. Nothing was stored.
     #[error("context of more than {limit} components")]

@@ -198,6 +198,7 @@ pub(crate) mod spec {
             NotAnInteger,
             CounterOverflow,
             TooManyComponents,
+            TooManySiblings,
             QuotaExceeded,
             MembersOutdated,
             DiskNearlyFull,

@@ -21,6 +21,7 @@ pub fn write_limit_error(limit_error: WriteLimitError) -> ServiceError {
         WriteLimitError::ValueTooLarge { max, .. } => ServiceError::ValueTooLarge { limit_bytes: max },
         WriteLimitError::InvalidTtl { .. } => ServiceError::BadTtl { reason: limit_error.to_string() },
         WriteLimitError::TooManySiblings { max, .. } => ServiceError::TooManySiblings { limit: max },
+        WriteLimitError::ShortensUnreadSibling => ServiceError::ShortensUnreadSibling,
         WriteLimitError::TooManyComponents => ServiceError::TooManyComponents { limit: COMPONENTS_MAX },
         WriteLimitError::ContextTooLarge { max, .. } => ServiceError::ContextTooLarge { limit: max },
         WriteLimitError::QuotaExceeded { prefix, usage_bytes, limit_bytes } => ServiceError::QuotaExceeded {

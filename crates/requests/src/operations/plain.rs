@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use gossip::clock::ReservationRequired;
-use model::{ClientContext, Context, Dot, Entry, Hlc, Kind, Sibling, Ttl};
+use model::{ClientContext, Context, Dot, Entry, Hlc, Sibling, Ttl};
 
 use super::{EntryEditor, OperationError};
 use crate::WriteOp;
-use crate::coordinator::{self, NewValue, WriteLimitError};
+use crate::coordinator::{self, NewValue, WriteLimitError, WriteLimits};
 
 /// The reason why a put or a delete failed. Unlike an operation, neither depends on the key's type.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,9 +89,7 @@ impl EntryEditor<'_> {
         // With their adopted TTLs stored, the expired siblings that remain cannot return under the new value.
         let expired = self.store_ttls_and_find_expired(entry);
         let mut dots = partial.received_dots().to_vec();
-        if entry.siblings().iter().filter(|sibling| sibling.kind() == Kind::Plain).count()
-            >= self.limits.siblings_max
-        {
+        if coordinator::count_plain_siblings(entry) >= self.limits.siblings_max {
             dots.extend(expired);
         }
         dots
@@ -143,12 +141,15 @@ impl EntryEditor<'_> {
         value: Option<NewValue>,
     ) -> Result<Option<Entry>, PlainWriteError> {
         let (before, watermark) = (self.before_reset(&entry), self.snapshot.watermark);
+        // A merge can exceed the limit. A write that adds no sibling must then succeed, or its client could never go on.
+        let siblings_max = self.limits.siblings_max.max(coordinator::count_plain_siblings(&entry));
+        let limits = &WriteLimits { siblings_max, ..*self.limits };
         if !replaced_dots.is_empty() {
             entry.remove_siblings(|sibling| replaced_dots.contains(&sibling.dot()));
         }
         let mut written = match value {
-            Some(value) => Some(coordinator::put(entry, context, dot, value, watermark, self.limits)?),
-            None => coordinator::delete(entry, context, dot, watermark, self.limits)?,
+            Some(value) => Some(coordinator::put(entry, context, dot, value, watermark, limits)?),
+            None => coordinator::delete(entry, context, dot, watermark, limits)?,
         };
         if let Some(entry) = &mut written {
             self.leave_reset_markers(entry, before)?;
