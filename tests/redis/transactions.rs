@@ -220,7 +220,7 @@ fn http_writes_never_fall_inside_a_transaction() {
 
 #[test]
 #[ignore = "slow: .ci/run slow runs it"]
-fn transaction_beyond_the_memory_limit_is_refused_unless_it_only_deletes() {
+fn transaction_beyond_the_memory_limit_is_refused_unless_it_only_reads_or_deletes() {
     let (_cluster, _, mut client) =
         start_node(&["--response-memory-max", "32MiB", "--durability", "interval"]);
     let (value, keys) = ("v".repeat(1_000_000), words(40, |number| format!("k{number}")));
@@ -228,5 +228,5 @@ fn transaction_beyond_the_memory_limit_is_refused_unless_it_only_deletes() {
     let delete = format!("DEL {keys} missing");
     let reply = exec(&mut client, &[&delete, "SET a 1"]);
     assert!(reply.starts_with("EXECABORT") && reply.contains("in the changelog"), "{reply}");
-    client.expect(&[("DBSIZE", "40"), (&delete, "40"), ("DBSIZE", "0")]);
+    client.expect(&[(&format!("EXISTS {keys}"), "40"), (&delete, "40"), ("DBSIZE", "0")]);
 }

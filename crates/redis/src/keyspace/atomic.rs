@@ -11,7 +11,7 @@ use crate::reply::Reply;
 
 /// A step and its reply need several times the memory of their key in the request.
 const STEP_OVERHEAD_BYTES: usize = size_of::<(Step, ToReply, Reply)>();
-/// A deletion that is too large for one transaction continues in parts that are this many times smaller.
+/// Steps that are too large for one transaction continue in parts that are this many times smaller.
 const PART_DIVISOR: usize = 16;
 
 /// Builds the replies while the transaction runs. It declines the transaction if one cannot be sent, because the client
@@ -72,8 +72,8 @@ impl<S: Service> Keyspace<'_, S> {
             .collect())
     }
 
-    /// Libraries clear a cache with one command for all of its keys, so steps that only delete are never too large. They run
-    /// in as many transactions as they need.
+    /// Libraries read or clear a cache with one command for all of its keys, so steps that only read or only delete are never
+    /// too large. They run in as many transactions as they need.
     async fn run_steps(
         &mut self,
         steps: &[Step],
@@ -92,7 +92,7 @@ impl<S: Service> Keyspace<'_, S> {
             let pending = match self.server.service.start_transaction(self.access, part, &mut collector).await
             {
                 Ok(pending) => pending,
-                Err(TransactionError::TooLarge) if part.len() > 1 && steps.iter().all(is_plain_delete) => {
+                Err(TransactionError::TooLarge) if part.len() > 1 && can_split(steps) => {
                     collector.restart();
                     part_len_max = part.len().div_ceil(PART_DIVISOR);
                     continue;
@@ -112,6 +112,10 @@ impl<S: Service> Keyspace<'_, S> {
         }
         Ok(collector.replies)
     }
+}
+
+fn can_split(steps: &[Step]) -> bool {
+    steps.iter().all(is_plain_delete) || !steps.iter().any(Step::is_write)
 }
 
 fn is_plain_delete(step: &Step) -> bool {
