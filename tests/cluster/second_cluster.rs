@@ -58,6 +58,25 @@ fn wiped_first_member_joins_its_former_peers() {
 
 #[test]
 #[ignore = "slow: .ci/run slow runs it"]
+fn founder_that_other_machines_can_reach_waits_for_a_call_before_it_serves() {
+    let mut cluster = Cluster::new(1, &["--insecure"]);
+    let node = &mut cluster.nodes[0];
+    (node.is_founder, node.seeds) = (false, Vec::new());
+    node.flags.push(format!("--advertise={}", node.gossip));
+    node.gossip.set_ip([0, 0, 0, 0].into());
+    node.start();
+    let api = node.api();
+    wait_until("the node serves", WAIT_TIMEOUT, || match api.fetch("/v1/kv/flag?r=quorum")?.status {
+        404 => Ok(()),
+        status => Err(status.to_string()),
+    });
+    // A stall can only make the first answer later.
+    let uptime_ms = api.fetch("/v1/cluster").unwrap().json()["node"]["uptime_ms"].as_u64().unwrap();
+    assert!(uptime_ms >= 3_000, "{uptime_ms}");
+}
+
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
 fn wiped_first_member_founds_no_cluster_if_it_restarts_before_it_has_joined() {
     // One of two members cannot replace the other.
     let mut cluster = start_cluster(2, false);
@@ -94,10 +113,17 @@ fn wiped_first_member_with_writes_stops_serving_and_keeps_them() {
     wait_refusal(api, "mangrove salvage");
     let responses = [api.fetch("/v1/kv/flag?r=quorum"), api.try_put("new?w=quorum", "v")];
     assert_eq!(responses.map(|response| response.unwrap().status), [503, 503]);
+    assert!(run_cli(api, &["followers", "reset", "--yes"]).expect_code(1).stderr.contains("accept-loss"));
 
     let saved = cluster.temp_dir().join("saved");
     cluster.nodes[0].stop();
     run(mangrove().arg("salvage").args([&cluster.nodes[0].data_dir, &saved]), WAIT_TIMEOUT).expect_code(0);
+    cluster.nodes[0].start();
+    wait_refusal(api, "mangrove salvage");
+    assert!(
+        run_cli(api, &["import", saved.to_str().unwrap()]).expect_code(1).stderr.contains("second cluster")
+    );
+    cluster.nodes[0].stop();
     cluster.nodes[0].wipe();
     cluster.nodes[0].seeds = vec![cluster.nodes[1].gossip];
     cluster.start_all();

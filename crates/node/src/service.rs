@@ -353,7 +353,7 @@ impl FollowerService for NodeService {
     }
 
     async fn reset_followers(&self, replaces: Option<ClusterId>) -> Result<FollowersReset, ServiceError> {
-        self.member()?.for_recovery().reset_followers(replaces).await
+        self.member()?.for_accepting_loss().reset_followers(replaces).await
     }
 
     fn scope(&self) -> Option<&Scope> {

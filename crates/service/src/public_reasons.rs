@@ -5,8 +5,8 @@
 
 /// The reason of a member whose loss no other member could heal.
 pub const DATA_LOST_REASON: &str = "This node's store was damaged, and no member could heal it (data-lost), so keys may be \
-    missing, outdated or undeleted. Restore what you can with `mangrove import FILE --restore --delete-added --tokens`, and then \
-    run `mangrove accept-loss`. If the node requires tokens, pass the cluster secret as --token-file.";
+    missing, outdated or undeleted. Restore the newest copy, such as a follower's export, with `mangrove import FILE --restore \
+    --delete-added --tokens`, repeat any later revocation of a token, and then run `mangrove accept-loss`. If the node requires tokens, pass the cluster secret as --token-file.";
 
 /// The reason of a node that has founded a cluster at the address of another cluster's member.
 pub const SECOND_CLUSTER_REASON: &str = "Another cluster expects one of its members at this node's address, so this node has \
@@ -27,7 +27,7 @@ pub const TOKENS_DOUBTED_REASON: &str = "This node has lost records, so it canno
 pub const FOLLOWER_REVOKED_REASON: &str = "This follower serves nothing, because its cluster has refused its own access token \
     as revoked, expired or missing. Put one from `mangrove token new NAME --follow` in its --follow-token-file.";
 
-/// Returns the part of `detail` that every client may see, if it has one.
+/// Returns the start of `detail` if every client may see it. A reason further on is quoted from another node.
 pub fn public_reason(detail: &str) -> Option<&'static str> {
     [
         DATA_LOST_REASON,
@@ -37,5 +37,5 @@ pub fn public_reason(detail: &str) -> Option<&'static str> {
         FOLLOWER_REVOKED_REASON,
     ]
     .into_iter()
-    .find(|reason| detail.contains(reason))
+    .find(|reason| detail.starts_with(reason))
 }

@@ -9,7 +9,7 @@ use command::error::CliError;
 use command::explain::explain_write_error;
 use command::output;
 
-use crate::endpoint::{EndpointArgs, loss_warning};
+use crate::endpoint::{EndpointArgs, is_second_cluster, loss_warning};
 
 /// A member ends its warning in the background, shortly after the reset.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -43,14 +43,14 @@ pub(crate) async fn run(arguments: AcceptLossArgs) -> Result<(), CliError> {
         }
         return output::print("no endpoint reports a loss, so nothing was changed\n");
     };
-    if loss_warning(&view).is_some_and(|warning| warning.detail == service::SECOND_CLUSTER_REASON) {
+    if is_second_cluster(&view) {
         output::print_stderr(
             "warning: another cluster expects a member at this node's address, and the two will never merge",
         );
     }
     let prompt = format!(
-        "{} will serve its data as it is, every follower will replace its copy with that data, and access tokens that were \
-         not imported since the loss may be revoked",
+        "{} will serve its data as it is, every follower will replace its copy with that data, and every access token is \
+         revoked unless `import --tokens` has restored it at this member",
         output::sanitize(&view.node.name)
     );
     output::confirm(arguments.yes, /* require_yes_without_terminal */ true, &prompt)?;
@@ -59,6 +59,14 @@ pub(crate) async fn run(arguments: AcceptLossArgs) -> Result<(), CliError> {
     if let Some((before, after)) = tokens.zip(token_names(&remote.client).await) {
         for name in before.difference(&after) {
             output::print(format!("revoked the access token {}\n", output::sanitize(name)))?;
+        }
+        if before != after {
+            output::print_stderr("create new tokens for their clients and followers, which fail until then");
+        }
+        if !after.is_empty() {
+            output::print_stderr(
+                "check `mangrove token list`, and repeat any revocation that came after the export",
+            );
         }
     }
     for _ in 0..POLLS_MAX {

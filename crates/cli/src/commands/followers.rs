@@ -42,7 +42,7 @@ enum FollowersCommand {
 ///
 /// Use it after the cluster was restored from a backup or created again, or after a relay was compromised.
 /// Verify the cluster's data first. Each follower serves its old copy until the new one is complete, so it
-/// needs space for both. Like accept-loss, a reset ends the warning data-lost.
+/// needs space for both.
 #[derive(Debug, Args)]
 struct ResetArgs {
     /// ID of an earlier cluster whose followers switch to this one. On such a follower, mangrove status shows it
@@ -99,6 +99,13 @@ async fn reset(arguments: ResetArgs) -> Result<(), CliError> {
     // The prompt and the reset use one node, so that the user confirms the cluster that is changed.
     let (remote, view) = arguments.endpoints.connect_to_first_member().await?;
     remote.refuse_follower().await?;
+    // A member takes a reset as the acceptance of its loss, which has further consequences.
+    if crate::endpoint::loss_warning(&view).is_some() {
+        return Err(CliError::Failed(output::sanitize(&format!(
+            "{} has lost data: use another --endpoint, or run `mangrove accept-loss`, which resets the followers too",
+            view.node.name
+        ))));
+    }
     let fleet = remote.client.followers().await.map_err(explain_followers_error)?.fleet;
     let prompt = confirmation_prompt(&fleet, view.keys, arguments.replaces);
     output::confirm(arguments.yes, /* require_yes_without_terminal */ true, &prompt)?;

@@ -262,7 +262,11 @@ impl EndpointArgs {
     pub(crate) async fn connect_for_restore(&self) -> Result<RemoteClient, CliError> {
         self.connect_to_first(async |remote: &RemoteClient| {
             if let Err(error) = remote.ensure_serving().await
-                && !remote.client.cluster().await.is_ok_and(|view| loss_warning(&view).is_some())
+                && !remote
+                    .client
+                    .cluster()
+                    .await
+                    .is_ok_and(|view| loss_warning(&view).is_some() && !is_second_cluster(&view))
             {
                 return Err(error);
             }
@@ -437,6 +441,11 @@ pub(crate) fn is_catching_up(details: &client::ClusterDetails) -> bool {
 /// Returns the responding node's warning that it has lost data which no member could heal.
 pub(crate) fn loss_warning(view: &ClusterView) -> Option<&api::Warning> {
     view.node.warnings.iter().find(|warning| warning.kind == api::WarningType::DataLost.name())
+}
+
+/// Returns whether the responding node has founded a second cluster after it lost its disk.
+pub(crate) fn is_second_cluster(view: &ClusterView) -> bool {
+    loss_warning(view).is_some_and(|warning| warning.detail == service::SECOND_CLUSTER_REASON)
 }
 
 /// Returns whether the node at `address` (`host:port`) reports that it is ready.

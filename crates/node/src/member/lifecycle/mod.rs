@@ -421,6 +421,7 @@ impl Node {
         let meta = protocol.core.meta();
         let founded_at =
             meta.membership.addition(meta.node).map(|addition| addition.added_at).unwrap_or_default();
+        self.pause_serving_if_just_founded(founded_at);
         self.node_state.set_member(Arc::clone(&member));
         damage::DamageTracker::spawn_recovery_check(&self.node_state, &member);
         member.spawn_quota_counter(draining.clone());

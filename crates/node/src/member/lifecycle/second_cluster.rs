@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use command::exit::FatalError;
@@ -19,6 +20,7 @@ use transport::ForeignCall;
 use super::Node;
 use super::bootstrap::local_cluster_summary;
 use crate::host::clock::wall_ms;
+use crate::host::tasks;
 use crate::member::peers::query_seed;
 use crate::member::state::{ActiveMember, loss};
 
@@ -30,8 +32,25 @@ const FORMER_PEERS_MAX: usize = 16;
 const QUERY_PAUSE: Duration = Duration::from_millis(500);
 /// How many predecessors a node remembers as unrelated, in order not to ask about them again.
 const UNRELATED_MAX: usize = 64;
+/// A running peer dials a missing member at least once a second.
+const FIRST_CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Node {
+    /// Keeps a new cluster from serving until any former peer has had time to call. A node on loopback has no peers with
+    /// other disks, so it serves at once.
+    pub(super) fn pause_serving_if_just_founded(&self, founded_at: Hlc) {
+        let is_new = wall_ms().abs_diff(founded_at.millis()) < FIRST_CALL_TIMEOUT.as_millis() as u64;
+        if !is_new || !self.settings.join.is_empty() || self.settings.gossip.ip().is_loopback() {
+            return;
+        }
+        let node_state = Arc::clone(&self.node_state);
+        node_state.damage.awaits_former_peers.store(true, Ordering::SeqCst);
+        tasks::spawn(async move {
+            tokio::time::sleep(FIRST_CALL_TIMEOUT).await;
+            node_state.damage.awaits_former_peers.store(false, Ordering::SeqCst);
+        });
+    }
+
     /// Watches the calls of other clusters, and returns only if this node must dissolve its empty cluster. Client writes
     /// are then blocked.
     pub(super) async fn wait_until_former_peers_call(

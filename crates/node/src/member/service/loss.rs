@@ -16,14 +16,22 @@ use crate::member::state::ActiveMember;
 use crate::replica::access_tokens::{storage_key, unexpired_tokens};
 
 impl MemberService {
-    /// Returns a service that also works while a final loss waits for an operator. Only admins may reach it.
+    /// Returns a service that also works while final damage waits for a restore. Only admins may reach it. A second cluster
+    /// has nothing to restore, and its answers would be taken for those of the first.
     pub fn for_recovery(&self) -> Self {
+        Self { is_for_recovery: self.node_state.damage.loss.is_damage(), ..self.clone() }
+    }
+
+    /// Returns a service with which an admin can accept any final loss.
+    pub fn for_accepting_loss(&self) -> Self {
         Self { is_for_recovery: true, ..self.clone() }
     }
 
     pub(super) fn refuses_because_of_loss(&self, member: &ActiveMember) -> bool {
         let loss = &self.node_state.damage.loss;
-        member.has_unhandled_damage() || (loss.exists() && !(self.is_for_recovery && loss.is_final()))
+        member.has_unhandled_damage()
+            || self.node_state.damage.awaits_former_peers()
+            || (loss.exists() && !(self.is_for_recovery && loss.is_final()))
     }
 
     /// Fails if the stored access tokens may be missing or outdated.

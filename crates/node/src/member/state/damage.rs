@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use gossip::core::{Event, ServingState};
 use gossip::policy::reopen::{PROBE_INTERVAL, ReopenBackoff};
@@ -25,6 +26,8 @@ use crate::host::tasks;
 #[derive(Debug, Default)]
 pub struct DamageTracker {
     pub loss: LossRecord,
+    /// Whether the node has just founded a cluster, and waits to see whether it has lost its disk instead.
+    pub awaits_former_peers: AtomicBool,
     /// The damage found since the process started.
     report: Mutex<Option<DamageReport>>,
     /// The damaged engine directories that this or an earlier process moved aside. The directories remain on
@@ -52,6 +55,10 @@ pub(crate) struct DamageReport {
 }
 
 impl DamageTracker {
+    pub fn awaits_former_peers(&self) -> bool {
+        self.awaits_former_peers.load(Ordering::SeqCst)
+    }
+
     /// Marks the report as unresolved, sets its detection time to now, and then applies `update`.
     fn record_damage(&self, update: impl FnOnce(&mut DamageReport)) {
         let mut report = self.report.lock();

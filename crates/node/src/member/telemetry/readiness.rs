@@ -57,8 +57,7 @@ impl NodeState {
             let report = member.replica.store.open_report();
             if status.members.len() == 1 && !report.is_healthy() && !report.has_io_error() {
                 return Some(format!(
-                    "the store has stopped: {}. {STORE_UNUSABLE_REASON}",
-                    reason.trim_end_matches('.')
+                    "{STORE_UNUSABLE_REASON} The cause is that the store has stopped: {reason}"
                 ));
             }
             return Some(format!("the store has stopped: {reason}"));
@@ -74,6 +73,9 @@ impl NodeState {
             return Some(reason);
         }
         match &status.serving {
+            ServingState::Ready if self.damage.awaits_former_peers() => Some(
+                "starting: this node has no --join, and waits 3 s for a call from any former peer".into(),
+            ),
             ServingState::Ready => self.damage.loss.refusal().map(str::to_owned),
             ServingState::Starting => {
                 Some("starting: waiting up to 2 s for the first response from another member".into())
