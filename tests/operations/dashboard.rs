@@ -351,6 +351,10 @@ fn partitioned_member_is_compared_over_https() {
             if text.contains(expected) { Ok(()) } else { Err(text) }
         });
     };
+    wait_response(0, "/v1/kv/absent?r=quorum", &[], "key-not-found");
+    let new_admin = ["-HContent-Type:application/json", r#"-d{"name": "new", "admin": true}"#];
+    let created = fetch_over_https(&cluster, 0, &operator, "/v1/tokens", &new_admin);
+    let created: serde_json::Value = serde_json::from_str(&created).unwrap();
     wait_response(0, "/dashboard/differences?peer=n2", &[], "are identical");
     wait_response(
         1,
@@ -363,9 +367,7 @@ fn partitioned_member_is_compared_over_https() {
     wait_response(0, "/dashboard/differences?peer=n2", &[], r#"<th scope="row"><bdi>only-at-n2<"#);
     wait_response(1, "/dashboard/differences?peer=n1", &[], "/dashboard/key?key=only-at-n2");
 
-    let new_admin = ["-HContent-Type:application/json", r#"-d{"name": "new", "admin": true}"#];
-    let created = fetch_over_https(&cluster, 0, &operator, "/v1/tokens", &new_admin);
-    let created: serde_json::Value = serde_json::from_str(&created).unwrap();
+    wait_response(1, "/v1/tokens/new", &["-XDELETE", "-w%{http_code}"], "204");
     let page = fetch_over_https(
         &cluster,
         0,

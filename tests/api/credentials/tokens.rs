@@ -134,6 +134,7 @@ fn revoked_admin_gets_no_token_from_a_member_that_has_missed_the_revocation() {
         for (admin, arguments) in admins.iter().zip(attempts) {
             scope.spawn(move || assert_refused(admin, arguments, "needs a majority"));
         }
+        assert_refused(&admins[0], &["evict", "n1", "--force", "--yes"], "pass the cluster secret");
     });
 
     cluster.nodes[2].stop();

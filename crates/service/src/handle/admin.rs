@@ -39,6 +39,12 @@ impl<S: Service> AdminHandle<'_, S> {
         }
     }
 
+    /// Checks that a majority of the members has not revoked the client's token, if it has one.
+    async fn confirm_token(&self) -> Result<(), ServiceError> {
+        let Some(access_token) = self.access.access_token() else { return Ok(()) };
+        self.service.authenticate_with_majority(access_token).await.map(drop)
+    }
+
     /// Issues tokens, but only for a client whose own token a majority has not revoked. That client could otherwise
     /// get a new token from a member that has missed the revocation.
     async fn issue_tokens<T>(
@@ -46,9 +52,7 @@ impl<S: Service> AdminHandle<'_, S> {
         issue: impl Future<Output = Result<T, ServiceError>>,
     ) -> Result<T, ServiceError> {
         let confirm_and_issue = async {
-            if let Some(access_token) = self.access.access_token() {
-                self.service.authenticate_with_majority(access_token).await?;
-            }
+            self.confirm_token().await?;
             issue.await
         };
         confirm_and_issue.await.map_err(|error| match error {
@@ -138,7 +142,20 @@ impl<S: Service> AdminHandle<'_, S> {
         self.service.leave(force).await
     }
 
+    /// Forced evictions make any member a majority, so a token that others have revoked could issue new ones after them.
+    /// Only the operator token, which cannot be revoked, needs no confirmation.
     pub async fn evict(&self, member: String, force: bool) -> Result<EvictionView, ServiceError> {
+        if force && self.access.name() != Some("operator") {
+            self.confirm_token().await.map_err(|error| match error {
+                ServiceError::BadAccessToken { .. } => error,
+                _ => AccessError::Forbidden {
+                    detail: "No majority of the members can confirm that this token is still valid. To force an eviction \
+                             without one, pass the cluster secret as --token-file."
+                        .into(),
+                }
+                .into(),
+            })?;
+        }
         self.service.evict(member, force).await
     }
 
