@@ -258,3 +258,39 @@ fn member_that_is_cut_off_neither_revokes_a_follower_nor_revives_one() {
     setup.cluster.nodes[index].wait_log(&refusal, refusals + 1);
     assert_eq!(fetch_with(follower, &client, "/v1/kv/sessions/1"), Ok((200, "ada".to_owned())));
 }
+
+#[test]
+fn revocation_survives_a_restart_although_the_metadata_cannot_be_saved() {
+    let mut setup = Setup::start(1, &["--require-token"]);
+    let client = setup.operate("token new app --read");
+    setup.create_follower_token("f1");
+    let (index, _) = setup.start_follower(&[0], &[]);
+    // A save fails if it cannot replace its temporary file, as it does on a full disk.
+    let obstacle = setup.cluster.nodes[index].data_dir.join("follower.new");
+    wait_until("no save is in progress", WAIT_TIMEOUT, || {
+        fs::create_dir(&obstacle).map_err(|error| error.to_string())
+    });
+    setup.operate("token revoke f1");
+    wait_for_session(setup.cluster.api(index), &client, 503, "--follow-token-file");
+    setup.cluster.nodes.iter_mut().for_each(|node| node.kill9());
+    fs::remove_dir(obstacle).unwrap();
+    setup.cluster.nodes[index].start();
+    wait_readiness(&setup.cluster.nodes[index], 503, "--follow-token-file");
+}
+
+#[test]
+fn child_of_a_revoked_relay_moves_to_the_member_and_learns_of_revocations() {
+    let mut setup = Setup::start(1, &["--require-token"]);
+    let client = setup.operate("token new app --read");
+    let relay_file = setup.cluster.temp_dir().join("relay.token");
+    fs::write(&relay_file, setup.operate("token new relay --relay")).unwrap();
+    let relay =
+        setup.cluster.add_relay("r1", &[0], &[&format!("--follow-token-file={}", relay_file.display())]);
+    setup.create_follower_token("f1");
+    setup.cluster.nodes[relay].start_and_wait();
+    let (index, _) = setup.start_follower(&[relay], &[]);
+    setup.operate("token revoke relay");
+    wait_readiness(&setup.cluster.nodes[relay], 503, "--follow-token-file");
+    setup.operate("token revoke app");
+    wait_for_session(setup.cluster.api(index), &client, 401, "revoked");
+}

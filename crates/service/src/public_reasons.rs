@@ -25,7 +25,8 @@ pub const TOKENS_DOUBTED_REASON: &str = "This node has lost records, so it canno
 
 /// The reason of a follower whose cluster has refused its token.
 pub const FOLLOWER_REVOKED_REASON: &str = "This follower serves nothing, because its cluster has refused its own access token \
-    as revoked, expired or missing. Put one from `mangrove token new NAME --follow` in its --follow-token-file.";
+    as revoked, expired or missing. Replace its --follow-token-file, for example with `mangrove token new NAME --follow \
+    --access-file FILE`.";
 
 /// Returns the start of `detail` if every client may see it. A reason further on is quoted from another node.
 pub fn public_reason(detail: &str) -> Option<&'static str> {

@@ -191,7 +191,10 @@ impl Link {
             Control::Path(path) if path.relays.contains(&cx.own_id) => {
                 return Err(FailureKind::Refused(Refusal::Cycle).into());
             }
-            Control::Path(path) => self.path = path,
+            Control::Path(path) => {
+                // A relay that has lost its upstream may disconnect its children next, which then need another way.
+                self.path = Path { fallback: path.fallback.or(self.path.fallback.take()), ..path };
+            }
             Control::Keepalive => {}
             Control::Roster(notice) => self.roster_notice = Some(notice),
             Control::ReportsReceived => self.has_reports_in_flight = false,

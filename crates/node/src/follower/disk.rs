@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `node` | the node ID, which only status reports show |
 //! | `follower` | the metadata (`FollowerMeta`), which names the store in use |
+//! | `requires-token`, `revoked` | nothing; they stand for flags of the metadata that a full disk has refused |
 //! | `replicas/N/` | a store. There are two only during a reset, or after damage |
 //! | `replica.damaged/` | a copy that cannot be served, until it has a replacement |
 //! | `reserve` | no data, only disk space that is released when the disk is full |
@@ -25,6 +26,7 @@ use storage::{
     StoreError,
 };
 
+use super::access_markers;
 use super::damaged_copy::{self, META_FILE};
 use crate::host::disk::disk_space::{DiskMeasurement, ROOM_BYTES_MIN};
 use crate::host::disk::files::{NODE_FILE, NodeFiles, is_member_directory};
@@ -144,7 +146,7 @@ impl FollowerDisk {
     fn open_saved_replica(&self, files: &NodeFiles) -> Result<Option<RecoveredReplica>, RecoveryError> {
         let fatal =
             |reason: &dyn ToString| RecoveryError::Fatal(files.unusable_dir_error(reason.to_string()));
-        let meta = match small_file::load(&files.dir().file_path(META_FILE)) {
+        let mut meta = match small_file::load(&files.dir().file_path(META_FILE)) {
             Ok(None) => return Ok(None),
             Ok(Some(saved)) if !(1..=FollowerMeta::VERSION).contains(&saved.version) => {
                 let reason =
@@ -155,6 +157,7 @@ impl FollowerDisk {
             Err(error @ SmallFileError::Damaged { .. }) => return Err(RecoveryError::damaged(error)),
             Err(error) => return Err(fatal(&error)),
         };
+        access_markers::apply(files, &mut meta);
         let dir = store_dir(files, meta.store_number);
         let kind =
             EngineKind::detect(&dir).ok_or_else(|| RecoveryError::damaged("its directory is missing"))?;
@@ -253,8 +256,13 @@ impl Disk for FollowerDisk {
 
     fn save_meta(&mut self, meta: &FollowerMeta) -> io::Result<()> {
         if let Some(files) = &self.files {
-            small_file::save(&files.dir().file_path(META_FILE), meta.version(), &meta.encode())
-                .map_err(io::Error::other)?;
+            if let Err(error) =
+                small_file::save(&files.dir().file_path(META_FILE), meta.version(), &meta.encode())
+            {
+                access_markers::set(files, meta)?;
+                return Err(io::Error::other(error));
+            }
+            access_markers::clear(files)?;
             if meta.complete.is_some() {
                 self.supervisor.is_replacing_copy.store(false, Ordering::Relaxed);
                 damaged_copy::remove_if(files, |old| {

@@ -8,11 +8,12 @@
 //! | `direct_reports` | reporting to the roster without a link |
 //! | `nearness` | finding the near seeds |
 //! | `stand_ins`, `seed_urls` | replacing the seeds that have left the cluster |
-//! | `disk` | the follower's files |
+//! | `disk`, `access_markers` | the follower's files |
 //! | `state` | the state that requests read |
 //! | `service`, `telemetry` | the requests of clients and operators |
 //! | `forward`, `seeds`, `outage` | passing writes on to a seed, choosing that seed, and noticing that none answers |
 
+mod access_markers;
 pub mod damaged_copy;
 mod dial;
 mod direct_reports;
