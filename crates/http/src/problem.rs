@@ -531,7 +531,7 @@ pub(crate) fn unauthorized(reason: &str) -> Problem {
     let detail = format!(
         "{reason}. This node needs an access token: send 'Authorization: Bearer TOKEN', or set \
          MANGROVE_TOKEN for the command line. `mangrove token operator SECRET-FILE` prints the built-in \
-         admin token of the members, and `mangrove token new` creates more."
+         admin token, which only members accept, and `mangrove token new` creates more."
     );
     Problem::new(ProblemKind::Unauthorized, detail).with_header(header::WWW_AUTHENTICATE, CHALLENGE)
 }

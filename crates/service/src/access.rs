@@ -55,8 +55,8 @@ pub enum AccessError {
     /// The same at a follower, whose operator has a further remedy.
     #[error(
         "This follower requires an access token from `mangrove token new`: send 'Authorization: Bearer TOKEN', or set \
-         MANGROVE_TOKEN for the command line. To let local programs read some keys without one, start the follower \
-         with --open-prefix."
+         MANGROVE_TOKEN for the command line. Without one, a program can only read the keys under the \
+         follower's --open-prefix."
     )]
     UnauthenticatedAtFollower,
     /// The client's access token lacks a permission. `detail` explains which one.
@@ -358,9 +358,10 @@ impl Access {
         view
     }
 
+    /// Leaves the address of the member, which every token can see there, and which commands such as `bundle status` need.
     pub(crate) fn redact_followers_view(&self, mut view: FollowersView) -> FollowersView {
         let Some(follower) = view.follower.as_mut().filter(|_| !self.is_admin()) else { return view };
-        for url in follower.seeds.iter_mut().chain(&mut follower.upstream).chain(&mut follower.member) {
+        for url in follower.seeds.iter_mut().chain(&mut follower.upstream) {
             REDACTED_URL.clone_into(url);
         }
         for failure in &mut follower.failures {

@@ -388,7 +388,8 @@ async fn only_admins_see_the_urls_and_failure_details_of_a_follower() {
     fake.state.lock().unwrap().followers = sample_follower_view();
     let (root, web) = (handle.authenticate("root").await.unwrap(), handle.authenticate("web").await.unwrap());
     assert_eq!(handle.followers_view(&root), Ok(sample_follower_view()));
-    let follower = handle.followers_view(&web).unwrap().follower.unwrap();
+    let mut follower = handle.followers_view(&web).unwrap().follower.unwrap();
+    assert_eq!(follower.member.take(), sample_follower_view().follower.unwrap().member);
     assert!(!format!("{follower:?}").contains(".example"), "{follower:?}");
     assert_eq!((follower.upstream.as_deref(), follower.depth), (Some(REDACTED_URL), Some(2)));
     let failure = follower.failures.first().unwrap();

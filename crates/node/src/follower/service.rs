@@ -104,7 +104,7 @@ impl FollowerNodeService {
         let access_token = access_tokens::parse(access_token)?;
         if access_token.name == OPERATOR_NAME {
             let reason = "a follower has no cluster secret and cannot check the operator's token; use a token \
-                          from `mangrove token new NAME --read PREFIX`. If no member is left, stop the follower and run `mangrove salvage`";
+                          from `mangrove token new NAME --admin`, or one with --read PREFIX. If no member is left, stop the follower and run `mangrove salvage`";
             return Err(ServiceError::BadAccessToken { reason: reason.into() });
         }
         // A stale follower still authenticates, because operators need its status.
