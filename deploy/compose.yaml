@@ -81,8 +81,8 @@ x-settings: &settings
   MANGROVE_REDIS: 0.0.0.0:7712
   # This setting confirms that clients are unauthenticated and unencrypted. That is safe here, because the ports below are
   # published only on 127.0.0.1. To serve other machines, replace it with MANGROVE_REQUIRE_TOKEN, MANGROVE_HTTP_CERT and
-  # MANGROVE_HTTP_KEY: see docs/operate/credentials.md. Without tokens, a node answers only to IP addresses and to the names
-  # that it knows, so add any other name to the end of its MANGROVE_HTTP_NAMES.
+  # MANGROVE_HTTP_KEY: see docs/operate/credentials.md. In both cases, a node answers only to IP addresses and to the names
+  # that it knows, so add any other name to its MANGROVE_HTTP_NAMES. With a certificate, keep its own name first.
   MANGROVE_INSECURE: "true"
   # Allows clients to isolate a node temporarily (mangrove drill, mangrove bench repair --cluster).
   MANGROVE_ALLOW_DRILLS: ${MANGROVE_ALLOW_DRILLS:-off}
