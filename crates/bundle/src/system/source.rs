@@ -227,8 +227,8 @@ impl Source {
             || self.files.keys().filter(|path| *path != PRIVATE_LIST && !self.private.contains(*path));
         let warnings = [
             warning(
-                "only the agent's user can read these private files on the servers; list them in .bundleprivate, or pass \
-                 --no-keep-private if a service with another user needs them",
+                "only the agent's user can read these private files on the servers; list the secrets in .bundleprivate to \
+                 confirm that, and pass --no-keep-private if other users need the rest",
                 self.kept_private.iter(),
             ),
             warning(
