@@ -22,8 +22,7 @@ choose_target_directory() {
 # Calls Cargo only once in a run of the gate, because a lint in the background may hold the build lock later.
 build_tests() {
     if [ -e "$scratch/built" ]; then return; fi
-    # The first command includes the unit tests that the second leaves out, and the second builds the examples.
-    if [ -e "$scratch/unbuildable" ] || ! cargo test --workspace --locked --no-run --lib --tests || ! cargo test --workspace --locked --no-run; then
+    if [ -e "$scratch/unbuildable" ] || ! cargo test --workspace --locked --no-run; then
         echo 'the tests do not compile' | tee "$scratch/unbuildable" >&2
         return 1
     fi
@@ -31,7 +30,6 @@ build_tests() {
 }
 
 # Usage: build_program debug|release. Sets `program` to the path of the tests' binary, or of an optimized one.
-# The profile `release` builds much faster than `dist`, which only a real release needs.
 build_program() {
     if [ "$1" = debug ]; then build_tests; else cargo build --release --locked --bin mangrove; fi
     program=$(target_directory)/$1/mangrove
@@ -39,7 +37,7 @@ build_program() {
 
 # Usage: build_benchmark NAME. Prints the path of its executable.
 build_benchmark() {
-    cargo bench --profile release --locked --no-run -p mangrove-benches --bench "$1" --message-format json-render-diagnostics |
+    cargo bench --locked --no-run -p mangrove-benches --bench "$1" --message-format json-render-diagnostics |
         sed -n 's/.*"kind":\["bench"\].*"executable":"\([^"]*\)".*/\1/p'
 }
 

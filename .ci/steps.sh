@@ -1,4 +1,4 @@
-# Defines the gate's steps, which CONTRIBUTING.md describes. Each step installs and builds what it needs, so it can run alone.
+# Defines the gate's steps, which docs/internals/testing.md describes. Each step installs and builds what it needs, so it can run alone.
 # The runner calls `tools_NAME` if it exists, and then `step_NAME`. For a step `NAME:PART`, the argument is the part.
 
 source .ci/tests.sh
@@ -60,7 +60,7 @@ require_python_lints() { require_python_packages lints ruff==0.17.8 mypy==2.5.0;
 
 step_scripts() {
     require shellcheck
-    shellcheck --external-sources --check-sourced .cargo/run .ci/{run,measure-test,release,check-release,site} deploy/debian/build deploy/bundles/run-nginx \
+    shellcheck --external-sources --check-sourced .ci/{run,measure-test,release,check-release,site} deploy/debian/build deploy/bundles/run-nginx \
         tests/cluster/regions/wan deploy/debian/post{inst,rm} deploy/systemd/{back-up,copy-settings,install,run-agent}
     require actionlint
     actionlint
@@ -99,7 +99,6 @@ tools_slow() { tools_large; }
 step_slow() {
     export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(threads_for_cores 4)}
     run_own_tests --profile pool
-    run_unit_tests_left_out
 }
 
 tools_heavy() { tools_large; }
@@ -409,10 +408,9 @@ tools_benchmarks() {
 step_benchmarks() {
     local cluster peers
     build_program release
-    cargo build --profile dist --locked --bin mangrove
     cluster=$(build_benchmark cluster)
     peers=$(build_benchmark peers)
-    python3 -B benches/publish measure --release "$program" --dist "$(target_directory)/dist/mangrove" --cluster "$cluster" --peers "$peers"
+    python3 -B benches/publish measure --release "$program" --cluster "$cluster" --peers "$peers"
 }
 
 step_msrv() {
@@ -472,7 +470,6 @@ step_search() {
     tools_large
     step_test
     (run_own_tests)
-    run_unit_tests_left_out
     # A release build is worth its compile time only for a long fuzzing run.
     local profile=${FUZZ_SECONDS:+--release}
     fuzz "${profile:---dev}" fuzz/corpus "-max_total_time=${FUZZ_SECONDS:-30}"

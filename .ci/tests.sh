@@ -14,7 +14,7 @@ list_ignored_tests() {
     require cargo-nextest
     build_tests
     cargo metadata --format-version 1 --no-deps >"$scratch/cargo.json"
-    cargo nextest list --workspace --lib --tests --locked --cargo-quiet --list-type binaries-only --message-format json >"$scratch/binaries.json"
+    cargo nextest list --workspace --locked --cargo-quiet --list-type binaries-only --message-format json >"$scratch/binaries.json"
     nextest list --run-ignored only --color never --message-format oneline >"$scratch/ignored"
 }
 
@@ -40,7 +40,7 @@ select_own_tests() {
     [ -s "$scratch/$step.tests" ] || { echo "the step $step has no tests" >&2; return 1; }
 }
 
-# Usage: threads_for_cores FACTOR. Prints that number of threads for each core. It counts at most four cores, as .cargo/run does.
+# Usage: threads_for_cores FACTOR. Prints that number of threads for each core. It counts at most four cores.
 threads_for_cores() {
     local cores
     cores=$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
@@ -66,18 +66,6 @@ run_listed_tests() {
 run_own_tests() {
     select_own_tests
     run_listed_tests "$scratch/$step.tests" "$@"
-}
-
-# Runs the unit tests that `cargo test` builds only with `--lib`, because their crate has `test = false` in its section [lib].
-run_unit_tests_left_out() {
-    local manifest filters=()
-    list_ignored_tests
-    for manifest in crates/*/Cargo.toml; do
-        if sed -n '/^\[lib\]/,/^$/p' "$manifest" | grep -qx 'test = false'; then
-            filters+=(-E "kind(lib) & package(=$(sed -n '1,/^name/s/^name = "\(.*\)"$/\1/p' "$manifest"))")
-        fi
-    done
-    nextest run --profile pool --retries 0 --no-fail-fast --status-level slow "${filters[@]}"
 }
 
 # Usage: add_to_pool [NAME=VALUE...]. Ends a step by leaving its tests to the pool, which gets these environment variables.

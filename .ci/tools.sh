@@ -37,7 +37,7 @@ require() {
     local tool
     for tool; do
         is_installed "$tool" || { mkdir -p "$cache/bin" && install_tool "$tool" && has "$tool"; } ||
-            unavailable "$tool is missing, and could not be installed; see the tools in CONTRIBUTING.md"
+            unavailable "$tool is missing, and could not be installed; see the tools in docs/internals/testing.md"
     done
 }
 

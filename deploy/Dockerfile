@@ -26,14 +26,14 @@ RUN rustc --version | grep -q "^rustc $RUST_VERSION[. ]" \
  || { rustup toolchain install "$RUST_VERSION" --profile minimal --no-self-update && rustup default "$RUST_VERSION"; }
 WORKDIR /build
 COPY --from=skeleton /build .
-RUN cargo build --profile dist --locked -p mangrove
+RUN cargo build --release --locked -p mangrove
 COPY . .
 # Cargo compares modification times, and the real sources are older than the skeleton's artifacts, so touch them.
 # /out/data is created here because a new volume inherits the owner of the directory that it is mounted over.
 RUN find crates benches -type f -name '*.rs' -exec touch {} + \
- && cargo build --profile dist --locked -p mangrove \
+ && cargo build --release --locked -p mangrove \
  && mkdir -p /out/data \
- && cp target/dist/mangrove /out/mangrove
+ && cp target/release/mangrove /out/mangrove
 
 # --- 3. The runtime image.
 FROM debian:bookworm-slim

@@ -15,7 +15,6 @@ from measure import MeasurementError, describe_setup, measure
 
 PROGRAMS = {
     "release": "mangrove, built with the profile release",
-    "dist": "mangrove, built with the profile dist",
     "cluster": "the executable of the benchmark cluster",
     "peers": "the executable of the benchmark peers",
 }

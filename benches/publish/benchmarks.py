@@ -7,15 +7,15 @@ import outputs
 
 # How a reader runs each program.
 PUBLISHED_PROGRAMS = {
-    "cluster": "cargo bench --profile release -p mangrove-benches --bench cluster --",
-    "peers": "cargo bench --profile release -p mangrove-benches --bench peers --",
+    "cluster": "cargo bench -p mangrove-benches --bench cluster --",
+    "peers": "cargo bench -p mangrove-benches --bench peers --",
     "release": "target/release/mangrove",
 }
 
 
 @dataclass(frozen=True)
 class Benchmark:
-    """A command, in which `{cluster}`, `{peers}`, `{release}` and `{dist}` stand for programs.
+    """A command, in which `{cluster}`, `{peers}` and `{release}` stand for programs.
 
     Each round runs it once for each subject, so that the machine's noise affects them alike.
     """
@@ -33,14 +33,13 @@ class Benchmark:
 
 
 SLED = {"sled": "--samples --binary {release} --only sled"}
-DIST = {"dist": "--samples --binary {dist} --only sled"}
 FJALL = {"fjall": "--samples --binary {release} --only fjall"}
 ETCD = {"etcd": "--samples --only etcd"}
 NATS = {"nats": "--samples --only default"}
 NATS_FSYNC = {"nats": "--samples --only fsync"}
 
 BENCHMARKS = [
-    Benchmark("writes", "{cluster} --writes", outputs.cluster, SLED | DIST | FJALL | ETCD | NATS_FSYNC),
+    Benchmark("writes", "{cluster} --writes", outputs.cluster, SLED | FJALL | ETCD | NATS_FSYNC),
     Benchmark("writes-256", "{cluster} --writes --clients 256", outputs.cluster, SLED | FJALL | NATS_FSYNC),
     Benchmark("frozen", "{cluster} --writes --fault frozen", outputs.cluster, SLED),
     Benchmark("slow-disk", "{cluster} --writes --fault slow-disk", outputs.cluster, SLED),

@@ -201,7 +201,6 @@ def describe_failures(results: Results) -> str:
 def blocks(results: Results) -> dict[str, str]:
     """Returns the text of each block, by its name."""
     engines = {"sled": "sled", "fjall": "fjall"}
-    builds = {"sled": "sled", "dist": "sled, `dist`", "fjall": "fjall"}
     etcd = peer_title(results, "etcd")
     nats = peer_title(results, "nats")
     systems = engines | {"etcd": etcd, "nats": f"{nats} without fsync"}
@@ -209,7 +208,7 @@ def blocks(results: Results) -> dict[str, str]:
     simulated_header = ["10,000 simulated followers", "Tree", "Central broadcaster"]
     return {
         "run": describe_run(results),
-        "writes": comparison(results, WRITES, builds | {"etcd": etcd, "nats": f"{nats} with fsync"}),
+        "writes": comparison(results, WRITES, engines | {"etcd": etcd, "nats": f"{nats} with fsync"}),
         "recovery": comparison(results, RECOVERY, systems) + "\n\n" + describe_failures(results),
         "costs": comparison(results, COSTS, systems),
         "repair": cases(results, "Differing keys", REPAIR_CASES, REPAIR),

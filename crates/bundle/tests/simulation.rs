@@ -187,7 +187,6 @@ fn check_seeds(count: u64) {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn rollouts_survive_faults() {
     check_seeds(60);
 }

@@ -19,7 +19,6 @@ fn assert_replicated_in_one_session(fleet: &Fleet, node: usize) {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn sketch_finds_twenty_thousand_differences() {
     let (mut fleet, disk) = (Fleet::new(1), MemoryDisk::synced());
     // The sketch is used only if the estimated difference is less than a fifth of the keys.
@@ -33,7 +32,6 @@ fn sketch_finds_twenty_thousand_differences() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn tree_finds_thirty_thousand_differences_and_sends_each_once() {
     let (mut fleet, disk) = (Fleet::new(1), MemoryDisk::synced());
     fill(disk.store(), keys(10_000..35_000), 1, "old");
@@ -52,7 +50,6 @@ fn tree_finds_thirty_thousand_differences_and_sends_each_once() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn follower_removes_more_deleted_keys_than_its_request_queue_holds() {
     for remaining in [0, 100] {
         let (mut fleet, disk) = (Fleet::new(1), MemoryDisk::synced());

@@ -109,7 +109,6 @@ impl Members {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn rosters_agree_with_the_truth_after_random_faults() {
     for seed in 0..300 {
         println!("seed {seed}");

@@ -91,7 +91,6 @@ fn rounds_with_early_entries_refresh_the_staleness() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn early_entries_never_turn_a_key_back() {
     for seed in 0..20 {
         let mut fleet = start_site(true);

@@ -157,7 +157,6 @@ fn minority_that_admits_new_nodes_evicts_no_one() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn evicts_from_a_cluster_that_uses_sampling() {
     let mut cluster = start_cluster(20);
     cluster.kill(id(20));

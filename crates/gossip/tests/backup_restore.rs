@@ -76,7 +76,6 @@ impl Backup {
 /// A member is restored from a backup that contains keys whose tombstones have since been garbage collected
 /// (`Rule::RejectStaleRumorSiblings`, `Rule::DataLossResetsVector`, `Rule::CapOwnComponentUntilValidated`).
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn restored_backup_resurrects_nothing_and_serves_after_one_session() {
     for (seed, config) in (0..20).flat_map(|seed| [(seed, sessions_only()), (seed, CoreConfig::default())]) {
         let mut cluster = TestCluster::new(3, 100 + seed, config);

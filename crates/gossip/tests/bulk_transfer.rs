@@ -36,7 +36,6 @@ pub fn finished_repairs(cluster: &TestCluster) -> Vec<RepairSession> {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn interrupted_transfer_resumes_without_sending_entries_twice() {
     for received_count in [1_000, 9_000, 15_000] {
         let mut cluster = connected_cluster(&entries_in_token_order(), received_count);
@@ -97,7 +96,6 @@ fn transfer_passes_the_keys_that_the_receiver_has() {
 
 /// The summaries of these keys exceed the size limit of one frame.
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn repair_of_many_large_sets_is_split_into_frames() {
     let mut set = Entry::default();
     let ttl = Ttl { updated: Hlc::new(1_700_000_000_000, 0), expiry: Expiry::NEVER };
@@ -130,7 +128,6 @@ fn deletes_reach_a_member_whose_disk_filled_up_during_a_transfer() {
 
 /// Until the tombstones are purged, each page of the sender's store holds few live records.
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn sparse_pages_share_a_frame() {
     let entries = entries_in_token_order();
     let mut cluster = connected_cluster(&entries, KEY_COUNT);

@@ -83,7 +83,6 @@ fn sessions_omit_the_hashes_of_values_only_for_a_capable_peer() {
 
 /// A write ends the idle backoff of the session schedule, and the writer then checks every member.
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn idle_cluster_repairs_lost_rumor_promptly() {
     for (member_count, timeout_secs) in [(2, 2), (3, 4), (7, 6)] {
         for seed in 0..10 {
@@ -375,7 +374,6 @@ fn same_seed_produces_same_trace() {
 
 /// Runs random writes, deletes, partitions and crashes before it checks the final state of every key.
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn converges_without_losing_acknowledged_writes_under_random_faults() {
     for seed in 0..40 {
         let config = if seed % 3 == 0 { sessions_only() } else { CoreConfig::default() };

@@ -140,7 +140,6 @@ fn idle_cluster_cost() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn repair_cost_by_divergence() {
     let mut table = String::from(
         "keys differ: method, round trips, frames, bytes to find, names, in all, ideal, ratio\n",

@@ -180,7 +180,6 @@ fn times_do_not_advance_during_a_suspension() {
 
 /// An idle member checks one peer at least every nine seconds, whatever sessions its peers initiate.
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn times_of_an_idle_cluster_stay_recent() {
     for member_count in [2, 3, 5, 9] {
         let mut cluster = TestCluster::new(member_count, member_count, CoreConfig::default());

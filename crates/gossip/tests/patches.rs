@@ -67,7 +67,6 @@ fn lose_an_edit(cluster: &mut TestCluster) {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn concurrent_edits_never_need_the_whole_entry() {
     // Eight members exceed the fanout, so they forward rumors.
     for (members, is_quorum) in [(3, false), (3, true), (8, false), (8, true)] {

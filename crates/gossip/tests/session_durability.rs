@@ -251,7 +251,6 @@ fn write_after_unit_scan_replaces_the_scanned_entry() {
 
 /// The session's own merges overflow the receiver's snapshot, because the keys have more than 16 MiB in total.
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn unit_scan_finishes_before_the_snapshot_overflows() {
     for outdated_side in 0..2 {
         let stores = [0, 1].map(|side| {

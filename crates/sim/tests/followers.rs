@@ -61,13 +61,11 @@ fn every_rule_has_a_scenario_that_fails_only_without_it() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn seed_range_has_no_violations() {
     assert_exemptions("followers", (0..20).map(|seed| run_passing(&plan(seed), "five followers")));
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn seeds_with_scopes_have_no_violations() {
     let options = PlanOptions { followers: 5, use_scopes: true, ..PlanOptions::default() };
     assert_exemptions("scopes", (0..20).map(|seed| run_passing(&Plan::random(seed, options), "scopes")));
@@ -102,7 +100,6 @@ fn random_runs_detect_a_disabled_rule() {
 
 /// The fleet is larger than the members' slots, so it needs relays. All times are simulated.
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn fleet_of_300_meets_the_targets() {
     let report = measure(300, 1, &mut |_| {}).unwrap();
     assert!(report.depth_max >= 2 && report.online > 240, "{report:?}");
@@ -125,7 +122,6 @@ fn assert_writes_reach_only_their_leaves(leaves: u32) {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn fleet_of_400_with_a_prefix_each_converges() {
     assert_writes_reach_only_their_leaves(400);
 }

@@ -65,7 +65,6 @@ fn collects_tombstones_with_more_than_64_members() {
 
 /// With more than 16 peers, a node connects to only a sample of them.
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn collects_tombstones_with_20_members() {
     let outcome = run(&plan(20), false);
     assert_eq!((outcome.violation, outcome.stats.acknowledged_writes), (None, 24));

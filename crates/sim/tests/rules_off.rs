@@ -41,7 +41,6 @@ const QUORUM_DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
 ];
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn random_runs_detect_disabled_rules() {
     let rules: std::collections::BTreeSet<&str> =
         DETECTING_SEEDS.iter().map(|(rule, ..)| rule.id()).collect();

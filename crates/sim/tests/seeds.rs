@@ -10,7 +10,6 @@ use sim::{Rule, Rules, RunStats};
 use crate::exemptions::{assert_exemptions, run_passing};
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn seed_range_has_no_violations() {
     let runs =
         (0..60).map(|seed| run_passing(&Plan::random(seed, PlanOptions::default()), "default options"));
@@ -20,7 +19,6 @@ fn seed_range_has_no_violations() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn typed_operations_cause_no_violations() {
     let runs = (0..40).map(|seed| (seed, 0)).chain([(1, 2)]).map(|(seed, followers)| {
         let options = PlanOptions { use_types: true, followers, ..PlanOptions::default() };
@@ -34,7 +32,6 @@ fn plan_with_bursts(seed: u64) -> Plan {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn groups_of_quorum_writes_cause_no_violations() {
     assert_exemptions("bursts", (0..40).map(|seed| run_passing(&plan_with_bursts(seed), "bursts")));
     let is_detected = (0..40).map(plan_with_bursts).any(|mut plan| {
@@ -52,7 +49,6 @@ fn plan_with_quotas(seed: u64, rules: Rules) -> Plan {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn random_runs_keep_quotas_only_if_they_are_enforced() {
     for seed in 0..15 {
         run_passing(&plan_with_quotas(seed, Rules::default()), "quotas");
@@ -86,7 +82,6 @@ fn plan_with_patches(index: u64) -> Plan {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn patches_and_their_fallbacks_cause_no_violations() {
     let mut unseen = vec!["PatchedRumor", "EntryRequest", "operation: Patch", "NeedsEntry"];
     let mut runs = Vec::new();
@@ -108,7 +103,6 @@ fn plan_with_hints(seed: u64, rules: Rules) -> Plan {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn lost_and_replayed_hints_cause_no_violations() {
     let runs = (0..30).map(|seed| run_passing(&plan_with_hints(seed, Rules::default()), "hints"));
     assert_exemptions("hints", runs);
@@ -141,7 +135,6 @@ fn automatic_evictions_cause_no_violations() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn broken_links_and_few_neighbours_cause_no_violations() {
     let run = |seed| {
         run_passing(&Plan::random(seed, PlanOptions { use_links: true, ..PlanOptions::default() }), "links")
@@ -169,7 +162,6 @@ fn vector_is_offered_again_after_a_refused_session() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn incremental_membership_gossip_causes_no_violations() {
     assert_exemptions("sampling", (0..30).map(run_with_sampling));
 }
@@ -194,7 +186,6 @@ fn same_seed_gives_same_trace() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn random_runs_complete_quorum_reads_on_both_paths() {
     let (mut digest_reads, mut full_reads) = (0, 0);
     for seed in 0..6 {
@@ -209,7 +200,6 @@ fn random_runs_complete_quorum_reads_on_both_paths() {
 /// With a rule disabled, random runs find a violation, and shrinking removes most of the plan's faults and
 /// operations.
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn shrinks_failing_plan() {
     let rules = Rules::default().without(Rule::ContextDeleteMakesDot);
     let options = PlanOptions { rules, ..PlanOptions::default() };
@@ -310,7 +300,6 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
 ];
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn regression_seeds_pass() {
     let options = PlanOptions { use_request_options: false, ..PlanOptions::default() };
     let runs = REGRESSION_SEEDS
@@ -350,7 +339,6 @@ fn regression_seeds_without_gc_pass() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn quorum_regression_seeds_pass() {
     let runs = QUORUM_REGRESSION_SEEDS.iter().flat_map(|(seed, description)| {
         assert_passes_on_both_read_paths(*seed, PlanOptions::default(), description)
@@ -399,7 +387,6 @@ const UNKNOWN_OPTIONS_REGRESSION_SEEDS: &[u64] = &[
 ];
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn regression_seeds_with_unknown_options_pass_in_every_mode() {
     let default = PlanOptions::default();
     let mut runs = Vec::new();

@@ -122,7 +122,6 @@ fn rejects_writes_after_clean_stop() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn ignores_corrupt_clean_stop_marker() {
     let (engine, expected) = cleanly_stopped_engine();
     let valid = read_marker(&engine).unwrap();
@@ -184,7 +183,6 @@ fn verifies_records_that_do_not_match_marker() {
 }
 
 on_each_engine! {
-    #[ignore = "slow: .ci/run slow runs it"]
     marker_from_different_engine_state_forces_verification,
 }
 

@@ -21,11 +21,8 @@ const WRITES_PER_RUN: u64 = 80;
 on_each_engine! {
     #[ignore = "heavy: .ci/run heavy runs it"]
     kill_at_each_file_change_leaves_a_prefix,
-    #[ignore = "slow: .ci/run slow runs it"]
     power_cut_leaves_a_prefix,
-    #[ignore = "slow: .ci/run slow runs it"]
     full_disk_leaves_a_prefix,
-    #[ignore = "slow: .ci/run slow runs it"]
     damage_is_reported_once_and_other_frames_are_kept,
     torn_end_is_overwritten,
     stale_log_is_not_replayed_over_a_stopped_store,

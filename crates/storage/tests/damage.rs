@@ -14,7 +14,6 @@ on_each_engine! {
     undamaged_dir_opens_intact,
     #[ignore = "heavy: .ci/run heavy runs it"]
     corrupted_bytes_are_detected_or_harmless,
-    #[ignore = "slow: .ci/run slow runs it"]
     truncated_or_extended_files_are_detected_or_harmless,
     unreadable_dir_is_untouched_unless_empty_replacement_is_allowed,
     missing_and_unexpected_files_are_detected_or_harmless,

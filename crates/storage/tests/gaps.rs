@@ -130,7 +130,6 @@ fn detects_silently_removed_record_on_each_engine() {
 
 /// The writes in the damaged segment split no page, so sled itself does not notice that anything is missing.
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn detects_damage_in_older_sled_segment() {
     const NEWER: &[u8] = b"the newer value";
     for stops_cleanly in [false, true] {

@@ -111,7 +111,6 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    #[ignore = "slow: .ci/run slow runs it"]
     fn gc_matches_model_in_memory(steps in any_steps()) {
         run_under_both_rules(&steps);
     }
@@ -121,7 +120,6 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
     #[test]
-    #[ignore = "slow: .ci/run slow runs it"]
     fn gc_matches_model_on_disk(
         steps in any_steps(),
         kind in prop::sample::select(&storage::EngineKind::ALL[..]),

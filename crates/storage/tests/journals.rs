@@ -77,7 +77,6 @@ fn flipped_sequence_number_is_reported_or_harmless() {
 /// This test uses the engine without a store, because directories from earlier versions have no store
 /// checksum that could detect the loss.
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn reports_loss_of_older_journal() {
     let temp_dir = tempfile::tempdir().unwrap();
     let template_dir = temp_dir.path().join("good");

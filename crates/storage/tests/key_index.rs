@@ -137,7 +137,6 @@ fn list_keys(store: &Store, reverse: bool) -> Vec<Key> {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn deferred_index_keys_stay_consistent_across_deletes_and_restarts() {
     let (mut deferred_steps, mut rebuilt_keys) = (0, 0);
     for seed in 0..12 {

@@ -204,7 +204,6 @@ fn keys_only_listing_omits_expired_key_that_is_removed_concurrently() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn page_ends_at_scan_limit_when_keys_are_expired() {
     let store = open_store(Arc::new(MemoryEngine::new()));
     for i in 0..70_000_u64 {

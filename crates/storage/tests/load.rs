@@ -51,7 +51,6 @@ fn random_entry(rng: &mut StdRng, expiry_probability: f64) -> Entry {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn load_equals_merge() {
     for seed in 0..24 {
         let mut rng = StdRng::seed_from_u64(seed);
@@ -132,9 +131,7 @@ fn open_on_disk(kind: EngineKind, base_dir: &Path, context: &str) -> Store {
 }
 
 on_each_engine! {
-    #[ignore = "slow: .ci/run slow runs it"]
     load_is_readable_at_once_and_after_a_restart,
-    #[ignore = "slow: .ci/run slow runs it"]
     writes_during_a_load_are_kept,
     #[ignore = "large: .ci/run large runs it"]
     power_cut_during_a_load_leaves_a_prefix,
@@ -166,7 +163,6 @@ fn load_is_readable_at_once_and_after_a_restart(kind: EngineKind) {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn rumors_do_not_keep_a_load_from_being_ingested() {
     let (temp_dir, entries) = (tempfile::tempdir().unwrap(), loaded_entries());
     let store = open_on_disk(EngineKind::Fjall, temp_dir.path(), "");
@@ -191,7 +187,6 @@ fn assert_journal_was_bypassed(base_dir: &Path) {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn follower_ingests_its_fill_and_passes_later_writes_to_the_os_at_once() {
     let (temp_dir, entries) = (tempfile::tempdir().unwrap(), loaded_entries());
     let options =

@@ -74,7 +74,6 @@ pub fn temp_dir_in_memory() -> tempfile::TempDir {
 on_each_engine! {
     #[ignore = "takes minutes: cargo test -p mangrove-storage busy_hour -- --ignored --nocapture"]
     power_cuts_over_busy_hour_lose_no_durable_writes,
-    #[ignore = "slow: .ci/run slow runs it"]
     power_cut_loses_no_durable_writes,
 }
 

@@ -43,7 +43,6 @@ fn stopped_engine(numbers: Range<u64>, digest_key: DigestKey) -> Arc<MemoryEngin
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn file_that_is_old_damaged_or_foreign_is_ignored() {
     let original = stopped_engine(0..ENTRY_COUNT, DIGEST_KEY);
     let expected = expected_sketch(&entries(0..ENTRY_COUNT));
@@ -85,7 +84,6 @@ fn saved_sketch_does_not_hide_a_lost_record() {
 }
 
 on_each_engine! {
-    #[ignore = "slow: .ci/run slow runs it"]
     sketch_is_the_same_after_a_crash_and_after_a_clean_stop,
 }
 

@@ -135,7 +135,6 @@ fn progress_survives_restart() {
 }
 
 on_each_engine! {
-    #[ignore = "slow: .ci/run slow runs it"]
     detects_bit_flips_in_engine_files,
 }
 

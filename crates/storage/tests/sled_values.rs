@@ -25,7 +25,6 @@ fn assert_no_blobs(dir: &Path) {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn one_and_sixteen_mib_values_round_trip() {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path().join("engine");
@@ -58,7 +57,6 @@ fn one_and_sixteen_mib_values_round_trip() {
 /// A leaf page holds about 20 values and an inner page about 300 keys, regardless of their size. This test
 /// builds the worst case for both.
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn long_keys_do_not_create_blob_files() {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path().join("engine");
@@ -85,7 +83,6 @@ fn long_keys_do_not_create_blob_files() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn random_writes_survive_reopen_without_leaking_space() {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path().join("engine");

@@ -105,7 +105,6 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    #[ignore = "slow: .ci/run slow runs it"]
     fn batched_span_scan_matches_individual_scans(
         bounds in vec(any::<u64>(), 0..300),
         dense in any::<bool>(),

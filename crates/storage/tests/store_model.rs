@@ -290,7 +290,6 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 
     #[test]
-    #[ignore = "slow: .ci/run slow runs it"]
     fn store_matches_model(steps in any_steps()) {
         let mut world = World::new();
         for step in steps {

@@ -70,7 +70,6 @@ impl<'a> Run<'a> {
 }
 
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn every_history_ends_with_the_last_good_files() {
     for seed in 0..20 {
         let mut world = World::new(seed, None);

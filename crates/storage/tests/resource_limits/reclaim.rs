@@ -17,9 +17,7 @@ use crate::common::*;
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(120);
 
 on_each_engine! {
-    #[ignore = "slow: .ci/run slow runs it"]
     deleting_most_large_values_shrinks_files,
-    #[ignore = "slow: .ci/run slow runs it"]
     low_disk_reclaims_small_values_during_writes,
 }
 
@@ -137,7 +135,6 @@ fn write_large_values(engine: &dyn Engine, keys: std::ops::Range<u16>) -> Result
 /// fjall's merges (LSM compactions) read overwritten values. sled needs no such test, because it reads them
 /// only when it replays its log, where it finds any other damage too.
 #[test]
-#[ignore = "slow: .ci/run slow runs it"]
 fn fjall_recovers_from_damage_in_overwritten_value() {
     const MARKER: &[u8] = b"the replaced value";
     let temp_dir = tempfile::tempdir().unwrap();
