@@ -60,6 +60,15 @@ fn is_compatible_with_release_72faa77() {
 }
 
 #[test]
+fn is_compatible_with_release_606bddb() {
+    let cluster = start_and_verify_release(&releases::RELEASE_606BDDB);
+    for api in cluster.apis() {
+        let refusal = api.try_put("many/large", "v".repeat(1 << 20)).unwrap();
+        assert_eq!(refusal.problem_type().as_deref(), Some("quota-exceeded"));
+    }
+}
+
+#[test]
 fn commit_log_of_release_1f2289b_is_replayed() {
     assert_commit_logs_are_replayed(&releases::RELEASE_1F2289B);
 }
@@ -67,6 +76,11 @@ fn commit_log_of_release_1f2289b_is_replayed() {
 #[test]
 fn commit_log_of_release_72faa77_is_replayed() {
     assert_commit_logs_are_replayed(&releases::RELEASE_72FAA77);
+}
+
+#[test]
+fn commit_log_of_release_606bddb_is_replayed() {
+    assert_commit_logs_are_replayed(&releases::RELEASE_606BDDB);
 }
 
 fn assert_commit_logs_are_replayed(release: &Release) {
@@ -91,6 +105,12 @@ fn history_of_release_1f2289b_is_listed_and_undone() {
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 fn history_of_release_72faa77_is_listed_and_undone() {
     assert_history_is_listed_and_undone(&releases::RELEASE_72FAA77);
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+fn history_of_release_606bddb_is_listed_and_undone() {
+    assert_history_is_listed_and_undone(&releases::RELEASE_606BDDB);
 }
 
 fn assert_history_is_listed_and_undone(release: &Release) {
@@ -132,6 +152,11 @@ fn agent_of_release_72faa77_keeps_its_revision_and_follows_a_rollback() {
     assert_agent_keeps_its_revision_and_follows_a_rollback(&releases::RELEASE_72FAA77);
 }
 
+#[test]
+fn agent_of_release_606bddb_keeps_its_revision_and_follows_a_rollback() {
+    assert_agent_keeps_its_revision_and_follows_a_rollback(&releases::RELEASE_606BDDB);
+}
+
 fn assert_agent_keeps_its_revision_and_follows_a_rollback(release: &Release) {
     let cluster = releases::start_cluster(release);
     let bundle = |arguments: &str| {
@@ -164,6 +189,28 @@ fn follower_of_release_1f2289b_serves_offline_and_then_follows() {
 #[test]
 fn follower_of_release_72faa77_serves_offline_and_then_follows() {
     assert_follower_serves_offline_and_then_follows(&releases::RELEASE_72FAA77);
+}
+
+#[test]
+fn follower_of_release_606bddb_serves_offline_and_then_follows() {
+    assert_follower_serves_offline_and_then_follows(&releases::RELEASE_606BDDB);
+}
+
+#[test]
+fn scoped_follower_of_release_606bddb_serves_offline_and_then_follows() {
+    let mut cluster = releases::extract_cluster(&releases::RELEASE_606BDDB);
+    let follower = cluster.add_follower("f2", &[0], &["--follow-prefix=a/"]);
+    cluster.nodes[follower].start_and_wait();
+    let mut expected = recorded_json(&cluster, "list.json")["items"].as_array().unwrap().clone();
+    expected.retain(|item| item["key"].as_str().unwrap().starts_with("a/"));
+    let listed = cluster.api(follower).fetch(&format!("{LIST_TARGET}&prefix=a/")).unwrap().json();
+    assert!(!expected.is_empty() && listed["items"] == Value::Array(expected), "{listed}");
+
+    cluster.nodes[0].flags.push("--followers-max=4".to_owned());
+    cluster.nodes[..follower].iter_mut().for_each(|member| member.start());
+    cluster.nodes[0].wait_ready();
+    cluster.api(0).put("a/plain", "new");
+    cluster.wait_everywhere("a/plain", Some("new"));
 }
 
 fn assert_follower_serves_offline_and_then_follows(release: &Release) {

@@ -14,6 +14,8 @@
 //!   and deleted `deleted`. The last two changes are only in their commit logs.
 //! - `history.json`, `range-delete.json`: the history of the prefix `a/`, and the result of deleting the prefix `gone/`.
 //! - `agent`, `trusted.keys`: the directory of an agent of the bundle `web`, and the key that signed both revisions.
+//!
+//! From version 0.13.0, the prefix `many/` has a quota of 1 MiB, and `f2` is a follower of the prefix `a/`.
 
 use std::path::Path;
 use std::process::Command;
@@ -69,6 +71,13 @@ pub const RELEASE_72FAA77: Release = Release {
     commit: "72faa77",
     root: "e02450a0d07b8890f60e9cffd2f05446",
     value_count: 223,
+    has_older_format: false,
+};
+/// Version 0.13.0 adds a quota and a scoped follower.
+pub const RELEASE_606BDDB: Release = Release {
+    commit: "606bddb",
+    root: "9f335dbef56e9a3ece10e572456e2ce4",
+    value_count: 224,
     has_older_format: false,
 };
 
