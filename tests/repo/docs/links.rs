@@ -44,8 +44,7 @@ pub fn find_broken(root: &Path) -> Vec<String> {
     }
     let index = fs::read_to_string(root.join("docs/README.md")).unwrap();
     let listed: BTreeSet<String> = link_targets(&index).into_iter().collect();
-    let manual =
-        pages.iter().filter(|page| !is_forwarding_page(page)).filter_map(|page| page.strip_prefix("docs/"));
+    let manual = pages.iter().filter_map(|page| page.strip_prefix("docs/"));
     let missing = manual.filter(|page| *page != "README.md" && !listed.contains(*page));
     errors.extend(missing.map(|page| format!("docs/README.md does not list {page}")));
     errors
@@ -65,11 +64,6 @@ pub fn link_targets(text: &str) -> Vec<String> {
         links.extend(candidates.filter(|target| !target.contains("://")).map(str::to_owned));
     }
     links
-}
-
-/// Returns whether a page only leads from a path that released versions print to the current page.
-pub fn is_forwarding_page(page: &str) -> bool {
-    page.strip_prefix("docs/").is_some_and(|name| !name.contains('/') && name != "README.md")
 }
 
 /// Returns whether a file exists, and has the anchor unless that is empty.
