@@ -6,15 +6,15 @@ source .ci/tests.sh
 # Each tier also includes the steps of the tiers above it.
 quick_steps=(fmt scripts figures build tiers test slow clippy)
 default_steps=(deny advisories site package clients recipes large api redis migration nginx metrics chart browser containers simulate doc semver)
-release_steps=(heavy seeds fuzz optimized)
-# Each released commit has an archive of its data.
-for archive in tests/frozen/*.tar.gz; do release_steps+=("upgrade:$(basename "$archive" .tar.gz)"); done
-if [ -n "${MANGROVE_OLD_PROGRAM:-}" ]; then release_steps=("${release_steps[@]/#upgrade:*/upgrade}"); fi
-release_steps+=(production chaos recovery cuts regions applications:{faults,crowd} fjall long:{sim,month,storage,power,system} memory:{sled,fjall} msrv kubernetes source:{compose,release})
+release_steps=(heavy seeds fuzz optimized upgrade production chaos recovery cuts regions applications:{faults,crowd} fjall long:{sim,month,storage,power,system}
+    memory:{sled,fjall} msrv kubernetes source:{compose,release})
 other_steps=(image search benchmarks)
 # These steps need only CPU time, so they run at the lowest priority while tests wait. `simulate` comes first, so that
 # `cargo test` gets the build lock before Clippy does.
 background_steps=(simulate clippy doc semver)
+
+# The steps `upgrade` and `kubernetes` upgrade a cluster from this commit.
+previous_release=606bddb
 
 export CARGO_TERM_COLOR="${CARGO_TERM_COLOR:-never}" INSTA_UPDATE=no
 
@@ -34,7 +34,7 @@ test_patterns() {
     browser) system operations::dashboard:: ;;
     containers) system 'deploy::containers::[^:]+$' ;;
     memory:*) system "deploy::containers::memory::${1#*:}_" ;;
-    upgrade*) system frozen::mixed:: ;;
+    upgrade) system frozen::mixed:: ;;
     recovery) system 'cluster::recovery_table::.*(every_fault|each_disk_fault|reset_ends_)' disk::last_copy::campaign::hundred_ ;;
     long:sim) printf '%s\n' ::default_id_limit_ ::collects_tombstones_with_more_ _no_violations_in_many_seeds ;;
     long:month) echo ::month_long_outage_ ;;
@@ -335,8 +335,8 @@ fuzz_target() {
 
 step_upgrade() {
     if [ -z "${MANGROVE_OLD_PROGRAM:-}" ]; then
-        build_old_release "$1"
-        export MANGROVE_OLD_PROGRAM=$cache/releases/$1/mangrove
+        build_old_release "$previous_release"
+        export MANGROVE_OLD_PROGRAM=$cache/releases/$previous_release/mangrove
     fi
     run_own_tests
 }
@@ -439,10 +439,9 @@ step_kubernetes() {
 
 build_test_images() {
     build_image release
-    local old=${TEST_OLD_RELEASE:-2b7d561}
-    build_old_image "$old"
+    build_old_image "$previous_release"
     quietly docker build --tag mangrove-nginx:local deploy/bundles
-    export TEST_IMAGE=mangrove:local TEST_OLD_IMAGE=mangrove:$old TEST_NGINX_IMAGE=mangrove-nginx:local
+    export TEST_IMAGE=mangrove:local TEST_OLD_IMAGE=mangrove:$previous_release TEST_NGINX_IMAGE=mangrove-nginx:local
 }
 
 load_test_images_into_kind() {

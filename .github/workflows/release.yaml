@@ -37,7 +37,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # The upgrade tests build earlier commits.
+          # The upgrade tests build the previous release.
           fetch-depth: 0
       - uses: ./.github/actions/run
         with:

@@ -1,6 +1,11 @@
 //! Tests `mangrove upgrade-check`.
 
-use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, parse_json, run_cli, wait_until};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+
+use crate::support::{
+    Api, Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, mangrove, parse_json, run, run_cli, wait_until,
+};
 
 #[test]
 fn upgrade_check_passes_only_while_all_members_serve() {
@@ -28,4 +33,51 @@ fn upgrade_check_passes_only_while_all_members_serve() {
             output => Err(output.stdout_text()),
         }
     });
+}
+
+/// Returns the URL of a proxy that replaces the node's version with `version` in the responses for one path.
+fn report_version(api: Api, path: &'static str, version: &'static str) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().map(Result::unwrap) {
+            let lines = BufReader::new(&stream).lines().map(Result::unwrap);
+            let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+            let Some(target) = head.first().and_then(|line| line.split(' ').nth(1)) else { continue };
+            let mut body = api.fetch(target).unwrap().text();
+            if target.starts_with(path) {
+                body = body.replace(env!("CARGO_PKG_VERSION"), version);
+            }
+            write!(
+                stream,
+                "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close\r\n\r\n{body}"
+            )
+            .unwrap();
+        }
+    });
+    url
+}
+
+#[test]
+fn upgrade_check_fails_for_members_and_followers_that_this_version_refuses() {
+    let mut cluster = Cluster::start(1, &["--followers-max=4"]);
+    let follower = cluster.add_follower("f1", &[0], &[]);
+    cluster.nodes[follower].start_and_wait();
+    let api = cluster.api(0);
+    wait_until("the member counts its follower", WAIT_TIMEOUT, || match api.fetch("/v1/followers")?.text() {
+        view if view.contains(env!("CARGO_PKG_VERSION")) => Ok(()),
+        view => Err(view),
+    });
+    for (path, node) in [("/v1/cluster", "n1"), ("/v1/followers", "a follower")] {
+        let check = |version| {
+            let url = report_version(api, path, version);
+            run(mangrove().args(["upgrade-check", "--endpoint", &url]), WAIT_TIMEOUT)
+        };
+        check("0.13.0").expect_code(0);
+        assert_fails(
+            check("0.9.1"),
+            1,
+            &format!("{node} runs a version before 0.13: upgrade it to 0.13 first"),
+        );
+    }
 }

@@ -12,7 +12,6 @@ mod hints;
 mod leave;
 mod lost_disks;
 mod membership;
-mod outdated_joiner;
 pub mod patches;
 mod recovery_table;
 mod rejoin;

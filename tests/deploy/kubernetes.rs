@@ -13,7 +13,7 @@ mod secured;
 
 use crate::deploy::chart::chart_dir;
 use crate::support::{WAIT_TIMEOUT, wait_until};
-use load::{Load, RECONNECTING_WRITERS, WRITERS};
+use load::{Load, WRITERS};
 use release::{Release, current_image, image_values};
 
 #[test]
@@ -29,8 +29,7 @@ fn rolling_upgrade_and_restart_fail_no_request() {
     if old_image.is_none() {
         println!("SKIPPED: TEST_OLD_IMAGE is not set, so the upgrade does not change the image");
     }
-    // An image without `drain_time` closes idle connections as it stops, which races with their next request.
-    let load = Load::start(&release, "mangrove", "upgrade", RECONNECTING_WRITERS);
+    let load = Load::start(&release, "mangrove", "upgrade", WRITERS);
     release.upgrade(&[&image_values(&current_image())]);
     let mut keys = load.finish_without_failures().keys;
 

@@ -208,3 +208,17 @@ fn relay_that_nobody_reaches_returns_its_slot_to_a_leaf() {
     wait_key(leaf, "k");
     cluster.nodes[0].wait_log("cannot reach a relay", 1);
 }
+
+#[test]
+fn follower_before_the_oldest_supported_version_is_refused_with_the_remedy() {
+    let cluster = Cluster::start(1, MEMBER_FLAGS);
+    let headers = [
+        ("connection", "upgrade"),
+        ("upgrade", "mangrove-follow/1"),
+        // These are the features of version 0.12.
+        ("mangrove-follow-features", "types, prompt-acks, time, roster, interleaving, patches, compression"),
+    ];
+    let response = cluster.api(0).send(Method::GET, "/v1/follow", &headers, "").unwrap();
+    assert_eq!(response.status, 503);
+    assert!(response.text().contains("upgrade it to 0.13 first"), "{}", response.text());
+}

@@ -12,66 +12,37 @@ pub enum Connection {
     Upstream(u64),
 }
 
+/// The features that a follower must name in its request. No version before [`gossip::capabilities::OLDEST_PEER_VERSION`] names them all.
+const REQUIRED_FEATURES: [&str; 7] =
+    ["types", "prompt-acks", "time", "roster", "interleaving", "patches", "scopes"];
+const COMPRESSION_FEATURE: &str = "compression";
+
 /// The optional features that the link to a child uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkFeatures {
     /// Whether the child accepts compressed entries and frame hashes, and this node sends them.
     pub compression: bool,
-    /// Whether the child can store extended siblings: counters, hashes, sets and TTL updates.
-    pub types: bool,
-    /// Whether the child acknowledges even small amounts of data at once, so that the upstream can measure the link.
-    pub prompt_acks: bool,
-    /// Whether the child can decode [`crate::frames::Control::Time`].
-    pub time: bool,
-    /// Whether the child reports to the roster.
-    pub roster: bool,
-    /// Whether the child accepts fragments, and early entries outside of rounds.
-    pub interleaving: bool,
-    /// Whether the child accepts patches, and the entries that it asks for outside of rounds.
-    pub patches: bool,
-    /// Whether the child can decode [`crate::Refusal::Scope`].
-    pub scopes: bool,
 }
 
 impl LinkFeatures {
-    pub const ALL: Self = Self {
-        compression: true,
-        types: true,
-        prompt_acks: true,
-        time: true,
-        roster: true,
-        interleaving: true,
-        patches: true,
-        scopes: true,
-    };
+    pub const ALL: Self = Self { compression: true };
 
-    /// Returns each feature with its name in a follower's request.
-    fn by_name(&mut self) -> impl Iterator<Item = (&'static str, &mut bool)> {
-        let Self { compression, types, prompt_acks, time, roster, interleaving, patches, scopes } = self;
-        [
-            ("types", types),
-            ("prompt-acks", prompt_acks),
-            ("time", time),
-            ("roster", roster),
-            ("interleaving", interleaving),
-            ("patches", patches),
-            ("scopes", scopes),
-            ("compression", compression),
-        ]
-        .into_iter()
-    }
-
-    pub fn names(mut self) -> Vec<&'static str> {
-        self.by_name().filter_map(|(name, is_used)| is_used.then_some(name)).collect()
-    }
-
-    /// Keeps only the features that have these names.
-    #[must_use]
-    pub fn limited_to(mut self, names: &[String]) -> Self {
-        for (name, is_used) in self.by_name() {
-            *is_used &= names.iter().any(|listed| listed.eq_ignore_ascii_case(name));
+    /// Returns the names for a follower's request.
+    pub fn names(self) -> Vec<&'static str> {
+        let mut names = REQUIRED_FEATURES.to_vec();
+        if self.compression {
+            names.push(COMPRESSION_FEATURE);
         }
-        self
+        names
+    }
+
+    /// Returns the features of a request with these names, or `None` if it lacks a required one.
+    pub fn from_names(names: &[String]) -> Option<Self> {
+        let is_listed = |name: &str| names.iter().any(|listed| listed.eq_ignore_ascii_case(name));
+        if !REQUIRED_FEATURES.into_iter().all(is_listed) {
+            return None;
+        }
+        Some(Self { compression: is_listed(COMPRESSION_FEATURE) })
     }
 }
 

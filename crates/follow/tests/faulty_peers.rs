@@ -22,7 +22,7 @@ fn frame_of(body: &[u8]) -> Bytes {
 #[test]
 fn child_that_never_acknowledges_gets_one_window_and_delays_nobody() {
     let mut fleet = Fleet::new(2);
-    (fleet.features.compression, fleet.features.prompt_acks) = (false, false);
+    fleet.features.compression = false;
     fill(fleet.store(MEMBER), keys(0..100), 1, vec![7; 64 << 10]);
     let child = fleet.connect(None, hello());
     fleet.open_session_as_empty(child);
@@ -35,7 +35,7 @@ fn child_that_never_acknowledges_gets_one_window_and_delays_nobody() {
     }
     let transcript = &fleet.transcripts[&child];
     assert_eq!(transcript.refusal(), Some(Refusal::TooSlow));
-    assert!((WINDOW_BYTES..WINDOW_BYTES + (256 << 10)).contains(&transcript.bytes), "{}", transcript.bytes);
+    assert!((1..WINDOW_BYTES).contains(&transcript.bytes), "{}", transcript.bytes);
 }
 
 #[test]

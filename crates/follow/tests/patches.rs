@@ -33,25 +33,22 @@ fn watermark(fleet: &Fleet, node: usize) -> model::Hlc {
 }
 
 #[test]
-fn only_children_with_the_feature_receive_patches() {
+fn child_receives_patches_of_alternating_keys() {
     let mut fleet = Fleet::new(4);
     let set = |fleet: &Fleet, field, ms| {
         keys(0..3)
             .for_each(|key| edit(fleet.store(MEMBER), &key, ms, |entry, dot| set_field(entry, field, dot)));
     };
     (0..200).for_each(|field| set(&fleet, field, field));
-    let new = fleet.start_leaf();
-    fleet.features.patches = false;
-    let old = fleet.start_leaf();
+    let leaf = fleet.start_leaf();
     fleet.run_for(secs(1));
-    let before = [1, 2].map(|link| fleet.transcripts[&link].bytes);
+    let before = fleet.transcripts[&1].bytes;
     // The changes of the keys alternate.
     (0..4).for_each(|field| set(&fleet, field, 300 + field));
     fill(fleet.store(MEMBER), [key("small")], 400, "v");
     fleet.run_for(secs(1));
-    [new, old].into_iter().for_each(|leaf| fleet.assert_replicated(leaf));
-    assert!(fleet.transcripts[&1].bytes - before[0] < 3_000);
-    assert!(fleet.transcripts[&2].bytes - before[1] > 60_000);
+    fleet.assert_replicated(leaf);
+    assert!(fleet.transcripts[&1].bytes - before < 3_000);
 }
 
 #[test]

@@ -7,9 +7,8 @@ use crate::support::*;
 const RELAY: usize = 1;
 const LEAF: usize = 2;
 
-fn start_site(interleaving: bool) -> Fleet {
+fn start_site() -> Fleet {
     let mut fleet = Fleet::new(1);
-    fleet.features.interleaving = interleaving;
     fleet.start_relay(1, None);
     fleet.start_leaf();
     fleet.run_on_thin_link();
@@ -17,8 +16,8 @@ fn start_site(interleaving: bool) -> Fleet {
 }
 
 /// Returns the number of seconds until the leaf has a small write, while overwrites of large values saturate the link.
-fn delay_of_small_write(interleaving: bool, value_bytes: usize) -> Option<u64> {
-    let (mut fleet, value) = (start_site(interleaving), bytes::Bytes::from(vec![7; value_bytes]));
+fn delay_of_small_write(value_bytes: usize) -> Option<u64> {
+    let (mut fleet, value) = (start_site(), bytes::Bytes::from(vec![7; value_bytes]));
     let arrival = (1..300).find(|step| {
         fill(fleet.store(MEMBER), [key(format!("hot{}", step % 5))], *step, value.clone());
         if *step == 100 {
@@ -35,10 +34,9 @@ fn delay_of_small_write(interleaving: bool, value_bytes: usize) -> Option<u64> {
 #[test]
 fn small_write_passes_overwrites_of_any_size() {
     for value_bytes in [2_000, 16_000, 20_000, 35_000, 50_000, 300_000, 1_000_000] {
-        let delay = delay_of_small_write(true, value_bytes);
+        let delay = delay_of_small_write(value_bytes);
         assert!(matches!(delay, Some(..5)), "{value_bytes} bytes: {delay:?}");
     }
-    assert_eq!(delay_of_small_write(false, 1_000_000), None);
 }
 
 #[test]
@@ -71,7 +69,7 @@ fn relay_that_stays_behind_fills_a_new_leaf() {
 
 #[test]
 fn small_write_does_not_share_the_frame_of_a_large_value() {
-    let mut fleet = start_site(true);
+    let mut fleet = start_site();
     fill(fleet.store(MEMBER), [key("flag")], 1, "on");
     fill(fleet.store(MEMBER), [key("large")], 2, vec![7; 1_000_000]);
     (0..20).for_each(|_| fleet.run_on_thin_link());
@@ -80,7 +78,7 @@ fn small_write_does_not_share_the_frame_of_a_large_value() {
 
 #[test]
 fn rounds_with_early_entries_refresh_the_staleness() {
-    let mut fleet = start_site(true);
+    let mut fleet = start_site();
     for step in 1..400 {
         fill(fleet.store(MEMBER), [key("large")], step, vec![7; 100_000]);
         fill(fleet.store(MEMBER), [key("small")], step, "v");
@@ -93,7 +91,7 @@ fn rounds_with_early_entries_refresh_the_staleness() {
 #[test]
 fn early_entries_never_turn_a_key_back() {
     for seed in 0..20 {
-        let mut fleet = start_site(true);
+        let mut fleet = start_site();
         fleet.rng = rand::SeedableRng::seed_from_u64(seed);
         // The values of each key at the member, in order, and the index that each follower has reached in them.
         let (mut histories, mut reached) = (vec![vec![None]; 4], [[0; 4]; 3]);

@@ -32,7 +32,6 @@
 mod address;
 mod admission;
 mod messages;
-mod outdated;
 mod rotation;
 #[cfg(test)]
 mod tests;
@@ -48,11 +47,11 @@ use rand::{RngExt, SeedableRng};
 use crate::clock::Now;
 use crate::membership::Membership;
 
+pub use self::address::ADDRESS_PROBE;
 pub use self::admission::{JoinDecision, admit, decide_join, should_dissolve};
 pub use self::messages::{
     ClusterSummary, JoinDecodeError, JoinRejection, JoinRequest, JoinResponse, WireVersions,
 };
-pub use self::outdated::{RELEASE_PROBE, is_outdated_release, outdated_release_rejection};
 pub use self::rotation::SeedRotation;
 
 /// The initial delay between two rounds of contacting the seeds. It doubles after each round.

@@ -442,8 +442,6 @@ fn meta_encoding_is_stable() {
         last_identical_ms: [(NodeId(2 << 56), START_MS)].into(),
         converged_ms: START_MS,
         quarantine_pending: false,
-        are_types_enabled: false,
-        has_current_expiry_rules: false,
     };
     let stability_state = |behind_reason| StabilityState {
         just_founded: false,
@@ -472,14 +470,10 @@ fn meta_encoding_is_stable() {
         let meta = meta(stability);
         // Version 8 appends one byte, and versions 5 to 7 differ only in their first byte.
         let mut bytes = meta.encode();
-        assert_eq!((bytes[0], Meta::decode(&bytes).as_ref()), (8, Ok(&meta)));
-        let with_current_rules = Meta { has_current_expiry_rules: true, ..meta.clone() };
-        let version_9 = [&[9], &bytes[1..]].concat();
-        assert_eq!(
-            (Meta::decode(&version_9), with_current_rules.encode()),
-            (Ok(with_current_rules), version_9)
-        );
-        assert_eq!(bytes.pop(), Some(0));
+        assert_eq!((bytes[0], bytes.pop()), (9, Some(1)));
+        for (version, flag) in [(9, 1), (9, 0), (8, 1), (8, 0)] {
+            assert_eq!(Meta::decode(&[&[version], &bytes[1..], &[flag]].concat()).as_ref(), Ok(&meta));
+        }
         bytes[0] = 7;
         for version in [7, 6] {
             assert_eq!((bytes[0], Meta::decode(&bytes).as_ref()), (version, Ok(&meta)));

@@ -26,7 +26,7 @@
 //! | [`membership`] | the set of members and their addresses |
 //! | [`clock`] | the hybrid logical clock |
 //! | [`rules`] | safety rules that only the simulator can disable |
-//! | [`capabilities`] | the optional protocol features that members negotiate |
+//! | [`capabilities`] | the protocol features that members require or negotiate |
 //! | [`compression`] | compressing the frames of sessions |
 //! | [`backoff`] | exponential backoff |
 //! | [`limits`] | limits on which several layers depend |

@@ -66,8 +66,6 @@ impl LinkState {
 struct Link {
     /// Whether the connection on which this node sends is open.
     is_connected: bool,
-    /// Whether the peer on that connection understands a [`LinkMessage`].
-    answers_probes: bool,
     /// The time at which the driver first gave up on opening that connection.
     unreachable_since: Option<Duration>,
     last_probe_at: Option<Duration>,
@@ -100,7 +98,7 @@ impl Link {
 
     fn probe(&mut self, now: Duration) -> LinkMessage {
         self.last_probe_at = Some(now);
-        if self.is_connected && self.answers_probes {
+        if self.is_connected {
             self.awaiting_since.get_or_insert(now);
         }
         LinkMessage::Probe { sent_at_ms: now.as_millis() as u64 }
@@ -138,20 +136,14 @@ impl Links {
 
     /// Records that the connection on which this node sends has opened. A handshake is small and needs no other
     /// connection, so only a receipt ends a stall. Returns a probe if an earlier one may have been lost.
-    pub fn handle_connected(
-        &mut self,
-        peer: NodeId,
-        answers_probes: bool,
-        now: Duration,
-    ) -> Option<LinkMessage> {
+    pub fn handle_connected(&mut self, peer: NodeId, now: Duration) -> Option<LinkMessage> {
         let link = self.link(peer);
-        if link.awaiting_since.is_none() || !answers_probes {
+        if link.awaiting_since.is_none() {
             link.forget_failure();
         }
         link.unreachable_since = None;
         link.last_probe_at = None;
         link.is_connected = true;
-        link.answers_probes = answers_probes;
         link.used_at = now;
         link.released_at = None;
         link.awaiting_since.is_some().then(|| link.probe(now))
@@ -177,7 +169,7 @@ impl Links {
         self.record_use(peer, now);
         let link = self.link(peer);
         let is_due = link.last_probe_at.is_none_or(|probed_at| now >= probed_at + PROBE_INTERVAL);
-        (has_writes && is_due && link.is_connected && link.answers_probes).then(|| link.probe(now))
+        (has_writes && is_due && link.is_connected).then(|| link.probe(now))
     }
 
     /// Returns a probe regardless of the interval. Sending it opens a connection if there is none.

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use model::{ClusterId, DigestKey, ExpiryRules, Hlc, NodeId};
+use model::{ClusterId, DigestKey, Hlc, NodeId};
 use serde::{Deserialize, Serialize};
 use storage::GcBounds;
 use thiserror::Error;
@@ -19,11 +19,10 @@ use crate::stability::{BehindReason, StabilityState};
 /// The format version. It also stands for the format of the store, because it is the only version that older
 /// binaries check before they open the store. The number 10 is taken: it marks a store that is open.
 const VERSION: u8 = 9;
-/// The version of a node without [`Meta::has_current_expiry_rules`], which can still go back to an older binary. It has
-/// the same fields.
-const LEGACY_RULES_VERSION: u8 = 8;
-/// Versions 5 to 7 lack the last field, and their stores have no extended siblings. The stores of versions 5 and 6
-/// have no compressed tables, and that of version 5 has only records of format 1, and no pages.
+/// From this version, a flag follows the fields, which enables typed values in older releases. Version 8 has the same layout as 9.
+const FLAG_VERSION: u8 = 8;
+/// The stores of versions 5 to 7 have no extended siblings. Those of versions 5 and 6 have no compressed tables, and that of
+/// version 5 has only records of format 1, and no pages.
 const OLDEST_VERSION: u8 = 5;
 /// The maximum encoded size accepted when decoding, in bytes.
 const BYTES_MAX: usize = 4 << 20;
@@ -57,19 +56,12 @@ pub struct Meta {
     /// Whether this node was evicted and has yet to write its quarantine file, which preserves the data that
     /// no other node has.
     pub quarantine_pending: bool,
-    /// Whether all members were known to support extended siblings at some time, and no older release has connected
-    /// since. Writes may then create such siblings even while members are unreachable.
-    pub are_types_enabled: bool,
-    /// Whether all members are known to support [`ExpiryRules::Current`]. The format version stores this flag.
-    #[serde(skip)]
-    pub has_current_expiry_rules: bool,
 }
 
 /// The error returned when the metadata cannot be decoded.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum MetaError {
-    /// The metadata has an unknown format version. The message calls the metadata "the node's record". That
-    /// wording must stay, because `docs/operate/upgrades.md` tells operators to look for it.
+    /// The metadata has an unknown format version.
     #[error("the node's record has version {0}, this program reads version {VERSION}")]
     UnsupportedVersion(u8),
     /// The metadata is truncated or corrupt.
@@ -102,8 +94,6 @@ impl Meta {
             last_identical_ms: BTreeMap::new(),
             converged_ms: 0,
             quarantine_pending: false,
-            are_types_enabled: false,
-            has_current_expiry_rules: false,
         }
     }
 
@@ -120,12 +110,7 @@ impl Meta {
     ) -> Result<Self, MembershipError> {
         let membership = Membership::with_founder(request.node, &request.name, request.contact(timestamp))?;
         let stability = StabilityState { just_founded: true, ..StabilityState::default() };
-        Ok(Self {
-            caught_up: true,
-            stability,
-            has_current_expiry_rules: true,
-            ..Self::joined(request, cluster, digest_key, membership)
-        })
+        Ok(Self { caught_up: true, stability, ..Self::joined(request, cluster, digest_key, membership) })
     }
 
     /// Returns the lower bound for the clock after a restart. It is the later of two times: when the node was
@@ -149,14 +134,11 @@ impl Meta {
     /// age, so it removes no single siblings (`Rule::ExtendedSiblingsWaitForWatermark`).
     pub fn store_gc_bounds(&self, rules: Rules) -> GcBounds {
         let shared = self.stability.gc_bounds();
-        let bounds = match (rules.is_enabled(Rule::ExtendedSiblingsWaitForWatermark), self.caught_up) {
+        match (rules.is_enabled(Rule::ExtendedSiblingsWaitForWatermark), self.caught_up) {
             (true, true) => GcBounds::new(shared.watermark, shared.horizon),
             (true, false) => shared,
             (false, _) => GcBounds { extended_horizon: shared.horizon, ..shared },
-        };
-        let expiry_rules =
-            if self.has_current_expiry_rules { ExpiryRules::Current } else { ExpiryRules::Legacy };
-        GcBounds { expiry_rules, ..bounds }
+        }
     }
 
     /// Returns whether the membership contains another node.
@@ -190,17 +172,18 @@ impl Meta {
         self.converged_ms = 0;
     }
 
-    /// Encodes the metadata as a version byte followed by bincode.
+    /// Encodes the metadata as a version byte, the fields in bincode, and a flag that is always set.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = vec![if self.has_current_expiry_rules { VERSION } else { LEGACY_RULES_VERSION }];
-        let encoded = bincode::serde::encode_into_std_write(self, &mut bytes, bincode::config::standard());
+        let mut bytes = vec![VERSION];
+        let encoded =
+            bincode::serde::encode_into_std_write((self, true), &mut bytes, bincode::config::standard());
         debug_assert!(encoded.is_ok(), "integers, strings and maps always encode");
         bytes
     }
 
-    /// Returns whether encoded metadata has a format version that this release writes.
+    /// Returns whether encoded metadata has the format version that this release writes.
     pub fn has_current_version(bytes: &[u8]) -> bool {
-        matches!(bytes.first(), Some(&(VERSION | LEGACY_RULES_VERSION)))
+        bytes.first() == Some(&VERSION)
     }
 
     /// Decodes metadata that was produced by `encode`.
@@ -209,14 +192,13 @@ impl Meta {
         if !(OLDEST_VERSION..=VERSION).contains(version) {
             return Err(MetaError::UnsupportedVersion(*version));
         }
-        // An older version gets the missing field, whose encoding is one byte.
-        let body = &[body, if *version < LEGACY_RULES_VERSION { &[0] } else { &[] }].concat();
         let config = bincode::config::standard().with_limit::<BYTES_MAX>();
         let (meta, consumed) = bincode::serde::decode_from_slice::<Self, _>(body, config)
             .map_err(|error| MetaError::Corrupt(error.to_string()))?;
-        if consumed != body.len() {
-            return Err(MetaError::Corrupt("trailing bytes".into()));
+        let flag_bytes = usize::from(*version >= FLAG_VERSION);
+        if consumed + flag_bytes != body.len() {
+            return Err(MetaError::Corrupt("wrong length".into()));
         }
-        Ok(Self { has_current_expiry_rules: *version == VERSION, ..meta })
+        Ok(meta)
     }
 }

@@ -31,7 +31,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use model::{ExpiryRules, TtlAdoption};
+use model::TtlAdoption;
 use thiserror::Error;
 
 /// Defines the enum `Rule` from a list of names, hazard IDs and descriptions.
@@ -284,12 +284,11 @@ impl Rules {
     }
 
     /// Returns which components adopt a TTL update that they have missed.
-    pub fn ttl_adoption(self, expiry_rules: ExpiryRules) -> TtlAdoption {
-        TtlAdoption {
-            without_ttl: self.is_enabled(Rule::ComponentWithoutTtlAdoptsTtl),
-            with_ttl: self.is_enabled(Rule::ComponentAdoptsLaterTtl),
-            rules: expiry_rules,
-        }
+    pub fn ttl_adoption(self) -> TtlAdoption {
+        let mut adoption = TtlAdoption::default();
+        adoption.without_ttl = self.is_enabled(Rule::ComponentWithoutTtlAdoptsTtl);
+        adoption.with_ttl = self.is_enabled(Rule::ComponentAdoptsLaterTtl);
+        adoption
     }
 
     /// Returns the disabled rules.

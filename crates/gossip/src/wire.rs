@@ -9,14 +9,13 @@ use model::{Entry, Hlc, Key, NodeId, Patch};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::capabilities::Capabilities;
 use crate::links::LinkMessage;
 use crate::membership::{Membership, MembershipVersion};
 use crate::promise::{PromiseRequest, PromiseResponse};
 use crate::quorum::{BatchRequest, KeyOperation, KeyRequest, KeyResponse};
 use crate::ranges::{RangeRequest, RangeSummary};
 use crate::repair::DownloadClaim;
-use crate::repair::session::{SessionFrame, SessionId, StabilityInfo};
+use crate::repair::session::{SessionFrame, SessionId};
 use crate::zones::ZoneAnnouncement;
 
 /// The wire protocol version, which is the first byte of every frame.
@@ -78,15 +77,13 @@ pub enum Frame {
     /// The counts of the followers below the sender, for status reports. The `follow` crate defines the
     /// encoding, and the driver handles the frame.
     FleetSummary(Bytes),
-    /// Asks which of these members have [`Capabilities::TYPES`].
+    /// Asks which of these members can store counters, hashes, sets and TTL updates. Only the previous release asks.
     TypeSupportRequest(Vec<NodeId>),
     TypeSupportResponse {
-        /// The requested members that are known to have the capability.
         members: Vec<NodeId>,
-        /// The responder's [`crate::meta::Meta::are_types_enabled`].
         are_types_enabled: bool,
     },
-    /// The sender has set [`crate::meta::Meta::has_current_expiry_rules`].
+    /// Tells a member of the previous release that it can apply its current rules for expired values.
     ExpiryRulesEnabled,
     /// Changes to the roster of followers. As for `FleetSummary`, the `follow` crate defines the encoding.
     Roster(Bytes),
@@ -174,72 +171,11 @@ impl Frame {
         }
     }
 
-    /// Returns the capabilities (optional protocol features) that a peer needs in order to decode this frame.
-    ///
-    /// The send queue drops the frame if the peer lacks any of them. A sender that depends on delivery, such
-    /// as a session, must check the peer's capabilities first.
-    pub fn required_capabilities(&self) -> Capabilities {
-        match self {
-            // Every peer with one of these capabilities also has `TYPES`.
-            Self::BatchRequest(_) | Self::BatchResponse { .. } => Capabilities::BATCHES,
-            Self::PatchedRumor { .. }
-            | Self::EntryRequest(_)
-            | Self::KeyResponse { response: KeyResponse::NeedsEntry { .. }, .. } => Capabilities::PATCHES,
-            Self::KeyRequest(request) if matches!(request.operation, KeyOperation::Patch { .. }) => {
-                Capabilities::PATCHES
-            }
-            _ if self.has_extended_siblings() => Capabilities::TYPES,
-            Self::TypeSupportRequest(_) | Self::TypeSupportResponse { .. } => Capabilities::TYPES,
-            Self::Session { body: SessionFrame::ResumeLoad { .. }, .. } => Capabilities::BULK_LOAD,
-            Self::Session { body: SessionFrame::Handoff, .. } | Self::CatchingUp(_) => Capabilities::CATCH_UP,
-            Self::Session { body, .. } if body.stability().is_some_and(StabilityInfo::is_vector_withheld) => {
-                Capabilities::NEIGHBOURS
-            }
-            Self::Link(_)
-            | Self::VerificationRequest(_)
-            | Self::VerificationAges(_)
-            | Self::RelayRequest(_) => Capabilities::NEIGHBOURS,
-            // Every peer that speaks `WIRE_VERSION` can decode these frames.
-            Self::Membership(_)
-            | Self::Rumor(_)
-            | Self::RumorResponse { .. }
-            | Self::PromiseRequest(_)
-            | Self::PromiseResponse(_)
-            | Self::Session { .. }
-            | Self::Goodbye
-            | Self::MembershipVersions { .. }
-            | Self::MembershipUpdate(_)
-            | Self::KeyRequest(_)
-            | Self::KeyResponse { .. }
-            | Self::RangeRequest(_)
-            | Self::RangeResponse { .. } => Capabilities::NONE,
-            Self::ExpiryRulesEnabled => Capabilities::EXPIRY_RULES,
-            Self::FleetSummary(_) => Capabilities::FLEET_SUMMARY,
-            Self::Zones(_) | Self::DownloadClaim(_) => Capabilities::ZONES,
-            Self::Roster(_) => Capabilities::ROSTER,
-            Self::History(_) => Capabilities::HISTORY,
-        }
-    }
-
     /// Returns whether the frame pushes writes, whose rumor depends on its arrival.
     pub fn has_writes(&self) -> bool {
         match self {
             Self::Rumor(_) | Self::PatchedRumor { .. } | Self::BatchRequest(_) => true,
             Self::KeyRequest(request) => !matches!(request.operation, KeyOperation::Read { .. }),
-            _ => false,
-        }
-    }
-
-    /// Session frames are not examined, because a session checks its peer itself.
-    fn has_extended_siblings(&self) -> bool {
-        match self {
-            Self::Rumor(rumor) => rumor.items.iter().any(|(_, entry)| entry.has_extended_siblings()),
-            Self::KeyRequest(request) => {
-                matches!(&request.operation, KeyOperation::Write { entry, .. } if entry.has_extended_siblings())
-            }
-            Self::KeyResponse { response: KeyResponse::Value { entry: Some(entry), .. }, .. } => {
-                entry.has_extended_siblings()
-            }
             _ => false,
         }
     }

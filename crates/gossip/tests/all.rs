@@ -26,5 +26,4 @@ mod space_reclamation;
 mod stability;
 mod support;
 mod sync_evidence;
-mod type_support;
 mod write_coordinator;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{RepairMethod, RepairOutcome, RepairSession};
-use gossip::capabilities::Capabilities;
 use gossip::core::Event;
 use model::{Component, Context, Dot, Entry, Expiry, Hlc, Key, Sibling, Ttl, WriterId};
 use storage::{Engine, MemoryEngine, Space};
@@ -20,7 +19,7 @@ fn entries_in_token_order() -> Vec<(Key, Entry)> {
     entries
 }
 
-/// Returns two members that know each other's capabilities. The second has the first `second_count` entries.
+/// Returns two members that are connected. The second has the first `second_count` entries.
 pub fn connected_cluster(entries: &[(Key, Entry)], second_count: usize) -> TestCluster {
     let mut cluster = two_member_cluster(entries, second_count);
     cluster.connect(id(1), id(2));
@@ -53,19 +52,6 @@ fn interrupted_transfer_resumes_without_sending_entries_twice() {
         assert_eq!(resumed.sent + rest.sent, 10);
         assert!(rest.received < 300, "the diff had to find {} entries", rest.received);
     }
-}
-
-#[test]
-fn transfer_with_an_older_release_resumes_through_the_diff() {
-    let mut cluster = connected_cluster(&entries_in_token_order(), 9_000);
-    cluster.capabilities = Capabilities::ALL.without(Capabilities::BULK_LOAD);
-    cluster.connect(id(1), id(2));
-    cluster.run_for(Duration::from_secs(10));
-    cluster.assert_converged();
-    let repairs = finished_repairs(&cluster);
-    assert!(
-        matches!(&repairs[..], [only] if only.method != Some(RepairMethod::Bulk) && only.received == 11_000)
-    );
 }
 
 #[test]

@@ -56,31 +56,6 @@ fn sessions_alone_converge() {
     assert_eq!(cluster.nodes[&id(4)].store.counts().keys, 500);
 }
 
-/// The capabilities become known only after the session has started, as they do if it opens the connection.
-#[test]
-fn sessions_omit_the_hashes_of_values_only_for_a_capable_peer() {
-    let session_bytes = |capabilities| {
-        let mut cluster = TestCluster::new(2, 1, sessions_only());
-        cluster.capabilities = Capabilities::NONE;
-        cluster.connect(id(1), id(2));
-        cluster.run_for(secs(30));
-        for i in 0..1_000 {
-            cluster.put(id(1), &key(&format!("k{i}")), "v", None);
-        }
-        let frames_before = cluster.traffic.session_frames;
-        cluster.step_until(Duration::from_micros(100), |cluster| {
-            cluster.traffic.session_frames != frames_before
-        });
-        cluster.capabilities = capabilities;
-        cluster.connect(id(1), id(2));
-        cluster.run_for(secs(5));
-        cluster.assert_converged();
-        cluster.traffic.session_bytes
-    };
-    let [with_frame_hash, without] = [Capabilities::ALL, Capabilities::NONE].map(session_bytes);
-    assert!(without > with_frame_hash + 31_000, "{with_frame_hash} and {without} bytes");
-}
-
 /// A write ends the idle backoff of the session schedule, and the writer then checks every member.
 #[test]
 fn idle_cluster_repairs_lost_rumor_promptly() {

@@ -2,18 +2,16 @@
 
 use std::time::Duration;
 
-use gossip::capabilities::Capabilities;
 use gossip::core::TimeSource;
-use model::{Dot, Entry, Expiry, ExpiryRules, Hlc, Ttl, WriterId};
+use model::{Dot, Entry, Expiry, Hlc, Ttl, WriterId};
 
 use crate::support::{TestClock, TestCluster, id, key, sessions_only};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Starts three members that have a value with a TTL of two minutes, which has replaced a value without one.
-fn cluster_with_expiring_value(capabilities: Capabilities) -> TestCluster {
+fn cluster_with_expiring_value() -> TestCluster {
     let mut cluster = TestCluster::new(3, 1, sessions_only());
-    cluster.capabilities = capabilities;
     for (a, b) in [(1, 2), (1, 3), (2, 3)] {
         cluster.connect(id(a), id(b));
     }
@@ -27,7 +25,7 @@ fn cluster_with_expiring_value(capabilities: Capabilities) -> TestCluster {
 
 #[test]
 fn returning_member_keeps_a_value_whose_ttl_was_removed() {
-    let mut cluster = cluster_with_expiring_value(Capabilities::ALL);
+    let mut cluster = cluster_with_expiring_value();
     cluster.kill(id(3));
     let updated = TestClock::new(Hlc::ZERO).tick(cluster.now(id(1)).wall_ms).unwrap();
     let remove_ttl = |mut entry: Entry| {
@@ -44,44 +42,15 @@ fn returning_member_keeps_a_value_whose_ttl_was_removed() {
     assert_eq!(cluster.values(id(3), &key("k")), ["paid"]);
 }
 
-/// An older member removes the value at the horizon, so the others must do the same to have its root.
 #[test]
-fn value_waits_for_the_watermark_unless_a_member_is_older() {
-    let older = Capabilities::ALL.without(Capabilities::EXPIRY_RULES);
-    for (capabilities, stored_count) in [(Capabilities::ALL, 1), (older, 0)] {
-        let mut cluster = cluster_with_expiring_value(capabilities);
-        cluster.kill(id(3));
-        cluster.run_for(12 * MINUTE);
-        let stored = cluster.get(id(1), &key("k")).unwrap_or_default();
-        assert_eq!(stored.siblings().len(), stored_count, "{capabilities:?}");
+fn value_waits_for_the_watermark() {
+    let mut cluster = cluster_with_expiring_value();
+    cluster.kill(id(3));
+    cluster.run_for(12 * MINUTE);
+    assert_eq!(cluster.get(id(1), &key("k")).unwrap().siblings().len(), 1);
 
-        cluster.restart(id(3));
-        cluster.run_for(2 * MINUTE);
-        cluster.assert_converged();
-        assert!(cluster.get(id(1), &key("k")).unwrap_or_default().siblings().is_empty());
-    }
-}
-
-#[test]
-fn restart_changes_no_rules_while_a_member_is_down() {
-    let older = Capabilities::ALL.without(Capabilities::EXPIRY_RULES);
-    for (capabilities, rules) in [(Capabilities::ALL, ExpiryRules::Current), (older, ExpiryRules::Legacy)] {
-        let mut cluster = cluster_with_expiring_value(capabilities);
-        let rules_of = |cluster: &TestCluster, node| cluster.nodes[&id(node)].store.gc_bounds().expiry_rules;
-        cluster.kill(id(3));
-        cluster.capabilities = Capabilities::ALL;
-        for node in [1, 2] {
-            cluster.kill(id(node));
-            cluster.restart(id(node));
-            cluster.connect(id(1), id(2));
-            cluster.run_for(MINUTE);
-        }
-        assert_eq!([1, 2].map(|node| rules_of(&cluster, node)), [rules; 2]);
-
-        // The first member learns from the second that all are upgraded.
-        cluster.restart(id(3));
-        cluster.connect(id(2), id(3));
-        cluster.run_for(MINUTE);
-        assert_eq!([1, 2, 3].map(|node| rules_of(&cluster, node)), [ExpiryRules::Current; 3]);
-    }
+    cluster.restart(id(3));
+    cluster.run_for(2 * MINUTE);
+    cluster.assert_converged();
+    assert!(cluster.get(id(1), &key("k")).unwrap_or_default().siblings().is_empty());
 }

@@ -4,7 +4,6 @@ use std::ops::Range;
 use std::time::Duration;
 
 use api::RepairOutcome;
-use gossip::capabilities::Capabilities;
 use gossip::core::Event;
 use storage::HINT_BYTES_MAX;
 
@@ -58,15 +57,6 @@ fn next_session_repairs_what_the_hints_lack() {
         assert_eq!(converge(&mut cluster)[..2], [(true, 0, 400), (false, 1, 1)]);
         assert_eq!(finished_repairs(&cluster)[0].outcome, Some(RepairOutcome::More));
     }
-}
-
-#[test]
-fn older_release_gets_no_hints() {
-    let mut cluster = cluster_with_shared_keys();
-    cluster.capabilities = Capabilities::ALL.without(Capabilities::CATCH_UP);
-    cluster.connect(id(1), id(2));
-    write_hinted_keys(&mut cluster, 1, 0..400);
-    assert_eq!(converge(&mut cluster), [(false, 0, 400)]);
 }
 
 #[test]

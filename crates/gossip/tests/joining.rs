@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::bootstrap::{JoinRejection, JoinRequest, JoinResponse, RELEASE_PROBE, SeedResult};
+use gossip::bootstrap::{ADDRESS_PROBE, JoinRejection, JoinRequest, JoinResponse, SeedResult};
 use gossip::core::{Action, CoreConfig, Env, Event, ReplyId};
 use gossip::meta::Meta;
 use storage::MemoryEngine;
@@ -117,12 +117,12 @@ fn only_the_requester_itself_verifies_an_ip_address() {
     let cluster = started_cluster(1, 1);
     let request = |node, address: &str| JoinRequest { gossip: address.into(), ..cluster.join_request(node) };
     let requester = request(99, "127.0.0.1:7711");
-    let own_response = SeedResult::Response(requester.respond_to_probe(RELEASE_PROBE).unwrap());
+    let own_response = SeedResult::Response(requester.respond_to_probe(ADDRESS_PROBE).unwrap());
     assert!(requester.is_address_verified_by(&own_response));
     assert!(!request(98, "127.0.0.1:7711").is_address_verified_by(&own_response));
     assert!(!request(99, "n3:7711").is_address_verified_by(&own_response));
     let member_response =
-        JoinResponse::for_request(RELEASE_PROBE, |_| unreachable!("the probe is malformed"));
+        JoinResponse::for_request(ADDRESS_PROBE, |_| unreachable!("the probe is malformed"));
     assert!(!requester.is_address_verified_by(&SeedResult::Response(member_response)));
 }
 

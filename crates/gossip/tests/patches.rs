@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use gossip::capabilities::Capabilities;
 use gossip::core::{CoreConfig, CoreResponse, Event};
 use gossip::wire::{self, Frame, Rumor};
 use model::{Dot, Entry, Patch};
@@ -211,20 +210,6 @@ fn read_repair_sends_a_patch() {
     set(&cluster, 1, 0);
     let bytes = cost(&mut cluster, |cluster| start_quorum_read(cluster, id(1), &key("h"), 2, None));
     assert_eq!(bytes / HASH_BYTES, 1, "only the replica's response has the whole entry");
-}
-
-#[test]
-fn member_without_the_capability_receives_whole_entries() {
-    let mut cluster = start(3, rumors_only());
-    cluster.capabilities = Capabilities::ALL.without(Capabilities::PATCHES);
-    cluster.connect(id(1), id(3));
-    set(&cluster, 1, 0);
-    assert_eq!(cost(&mut cluster, |cluster| push(cluster, 1)) / HASH_BYTES, 1);
-    set(&cluster, 1, 0);
-    assert_eq!(
-        cost(&mut cluster, |cluster| start_quorum_write(cluster, id(1), &key("h"), 3)) / HASH_BYTES,
-        1
-    );
 }
 
 #[test]

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use gossip::capabilities::Capabilities;
 use gossip::core::{CoreResponse, Event, QuorumBatch, ReplyId};
 use gossip::quorum::{BatchItems, QuorumError, entry_digest};
 use gossip::wire::Frame;
@@ -13,9 +12,8 @@ use crate::support::{DIGEST_KEY, TestCluster, id, key};
 
 const MS: Duration = Duration::from_millis(1);
 
-fn connected_cluster(capabilities: Capabilities) -> TestCluster {
+fn connected_cluster() -> TestCluster {
     let mut cluster = TestCluster::new(3, 3, no_replication());
-    cluster.capabilities = capabilities;
     (2..=3).for_each(|peer| cluster.connect(id(1), id(peer)));
     cluster.run_for(4_000 * MS);
     cluster
@@ -55,7 +53,7 @@ fn take_requests(cluster: &mut TestCluster) -> (Vec<u64>, Vec<usize>) {
 
 #[test]
 fn batch_takes_one_round_trip_and_two_frames_for_each_replica() {
-    let mut cluster = connected_cluster(Capabilities::ALL);
+    let mut cluster = connected_cluster();
     cluster.traffic = Default::default();
     write(&mut cluster, 500, HowMany::All);
     assert_eq!(results_after(&mut cluster, 1), [Ok(()); 500]);
@@ -65,7 +63,7 @@ fn batch_takes_one_round_trip_and_two_frames_for_each_replica() {
 
 #[test]
 fn items_are_sent_again_only_if_they_were_lost() {
-    let mut cluster = connected_cluster(Capabilities::ALL);
+    let mut cluster = connected_cluster();
     cluster.impersonated = Some(id(3));
     write(&mut cluster, 2, HowMany::All);
     assert_eq!(results_after(&mut cluster, 250), []);
@@ -77,7 +75,7 @@ fn items_are_sent_again_only_if_they_were_lost() {
 
 #[test]
 fn group_reaches_a_replica_that_returns_shortly_before_the_timeout() {
-    let mut cluster = connected_cluster(Capabilities::ALL);
+    let mut cluster = connected_cluster();
     cluster.impersonated = Some(id(3));
     cluster.put_without_rumor(id(1), &key("k"), "value", None);
     let items = BatchItems::Writes(vec![(key("k"), cluster.get(id(1), &key("k")).unwrap())]);
@@ -91,7 +89,7 @@ fn group_reaches_a_replica_that_returns_shortly_before_the_timeout() {
 
 #[test]
 fn refusing_replica_gets_the_items_only_as_often_as_the_backoff_allows() {
-    let mut cluster = connected_cluster(Capabilities::ALL);
+    let mut cluster = connected_cluster();
     cluster.impersonated = Some(id(3));
     write(&mut cluster, 2, HowMany::All);
     let mut request_count = 0;
@@ -114,7 +112,7 @@ fn only_confirmed_keys_succeed() {
         (vec![true], 2_000, [failed; 2]),
         (vec![true; 3], 2_000, [failed; 2]),
     ] {
-        let mut cluster = connected_cluster(Capabilities::ALL);
+        let mut cluster = connected_cluster();
         cluster.impersonated = Some(id(3));
         write(&mut cluster, 2, HowMany::All);
         let request_id = take_requests(&mut cluster).0[0];
@@ -129,7 +127,7 @@ fn only_confirmed_keys_succeed() {
 
 #[test]
 fn later_write_on_one_replica_leaves_its_digest_unconfirmed() {
-    let mut cluster = connected_cluster(Capabilities::ALL);
+    let mut cluster = connected_cluster();
     write(&mut cluster, 2, HowMany::All);
     cluster.run_for(MS);
     cluster.put_without_rumor(id(3), &key("k1"), "later", None);
@@ -138,11 +136,4 @@ fn later_write_on_one_replica_leaves_its_digest_unconfirmed() {
     let items = BatchItems::Digests(["k0", "k1", "absent"].map(digest).to_vec());
     start(&mut cluster, items, HowMany::All);
     assert_eq!(results_after(&mut cluster, 1), [Ok(()), Err(QuorumError::TooFewResponses(2)), Ok(())]);
-}
-
-#[test]
-fn batch_for_older_members_ends_at_once() {
-    let mut cluster = connected_cluster(Capabilities::ALL.without(Capabilities::BATCHES));
-    write(&mut cluster, 2, HowMany::Quorum);
-    assert_eq!(results_after(&mut cluster, 0), [Err(QuorumError::Unavailable); 2]);
 }

@@ -40,7 +40,7 @@ impl Member {
             incarnation: self.incarnation,
             limits: &WriteLimits::default(),
             quotas: &self.quotas,
-            snapshot: ServingSnapshot { supports_types: true, ..ServingSnapshot::default() },
+            snapshot: ServingSnapshot::default(),
         })
     }
 

@@ -92,34 +92,6 @@ fn restarted_sole_member_delays_advancing_watermark() {
     assert!(watermark(&cluster) > initial_watermark);
 }
 
-/// A value with a TTL replaces a permanent value. The watermark passes both writes and then stalls, because a
-/// member is down or its clock is weeks slow. The expired value leaves a tombstone below the watermark, which
-/// must be purged even though the watermark does not advance again. Found by simulator seeds 607 and 4791
-/// with garbage collection.
-#[test]
-fn value_expiring_below_stalled_watermark_is_purged() {
-    let config = CoreConfig { purge_grace: Duration::from_secs(30), ..CoreConfig::default() };
-    let mut cluster = TestCluster::new(3, 6, config);
-    // Only the legacy rules remove such a value while the watermark stalls.
-    cluster.capabilities = Capabilities::ALL.without(Capabilities::EXPIRY_RULES);
-    cluster.connect(id(1), id(2));
-    cluster.run_for(Duration::from_secs(5));
-    cluster.put(id(1), &key("k"), "lasting", None);
-    cluster.put_with_ttl(id(1), &key("k"), "for a minute", None, Some(Duration::from_secs(60)));
-    let write_time = cluster.get(id(1), &key("k")).unwrap().context().max_timestamp();
-    cluster.run_for(Duration::from_secs(40));
-    assert!(cluster.nodes[&id(1)].meta.stability.watermark >= write_time);
-    cluster.kill(id(3));
-    let tombstone_stats = |cluster: &TestCluster| cluster.nodes[&id(1)].store.tombstone_stats();
-    while tombstone_stats(&cluster).awaiting_purge == 0 {
-        cluster.run_for(Duration::from_millis(200));
-        assert!(cluster.now < Duration::from_secs(120), "the value did not expire");
-    }
-    cluster.run_for(Duration::from_secs(60));
-    assert_eq!(tombstone_stats(&cluster).awaiting_purge, 0);
-    assert_eq!(cluster.get(id(1), &key("k")), None);
-}
-
 /// A cluster of more than 64 members limits the rate of status updates. The progress of a session must not
 /// leave a deadline that is due but has no effect, because the node would then wake in a busy loop.
 #[test]
@@ -146,23 +118,4 @@ fn status_of_large_cluster_reports_a_membership_change_immediately() {
         cluster.handle_event(id(1), Event::SeedMembership { membership: Box::new(membership) });
         assert_eq!(cluster.nodes[&id(1)].status.as_ref().unwrap().members.len(), member_count);
     }
-}
-
-/// A member that is down may return with another release, so the status must not vouch for its capabilities.
-#[test]
-fn connection_that_follows_a_goodbye_confirms_no_capabilities() {
-    let mut cluster = TestCluster::new(2, 1, CoreConfig::default());
-    cluster.run_for(Duration::from_secs(3));
-    let incarnation = cluster.nodes[&id(2)].incarnation;
-    cluster.stop(id(2));
-    cluster.run_for(Duration::from_secs(1));
-    cluster.handle_event(
-        id(1),
-        Event::Connected { peer: id(2), incarnation, address: None, capabilities: Capabilities::ALL },
-    );
-    cluster.handle_event(id(1), Event::Disconnected { peer: id(2), is_outbound: true });
-    cluster.run_for(Duration::from_secs(10));
-    let status = cluster.nodes[&id(1)].status.as_ref().unwrap();
-    let member = status.members.iter().find(|member| member.id == id(2)).unwrap();
-    assert_eq!(member.capabilities, None);
 }

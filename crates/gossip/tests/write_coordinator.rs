@@ -43,7 +43,7 @@ fn a_write_survives_the_merge_with_a_floor_that_is_ahead_of_the_clock() {
             incarnation: WriterId(1),
             limits: &WriteLimits::default(),
             quotas: &requests::quotas::Quotas::new(&store),
-            snapshot: ServingSnapshot { supports_types: true, ..ServingSnapshot::default() },
+            snapshot: ServingSnapshot::default(),
         };
         let written = write(&coordinator).or_else(|_| {
             // This extends the clock's reservation, as the node does before it retries.

@@ -173,8 +173,7 @@ impl From<ServiceError> for Problem {
             ServiceError::WrongType { .. }
             | ServiceError::NotAnInteger
             | ServiceError::CounterOverflow
-            | ServiceError::TooManyComponents { .. }
-            | ServiceError::MembersOutdated { .. } => type_problem(&error),
+            | ServiceError::TooManyComponents { .. } => type_problem(&error),
             ServiceError::QuotaExceeded { .. } | ServiceError::NoSuchQuota | ServiceError::TooManyQuotas => {
                 quota_problem(error)
             }
@@ -250,7 +249,7 @@ fn type_problem(error: &ServiceError) -> Problem {
             format!("The key would have more than {limit} fields, elements or contributions to a counter"),
             "use one key per item for a large collection, and start or evict down members for a counter",
         ),
-        _ => (ProblemKind::MembersOutdated, error.to_string(), "try again afterwards"),
+        _ => return Problem::new(ProblemKind::Internal, to_sentence(&error.to_string())),
     };
     Problem::new(kind, format!("{} Nothing was stored; {advice}.", to_sentence(&reason)))
 }
@@ -838,9 +837,6 @@ kinds! {
     /// The cluster already has 1,000 quotas.
     TooManyQuotas CONFLICT "too-many-quotas" "Too many quotas" NOT_STORED
         "Remove a quota, or cover several prefixes with one.";
-    /// A member is too old for counters, hashes, sets and TTL updates, or has been down since before the upgrade.
-    MembersOutdated CONFLICT "members-outdated" "Some members must be upgraded" NOT_STORED
-        "Upgrade, start or evict the members that the response names.";
     /// The key was written by more than 256 node incarnations (each start of a node is a new one), and its
     /// history cannot be shortened yet.
     ContextTooLarge CONFLICT "context-too-large" "The context is too large" NOT_STORED
@@ -918,7 +914,7 @@ kinds! {
     /// This node does not yet have all writes that the read's `Mangrove-Context` covers.
     ContextNotReplicated SERVICE_UNAVAILABLE "not-seen-yet" "The context token's writes have not arrived yet" NOT_STORED
         "Try again with a longer `timeout`, or use the node that issued the token.";
-    /// An undo or a purge needs a member that is down, outdated or failing.
+    /// An undo or a purge needs a member that is down or failing.
     HistoryUnavailable SERVICE_UNAVAILABLE "history-unavailable" "A member cannot take part" MAYBE_STORED
         "Repair the member that `detail` names. It is safe to repeat the request.";
     /// A leave or eviction has started but not finished, an import was only partly stored, or a follower

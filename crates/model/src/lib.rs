@@ -89,5 +89,5 @@ pub use sibling::{Extension, Kind, Sibling};
 pub use stored::EntryDecodeError;
 pub use time::{Dot, Expiry, Hlc};
 pub use trace::{SpanRef, TraceParent, TraceParentError};
-pub use ttl::{ExpiryRules, Ttl, TtlAdoption, TtlMarker};
+pub use ttl::{Ttl, TtlAdoption, TtlMarker};
 pub use value::{Contents, Value, ValueType};

@@ -29,24 +29,6 @@ impl Ttl {
     }
 }
 
-/// The rules by which a node hides and removes expired data. Members must use the same rules, or their roots and their
-/// responses would differ.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ExpiryRules {
-    /// The rules of this release. Puts and deletes count as TTL updates, and TTLs apply across values.
-    #[default]
-    Current,
-    /// The rules of releases before 0.3. They do neither, and they remove a plain sibling at the horizon.
-    Legacy,
-}
-
-impl ExpiryRules {
-    /// Returns the TTLs that siblings adopt under these rules.
-    pub const fn adoption(self) -> TtlAdoption {
-        TtlAdoption { without_ttl: true, with_ttl: true, rules: self }
-    }
-}
-
 /// The TTLs that siblings adopt. Only the simulator disables the two flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TtlAdoption {
@@ -54,19 +36,18 @@ pub struct TtlAdoption {
     pub without_ttl: bool,
     /// Whether a component that has a TTL adopts a later update.
     pub with_ttl: bool,
-    /// The rules that decide what counts as a TTL update.
-    pub rules: ExpiryRules,
+    /// Whether puts and deletes count as TTL updates, and TTLs apply across values.
+    is_across_values: bool,
 }
 
 impl TtlAdoption {
-    fn is_current(self) -> bool {
-        self.rules == ExpiryRules::Current
-    }
+    /// The rules behind the times that the expiry index stores. A change would make the stored index wrong.
+    pub(crate) const EXPIRY_INDEX: Self = Self { without_ttl: true, with_ttl: true, is_across_values: false };
 }
 
 impl Default for TtlAdoption {
     fn default() -> Self {
-        ExpiryRules::Current.adoption()
+        Self { without_ttl: true, with_ttl: true, is_across_values: true }
     }
 }
 
@@ -138,7 +119,7 @@ impl Entry {
     }
 
     fn effective_ttls(&self, mut ttls: Vec<Ttl>, adoption: TtlAdoption) -> Vec<Ttl> {
-        if adoption.is_current() {
+        if adoption.is_across_values {
             self.cap_older_values(&mut ttls);
         }
         if self.siblings().iter().any(|sibling| sibling.kind() == Kind::ResetMarker) {
@@ -157,7 +138,7 @@ impl Entry {
     }
 
     fn adopted_ttls(&self, adoption: TtlAdoption) -> Vec<Ttl> {
-        let (updates, base) = (self.ttl_updates(adoption), self.base().filter(|_| adoption.is_current()));
+        let (updates, base) = (self.ttl_updates(adoption), self.base().filter(|_| adoption.is_across_values));
         let adopt = |sibling: &Sibling| {
             let is_adopter = match sibling.kind() {
                 Kind::Plain => base
@@ -200,12 +181,12 @@ impl Entry {
 
     /// Returns the distinct TTL updates that siblings can adopt, in ascending order.
     fn ttl_updates(&self, adoption: TtlAdoption) -> Vec<TtlUpdate> {
-        let to_update = |sibling: &Sibling| match sibling.ttl_marker().filter(|_| adoption.is_current()) {
+        let to_update = |sibling: &Sibling| match sibling.ttl_marker().filter(|_| adoption.is_across_values) {
             Some(TtlMarker { ttl, replaces_up_to, since }) => {
                 TtlUpdate { ttl, source: UpdateSource::Marker(replaces_up_to), since }
             }
             None => {
-                let ttl = if adoption.is_current() { sibling.dated_ttl() } else { sibling.ttl() };
+                let ttl = if adoption.is_across_values { sibling.dated_ttl() } else { sibling.ttl() };
                 let source = UpdateSource::Value(sibling.kind().value_type());
                 TtlUpdate { ttl, source, since: ttl.updated.max(sibling.dot().hlc) }
             }

@@ -185,8 +185,7 @@ impl From<ServiceError> for CommandError {
                 tracing::warn!(reason, "a Redis command failed");
                 Self::unavailable("internal error; the node's log has the details")
             }
-            ServiceError::MembersOutdated { .. }
-            | ServiceError::TooManyWatches { .. }
+            ServiceError::TooManyWatches { .. }
             | ServiceError::ShareReached(_)
             | ServiceError::Timeout { .. } => Self::unavailable(error.to_string()),
             error => Self::refused(error.to_string()),

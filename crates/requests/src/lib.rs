@@ -72,8 +72,6 @@ pub struct ServingSnapshot {
     pub node_writer: u64,
     /// The first timestamp of this run of the node.
     pub started_at: Hlc,
-    /// Whether writes may create extended siblings, which older releases cannot store.
-    pub supports_types: bool,
 }
 
 /// Returns the snapshot under which to serve a request, or `None` if the node must reject it.
@@ -93,7 +91,6 @@ pub fn serving_snapshot(status: &Status, access: AccessKind, rules: Rules) -> Op
         watermark: status.gc.watermark,
         node_writer: status.node.0,
         started_at: status.started_at,
-        supports_types: status.members_without_types.is_empty(),
     })
 }
 
@@ -403,7 +400,7 @@ impl WriteCoordinator<'_> {
 
     fn editor(&self) -> EntryEditor<'_> {
         // The horizon is the time up to which expired values are removed.
-        let (now, GcBounds { horizon, expiry_rules, .. }) = ((self.now)(), self.store.gc_bounds());
+        let (now, GcBounds { horizon, .. }) = ((self.now)(), self.store.gc_bounds());
         EntryEditor {
             limits: self.limits,
             snapshot: self.snapshot,
@@ -412,7 +409,6 @@ impl WriteCoordinator<'_> {
             wall_ms: now.wall_ms,
             now_ms: self.clock.read_expiry_clock(horizon, now, self.limits.rules).now_ms,
             horizon,
-            expiry_rules,
             quotas: None,
             spared_dots: &[],
         }

@@ -45,11 +45,9 @@ impl<'k> Transaction<'_, '_, 'k> {
             | Err(
                 OperationError::WrongType { .. } | OperationError::NotAnInteger | OperationError::Overflow,
             ) => Ok(result),
-            Err(
-                error @ (OperationError::MembersOutdated
-                | OperationError::LimitExceeded(_)
-                | OperationError::NeedsReservation(_)),
-            ) => Err(UpdateError::Rejected(error.into())),
+            Err(error @ (OperationError::LimitExceeded(_) | OperationError::NeedsReservation(_))) => {
+                Err(UpdateError::Rejected(error.into()))
+            }
         }
     }
 

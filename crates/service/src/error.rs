@@ -110,14 +110,6 @@ pub enum ServiceError {
     /// The cluster already has [`crate::QUOTAS_MAX`] quotas. Nothing has changed.
     #[error("too many quotas")]
     TooManyQuotas,
-    /// Some members may be unable to store counters, hashes, sets and TTL updates. Nothing was stored.
-    #[error(
-        "counters, hashes, sets and TTL updates need a current version on every member; upgrade, start or evict {members}"
-    )]
-    MembersOutdated {
-        /// The names of those members, separated by commas. A long list is abbreviated.
-        members: String,
-    },
     /// The request requires more members than the cluster has. Nothing was stored.
     #[error("{required} members required, but the cluster has {members}")]
     ClusterTooSmall {

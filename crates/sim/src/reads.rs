@@ -176,12 +176,7 @@ impl World {
 
     /// Returns which values the clients of a host see now.
     pub(crate) fn visibility(&self, host: HostId) -> Visibility {
-        let member = self.hosts.get(&host).and_then(|host| host.member());
-        let expiry_rules = member.map(|member| member.store.gc_bounds().expiry_rules).unwrap_or_default();
-        Visibility {
-            now_ms: self.expiry_now_ms(host),
-            adoption: self.core_config.rules.ttl_adoption(expiry_rules),
-        }
+        Visibility { now_ms: self.expiry_now_ms(host), adoption: self.core_config.rules.ttl_adoption() }
     }
 
     fn build_read_result(

@@ -1,8 +1,7 @@
 //! A model-based test of garbage collection, which compares the store with a plain map.
 //!
 //! After any sequence of writes, GC steps, crashes and restarts, the Merkle tree, sketch, counts, indexes and
-//! snapshots must match the map's entries under the current GC bounds (the watermark, the expiry horizons
-//! and the expiry rules).
+//! snapshots must match the map's entries under the current GC bounds (the watermark and the expiry horizons).
 
 mod check;
 mod expiry;
@@ -10,7 +9,6 @@ mod world;
 
 use std::sync::Arc;
 
-use model::ExpiryRules::{self, Current, Legacy};
 use proptest::prelude::*;
 use storage::MemoryEngine;
 use world::{Backend, World, nth_key};
@@ -26,7 +24,6 @@ enum Step {
     /// the row limit.
     RaiseBounds(u64, u64, usize),
     FinishGc,
-    SwitchRules,
     /// Purges tombstones. The fields are their minimum age in milliseconds and the maximum number to purge.
     Purge(u64, usize),
     Flush,
@@ -50,7 +47,6 @@ fn any_steps() -> impl Strategy<Value = Vec<Step>> {
         3 => (0..60_u64, 0..60_u64, 1..6_usize).prop_map(|(watermark, horizon, rows_max)| Step::RaiseBounds(watermark, horizon, rows_max)),
         3 => Just(Step::FinishGc),
         2 => (0..40_u64, 1..8_usize).prop_map(|(age_ms, limit)| Step::Purge(age_ms, limit)),
-        1 => Just(Step::SwitchRules),
         2 => Just(Step::Flush),
         1 => any::<bool>().prop_map(|clean_stop| Step::Reopen { clean_stop }),
         2 => (0.0..1.0_f64).prop_map(Step::Crash),
@@ -72,7 +68,6 @@ impl World {
             }
             Step::FinishGc => self.finish_gc(),
             Step::Purge(age_ms, limit) => self.purge(age_ms, limit),
-            Step::SwitchRules => self.switch_rules(),
             Step::Flush => self.flush(),
             Step::Reopen { clean_stop } => self.reopen(clean_stop),
             Step::Crash(surviving_fraction) => self.crash(surviving_fraction),
@@ -91,8 +86,8 @@ impl World {
 }
 
 /// Returns the number of values that the first key has at the end.
-fn run(backend: Backend, rules: ExpiryRules, steps: Vec<Step>) -> usize {
-    let mut world = World::new(backend, rules);
+fn run(backend: Backend, steps: Vec<Step>) -> usize {
+    let mut world = World::new(backend);
     for step in steps {
         world.apply(step);
     }
@@ -102,9 +97,8 @@ fn run(backend: Backend, rules: ExpiryRules, steps: Vec<Step>) -> usize {
     world.store().get(&nth_key(0)).unwrap().map_or(0, |entry| entry.siblings().len())
 }
 
-fn run_under_both_rules(steps: &[Step]) -> [(ExpiryRules, usize); 2] {
-    [Current, Legacy]
-        .map(|rules| (rules, run(Backend::Memory(Arc::new(MemoryEngine::new())), rules, steps.to_vec())))
+fn run_in_memory(steps: &[Step]) -> usize {
+    run(Backend::Memory(Arc::new(MemoryEngine::new())), steps.to_vec())
 }
 
 proptest! {
@@ -112,7 +106,7 @@ proptest! {
 
     #[test]
     fn gc_matches_model_in_memory(steps in any_steps()) {
-        run_under_both_rules(&steps);
+        run_in_memory(&steps);
     }
 }
 
@@ -123,9 +117,8 @@ proptest! {
     fn gc_matches_model_on_disk(
         steps in any_steps(),
         kind in prop::sample::select(&storage::EngineKind::ALL[..]),
-        rules in prop::sample::select(&[Current, Legacy][..]),
     ) {
-        run(Backend::OnDisk(kind, tempfile::tempdir().unwrap()), rules, steps);
+        run(Backend::OnDisk(kind, tempfile::tempdir().unwrap()), steps);
     }
 }
 
@@ -159,22 +152,22 @@ fn entry_may_be_expired_by_earlier_horizon() {
         RaiseBounds(0, 0, 1),
         Delete(11),
     ];
-    run_under_both_rules(&steps);
+    run_in_memory(&steps);
 }
 
 #[test]
-fn only_current_rules_keep_an_expired_sibling_until_the_watermark_passes_it() {
+fn expired_sibling_stays_until_the_watermark_passes_it() {
     let mut steps =
         vec![Step::Put(0, None), Step::Merge(vec![(0, 10, Some(-5), 2)]), Step::RaiseBounds(50, 0, 5)];
-    assert_eq!(run_under_both_rules(&steps), [(Current, 2), (Legacy, 1)]);
+    assert_eq!(run_in_memory(&steps), 2);
     steps.push(Step::RaiseBounds(0, 0, 5));
-    assert_eq!(run_under_both_rules(&steps), [(Current, 1), (Legacy, 1)]);
+    assert_eq!(run_in_memory(&steps), 1);
 }
 
 #[test]
-fn only_current_rules_expire_an_older_value_with_an_updated_newer_one() {
+fn older_value_expires_with_an_updated_newer_one() {
     let (older_value, ttl_update) =
         (Step::Merge(vec![(0, 10, None, 2)]), Step::Merge(vec![(0, 0, Some(0), 4)]));
     let steps = [Step::Put(0, None), older_value, ttl_update, Step::RaiseBounds(0, 0, 5)];
-    assert_eq!(run_under_both_rules(&steps), [(Current, 0), (Legacy, 1)]);
+    assert_eq!(run_in_memory(&steps), 0);
 }

@@ -121,8 +121,6 @@ fn status_of_founder() -> Status {
     membership.add(node, Addition { added_at: at(0), introducer: node, name: name.clone() }).unwrap();
     membership.set_contact(node, contact.clone()).unwrap();
     let meta = Meta {
-        are_types_enabled: false,
-        has_current_expiry_rules: true,
         node,
         name,
         cluster: CLUSTER,

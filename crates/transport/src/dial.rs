@@ -198,8 +198,10 @@ async fn dial_address(
             // Messages for operators call the transport version the "wire version".
             Err(bad_response(format!("unsupported wire version {transport_version}")))
         }
-        HandshakeResponse::Welcome { transport_version, welcome } => {
-            let capabilities = limits.negotiate_capabilities(welcome.capabilities, transport_version);
+        HandshakeResponse::Welcome { welcome, .. } => {
+            let capabilities = limits
+                .negotiate_capabilities("the member", welcome.capabilities)
+                .map_err(|refusal| DialError::Refused { remote, refusal })?;
             Ok(OutboundConnection { reader, writer, auth, welcome, capabilities })
         }
         HandshakeResponse::Refused(refusal) => Err(DialError::Refused { remote, refusal }),

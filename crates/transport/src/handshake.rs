@@ -56,7 +56,7 @@ pub(super) struct Hello {
     pub name: String,
     /// The addresses that the caller advertises.
     pub contact: ContactRecord,
-    /// The sender's capabilities, or `None` if the sender is an older release that does not advertise any.
+    /// The sender's capabilities, or `None` if it advertises none.
     #[serde(skip)]
     pub capabilities: Option<Capabilities>,
 }
@@ -66,7 +66,7 @@ pub(super) struct Hello {
 pub(super) struct Welcome {
     pub from: NodeId,
     pub incarnation: WriterId,
-    /// The sender's capabilities, or `None` if the sender is an older release that does not advertise any.
+    /// The sender's capabilities, or `None` if it advertises none.
     #[serde(skip)]
     pub capabilities: Option<Capabilities>,
 }
@@ -230,8 +230,8 @@ fn decode_body<T: DeserializeOwned>(body: &[u8]) -> Result<(T, &[u8]), Handshake
 }
 
 /// Encodes `message`, followed by the capability bits as a variable-length integer. The bits cannot be an
-/// ordinary field, because older releases omit them and bincode cannot decode a struct that lacks its last
-/// field.
+/// ordinary field, because bincode cannot decode a struct that lacks its last field, and a peer that omits them
+/// must learn why it is refused.
 fn encode_with_capabilities<T: Serialize>(
     message: &T,
     capabilities: Option<Capabilities>,

@@ -4,13 +4,10 @@
 
 use std::time::Duration;
 
-use gossip::capabilities::Capabilities;
+use gossip::capabilities::{Capabilities, describe_unsupported_peer};
 use gossip::policy::outgoing;
 
-/// The transport version that introduced `Capabilities::MEMBER_GC`, garbage collection of removed members.
-/// If a peer's handshake lists no capabilities (optional protocol features), this version implies
-/// `MEMBER_GC`. The wire format is otherwise the same as in version 1.
-const TRANSPORT_VERSION_MEMBER_GC: u16 = 2;
+use crate::refusal::{Refusal, RefusalCode};
 
 /// Limits on sizes, counts and durations. The defaults are for production; tests lower them.
 #[derive(Clone, Debug)]
@@ -75,8 +72,10 @@ pub struct Limits {
     pub transport_version_min: u16,
     /// The highest supported transport version. Must be at least `transport_version_min`.
     pub transport_version_max: u16,
-    /// The optional protocol features that this node advertises.
+    /// The protocol features that this node advertises.
     pub capabilities: Capabilities,
+    /// The protocol features without which a peer is refused.
+    pub required_capabilities: Capabilities,
 }
 
 impl Default for Limits {
@@ -108,8 +107,9 @@ impl Default for Limits {
             dns_ttl: Duration::from_secs(5),
             send_delay: Duration::ZERO,
             transport_version_min: 1,
-            transport_version_max: TRANSPORT_VERSION_MEMBER_GC,
+            transport_version_max: 2,
             capabilities: Capabilities::ALL,
+            required_capabilities: Capabilities::REQUIRED,
         }
     }
 }
@@ -121,19 +121,17 @@ impl Limits {
         (version >= self.transport_version_min && version >= remote_min).then_some(version)
     }
 
-    /// Returns the capabilities that both nodes support. An older peer advertises none, so its capabilities
-    /// are inferred from the negotiated transport version.
+    /// Returns the capabilities that both nodes support, or a refusal that starts with `peer` if it lacks a required one.
     pub(super) fn negotiate_capabilities(
         &self,
+        peer: &str,
         advertised: Option<Capabilities>,
-        transport_version: u16,
-    ) -> Capabilities {
-        let implied = if transport_version >= TRANSPORT_VERSION_MEMBER_GC {
-            Capabilities::MEMBER_GC
-        } else {
-            Capabilities::NONE
-        };
-        self.capabilities.intersection(advertised.unwrap_or(implied))
+    ) -> Result<Capabilities, Refusal> {
+        let advertised = advertised.unwrap_or_default();
+        if !advertised.contains(self.required_capabilities) {
+            return Err(Refusal::new(RefusalCode::NoCommonVersion, describe_unsupported_peer(peer)));
+        }
+        Ok(self.capabilities.intersection(advertised))
     }
 
     /// Returns the write timeout for handshake and RPC responses.

@@ -18,7 +18,7 @@ pub struct Refusal {
 pub enum RefusalCode {
     /// The two nodes belong to different clusters.
     WrongCluster,
-    /// The two nodes have no transport version in common.
+    /// The two nodes have no transport version in common, or one lacks a capability that the other requires.
     NoCommonVersion,
     /// The node at this address is not the one that the caller wants to reach.
     WrongNode,

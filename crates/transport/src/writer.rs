@@ -98,7 +98,7 @@ impl<'a> FrameSender<'a> {
         let interval = shared.limits.keepalive_interval;
         let mut keepalive_timer = interval_at(Instant::now() + interval, interval);
         keepalive_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let source = BatchSource { peer, shared, queue_generation, capabilities, durable_seq: None };
+        let source = BatchSource { peer, shared, queue_generation, durable_seq: None };
         FrameSender {
             source,
             sink: FrameSink {
@@ -186,8 +186,6 @@ struct BatchSource<'a> {
     peer: &'a Peer,
     shared: &'a Shared,
     queue_generation: u64,
-    /// The optional protocol features that both ends of this connection support.
-    capabilities: Capabilities,
     /// All store writes up to this sequence number are known to be durable.
     durable_seq: Option<Seq>,
 }
@@ -205,11 +203,9 @@ impl BatchSource<'_> {
                         let batch = queue.take_batch(
                             self.queue_generation,
                             durable_seq,
-                            self.capabilities,
                             // Enforce all safety rules. Only the simulator disables any.
                             Rules::default(),
                         );
-                        increment_by(&self.shared.counters.frames_dropped, batch.dropped_count);
                         return SendStep::Batch(batch);
                     }
                     Err(reason) => return SendStep::Disconnect(reason),

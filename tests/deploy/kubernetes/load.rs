@@ -9,8 +9,6 @@ use std::thread::JoinHandle;
 use super::release::Release;
 use crate::support::{ChildGuard, WAIT_TIMEOUT, wait_until};
 
-/// Writers that open a connection for each request.
-pub const RECONNECTING_WRITERS: &[&str] = &["PUT:w=1:close", "PUT:w=quorum:close"];
 pub const WRITERS: &[&str] =
     &["PUT:w=1:close", "PUT:w=quorum:close", "PUT:w=1:keep-alive", "PUT:w=quorum:keep-alive"];
 pub const READERS: &[&str] = &["GET:r=1:close", "GET:r=1:keep-alive"];

@@ -7,6 +7,7 @@ use clap::Args;
 use client::ClusterView;
 use command::error::CliError;
 use command::output::{self, Screen, TableCell, sanitize};
+use gossip::capabilities::{OLDEST_PEER_VERSION, describe_unsupported_peer};
 use gossip::wire::WIRE_VERSION;
 use serde::Serialize;
 
@@ -22,7 +23,7 @@ const OUT_OF_SYNC_LIMIT_PER_MEMBER_MS: u64 = 3_000;
 /// Check whether it is safe to restart a node with this version now
 ///
 /// Run this command with the new binary before you restart each node. The check passes if all other nodes are
-/// reachable, ready and in sync, and if the old and new versions are compatible. Otherwise, it prints the
+/// reachable, ready and in sync, and if no member or follower is too old for this version. Otherwise, it prints the
 /// reasons and exits with 1.
 #[derive(Debug, Args)]
 pub(crate) struct UpgradeCheckArgs {
@@ -70,7 +71,15 @@ pub(crate) async fn run(arguments: UpgradeCheckArgs) -> Result<(), CliError> {
         )));
     }
     let (rows, member_views) = collect_member_rows(&remote, &view).await;
-    let obstacles = find_obstacles(&view, &rows, &member_views);
+    let mut obstacles = find_obstacles(&view, &rows, &member_views);
+    if obstacles.is_empty() {
+        let followers = remote.client.followers().await?;
+        if followers.fleet.versions.keys().any(|version| is_unsupported(version)) {
+            obstacles.push(
+                describe_unsupported_peer("a follower") + ", and find it with `mangrove followers list`",
+            );
+        }
+    }
     let report = UpgradeReport {
         version: env!("CARGO_PKG_VERSION"),
         wire_version: WIRE_VERSION,
@@ -135,6 +144,9 @@ fn member_obstacle(row: &MemberRow, member_views: &BTreeMap<String, ClusterView>
         };
         return Some(format!("{name} is unreachable: {hint}"));
     };
+    if row.version.as_deref().is_none_or(is_unsupported) {
+        return Some(describe_unsupported_peer(&name));
+    }
     if row.leaving {
         return Some(format!("{name} is leaving: wait until it has left"));
     }
@@ -150,6 +162,11 @@ fn member_obstacle(row: &MemberRow, member_views: &BTreeMap<String, ClusterView>
     (!is_compatible).then(|| {
         format!("{name} supports protocol {oldest} to {newest}, but this binary uses {WIRE_VERSION}: upgrade to an intermediate release first")
     })
+}
+
+/// Returns whether this binary would refuse a node of this version.
+fn is_unsupported(version: &str) -> bool {
+    semver::Version::parse(version).is_ok_and(|version| (version.major, version.minor) < OLDEST_PEER_VERSION)
 }
 
 fn render(screen: Screen, report: &UpgradeReport) -> String {

@@ -143,7 +143,7 @@ impl Follower {
             id: FollowerId(rng.random()),
             replica: None,
             staged: None,
-            search: Search::new(config.seeds.clone(), config.scope.is_some(), rules),
+            search: Search::new(config.seeds.clone(), rules),
             link: None,
             last_heartbeat: (env.now.mono, Vacancy::default()),
             disconnected_since: Some(env.now.mono),

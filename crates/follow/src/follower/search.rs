@@ -78,7 +78,6 @@ pub(super) struct Search {
     /// Whether the last upstream is outside the branches of all seeds, as a member is for a site whose relays have failed.
     is_outside: bool,
     pub goal: Goal,
-    is_scoped: bool,
     rules: Rules,
     attempts: BTreeMap<u64, Attempt>,
     last_connection: u64,
@@ -102,7 +101,7 @@ pub(super) struct Search {
 }
 
 impl Search {
-    pub fn new(seeds: Vec<Address>, is_scoped: bool, rules: Rules) -> Self {
+    pub fn new(seeds: Vec<Address>, rules: Rules) -> Self {
         Self {
             seeds,
             near_seeds: Vec::new(),
@@ -110,7 +109,6 @@ impl Search {
             outside_url: None,
             is_outside: false,
             goal: Goal::Any,
-            is_scoped,
             rules,
             attempts: BTreeMap::new(),
             last_connection: 0,
@@ -272,11 +270,6 @@ impl Search {
                 self.follow_redirect(id, address, actions);
                 return None;
             }
-            Ok(UpstreamFrame::Control(Control::Refuse(Refusal::Protocol))) if self.is_scoped => {
-                FailureKind::Dial(DialError::Unsupported(
-                    "is too old to serve only some prefixes; upgrade it".into(),
-                ))
-            }
             Ok(UpstreamFrame::Control(Control::Refuse(refusal))) => FailureKind::Refused(refusal),
             Ok(_) => FailureKind::unexpected_frame(),
             Err(error) => error.into(),
@@ -392,8 +385,7 @@ mod tests {
 
     #[test]
     fn an_outage_does_not_delay_the_search_for_a_better_upstream() {
-        let (mut search, mut rng) =
-            (Search::new(Vec::new(), false, Rules::default()), StdRng::seed_from_u64(1));
+        let (mut search, mut rng) = (Search::new(Vec::new(), Rules::default()), StdRng::seed_from_u64(1));
         let mut next_delay = |goal| {
             search.goal = goal;
             search.stop(&mut Vec::new());

@@ -173,7 +173,7 @@ impl Roster {
         let mut messages = Vec::new();
         for member in other_members {
             let mut peer = self.peers.remove(member).unwrap_or_default();
-            // An older member never responds, so no page is built for it.
+            // No page is built for a member that has not responded.
             let is_page_due = peer.is_heard() && peer.acknowledged < last_change && now >= peer.next_page_at;
             if is_page_due {
                 peer.next_page_at = now + PAGE_TIMEOUT;

@@ -37,7 +37,7 @@ pub struct Report {
     pub heartbeat_interval_ms: u32,
     pub activity: Activity,
     pub is_direct: bool,
-    /// The name of the upstream. An older upstream does not state it.
+    /// The name of the upstream.
     pub upstream: Option<Box<str>>,
     /// A coarse upper bound, so that the report of a healthy follower never changes.
     pub staleness_ms: Option<u64>,

@@ -41,8 +41,6 @@ pub(super) struct Batch {
     patched_bytes: usize,
     /// The number of bytes by which compression has shortened the frame.
     pub saved_bytes: usize,
-    /// Whether an entry has extended siblings, which older followers cannot decode.
-    pub is_extended: bool,
 }
 
 impl Batch {
@@ -54,7 +52,6 @@ impl Batch {
             patch_count: self.patch_count + next.patch_count,
             patched_bytes: self.patched_bytes + next.patched_bytes,
             saved_bytes: self.saved_bytes + next.saved_bytes,
-            is_extended: self.is_extended || next.is_extended,
         }
     }
 }
@@ -82,7 +79,6 @@ fn read_batch(
         false => Bounds::default(),
     };
     let keys: Arc<[Key]> = keys.drain(..stored.len()).collect();
-    let is_extended = stored.iter().flatten().any(|stored| stored.entry.has_extended_siblings());
     let entries = stored.into_iter().map(|stored| stored.map(|stored| stored.entry).unwrap_or_default());
     let (mut frames, mut patched_bytes) = (Vec::new(), 0);
     let whole_entries = keys.iter().cloned().zip(entries).filter(|(key, entry)| {
@@ -101,7 +97,7 @@ fn read_batch(
         }
         frame = frames.concat().into();
     }
-    Ok(Batch { frame, bounds, keys, patch_count, patched_bytes, saved_bytes: 0, is_extended })
+    Ok(Batch { frame, bounds, keys, patch_count, patched_bytes, saved_bytes: 0 })
 }
 
 /// Encodes the entries of the first keys, and removes those keys from the queue. `compressor` is `None` if the

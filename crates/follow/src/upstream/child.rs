@@ -11,14 +11,13 @@ use storage::Seq;
 
 use super::batch::{FeedReader, FeedRequest, take_batch};
 use super::early::EarlyFeed;
-use super::outbox::{Outbox, WINDOW_BYTES};
+use super::outbox::Outbox;
 use super::reachability::FailedReferrals;
 use super::session::{SessionEnd, SessionSender};
 use super::walk::WalkSender;
 use super::{Authorizer, Caller, Grant, Source};
 use crate::codec::{FrameReader, MESSAGE_BYTES_MAX};
 use crate::diff::Snapshot;
-use crate::event::LinkFeatures;
 use crate::frames::{
     Address, Bounds, ChildFrame, Control, FollowerId, Heartbeat, Hello, Refusal, RoundStart,
     SILENT_INTERVALS_MAX, SessionStart, WANTED_ENTRIES_MAX, to_millis,
@@ -66,7 +65,6 @@ pub(super) struct Child {
     pub heartbeat: Heartbeat,
     pub outbox: Outbox,
     pub failed_referrals: FailedReferrals,
-    pub reports_to_roster: bool,
     /// The reports that have arrived, until the upstream takes them.
     pub reports: Vec<ReportBatch>,
     rules: Rules,
@@ -91,8 +89,8 @@ pub(super) struct Child {
     /// The time from which the child waits for a session, if it needs one.
     session_due_at: Option<Duration>,
     next_session_at: Duration,
-    /// When the child is next told the member's time, or `None` if it cannot decode that.
-    time_due_at: Option<Duration>,
+    /// When the child is next told the member's time.
+    time_due_at: Duration,
     session_count: u32,
     width: DigestWidth,
     /// The last time at which a round started or a keepalive was sent.
@@ -110,10 +108,6 @@ impl Child {
         rules: Rules,
         now: Duration,
     ) -> Self {
-        let (window_bytes, features) = match rules.is_enabled(Rule::BoundChildResources) {
-            true => (WINDOW_BYTES, caller.features),
-            false => (u64::MAX, LinkFeatures { prompt_acks: false, ..caller.features }),
-        };
         Self {
             id: hello.id,
             zone: hello.zone,
@@ -124,9 +118,8 @@ impl Child {
             last_walked_at: now,
             is_filled: hello.is_filled,
             heartbeat: hello.heartbeat,
-            outbox: Outbox::new(window_bytes, bounds, features, now),
+            outbox: Outbox::new(rules.is_enabled(Rule::BoundChildResources), bounds, now),
             failed_referrals: FailedReferrals::default(),
-            reports_to_roster: features.roster,
             reports: Vec::new(),
             rules,
             access_token: caller.access_token,
@@ -144,7 +137,7 @@ impl Child {
             position: None,
             session_due_at: Some(now),
             next_session_at: now,
-            time_due_at: features.time.then_some(now),
+            time_due_at: now,
             session_count: 0,
             width: DigestWidth::Truncated,
             last_sent_at: now,
@@ -311,10 +304,11 @@ impl Child {
     fn start_round(&mut self, source: &Source, session: Option<SessionStart>, now: Duration) -> RoundStart {
         let since_heartbeat = to_millis(now.saturating_sub(self.heartbeat_received_at));
         let started_after_ms = self.heartbeat.sent_at_ms.saturating_add(since_heartbeat);
-        if let Some(wall_ms) = source.wall_ms.filter(|_| self.time_due_at.is_some_and(|due_at| now >= due_at))
+        if let Some(wall_ms) = source.wall_ms
+            && now >= self.time_due_at
         {
             self.outbox.send(&Control::Time { wall_ms, at_ms: started_after_ms });
-            self.time_due_at = Some(now + TIME_INTERVAL);
+            self.time_due_at = now + TIME_INTERVAL;
         }
         let bounds = self.round_bounds(source);
         self.outbox.child_bounds = self.outbox.child_bounds.union(bounds);
@@ -420,7 +414,7 @@ impl Child {
                 break;
             };
             let patch_base = match self.round {
-                Round::Feed { start, .. } if self.outbox.accepts_patches => Some(start),
+                Round::Feed { start, .. } => Some(start),
                 _ => None,
             };
             let request = FeedRequest {
@@ -459,10 +453,10 @@ impl Child {
         // A child that is not filled serves no reads, so nothing is urgent for it.
         let position =
             self.position.or(self.session().map(|session| session.snapshot_seq)).filter(|_| self.is_filled);
-        self.early.set_blocked(position.filter(|_| is_blocked && self.outbox.can_interleave), now);
+        self.early.set_blocked(position.filter(|_| is_blocked), now);
         if self.outbox.is_window_open() {
             // During a session, the child may lack any entry.
-            let may_patch = self.outbox.accepts_patches && self.position.is_some() && !self.is_walking();
+            let may_patch = self.position.is_some() && !self.is_walking();
             let scope = self.feed_scope();
             self.early.send(feed, &mut self.outbox, may_patch, scope, now).map_err(|_| Refusal::NotReady)?;
             self.outbox.send_fragment();

@@ -112,9 +112,6 @@ pub struct UpstreamStatus {
     pub walked_keys: u64,
     pub redirects: u64,
     pub refusals: BTreeMap<Refusal, u64>,
-    /// Whether a child was disconnected because it cannot store extended siblings. The driver should then refuse
-    /// such callers with an explanation, for which the protocol has no frame that they could decode.
-    pub requires_types: bool,
 }
 
 /// A connection that has not sent its `Hello` yet.
@@ -227,10 +224,6 @@ impl Upstream {
             self.continue_sessions(source, env.now);
             self.start_sessions(source, env.now);
             self.run_feed(source, env.now);
-            self.status.requires_types |= self.children.values().any(|child| child.outbox.needs_upgrade);
-            self.for_each_child(
-                |child| if child.outbox.needs_upgrade { Err(Refusal::NotReady) } else { Ok(()) },
-            );
             self.send_queued_frames(source, env.now);
             self.update_deadline(source, env.now);
         }
@@ -242,7 +235,7 @@ impl Upstream {
     /// Sets what the children are told about the roster. The next poll sends it if it has changed.
     pub fn set_roster_notice(&mut self, notice: RosterNotice) {
         if self.roster_notice.as_ref() != Some(&notice) {
-            for child in self.children.values_mut().filter(|child| child.reports_to_roster) {
+            for child in self.children.values_mut() {
                 child.outbox.send(&Control::Roster(notice.clone()));
             }
             self.roster_notice = Some(notice);
@@ -351,7 +344,7 @@ impl Upstream {
     ) -> Result<(), Refusal> {
         let source = env.source.ok_or(Refusal::NotReady)?;
         let mut grant = env.authorizer.authorize(caller.access_token.as_deref()).ok_or(Refusal::Token)?;
-        self.check_scope(&caller, scope.as_ref(), &grant, source)?;
+        self.check_scope(scope.as_ref(), &grant, source)?;
         grant.may_relay |= !self.rules.is_enabled(Rule::RelayNeedsRight);
         // Any caller may be redirected to a relay, so one with fewer keys than this node counts as a leaf.
         grant.may_relay &= includes(scope.as_ref(), source.scope.as_ref());
@@ -401,7 +394,7 @@ impl Upstream {
             requires_token: source.requires_token || env.authorizer.requires_token(),
         }));
         child.outbox.send(&Control::Path(source.path.clone()));
-        if let Some(notice) = self.roster_notice.as_ref().filter(|_| child.reports_to_roster) {
+        if let Some(notice) = &self.roster_notice {
             child.outbox.send(&Control::Roster(notice.clone()));
         }
         self.children.insert(id, child);

@@ -11,7 +11,6 @@ use model::Key;
 
 use super::batch::{Batch, SLOW_FRAME_BYTES};
 use crate::codec;
-use crate::event::LinkFeatures;
 use crate::frames::{ACK_BYTES, Bounds, Control};
 
 /// An upstream produces no further data for a child that has not acknowledged this many bytes. Compressed frames
@@ -37,8 +36,6 @@ enum Held {
 
 pub(super) struct Outbox {
     held: VecDeque<Held>,
-    pub can_interleave: bool,
-    pub accepts_patches: bool,
     /// The number of entries that the child may ask for, which is one for each patch.
     pub entry_request_credit: usize,
     pub is_in_initial_sync: bool,
@@ -54,7 +51,7 @@ pub(super) struct Outbox {
     /// The values of `sent_bytes` and `saved_bytes` after each unacknowledged compressed frame.
     compressed_frames: VecDeque<(u64, u64)>,
     /// A decaying sum of the acknowledged bytes, which estimates what the link carries in `WINDOW_TIME`, and the time of
-    /// its last update. It is `None` if the child acknowledges too rarely for an estimate.
+    /// its last update. It is `None` if the outbox has no bounds.
     recent_bytes: Option<(u64, Duration)>,
     /// The value of `sent_bytes` after the last frame of entries.
     entries_end: u64,
@@ -64,35 +61,28 @@ pub(super) struct Outbox {
     pub child_bounds: Bounds,
     /// The number of entries since the last call of `take`.
     entry_count: u64,
-    /// Whether the child can decode extended siblings.
-    accepts_types: bool,
-    /// Whether a frame was withheld because the child cannot decode it. Nothing more is sent to such a child.
-    pub needs_upgrade: bool,
 }
 
 impl Outbox {
-    pub fn new(window_bytes: u64, child_bounds: Bounds, features: LinkFeatures, now: Duration) -> Self {
+    /// Only the simulator creates an outbox without bounds.
+    pub fn new(is_bounded: bool, child_bounds: Bounds, now: Duration) -> Self {
         Self {
             held: VecDeque::new(),
-            can_interleave: features.interleaving,
-            accepts_patches: features.patches,
             entry_request_credit: 0,
             is_in_initial_sync: false,
             produced_bytes: 0,
             chunks: Vec::new(),
-            window_bytes,
+            window_bytes: if is_bounded { WINDOW_BYTES } else { u64::MAX },
             sent_bytes: 0,
             acked_bytes: 0,
             saved_bytes: 0,
             acked_saved_bytes: 0,
             compressed_frames: VecDeque::new(),
-            recent_bytes: features.prompt_acks.then_some((0, now)),
+            recent_bytes: if is_bounded { Some((0, now)) } else { None },
             entries_end: 0,
             last_progress_at: now,
             child_bounds,
             entry_count: 0,
-            accepts_types: features.types,
-            needs_upgrade: false,
         }
     }
 
@@ -114,7 +104,7 @@ impl Outbox {
         let is_long =
             self.link_bytes().is_some_and(|bytes| batch.frame.len() as u64 > bytes + WHOLE_FRAME_BYTES);
         let has_large_entries = self.is_slow() && batch.frame.len() > batch.keys.len() * SLOW_FRAME_BYTES;
-        if self.is_holding() || ((is_long || has_large_entries) && self.can_interleave) {
+        if self.is_holding() || is_long || has_large_entries {
             self.record_batch(&batch);
             self.held.push_back(Held::Entries(batch));
         } else {
@@ -129,7 +119,6 @@ impl Outbox {
     }
 
     fn record_batch(&mut self, batch: &Batch) {
-        self.needs_upgrade |= batch.is_extended && !self.accepts_types;
         self.child_bounds = self.child_bounds.union(batch.bounds);
         self.entry_request_credit += batch.patch_count;
         self.entry_count += batch.keys.len() as u64;
@@ -174,9 +163,6 @@ impl Outbox {
     }
 
     fn push(&mut self, frame: Bytes) {
-        if self.needs_upgrade {
-            return;
-        }
         self.sent_bytes += frame.len() as u64;
         self.chunks.push(frame);
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use model::Scope;
 
 use super::child::Child;
-use super::{Caller, Grant, SESSIONS_MAX, Source, Upstream};
+use super::{Grant, SESSIONS_MAX, Source, Upstream};
 use crate::frames::Refusal;
 use crate::rules::Rule;
 use crate::scope::includes;
@@ -20,7 +20,6 @@ impl Upstream {
     /// Checks that the caller's token and this node's own scope both include the caller's scope.
     pub(super) fn check_scope(
         &self,
-        caller: &Caller,
         scope: Option<&Scope>,
         grant: &Grant,
         source: &Source,
@@ -29,12 +28,7 @@ impl Upstream {
             includes(grant.scope.as_ref(), scope) || !self.rules.is_enabled(Rule::TokenLimitsScope);
         let is_held =
             includes(source.scope.as_ref(), scope) || !self.rules.is_enabled(Rule::UpstreamHoldsScope);
-        match (is_allowed && is_held, caller.features.scopes) {
-            (true, _) => Ok(()),
-            (false, true) => Err(Refusal::Scope),
-            // An older follower cannot decode the precise reason.
-            (false, false) => Err(Refusal::Token),
-        }
+        if is_allowed && is_held { Ok(()) } else { Err(Refusal::Scope) }
     }
 
     /// Does one step for each of the few walks that have waited longest. Returns whether there was any.

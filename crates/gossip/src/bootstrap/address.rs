@@ -1,17 +1,19 @@
 //! Verifies that a joining node listens on the address that it claims.
 //!
-//! A member sends [`RELEASE_PROBE`] to that address, and a joining node responds with its ID. The address is then
-//! *verified*: no other node can receive heartbeats there. Older releases reject the probe, so their address is never
-//! verified.
+//! A member sends [`ADDRESS_PROBE`] to that address, and a joining node responds with its ID. The address is then
+//! *verified*: no other node can receive heartbeats there.
 
 use std::net::SocketAddr;
 
-use super::{JoinRequest, JoinResponse, RELEASE_PROBE, SeedResult};
+use super::{JoinRequest, JoinResponse, SeedResult};
+
+/// A join request of the protocol version 0, which has never existed.
+pub const ADDRESS_PROBE: &[u8] = &[0];
 
 impl JoinRequest {
     /// Returns the response of this request's sender to `received`, if that is a probe.
     pub fn respond_to_probe(&self, received: &[u8]) -> Option<JoinResponse> {
-        (received == RELEASE_PROBE)
+        (received == ADDRESS_PROBE)
             .then_some(JoinResponse::NotJoinedYet { node: self.node, can_found: self.can_found })
     }
 

@@ -18,7 +18,7 @@ use super::peers::Peers;
 use super::status::CatchUpStatus;
 use crate::liveness::LivenessState;
 use crate::repair::RepairScheduler;
-use crate::repair::session::{AbortReason, Session, SessionError, SessionOutcome};
+use crate::repair::session::{AbortReason, Session, SessionOutcome};
 use crate::wire::Frame;
 
 /// A node that has started waits this long for a connection to a peer whose heartbeats arrive. Over a long link, the
@@ -413,8 +413,7 @@ fn is_futile(session: &Session, outcome: &SessionOutcome) -> bool {
     match outcome {
         // The peer may only have been unable to store this node's hints.
         SessionOutcome::EntriesUnmerged => !session.is_handoff(),
-        SessionOutcome::Aborted(AbortReason::Stopped)
-        | SessionOutcome::Failed(SessionError::PeerOutdated) => true,
+        SessionOutcome::Aborted(AbortReason::Stopped) => true,
         _ => false,
     }
 }

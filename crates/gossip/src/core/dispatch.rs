@@ -25,7 +25,7 @@ impl Core {
             return;
         }
         if frame == Frame::ExpiryRulesEnabled {
-            return self.expiry_support.handle_enabled(&mut self.node);
+            return;
         }
         if let Frame::Zones(announcement) = frame {
             return self.handle_zones(from, incarnation, announcement, env);
@@ -75,6 +75,7 @@ impl Core {
             Frame::Membership(_)
             | Frame::MembershipVersions { .. }
             | Frame::ExpiryRulesEnabled
+            | Frame::TypeSupportResponse { .. }
             | Frame::FleetSummary(_)
             | Frame::Roster(_)
             | Frame::Zones(_)
@@ -116,14 +117,8 @@ impl Core {
             Frame::PromiseResponse(response) => self.evictions.handle_promise_response(from, &response),
             Frame::Session { id, body } => self.sessions(env).handle_session_frame(from, id, body),
             Frame::TypeSupportRequest(members) => {
-                self.type_support.handle_request(from, members, &mut self.node)
+                super::previous_release::handle_type_support_request(from, members, &mut self.node)
             }
-            Frame::TypeSupportResponse { members, are_types_enabled } => self.type_support.handle_response(
-                members,
-                are_types_enabled,
-                self.peers.liveness(),
-                &mut self.node,
-            ),
             Frame::Goodbye => self.handle_goodbye(from, env),
             Frame::KeyRequest(request) => {
                 self.with_quorum_coordinator(env, |_, cx| replica::handle_key_request(from, *request, cx))

@@ -107,7 +107,7 @@ fn observe_entries(
             *entry = Entry::default();
         }
         if !node.config.rules.is_enabled(Rule::MergeBeforeRemovingExpired) {
-            entry.remove_expired(node.meta.stability.horizon, model::ExpiryRules::Current);
+            entry.remove_expired(node.meta.stability.horizon);
         }
     }
 }

@@ -51,6 +51,7 @@
 //! | `links` | routing between [`crate::links`] and the other machines |
 //! | `ingest` | filtering and merging the entries that peers send |
 //! | `zones` | exchanging zones, and choosing near peers |
+//! | `previous_release` | the frames that a rolling upgrade needs |
 //! | `status` | the status snapshot and resource usage |
 
 mod absences;
@@ -59,7 +60,6 @@ mod catch_up;
 mod dispatch;
 mod event;
 mod eviction;
-mod expiry_support;
 mod gc;
 mod ingest;
 mod joining;
@@ -69,13 +69,13 @@ mod links;
 mod local;
 mod patches;
 mod peers;
+mod previous_release;
 mod quorum;
 mod reconfiguration;
 mod rumors;
 mod sessions;
 mod status;
 mod timers;
-mod type_support;
 mod unreplicated;
 mod verifications;
 mod zones;
@@ -103,7 +103,6 @@ use self::absences::Absences;
 use self::auto_eviction::AutoEviction;
 use self::catch_up::CatchUp;
 use self::eviction::Evictions;
-use self::expiry_support::ExpirySupport;
 use self::gc::GarbageCollector;
 use self::joining::Joins;
 use self::leaving::LeaveState;
@@ -118,7 +117,6 @@ use self::rumors::Rumors;
 use self::status::report::DisplayNames;
 use self::status::timer::StatusTimer;
 use self::timers::Timer;
-use self::type_support::TypeSupport;
 use self::unreplicated::UnreplicatedScan;
 use self::verifications::Verifications;
 use crate::bootstrap::WireVersions;
@@ -158,8 +156,7 @@ pub struct CoreConfig {
     /// duration of a session.
     pub purge_grace: Duration,
     /// The records of removed members are garbage-collected once the membership has this many IDs, counting
-    /// both current and removed members. The default is high, because older releases cannot collect these
-    /// records. After a collection, a node with an older release may never agree on the membership again.
+    /// both current and removed members.
     pub membership_gc_threshold: usize,
     /// The limit on this node's [neighbours](crate::neighbours). A node with at most this many peers also sends them its
     /// whole membership after each change. Every recipient repeats a broadcast, so the cost of starting N members
@@ -270,8 +267,6 @@ pub struct Core {
     catch_up: CatchUp,
     absences: Absences,
     verifications: Verifications,
-    type_support: TypeSupport,
-    expiry_support: ExpirySupport,
     /// The first timestamp of this incarnation.
     started_at: Hlc,
     rumors: Rumors,
@@ -319,8 +314,6 @@ impl Core {
             catch_up: CatchUp::new(should_wait_for_peer, &node, env.now.mono),
             absences: Absences::new(&node, &peers, env),
             verifications: Verifications::default(),
-            type_support: TypeSupport::default(),
-            expiry_support: ExpirySupport::default(),
             started_at: contact.stamp,
             rumors: Rumors::new(node.meta.node, node.config.fanout),
             quorums: QuorumCoordinator::new(contact.stamp),
@@ -340,7 +333,6 @@ impl Core {
     fn init(&mut self, incarnation: Hlc, env: Env<'_>) {
         // A member is *established* once all other members know of it.
         self.evictions.update_established_members(&self.node, &self.gc);
-        self.type_support.enable_if_confirmed(&mut self.node);
         self.gc.init(incarnation, &mut self.node, &mut self.repair, env);
         self.peers.init(&mut self.node, env);
         self.leave_state.resume(&mut self.node, env);
@@ -360,16 +352,16 @@ impl Core {
             Event::Frame { from, incarnation, frame } => self.handle_frame(from, incarnation, frame, env),
             Event::PartialFrame { peer, bytes } => self.handle_partial_frame(peer, bytes, env),
             Event::Connected { peer, incarnation, address, capabilities } => {
-                self.expiry_support.handle_connected(peer, capabilities, &mut self.node);
+                previous_release::handle_connected(peer, &mut self.node);
                 let is_outbound = address.is_none();
                 if is_outbound {
-                    self.peers.handle_outbound_connection(peer, capabilities, &mut self.node, env.now.mono);
+                    self.peers.handle_outbound_connection(peer, &mut self.node, env.now.mono);
                 }
                 self.handle_connected(peer, incarnation, address, env);
-                self.exchange_zones(peer, incarnation, is_outbound, capabilities, env);
-                self.node.status_dirty |= self.peers.known_capabilities(peer) != Some(capabilities);
+                if is_outbound {
+                    self.announce_zones(peer);
+                }
                 self.peers.record_capabilities(peer, incarnation, capabilities);
-                self.type_support.handle_connected(peer, capabilities, &mut self.node);
             }
             Event::Disconnected { peer, is_outbound } => self.handle_disconnected(peer, is_outbound, env),
             Event::LocalWrites { keys } => {

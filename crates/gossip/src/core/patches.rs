@@ -14,7 +14,6 @@ use storage::{Seq, Store};
 use super::Env;
 use super::peers::Peers;
 use super::rumors::ENTRY_BYTES_MAX;
-use crate::capabilities::Capabilities;
 
 /// An edit is settled after one to two of these intervals.
 const SETTLING_TIME: Duration = Duration::from_millis(500);
@@ -58,7 +57,7 @@ impl PatchSender {
         peers: &Peers,
         store: &Store,
     ) -> Option<Patch> {
-        let edited = store.find_edit(key, entry).filter(|_| accepts_patches(peer, peers))?;
+        let edited = store.find_edit(key, entry).filter(|_| peers.has_connected(peer))?;
         // The edit that has produced the entry is included even if a slow disk has delayed it for long.
         let mut since = self.settled.min(Seq(edited.seq.0 - 1));
         let pair = (peer, key.token().0);
@@ -84,10 +83,6 @@ impl PatchSender {
         }
         is_unanswered
     }
-}
-
-pub(super) fn accepts_patches(peer: NodeId, peers: &Peers) -> bool {
-    peers.capabilities(peer).contains(Capabilities::PATCHES)
 }
 
 pub(super) fn fits_frame(patch: &Patch) -> bool {

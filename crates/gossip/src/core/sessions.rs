@@ -34,13 +34,11 @@ impl Core {
     }
 
     /// Returns whether sessions with its neighbours do not suffice for this node. A node may need a session with every
-    /// member to recover lost data. Older releases pass on no verifications, and only a handshake shows their upgrade.
+    /// member to recover lost data.
     pub(super) fn needs_sessions_with_all_peers(&self) -> bool {
         let is_behind = |peer: &NodeId| self.peers.reported_behind(*peer) == Some(true);
         self.node.meta.stability.lost_own_writes
             || (!self.node.meta.caught_up && self.peers.neighbours(&self.node).iter().all(is_behind))
-            || !self.node.meta.has_current_expiry_rules
-            || self.peers.has_older_neighbour(&self.node)
     }
 
     /// Returns whether any session is searching for differences or exchanging data.
@@ -127,10 +125,6 @@ impl SessionHost for CoreHost<'_> {
         self.core.peers.capabilities(peer)
     }
 
-    fn supports_types(&self, peer: NodeId) -> bool {
-        self.core.type_support.is_confirmed(peer)
-    }
-
     fn is_peer_behind(&self, peer: NodeId) -> bool {
         self.core.peers.reported_behind(peer) == Some(true)
     }
@@ -210,7 +204,6 @@ impl SessionHost for CoreHost<'_> {
 
     fn prepare_session(&mut self, peer: NodeId) {
         self.core.peers.ensure_membership_sent(peer, &mut self.core.node);
-        self.core.type_support.ask(peer, &mut self.core.node);
         self.core.announce_new_zones(peer);
     }
 

@@ -176,9 +176,6 @@ impl Core {
 
     /// Runs all work that is due, and returns the queued actions. A stopping node only updates its status.
     pub(super) fn poll(&mut self, env: Env<'_>) -> Vec<Action> {
-        if !self.node.stopping {
-            self.expiry_support.poll(&mut self.node);
-        }
         for timer in Timer::ALL {
             if !self.node.stopping || timer == Timer::Status {
                 (timer.deadline_and_handler().poll)(self, env);

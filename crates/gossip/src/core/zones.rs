@@ -10,7 +10,6 @@ use rand::seq::SliceRandom;
 use super::local::LocalNode;
 use super::peers::Peers;
 use super::{Core, Env};
-use crate::capabilities::Capabilities;
 use crate::links::LinkState;
 use crate::liveness::LivenessState;
 use crate::repair::RepairScheduler;
@@ -21,20 +20,9 @@ use crate::zones::{ZoneAnnouncement, Zones};
 const GATEWAY_ROUND_TRIP_STEP: Duration = Duration::from_millis(250);
 
 impl Core {
-    pub(super) fn exchange_zones(
-        &mut self,
-        peer: NodeId,
-        incarnation: WriterId,
-        is_outbound: bool,
-        capabilities: Capabilities,
-        env: Env<'_>,
-    ) {
-        if !capabilities.contains(Capabilities::ZONES) {
-            self.handle_zones(peer, incarnation, ZoneAnnouncement::default(), env);
-        } else if is_outbound {
-            let announcement = self.node.zones.first_announcement(peer);
-            self.node.send(peer, Frame::Zones(announcement));
-        }
+    pub(super) fn announce_zones(&mut self, peer: NodeId) {
+        let announcement = self.node.zones.first_announcement(peer);
+        self.node.send(peer, Frame::Zones(announcement));
     }
 
     /// Passes on the zones that this node has learned since its last announcement to `peer`. In a small cluster, each

@@ -4,9 +4,8 @@
 //! heartbeats stop, only the connections count that were opened afterward or have carried a response during the
 //! suspicion. The others may be half-open connections to a dead machine.
 //!
-//! Heartbeats are not sent over the connections, because older releases close a connection when they receive
-//! an unknown frame. If datagrams are blocked, a dead machine is therefore detected only when its connections
-//! time out, after 24 s. A process exit closes the connections, so it is still detected immediately.
+//! Heartbeats are not sent over the connections. If datagrams are blocked, a dead machine is therefore detected only
+//! when its connections time out, after 24 s. A process exit closes the connections, so it is still detected immediately.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -55,9 +55,7 @@ impl Membership {
     /// membership.
     ///
     /// If `id` has been collected, the result includes its addition and removal records again. A removed node
-    /// keeps its own records, so its membership would otherwise never equal the one that it receives. Also, a
-    /// node that runs an older release does not understand the cutoff, and needs the records to learn of its
-    /// removal.
+    /// keeps its own records, so its membership would otherwise never equal the one that it receives.
     pub fn for_removed_node(&self, id: NodeId, remote: &Self) -> Self {
         let mut membership = self.clone();
         if let Some(addition) = remote.adds.get(&id).filter(|addition| self.has_collected(id, addition)) {

@@ -16,7 +16,6 @@ use bytes::Bytes;
 use storage::Seq;
 use thiserror::Error;
 
-use crate::capabilities::Capabilities;
 use crate::rules::{Rule, Rules};
 use crate::wire::{self, Frame, Precedence, WireError};
 
@@ -41,9 +40,6 @@ pub struct OutFrame {
     pub bytes: Bytes,
     /// The sequence number of the store write that must be durable before the frame is sent.
     pub required_seq: Seq,
-    /// The optional protocol features that the peer must support. The frame is dropped if the connection
-    /// lacks one.
-    pub required_capabilities: Capabilities,
     /// Whether the frame may be dropped. Such frames can use only half of the queue, which leaves capacity
     /// for the others.
     pub best_effort: bool,
@@ -57,7 +53,6 @@ impl OutFrame {
         Ok(Self {
             bytes: wire::encode(frame)?,
             required_seq,
-            required_capabilities: frame.required_capabilities(),
             best_effort: frame.is_best_effort(),
             precedence: frame.precedence(),
         })
@@ -94,8 +89,6 @@ pub struct FrameBatch {
     pub frames: Vec<Bytes>,
     /// The total size of the frames.
     pub bytes: usize,
-    /// The number of frames that were dropped from the queue because the peer lacks a capability.
-    pub dropped_count: usize,
 }
 
 impl<T> Default for SendQueue<T> {
@@ -189,17 +182,8 @@ impl<T: Copy> SendQueue<T> {
 
     /// Removes and returns the next batch, which is either one large frame or several small ones. The batch
     /// ends before the first frame whose store write is not durable yet.
-    ///
-    /// Frames that need more than the connection's `capabilities` are dropped. `push` cannot check this,
-    /// because the connection may not exist yet and the peer may restart with an older Mangrove release.
-    pub fn take_batch(
-        &mut self,
-        generation: u64,
-        durable_seq: Seq,
-        capabilities: Capabilities,
-        rules: Rules,
-    ) -> FrameBatch {
-        let mut batch = FrameBatch { frames: Vec::new(), bytes: 0, dropped_count: 0 };
+    pub fn take_batch(&mut self, generation: u64, durable_seq: Seq, rules: Rules) -> FrameBatch {
+        let mut batch = FrameBatch { frames: Vec::new(), bytes: 0 };
         if generation != self.generation {
             return batch;
         }
@@ -208,13 +192,6 @@ impl<T: Copy> SendQueue<T> {
                 self.overtakers().next().filter(|(_, seq)| *seq <= durable_seq).map_or(0, |(index, _)| index);
             let Some((_, frame)) = self.pending.get(index) else { break };
             let length = frame.bytes.len();
-            if !capabilities.contains(frame.required_capabilities) {
-                self.pending.remove(index);
-                self.frame_count = self.frame_count.saturating_sub(1);
-                self.total_bytes = self.total_bytes.saturating_sub(length);
-                batch.dropped_count += 1;
-                continue;
-            }
             let fits_batch = length <= SMALL_FRAME_BYTES && batch.bytes + length <= BATCH_BYTES;
             // A node sends only durable data. Otherwise a peer could receive a write that this node then
             // loses in a crash, and this node could reuse the write's ID (its *dot*). Only the simulator can
@@ -264,21 +241,9 @@ mod tests {
     use super::*;
     use crate::limits::QUEUE_FRAMES_MAX;
 
-    fn push(queue: &mut SendQueue<()>, text: &'static str, required_capabilities: Capabilities) {
-        let frame = OutFrame {
-            bytes: text.into(),
-            required_seq: Seq(0),
-            required_capabilities,
-            best_effort: false,
-            precedence: Precedence::Barrier,
-        };
-        let (frames_max, bytes_max) = (3, 9);
-        queue.push(frame, (), frames_max, bytes_max).unwrap();
-    }
-
     fn best_effort_frame(number: u8, length: usize, precedence: Precedence) -> OutFrame {
-        let (bytes, required_capabilities) = (vec![number; length].into(), Capabilities::NONE);
-        OutFrame { bytes, required_seq: Seq(0), required_capabilities, best_effort: true, precedence }
+        let bytes = vec![number; length].into();
+        OutFrame { bytes, required_seq: Seq(0), best_effort: true, precedence }
     }
 
     /// Queues frames of these lengths, and returns their positions in the order in which they leave.
@@ -288,7 +253,7 @@ mod tests {
             queue.push(best_effort_frame(number, *length, *precedence), (), 100, usize::MAX).unwrap();
         }
         while !queue.is_empty() {
-            let batch = queue.take_batch(0, Seq(0), Capabilities::NONE, Rules::default());
+            let batch = queue.take_batch(0, Seq(0), Rules::default());
             order.extend(batch.frames.iter().map(|frame| frame[0]));
             queue.mark_written(0, &batch);
         }
@@ -317,25 +282,7 @@ mod tests {
         while push(best_effort_frame(0, 1 << 20, Precedence::Urgent)).is_ok() {}
         push(OutFrame { required_seq: Seq(5), ..best_effort_frame(1, 9, Precedence::Urgent) }).unwrap();
         assert_eq!(queue.overtaking_required_seq(Seq(4)), Some(Seq(5)));
-        let sent =
-            [4, 5].map(|seq| queue.take_batch(0, Seq(seq), Capabilities::NONE, Rules::default()).bytes);
+        let sent = [4, 5].map(|seq| queue.take_batch(0, Seq(seq), Rules::default()).bytes);
         assert_eq!(sent, [1 << 20, 9]);
-    }
-
-    #[test]
-    fn drops_unsupported_frames_and_releases_their_capacity() {
-        let mut queue = SendQueue::default();
-        for (capabilities, expected) in
-            [(Capabilities::NONE, &["old"][..]), (Capabilities::MEMBER_GC, &["new", "old", "new"][..])]
-        {
-            // These frames fill the queue completely.
-            push(&mut queue, "new", Capabilities::MEMBER_GC);
-            push(&mut queue, "old", Capabilities::NONE);
-            push(&mut queue, "new", Capabilities::MEMBER_GC);
-            let batch = queue.take_batch(0, Seq(0), capabilities, Rules::default());
-            assert_eq!(batch.frames, expected);
-            assert_eq!(batch.dropped_count, 3 - expected.len());
-            queue.mark_written(0, &batch);
-        }
     }
 }

@@ -62,8 +62,6 @@ pub trait SessionHost {
     /// Returns whether this node has too many peers to message all of them after each change.
     fn uses_sampling(&self) -> bool;
     fn capabilities(&self, peer: NodeId) -> Capabilities;
-    /// Returns whether `peer` is confirmed to store extended siblings.
-    fn supports_types(&self, peer: NodeId) -> bool;
     /// Returns whether `peer` last reported being behind.
     fn is_peer_behind(&self, peer: NodeId) -> bool;
 

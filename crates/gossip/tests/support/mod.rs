@@ -75,8 +75,6 @@ pub struct TestCluster {
     pub rng: StdRng,
     pub config: CoreConfig,
     pub heartbeat_loss: f64,
-    /// The capabilities that new connections negotiate.
-    pub capabilities: Capabilities,
     /// The nodes on one side of a network partition. They can reach each other, but no other node.
     pub partitioned: BTreeSet<NodeId>,
     /// The offset of each member's wall clock from the true time.
@@ -130,7 +128,6 @@ impl TestCluster {
             rng: StdRng::seed_from_u64(seed),
             config,
             heartbeat_loss: 0.0,
-            capabilities: Capabilities::ALL,
             partitioned: BTreeSet::new(),
             clock_skew_ms: BTreeMap::new(),
             drop_quarantine_writes_of: None,
@@ -158,8 +155,6 @@ impl TestCluster {
         }
         for i in 1..=member_count {
             let meta = Meta {
-                are_types_enabled: false,
-                has_current_expiry_rules: true,
                 node: id(i),
                 name: format!("n{i}"),
                 cluster: ClusterId([9; 16]),
@@ -240,7 +235,7 @@ impl TestCluster {
             let incarnation = self.nodes[&peer].incarnation;
             self.handle_event(
                 node_id,
-                Event::Connected { peer, incarnation, address: None, capabilities: self.capabilities },
+                Event::Connected { peer, incarnation, address: None, capabilities: Capabilities::ALL },
             );
         }
     }

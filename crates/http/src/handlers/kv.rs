@@ -351,7 +351,6 @@ pub(crate) mod spec {
         TooManySiblings,
         TooManyComponents,
         QuotaExceeded,
-        MembersOutdated,
         ValueTooLarge,
         UnsupportedEncoding,
         RequestTimeout,

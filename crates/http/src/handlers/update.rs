@@ -200,7 +200,6 @@ pub(crate) mod spec {
             TooManyComponents,
             TooManySiblings,
             QuotaExceeded,
-            MembersOutdated,
             DiskNearlyFull,
         ];
         OperationSpec::new(id, summary, description)

@@ -109,8 +109,7 @@ impl Dialer {
             }
             None => Ok(self.seed_client.get()),
         };
-        let features =
-            LinkFeatures { compression: self.accepts_compression, ..LinkFeatures::ALL }.names().join(", ");
+        let features = LinkFeatures { compression: self.accepts_compression }.names().join(", ");
         let authorization = self.authorization();
         let has_alternative = self.seeds.count() > 1 && self.seeds.to_vec().contains(&address.url);
         let (seed_client, last_accepted) = (self.seed_client(), Arc::clone(&self.last_accepted));
@@ -284,11 +283,8 @@ fn to_dial_error(Refusal { status, problem, .. }: Refusal) -> DialError {
     );
     let detail = detail.trim_end_matches('.').to_owned();
     let is_disabled = problem.is_some_and(|problem| problem.slug() == "followers-disabled");
-    let unknown_protocol = |detail: String| {
-        DialError::Unsupported(format!(
-            "is too old to serve followers, or is not the HTTP address of a node: {detail}"
-        ))
-    };
+    let unknown_protocol =
+        |detail: String| DialError::Unsupported(format!("is not the HTTP address of a node: {detail}"));
     match status {
         _ if is_disabled => DialError::Disabled,
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if !is_from_node => {

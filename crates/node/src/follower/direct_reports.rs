@@ -58,7 +58,7 @@ impl DirectReporter {
                 .as_ref()
                 .is_none_or(|(sent, at)| !sent.has_condition_of(&report) || at.elapsed() >= DIRECT_INTERVAL)
             {
-                // An older seed responds with a refusal, and is not asked again at once either.
+                // A seed that responds with a refusal is not asked again at once either.
                 let has_response = timeout(SEND_TIMEOUT, self.send(report.clone())).await == Ok(true);
                 last_sent = has_response.then(|| (report, Instant::now()));
             }

@@ -85,7 +85,7 @@ impl SeedForwarder {
         if self.seeds.verify(index).await? && requires_majority {
             return Ok(None);
         }
-        let response = check_route(request, self.seeds.send(index, request, requires_majority).await?)?;
+        let response = self.seeds.send(index, request, requires_majority).await?;
         Ok(Some(response).filter(|response| !(requires_majority && reports_cut_off(response))))
     }
 
@@ -151,17 +151,6 @@ fn judge(
             Verdict::Failed(Err(ServiceError::Timeout { reason }))
         }
     }
-}
-
-/// Treats a seed whose release takes no forwarded Redis commands as unreachable, so that the next seed is tried.
-fn check_route(
-    request: &ForwardedRequest,
-    response: ForwardedResponse,
-) -> Result<ForwardedResponse, SendError> {
-    if response.status == 404 && request.target == service::FORWARDED_REDIS_PATH {
-        return Err(SendError::Unsent("it is too old to take Redis writes; upgrade it".into()));
-    }
-    Ok(response)
 }
 
 /// Returns the detail of the response if the seed is not ready, has forwarded the request in a loop, or is a follower

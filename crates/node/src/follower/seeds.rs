@@ -29,8 +29,6 @@ pub(super) const RESPONSE_BYTES_MAX: usize = 64 << 20;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// New requests go to the next seed once the current one has left a request unanswered for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// A seed of an older release accepts writes while it is cut off, so it is probed again after this time.
-const OLD_SEED_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// After this long without a request, the seed is probed again if there is another one. The seed may have become
 /// silent, and a write that was sent to it could not be repeated elsewhere.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
@@ -72,8 +70,6 @@ impl From<HttpError> for SendError {
 struct Probe {
     index: usize,
     is_cut_off: bool,
-    /// `None` if the seed refuses writes by itself while it is cut off.
-    expires_at: Option<Instant>,
 }
 
 impl Seeds {
@@ -134,8 +130,7 @@ impl Seeds {
 
     /// Probes a seed unless it has a valid probe, and returns whether the probe has found it cut off.
     pub async fn verify(&self, index: usize) -> Result<bool, SendError> {
-        let is_valid =
-            |probe: &Probe| probe.index == index && probe.expires_at.is_none_or(|at| Instant::now() < at);
+        let is_valid = |probe: &Probe| probe.index == index;
         if let Some(probe) = self.last_probe.lock().filter(is_valid) {
             return Ok(probe.is_cut_off);
         }
@@ -164,16 +159,10 @@ impl Seeds {
             Ok(problem) if response.status != 404 => return Err(SendError::Unsent(problem.detail)),
             _ => {
                 let status = response.status;
-                return Err(SendError::Unsent(format!(
-                    "it answered {status}, so it is too old or is not a node"
-                )));
+                return Err(SendError::Unsent(format!("it answered {status}, so it is not a node")));
             }
         }
-        if response.headers.iter().any(|(name, _)| name == MAJORITY_HEADER) {
-            return Ok(Probe { index, is_cut_off: reports_cut_off(&response), expires_at: None });
-        }
-        let is_cut_off = is_old_seed_cut_off(&self.get(index, "/readyz").await?);
-        Ok(Probe { index, is_cut_off, expires_at: Some(Instant::now() + OLD_SEED_PROBE_INTERVAL) })
+        Ok(Probe { index, is_cut_off: reports_cut_off(&response) })
     }
 
     pub async fn get(&self, index: usize, target: &str) -> Result<ForwardedResponse, SendError> {
@@ -241,12 +230,6 @@ pub(super) fn reports_cut_off(response: &ForwardedResponse) -> bool {
     response.headers.iter().any(|(name, value)| name == MAJORITY_HEADER && value == MAJORITY_UNREACHABLE)
 }
 
-/// Interprets the `/readyz` of an older release, which reveals a partition only through its warnings.
-fn is_old_seed_cut_off(response: &ForwardedResponse) -> bool {
-    response.status == 503
-        || serde_json::from_slice(&response.body).is_ok_and(|ready| client::is_cut_off(&ready))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -255,7 +238,7 @@ mod tests {
     async fn probes_an_idle_seed_again() {
         let client = SeedClient::new(&settings::Settings::default()).unwrap();
         let seeds = Seeds::new(client, SeedUrls::new(vec![String::new(); 2]), MemoryPool::new(1 << 20, 0));
-        *seeds.last_probe.lock() = Some(Probe { index: 0, is_cut_off: false, expires_at: None });
+        *seeds.last_probe.lock() = Some(Probe { index: 0, is_cut_off: false });
         for (pause, has_probe) in [(Duration::ZERO, true), (IDLE_TIME_MAX / 2, true), (IDLE_TIME_MAX, false)]
         {
             tokio::time::advance(pause).await;

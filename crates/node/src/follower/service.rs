@@ -120,7 +120,6 @@ impl FollowerNodeService {
         let admission = self.admission.as_ref().ok_or(ServiceError::FollowersDisabled)?;
         // A relay that is too stale may not know that a token has been revoked.
         let Serving { replica, progress } = self.state.serving_for_read()?;
-        let status = self.state.status().relay.unwrap_or_default();
-        admission.admit(replica, progress.requires_token, &status, access_token, features).await
+        admission.admit(replica, progress.requires_token, access_token, features).await
     }
 }

@@ -35,25 +35,12 @@ pub fn write_limit_error(limit_error: WriteLimitError) -> ServiceError {
     }
 }
 
-/// An error names at most this many members.
-const NAMED_MEMBERS_MAX: usize = 10;
-
-pub fn operation_error(error: OperationError, outdated_members: &[String]) -> ServiceError {
+pub fn operation_error(error: OperationError) -> ServiceError {
     match error {
         OperationError::WrongType { found } => ServiceError::WrongType { found },
         OperationError::NotAnInteger => ServiceError::NotAnInteger,
         OperationError::Overflow => ServiceError::CounterOverflow,
         OperationError::LimitExceeded(error) => write_limit_error(error),
         OperationError::NeedsReservation(_) => ServiceError::Internal { reason: error.to_string() },
-        OperationError::MembersOutdated => {
-            let members = match outdated_members.split_at_checked(NAMED_MEMBERS_MAX) {
-                Some((named, others @ [_, ..])) => format!("{} and {} more", named.join(", "), others.len()),
-                _ if outdated_members.is_empty() => {
-                    return ServiceError::NotReady { reason: error.to_string() };
-                }
-                _ => outdated_members.join(", "),
-            };
-            ServiceError::MembersOutdated { members }
-        }
     }
 }

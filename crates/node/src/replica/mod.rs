@@ -221,10 +221,7 @@ impl Replica {
 
     /// Returns which values clients see at `time`. Reads use the rules by which the store removes expired data.
     pub fn visibility_at(&self, time: ExpiryClockReading) -> Visibility {
-        Visibility {
-            now_ms: time.now_ms,
-            adoption: self.rules.ttl_adoption(self.store.gc_bounds().expiry_rules),
-        }
+        Visibility { now_ms: time.now_ms, adoption: self.rules.ttl_adoption() }
     }
 
     pub fn visibility(&self) -> Visibility {

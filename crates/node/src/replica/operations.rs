@@ -27,7 +27,7 @@ pub(super) fn evaluate(
     operation: &Operation,
     visibility: Visibility,
 ) -> Result<Outcome, ServiceError> {
-    operations::read(entry, operation, visibility).map_err(|error| operation_error(error, &[]))
+    operations::read(entry, operation, visibility).map_err(operation_error)
 }
 
 /// Evaluates the reads of a group.

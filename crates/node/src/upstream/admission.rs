@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use api::FollowRight;
-use follow::{Authorizer, Grant, LinkFeatures, UpstreamStatus};
+use follow::{Authorizer, Grant, LinkFeatures};
+use gossip::capabilities::describe_unsupported_peer;
 use service::{AccessError, FollowFeatures, FollowerAcceptor, ServiceError};
 use settings::Settings;
 use tokio::sync::Semaphore;
@@ -94,7 +95,6 @@ impl Admission {
         &self,
         replica: Arc<Replica>,
         upstream_requires_token: bool,
-        status: &UpstreamStatus,
         access_token: Option<String>,
         features: FollowFeatures,
     ) -> Result<FollowerAcceptor, ServiceError> {
@@ -104,13 +104,10 @@ impl Admission {
         checked.inspect_err(|_| {
             self.rejected_tokens.fetch_add(1, Ordering::Relaxed);
         })?;
-        let features =
-            LinkFeatures { compression: self.allows_compression, ..LinkFeatures::ALL }.limited_to(&features);
-        if status.requires_types && !features.types {
-            let reason = "the follower must be upgraded, because it cannot store the counters, hashes, sets or TTL updates \
-                          that this cluster has";
-            return Err(ServiceError::NotReady { reason: reason.into() });
-        }
+        let Some(mut features) = LinkFeatures::from_names(&features) else {
+            return Err(ServiceError::NotReady { reason: describe_unsupported_peer("the follower") });
+        };
+        features.compression &= self.allows_compression;
         let permit = Arc::clone(&self.permits)
             .try_acquire_owned()
             .map_err(|_| ServiceError::NotReady { reason: "too many followers are connecting".into() })?;

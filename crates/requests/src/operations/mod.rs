@@ -17,8 +17,8 @@ use gossip::clock::ReservationRequired;
 use gossip::core::TimeSource;
 use gossip::rules::Rule;
 use model::{
-    Action, Component, Contents, Dot, Entry, Expiry, ExpiryRules, Hlc, Kind, NewTtl, Operation, Outcome,
-    Sibling, Ttl, Value, ValueType, WriterId,
+    Action, Component, Contents, Dot, Entry, Expiry, Hlc, Kind, NewTtl, Operation, Outcome, Sibling, Ttl,
+    Value, ValueType, WriterId,
 };
 use thiserror::Error;
 
@@ -38,8 +38,6 @@ pub enum OperationError {
     NotAnInteger,
     #[error("the counter would exceed 64 bits")]
     Overflow,
-    #[error("not all members are known to support counters, hashes, sets and TTL updates")]
-    MembersOutdated,
     #[error(transparent)]
     LimitExceeded(#[from] WriteLimitError),
     /// The caller must persist a higher upper bound for the clock, and then retry.
@@ -67,8 +65,6 @@ pub struct EntryEditor<'a> {
     pub now_ms: u64,
     /// The time up to which expired values are removed.
     pub horizon: Hlc,
-    /// The rules that all members are known or assumed to have.
-    pub expiry_rules: ExpiryRules,
     /// The quotas of the key. Only [`Self::apply`] and [`Self::apply_plain`] check them, so imports, recoveries and undos are
     /// exempt.
     pub quotas: Option<QuotaCheck<'a>>,
@@ -106,7 +102,7 @@ fn to_outcome(number: i64, previous: Option<Value>, operation: &Operation, now_m
 impl EntryEditor<'_> {
     /// Returns which values clients see during this update.
     pub fn visibility(&self) -> Visibility {
-        Visibility { now_ms: self.now_ms, adoption: self.limits.rules.ttl_adoption(self.expiry_rules) }
+        Visibility { now_ms: self.now_ms, adoption: self.limits.rules.ttl_adoption() }
     }
 
     /// Applies `operation` to `entry`.
@@ -136,11 +132,6 @@ impl EntryEditor<'_> {
     /// Completes a write that is not a removal, and checks it against the limits. A merge can exceed the limits on
     /// components, so the result may be as large as any of the `sources` from which it was built.
     pub(crate) fn finish_addition(&self, entry: Entry, sources: &[&Entry]) -> Result<Entry, OperationError> {
-        let is_extended_value =
-            |sibling: &Sibling| sibling.is_extended() && sibling.kind() != Kind::ResetMarker;
-        if !self.snapshot.supports_types && entry.siblings().iter().any(is_extended_value) {
-            return Err(OperationError::MembersOutdated);
-        }
         let (count, bytes) = component_size(&entry);
         let source_sizes = || sources.iter().map(|source| component_size(source));
         if count > COMPONENTS_MAX && source_sizes().all(|(source_count, _)| count > source_count) {

@@ -105,16 +105,8 @@ impl EntryEditor<'_> {
     /// Returns an error if `ttl_max` is not a valid TTL, or if the clock cannot issue a timestamp.
     pub fn limit_ttls(&self, entry: &mut Entry, ttl_max: Duration) -> Result<(), PlainWriteError> {
         let limit = self.new_ttl(entry, self.expiry_after(Some(ttl_max))?)?;
-        if self.snapshot.supports_types {
-            let limited =
-                |sibling: &Sibling| if sibling.expiry() > limit.expiry { limit } else { sibling.ttl() };
-            entry.set_ttls(&Vec::from_iter(entry.siblings().iter().map(limited)));
-            return Ok(());
-        }
-        for sibling in entry.remove_siblings(|sibling| sibling.expiry() > limit.expiry) {
-            let dot = self.next_dot(entry)?;
-            entry.insert(sibling.rewritten(dot, Ttl::fixed(limit.expiry)));
-        }
+        let limited = |sibling: &Sibling| if sibling.expiry() > limit.expiry { limit } else { sibling.ttl() };
+        entry.set_ttls(&Vec::from_iter(entry.siblings().iter().map(limited)));
         Ok(())
     }
 

@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use gossip::clock::ReservationRequired;
 use gossip::rules::Rule;
-use model::{
-    Component, Dot, Entry, Expiry, ExpiryRules, Hlc, Kind, Sibling, Ttl, TtlMarker, Value, parse_integer,
-};
+use model::{Component, Dot, Entry, Expiry, Hlc, Kind, Sibling, Ttl, TtlMarker, Value, parse_integer};
 
 use super::{EntryEditor, OperationError};
 use crate::coordinator::{self, WriteLimitError};
@@ -141,10 +139,6 @@ impl EntryEditor<'_> {
     /// once, and so stays for as long as a tombstone would.
     fn insert_ttl_marker(&self, entry: &mut Entry, marker: TtlMarker) -> Result<(), ReservationRequired> {
         entry.remove_siblings(|sibling| sibling.ttl_marker().is_some());
-        // An older member would keep the marker when it deletes the value, and its next value would adopt the TTL.
-        if self.expiry_rules == ExpiryRules::Legacy {
-            return Ok(());
-        }
         let (dot, expiry) = (self.next_dot(entry)?, marker.ttl.expiry);
         let own_ttl = Ttl::fixed(Expiry::at(expiry.time().unwrap_or(dot.hlc)));
         entry.insert(Sibling::from_component(dot, &Component::ResetMarker(marker.into()), own_ttl));

@@ -61,8 +61,6 @@ impl World {
                 last_identical_ms: Default::default(),
                 converged_ms: 0,
                 quarantine_pending: false,
-                are_types_enabled: true,
-                has_current_expiry_rules: true,
             };
             let Some(host) = self.hosts.get_mut(&id) else { continue };
             host.has_prepopulated_disk = true;

@@ -320,12 +320,7 @@ impl World {
                 self.fleet.net.open_ends.insert((node, connection), id);
                 self.send_segment(id.peer(), Segment::Response(Ok(())), Duration::ZERO);
                 // Links with and without compression occur in the same run.
-                let features = follow::LinkFeatures {
-                    compression: number.is_multiple_of(2),
-                    prompt_acks: !number.is_multiple_of(3),
-                    patches: !number.is_multiple_of(5),
-                    ..follow::LinkFeatures::ALL
-                };
+                let features = follow::LinkFeatures { compression: number.is_multiple_of(2) };
                 Event::Accepted { id: number, access_token: Some(follower.0.to_string()), features }
             }
             Segment::Request(_) => {

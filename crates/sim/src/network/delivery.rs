@@ -11,7 +11,7 @@ use gossip::policy::outgoing::{IDLE_TIMEOUT, OutFrame, QUEUE_BYTES_MAX, QueueFul
 use gossip::wire::{self, Frame};
 use model::{ClusterId, NodeId, WriterId};
 
-use super::{CAPABILITIES, LOCAL_DELAY};
+use super::LOCAL_DELAY;
 use crate::host::HostId;
 use crate::world::{SimEvent, World};
 
@@ -98,7 +98,7 @@ impl World {
             if let (Some(conn), true) = (outbound.conn, outbound.is_open) {
                 let generation = outbound.queue.generation();
                 loop {
-                    let batch = outbound.queue.take_batch(generation, durable_seq, CAPABILITIES, rules);
+                    let batch = outbound.queue.take_batch(generation, durable_seq, rules);
                     outbound.queue.mark_written(generation, &batch);
                     if batch.frames.is_empty() {
                         break;

@@ -13,8 +13,7 @@ mod reference;
 use std::collections::BTreeMap;
 
 use gossip::rules::{Rule, Rules};
-use model::{Entry, ExpiryRules, Hlc};
-use storage::GcBounds;
+use model::{Entry, Hlc};
 
 use crate::product::Cluster;
 use crate::reference::Request::{
@@ -372,7 +371,7 @@ fn the_enumeration_notices_a_disabled_rule() {
 }
 
 #[test]
-fn the_enumeration_notices_the_faults_of_the_legacy_rules() {
+fn ttls_of_concurrent_writes_and_deletes_are_explained() {
     let faults: [(&str, &[Request], &[Request], usize); 4] = [
         (
             "a deleted TTL expires new data",
@@ -390,12 +389,7 @@ fn the_enumeration_notices_the_faults_of_the_legacy_rules() {
         ("an older value returns when the winner expires", &[], &[Put(None), SetEx(SHORT)], 2),
     ];
     for (fault, start, requests, depth) in faults {
-        let has_violations = |expiry_rules| {
-            let cluster =
-                Cluster { bounds: GcBounds { expiry_rules, ..GcBounds::default() }, ..Cluster::default() };
-            let violations = enumerate(start, requests, depth, cluster).violations;
-            violations.first().inspect(|(_, shortest)| println!("{fault}: {shortest}")).is_some()
-        };
-        assert_eq!([ExpiryRules::Legacy, ExpiryRules::Current].map(has_violations), [true, false], "{fault}");
+        let violations = enumerate(start, requests, depth, Cluster::default()).violations;
+        assert_eq!(violations.first().map(|(_, shortest)| shortest), None, "{fault}");
     }
 }

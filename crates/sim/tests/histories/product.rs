@@ -53,27 +53,19 @@ pub struct Cluster {
 impl Cluster {
     /// Returns this cluster with other bounds for garbage collection.
     pub fn with_bounds(self, watermark: Hlc, horizon: Hlc) -> Self {
-        Self {
-            bounds: GcBounds { expiry_rules: self.bounds.expiry_rules, ..GcBounds::new(watermark, horizon) },
-            ..self
-        }
+        Self { bounds: GcBounds::new(watermark, horizon), ..self }
     }
 
     /// Returns the entry after a request, or `None` if the coordinator rejects the request.
     pub fn execute(&self, entry: &Entry, event: &Event, export: &Entry) -> Option<Entry> {
         let editor = EntryEditor {
             limits: &WriteLimits { rules: self.rules, ..WriteLimits::default() },
-            snapshot: ServingSnapshot {
-                watermark: self.bounds.watermark,
-                supports_types: true,
-                ..ServingSnapshot::default()
-            },
+            snapshot: ServingSnapshot { watermark: self.bounds.watermark, ..ServingSnapshot::default() },
             incarnation: WriterId(event.member as u64 + 1),
             clock: &RequestClock(Cell::default()),
             wall_ms: event.time,
             now_ms: event.time,
             horizon: self.bounds.horizon,
-            expiry_rules: self.bounds.expiry_rules,
             quotas: None,
             spared_dots: &[],
         };
@@ -89,7 +81,7 @@ impl Cluster {
         };
         let foreign_export = |action| {
             let clock = RequestClock(Cell::default());
-            let snapshot = ServingSnapshot { supports_types: true, ..ServingSnapshot::default() };
+            let snapshot = ServingSnapshot::default();
             let editor =
                 EntryEditor { incarnation: WriterId(9), clock: &clock, wall_ms: 1, snapshot, ..editor };
             apply(Entry::default(), &editor, action).unwrap()
@@ -175,7 +167,7 @@ impl Cluster {
             expiry: value.ttl.expiry.time().map(Hlc::millis),
         };
         entry
-            .values_at(Hlc::end_of_millisecond(time), self.rules.ttl_adoption(self.bounds.expiry_rules))
+            .values_at(Hlc::end_of_millisecond(time), self.rules.ttl_adoption())
             .into_iter()
             .map(to_value)
             .collect()

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use model::{Entry, Hlc, Key};
+use model::{Entry, Hlc, Key, TtlAdoption};
 use parking_lot::Mutex;
 
 use super::{GcBounds, Store, StoreError};
@@ -181,7 +181,7 @@ impl Store {
     pub(super) fn retain_for_readers(&self, key: &Key, entry: &Entry, bounds: GcBounds) -> bool {
         let Some(catalogue) = self.catalogue_of(key) else { return false };
         let (mut retained, time) = (catalogue.retained.lock(), catalogue.time());
-        if time >= bounds.horizon || entry.value_count_at(time, bounds.expiry_rules.adoption()) == 0 {
+        if time >= bounds.horizon || entry.value_count_at(time, TtlAdoption::default()) == 0 {
             return false;
         }
         let bytes = retained.bytes + retained_size(key, entry);

@@ -12,7 +12,7 @@ use std::fmt;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use model::{Entry, Hlc, Key, Kind};
+use model::{Entry, Hlc, Key, Kind, TtlAdoption};
 use parking_lot::Mutex;
 
 use super::record;
@@ -197,7 +197,7 @@ impl Store {
         now: Hlc,
         should_log: impl Fn(&Entry) -> bool,
     ) -> Result<(), StoreError> {
-        let (mut expired, adoption) = (Vec::new(), self.gc_bounds().expiry_rules.adoption());
+        let (mut expired, adoption) = (Vec::new(), TtlAdoption::default());
         for key in keys {
             let entry = self.get(key)?.unwrap_or_default();
             let ttls = entry.siblings().iter().zip(entry.ttls(adoption));

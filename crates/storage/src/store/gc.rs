@@ -16,7 +16,7 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use model::{Hlc, Key};
+use model::{Hlc, Key, TtlAdoption};
 
 use super::{GcBounds, GcCursor, Seq, record, txn};
 use crate::engine::Space;
@@ -103,9 +103,6 @@ impl Store {
         let mut remaining = limit.max(1);
         while remaining > 0 && !progress.done {
             let mut state = self.lock_for_write()?;
-            if self.gc_bounds().expiry_rules != gc_bounds.expiry_rules {
-                state.last_deferred_expiry = None;
-            }
             let gc_bounds = self.gc_bounds.raise(gc_bounds);
             let rows_max = remaining.min(ROWS_PER_TXN);
             let mut processed = self.expire_batch(&mut state, gc_bounds, rows_max, &mut progress)?;
@@ -194,7 +191,7 @@ impl Store {
             }
             // The change log, which feeds watches, reports an expiry as soon as the local clock reaches the expiry
             // time. If the log has already reported the expiry of all siblings, it must not report their removal too.
-            let ttls = loaded.entry.ttls(gc_bounds.expiry_rules.adoption());
+            let ttls = loaded.entry.ttls(TtlAdoption::default());
             let is_visible = self.retain_for_readers(key, &loaded.entry, gc_bounds);
             let already_in_change_log = !is_visible
                 && ttls.iter().all(|ttl| ttl.expiry.time() == Some(*time))

@@ -1,8 +1,8 @@
 //! The bounds of garbage collection, and the cursor that tracks its progress towards them.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use model::{Entry, ExpiryRules, Hlc};
+use model::{Entry, Hlc};
 
 /// The times up to which garbage can be collected. None of them ever decreases.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -16,20 +16,18 @@ pub struct GcBounds {
     /// The horizon for single siblings of an entry. It is at most `horizon`, and the store must have every
     /// TTL update up to this time. See [`model::Entry::collect_expired`].
     pub extended_horizon: Hlc,
-    /// The rules for expired data. Unlike the times, they can change in both directions.
-    pub expiry_rules: ExpiryRules,
 }
 
 impl GcBounds {
     /// Returns the bounds for a store that has every write up to `watermark`.
     #[must_use]
     pub fn new(watermark: Hlc, horizon: Hlc) -> GcBounds {
-        GcBounds { watermark, horizon, extended_horizon: watermark.min(horizon), ..GcBounds::default() }
+        GcBounds { watermark, horizon, extended_horizon: watermark.min(horizon) }
     }
 
     /// Garbage-collects the expired data of `entry`, and returns whether the entry has changed.
     pub fn collect_expired(self, entry: &mut Entry) -> bool {
-        entry.collect_expired(self.horizon, self.extended_horizon, self.expiry_rules)
+        entry.collect_expired(self.horizon, self.extended_horizon)
     }
 }
 
@@ -39,7 +37,6 @@ pub(crate) struct AtomicGcBounds {
     watermark: AtomicU64,
     horizon: AtomicU64,
     extended_horizon: AtomicU64,
-    has_legacy_rules: AtomicBool,
 }
 
 impl AtomicGcBounds {
@@ -48,7 +45,6 @@ impl AtomicGcBounds {
             watermark: AtomicU64::new(gc_bounds.watermark.as_u64()),
             horizon: AtomicU64::new(gc_bounds.horizon.as_u64()),
             extended_horizon: AtomicU64::new(gc_bounds.extended_horizon.as_u64()),
-            has_legacy_rules: AtomicBool::new(gc_bounds.expiry_rules == ExpiryRules::Legacy),
         }
     }
 
@@ -57,19 +53,14 @@ impl AtomicGcBounds {
             watermark: Hlc::from_u64(self.watermark.load(Ordering::Acquire)),
             horizon: Hlc::from_u64(self.horizon.load(Ordering::Acquire)),
             extended_horizon: Hlc::from_u64(self.extended_horizon.load(Ordering::Acquire)),
-            expiry_rules: match self.has_legacy_rules.load(Ordering::Acquire) {
-                true => ExpiryRules::Legacy,
-                false => ExpiryRules::Current,
-            },
         }
     }
 
-    /// Raises each bound to at least the given time, adopts the given rules, and returns the resulting bounds.
+    /// Raises each bound to at least the given time, and returns the resulting bounds.
     pub(super) fn raise(&self, gc_bounds: GcBounds) -> GcBounds {
         self.watermark.fetch_max(gc_bounds.watermark.as_u64(), Ordering::AcqRel);
         self.horizon.fetch_max(gc_bounds.horizon.as_u64(), Ordering::AcqRel);
         self.extended_horizon.fetch_max(gc_bounds.extended_horizon.as_u64(), Ordering::AcqRel);
-        self.has_legacy_rules.store(gc_bounds.expiry_rules == ExpiryRules::Legacy, Ordering::Release);
         self.get()
     }
 }
@@ -121,7 +112,6 @@ mod tests {
             watermark: Hlc::new(watermark, 0),
             horizon: Hlc::new(horizon, 0),
             extended_horizon: Hlc::new(horizon, 0),
-            ..GcBounds::default()
         };
         let shared = AtomicGcBounds::new(bounds(5, 5));
         assert_eq!(shared.raise(bounds(7, 3)), bounds(7, 5));

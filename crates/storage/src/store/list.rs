@@ -9,7 +9,7 @@
 
 use std::ops::{Bound, ControlFlow};
 
-use model::{Entry, Hlc, Key};
+use model::{Entry, Hlc, Key, TtlAdoption};
 
 use super::record;
 use crate::engine::{Batch, Space, ValuePart};
@@ -200,7 +200,7 @@ impl Store {
             self.remove_stale_index_key(key);
             return Ok(None);
         };
-        Ok((entry.value_count_at(time, self.gc_bounds().expiry_rules.adoption()) > 0).then_some(entry))
+        Ok((entry.value_count_at(time, TtlAdoption::default()) > 0).then_some(entry))
     }
 
     /// Reads the next `limit` keys in listing order, from the stored index, the deferred keys and the retained keys.

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use model::{Entry, ExpiryRules, Hlc, Key, MergeOutcome};
+use model::{Entry, Key, MergeOutcome};
 
 use super::edit_log::BeforeEdit;
 use super::record;
@@ -70,19 +70,6 @@ impl ChunkAccess for PointAccess {
     }
 }
 
-impl IncomingEntry<'_> {
-    /// Returns a copy of the entry without the siblings that have expired at the time `horizon`, or `None` if
-    /// there are no such siblings.
-    fn without_expired(&self, horizon: Hlc) -> Option<Entry> {
-        let has_expired = self.entry.siblings().iter().any(|sibling| sibling.expiry().is_expired_at(horizon));
-        has_expired.then(|| {
-            let mut entry = self.entry.clone();
-            entry.remove_expired(horizon, ExpiryRules::Legacy);
-            entry
-        })
-    }
-}
-
 impl Store {
     /// Merges a batch of entries from other nodes. The store does not check the entries against any size or
     /// sibling limits.
@@ -95,9 +82,6 @@ impl Store {
     /// that values have expired. The *watermark* is the time up to which every member has every write.
     ///
     /// - Expired data is dropped after the merge, as in [`Store::advance_gc`].
-    /// - With [`ExpiryRules::Legacy`], entries without extended siblings lose their expired siblings before the merge
-    ///   instead. If every write of such an entry has expired, its causal context is still merged into a stored entry,
-    ///   because the context identifies the writes that were replaced.
     /// - A tombstone whose context is at or below the watermark is stored, but not added to the Merkle tree.
     ///
     /// # Errors
@@ -114,15 +98,13 @@ impl Store {
         self.write_chunks::<A>(batch, |loaded, group, gc_cursor, txn| {
             let gc_bounds = self.gc_bounds();
             let may_have_ttl_update = |entry: &Entry| {
-                entry.has_extended_siblings()
-                    || gc_bounds.expiry_rules == ExpiryRules::Current
-                        && entry.next_expiry().is_expired_at(gc_bounds.horizon)
+                entry.has_extended_siblings() || entry.next_expiry().is_expired_at(gc_bounds.horizon)
             };
             let is_extended = may_have_ttl_update(&loaded.entry)
                 || group.iter().any(|incoming| may_have_ttl_update(incoming.entry));
             dot_collisions += match is_extended {
                 true => self.merge_extended_key(loaded, group, gc_bounds, gc_cursor, txn, &mut changed),
-                false => self.merge_key(loaded, group, gc_bounds.horizon, gc_cursor, txn, &mut changed),
+                false => self.merge_key(loaded, group, gc_cursor, txn, &mut changed),
             };
         })?;
         Ok(BatchMergeOutcome { changed, dot_collisions, seq: self.last_assigned_seq() })
@@ -231,12 +213,11 @@ impl Store {
     }
 
     /// Merges all incoming entries for one key into the stored entry, and returns the number of dot
-    /// collisions.
+    /// collisions. None of the entries may have extended siblings or expired data.
     fn merge_key<'a>(
         &self,
         loaded: LoadedRecord,
         group: &[IncomingEntry<'a>],
-        horizon: Hlc,
         gc_cursor: &GcCursor,
         txn: &mut WriteTxn<'a>,
         changed: &mut [bool],
@@ -244,8 +225,8 @@ impl Store {
         let Some(first) = group.first() else { return 0 };
         let previous = PreviousRecord::new(&loaded, &first.engine_key, gc_cursor);
         let before_edit = BeforeEdit::of(&loaded);
-        let (current, mut digest) = self.drop_expired(loaded, horizon, first.key);
-        let mut current = Cow::<Entry>::Owned(current);
+        let mut digest = loaded.digest;
+        let mut current = Cow::<Entry>::Owned(loaded.entry);
         // If the key has no entry, the incoming entry may be stored unchanged. `copied_from` then refers to
         // that entry, so that its precomputed digest and record can be reused.
         let (mut copied_from, mut dot_collisions) = (None, 0);
@@ -253,17 +234,13 @@ impl Store {
             if incoming.digest == digest {
                 continue;
             }
-            let without_expired = incoming.without_expired(horizon);
-            let entry = without_expired.as_ref().unwrap_or(incoming.entry);
             // `digest` is `None` while the key has no entry.
             let outcome = if digest.is_some() {
-                current.to_mut().merge(entry)
-            } else if entry.is_fully_expired_at(horizon) {
-                MergeOutcome::default()
+                current.to_mut().merge(incoming.entry)
             } else {
                 // The key has no entry, so the result of the merge is the incoming entry itself.
-                copied_from = without_expired.is_none().then_some(incoming);
-                current = without_expired.map_or(Cow::Borrowed(incoming.entry), Cow::Owned);
+                copied_from = Some(incoming);
+                current = Cow::Borrowed(incoming.entry);
                 MergeOutcome { changed: true, dot_collisions: 0 }
             };
             dot_collisions += outcome.dot_collisions;
@@ -292,8 +269,8 @@ impl Store {
         dot_collisions
     }
 
-    /// Like `merge_key`, but removes expired data after each merge instead of before it. A sibling that has expired on
-    /// one side may have a TTL update on the other, and its removal would delete that copy too.
+    /// Like `merge_key`, but for any entries. It removes expired data only after each merge, because a sibling that has expired
+    /// on one side may have a TTL update on the other, and its removal would delete that copy too.
     fn merge_extended_key<'a>(
         &self,
         loaded: LoadedRecord,
@@ -324,20 +301,6 @@ impl Store {
             txn.replace(first.key, first.token, &first.engine_key, previous, new_record, gc_cursor);
         }
         dot_collisions
-    }
-
-    /// Returns the stored entry and its digest, without any data that has expired at `horizon`. Such data
-    /// remains stored until [`Store::advance_gc`] removes it.
-    fn drop_expired(&self, loaded: LoadedRecord, horizon: Hlc, key: &Key) -> (Entry, Option<u128>) {
-        let LoadedRecord { digest, mut entry, .. } = loaded;
-        if entry.is_fully_expired_at(horizon) {
-            return (Entry::default(), None);
-        }
-        if !entry.remove_expired(horizon, ExpiryRules::Legacy) {
-            return (entry, digest);
-        }
-        let digest = entry.digest(key, &self.digest_key);
-        (entry, Some(digest))
     }
 }
 

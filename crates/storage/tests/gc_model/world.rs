@@ -1,12 +1,12 @@
 //! The state of the model-based test: a store, its expected contents, and the operations that update both.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use model::{Context, Entry, Expiry, ExpiryRules, Hlc, Key, Sibling, Ttl};
+use model::{Context, Entry, Expiry, Hlc, Key, Sibling, Ttl};
 use storage::{Engine, EngineKind, GcBounds, MemoryEngine, SnapshotId, Store};
 
-use super::expiry::{awaits_ttl_updates, collect, remove_expired};
+use super::expiry::collect;
 use crate::common::*;
 
 /// Describes an entry from another replica: its key number, its age, its expiry relative to now (both in
@@ -69,9 +69,9 @@ pub fn open_checked(engine: &Arc<dyn Engine>, gc_bounds: GcBounds) -> Store {
 }
 
 impl World {
-    pub fn new(backend: Backend, expiry_rules: ExpiryRules) -> World {
+    pub fn new(backend: Backend) -> World {
         let engine = backend.open();
-        let gc_bounds = GcBounds { expiry_rules, ..GcBounds::default() };
+        let gc_bounds = GcBounds::default();
         let store = Some(open_checked(&engine, gc_bounds));
         World {
             backend,
@@ -166,41 +166,21 @@ impl World {
                 (nth_key(i), entry)
             })
             .collect();
-        let (bounds, rules) = (self.gc_bounds, self.gc_bounds.expiry_rules);
-        // These keys lose their expired data after the merge, and the others before it.
-        let mut awaiting_keys = BTreeSet::new();
-        for (key, remote) in &batch {
+        let bounds = self.gc_bounds;
+        for (key, _) in &batch {
             let stored = self.get_checked(key);
-            if stored.iter().chain([remote]).any(|entry| awaits_ttl_updates(entry, rules)) {
-                awaiting_keys.insert(key.clone());
-            }
             self.set_expected(key.clone(), stored);
         }
         let outcome = self.store().merge(&batch).unwrap();
         assert_eq!(outcome.dot_collisions, 0);
-        for ((key, mut remote), changed) in batch.into_iter().zip(outcome.changed) {
-            let mut before = self.expected.get(&key).cloned();
-            if !awaiting_keys.contains(&key) {
-                before = before.and_then(|entry| collect(entry, bounds));
-                remove_expired(&mut remote, bounds.horizon, rules);
-            }
+        for ((key, remote), changed) in batch.into_iter().zip(outcome.changed) {
+            let before = self.expected.get(&key).cloned();
             let mut merged = before.clone().unwrap_or_default();
             let has_news = merged.merge(&remote).changed;
             let after = collect(merged, bounds);
             assert_eq!(changed, has_news && before != after, "{key}");
             self.set_expected(key, after);
         }
-    }
-
-    /// Changes to the other expiry rules, as a cluster does when its last old member leaves or one joins.
-    pub fn switch_rules(&mut self) {
-        self.finish_gc();
-        self.flush();
-        self.gc_bounds.expiry_rules = match self.gc_bounds.expiry_rules {
-            ExpiryRules::Current => ExpiryRules::Legacy,
-            ExpiryRules::Legacy => ExpiryRules::Current,
-        };
-        self.finish_gc();
     }
 
     pub fn raise_bounds(&mut self, watermark_lag_ms: u64, horizon_lag_ms: u64, rows_max: usize) {
@@ -226,7 +206,7 @@ impl World {
             assert!(remaining > 0, "garbage collection does not terminate");
         }
         // Lower bounds than the current ones have no effect.
-        let lower_bounds = GcBounds { expiry_rules: self.gc_bounds.expiry_rules, ..GcBounds::default() };
+        let lower_bounds = GcBounds::default();
         assert!(self.store().advance_gc(lower_bounds, 1).unwrap().done);
         self.handle_gc_done();
     }

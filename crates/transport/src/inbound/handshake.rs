@@ -255,6 +255,13 @@ impl InboundConnection {
             self.refuse(RefusalCode::Unauthenticated, Some(BadInputKind::CertificateRejected), reason).await;
             return None;
         }
+        let capabilities = match self.shared.limits.negotiate_capabilities(&hello.name, hello.capabilities) {
+            Ok(capabilities) => capabilities,
+            Err(Refusal { code, reason }) => {
+                self.refuse(code, Some(BadInputKind::NoCommonVersion), reason).await;
+                return None;
+            }
+        };
         // Refuse the caller if another running process has the same node ID.
         if let Some(address) = self.shared.find_live_duplicate(&local_incarnation.identity, &hello).await {
             // "Runs already" means "is already running". docs/operate/runbook.md quotes it, so do not reword it.
@@ -270,7 +277,7 @@ impl InboundConnection {
             peer.handle_inbound_connection(&hello.contact.gossip);
         }
         let Some(rpc_handler) = rpc_handler.filter(|_| purpose == ConnectionPurpose::Rpc) else {
-            self.serve_frames(&local_incarnation, hello, transport_version).await;
+            self.serve_frames(&local_incarnation, hello, transport_version, capabilities).await;
             return None;
         };
         let welcome_sent = self.send_welcome(&local_incarnation, transport_version).await;

@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use gossip::capabilities::Capabilities;
 use gossip::compression::{decompress, is_compressed};
 use tokio::time::sleep;
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
@@ -26,6 +27,7 @@ impl InboundConnection {
         local: &LocalIncarnation,
         hello: Hello,
         transport_version: u16,
+        capabilities: Capabilities,
     ) {
         let shared = Arc::clone(&self.shared);
         let closer = Closer::new(&local.cancellation);
@@ -44,7 +46,7 @@ impl InboundConnection {
             return;
         }
         // An error means that the driver has exited, so the transport is about to stop as well.
-        let _ = self.run_link(&link, local, hello, transport_version).await;
+        let _ = self.run_link(&link, local, hello, transport_version, capabilities).await;
     }
 
     /// Accepts the handshake, receives frames until the connection closes, and then sends `Disconnected` to
@@ -55,13 +57,13 @@ impl InboundConnection {
         local: &LocalIncarnation,
         hello: Hello,
         transport_version: u16,
+        capabilities: Capabilities,
     ) -> Result<(), InboxClosed> {
         if !self.send_welcome(local, transport_version).await {
             return Ok(());
         }
         increment(&self.shared.counters.accepted);
         let (peer, incarnation, remote) = (hello.from, hello.incarnation, self.remote);
-        let capabilities = self.shared.limits.negotiate_capabilities(hello.capabilities, transport_version);
         let (name, contact) = (hello.name, hello.contact);
         let accepted_event =
             TransportEvent::Accepted { peer, incarnation, name, contact, capabilities, remote };

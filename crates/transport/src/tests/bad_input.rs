@@ -208,8 +208,11 @@ async fn disconnects_peer_that_sends_invalid_response() {
     a.wait_for_counters(|counters| counters.dial_failures >= 4).await;
     let (stream, _) = listener.accept().await.unwrap();
     let mut raw = RawPeer(stream);
-    let welcome =
-        super::super::handshake::Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities: None };
+    let welcome = super::super::handshake::Welcome {
+        from: NodeId(2),
+        incarnation: WriterId(200),
+        capabilities: Some(Capabilities::ALL),
+    };
     raw.send_frame(&HandshakeResponse::Welcome { transport_version: 1, welcome }.encode(1, 1).unwrap()).await;
     raw.send_frame(b"unexpected frame").await;
     let (peer, incarnation, direction, reason) = a.next_disconnect().await;

@@ -21,8 +21,8 @@ fn compressible_frame() -> Bytes {
 async fn compresses_only_if_both_peers_support_it() {
     for (sender_capabilities, receiver_capabilities, is_compressed) in [
         (Capabilities::ALL, Capabilities::ALL, true),
-        (Capabilities::ALL, Capabilities::MEMBER_GC, false),
-        (Capabilities::MEMBER_GC, Capabilities::ALL, false),
+        (Capabilities::ALL, Capabilities::REQUIRED, false),
+        (Capabilities::REQUIRED, Capabilities::ALL, false),
     ] {
         let start = async |id, capabilities| {
             let limits = Limits { capabilities, ..Limits::default() };
@@ -48,7 +48,7 @@ async fn compresses_only_if_both_peers_support_it() {
 async fn closes_connection_on_decompression_bomb() {
     let mut node = start_node(2).await;
     let mut raw = RawPeer::connect(&node).await;
-    let hello = Hello { capabilities: Some(Capabilities::ALL), ..hello(1, 100) };
+    let hello = hello(1, 100);
     raw.send_frame(&hello.encode(ConnectionPurpose::Frames, 1, 2).unwrap()).await;
     raw.read_response().await.unwrap();
     raw.send_frame(

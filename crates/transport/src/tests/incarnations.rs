@@ -195,8 +195,11 @@ async fn idle_outbound_connection_times_out() {
     a.send(2, "x");
     let (stream, _) = listener.accept().await.unwrap();
     let mut raw = RawPeer(stream);
-    let welcome =
-        super::super::handshake::Welcome { from: NodeId(2), incarnation: WriterId(200), capabilities: None };
+    let welcome = super::super::handshake::Welcome {
+        from: NodeId(2),
+        incarnation: WriterId(200),
+        capabilities: Some(Capabilities::ALL),
+    };
     // The arguments of `encode` are the lowest and the highest supported transport version.
     raw.send_frame(&HandshakeResponse::Welcome { transport_version: 1, welcome }.encode(1, 1).unwrap()).await;
     assert_eq!(a.next_outbound_connection().await, (2, 200));

@@ -96,7 +96,6 @@ fn frame_requiring_seq(bytes: impl Into<Bytes>, seq: u64) -> OutFrame {
     OutFrame {
         bytes: bytes.into(),
         required_seq: Seq(seq),
-        required_capabilities: Capabilities::NONE,
         best_effort: false,
         precedence: gossip::wire::Precedence::Ordinary,
     }
@@ -224,7 +223,6 @@ impl RawPeer {
     }
 }
 
-/// Returns the hello of an older release, which advertises no capabilities (optional protocol features).
 fn hello(id: u64, incarnation: u64) -> Hello {
     let sender = identity(id, incarnation);
     Hello {
@@ -234,7 +232,7 @@ fn hello(id: u64, incarnation: u64) -> Hello {
         incarnation: sender.incarnation,
         name: sender.name,
         contact: sender.contact,
-        capabilities: None,
+        capabilities: Some(Capabilities::ALL),
     }
 }
 

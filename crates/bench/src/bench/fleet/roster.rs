@@ -85,7 +85,7 @@ async fn run_relay(member_url: &str, size: u64) -> Result<(), Box<dyn Error>> {
     let request = hyper::Request::get(format!("{member_url}/v1/follow"))
         .header("connection", "upgrade")
         .header("upgrade", "mangrove-follow/1")
-        .header("mangrove-follow-features", "roster")
+        .header("mangrove-follow-features", follow::LinkFeatures { compression: false }.names().join(", "))
         .body(Default::default())?;
     let upgraded = Http::for_nodes(None, false, CONNECT_TIMEOUT)?.upgrade(request, CONNECT_TIMEOUT).await?;
     let mut stream = upgraded.map_err(|response| format!("the member answered {}", response.status))?;

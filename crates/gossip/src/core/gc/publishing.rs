@@ -19,7 +19,6 @@ use rand::RngExt;
 use storage::GcBounds;
 
 use super::{GarbageCollector, validation};
-use crate::capabilities::Capabilities;
 use crate::clock::SKEW_MS_MAX;
 use crate::core::local::LocalNode;
 use crate::core::peers::Peers;
@@ -227,7 +226,7 @@ impl GarbageCollector {
             can_validate_peer || !node.meta.caught_up || peers.reported_behind(peer) == Some(true);
         !self.is_eager(node)
             && !is_needed
-            && peers.capabilities(peer).contains(Capabilities::NEIGHBOURS)
+            && peers.has_connected(peer)
             && (self.traffic_paid_at > now + TRAFFIC_BURST || !self.has_news_for(peer, node))
     }
 

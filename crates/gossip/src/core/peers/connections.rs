@@ -94,16 +94,12 @@ impl Peers {
 
     /// Returns the capabilities that were negotiated with the peer's current incarnation, or none if it is down.
     pub(in crate::core) fn capabilities(&self, peer: NodeId) -> Capabilities {
-        self.known_capabilities(peer).unwrap_or_default()
+        self.peer_states.get(&peer).and_then(|state| state.capabilities).unwrap_or_default()
     }
 
-    pub(in crate::core) fn known_capabilities(&self, peer: NodeId) -> Option<Capabilities> {
-        self.peer_states.get(&peer)?.capabilities
-    }
-
-    /// Returns false for a peer that has not been connected, as most of a large cluster have not.
-    pub(in crate::core) fn is_known_to_lack(&self, peer: NodeId, required: Capabilities) -> bool {
-        self.known_capabilities(peer).is_some_and(|capabilities| !capabilities.contains(required))
+    /// Returns whether the peer's current incarnation has had a connection with this node, and has not gone down since.
+    pub(in crate::core) fn has_connected(&self, peer: NodeId) -> bool {
+        self.peer_states.get(&peer).is_some_and(|state| state.capabilities.is_some())
     }
 
     /// `is_released` means that the connection was closed by agreement.

@@ -6,7 +6,6 @@
 use model::{Hlc, NodeId};
 
 use super::Peers;
-use crate::capabilities::Capabilities;
 use crate::core::Env;
 use crate::core::local::{LocalNode, MembershipChange, membership_change_count};
 use crate::liveness::LivenessState;
@@ -111,19 +110,11 @@ impl Peers {
         if membership.id_count() < node.config.membership_gc_threshold || !is_validated_and_caught_up {
             return None;
         }
-        // A peer without membership GC would retain the IDs, and its membership version would never match
-        // again. A peer that is down could come back with an older release that lacks this feature. Every
-        // release with types has it, which covers the members that have never connected to this node.
-        let supports_gc = |id| {
-            let is_down = self.liveness.state(id) == LivenessState::Down;
-            let is_presumed =
-                node.meta.are_types_enabled && !self.is_known_to_lack(id, Capabilities::MEMBER_GC);
-            !is_down && (is_presumed || self.capabilities(id).contains(Capabilities::MEMBER_GC))
-        };
+        let is_live = |id| self.liveness.state(id) != LivenessState::Down;
         // With the rule disabled, the time of this node's last progress report replaces the watermark,
         // although it is not a safe cutoff.
-        let (max_cutoff, is_gc_supported) = match node.config.rules.is_enabled(Rule::CollectRemovedMembers) {
-            true => (node.meta.stability.watermark, node.other_members().all(supports_gc)),
+        let (max_cutoff, may_collect) = match node.config.rules.is_enabled(Rule::CollectRemovedMembers) {
+            true => (node.meta.stability.watermark, node.other_members().all(is_live)),
             false => (node.meta.stability.published_at, true),
         };
         // Collect in batches of at least a quarter of `membership_gc_threshold`. A cluster with nearly
@@ -132,7 +123,7 @@ impl Peers {
         let half_of_free_ids = IDS_MAX.saturating_sub(membership.len()) / 2;
         let (collectable_count, cutoff) = membership.collectable_count_and_cutoff(max_cutoff);
         let min_batch_size = (node.config.membership_gc_threshold / 4).min(half_of_free_ids).max(1);
-        if collectable_count < min_batch_size || !is_gc_supported {
+        if collectable_count < min_batch_size || !may_collect {
             return None;
         }
         let previous = membership.clone();

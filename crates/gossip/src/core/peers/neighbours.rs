@@ -6,7 +6,6 @@ use std::time::Duration;
 use model::NodeId;
 
 use super::Peers;
-use crate::capabilities::Capabilities;
 use crate::core::local::LocalNode;
 use crate::links::LinkState;
 use crate::liveness::LivenessState;
@@ -47,11 +46,6 @@ impl Peers {
         self.uses_sampling(node) || node.other_members().any(|peer| self.links.broken_since(peer).is_some())
     }
 
-    /// Returns whether a neighbour runs a release that expects sessions with all members.
-    pub(in crate::core) fn has_older_neighbour(&self, node: &LocalNode) -> bool {
-        self.neighbours(node).iter().any(|peer| self.is_known_to_lack(*peer, Capabilities::NEIGHBOURS))
-    }
-
     pub(in crate::core) fn link_state(&self, peer: NodeId, now: Duration) -> LinkState {
         self.links.state(peer, self.liveness.round_trip(peer), now)
     }
@@ -68,16 +62,13 @@ impl Peers {
     pub(in crate::core) fn handle_outbound_connection(
         &mut self,
         peer: NodeId,
-        capabilities: Capabilities,
         node: &mut LocalNode,
         now: Duration,
     ) {
         if self.links.broken_since(peer).is_some() {
             self.handle_link_change(node);
         }
-        if let Some(probe) =
-            self.links.handle_connected(peer, capabilities.contains(Capabilities::NEIGHBOURS), now)
-        {
+        if let Some(probe) = self.links.handle_connected(peer, now) {
             node.send(peer, Frame::Link(probe));
         }
     }

@@ -49,7 +49,7 @@ impl Peers {
         node: &mut LocalNode,
         env: Env<'_>,
     ) -> bool {
-        // Strip any garbage collection (GC) cutoff from the update; an older release may send one by mistake.
+        // Strip any garbage collection (GC) cutoff from the update, where only a faulty peer puts one.
         // The cutoff is a time that replaces old removal records: if a member joined before the cutoff and is
         // not listed, it counts as removed. An update lists only the changed members, so its cutoff would
         // wrongly remove the rest.

@@ -1,6 +1,6 @@
 //! The coordinator side of *batches*: many writes or digests in one frame, with one response from each replica.
 //!
-//! A batch is only the fast path. It ends early if replicas refuse some keys or run an older version, and the caller
+//! A batch is only the fast path. It ends early if replicas refuse some keys, and the caller
 //! then repeats those keys as single requests, which handle every special case.
 //!
 //! On a thin link, a batch may still be in flight when a retry is due. The retry is therefore a *probe*, an empty batch
@@ -16,7 +16,6 @@ use super::counting::{QuorumRequirement, should_ignore_response};
 use super::spares::SparePolicy;
 use super::targets::{choose_first_targets, network_delay};
 use crate::backoff::Backoff;
-use crate::capabilities::Capabilities;
 use crate::core::local::LocalNode;
 use crate::core::rumors::can_exchange_rumors;
 use crate::core::{Action, CoreResponse, QuorumBatch, ReplyId};
@@ -226,9 +225,10 @@ impl PendingBatch {
     fn awaited_peers(&self, cx: &QuorumContext<'_>) -> Option<Vec<NodeId>> {
         let is_awaited =
             |peer: &NodeId| self.requirement.is_eligible(*peer) && !self.responses.contains_key(peer);
-        let peers: Vec<NodeId> = cx.peers.live_peers(cx.node).iter().copied().filter(is_awaited).collect();
-        let accepts_batches = |peer: &NodeId| !cx.peers.is_known_to_lack(*peer, Capabilities::BATCHES);
-        (cx.node.can_serve_quorum() && peers.iter().all(accepts_batches)).then_some(peers)
+        if !cx.node.can_serve_quorum() {
+            return None;
+        }
+        Some(cx.peers.live_peers(cx.node).iter().copied().filter(is_awaited).collect())
     }
 
     fn poll_at(&self) -> Duration {

@@ -18,7 +18,7 @@ use super::counting::{QuorumProgress, QuorumRequirement, should_ignore_response}
 use super::delivery::Deliveries;
 use super::targets::{choose_first_targets, network_delay};
 use crate::core::local::LocalNode;
-use crate::core::patches::{accepts_patches, fits_frame};
+use crate::core::patches::fits_frame;
 use crate::core::rumors::ENTRY_BYTES_MAX;
 use crate::core::{Action, CoreResponse, PendingOp, QuorumRead, QuorumWrite, ReplyId, ingest, sessions};
 use crate::quorum::{KeyOperation, KeyRequest, KeyResponse, QuorumError, entry_digest};
@@ -555,7 +555,7 @@ fn read_repair(to: NodeId, key: &Key, replica_digest: u128, cx: &mut QuorumConte
     if entry.digest(key, &cx.node.meta.digest_key) == replica_digest {
         return;
     }
-    let edited = cx.env.store.find_edit(key, &entry).filter(|_| accepts_patches(to, cx.peers));
+    let edited = cx.env.store.find_edit(key, &entry).filter(|_| cx.peers.has_connected(to));
     let informed_members = vec![cx.node.meta.node];
     let operation = match edited.and_then(|edited| edited.patch_from(replica_digest)).filter(fits_frame) {
         Some(patch) => KeyOperation::Patch { patch, informed_members, attempt: 0 },

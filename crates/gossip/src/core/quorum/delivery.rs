@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{Entry, Key, NodeId, Patch};
 
 use super::QuorumContext;
-use crate::core::patches::accepts_patches;
 use crate::core::rumors::ENTRY_BYTES_MAX;
 use crate::quorum::KeyOperation;
 
@@ -35,7 +34,7 @@ impl Deliveries {
         cx: &mut QuorumContext<'_>,
     ) -> KeyOperation {
         let size = entry.estimated_size();
-        if size >= Patch::ENTRY_BYTES_MIN && accepts_patches(peer, cx.peers) {
+        if size >= Patch::ENTRY_BYTES_MIN && cx.peers.has_connected(peer) {
             let delivery = self.0.entry(peer).or_default();
             let attempt = delivery.attempts;
             delivery.attempts += 1;

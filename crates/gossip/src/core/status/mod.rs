@@ -17,7 +17,6 @@ use model::{ClusterId, Hlc, NodeId};
 
 use super::leaving::LeavingStatus;
 use super::unreplicated::ReplicatedBound;
-use crate::capabilities::Capabilities;
 use crate::clock::Now;
 use crate::liveness::LivenessState;
 use crate::membership::MembershipVersion;
@@ -112,8 +111,6 @@ pub struct MemberStatus {
     /// How far the member's timestamps were ahead of this node's clock when skew was last detected, in
     /// milliseconds. Zero if no skew was detected.
     pub skew_ms: u64,
-    /// The capabilities that the member shares with this node. `None` if it is down, or has not been connected.
-    pub capabilities: Option<Capabilities>,
 }
 
 /// A former member.
@@ -186,9 +183,6 @@ pub struct Status {
     pub name: String,
     /// The first timestamp of this node's incarnation.
     pub started_at: Hlc,
-    /// The names of the members that are not known to support counters, hashes, sets and TTL updates. Such writes are
-    /// refused until this list is empty.
-    pub members_without_types: Vec<String>,
     /// Whether this node serves client requests.
     pub serving: ServingState,
     /// Set while this node is catching up.

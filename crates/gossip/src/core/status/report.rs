@@ -13,7 +13,6 @@ use model::NodeId;
 use super::{
     LastExchange, MajorityRepairStatus, MemberStatus, RemovedStatus, ResourceUsage, SessionStatus, Status,
 };
-use crate::capabilities::Capabilities;
 use crate::clock::Now;
 use crate::core::joining::{NAME_CONFLICTS_MAX, PENDING_JOINS_MAX};
 use crate::core::peers::connections::ALTERNATE_ADDRESSES_MAX;
@@ -82,10 +81,6 @@ impl Core {
             node: self.node.meta.node,
             name: self.node.meta.name.clone(),
             started_at: self.started_at,
-            members_without_types: (members.iter())
-                .filter(|member| self.type_support.blocks_writes(member.id, &self.node))
-                .map(|member| member.name.clone())
-                .collect(),
             serving: self.node.serving_state(),
             catch_up: self.catch_up.status(),
             membership_version: self.node.meta.membership.member_set_hash(),
@@ -186,8 +181,6 @@ impl Core {
         let root = reported.into_iter().chain(verified_root).max_by_key(|(_, at)| *at);
         let last_identical_ms = self.node.meta.last_identical_ms.get(&id).copied();
         let state = if is_local { LivenessState::Alive } else { self.peers.liveness().state(id) };
-        // A connection that is reported late records capabilities of a member that is already down.
-        let capabilities = self.peers.known_capabilities(id).filter(|_| state != LivenessState::Down);
         MemberStatus {
             id,
             name,
@@ -212,7 +205,6 @@ impl Core {
                 counters: session.counters(),
             }),
             skew_ms: self.peers.skew_ms(id).unwrap_or(0),
-            capabilities: if is_local { Some(Capabilities::ALL) } else { capabilities },
         }
     }
 

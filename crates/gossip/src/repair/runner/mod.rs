@@ -157,9 +157,8 @@ impl<'a, H: SessionHost> SessionRunner<'a, H> {
     fn session_env(&self, peer: NodeId) -> SessionEnv<'a> {
         let capabilities = self.host.capabilities(peer);
         let options = TransferOptions {
-            sends_extended: self.host.supports_types(peer),
             sends_ttl_updates: self.host.rules().is_enabled(Rule::DeltaCarriesTtlUpdate),
-            ..self.host.scheduler().transfer_options(peer, capabilities)
+            ..self.host.scheduler().transfer_options(peer)
         };
         let budget = self.host.scheduler().budget(peer, capabilities, self.now.mono);
         SessionEnv { now: self.now, store: self.store, budget, options }

@@ -261,10 +261,10 @@ impl RepairScheduler {
     }
 
     /// Returns the optional features for a repair with `peer`.
-    pub fn transfer_options(&self, peer: NodeId, capabilities: Capabilities) -> TransferOptions {
-        let options = self.transfer_policy.options(peer, capabilities);
-        let may_send_hints = options.sends_records && capabilities.contains(Capabilities::CATCH_UP);
-        TransferOptions { hints_min: may_send_hints.then_some(self.config.hints_min), ..options }
+    pub fn transfer_options(&self, peer: NodeId) -> TransferOptions {
+        let options = self.transfer_policy.options(peer);
+        let hints_min = if options.sends_records { Some(self.config.hints_min) } else { None };
+        TransferOptions { hints_min, ..options }
     }
 
     /// Returns the counters and reports of ended sessions.

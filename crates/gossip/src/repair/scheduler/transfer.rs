@@ -1,11 +1,9 @@
-//! Chooses the optional features of a repair, from the peer's capabilities and from earlier outcomes.
+//! Chooses the optional features of a repair, from earlier outcomes.
 
 use std::collections::BTreeSet;
 
 use model::NodeId;
 
-use crate::capabilities::Capabilities;
-use crate::repair::session::packed::ValueHashes;
 use crate::repair::session::{AbortReason, Session, SessionError, SessionOutcome, TransferOptions};
 
 /// What this node has learned from its earlier repairs.
@@ -20,17 +18,10 @@ pub(super) struct TransferPolicy {
 }
 
 impl TransferPolicy {
-    /// Returns the options for a peer. The peer may restart as an older release, but it then ignores the frames of
-    /// earlier sessions.
-    pub(super) fn options(&self, peer: NodeId, capabilities: Capabilities) -> TransferOptions {
-        let has_bulk_load = capabilities.contains(Capabilities::BULK_LOAD);
+    pub(super) fn options(&self, peer: NodeId) -> TransferOptions {
         TransferOptions {
-            value_hashes: match capabilities.contains(Capabilities::FRAME_HASH) {
-                true => ValueHashes::PerFrame,
-                false => ValueHashes::PerValue,
-            },
-            sends_records: has_bulk_load && !self.must_verify_records,
-            may_resume_load: has_bulk_load && !self.resumed_peers.contains(&peer),
+            sends_records: !self.must_verify_records,
+            may_resume_load: !self.resumed_peers.contains(&peer),
             ..TransferOptions::default()
         }
     }

@@ -72,7 +72,6 @@ use model::{Entry, Key};
 use storage::{RecordBatch, Seq, StoreError};
 use thiserror::Error;
 
-use self::packed::ValueHashes;
 use crate::membership::Membership;
 
 pub(crate) use flow::DATA_CREDIT_BATCH;
@@ -89,30 +88,20 @@ pub use steps::{FinishedStep, RepairStep};
 /// The optional features that one side of a repair uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TransferOptions {
-    /// The format of ordinary data frames.
-    pub value_hashes: ValueHashes,
     /// Whether a bulk transfer may use record frames, which only the receiver verifies.
     pub sends_records: bool,
     /// Whether this side may send [`SessionFrame::ResumeLoad`].
     pub may_resume_load: bool,
-    /// Whether the peer can store extended siblings. If not, the session fails at the first entry that has one.
-    pub sends_extended: bool,
     /// Whether a sibling is sent in full if the peer lacks only its TTL update (`Rule::DeltaCarriesTtlUpdate`).
     pub sends_ttl_updates: bool,
-    /// The number of keys from which this side sends its hints, or `None` if the peer cannot receive any.
+    /// The number of keys from which this side sends its hints, or `None` if it sends none.
     pub hints_min: Option<u64>,
 }
 
 impl TransferOptions {
     /// Every feature of this version.
-    pub const ALL: Self = Self {
-        value_hashes: ValueHashes::PerFrame,
-        sends_records: true,
-        may_resume_load: true,
-        sends_extended: true,
-        sends_ttl_updates: true,
-        hints_min: Some(1),
-    };
+    pub const ALL: Self =
+        Self { sends_records: true, may_resume_load: true, sends_ttl_updates: true, hints_min: Some(1) };
 }
 
 /// Entries that a repair has received.
@@ -224,8 +213,6 @@ pub enum SessionError {
     /// Consecutive sessions were partial, and repaired next to nothing.
     #[error("repeated sessions left differences and made no progress")]
     NoProgress,
-    #[error("the peer must be upgraded, because it cannot store counters, hashes, sets or TTL updates")]
-    PeerOutdated,
     /// This node is stopping or was removed, or its store failed.
     #[error("this node has stopped replicating")]
     Stopping,
@@ -251,7 +238,7 @@ impl SessionError {
         match self {
             Self::SnapshotLost | Self::Diff(merkle::DiffError::Snapshot(_)) => AbortReason::SnapshotLost,
             Self::Protocol(_) | Self::Unpack(_) | Self::Diff(_) | Self::NoProgress => AbortReason::Protocol,
-            Self::Store(_) | Self::Stopping | Self::PeerOutdated => AbortReason::Stopped,
+            Self::Store(_) | Self::Stopping => AbortReason::Stopped,
             Self::TimedOut | Self::PeerGone | Self::Replaced => AbortReason::TimedOut,
             Self::TooSlow => AbortReason::TooSlow,
             Self::DiffMissedKeys => AbortReason::DiffMissedKeys,
@@ -264,7 +251,7 @@ impl SessionError {
     /// names.
     pub fn kind(&self) -> &'static str {
         match self {
-            Self::Protocol(_) | Self::Unpack(_) | Self::PeerOutdated => "protocol",
+            Self::Protocol(_) | Self::Unpack(_) => "protocol",
             Self::Diff(merkle::DiffError::Snapshot(_)) | Self::SnapshotLost => "view_lost",
             Self::Diff(_) => "search",
             Self::Store(_) => "store",

@@ -507,8 +507,6 @@ mod tests {
 
     fn sample_meta() -> Meta {
         Meta {
-            are_types_enabled: false,
-            has_current_expiry_rules: false,
             node: NodeId(1),
             name: "n1".into(),
             cluster: ClusterId([7; 16]),

@@ -2,12 +2,11 @@
 //!
 //! A `Frame::History` holds a kind (1 byte), the question's random number (8 bytes), and JSON.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use gossip::capabilities::Capabilities;
 use gossip::core::Status;
 use gossip::liveness::LivenessState;
 use gossip::wire::Frame;
@@ -30,10 +29,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub enum AskError {
     #[error("did not respond")]
     Unreachable,
-    #[error("runs a version without history")]
-    Outdated,
-    #[error("runs an earlier version")]
-    UnknownTask,
     #[error("failed: {0}")]
     Failed(String),
 }
@@ -48,7 +43,6 @@ pub struct Question {
 pub struct Exchange {
     questions: OnceLock<mpsc::Sender<Question>>,
     waiting: Mutex<BTreeMap<(NodeId, u64), oneshot::Sender<Bytes>>>,
-    outdated: Mutex<BTreeSet<NodeId>>,
 }
 
 fn send(transport: &Transport, peer: NodeId, kind: u8, number: u64, json: &[u8]) {
@@ -68,13 +62,6 @@ impl Exchange {
         let (sender, receiver) = mpsc::channel(QUEUED_QUESTIONS_MAX);
         let _ = self.questions.set(sender);
         receiver
-    }
-
-    pub fn handle_connection(&self, peer: NodeId, capabilities: Capabilities) {
-        match capabilities.contains(Capabilities::HISTORY) {
-            true => self.outdated.lock().remove(&peer),
-            false => self.outdated.lock().insert(peer),
-        };
     }
 
     /// Returns `None` if the message is dropped.
@@ -109,9 +96,6 @@ impl Exchange {
         while is_live() {
             if let Ok(answer) = tokio::time::timeout(CHECK_INTERVAL, &mut receiver).await {
                 return answer.map_err(|_| AskError::Unreachable);
-            }
-            if transport.is_connected(peer) && self.outdated.lock().contains(&peer) {
-                return Err(AskError::Outdated);
             }
         }
         Err(AskError::Unreachable)

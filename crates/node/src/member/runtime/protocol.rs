@@ -118,8 +118,7 @@ impl ProtocolDriver {
         let (member, node_state) = (Arc::clone(&self.member), Arc::clone(&self.node_state));
         let mut next_key_batch_at = Instant::now();
         let mut connectivity_logger = ConnectivityLogger::default();
-        let mut join_screen =
-            JoinScreen::new(self.io_runtime.clone(), self.transport.clone(), &member.replica.store);
+        let mut join_screen = JoinScreen::new(self.io_runtime.clone(), self.transport.clone());
         while !self.has_left {
             let deadline =
                 self.core.next_deadline().map(|wake_at| self.member.monotonic_clock.to_instant(wake_at));
@@ -244,11 +243,9 @@ impl ProtocolDriver {
     ) -> Option<Event> {
         match transport_event {
             TransportEvent::Accepted { peer, incarnation, contact, capabilities, .. } => {
-                self.node_state.changes.exchange.handle_connection(peer, capabilities);
                 Some(Event::Connected { peer, incarnation, address: Some(contact.gossip), capabilities })
             }
             TransportEvent::Dialed { peer, incarnation, capabilities } => {
-                self.node_state.changes.exchange.handle_connection(peer, capabilities);
                 self.member.peer_refusals.clear_refusal(peer);
                 Some(Event::Connected { peer, incarnation, address: None, capabilities })
             }

@@ -27,15 +27,7 @@ impl MemberService {
             let reason = "this member has lost data, and feeds no followers until that is healed or accepted";
             return Err(ServiceError::NotReady { reason: reason.into() });
         }
-        admission
-            .admit(
-                self.replica_for_read()?,
-                false,
-                &self.node_state.fleet.local_status(),
-                access_token,
-                features,
-            )
-            .await
+        admission.admit(self.replica_for_read()?, false, access_token, features).await
     }
 
     pub fn followers_view(&self) -> FollowersView {

@@ -118,9 +118,6 @@ impl Importer {
                         reservation = Some(required);
                         retries.push((key, exported));
                     }
-                    Some(Err(error @ OperationError::MembersOutdated)) => {
-                        self.reject(&key, member.operation_error(error).to_string())
-                    }
                     Some(Err(error)) => self.reject(&key, error.to_string()),
                     None => retries.push((key, exported)),
                 }

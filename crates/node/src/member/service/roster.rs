@@ -141,7 +141,7 @@ impl MemberRoster {
             } else if !has_all_rosters {
                 Some("this member may not know all followers, because it is not in sync with the other members".to_owned())
             } else if unnamed > 0 && !request.ignores_unnamed {
-                Some(format!("the roster lacks {unnamed} of the connected followers; upgrade them, or ignore the unnamed ones"))
+                Some(format!("the roster lacks {unnamed} of the connected followers, because it is full or they have just moved"))
             } else {
                 // A misspelled filter must not look like a success.
                 let is_misspelled = has_filter && confirmed.is_empty() && unconfirmed.is_empty();

@@ -16,6 +16,7 @@ use storage::{Seq, StoreError, UpdateError};
 use super::edit::{reserve_clock, with_coordinator};
 use super::update::record_removals;
 use super::{MemberService, ServingMember};
+use crate::replica::errors::operation_error;
 use crate::replica::transaction::{self, TransactionMemory};
 
 /// A transaction whose steps take longer is refused, because all other writes and the protocol wait for it.
@@ -99,7 +100,7 @@ impl MemberService {
                     reserve_clock(member, required).await?;
                 }
                 Err(UpdateError::Rejected(Rejection::Operation(error))) => {
-                    return Err(member.operation_error(error).into());
+                    return Err(operation_error(error).into());
                 }
                 Err(UpdateError::Rejected(Rejection::Transaction(error))) => return Err(error),
             }
@@ -131,7 +132,7 @@ impl MemberService {
                         }
                         Step::Rename { from, to } => self.rename(transaction, from, to, &mut applied),
                     };
-                    if !collector.collect(result?.map_err(|error| member.operation_error(error))) {
+                    if !collector.collect(result?.map_err(operation_error)) {
                         return Err(reject(TransactionError::Declined));
                     }
                 }

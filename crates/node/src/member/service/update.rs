@@ -142,8 +142,7 @@ pub(super) fn apply_updates(
             spared_dots: &editor.unmatched_dots(&request.options.conditions, &entry),
             ..*editor
         };
-        let outcome =
-            editor.try_apply(&mut entry, &request.operation)?.map_err(|error| member.operation_error(error));
+        let outcome = editor.try_apply(&mut entry, &request.operation)?.map_err(operation_error);
         let is_last = responses.len() + 1 == requests.len()
             || started_at.is_some_and(|started_at| started_at.elapsed() > LOCK_TIME_MAX);
         // `finish_updates` describes the final state, which needs no lock.
@@ -228,9 +227,5 @@ impl ActiveMember {
     /// Returns the ID of this node's last write to an entry, or else of the entry's last write.
     pub(super) fn last_write(&self, entry: &Entry) -> Option<model::Dot> {
         entry.context().latest_dots().max_by_key(|dot| (dot.writer == self.incarnation, dot.hlc))
-    }
-
-    pub(super) fn operation_error(&self, error: OperationError) -> ServiceError {
-        operation_error(error, &self.status.borrow().members_without_types)
     }
 }

@@ -294,7 +294,6 @@ pub fn initial_status(meta: &Meta) -> Status {
         node: meta.node,
         name: meta.name.clone(),
         started_at: Hlc::ZERO,
-        members_without_types: Vec::new(),
         // `Behind` means that the node may lack data, so it answers 503.
         serving: ServingState::Behind,
         catch_up: None,
@@ -326,8 +325,6 @@ pub fn initial_status(meta: &Meta) -> Status {
 #[cfg(test)]
 pub(crate) fn test_status() -> Status {
     initial_status(&Meta {
-        are_types_enabled: false,
-        has_current_expiry_rules: false,
         node: NodeId(1),
         name: "a".into(),
         cluster: model::ClusterId([9; 16]),

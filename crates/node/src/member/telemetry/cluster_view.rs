@@ -255,7 +255,6 @@ mod tests {
             name: format!("n{id}"),
             zone: None,
             is_zone_confirmed: true,
-            capabilities: None,
             state: api::Liveness::Alive,
             connection_only_since: None,
             link_broken_since: None,

@@ -238,7 +238,6 @@ mod tests {
         MemberStatus {
             zone: None,
             is_zone_confirmed: true,
-            capabilities: None,
             id: NodeId(id),
             name: format!("n{id}"),
             state,

@@ -2,7 +2,6 @@
 
 use api::format::format_bytes;
 use api::{ExtraWarningType, QuotaView, QuotasView};
-use gossip::capabilities::Capabilities;
 use http_api::metric;
 use model::prefix_to_percent;
 use requests::quotas::Quota;
@@ -18,13 +17,6 @@ impl ActiveMember {
     pub fn quotas_view(&self) -> QuotasView {
         let mut view = QuotasView::default();
         view.quotas = self.quotas.last_loaded().iter().map(quota_view).collect();
-        for member in &self.status.borrow().members {
-            match member.capabilities {
-                Some(capabilities) if capabilities.contains(Capabilities::QUOTAS) => {}
-                Some(_) => view.outdated_members.push(member.name.clone()),
-                None => view.unconfirmed_members.push(member.name.clone()),
-            }
-        }
         view
     }
 }

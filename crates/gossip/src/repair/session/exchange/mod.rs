@@ -46,7 +46,7 @@ use super::frames::{CloseFrame, Offers, SessionFrame};
 use super::packed::{DataItem, EntryRequest};
 use super::{SessionCounters, SessionError, TransferOptions};
 use crate::repair::session::packed::records::pack_records;
-use crate::repair::session::packed::{KeyRef, pack_data};
+use crate::repair::session::packed::{KeyRef, ValueHashes, pack_data};
 use crate::stability::{MergeFilter, split_siblings};
 
 /// The number of offers or requests sent per frame.
@@ -193,21 +193,13 @@ impl ExchangeEnv<'_> {
     /// Extracts the `Entry` from `current`, which was read from the store. Sets `has_read_newer_entry` if the
     /// entry has changed since the snapshot. An unchanged entry is durable, because the session waited for
     /// the snapshot to be durable.
-    ///
-    /// # Errors
-    /// Returns an error if the peer cannot store the entry.
     pub fn extract_entry(
         &mut self,
         snapshot_digest: Option<u128>,
         current: Option<StoredEntry>,
-    ) -> Result<Option<Entry>, SessionError> {
+    ) -> Option<Entry> {
         self.has_read_newer_entry |= current.as_ref().map(|stored| stored.digest) != snapshot_digest;
-        match current.map(|stored| stored.entry) {
-            Some(entry) if !self.options.sends_extended && entry.has_extended_siblings() => {
-                Err(SessionError::PeerOutdated)
-            }
-            entry => Ok(entry),
-        }
+        current.map(|stored| stored.entry)
     }
 
     /// Returns the part of `entry` that a peer with this summary lacks.
@@ -412,7 +404,7 @@ impl Outbox {
         if self.items.is_empty() {
             return;
         }
-        let (bytes, sibling_bytes) = pack_data(&self.items, env.options.value_hashes);
+        let (bytes, sibling_bytes) = pack_data(&self.items, ValueHashes::PerFrame);
         self.items.clear();
         env.counters.ideal_bytes += (sibling_bytes + std::mem::take(&mut self.key_bytes)) as u64;
         self.buffered_bytes = 0;

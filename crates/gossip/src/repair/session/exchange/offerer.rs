@@ -350,7 +350,7 @@ impl Offerer {
         for (diff_entry, stored) in batch.zip(stored_entries) {
             // `extract_entry` also records whether the entry has changed since the snapshot. If it has,
             // the session holds the offer back until the change is durable.
-            let entry = env.extract_entry(Some(diff_entry.digest), stored)?;
+            let entry = env.extract_entry(Some(diff_entry.digest), stored);
             let summary = entry.map_or_else(EntrySummary::default, |entry| entry.summary());
             self.offer_batch.push(Offer { key: diff_entry.key.clone(), summary });
         }
@@ -389,7 +389,7 @@ impl Offerer {
             if let Some(index) = reply.offer_index {
                 self.scanned_entries.release_up_to(index);
             }
-            let entry = env.extract_entry(reply.digest, stored)?;
+            let entry = env.extract_entry(reply.digest, stored);
             // If this node is behind, quarantine the entry's *orphans* instead of sending them. Orphans are
             // old siblings that the up-to-date peer has never seen.
             let entry = entry.map(|entry| env.remove_orphans(&reply.key, entry, &reply.remote_summary));

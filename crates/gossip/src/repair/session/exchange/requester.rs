@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use merkle::{RangeDigest, RootRemainder, SnapshotReader};
 use model::{EntrySummary, Key};
-use storage::{StoreSnapshot, StoredEntry, UnverifiedRecord};
+use storage::{StoreSnapshot, StoredEntry};
 
 use super::super::SessionError;
 use super::super::flow::FlowControl;
@@ -249,11 +249,7 @@ impl Requester {
         let bytes =
             self.surplus_bytes + records.iter().flatten().map(|record| record.stored_len).sum::<usize>();
         let fills_frame = last_token == u64::MAX || bytes >= bytes_min;
-        let suits_peer = |records: &Vec<UnverifiedRecord<'_>>| {
-            let mut siblings = records.iter().flat_map(|record| &record.fields.siblings);
-            env.options.sends_extended || siblings.all(|sibling| sibling.extension.is_empty())
-        };
-        let Some(records) = records.filter(|_| fills_frame).filter(suits_peer) else {
+        let Some(records) = records.filter(|_| fills_frame) else {
             self.local_entries.continue_full_scan(
                 last_token,
                 page.verify().map_err(|_| SessionError::SnapshotLost)?,
@@ -356,7 +352,7 @@ impl Requester {
             self.remainder.exclude(digest);
             env.counters.differing_keys += 1;
             // This also notes whether the entry has changed since the snapshot, and so may not be durable.
-            let entry = env.extract_entry(digest, current_entry)?.unwrap_or_default();
+            let entry = env.extract_entry(digest, current_entry).unwrap_or_default();
             let Some((offer_index, remote_summary)) = offer else {
                 // The key was not offered, so the peer's entry is unknown. Send the whole local entry. If
                 // this node is catching up, it omits *stable* values: those old enough that every member

@@ -330,7 +330,7 @@ pub(super) async fn compare_range_deletes(
         {
             let deletes = match result {
                 Ok(deletes) => deletes,
-                Err(error) if matches!(error, AskError::Outdated) || down.contains(&name) => continue,
+                Err(_) if down.contains(&name) => continue,
                 Err(error) => {
                     return Err(failure(HistoryFailure::MemberUnavailable, format!("{name} {error}")));
                 }

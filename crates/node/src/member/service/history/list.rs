@@ -72,7 +72,6 @@ pub(super) async fn list(
     let pages = answers.into_iter().map(|Answer { name, result, .. }| {
         let state = match result {
             Err(AskError::Unreachable) => "unreachable",
-            Err(AskError::Outdated) => "outdated",
             _ => "failed",
         };
         (name, result.unwrap_or_else(|error| absent(state, error.to_string())))

@@ -169,12 +169,9 @@ impl MemberService {
                             .await?
                     }
                 };
-                serde_json::from_slice(&json).unwrap_or_else(|error| Err(error.to_string())).map_err(
-                    |error| match error.starts_with("unknown variant") {
-                        true => AskError::UnknownTask,
-                        false => AskError::Failed(error),
-                    },
-                )
+                serde_json::from_slice(&json)
+                    .unwrap_or_else(|error| Err(error.to_string()))
+                    .map_err(AskError::Failed)
             };
             Answer {
                 id,

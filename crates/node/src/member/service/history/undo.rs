@@ -113,7 +113,6 @@ pub(super) async fn undo(
                 problems.iter_mut().chain(warnings).for_each(|text| *text = format!("{name} {text}."));
                 total.add(answer.undone);
             }
-            Err(AskError::Outdated) if name != id.member => {}
             Err(error) => total.problems.push(format!("{name} {error}.")),
         }
     }
