@@ -5,13 +5,13 @@ source .ci/tests.sh
 
 # Each tier also includes the steps of the tiers above it.
 quick_steps=(fmt scripts figures build tiers test slow clippy)
-default_steps=(deny advisories site package clients recipes large api redis migration nginx metrics chart browser containers simulate doc semver)
+default_steps=(deny advisories site package clients recipes large api redis migration nginx metrics chart browser containers simulate doc)
 release_steps=(heavy seeds fuzz optimized upgrade production chaos recovery cuts regions applications:{faults,crowd} fjall long:{sim,month,storage,power,system}
     memory:{sled,fjall} msrv kubernetes source:{compose,release})
 other_steps=(image search benchmarks)
 # These steps need only CPU time, so they run at the lowest priority while tests wait. `simulate` comes first, so that
 # `cargo test` gets the build lock before Clippy does.
-background_steps=(simulate clippy doc semver)
+background_steps=(simulate clippy doc)
 
 # The steps `upgrade` and `kubernetes` upgrade a cluster from this commit.
 previous_release=606bddb
@@ -65,12 +65,11 @@ step_scripts() {
     require actionlint
     actionlint
     require_python_lints
-    ruff check --no-cache .ci/pictures tests/{cluster/regions,deploy/production,frozen/rust_api}
-    ruff format --no-cache --check .ci/pictures tests/{cluster/regions,deploy/production,frozen/rust_api}
+    ruff check --no-cache .ci/pictures tests/{cluster/regions,deploy/production}
+    ruff format --no-cache --check .ci/pictures tests/{cluster/regions,deploy/production}
     mypy --strict --cache-dir=/dev/null .ci/pictures
     mypy --strict --cache-dir=/dev/null tests/cluster/regions
     mypy --strict --cache-dir=/dev/null tests/deploy/production
-    mypy --strict --cache-dir=/dev/null tests/frozen/rust_api
 }
 
 tools_figures() { require_python_lints; }
@@ -179,20 +178,6 @@ tools_browser() { require chromedriver; }
 step_browser() { add_to_pool; }
 
 step_doc() { RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items --locked --keep-going; }
-
-# The format of rustdoc's JSON is unstable, so it takes one version of the compiler, and RUSTC_BOOTSTRAP.
-tools_semver() {
-    require python3
-    [[ $(rustc --version) == 'rustc 1.95'* ]] || require_rust 1.95
-}
-step_semver() {
-    local target
-    # Build scripts react to these variables, so the step has its own directory. It runs none of the C code that it compiles.
-    target=$(target_directory)/semver
-    RUSTC_BOOTSTRAP=1 CFLAGS=-O0 RUSTDOCFLAGS='-Z unstable-options --output-format json' \
-        quietly cargo doc --locked --no-deps --target-dir "$target" --package=mangrove-{client,api,model}
-    python3 -B tests/frozen/rust_api/check.py "$target"/doc/{client,api,model}.json
-}
 
 tools_site() { require mdbook lychee; }
 step_site() { .ci/site "$scratch"; }

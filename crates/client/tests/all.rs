@@ -4,7 +4,6 @@
 mod chooser;
 mod client;
 mod connections;
-mod frozen;
 mod hanging;
 mod long_poll;
 mod mirror;

@@ -493,3 +493,9 @@ async fn isolation_drill_starts_only_when_allowed() {
     let rejection = expect_problem(client.drill_isolate(Duration::from_secs(30)).await.unwrap_err());
     assert_eq!((rejection.slug(), rejection.status), ("drills-not-allowed", 403));
 }
+
+#[test]
+fn client_is_secure_only_if_every_endpoint_uses_https() {
+    assert!(!Client::new(["127.0.0.1:7710", "https://node.example"]).unwrap().is_secure());
+    assert!(Client::new(["https://node.example"]).unwrap().is_secure());
+}
