@@ -150,7 +150,7 @@ def test_command_prints_the_changes_within_a_snapshot(mock: Mock) -> None:
 
 
 def test_age_counts_from_the_last_known_staleness(connect: Connect, mock: Mock) -> None:
-    mock.send(problem(400, "unknown-parameter"), None, STREAM, RESET, synced("1", None))
+    mock.send(STREAM, RESET, synced("1", None))
     with connect(endpoints=mock.url).mirror("") as mirror:
         assert mirror.age == math.inf
         mock.send(synced("2", 500_000), synced("3", None), put("done"))

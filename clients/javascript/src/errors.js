@@ -40,8 +40,7 @@ export function responseError(url, { status, headers }, body, repeatable) {
   else if (type === "condition-failed") Kind = ConditionFailedError;
   else if (type === "quota-exceeded") Kind = QuotaExceededError;
   else if (status === 401 || status === 403) Kind = AccessDeniedError;
-  // An unknown parameter means that the node is older than this client, and another node may be newer.
-  else if (NOT_STORED.includes(type) || type === "unknown-parameter" || status === 429) Kind = UnavailableError;
+  else if (NOT_STORED.includes(type) || status === 429) Kind = UnavailableError;
   else if (status >= 500) Kind = repeatable ? UnavailableError : OutcomeUnknownError;
   const context = headers?.get("Mangrove-Context") ?? undefined;
   return new Kind(`${url} responded with ${status} (${type ?? "unknown"}): ${detail}`, { type, status, context });

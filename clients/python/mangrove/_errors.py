@@ -64,8 +64,7 @@ def response_error(url: str, status: int, body: str | bytes, repeatable: bool) -
         kind = QuotaExceededError
     elif status in (401, 403):
         kind = AccessDeniedError
-    # An unknown parameter means that the node is older than this client, and another node may be newer.
-    elif name in NOT_STORED or name == "unknown-parameter" or status == 429:
+    elif name in NOT_STORED or status == 429:
         kind = UnavailableError
     elif status >= 500:
         kind = UnavailableError if repeatable else OutcomeUnknownError

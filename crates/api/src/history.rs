@@ -312,6 +312,6 @@ pub struct RangeDeleteOutcome {
     /// The start of the range for the next request, or `None` if the whole range was processed.
     #[serde(default, with = "text::next")]
     pub next: Option<Key>,
-    /// `None` with [`UndoMode::Off`], if the range was empty, or if the node runs a version without undo.
+    /// `None` with [`UndoMode::Off`], or if the range was empty.
     pub undo: Option<UndoOffer>,
 }

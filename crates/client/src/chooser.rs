@@ -299,7 +299,7 @@ impl Chooser {
     }
 
     /// Looks for an endpoint that reaches a majority, and moves to it.
-    pub(crate) async fn search(&self, probe: Probe<'_>) {
+    async fn search(&self, probe: Probe<'_>) {
         let now = Instant::now();
         let is_current = |search: &Search| {
             now < search.started_at + SEARCH_INTERVAL || search.completion.clone().now_or_never().is_none()

@@ -57,7 +57,7 @@ pub fn is_cut_off(ready: &Ready) -> bool {
     kinds.into_iter().any(|kind| has_warning(ready, kind))
 }
 
-pub(crate) fn has_warning(ready: &Ready, kind: WarningType) -> bool {
+fn has_warning(ready: &Ready, kind: WarningType) -> bool {
     ready.warnings.iter().any(|warning| warning.kind == kind.name())
 }
 

@@ -17,9 +17,6 @@ use crate::{Client, Error};
 impl Client {
     /// Returns the counts of connected followers and the responding node's child slots. If that node is a
     /// follower, the result also describes its upstream.
-    ///
-    /// # Errors
-    /// Returns a [`crate::Problem`] with status 404 if the node runs a version without followers.
     pub async fn followers(&self) -> Result<FollowersView, Error> {
         Ok(self.followers_with_scope().await?.inner)
     }
@@ -32,8 +29,7 @@ impl Client {
     /// Returns up to `limit` followers by name, at most 1,000. `start` is empty, or the `next` of the previous page.
     ///
     /// # Errors
-    /// Returns a [`crate::Problem`] of type `member-required` if the responding node is a follower, and one with status
-    /// 404 if it runs a version without a roster.
+    /// Returns a [`crate::Problem`] of type `member-required` if the responding node is a follower.
     pub async fn roster(
         &self,
         filter: &RosterFilter,
@@ -66,8 +62,8 @@ impl Client {
     }
 
     /// Waits up to `timeout`, at most an hour, until the selected followers have all writes that a majority of the members
-    /// has now. A timeout is not an error, so check [`FollowersWaited::complete`]. Followers that are too old to report
-    /// their names keep the wait from completing, unless `ignore_unnamed` is set. If a proxy cuts the wait, it continues in
+    /// has now. A timeout is not an error, so check [`FollowersWaited::complete`]. Connected followers that the
+    /// roster lacks keep the wait from completing, unless `ignore_unnamed` is set. If a proxy cuts the wait, it continues in
     /// shorter steps, each of which also covers the writes since the call.
     ///
     /// # Errors

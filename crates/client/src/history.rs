@@ -14,9 +14,6 @@ use crate::{Client, Error};
 impl Client {
     /// Returns one page of the changes that all members have recorded. A member that does not respond is no error, so
     /// check [`HistoryView::complete`].
-    ///
-    /// # Errors
-    /// Returns the problem `no-such-route` if the node runs a version without history.
     pub async fn history(&self, query: &HistoryQuery) -> Result<HistoryView, Error> {
         let parameters = [
             Some(format!("{}={}", if query.is_key { "key" } else { "prefix" }, url_encode(&query.prefix))),

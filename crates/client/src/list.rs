@@ -89,7 +89,7 @@ pub struct RangeDeleteOptions {
     pub dry_run: bool,
     /// Whether the node saves the deleted values for [`Client::undo`].
     pub undo: UndoMode,
-    /// The members that must store the deletes. An older node rejects any but the default with the problem `unknown-parameter`.
+    /// The members that must store the deletes.
     pub quorum: BatchOptions,
 }
 
@@ -214,16 +214,8 @@ impl Client {
             UndoMode::On => String::new(),
             UndoMode::Continue(id) => format!("&undo={}", url_encode(id.as_bytes())),
         };
-        let request = |undo: &str| {
-            options.quorum.apply_to(PreparedRequest::new(Method::DELETE, format!("{target}{undo}")))
-        };
-        match self.send(request(&undo)?).await {
-            // An older node does not know the parameter, and saves nothing.
-            Err(Error::Problem(problem)) if problem.slug() == "unknown-parameter" && !undo.is_empty() => {
-                self.send(request("")?).await?.json()
-            }
-            response => response?.json(),
-        }
+        let request = PreparedRequest::new(Method::DELETE, format!("{target}{undo}"));
+        self.send(options.quorum.apply_to(request)?).await?.json()
     }
 
     /// Deletes all keys that have the given non-empty prefix, and returns how many were deleted.

@@ -88,8 +88,7 @@ impl Client {
     /// [`Client::get`] returns.
     ///
     /// # Errors
-    /// Fails like a read if no endpoint accepts the watch, or if loading makes no progress for `request_time_max`. The
-    /// problem is `unknown-parameter` if the nodes are too old for mirrors.
+    /// Fails like a read if no endpoint accepts the watch, or if loading makes no progress for `request_time_max`.
     pub async fn mirror(&self, prefix: impl AsRef<[u8]>) -> Result<Mirror, Error> {
         self.mirror_with(prefix, MirrorOptions::default()).await.map(Mirror)
     }

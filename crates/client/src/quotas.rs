@@ -16,8 +16,7 @@ impl Client {
     /// Returns all quotas, with their usage at the responding member.
     ///
     /// # Errors
-    /// Returns a [`crate::Problem`] of type `member-required` if the responding node is a follower, and one with status
-    /// 404 if it runs a version without quotas.
+    /// Returns a [`crate::Problem`] of type `member-required` if the responding node is a follower.
     pub async fn quotas(&self) -> Result<QuotasView, Error> {
         self.send(PreparedRequest::new(Method::GET, "/v1/quotas")).await?.json()
     }

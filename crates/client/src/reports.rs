@@ -11,8 +11,7 @@ impl Client {
     /// Sends an agent's report. A follower passes it on to a member. It is safe to repeat a report.
     ///
     /// # Errors
-    /// Returns a [`crate::Problem`] with status 403 if the access token may not report, and one with status 404 if the
-    /// node runs a version without reports.
+    /// Returns a [`crate::Problem`] with status 403 if the access token may not report.
     pub async fn put_report(
         &self,
         bundle: &str,

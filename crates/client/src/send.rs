@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use api::{Ready, WarningType};
+use api::Ready;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, stream};
@@ -24,7 +24,6 @@ use tokio::time::timeout;
 use crate::authorization::Authorization;
 use crate::certificate::present;
 use crate::chooser::{Attempt, Chooser, Plan, Probe, Verdict};
-use crate::cluster::{has_warning, is_cut_off};
 use crate::connection_limit::{ConnectionLimit, DEFAULT_CONNECTIONS_MAX};
 use crate::endpoint::{self, Endpoint};
 use crate::error::{INTERRUPTED_PREFIX, STOPPED_RESPONDING_PREFIX, with_causes};
@@ -196,11 +195,10 @@ impl PreparedRequest {
             _ if was_cut(&error, started_at, self.long_poll_timeout) => Verdict::Answered(Err(error)),
             _ if self.can_fail_over(&error) => Verdict::TryNext(error),
             Error::Problem(problem) => match problem.slug() {
-                // Another endpoint may be a member, or may run a later release.
+                // Another endpoint may be a member, or may have a wider scope.
                 "member-required" | "outside-scope" if self.prefers_majority => Verdict::TryNext(error),
                 // The response to a HEAD request has no problem type, so this may be `outside-scope` too.
                 "" if problem.status == 403 && self.method == Method::HEAD => Verdict::TryNext(error),
-                "unknown-parameter" if self.prefers_majority && self.is_repeatable => Verdict::TryNext(error),
                 _ if matches!(problem.status, 401 | 421) => Verdict::Failed(Err(error)),
                 _ => Verdict::Answered(Err(error)),
             },
@@ -882,23 +880,13 @@ impl Client {
                 self.send_attempt(attempt, &request, self.time_limit(self.request_timeout)).await?;
             self.buffer_response(index, &request, response).await?.json::<Ready>()
         });
-        // An older node ignores the header, and reveals a partition only through its warnings.
-        ready.await.is_ok_and(|ready| !is_cut_off(&ready) && !has_warning(&ready, WarningType::Stale))
+        ready.await.is_ok()
     }
 
     /// Returns whether the node in use is ready, and is not stale, catching up or cut off from the majority of the members.
     pub async fn reaches_majority(&self) -> bool {
         let client = self.current();
         client.check_majority(client.chooser.current()).await
-    }
-
-    /// Moves to a better endpoint if the node in use is cut off or stale. Requests do that by themselves, except with
-    /// nodes of release 0.2 or earlier.
-    pub async fn leave_stale_node(&self) {
-        let client = self.current();
-        if client.endpoints.len() > 1 && !client.reaches_majority().await {
-            client.chooser.search(&|index| client.probe_majority(index)).await;
-        }
     }
 
     pub(crate) async fn wait_for_majority(&self) {

@@ -16,7 +16,7 @@ impl Client {
     /// count every other key exactly once.
     ///
     /// # Errors
-    /// The token must be allowed to read all keys under `prefix`. A node before 0.13.0 returns the problem `no-such-route`.
+    /// The token must be allowed to read all keys under `prefix`.
     pub async fn usage(
         &self,
         prefix: &[u8],

@@ -224,8 +224,7 @@ impl Client {
     /// Like [`Client::watch`], but can also deliver the current values, and tell how fresh the node is.
     ///
     /// # Errors
-    /// Returns an error if no endpoint accepts the initial request. The problem is `unknown-parameter` if the nodes are too
-    /// old for `initial` or `heartbeat`.
+    /// Returns an error if no endpoint accepts the initial request.
     pub async fn subscribe(
         &self,
         prefix: &[u8],
@@ -235,10 +234,7 @@ impl Client {
         watcher.reconnect().await?;
         Ok(Box::pin(stream::try_unfold(watcher, |mut watcher| async {
             while let Err(error) = watcher.reconnect().await {
-                // A node has accepted these parameters before, so one that rejects them is only older.
-                let is_too_old =
-                    matches!(&error, Error::Problem(problem) if problem.slug() == "unknown-parameter");
-                if !is_too_old && !can_fail_over(&error, RequestKind::Read) {
+                if !can_fail_over(&error, RequestKind::Read) {
                     return Err(error);
                 }
             }

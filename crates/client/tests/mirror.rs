@@ -65,12 +65,12 @@ async fn keeps_its_values_until_a_reload_is_complete() {
 }
 
 #[tokio::test]
-async fn leaves_a_silent_node_and_skips_an_older_one() {
+async fn leaves_a_silent_node_and_skips_one_that_is_not_ready() {
     let servers = [ManualServer::start().await, ManualServer::start().await, ManualServer::start().await];
     let client = Client::new(servers.iter().map(ManualServer::address)).unwrap();
     let snapshot = [RESET, SYNCED].concat();
     let (mirror, _silent) = join!(client.mirror(""), servers[0].respond(200, &snapshot));
-    servers[1].respond(400, &problem("unknown-parameter")).await;
+    servers[1].respond(503, &problem("not-ready")).await;
     servers[2].respond(200, &[RESET, &put("a"), SYNCED].concat()).await;
     wait_until(|| keys(mirror.as_ref().unwrap()) == ["a"]).await;
 }

@@ -46,7 +46,6 @@ fn futures_are_send() {
     assert_send(Client::import_with_tokens(any(), any::<Bytes>(), any()));
     assert_send(Client::increment(any(), any(), any()));
     assert_send(Client::leave(any(), any()));
-    assert_send(Client::leave_stale_node(any()));
     assert_send(Client::leaving(any()));
     assert_send(Client::list(any(), any(), any(), any()));
     assert_send(Client::long_poll(any(), any(), any(), any()));

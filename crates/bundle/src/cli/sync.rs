@@ -335,10 +335,7 @@ impl Driver<'_> {
         let read = match read {
             LongPoll::Changed(read) => read,
             LongPoll::Interrupted => return Ok(LongPoll::Interrupted),
-            LongPoll::Unchanged => {
-                remote.client.leave_stale_node().await;
-                return Ok(LongPoll::Unchanged);
-            }
+            LongPoll::Unchanged => return Ok(LongPoll::Unchanged),
         };
         if !self.agent.borrow().has_seen_revision() {
             refuse_damaged_node(&remote.client).await?;
@@ -353,12 +350,7 @@ impl Driver<'_> {
         if matches!(&result, Err(Error::Problem(problem)) if matches!(problem.status, 401 | 403)) {
             self.renew_client().await;
         }
-        result.map_err(|error| match error {
-            Error::Problem(problem) if problem.status == 404 => {
-                "a node runs a version without reports".to_owned()
-            }
-            error => error_message(error, false),
-        })
+        result.map_err(|error| error_message(error, false))
     }
 
     async fn send_reports(&self, reporter: &mut Reporter) -> Infallible {

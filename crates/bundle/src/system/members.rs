@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use api::reports::{AgentReport, AgentState, REPORT_INTERVAL, ReportEntry, is_name};
-use client::{Client, Error};
+use client::Client;
 use command::explain::error_message;
 use futures_util::future::join_all;
 use tokio::time::timeout;
@@ -71,12 +71,7 @@ impl Member {
         let (mut entries, mut start) = (Vec::new(), String::new());
         for _ in 0..PAGES_MAX {
             let asked_at = Instant::now();
-            let page = client.reports(bundle, &start).await.map_err(|error| match error {
-                Error::Problem(problem) if problem.status == 404 => {
-                    "it runs a version without reports".to_owned()
-                }
-                error => error_message(error, false),
-            })?;
+            let page = client.reports(bundle, &start).await.map_err(|error| error_message(error, false))?;
             if page.node != self.name {
                 return Err(format!("its address leads to {}; pass each member with --endpoint", page.node));
             }

@@ -1,26 +1,22 @@
 //! `mangrove delete`: deletes one key, or all keys with a prefix.
 
 use std::ffi::{OsStr, OsString};
-use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
 use client::{
-    BatchOptions, DeleteOptions, Error, HowMany, KeyRange, Listing, RangeDeleteOptions, RangeDeleteOutcome,
-    Show, UndoMode, UndoOffer, Update,
+    BatchOptions, DeleteOptions, Error, HowMany, KeyRange, RangeDeleteOptions, RangeDeleteOutcome, UndoMode,
+    UndoOffer, Update,
 };
 use command::error::CliError;
 use command::explain::explain_write_error;
 use command::output::{self, pluralize, sanitize};
 use command::progress::Progress;
-use futures_util::TryStreamExt;
-use model::Key;
 use serde::Serialize;
 
 use crate::arguments::keys::{self, NonOptionParser};
 use crate::arguments::options::{PartArgs, WriteArgs, WriteQuorumArgs};
 use crate::endpoint::{EndpointArgs, RemoteClient};
-use crate::operations::delete::delete_keys;
 use crate::operations::update;
 
 /// Delete a key, or all keys with a prefix. A missing key is not an error
@@ -76,9 +72,6 @@ struct PrefixDeleteReport {
     keys: u64,
     dry_run: bool,
     undo: UndoOffer,
-    /// An older follower cannot pass an ID on, so each of its requests gets another one.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    further_undo_ids: Vec<String>,
 }
 
 impl PrefixDeleteReport {
@@ -88,22 +81,20 @@ impl PrefixDeleteReport {
         if let Some(UndoOffer { id: Some(id), seconds, .. }) = &outcome.undo {
             self.undo.seconds =
                 if self.undo.id.is_some() { self.undo.seconds.min(*seconds) } else { *seconds };
-            if self.undo.id.get_or_insert_with(|| id.clone()) != id {
-                self.further_undo_ids.push(id.clone());
-            }
+            self.undo.id = Some(id.clone());
         }
     }
 
     fn undo_hint(&self) -> Option<String> {
-        let ids = [self.undo.id.as_ref().filter(|_| self.undo.unsaved < self.keys)?]
-            .into_iter()
-            .chain(&self.further_undo_ids);
-        let commands: Vec<_> = ids.map(|id| format!("mangrove undo {}", sanitize(id))).collect();
+        let id = self.undo.id.as_ref()?;
+        if self.undo.unsaved >= self.keys {
+            return None;
+        }
         let time = match self.undo.seconds {
             seconds if seconds.is_multiple_of(3_600) => format!("{}h", seconds / 3_600),
             seconds => humantime::format_duration(Duration::from_secs(seconds)).to_string(),
         };
-        Some(format!("; to undo within {time}: {}", commands.join("; ")))
+        Some(format!("; to undo within {time}: mangrove undo {}", sanitize(id)))
     }
 }
 
@@ -206,22 +197,10 @@ async fn delete_range(
     total: u64,
 ) -> Result<PrefixDeleteReport, CliError> {
     let progress = Progress::new("deleting keys", total);
-    let (mut report, mut replicated_count) = (PrefixDeleteReport::default(), None);
+    let mut report = PrefixDeleteReport::default();
     loop {
-        let outcome = match remote.client.delete_range_with(&range, &options).await {
-            // The range delete of an older node cannot wait for other members. It still runs afterwards, to find the keys
-            // that a listing omits: those that have expired on this node, or that a follower has not received yet.
-            Err(Error::Problem(problem))
-                if problem.slug() == "unknown-parameter" && options.quorum != BatchOptions::default() =>
-            {
-                let keys = delete_listed_keys(remote, &range, std::mem::take(&mut options.quorum), &progress)
-                    .await?;
-                report.add(&RangeDeleteOutcome { keys, ..RangeDeleteOutcome::default() });
-                replicated_count = Some(report.keys);
-                continue;
-            }
-            result => result.map_err(|error| explain_interruption(error, &report, total, &options))?,
-        };
+        let result = remote.client.delete_range_with(&range, &options).await;
+        let outcome = result.map_err(|error| explain_interruption(error, &report, total, &options))?;
         report.add(&outcome);
         progress.add(outcome.keys);
         let Some(next) = outcome.next else { break };
@@ -229,13 +208,6 @@ async fn delete_range(
         if let Some(id) = report.undo.id.clone().filter(|_| options.undo == UndoMode::On) {
             options.undo = UndoMode::Continue(id);
         }
-    }
-    drop(progress);
-    if let Some(late_count @ 1..) = replicated_count.map(|count| report.keys - count) {
-        let keys = pluralize(late_count, "key", "keys");
-        output::print_stderr(&format!(
-            "warning: --w did not apply to {keys} that arrived during the command"
-        ));
     }
     Ok(report)
 }
@@ -269,34 +241,9 @@ fn warn_about_unsaved(report: &PrefixDeleteReport, verb: &str, arguments: &Delet
     if report.undo.unsaved > 0 && !arguments.no_undo {
         let keys = pluralize(report.undo.unsaved, "key", "keys");
         output::print_stderr(&format!(
-            "warning: {keys} {verb} saved for an undo; check the member's disk, its --undo-bytes-max and its version"
+            "warning: {keys} {verb} saved for an undo; check the member's disk and its --undo-bytes-max"
         ));
     }
-}
-
-/// Lists the keys in `range` and deletes them in batches. Returns their number.
-async fn delete_listed_keys(
-    remote: &RemoteClient,
-    range: &KeyRange,
-    options: BatchOptions,
-    progress: &Progress,
-) -> Result<u64, CliError> {
-    let listing = Listing { range: range.clone(), show: Show::Keys, ..Listing::default() };
-    let (mut pages, mut count) = (pin!(remote.client.list_pages(&listing)), 0);
-    let stopped = |count, error: CliError| match error {
-        CliError::Failed(reason) if count > 0 => CliError::Failed(format!(
-            "{} deleted before an error: {reason}",
-            pluralize(count, "key was", "keys were")
-        )),
-        other => other,
-    };
-    while let Some(rows) = pages.try_next().await.map_err(|error| stopped(count, error.into()))? {
-        let keys: Vec<Key> = rows.iter().map(|row| row.name().clone()).collect();
-        delete_keys(&remote.client, &keys, options).await.map_err(|error| stopped(count, error))?;
-        count += keys.len() as u64;
-        progress.add(keys.len() as u64);
-    }
-    Ok(count)
 }
 
 fn print_result(report: &PrefixDeleteReport, arguments: &DeleteArgs) -> Result<(), CliError> {

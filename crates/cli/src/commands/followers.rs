@@ -3,7 +3,7 @@
 mod roster;
 
 use clap::{Args, Subcommand};
-use client::{ClusterId, Error, FleetView};
+use client::{ClusterId, FleetView};
 use command::error::CliError;
 use command::explain::{explain_read_error, explain_write_error};
 use command::output::{self, Screen, format_count};
@@ -81,7 +81,7 @@ struct Summary {
 
 async fn summarize(arguments: &FollowersArgs) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
-    let view = remote.client.followers_with_scope().await.map_err(explain_followers_error)?;
+    let view = remote.client.followers_with_scope().await.map_err(explain_read_error)?;
     let roster = if view.inner.follower.is_none() { RosterSummary::fetch(&remote).await } else { None };
     if arguments.json {
         return output::print_json(&Summary { view, roster });
@@ -106,7 +106,7 @@ async fn reset(arguments: ResetArgs) -> Result<(), CliError> {
             view.node.name
         ))));
     }
-    let fleet = remote.client.followers().await.map_err(explain_followers_error)?.fleet;
+    let fleet = remote.client.followers().await.map_err(explain_read_error)?.fleet;
     let prompt = confirmation_prompt(&fleet, view.keys, arguments.replaces);
     output::confirm(arguments.yes, /* require_yes_without_terminal */ true, &prompt)?;
     let reset = remote.client.reset_followers(arguments.replaces).await.map_err(explain_write_error)?;
@@ -126,15 +126,6 @@ fn confirmation_prompt(fleet: &FleetView, keys: u64, replaces: Option<ClusterId>
         format_count(fleet.followers),
         output::pluralize(keys, "key", "keys")
     )
-}
-
-fn explain_followers_error(error: Error) -> CliError {
-    match error {
-        Error::Problem(problem) if problem.status == 404 => {
-            CliError::Failed("the node runs a version without followers: upgrade it first".to_owned())
-        }
-        error => explain_read_error(error),
-    }
 }
 
 #[cfg(test)]

@@ -15,7 +15,6 @@ use command::output::{self, escape, pluralize, sanitize};
 
 use crate::arguments::keys;
 use crate::endpoint::EndpointArgs;
-use crate::operations::history::explain_with;
 
 /// The bytes of a value that the text output shows.
 const SHOWN_BYTES_MAX: usize = 200;
@@ -120,7 +119,7 @@ pub(crate) async fn run(arguments: HistoryArgs) -> Result<(), CliError> {
     let (client, limit) = (arguments.endpoints.connect()?.client, arguments.limit.get());
     let fetch = async |start, count: usize| {
         let query = HistoryQuery { start, limit: Some(count.min(PAGE_MAX)), ..query.clone() };
-        client.history(&query).await.map_err(explain_with(explain_read_error))
+        client.history(&query).await.map_err(explain_read_error)
     };
     let mut view = fetch(None, limit).await?;
     while view.next.is_some() && view.changes.len() < limit {
@@ -142,7 +141,7 @@ pub(crate) async fn run(arguments: HistoryArgs) -> Result<(), CliError> {
 }
 
 async fn print_value(client: &Client, query: &ValuesQuery, is_json: bool) -> Result<(), CliError> {
-    let recorded = client.recorded_values(query).await.map_err(explain_with(explain_read_error))?;
+    let recorded = client.recorded_values(query).await.map_err(explain_read_error)?;
     if is_json {
         return output::print_json(&recorded);
     }
@@ -239,7 +238,7 @@ async fn purge(arguments: PurgeArgs) -> Result<(), CliError> {
         keys::percent_encode(&prefix)
     );
     output::confirm(arguments.yes, /* require_yes_without_terminal */ true, &prompt)?;
-    let result = client.purge_history(&prefix).await.map_err(explain_with(explain_write_error))?;
+    let result = client.purge_history(&prefix).await.map_err(explain_write_error)?;
     match arguments.json {
         true => output::print_json(&result),
         false => output::print(format!("{} purged\n", pluralize(result.purged, "record", "records"))),

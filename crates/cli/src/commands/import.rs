@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
-use client::{BatchOptions, Changed, Error, KeyRange, PutOptions};
+use client::{Changed, Error, KeyRange, PutOptions};
 use command::error::CliError;
 use command::explain::{error_message, is_retryable};
 use command::output::{self, Colour, Screen, TableCell, format_bytes, pluralize};
@@ -120,7 +120,7 @@ pub(crate) async fn run(arguments: ImportArgs) -> Result<(), CliError> {
     // The old key of a renamed file must stay until the new one exists.
     if summary.has_all_regular_files() {
         if !dry_run {
-            delete_keys(&remote.client, &added_keys, BatchOptions::default()).await?;
+            delete_keys(&remote.client, &added_keys).await?;
         }
         summary.deleted_keys = added_keys;
     } else if !added_keys.is_empty() {

@@ -27,7 +27,7 @@ use serde::Serialize;
 use service::{render, rfc3339};
 use storage::{QuarantineError, QuarantineReader, QuarantinedEntry};
 
-use self::recovery::{Recovery, RecoveryResult};
+use self::recovery::Recovery;
 use crate::arguments::keys::{self, NonOptionParser};
 use crate::endpoint::{EndpointArgs, RemoteClient};
 
@@ -507,16 +507,10 @@ async fn import(arguments: ImportArgs) -> Result<(), CliError> {
     let QuarantineContents { cluster, entries } = read_quarantine(&arguments.source)?;
     let remote = arguments.endpoints.connect()?;
     let is_same_cluster = check_cluster(&remote, cluster, arguments.force).await?;
-    let (mut whole, mut partial): (Vec<_>, Vec<_>) =
+    let (whole, partial): (Vec<_>, Vec<_>) =
         entries.into_iter().partition(|saved| is_same_cluster && saved.bounds.is_some());
     let recovery = Recovery::new(&remote, cluster, &arguments.source.path(), arguments.bring_back)?;
-    let mut recovered_rows = match recovery.run(&whole, /* dry_run */ true).await? {
-        RecoveryResult::Rows(rows) => rows,
-        RecoveryResult::Unsupported => {
-            partial.append(&mut whole);
-            Vec::new()
-        }
-    };
+    let mut recovered_rows = recovery.run(&whole, /* dry_run */ true).await?;
     let mut items: Vec<_> = partial.iter().flat_map(list_items).collect();
     // If the file lists a write more than once, import it only once.
     let mut seen_writes = BTreeSet::new();
@@ -539,12 +533,7 @@ async fn import(arguments: ImportArgs) -> Result<(), CliError> {
         output::confirm(arguments.yes, /* require_yes_without_terminal */ true, &prompt)?;
         report.values.truncate(items.len());
         let mut rows = import_values(&remote, &items, report.values).await?;
-        let RecoveryResult::Rows(recovered_rows) = recovery.run(&whole, /* dry_run */ false).await? else {
-            return Err(CliError::Failed(
-                "an older node is responding now; specify a single node in --endpoint".into(),
-            ));
-        };
-        rows.extend(recovered_rows);
+        rows.extend(recovery.run(&whole, /* dry_run */ false).await?);
         report = ImportReport::from_rows(rows);
     }
     if arguments.json {
@@ -578,7 +567,7 @@ async fn plan_import(remote: &RemoteClient, item: &QuarantinedItem) -> Result<Im
         // The cluster may still count part of a contribution, and a field would replace the current one.
         _ => {
             let reason = "it is not a plain value, and can be applied only if a removed node of release 0.3 or later saved it \
-                          and such a node of the same cluster imports it; compare `mangrove quarantine list` with the key, \
+                          and a member of the same cluster imports it; compare `mangrove quarantine list` with the key, \
                           and write what is missing";
             (ImportOutcome::Refused, Some(reason.to_owned()))
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api::format::format_count;
 use clap::{Args, Subcommand};
-use client::{Error, QuotaView, QuotasView};
+use client::{QuotaView, QuotasView};
 use command::error::CliError;
 use command::explain::{explain_read_error, explain_write_error};
 use command::output::{self, Colour, Screen, TableCell, format_bytes, print_stderr, sanitize};
@@ -14,8 +14,6 @@ use crate::arguments::keys;
 use crate::endpoint::{EndpointArgs, RemoteClient};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A warning names at most this many members.
-const NAMED_MEMBERS_MAX: usize = 10;
 
 /// Limit the bytes under a prefix
 ///
@@ -89,19 +87,11 @@ pub(crate) async fn run(arguments: QuotaArgs) -> Result<(), CliError> {
 async fn set(SetArgs { prefix, limit, common }: SetArgs) -> Result<(), CliError> {
     let prefix = keys::parse_prefix(&prefix)?;
     let remote = common.endpoints.connect_to_first_ready_member().await?;
-    let stored =
-        remote.client.set_quota(&prefix, limit).await.map_err(|error| explain(error, explain_write_error))?;
+    let stored = remote.client.set_quota(&prefix, limit).await.map_err(explain_write_error)?;
     let view = wait_until_counted(&remote, stored).await?;
     let [quota] = view.quotas.as_slice() else {
         return Err(CliError::Failed("the quota was set, but somebody has removed it since".to_owned()));
     };
-    warn_of_outdated_members(&view);
-    if !view.unconfirmed_members.is_empty() {
-        print_stderr(&format!(
-            "warning: this member is not connected to {}; any that is older than 0.13 will ignore the quota",
-            list_names(&view.unconfirmed_members)
-        ));
-    }
     if prefix.iter().any(|byte| matches!(byte, b'*' | b',') || byte.is_ascii_control()) {
         print_stderr(
             "warning: a quota has one literal prefix, so its star, comma or control character matches only itself",
@@ -138,10 +128,7 @@ async fn wait_until_counted(remote: &RemoteClient, mut view: QuotasView) -> Resu
 
 async fn list(ListArgs { common }: ListArgs) -> Result<(), CliError> {
     let remote = common.endpoints.connect_to_first_ready_member().await?;
-    let view = remote.client.quotas().await.map_err(|error| explain(error, explain_read_error))?;
-    if !view.quotas.is_empty() {
-        warn_of_outdated_members(&view);
-    }
+    let view = remote.client.quotas().await.map_err(explain_read_error)?;
     if common.json {
         return output::print_json(&view);
     }
@@ -169,35 +156,10 @@ fn table_row(quota: &QuotaView) -> Vec<TableCell> {
 async fn remove(RemoveArgs { prefix, common }: RemoveArgs) -> Result<(), CliError> {
     let prefix = keys::parse_prefix(&prefix)?;
     let remote = common.endpoints.connect_to_first_ready_member().await?;
-    remote.client.remove_quota(&prefix).await.map_err(|error| explain(error, explain_write_error))?;
+    remote.client.remove_quota(&prefix).await.map_err(explain_write_error)?;
     let prefix = model::prefix_to_percent(&prefix);
     if common.json {
         return output::print_json(&serde_json::json!({ "removed": prefix }));
     }
     output::print(format!("removed the quota of '{prefix}'\n"))
-}
-
-fn explain(error: Error, explain_other: fn(Error) -> CliError) -> CliError {
-    match error {
-        Error::Problem(problem) if problem.slug() == "no-such-route" => CliError::Failed(
-            "this member is older than 0.13, and has no quotas; upgrade it, or choose another with --endpoint".to_owned(),
-        ),
-        error => explain_other(error),
-    }
-}
-
-fn warn_of_outdated_members(view: &QuotasView) {
-    if !view.outdated_members.is_empty() {
-        print_stderr(&format!(
-            "warning: members before version 0.13 ignore quotas, so their clients can write without limit; upgrade {}",
-            list_names(&view.outdated_members)
-        ));
-    }
-}
-
-fn list_names(names: &[String]) -> String {
-    sanitize(&match names.split_at_checked(NAMED_MEMBERS_MAX) {
-        Some((named, others @ [_, ..])) => format!("{} and {} more", named.join(", "), others.len()),
-        _ => names.join(", "),
-    })
 }

@@ -208,7 +208,7 @@ async fn create_access_token(arguments: NewTokenArgs) -> Result<(), CliError> {
     if let Some(scope) = scope {
         let right = if relay { FollowRight::Relay } else { FollowRight::Leaf };
         let created = client.make_scoped_token(&name, right, &scope, report, &options).await;
-        let created = created.map_err(explain_scoped_token_error)?;
+        let created = created.map_err(explain_write_error)?;
         warn_about_reads_outside(&scope, &options.read, &name);
         return destination.deliver(&created);
     }
@@ -218,18 +218,7 @@ async fn create_access_token(arguments: NewTokenArgs) -> Result<(), CliError> {
         Some(right) => client.make_follow_token(&name, right, &options).await,
         None => client.make_token(&name, &options).await.map(|token| WithFollowRight { token, follow: None }),
     };
-    let created = created.map_err(|error| match error {
-        client::Error::Problem(problem) if report && problem.slug() == "unknown-field" => {
-            CliError::Failed("the node runs a version without reports: use an upgraded member".to_owned())
-        }
-        error => explain_write_error(error),
-    })?;
-    // A node that runs an older version may ignore the right instead of rejecting it.
-    if created.follow != right {
-        return Err(CliError::Failed(format!(
-            "the node runs a version without followers, and created {name} without that right: revoke it, and upgrade the node"
-        )));
-    }
+    let created = created.map_err(explain_write_error)?;
     if right.is_some() && !options.read.is_empty() && !options.read.contains(&String::new()) {
         output::print_stderr(&format!(
             "warning: --read does not limit replication, so a client with the token {name} can copy all keys; \
@@ -237,15 +226,6 @@ async fn create_access_token(arguments: NewTokenArgs) -> Result<(), CliError> {
         ));
     }
     destination.deliver(&WithScope::new(WithReportRight { inner: created, report }, None))
-}
-
-fn explain_scoped_token_error(error: client::Error) -> CliError {
-    match error {
-        client::Error::Problem(problem) if problem.slug() == "unknown-field" => {
-            CliError::Failed("the node runs a version without scopes: upgrade the members first".to_owned())
-        }
-        error => explain_write_error(error),
-    }
 }
 
 fn warn_about_reads_outside(scope: &Scope, read: &[String], name: &str) {
@@ -269,12 +249,7 @@ async fn rotate_access_token(arguments: RotateTokenArgs) -> Result<(), CliError>
     let destination = destination.open(endpoints.addresses(), remote.ca_pem())?;
     let client = remote.client;
     let rotated =
-        client.rotate_token_with_scope(&name, Some(overlap), ttl).await.map_err(|error| match error {
-            client::Error::Problem(problem) if problem.slug() == "no-such-route" => CliError::Failed(
-                "the node runs a version without rotation: use an upgraded member".to_owned(),
-            ),
-            error => explain_write_error(error),
-        })?;
+        client.rotate_token_with_scope(&name, Some(overlap), ttl).await.map_err(explain_write_error)?;
     destination.deliver(&rotated)?;
     let current = rotated
         .inner

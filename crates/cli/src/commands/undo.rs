@@ -11,7 +11,6 @@ use command::output::{self, pluralize, sanitize};
 
 use crate::arguments::keys;
 use crate::endpoint::EndpointArgs;
-use crate::operations::history::explain_with;
 
 const LOOKUP_PAGES_MAX: usize = 3;
 /// An ID ends with more digits than a date or an offset does.
@@ -120,7 +119,7 @@ struct Report {
 }
 
 fn explain(dry_run: bool) -> impl Fn(client::Error) -> CliError {
-    explain_with(if dry_run { explain_read_error } else { explain_write_error })
+    if dry_run { explain_read_error } else { explain_write_error }
 }
 
 async fn restore(client: &Client, arguments: &UndoArgs, dry_run: bool) -> Result<Report, CliError> {

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
-use client::{Change, Error, Listed, Notification, SubscribeOptions, WatchEvent, WatchFreshness};
+use client::{Change, Listed, Notification, SubscribeOptions, WatchEvent, WatchFreshness};
 use command::error::CliError;
 use command::explain::root_cause;
 use command::output::{self, Colour, Screen, escape, sanitize};
@@ -117,13 +117,7 @@ async fn print_events(arguments: &WatchArgs) -> Result<(), CliError> {
         initial: arguments.initial,
         heartbeat: arguments.heartbeat.or(arguments.initial.then_some(HEARTBEAT_WITH_INITIAL)),
     };
-    let mut events = match arguments.endpoints.connect()?.client.subscribe(&prefix, options).await {
-        Err(Error::Problem(problem)) if problem.slug() == "unknown-parameter" => {
-            let message = "the node is too old for --initial and --heartbeat; upgrade it, or omit them";
-            return Err(CliError::Failed(message.to_owned()));
-        }
-        result => result?,
-    };
+    let mut events = arguments.endpoints.connect()?.client.subscribe(&prefix, options).await?;
     let screen = Screen::stdout();
     // The watch is now active. A script that waits for this message before it writes will see those writes
     // in the output.

@@ -22,8 +22,8 @@ pub(crate) fn is_follower(view: &ClusterView) -> bool {
 }
 
 impl RemoteClient {
-    /// Returns an error that names a member if the node is a follower. If the node cannot say, for example
-    /// because it runs an older version, the check passes and the node decides on the actual request.
+    /// Returns an error that names a member if the node is a follower. If the request fails, the check passes
+    /// and the node decides on the actual request.
     pub(crate) async fn refuse_follower(&self) -> Result<(), CliError> {
         let Ok(view) = self.client.followers().await else { return Ok(()) };
         view.follower.map_or(Ok(()), |follower| Err(member_required_error(&view.node, &follower)))

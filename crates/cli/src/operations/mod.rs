@@ -1,6 +1,5 @@
 //! The requests that several commands send.
 
 pub(crate) mod delete;
-pub(crate) mod history;
 pub(crate) mod leave;
 pub(crate) mod update;

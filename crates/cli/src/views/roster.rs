@@ -17,7 +17,7 @@ pub(crate) struct RosterSummary {
 }
 
 impl RosterSummary {
-    /// Returns `None` if the roster is empty, or if the request fails, as it does at a follower or an older member.
+    /// Returns `None` if the roster is empty, or if the request fails, as it does at a follower.
     pub(crate) async fn fetch(remote: &RemoteClient) -> Option<Self> {
         let filter = RosterFilter { state: Some(FollowerState::Missing), ..RosterFilter::default() };
         let RosterView { counts, followers, .. } =

@@ -197,9 +197,7 @@ pub(super) async fn watch_key(client: &Client, key: &Key, vacated: &Notify) {
                 _ => continue,
             },
             Ok(Notification::Synced { .. }) => {}
-            Err(Error::Problem(problem))
-                if problem.status == 403 || problem.slug() == "unknown-parameter" =>
-            {
+            Err(Error::Problem(problem)) if problem.status == 403 => {
                 tracing::info!(%key, %problem, "a registration cannot watch its key, so it cannot take that key over");
                 return;
             }

@@ -80,8 +80,7 @@ async fn inspect(remote: RemoteClient, prefix: &[u8]) -> Result<Source, CliError
         remote.check_scope(prefix).await?;
     }
     let doubt = Doubt::of(&view, is_catching_up);
-    // An older node does not state its readiness in the view.
-    if doubt == Some(Doubt::NotServing) || view.node.ready.is_none() {
+    if doubt == Some(Doubt::NotServing) {
         remote.ensure_ready().await?;
     }
     Ok(Source { remote, view, doubt })

@@ -78,7 +78,7 @@ pub(super) struct WaitArgs {
     #[command(flatten)]
     selection: SelectionArgs,
 
-    /// Succeed even if some followers are too old to report their names
+    /// Succeed even if the roster lacks some connected followers
     #[arg(long)]
     ignore_unnamed: bool,
 
@@ -204,9 +204,6 @@ pub(super) async fn forget(arguments: ForgetArgs) -> Result<(), CliError> {
 
 fn explain_error(error: Error) -> CliError {
     match error {
-        Error::Problem(problem) if problem.status == 404 => CliError::Failed(
-            "the member runs a version without a roster of followers: upgrade it first".to_owned(),
-        ),
         Error::Problem(problem) if problem.status == 400 => CliError::Refused(sanitize(&problem.detail)),
         error => explain_read_error(error),
     }

@@ -12,7 +12,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
-use client::{BatchOptions, Changed, Client, Error, ImportOptions, KeyRange, Listing, Show};
+use client::{Changed, Client, Error, ImportOptions, KeyRange, Listing, Show};
 use command::error::CliError;
 use command::explain::explain_read_error;
 use command::output::{self, Screen, pluralize};
@@ -214,7 +214,7 @@ async fn restore_pass(job: &ImportJob<'_>, dry_run: bool) -> Result<ImportReport
                     |key: &Key| Changed { key: key.to_percent(), change: DELETED_CHANGE_LABEL.to_owned() };
                 report.record_changes(keys.iter().map(change));
             } else {
-                delete_keys(&client, &keys, BatchOptions::default()).await?;
+                delete_keys(&client, &keys).await?;
             }
         }
     }

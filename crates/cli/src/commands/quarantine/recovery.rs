@@ -23,13 +23,6 @@ pub(super) struct Recovery<'a> {
     receipts: Receipts,
 }
 
-/// The result of a recovery, or of its dry run.
-pub(super) enum RecoveryResult {
-    Rows(Vec<ImportRow>),
-    /// The node runs a release without `POST /v1/recover`.
-    Unsupported,
-}
-
 impl<'a> Recovery<'a> {
     pub fn new(
         remote: &'a RemoteClient,
@@ -41,7 +34,7 @@ impl<'a> Recovery<'a> {
         Ok(Self { remote, cluster, bring_back, receipts })
     }
 
-    pub async fn run(&self, entries: &[QuarantinedEntry], dry_run: bool) -> Result<RecoveryResult, CliError> {
+    pub async fn run(&self, entries: &[QuarantinedEntry], dry_run: bool) -> Result<Vec<ImportRow>, CliError> {
         let (mut rows, mut pending) = (Vec::new(), Vec::new());
         for saved in entries {
             let (outcome, reason) = match saved {
@@ -75,12 +68,7 @@ impl<'a> Recovery<'a> {
                 bring_back: self.bring_back,
                 dry_run,
             };
-            let keys = match self.remote.client.recover(self.encode(&batch), options).await {
-                Err(client::Error::Problem(problem)) if problem.status == 404 => {
-                    return Ok(RecoveryResult::Unsupported);
-                }
-                result => result?.keys,
-            };
+            let keys = self.remote.client.recover(self.encode(&batch), options).await?.keys;
             if keys.len() != batch.len() {
                 return Err(CliError::Failed(
                     "the node has not reported on every key; run the import again".into(),
@@ -102,7 +90,7 @@ impl<'a> Recovery<'a> {
                 ));
             }
         }
-        Ok(RecoveryResult::Rows(rows))
+        Ok(rows)
     }
 
     fn replicated_until(&self, saved: &QuarantinedEntry) -> Hlc {

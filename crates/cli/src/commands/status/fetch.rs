@@ -74,8 +74,7 @@ async fn build_report(remote: &RemoteClient, details: ClusterDetails) -> Result<
     })
 }
 
-/// Returns the counts of the cluster's followers. Returns `None` if there are none or the request fails, as it
-/// does on a node that runs an older version.
+/// Returns the counts of the cluster's followers. Returns `None` if there are none or the request fails.
 async fn fetch_fleet(remote: &RemoteClient) -> Option<FleetView> {
     let view =
         tokio::time::timeout(response_timeout(MEMBER_TIMEOUT), remote.client.followers()).await.ok()?.ok()?;
