@@ -16,6 +16,7 @@ use crate::text;
 /// The state of the cluster, as seen by the responding node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[non_exhaustive]
 pub struct ClusterView<Time = String> {
     /// The cluster ID in hex, or null if the node has not joined a cluster yet.
     #[serde(with = "text::optional")]
@@ -70,7 +71,7 @@ pub struct ClusterView<Time = String> {
     #[cfg_attr(feature = "schema", schema(required))]
     pub disk_nearly_full: bool,
     /// All members of the cluster, including the responding node.
-    #[cfg_attr(feature = "schema", schema(value_type = Vec<crate::MemberDetails>))]
+    #[cfg_attr(feature = "schema", schema(value_type = Vec<MemberView>))]
     pub members: Vec<MemberView<Time>>,
     /// The members that were evicted or have left, most recent first. The cluster eventually drops them from
     /// this list.
@@ -87,7 +88,38 @@ pub struct ClusterView<Time = String> {
     pub expiring_tokens: Vec<TokenExpiry<Time>>,
 }
 
+impl<Time: Default> ClusterView<Time> {
+    /// Creates the view of a node that has no cluster and no data.
+    pub fn new(node: NodeView<Time>) -> Self {
+        Self {
+            cluster: None,
+            node,
+            root: String::new(),
+            converged_at: None,
+            difference_age_ms: None,
+            keys: 0,
+            conflicts: None,
+            tombstones: 0,
+            tree_bytes: 0,
+            forgetting: Forgetting::default(),
+            scrub: None,
+            damage: None,
+            quarantine_bytes: 0,
+            disk_nearly_full: false,
+            members: Vec::new(),
+            removed: Vec::new(),
+            secrets: None,
+            expiring_tokens: Vec::new(),
+        }
+    }
+}
+
 impl<Time> ClusterView<Time> {
+    /// Returns the IDs of the members that are catching up.
+    pub fn members_catching_up(&self) -> Vec<NodeId> {
+        self.members.iter().filter(|member| member.catching_up).map(|member| member.id).collect()
+    }
+
     /// Returns the responding node's own entry in `members`.
     pub fn own(&self) -> Option<&MemberView<Time>> {
         self.members.iter().find(|member| member.id == self.node.id)
@@ -195,6 +227,7 @@ pub struct NodeView<Time = String> {
 /// A member of the cluster, as seen by the responding node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[non_exhaustive]
 pub struct MemberView<Time = String> {
     /// The member's node ID, in hex.
     #[serde(with = "text")]
@@ -238,6 +271,45 @@ pub struct MemberView<Time = String> {
     pub http: Option<String>,
     /// The `host:port` at which peers reach the member, or null if unknown.
     pub gossip: Option<String>,
+    /// Whether the member is fetching writes that it missed while it was stopped or cut off. Its reads may be stale
+    /// until then. It is false for a member that is down.
+    #[serde(default)]
+    #[cfg_attr(feature = "schema", schema(required))]
+    pub catching_up: bool,
+    /// Whether the responding node's frames do not reach the member, although it is alive.
+    #[serde(default)]
+    #[cfg_attr(feature = "schema", schema(required))]
+    pub link_broken: bool,
+}
+
+impl<Time> MemberView<Time> {
+    /// Creates the view of a member of which nothing else is known.
+    pub fn new(id: NodeId, name: String, liveness: Liveness) -> Self {
+        Self {
+            id,
+            name,
+            zone: None,
+            liveness,
+            leaving: false,
+            joined: None,
+            root: None,
+            last_identical: None,
+            holds_until: None,
+            clock_ahead_ms: 0,
+            repair: None,
+            refused: None,
+            http: None,
+            gossip: None,
+            catching_up: false,
+            link_broken: false,
+        }
+    }
+}
+
+/// Returns the base URL for a member's advertised HTTP address, which has a scheme only if the member serves HTTPS.
+#[must_use]
+pub fn member_url(address: &str) -> String {
+    if address.contains("://") { address.to_owned() } else { format!("http://{address}") }
 }
 
 /// The failure detector's view of a member. A member that is down still belongs to the cluster.
@@ -292,6 +364,7 @@ pub struct DamageView<Time = String> {
 /// The type of a warning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(rename_all = "kebab-case"))]
+#[non_exhaustive]
 pub enum WarningType {
     /// The node has not reached any other member for a while, so its new writes are not replicated.
     Isolated,
@@ -316,46 +389,6 @@ pub enum WarningType {
     ClockDiffers,
     /// The member has lost data that no other member could heal, and no operator has accepted that yet.
     DataLost,
-}
-
-impl WarningType {
-    /// All warning types.
-    pub const ALL: [WarningType; 11] = [
-        WarningType::Isolated,
-        WarningType::NoDatagrams,
-        WarningType::StoreMovedAside,
-        WarningType::RepairStalled,
-        WarningType::ForeignSeed,
-        WarningType::NoUpstream,
-        WarningType::ReplicaDiffers,
-        WarningType::Stale,
-        WarningType::ReplicaDamaged,
-        WarningType::ClockDiffers,
-        WarningType::DataLost,
-    ];
-
-    /// Returns the name used in JSON and in metric labels.
-    pub fn name(self) -> &'static str {
-        match self {
-            WarningType::Isolated => "isolated",
-            WarningType::NoDatagrams => "no-datagrams",
-            WarningType::StoreMovedAside => "store-moved-aside",
-            WarningType::RepairStalled => "repair-stalled",
-            WarningType::ForeignSeed => "foreign-seed",
-            WarningType::NoUpstream => "no-upstream",
-            WarningType::ReplicaDiffers => "replica-differs",
-            WarningType::Stale => "stale",
-            WarningType::ReplicaDamaged => "replica-damaged",
-            WarningType::ClockDiffers => "clock-differs",
-            WarningType::DataLost => "data-lost",
-        }
-    }
-}
-
-/// The type of a warning that [`WarningType`] lacks, because that enum is exhaustive.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
-pub enum ExtraWarningType {
     /// The member is fetching writes that it missed while it was stopped or cut off, so its reads may be stale.
     CatchingUp,
     /// The member's frames do not reach another member, although both are alive.
@@ -372,28 +405,50 @@ pub enum ExtraWarningType {
     ShareReached,
 }
 
-impl ExtraWarningType {
-    /// All of these warning types.
-    pub const ALL: &[Self] = &[
-        Self::CatchingUp,
-        Self::LinkBroken,
-        Self::CertificateExpires,
-        Self::CertificateRefused,
-        Self::QuotaNearlyFull,
-        Self::QuotaIgnored,
-        Self::ShareReached,
+impl WarningType {
+    /// All warning types.
+    pub const ALL: &[WarningType] = &[
+        WarningType::Isolated,
+        WarningType::NoDatagrams,
+        WarningType::StoreMovedAside,
+        WarningType::RepairStalled,
+        WarningType::ForeignSeed,
+        WarningType::NoUpstream,
+        WarningType::ReplicaDiffers,
+        WarningType::Stale,
+        WarningType::ReplicaDamaged,
+        WarningType::ClockDiffers,
+        WarningType::DataLost,
+        WarningType::CatchingUp,
+        WarningType::LinkBroken,
+        WarningType::CertificateExpires,
+        WarningType::CertificateRefused,
+        WarningType::QuotaNearlyFull,
+        WarningType::QuotaIgnored,
+        WarningType::ShareReached,
     ];
 
     /// Returns the name used in JSON and in metric labels.
     pub fn name(self) -> &'static str {
         match self {
-            Self::CatchingUp => "catching-up",
-            Self::LinkBroken => "link-broken",
-            Self::CertificateExpires => "certificate-expires",
-            Self::CertificateRefused => "certificate-refused",
-            Self::QuotaNearlyFull => "quota-nearly-full",
-            Self::QuotaIgnored => "quota-ignored",
-            Self::ShareReached => "share-reached",
+            WarningType::Isolated => "isolated",
+            WarningType::NoDatagrams => "no-datagrams",
+            WarningType::StoreMovedAside => "store-moved-aside",
+            WarningType::RepairStalled => "repair-stalled",
+            WarningType::ForeignSeed => "foreign-seed",
+            WarningType::NoUpstream => "no-upstream",
+            WarningType::ReplicaDiffers => "replica-differs",
+            WarningType::Stale => "stale",
+            WarningType::ReplicaDamaged => "replica-damaged",
+            WarningType::ClockDiffers => "clock-differs",
+            WarningType::DataLost => "data-lost",
+            WarningType::CatchingUp => "catching-up",
+            WarningType::LinkBroken => "link-broken",
+            WarningType::CertificateExpires => "certificate-expires",
+            WarningType::CertificateRefused => "certificate-refused",
+            WarningType::QuotaNearlyFull => "quota-nearly-full",
+            WarningType::QuotaIgnored => "quota-ignored",
+            WarningType::ShareReached => "share-reached",
         }
     }
 }

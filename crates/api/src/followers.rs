@@ -11,6 +11,7 @@ use crate::text;
 /// The followers, as seen by the responding node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[non_exhaustive]
 pub struct FollowersView {
     /// The name of the responding node.
     pub node: String,
@@ -20,6 +21,10 @@ pub struct FollowersView {
     pub slots: SlotsView,
     /// The state of the responding node if it is a follower, and null if it is a member.
     pub follower: Option<FollowerView>,
+    /// The percent-encoded key prefixes that this follower holds. Omitted if the node holds all data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schema(nullable = false))]
+    pub scope: Option<Vec<String>>,
 }
 
 /// Counts of connected followers. The followers report them, and they are a few seconds old.

@@ -1,8 +1,8 @@
 //! The JSON types of the HTTP API, shared by the node, the client and the command line. Field names and enum
 //! values are part of the API, and the doc comments become the descriptions in `/openapi.json`.
 //!
-//! A client may connect to a node of another version. These types therefore accept responses in which an
-//! older node omits fields. They deserialize a newer node's additional enum values as `Unknown`.
+//! A client may connect to a node of another version. These types therefore accept responses in which a
+//! node of the previous release omits fields. They deserialize a newer node's additional enum values as `Unknown`.
 //!
 //! Types with timestamps are generic over `Time`. A client uses `String`, which holds the RFC 3339 text from
 //! the JSON. A node uses a numeric type, so that it can do arithmetic on times before it serializes them.
@@ -19,7 +19,6 @@
 #![deny(missing_docs)]
 
 mod cluster;
-mod cluster_details;
 mod endpoints;
 mod followers;
 pub mod format;
@@ -32,7 +31,6 @@ mod quotas;
 mod repairs;
 pub mod reports;
 mod roster;
-mod scope;
 pub mod text;
 mod tokens;
 mod transfer;
@@ -41,11 +39,10 @@ mod types;
 mod usage;
 
 pub use cluster::{
-    AgreementView, ClusterView, DamageView, Evicted, ExtraWarningType, Forgetting, Health, Leave, LeaveState,
-    Liveness, MemberView, NodeView, PairView, Ready, RemovedView, ScrubView, SecretsView, TokenExpiry,
-    WaitingTombstones, WaitsFor, WaitsWhy, Warning, WarningType,
+    AgreementView, ClusterView, DamageView, Evicted, Forgetting, Health, Leave, LeaveState, Liveness,
+    MemberView, NodeView, PairView, Ready, RemovedView, ScrubView, SecretsView, TokenExpiry,
+    WaitingTombstones, WaitsFor, WaitsWhy, Warning, WarningType, member_url,
 };
-pub use cluster_details::{ClusterDetails, MemberDetails, member_url};
 pub use endpoints::EndpointsView;
 pub use followers::{
     FleetView, FollowRight, FollowerView, FollowersReset, FollowersView, SlotsView, StalenessBucket,
@@ -56,7 +53,7 @@ pub use kv::{
 };
 pub use list::{
     CountView, DeletedView, FolderView, ItemView, KeyRange, LastLine, ListView, Listed, NameView, PageView,
-    RangeDeleted, RowView, Show,
+    RowView, Show,
 };
 pub use operations::{Content, ResultView, ResultsView};
 pub use problem::{PROBLEM_TYPE_PREFIX, Problem};
@@ -69,8 +66,7 @@ pub use roster::{
     FollowerState, FollowersForgotten, FollowersWaited, RosterCounts, RosterEntry, RosterFilter, RosterView,
     RosterWarning,
 };
-pub use scope::{RosterDetails, WithScope};
-pub use tokens::{AccessToken, NewAccessToken, TokensView, WithFollowRight, WithReportRight};
+pub use tokens::{AccessToken, NewAccessToken, TokensView};
 pub use transfer::{
     Changed, DRY_RUN_CHANGES_MAX, Imported, Recovered, RecoveredKey, RecoveryOutcome, Refused,
 };

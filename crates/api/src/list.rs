@@ -164,17 +164,6 @@ pub struct Listed {
     pub value: Option<Bytes>,
 }
 
-/// The result of one request to delete a range of keys, as the client parses it. The node sends a
-/// `DeletedView`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-pub struct RangeDeleted {
-    /// The number of keys that were deleted. Keys that were already deleted or expired are not counted.
-    pub keys: u64,
-    /// The [`KeyRange::start`] for the next request, or `None` if the whole range was processed.
-    #[serde(default, with = "text::next")]
-    pub next: Option<Key>,
-}
-
 /// The response to a range delete, or to its dry run.
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]

@@ -74,8 +74,9 @@ impl RosterFilter {
 }
 
 /// One page of the roster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[non_exhaustive]
 pub struct RosterView {
     /// The name of the responding member.
     pub node: String,
@@ -101,14 +102,15 @@ pub struct RosterCounts {
     pub stopped: u64,
     /// The connected followers that have warnings.
     pub with_warnings: u64,
-    /// The connected followers that the roster lacks, because they run an older version or because it is full. This is too
-    /// high for a few seconds after a follower has moved or gone.
+    /// The connected followers that the roster lacks, because it is full. This is too high for
+    /// a few seconds after a follower has moved or gone.
     pub unnamed: u64,
 }
 
 /// A follower, as it has last described itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[non_exhaustive]
 pub struct RosterEntry {
     /// The follower's name.
     pub name: String,
@@ -120,7 +122,7 @@ pub struct RosterEntry {
     pub version: String,
     /// Whether the follower accepts children.
     pub relay: bool,
-    /// The name of its upstream, or null if it has none or the upstream runs an older version.
+    /// The name of its upstream, or null if it has none.
     pub upstream: Option<String>,
     /// A coarse upper bound on its staleness in milliseconds. Null if it no longer reports, or has not synced since it started.
     pub staleness_ms: Option<u64>,
@@ -129,6 +131,29 @@ pub struct RosterEntry {
     /// The time at which its connection was last considered open, or of its last report (RFC 3339).
     #[cfg_attr(feature = "schema", schema(format = DateTime))]
     pub last_seen: String,
+    /// The percent-encoded key prefixes that the follower holds. Omitted if it holds all data, and in the result of a
+    /// wait. A long list ends with a count such as `(3 more)`, and only admins see the prefixes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schema(nullable = false))]
+    pub scope: Option<Vec<String>>,
+}
+
+impl RosterEntry {
+    /// Creates the entry of a leaf that holds all data, and has no zone, upstream or warnings.
+    pub fn new(name: String, state: FollowerState, version: String, last_seen: String) -> Self {
+        Self {
+            name,
+            state,
+            zone: None,
+            version,
+            relay: false,
+            upstream: None,
+            staleness_ms: None,
+            warnings: Vec::new(),
+            last_seen,
+            scope: None,
+        }
+    }
 }
 
 /// A problem of a follower.

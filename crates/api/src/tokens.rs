@@ -10,6 +10,7 @@ use crate::FollowRight;
 /// store it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = TokenView))]
+#[non_exhaustive]
 pub struct AccessToken<Time = String> {
     /// The token's name.
     pub name: String,
@@ -25,6 +26,45 @@ pub struct AccessToken<Time = String> {
     /// The time at which the token expires (RFC 3339), or null if it never expires.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub expires: Option<Time>,
+    /// The token's right to replicate data as a follower, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schema(schema_with = follow_schema))]
+    pub follow: Option<FollowRight>,
+    /// Whether the token may send reports for the bundles that it can read. Omitted if not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub report: bool,
+    /// The percent-encoded key prefixes to which `follow` is limited. Omitted if there is no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schema(nullable = false))]
+    pub scope: Option<Vec<String>>,
+}
+
+/// The derived schema of an inlined enum with its own description would be an `allOf` that no value satisfies.
+#[cfg(feature = "schema")]
+fn follow_schema() -> utoipa::openapi::ObjectBuilder {
+    let description = "The token's right to replicate data: `leaf` allows following, and `relay` also \
+                       allows other followers to be sent to the holder. Omitted if it has neither.";
+    utoipa::openapi::ObjectBuilder::new()
+        .schema_type(utoipa::openapi::Type::String)
+        .enum_values(Some(["leaf", "relay"]))
+        .description(Some(description))
+}
+
+impl<Time> AccessToken<Time> {
+    /// Creates the description of a token that has no permissions and never expires.
+    pub fn new(name: String) -> Self {
+        Self {
+            name,
+            read: Vec::new(),
+            write: Vec::new(),
+            admin: false,
+            made: None,
+            expires: None,
+            follow: None,
+            report: false,
+            scope: None,
+        }
+    }
 }
 
 /// A newly created access token, including its secret.
@@ -44,28 +84,6 @@ impl<Time: fmt::Debug> fmt::Debug for NewAccessToken<Time> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("NewAccessToken").field("view", &self.view).finish_non_exhaustive()
     }
-}
-
-/// An [`AccessToken`] or a [`NewAccessToken`], together with its right to follow.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WithFollowRight<Token> {
-    /// The token's other fields.
-    #[serde(flatten)]
-    pub token: Token,
-    /// The token's right to replicate data as a follower. Omitted if it has none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub follow: Option<FollowRight>,
-}
-
-/// A [`WithFollowRight`], together with the token's right to report.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WithReportRight<Token> {
-    /// The token's other fields.
-    #[serde(flatten)]
-    pub inner: WithFollowRight<Token>,
-    /// Whether the token may send reports for the bundles that it can read. Omitted if it may not.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub report: bool,
 }
 
 // The response of `GET /v1/tokens`.

@@ -15,10 +15,6 @@ use crate::{Client, Error};
 
 /// The state of the cluster, as seen by the responding node.
 pub type ClusterView = api::ClusterView<String>;
-/// A [`ClusterView`] that also tells which members are catching up.
-pub type ClusterDetails = api::ClusterDetails<String>;
-/// A [`MemberView`] that also tells whether the member is catching up.
-pub type MemberDetails = api::MemberDetails<String>;
 /// Details of the responding node.
 pub type NodeView = api::NodeView<String>;
 /// A member of the cluster, as seen by the responding node.
@@ -43,11 +39,14 @@ pub type WaitsFor = api::WaitsFor<String>;
 
 /// The result of a readiness check.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Readiness {
     /// Whether the node serves reads and writes.
     pub ready: bool,
     /// The reason why the node is not ready.
     pub reason: Option<String>,
+    /// The warnings of a node that is ready.
+    pub warnings: Vec<Warning>,
 }
 
 /// Returns whether a node warns in its response to `/readyz` that it is cut off from its peers or its upstream.
@@ -64,12 +63,7 @@ fn has_warning(ready: &Ready, kind: WarningType) -> bool {
 impl Client {
     /// Returns the state of the cluster, as seen by the responding node.
     pub async fn cluster(&self) -> Result<ClusterView, Error> {
-        Ok(self.cluster_details().await?.into_view())
-    }
-
-    /// Like [`Client::cluster`], but also tells which members are catching up.
-    pub async fn cluster_details(&self) -> Result<ClusterDetails, Error> {
-        decode_cluster_details(&self.send(PreparedRequest::new(Method::GET, "/v1/cluster")).await?)
+        decode_cluster_view(&self.send(PreparedRequest::new(Method::GET, "/v1/cluster")).await?)
     }
 
     /// Returns the time at which each pair of members was last verified to be in sync, as far as the
@@ -89,20 +83,15 @@ impl Client {
     /// With several endpoints, `ready` is `true` if any endpoint is ready. If none is, `reason` comes from
     /// the last endpoint that responded.
     pub async fn ready(&self) -> Result<Readiness, Error> {
-        Ok(self.ready_with_warnings().await?.0)
-    }
-
-    /// Like [`Client::ready`], but also returns the warnings of a node that is ready.
-    pub async fn ready_with_warnings(&self) -> Result<(Readiness, Vec<Warning>), Error> {
         match self.send_without_retry(&PreparedRequest::new(Method::GET, "/readyz")).await {
             Ok(response) => {
                 let Ready::<serde_json::Value> { ready, warnings } = response.json()?;
                 // A warning in an unknown format must not fail the check.
                 let warnings = warnings.into_iter().flat_map(serde_json::from_value).collect();
-                Ok((Readiness { ready, reason: None }, warnings))
+                Ok(Readiness { ready, reason: None, warnings })
             }
             Err(Error::Problem(problem)) if problem.status == 503 => {
-                Ok((Readiness { ready: false, reason: Some(problem.detail) }, Vec::new()))
+                Ok(Readiness { ready: false, reason: Some(problem.detail), warnings: Vec::new() })
             }
             Err(error) => Err(error),
         }
@@ -118,7 +107,7 @@ impl Client {
 
 /// This decoder is large and several crates need it, so it is compiled only here.
 #[inline(never)]
-fn decode_cluster_details(response: &BufferedResponse) -> Result<ClusterDetails, Error> {
+fn decode_cluster_view(response: &BufferedResponse) -> Result<ClusterView, Error> {
     response.json()
 }
 

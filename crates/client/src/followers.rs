@@ -2,10 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use api::{
-    FollowersForgotten, FollowersReset, FollowersView, FollowersWaited, RosterDetails, RosterFilter,
-    RosterView, WithScope,
-};
+use api::{FollowersForgotten, FollowersReset, FollowersView, FollowersWaited, RosterFilter, RosterView};
 use hyper::Method;
 use model::ClusterId;
 
@@ -18,11 +15,6 @@ impl Client {
     /// Returns the counts of connected followers and the responding node's child slots. If that node is a
     /// follower, the result also describes its upstream.
     pub async fn followers(&self) -> Result<FollowersView, Error> {
-        Ok(self.followers_with_scope().await?.inner)
-    }
-
-    /// Like [`Client::followers`], but also returns the scope of the responding node.
-    pub async fn followers_with_scope(&self) -> Result<WithScope<FollowersView>, Error> {
         self.send(PreparedRequest::new(Method::GET, "/v1/followers")).await?.json()
     }
 
@@ -36,23 +28,6 @@ impl Client {
         start: &str,
         limit: usize,
     ) -> Result<RosterView, Error> {
-        let RosterDetails { node, counts, followers, next, .. } =
-            self.roster_details(filter, start, limit).await?;
-        Ok(RosterView {
-            node,
-            counts,
-            followers: followers.into_iter().map(|entry| entry.inner).collect(),
-            next,
-        })
-    }
-
-    /// Like [`Client::roster`], but also returns the scope of each follower.
-    pub async fn roster_details(
-        &self,
-        filter: &RosterFilter,
-        start: &str,
-        limit: usize,
-    ) -> Result<RosterDetails, Error> {
         let target = format!(
             "/v1/followers/roster?{}start={}&limit={limit}",
             to_query(filter),

@@ -140,23 +140,11 @@ impl Http {
 
     /// Creates a client for nodes. It trusts the CA certificates in `ca_pem`. Without them, it trusts those of
     /// the system if `uses_https` is set, and otherwise none. For HTTPS, it honours `HTTPS_PROXY` and `NO_PROXY`, but
-    /// always connects directly to the local machine.
+    /// always connects directly to the local machine. It presents `certificate` to servers that ask for one.
     ///
     /// # Errors
     /// Returns [`Error::BadRequest`] if there are no usable CA certificates.
     pub fn for_nodes(
-        ca_pem: Option<&[u8]>,
-        uses_https: bool,
-        connect_timeout: Duration,
-    ) -> Result<Self, Error> {
-        Self::for_nodes_with_certificate(ca_pem, uses_https, None, connect_timeout)
-    }
-
-    /// Like [`Http::for_nodes`], but presents `certificate` to servers that ask for one.
-    ///
-    /// # Errors
-    /// See [`Http::for_nodes`].
-    pub fn for_nodes_with_certificate(
         ca_pem: Option<&[u8]>,
         uses_https: bool,
         certificate: Option<&ClientCertificate>,
@@ -171,22 +159,11 @@ impl Http {
     }
 
     /// Creates a client that trusts a server only if `is_pinned` accepts the DER encoding of its certificate. It uses
-    /// a proxy as [`Http::for_nodes`] does.
+    /// a proxy and `certificate` as [`Http::for_nodes`] does.
     ///
     /// # Errors
     /// Returns [`Error::BadRequest`] if TLS cannot be configured.
     pub fn pinned(
-        is_pinned: impl Fn(&[u8]) -> bool + Send + Sync + 'static,
-        connect_timeout: Duration,
-    ) -> Result<Self, Error> {
-        Self::pinned_with_certificate(is_pinned, None, connect_timeout)
-    }
-
-    /// Like [`Http::pinned`], but presents `certificate` to servers that ask for one.
-    ///
-    /// # Errors
-    /// See [`Http::pinned`].
-    pub fn pinned_with_certificate(
         is_pinned: impl Fn(&[u8]) -> bool + Send + Sync + 'static,
         certificate: Option<&ClientCertificate>,
         connect_timeout: Duration,

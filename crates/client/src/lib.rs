@@ -103,23 +103,22 @@ pub use api::history::{
 pub use api::reports::{AgentReport, AgentState, ReportEntry, ReportReceipt, ReportsView};
 pub use api::{
     Brake, Changed, Drills, EndpointsView, Governor, Imported, KeyRange, Leave, LeaveState, Listed, Liveness,
-    Problem, RangeDeleted, Recovered, RecoveredKey, RecoveryOutcome, Refused, RepairBegun, RepairMethod,
-    RepairOutcome, RepairPhase, RepairSession, RepairTotals, Repairs, ScrubView, SecretsView, Show, Sibling,
-    TokenExpiry, TreeEntry, TreePart, TreeRange, WaitingTombstones, WaitsWhy, WatchFreshness,
+    Problem, Recovered, RecoveredKey, RecoveryOutcome, Refused, RepairBegun, RepairMethod, RepairOutcome,
+    RepairPhase, RepairSession, RepairTotals, Repairs, ScrubView, SecretsView, Show, Sibling, TokenExpiry,
+    TreeEntry, TreePart, TreeRange, WaitingTombstones, WaitsWhy, WatchFreshness,
 };
 pub use api::{
     FleetView, FollowRight, FollowerState, FollowerView, FollowersForgotten, FollowersReset, FollowersView,
-    FollowersWaited, RosterCounts, RosterDetails, RosterEntry, RosterFilter, RosterView, RosterWarning,
-    SlotsView, StalenessBucket, StalestFollower, UpstreamFailure, WithFollowRight, WithReportRight,
-    WithScope,
+    FollowersWaited, RosterCounts, RosterEntry, RosterFilter, RosterView, RosterWarning, SlotsView,
+    StalenessBucket, StalestFollower, UpstreamFailure,
 };
 pub use api::{FolderUsage, Usage, UsagePage};
 pub use api::{QuotaView, QuotasView};
 pub use batch::{Operation, Outcome};
 pub use certificate::{ClientCertificate, describe_certificate_refusal};
 pub use cluster::{
-    AgreementView, ClusterDetails, ClusterView, DamageView, Evicted, Forgetting, MemberDetails, MemberView,
-    NodeView, PairView, Readiness, RemovedView, WaitsFor, Warning, is_cut_off,
+    AgreementView, ClusterView, DamageView, Evicted, Forgetting, MemberView, NodeView, PairView, Readiness,
+    RemovedView, WaitsFor, Warning, is_cut_off,
 };
 pub use error::{Error, with_causes};
 pub use kv::{
@@ -133,9 +132,9 @@ pub use model::{ClusterId, HowMany, Part, Scope, ScopeError, Tags};
 pub use register::{RegisterOptions, Registration};
 pub use send::{Client, ClientOptions};
 pub use tokens::{AccessToken, AccessTokenOptions, NewAccessToken};
-pub use transfer::{ImportOptions, RecoveryOptions};
+pub use transfer::{Export, ImportOptions, RecoveryOptions};
 pub use types::{Update, UpdateOptions, Updated};
-pub use watch::{Change, Notification, SubscribeOptions, WatchEvent, WatchOptions};
+pub use watch::{Change, Notification, WatchEvent, WatchOptions};
 
 /// Compiles the examples of the manual as doctests.
 #[cfg(doctest)]

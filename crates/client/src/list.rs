@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use api::history::{RangeDeleteOutcome, UndoMode};
-use api::{CountView, KeyRange, KeyRepr, Listed, PageView, RangeDeleted, Show};
+use api::{CountView, KeyRange, KeyRepr, Listed, PageView, Show};
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use hyper::Method;
 use model::Key;
@@ -180,19 +180,9 @@ impl Client {
     /// request runs for only a few seconds. If keys remain, continue from the key in the result's `next`.
     ///
     /// # Errors
-    /// Returns [`Error::BadRequest`] without sending anything if the prefix is empty and `everything` is
-    /// `false`. This guards against deleting all keys by accident.
-    pub async fn delete_range(&self, range: &KeyRange, everything: bool) -> Result<RangeDeleted, Error> {
-        let options = RangeDeleteOptions { everything, ..RangeDeleteOptions::default() };
-        let RangeDeleteOutcome { keys, next, .. } = self.delete_range_with(range, &options).await?;
-        Ok(RangeDeleted { keys, next })
-    }
-
-    /// Like [`Client::delete_range`], but with options, and the result says how to undo the delete.
-    ///
-    /// # Errors
-    /// See [`Client::delete_range`].
-    pub async fn delete_range_with(
+    /// Returns [`Error::BadRequest`] without sending anything if the prefix is empty and `options.everything`
+    /// is `false`. This guards against deleting all keys by accident.
+    pub async fn delete_range(
         &self,
         range: &KeyRange,
         options: &RangeDeleteOptions,
@@ -227,7 +217,7 @@ impl Client {
         let mut range = KeyRange::prefix(prefix);
         let (mut deleted_count, mut options) = (0, RangeDeleteOptions::default());
         loop {
-            let result = self.delete_range_with(&range, &options).await?;
+            let result = self.delete_range(&range, &options).await?;
             options.undo = result.undo.and_then(|offer| offer.id).map_or(options.undo, UndoMode::Continue);
             deleted_count += result.keys;
             let Some(next) = result.next else { return Ok(deleted_count) };

@@ -1,8 +1,10 @@
 //! Exports keys together with their version metadata, and imports such exports.
 
+use std::fmt;
+
 use api::{Imported, Recovered};
 use bytes::Bytes;
-use futures_util::Stream;
+use futures_util::stream::BoxStream;
 use hyper::Method;
 
 use crate::endpoint::{url_encode, with_parameter};
@@ -11,11 +13,28 @@ use crate::{Client, Error};
 
 const EXPORT_MEDIA_TYPE: &str = "application/vnd.mangrove.export";
 
+/// An export that a node has started to send.
+#[non_exhaustive]
+pub struct Export {
+    /// The time (RFC 3339) up to which the export is complete, if the node knows it.
+    pub complete_until: Option<String>,
+    /// The bytes of the export.
+    pub chunks: BoxStream<'static, Result<Bytes, Error>>,
+}
+
+impl fmt::Debug for Export {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Export").field("complete_until", &self.complete_until).finish_non_exhaustive()
+    }
+}
+
 /// Options for an import.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ImportOptions {
     /// Whether to recreate keys that were deleted after the export was made.
     pub bring_back: bool,
+    /// Whether to import access tokens too. With `bring_back`, that includes those that have since been revoked.
+    pub tokens: bool,
     /// Whether to only report what the import would do, without writing anything.
     pub dry_run: bool,
 }
@@ -36,23 +55,10 @@ impl Client {
     ///
     /// The stream can fail partway through. Use [`model::ExportReader`] to decode the bytes and to verify
     /// that the export is complete.
-    pub async fn export(
-        &self,
-        prefix: &[u8],
-    ) -> Result<impl Stream<Item = Result<Bytes, Error>> + Send + use<>, Error> {
-        Ok(self.export_with_time(prefix).await?.1)
-    }
-
-    /// Like `export`, but also returns the time (RFC 3339) up to which the export is complete, if the node knows it.
-    pub async fn export_with_time(
-        &self,
-        prefix: &[u8],
-    ) -> Result<(Option<String>, impl Stream<Item = Result<Bytes, Error>> + Send + use<>), Error> {
-        self.send_streaming(PreparedRequest::new(
-            Method::GET,
-            format!("/v1/export?prefix={}", url_encode(prefix)),
-        ))
-        .await
+    pub async fn export(&self, prefix: &[u8]) -> Result<Export, Error> {
+        let request = PreparedRequest::new(Method::GET, format!("/v1/export?prefix={}", url_encode(prefix)));
+        let (complete_until, chunks) = self.send_streaming(request).await?;
+        Ok(Export { complete_until, chunks: Box::pin(chunks) })
     }
 
     /// Imports a complete export of at most 72 MiB, in the format that [`model::ExportWriter`] writes. An
@@ -64,8 +70,8 @@ impl Client {
     /// # Errors
     /// After an error, some of the values may have been written.
     pub async fn import(&self, export: impl Into<Bytes>, options: ImportOptions) -> Result<Imported, Error> {
-        let target = with_parameter("/v1/import", &format!("bring_back={}", options.bring_back));
-        let target = with_parameter(&target, &format!("dry_run={}", options.dry_run));
+        let ImportOptions { bring_back, tokens, dry_run } = options;
+        let target = format!("/v1/import?bring_back={bring_back}&tokens={tokens}&dry_run={dry_run}");
         self.send_import(target, export.into()).await
     }
 
@@ -79,19 +85,6 @@ impl Client {
     pub async fn restore(&self, export: impl Into<Bytes>, dry_run: bool) -> Result<Imported, Error> {
         let target = with_parameter("/v1/import?restore=true", &format!("dry_run={dry_run}"));
         self.send_import(target, export.into()).await
-    }
-
-    /// Like `import` with `bring_back`, but also imports access tokens, including those that have since been revoked.
-    ///
-    /// # Errors
-    /// See [`Client::import`].
-    pub async fn import_with_tokens(
-        &self,
-        export: impl Into<Bytes>,
-        dry_run: bool,
-    ) -> Result<Imported, Error> {
-        self.send_import(format!("/v1/import?tokens=true&bring_back=true&dry_run={dry_run}"), export.into())
-            .await
     }
 
     /// Applies the writes that only a removed member had. `entries` holds that member's whole entries in the

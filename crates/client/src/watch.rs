@@ -2,13 +2,13 @@
 //! another node if necessary.
 
 use std::collections::VecDeque;
-use std::future::{pending, ready};
+use std::future::pending;
 use std::pin::Pin;
 use std::time::Duration;
 
 use api::{FreshnessReport, KeyContent, KeyRepr, WatchFreshness, WatchInterruption};
 use bytes::Bytes;
-use futures_util::stream::{self, Stream, TryStreamExt};
+use futures_util::stream::{self, Stream};
 use hyper::Method;
 use model::Key;
 use serde::Deserialize;
@@ -45,15 +45,6 @@ pub struct WatchOptions {
     /// The ID of the last event from an earlier watch. If set, the stream starts with the changes since that
     /// event. If the node does not have those changes, the stream starts with a [`Change::Reset`].
     pub after: Option<String>,
-}
-
-/// Options for [`Client::subscribe`].
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct SubscribeOptions {
-    /// Whether events include the values.
-    pub values: bool,
-    /// The same as [`WatchOptions::after`].
-    pub after: Option<String>,
     /// Whether the node sends a *snapshot* at the start, and whenever changes were missed. A snapshot is a
     /// [`Change::Reset`], a [`Change::Put`] for each key, and [`Notification::Synced`]. It replaces all earlier events.
     /// It also contains the puts and deletes that happen while it loads.
@@ -63,12 +54,12 @@ pub struct SubscribeOptions {
     pub heartbeat: Option<Duration>,
 }
 
-/// One item of [`Client::subscribe`].
+/// One item of [`Client::watch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 #[allow(clippy::large_enum_variant, reason = "the largest variant is also the most frequent one")]
 pub enum Notification {
-    /// An event that a plain watch has too.
+    /// A change to a key, a reset or a disconnection.
     Event(WatchEvent),
     /// The snapshot is complete, or the changes since the last connection have arrived.
     Synced {
@@ -191,11 +182,12 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn example(client: client::Client) -> Result<(), client::Error> {
-    /// use client::{Change, WatchOptions};
+    /// use client::{Change, Notification, WatchOptions};
     /// use futures_util::TryStreamExt;
     ///
     /// let mut events = client.watch(b"flags/", WatchOptions::default()).await?;
-    /// while let Some(event) = events.try_next().await? {
+    /// while let Some(notification) = events.try_next().await? {
+    ///     let Notification::Event(event) = notification else { continue };
     ///     match event.change {
     ///         Change::Put { listed, .. } => println!("{} is now {}", listed.key, listed.etag),
     ///         Change::Delete { key } => println!("{key} was deleted"),
@@ -213,22 +205,6 @@ impl Client {
         &self,
         prefix: &[u8],
         options: WatchOptions,
-    ) -> Result<impl Stream<Item = Result<WatchEvent, Error>> + Send + Unpin + use<>, Error> {
-        let options =
-            SubscribeOptions { values: options.values, after: options.after, ..SubscribeOptions::default() };
-        Ok(self.subscribe(prefix, options).await?.try_filter_map(|notification| {
-            ready(Ok(if let Notification::Event(event) = notification { Some(event) } else { None }))
-        }))
-    }
-
-    /// Like [`Client::watch`], but can also deliver the current values, and tell how fresh the node is.
-    ///
-    /// # Errors
-    /// Returns an error if no endpoint accepts the initial request.
-    pub async fn subscribe(
-        &self,
-        prefix: &[u8],
-        options: SubscribeOptions,
     ) -> Result<impl Stream<Item = Result<Notification, Error>> + Send + Unpin + use<>, Error> {
         let mut watcher = Watcher::new(self, prefix, options);
         watcher.reconnect().await?;
@@ -244,7 +220,7 @@ impl Client {
 }
 
 impl Watcher {
-    pub fn new(client: &Client, prefix: &[u8], options: SubscribeOptions) -> Self {
+    pub fn new(client: &Client, prefix: &[u8], options: WatchOptions) -> Self {
         let mut path_and_query = format!("/v1/watch?values={}&prefix={}", options.values, url_encode(prefix));
         path_and_query.extend(options.initial.then_some("&initial=true"));
         path_and_query

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use client::{
     BatchOptions, Client, DeleteOptions, Error, HowMany, KeyRange, Listing, Operation, Outcome, Problem,
-    PutOptions, Row, Show, Tags,
+    PutOptions, RangeDeleteOptions, Row, Show, Tags,
 };
 use futures_util::TryStreamExt;
 use http_api::{RouterOptions, ServeOptions};
@@ -61,9 +61,10 @@ async fn counts_and_deletes_ranges() {
     let client = client_with_keys((0..30).map(|number| format!("k{number:02}"))).await;
     let range = KeyRange { start: Some(b"k05".to_vec()), end: Some(b"k10".to_vec()), ..KeyRange::default() };
     assert_eq!(client.count(&range).await.unwrap(), 5);
-    let error = client.delete_range(&range, false).await.unwrap_err();
+    let error = client.delete_range(&range, &RangeDeleteOptions::default()).await.unwrap_err();
     assert!(matches!(error, Error::BadRequest { .. }), "{error}");
-    let deleted = client.delete_range(&range, true).await.unwrap();
+    let options = RangeDeleteOptions { everything: true, ..RangeDeleteOptions::default() };
+    let deleted = client.delete_range(&range, &options).await.unwrap();
     assert_eq!((deleted.keys, deleted.next), (5, None));
     assert_eq!(client.delete_prefix(b"k2").await.unwrap(), 10);
     assert_eq!(client.count(&KeyRange::default()).await.unwrap(), 15);

@@ -17,11 +17,11 @@ fn client_for(addresses: &[SocketAddr]) -> Client {
 async fn streams_exports_and_reports_import_counts() {
     let node = start_node().await;
     let client = client_for(&[unused_address(), node.address]);
-    let export: Vec<_> = client.export(b"a b/").await.unwrap().try_collect().await.unwrap();
+    let export: Vec<_> = client.export(b"a b/").await.unwrap().chunks.try_collect().await.unwrap();
     assert_eq!(export.concat(), b"a b/rest");
     node.fake.export_fails.store(true, Ordering::SeqCst);
     // The connection may break before or after the response head arrives.
-    let interrupted = async { client.export(b"").await?.try_collect::<Vec<_>>().await }.await;
+    let interrupted = async { client.export(b"").await?.chunks.try_collect::<Vec<_>>().await }.await;
     assert!(matches!(interrupted, Err(Error::Unreachable { sent: true, .. })), "{interrupted:?}");
     node.fake.inject_failure(InjectedFailure::Error(ServiceError::NotReady { reason: "behind".into() }));
     assert!(matches!(client.export(b"").await.map(drop), Err(Error::Problem(_))));
@@ -34,7 +34,7 @@ async fn streams_exports_and_reports_import_counts() {
     let mut writer = model::ExportWriter::start(&header, &mut bytes);
     writer.write_entry(&entry.key, &entry.entry, &entry.hash, &mut bytes);
     writer.finish(&[0; 16], &[], &mut bytes);
-    let options = client::ImportOptions { bring_back: true, dry_run: false };
+    let options = client::ImportOptions { bring_back: true, ..Default::default() };
     let imported = client.import(bytes.clone(), options).await.unwrap();
     assert_eq!((imported.brought, imported.there, imported.refused[0].key.as_str()), (1, 0, "a%20b"));
     let restored = client.restore(bytes, true).await.unwrap();

@@ -1,7 +1,7 @@
 //! Tests how a watch reconnects and resumes, against a server with scripted responses.
 
-use client::{Change, Client, Error, Notification, SubscribeOptions, WatchOptions};
-use futures_util::StreamExt;
+use client::{Change, Client, Error, Notification, WatchEvent, WatchOptions};
+use futures_util::{StreamExt, TryStreamExt};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -34,6 +34,11 @@ fn last_event_id(request: &str) -> Option<&str> {
     request.lines().find_map(|line| line.strip_prefix("last-event-id: "))
 }
 
+fn expect_event(notification: Notification) -> WatchEvent {
+    let Notification::Event(event) = notification else { panic!("{notification:?}") };
+    event
+}
+
 #[tokio::test]
 async fn resumes_from_last_event_id_and_ends_on_malformed_event() {
     let not_ready = r#"{"type":"urn:mangrove:problem:not-ready","title":"t","status":503,"detail":"d"}"#;
@@ -51,8 +56,8 @@ async fn resumes_from_last_event_id_and_ends_on_malformed_event() {
     ])
     .await;
     let client = Client::new([&address]).unwrap();
-    let options = WatchOptions { values: true, after: Some("k-9".into()) };
-    let mut events = client.watch(b"a b/&", options).await.unwrap();
+    let options = WatchOptions { values: true, after: Some("k-9".into()), ..WatchOptions::default() };
+    let mut events = client.watch(b"a b/&", options).await.unwrap().map_ok(expect_event);
     let first_request = requests.recv().await.unwrap();
     assert!(
         first_request.starts_with("GET /v1/watch?values=true&prefix=a%20b/%26 HTTP/1.1\r\n"),
@@ -92,7 +97,7 @@ async fn watch_fails_immediately_if_it_cannot_start() {
     let error = client.watch(b"", WatchOptions::default()).await.err().unwrap();
     assert!(matches!(error, Error::Unreachable { sent: false, .. }), "{error:?}");
     let (address, _requests) = start_scripted_server(vec![SSE_RESPONSE_HEAD.to_owned()]).await;
-    let invalid_options = WatchOptions { values: false, after: Some("a\nb".into()) };
+    let invalid_options = WatchOptions { after: Some("a\nb".into()), ..WatchOptions::default() };
     let error = Client::new([&address]).unwrap().watch(b"", invalid_options).await.err().unwrap();
     assert!(matches!(error, Error::BadRequest { .. }), "{error:?}");
 }
@@ -113,7 +118,7 @@ async fn staleness_includes_the_time_that_an_event_waits_for_its_reader() {
     let (address, _requests) =
         start_scripted_server(vec![[SSE_RESPONSE_HEAD, heartbeat, heartbeat].concat()]).await;
     let client = Client::new([&address]).unwrap();
-    let mut events = client.subscribe(b"", SubscribeOptions::default()).await.unwrap();
+    let mut events = client.watch(b"", WatchOptions::default()).await.unwrap();
     for staleness_min in [7_290, 7_590] {
         tokio::time::sleep(std::time::Duration::from_millis(300)).await;
         let event = events.next().await.unwrap().unwrap();

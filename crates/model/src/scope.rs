@@ -78,6 +78,11 @@ impl Scope {
         self.0.iter().map(Vec::as_slice)
     }
 
+    /// Returns the prefixes in percent-encoded form, as JSON has them.
+    pub fn encoded_prefixes(&self) -> Vec<String> {
+        self.prefixes().map(prefix_to_percent).collect()
+    }
+
     /// Returns whether the scope contains this key, and all keys that start with it.
     #[must_use]
     pub fn covers(&self, key: &[u8]) -> bool {
@@ -110,7 +115,7 @@ impl FromStr for Scope {
 
 impl fmt::Display for Scope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.prefixes().map(prefix_to_percent).collect::<Vec<_>>().join(","))
+        f.write_str(&self.encoded_prefixes().join(","))
     }
 }
 

@@ -411,15 +411,7 @@ impl TelemetryService for NodeService {
         api::EndpointsView::new(self.replica().map(|replica| replica.cluster.to_string()), endpoints)
     }
 
-    fn members_catching_up(&self) -> Vec<NodeId> {
-        self.member().map(|member| member.node_state.members_catching_up()).unwrap_or_default()
-    }
-
-    fn members_with_broken_link(&self) -> Vec<NodeId> {
-        self.member().map(|member| member.node_state.members_with_broken_link()).unwrap_or_default()
-    }
-
-    async fn peer_views(&self, access_token: Option<String>) -> Vec<api::ClusterDetails> {
+    async fn peer_views(&self, access_token: Option<String>) -> Vec<api::ClusterView> {
         let Ok(member) = self.member() else { return Vec::new() };
         member.node_state.peer_views(access_token).await
     }

@@ -376,9 +376,9 @@ impl Access {
     }
 
     /// Also hides the scopes, because the token of one site must not reveal the prefixes of the others.
-    pub(crate) fn redact_roster(&self, roster: &mut api::RosterDetails) {
+    pub(crate) fn redact_roster(&self, roster: &mut api::RosterView) {
         for entry in &mut roster.followers {
-            self.redact_roster_entry(&mut entry.inner);
+            self.redact_roster_entry(entry);
             if let Some(scope) = entry.scope.as_mut().filter(|_| !self.is_admin()) {
                 *scope = vec![REDACTED_URL.to_owned()];
             }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api::{FollowersForgotten, FollowersWaited, RosterDetails, RosterFilter};
+use api::{FollowersForgotten, FollowersWaited, RosterFilter, RosterView};
 use futures_util::future::BoxFuture;
 
 use crate::ServiceError;
@@ -27,7 +27,7 @@ pub struct FollowersWaitRequest {
 }
 
 pub trait RosterService: Send + Sync {
-    fn list(&self, request: &RosterRequest) -> RosterDetails;
+    fn list(&self, request: &RosterRequest) -> RosterView;
 
     /// Waits until the selected followers have all writes that a majority has now. A timeout is not an error.
     ///

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::{Drills, Repairs};
-use model::{NodeId, SpanRef, TraceParent};
+use model::{SpanRef, TraceParent};
 
 use crate::{ClusterView, MetricsEncoder, PairView, Readiness, SampleView};
 
@@ -15,17 +15,8 @@ pub trait TelemetryService {
     /// Returns the URLs of the members. This must be cheap, because whole fleets ask.
     fn member_endpoints(&self) -> api::EndpointsView;
 
-    /// Returns the members that are fetching writes that they missed, as far as this node knows.
-    fn members_catching_up(&self) -> Vec<NodeId>;
-
-    /// Returns the live members that this node's frames do not reach.
-    fn members_with_broken_link(&self) -> Vec<NodeId>;
-
     /// Asks the other members for their views over HTTP, with a client's token. Omits those that do not respond.
-    fn peer_views(
-        &self,
-        access_token: Option<String>,
-    ) -> impl Future<Output = Vec<api::ClusterDetails>> + Send;
+    fn peer_views(&self, access_token: Option<String>) -> impl Future<Output = Vec<api::ClusterView>> + Send;
 
     /// Returns, for each pair of members, when they were last verified to have the same data. The list is
     /// empty in a cluster of more than 50 members.

@@ -44,9 +44,9 @@ pub type GcView = api::Forgetting<UnixMillis>;
 /// A member that garbage collection is waiting for.
 pub type GcBlockerView = api::WaitsFor<UnixMillis>;
 /// An access token without its secret.
-pub type AccessToken = api::WithScope<api::WithReportRight<api::AccessToken<UnixMillis>>>;
+pub type AccessToken = api::AccessToken<UnixMillis>;
 /// A new access token, with its secret.
-pub type NewAccessToken = api::WithScope<api::WithReportRight<api::NewAccessToken<UnixMillis>>>;
+pub type NewAccessToken = api::NewAccessToken<UnixMillis>;
 
 /// Whether a load balancer should send clients to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -47,9 +47,7 @@ const ADMIN_OPERATIONS: &[&str] = &[
 ];
 const STATUS_READS: &[&str] = &[
     "cluster_view",
-    "cluster_details",
     "peer_views",
-    "members_catching_up",
     "member_pairs",
     "repairs",
     "history",
@@ -160,9 +158,7 @@ async fn call(handle: &Handle, access: &Access, operation: &str, name: &str) -> 
         "reset_followers" => handle.admin(access)?.reset_followers(None).await.map(drop),
         "followers_view" => Ok(handle.followers_view(access).map(drop)?),
         "cluster_view" => Ok(handle.cluster_view(access).await.map(drop)?),
-        "cluster_details" => Ok(handle.cluster_details(access).await.map(drop)?),
         "peer_views" => Ok(handle.peer_views(access).await.map(drop)?),
-        "members_catching_up" => Ok(handle.members_catching_up(access).map(drop)?),
         "member_pairs" => Ok(handle.member_pairs(access).map(drop)?),
         "repairs" => Ok(handle.repairs(access).await.map(drop)?),
         "history" => Ok(handle.status_history(access).map(drop)?),
@@ -374,7 +370,7 @@ async fn token_with_the_right_to_follow_cannot_write() {
             let calls_before = fake.call_count.load(SeqCst);
             let request = AccessTokenRequest { name: "new".into(), rights, ttl: None };
             let admin = handle.admin(&root).unwrap();
-            let result = admin.create_access_token(request).await.map(|token| token.inner.inner.follow);
+            let result = admin.create_access_token(request).await.map(|token| token.view.follow);
             let invalid = ServiceError::InvalidRequest(ValidationError::FollowWithWriteRights);
             assert_eq!(result, if is_valid { Ok(follow) } else { Err(invalid) });
             assert_eq!(fake.call_count.load(SeqCst) > calls_before, is_valid);

@@ -169,7 +169,7 @@ async fn measure(nodes: &mut BenchCluster, variant: Variant, keys: u64) -> Resul
         };
         let mut range = Some(KeyRange::prefix(DATASET.prefix));
         while let Some(rest) = range {
-            let outcome = client.delete_range_with(&rest, &options).await?;
+            let outcome = client.delete_range(&rest, &options).await?;
             if outcome.undo.is_some_and(|offer| offer.unsaved > 0) {
                 return Err(CliError::Failed(
                     "the node did not save all deleted keys: lower --keys".to_owned(),

@@ -176,8 +176,8 @@ pub(super) async fn run(invocation: &Invocation<SyncArgs>) -> Result<(), CliErro
 
 /// A node that has lost data may have an outdated index. Only an agent that has had a revision would notice that.
 async fn refuse_damaged_node(client: &Client) -> Result<(), RequestError> {
-    let warnings = match client.ready_with_warnings().await {
-        Ok((_, warnings)) => warnings,
+    let warnings = match client.ready().await {
+        Ok(readiness) => readiness.warnings,
         Err(error @ Error::Unreachable { .. }) => return Err(error.into()),
         // A proxy need not pass this route on.
         Err(_) => Vec::new(),

@@ -143,7 +143,7 @@ impl Store for Remote {
             let range =
                 KeyRange { start, end: Some(format!("{prefix}{end}").into()), prefix: prefix.clone().into() };
             let options = client::RangeDeleteOptions { undo: client::UndoMode::Off, ..Default::default() };
-            self.client.delete_range_with(&range, &options).await?;
+            self.client.delete_range(&range, &options).await?;
             // The tilde sorts after the number of every part.
             start = Some(format!("{prefix}{end}/~").into());
         }

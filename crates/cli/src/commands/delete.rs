@@ -151,10 +151,8 @@ async fn delete_by_prefix(
     // The estimate is optional, because it needs a member and the permission to write, unlike the count.
     if total > 0
         && (arguments.dry_run || !arguments.yes)
-        && let Ok(estimate) = remote
-            .client
-            .delete_range_with(&range, &RangeDeleteOptions { dry_run: true, ..options.clone() })
-            .await
+        && let Ok(estimate) =
+            remote.client.delete_range(&range, &RangeDeleteOptions { dry_run: true, ..options.clone() }).await
     {
         preview.undo = estimate.undo.unwrap_or(UndoOffer { unsaved: total, ..UndoOffer::default() });
         warn_about_unsaved(&preview, "would not be", arguments);
@@ -199,7 +197,7 @@ async fn delete_range(
     let progress = Progress::new("deleting keys", total);
     let mut report = PrefixDeleteReport::default();
     loop {
-        let result = remote.client.delete_range_with(&range, &options).await;
+        let result = remote.client.delete_range(&range, &options).await;
         let outcome = result.map_err(|error| explain_interruption(error, &report, total, &options))?;
         report.add(&outcome);
         progress.add(outcome.keys);

@@ -110,23 +110,9 @@ mod tests {
 
     /// Returns a member with placeholder values in the fields that the prompt does not use.
     fn member(id: &str, name: &str, liveness: Liveness, last_sync: Option<&str>) -> MemberView {
-        MemberView {
-            zone: None,
-            id: id.parse().unwrap(),
-            name: name.into(),
-            liveness,
-            leaving: false,
-            root: None,
-            last_identical: last_sync.map(str::to_owned),
-            joined: None,
-            // The time up to which the member is known to have all of the cluster's data.
-            holds_until: None,
-            clock_ahead_ms: 0,
-            repair: None,
-            refused: None,
-            http: None,
-            gossip: None,
-        }
+        let mut member = MemberView::new(id.parse().unwrap(), name.into(), liveness);
+        member.last_identical = last_sync.map(str::to_owned);
+        member
     }
 
     #[test]
@@ -149,28 +135,8 @@ mod tests {
             member("0000000000000002", "n2", Liveness::Down, Some(at)),
             member("0000000000000003", "n3", Liveness::Alive, None),
         ];
-        // The prompt uses only `node` and `members`. The other fields, such as `forgetting` (the state of
-        // tombstone garbage collection), have placeholder values.
-        let view = ClusterView {
-            cluster: None,
-            node,
-            root: String::new(),
-            converged_at: None,
-            difference_age_ms: None,
-            keys: 0,
-            tombstones: 0,
-            conflicts: None,
-            secrets: None,
-            expiring_tokens: Vec::new(),
-            tree_bytes: 0,
-            forgetting: Default::default(),
-            scrub: None,
-            damage: None,
-            quarantine_bytes: 0,
-            disk_nearly_full: false,
-            members,
-            removed: Vec::new(),
-        };
+        let mut view = ClusterView::new(node);
+        view.members = members;
         let prompt_for = |member: &str, force| {
             let endpoints = EndpointArgs::default();
             let arguments = EvictArgs { member: member.into(), force, yes: false, json: false, endpoints };

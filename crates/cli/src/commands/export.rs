@@ -225,8 +225,8 @@ async fn stream_export(
     let mut progress = StatusLine::new(total_keys, json);
     let mut reader = ExportReader::default();
     let (mut bytes, mut keys, mut tokens, mut cluster) = (0, 0, 0, String::new());
-    let (complete_until, chunks) = remote.client.export_with_time(prefix).await?;
-    let (mut chunks, mut started_ms) = (pin!(chunks), 0);
+    let client::Export { complete_until, mut chunks, .. } = remote.client.export(prefix).await?;
+    let mut started_ms = 0;
     let retry_hint = "run the export again, or choose another node with --endpoint";
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk.map_err(|error| {
@@ -348,7 +348,7 @@ async fn compare_with_cluster(
     };
     // `bring_back` would recreate the values that were deleted after the export. It is off, so that the dry
     // run counts those values as deleted.
-    let mode = ImportMode::Merge(ImportOptions { bring_back: false, dry_run: true });
+    let mode = ImportMode::Merge(ImportOptions { bring_back: false, tokens: false, dry_run: true });
     // The first byte of a token is the index of its range.
     let is_in_changed_range =
         |token: u64| range_has_changed.get((token >> 56) as usize).is_none_or(|has_changed| *has_changed);

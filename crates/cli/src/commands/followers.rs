@@ -74,24 +74,25 @@ pub(crate) async fn run(arguments: FollowersArgs) -> Result<(), CliError> {
 #[derive(serde::Serialize)]
 struct Summary {
     #[serde(flatten)]
-    view: client::WithScope<client::FollowersView>,
+    view: client::FollowersView,
     #[serde(skip_serializing_if = "Option::is_none")]
     roster: Option<RosterSummary>,
 }
 
 async fn summarize(arguments: &FollowersArgs) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
-    let view = remote.client.followers_with_scope().await.map_err(explain_read_error)?;
-    let roster = if view.inner.follower.is_none() { RosterSummary::fetch(&remote).await } else { None };
+    let view = remote.client.followers().await.map_err(explain_read_error)?;
+    let roster = if view.follower.is_none() { RosterSummary::fetch(&remote).await } else { None };
     if arguments.json {
         return output::print_json(&Summary { view, roster });
     }
     let problems = roster.and_then(|roster| roster.describe_problems()).map(|line| line + "\n");
-    let scope = view.scope.map(|scope| {
-        output::sanitize(&format!("{} holds only {}", view.inner.node, scope.join(", "))) + "\n"
-    });
+    let scope = view
+        .scope
+        .as_ref()
+        .map(|scope| output::sanitize(&format!("{} holds only {}", view.node, scope.join(", "))) + "\n");
     output::print(
-        problems.unwrap_or_default() + &scope.unwrap_or_default() + &render(Screen::stdout(), &view.inner),
+        problems.unwrap_or_default() + &scope.unwrap_or_default() + &render(Screen::stdout(), &view),
     )
 }
 

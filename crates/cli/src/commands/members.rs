@@ -2,7 +2,7 @@
 //! member reports.
 
 use clap::Args;
-use client::{Forgetting, MemberView, RemovedView};
+use client::{ClusterView, Forgetting, Liveness, MemberView, RemovedView};
 use command::error::CliError;
 use command::output::{self, Screen, TableCell, sanitize};
 use jiff::Timestamp;
@@ -38,15 +38,52 @@ struct MembersReport {
     removed: Vec<RemovedView>,
 }
 
+/// One member in `members --json`. The fields without a comment are those of [`MemberView`].
 #[derive(Debug, Serialize)]
 struct MemberReport {
-    #[serde(flatten)]
-    member: MemberView,
+    id: String,
+    name: String,
+    zone: Option<String>,
+    liveness: Liveness,
+    leaving: bool,
+    joined: Option<String>,
+    root: Option<String>,
+    last_identical: Option<String>,
+    holds_until: Option<String>,
+    clock_ahead_ms: u64,
+    repair: Option<String>,
+    refused: Option<String>,
+    http: Option<String>,
+    gossip: Option<String>,
     /// The Mangrove version that the member reports, or null if it did not respond.
     version: Option<String>,
     /// The member's own report of its progress in garbage-collecting tombstones.
     #[serde(rename = "forgetting")]
     gc: Option<Forgetting>,
+}
+
+impl MemberReport {
+    /// `own_view` is the member's own view of the cluster, if it has responded.
+    fn new(member: MemberView, own_view: Option<&ClusterView>) -> Self {
+        Self {
+            id: member.id.to_string(),
+            name: member.name,
+            zone: member.zone,
+            liveness: member.liveness,
+            leaving: member.leaving,
+            joined: member.joined,
+            root: member.root,
+            last_identical: member.last_identical,
+            holds_until: member.holds_until,
+            clock_ahead_ms: member.clock_ahead_ms,
+            repair: member.repair,
+            refused: member.refused,
+            http: member.http,
+            gossip: member.gossip,
+            version: own_view.map(|view| view.node.version.clone()),
+            gc: own_view.map(|view| view.forgetting.clone()),
+        }
+    }
 }
 
 pub(crate) async fn run(arguments: MembersArgs) -> Result<(), CliError> {
@@ -66,8 +103,7 @@ pub(crate) async fn run(arguments: MembersArgs) -> Result<(), CliError> {
     if arguments.json {
         let member_report = |member: MemberView| {
             let peer_view = peer_views.get(&member.id.to_string());
-            let version = peer_view.map(|peer_view| peer_view.node.version.clone());
-            MemberReport { member, version, gc: peer_view.map(|peer_view| peer_view.forgetting.clone()) }
+            MemberReport::new(member, peer_view)
         };
         let members = view.members.into_iter().map(member_report).collect();
         return output::print_json(&MembersReport { gc: view.forgetting, members, removed: view.removed });

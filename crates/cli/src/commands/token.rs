@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueHint};
-use client::{AccessTokenOptions, FollowRight, Scope, WithFollowRight, WithReportRight, WithScope};
+use client::{AccessTokenOptions, FollowRight, Scope};
 use command::error::CliError;
 use command::explain::explain_write_error;
 use command::output::{self, Screen, TableCell, sanitize};
@@ -201,31 +201,26 @@ async fn create_access_token(arguments: NewTokenArgs) -> Result<(), CliError> {
         .transpose();
     let scope = scope
         .map_err(|reason| CliError::Refused(sanitize(&format!("--follow-prefix is invalid: {reason}"))))?;
-    let options = AccessTokenOptions { read, write, admin, ttl };
+    let follow = if relay {
+        Some(FollowRight::Relay)
+    } else if follow || scope.is_some() {
+        Some(FollowRight::Leaf)
+    } else {
+        None
+    };
+    let options = AccessTokenOptions { read, write, admin, follow, scope, report, ttl };
     let remote = endpoints.connect()?;
     let destination = destination.open(endpoints.addresses(), remote.ca_pem())?;
-    let client = remote.client;
-    if let Some(scope) = scope {
-        let right = if relay { FollowRight::Relay } else { FollowRight::Leaf };
-        let created = client.make_scoped_token(&name, right, &scope, report, &options).await;
-        let created = created.map_err(explain_write_error)?;
-        warn_about_reads_outside(&scope, &options.read, &name);
-        return destination.deliver(&created);
-    }
-    let right = if relay { Some(FollowRight::Relay) } else { follow.then_some(FollowRight::Leaf) };
-    let created = match right {
-        _ if report => client.make_report_token(&name, right, &options).await.map(|token| token.inner),
-        Some(right) => client.make_follow_token(&name, right, &options).await,
-        None => client.make_token(&name, &options).await.map(|token| WithFollowRight { token, follow: None }),
-    };
-    let created = created.map_err(explain_write_error)?;
-    if right.is_some() && !options.read.is_empty() && !options.read.contains(&String::new()) {
+    let created = remote.client.make_token(&name, &options).await.map_err(explain_write_error)?;
+    if let Some(scope) = &options.scope {
+        warn_about_reads_outside(scope, &options.read, &name);
+    } else if follow.is_some() && !options.read.is_empty() && !options.read.contains(&String::new()) {
         output::print_stderr(&format!(
             "warning: --read does not limit replication, so a client with the token {name} can copy all keys; \
              --follow-prefix does"
         ));
     }
-    destination.deliver(&WithScope::new(WithReportRight { inner: created, report }, None))
+    destination.deliver(&created)
 }
 
 fn warn_about_reads_outside(scope: &Scope, read: &[String], name: &str) {
@@ -248,13 +243,9 @@ async fn rotate_access_token(arguments: RotateTokenArgs) -> Result<(), CliError>
     let remote = endpoints.connect()?;
     let destination = destination.open(endpoints.addresses(), remote.ca_pem())?;
     let client = remote.client;
-    let rotated =
-        client.rotate_token_with_scope(&name, Some(overlap), ttl).await.map_err(explain_write_error)?;
+    let rotated = client.rotate_token(&name, Some(overlap), ttl).await.map_err(explain_write_error)?;
     destination.deliver(&rotated)?;
     let current = rotated
-        .inner
-        .inner
-        .token
         .view
         .expires
         .map_or_else(|| "never expires".to_owned(), |time| format!("expires at {}", sanitize(&time)));
@@ -267,18 +258,16 @@ async fn rotate_access_token(arguments: RotateTokenArgs) -> Result<(), CliError>
 }
 
 async fn list_access_tokens(arguments: ListTokensArgs) -> Result<(), CliError> {
-    let access_tokens = arguments.endpoints.connect()?.client.tokens_with_scopes().await?;
+    let access_tokens = arguments.endpoints.connect()?.client.tokens().await?;
     if arguments.json {
         return output::print_json(&access_tokens);
     }
-    let row = |listed: &WithScope<WithReportRight<client::AccessToken>>| {
-        let WithReportRight { inner: WithFollowRight { token: access_token, follow }, report } =
-            &listed.inner;
+    let row = |access_token: &client::AccessToken| {
         let time_or =
             |time: &Option<String>, fallback: &str| time.clone().unwrap_or_else(|| fallback.to_owned());
         let cells = [
             access_token.name.clone(),
-            describe_permissions(access_token, *follow, listed.scope.as_deref(), *report),
+            describe_permissions(access_token),
             // `made` is the creation time.
             time_or(&access_token.made, "?"),
             time_or(&access_token.expires, "never"),
@@ -290,12 +279,7 @@ async fn list_access_tokens(arguments: ListTokensArgs) -> Result<(), CliError> {
 }
 
 /// Describes the token's permissions as a phrase that can follow "may".
-fn describe_permissions(
-    access_token: &client::AccessToken,
-    follow: Option<FollowRight>,
-    scope: Option<&[String]>,
-    report: bool,
-) -> String {
+fn describe_permissions(access_token: &client::AccessToken) -> String {
     if access_token.admin {
         return "do everything except follow".to_owned();
     }
@@ -307,8 +291,11 @@ fn describe_permissions(
             granted => Some(format!("{verb} {}", granted.join(", "))),
         }
     };
-    let data = scope.map_or_else(|| "all data".to_owned(), |scope| format!("only {}", scope.join(", ")));
-    let follow_grant = follow.map(|right| match right {
+    let data = access_token
+        .scope
+        .as_ref()
+        .map_or_else(|| "all data".to_owned(), |scope| format!("only {}", scope.join(", ")));
+    let follow_grant = access_token.follow.map(|right| match right {
         FollowRight::Leaf => format!("follow (replicate {data})"),
         FollowRight::Relay => format!("follow and relay (replicate {data} and pass it on)"),
     });
@@ -316,7 +303,7 @@ fn describe_permissions(
         follow_grant,
         describe_grant("read", &access_token.read),
         describe_grant("write", &access_token.write),
-        report.then(|| "report".to_owned()),
+        access_token.report.then(|| "report".to_owned()),
     ]
     .into_iter()
     .flatten()
@@ -350,20 +337,12 @@ mod tests {
     fn describes_token_permissions() {
         let describe = |read: &[&str], write: &[&str], admin, follow| {
             let to_strings = |prefixes: &[&str]| prefixes.iter().map(|prefix| (*prefix).to_owned()).collect();
-            let (name, created_at, expires) = ("a".to_owned(), None, None);
-            describe_permissions(
-                &client::AccessToken {
-                    name,
-                    read: to_strings(read),
-                    write: to_strings(write),
-                    admin,
-                    made: created_at,
-                    expires,
-                },
-                follow,
-                None,
-                false,
-            )
+            let mut token = client::AccessToken::new("a".to_owned());
+            token.read = to_strings(read);
+            token.write = to_strings(write);
+            token.admin = admin;
+            token.follow = follow;
+            describe_permissions(&token)
         };
         assert_eq!(describe(&["", "a/"], &["app/", "b/"], false, None), "read all keys; write app/, b/");
         assert_eq!(describe(&[], &[], false, None), "see the cluster and its metrics");

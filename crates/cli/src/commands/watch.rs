@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
-use client::{Change, Listed, Notification, SubscribeOptions, WatchEvent, WatchFreshness};
+use client::{Change, Listed, Notification, WatchEvent, WatchFreshness, WatchOptions};
 use command::error::CliError;
 use command::explain::root_cause;
 use command::output::{self, Colour, Screen, escape, sanitize};
@@ -111,13 +111,13 @@ async fn print_events(arguments: &WatchArgs) -> Result<(), CliError> {
         Some(key) => key.as_bytes().to_vec(),
         None => keys::parse_prefix(arguments.prefix_option.as_ref().unwrap_or(&arguments.prefix))?,
     };
-    let options = SubscribeOptions {
+    let options = WatchOptions {
         values: arguments.values || arguments.text,
         after: arguments.after.clone(),
         initial: arguments.initial,
         heartbeat: arguments.heartbeat.or(arguments.initial.then_some(HEARTBEAT_WITH_INITIAL)),
     };
-    let mut events = arguments.endpoints.connect()?.client.subscribe(&prefix, options).await?;
+    let mut events = arguments.endpoints.connect()?.client.watch(&prefix, options).await?;
     let screen = Screen::stdout();
     // The watch is now active. A script that waits for this message before it writes will see those writes
     // in the output.

@@ -31,14 +31,14 @@ impl RemoteClient {
 
     /// Returns an error if the node is a follower that does not hold all keys under `prefix`.
     pub(crate) async fn check_scope(&self, prefix: &[u8]) -> Result<(), CliError> {
-        let view = self.client.followers_with_scope().await?;
+        let view = self.client.followers().await?;
         let Some(scope) = view.scope.map(|scope| scope.join(",")) else { return Ok(()) };
         if scope.parse().is_ok_and(|scope: model::Scope| scope.covers(prefix)) {
             return Ok(());
         }
         Err(CliError::Failed(sanitize(&format!(
             "{} is a follower that holds only {scope}, and this command needs other keys too",
-            view.inner.node
+            view.node
         ))))
     }
 

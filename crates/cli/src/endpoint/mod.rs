@@ -434,8 +434,8 @@ fn unknown_member_error(view: &ClusterView, name_or_id: &str) -> CliError {
 }
 
 /// Returns whether the responding node is a member that is catching up. Unlike one that is behind, it answers requests.
-pub(crate) fn is_catching_up(details: &client::ClusterDetails) -> bool {
-    details.members_catching_up().contains(&details.node.id) && details.forgetting.behind.is_none()
+pub(crate) fn is_catching_up(view: &ClusterView) -> bool {
+    view.own().is_some_and(|member| member.catching_up) && view.forgetting.behind.is_none()
 }
 
 /// Returns the responding node's warning that it has lost data which no member could heal.
@@ -560,10 +560,8 @@ impl RemoteClient {
 
     /// Like `ensure_ready`, but also accepts a member that is waiting to catch up, because it answers requests.
     async fn ensure_serving(&self) -> Result<(), CliError> {
-        let (readiness, _) = self.client.ready_with_warnings().await?;
-        if readiness.ready
-            || self.client.cluster_details().await.is_ok_and(|details| is_catching_up(&details))
-        {
+        let readiness = self.client.ready().await?;
+        if readiness.ready || self.client.cluster().await.is_ok_and(|view| is_catching_up(&view)) {
             return Ok(());
         }
         // The member may have caught up between the two requests.
@@ -572,9 +570,9 @@ impl RemoteClient {
 
     /// Like `ensure_ready`, but returns the node's warnings.
     pub(crate) async fn warnings_if_ready(&self) -> Result<Vec<client::Warning>, CliError> {
-        let (readiness, warnings) = self.client.ready_with_warnings().await?;
+        let readiness = self.client.ready().await?;
         if readiness.ready {
-            return Ok(warnings);
+            return Ok(readiness.warnings);
         }
         let reason = readiness.reason.unwrap_or_else(|| "no reason given".to_owned());
         Err(CliError::Failed(format!("the node is not ready: {}", sanitize(&reason))))

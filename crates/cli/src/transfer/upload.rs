@@ -227,7 +227,9 @@ async fn import_with_retry(client: &Client, chunk: Bytes, mode: ImportMode) -> R
 async fn send_chunk(client: &Client, chunk: Bytes, mode: ImportMode) -> Result<Imported, Error> {
     match mode {
         ImportMode::Merge(options) => client.import(chunk, options).await,
-        ImportMode::Tokens { dry_run } => client.import_with_tokens(chunk, dry_run).await,
+        ImportMode::Tokens { dry_run } => {
+            client.import(chunk, client::ImportOptions { bring_back: true, tokens: true, dry_run }).await
+        }
         ImportMode::Restore { dry_run } => client.restore(chunk, dry_run).await,
     }
 }

@@ -179,7 +179,10 @@ mod tests {
     fn renders_histogram_versions_and_slots() {
         let refusals = [("full".to_owned(), 3), ("token".to_owned(), 0)].into();
         let slots = SlotsView { max: 16, used: 15, redirects: 40, refusals, ..SlotsView::default() };
-        let view = FollowersView { node: "n1".into(), fleet: fleet(9_400, 12), slots, follower: None };
+        let mut view = FollowersView::default();
+        view.node = "n1".into();
+        view.fleet = fleet(9_400, 12);
+        view.slots = slots;
         insta::assert_snapshot!(render(Screen::PLAIN, &view), @r"
         9,412 followers, 99.8 % fresher than 5 s, the stalest is shop-17
         relays: 600, greatest depth: 4, highest staleness: 42 s
@@ -217,7 +220,9 @@ mod tests {
 
     #[test]
     fn says_when_node_accepts_no_followers() {
-        let text = render(Screen::PLAIN, &FollowersView { node: "n1".into(), ..FollowersView::default() });
+        let mut view = FollowersView::default();
+        view.node = "n1".into();
+        let text = render(Screen::PLAIN, &view);
         assert!(text.starts_with("no followers are connected\n\nn1 accepts no followers"), "{text}");
     }
 }

@@ -1,7 +1,7 @@
 //! The status of one member. It combines the member's own report with what the *queried node* knows. The
 //! queried node is the node from which the command fetched the membership.
 
-use api::{ExtraWarningType, SecretsView, WarningType};
+use api::{SecretsView, WarningType};
 use client::{ClusterView, DamageView, Forgetting, Liveness, MemberView, ScrubView, Warning};
 use command::output::{TableCell, sanitize};
 use jiff::Timestamp;
@@ -176,7 +176,7 @@ impl MemberRow {
     }
 
     pub(crate) fn warns_of_catching_up(&self) -> bool {
-        self.warnings.iter().any(|warning| warning.kind == ExtraWarningType::CatchingUp.name())
+        self.warnings.iter().any(|warning| warning.kind == WarningType::CatchingUp.name())
     }
 
     /// Returns whether the member has had no contact with any other member for a while.

@@ -14,7 +14,7 @@ use super::{MirrorOptions, View};
 use crate::health::Health;
 use crate::send::is_outage;
 use crate::watch::Watcher;
-use crate::{Client, Error, Notification, SubscribeOptions};
+use crate::{Client, Error, Notification, WatchOptions};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -31,7 +31,7 @@ pub(super) async fn start<V: Clone + Send + Sync + 'static>(
     options: MirrorOptions<V>,
 ) -> Result<watch::Receiver<View<V>>, Error> {
     let subscription =
-        SubscribeOptions { values: true, after: None, initial: true, heartbeat: Some(HEARTBEAT_INTERVAL) };
+        WatchOptions { values: true, after: None, initial: true, heartbeat: Some(HEARTBEAT_INTERVAL) };
     let watcher = Watcher::new(client, prefix, subscription).without_metadata();
     let state = State::default();
     let view = watch::Sender::new(View {

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use crate::endpoint::key_target;
 use crate::send::PreparedRequest;
 use crate::watch::Watcher;
-use crate::{Change, Client, DeleteOptions, Error, Notification, PutOptions, SubscribeOptions};
+use crate::{Change, Client, DeleteOptions, Error, Notification, PutOptions, WatchOptions};
 
 const HANDOVER_TIME: Duration = Duration::from_secs(1);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -176,11 +176,8 @@ fn is_failed_condition(error: &Error) -> bool {
 /// Notifies `vacated` whenever the key is missing or marked as closing. Returns only if the key cannot be watched.
 pub(super) async fn watch_key(client: &Client, key: &Key, vacated: &Notify) {
     let Ok(_permit) = client.key_watches.try_acquire() else { return };
-    let options = SubscribeOptions {
-        initial: true,
-        heartbeat: Some(HEARTBEAT_INTERVAL),
-        ..SubscribeOptions::default()
-    };
+    let options =
+        WatchOptions { initial: true, heartbeat: Some(HEARTBEAT_INTERVAL), ..WatchOptions::default() };
     let mut watcher = Watcher::new(client, key.as_bytes(), options);
     let mut is_held = false;
     loop {

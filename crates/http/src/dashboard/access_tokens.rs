@@ -1,6 +1,6 @@
 //! The page that lists, creates and revokes access tokens. The script sends its forms to `/v1/tokens`.
 
-use api::{FollowRight, WithFollowRight, WithReportRight};
+use api::FollowRight;
 use axum::http::request::Parts;
 use maud::{Markup, html};
 use service::{Access, AccessToken, Service};
@@ -15,7 +15,7 @@ const TOKENS_PER_PAGE: usize = 100;
 pub(super) async fn page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
     let start = Query::parse(parts.uri.query(), &["start"])?.take("start").unwrap_or_default();
     let mut tokens = app.service.admin(access)?.list_access_tokens().await?;
-    tokens.retain(|token| token.inner.inner.token.name.as_bytes() >= start.as_slice());
+    tokens.retain(|token| token.name.as_bytes() >= start.as_slice());
     let now_ms = now_ms();
     let main = html! {
         section {
@@ -34,7 +34,7 @@ pub(super) async fn page<S: Service>(app: &App<S>, parts: &Parts, access: &Acces
                     }
                 }
                 @if let Some(next) = tokens.get(TOKENS_PER_PAGE) {
-                    p.more { a rel="next" href={ "/dashboard/tokens?start=" (percent_encode(&next.inner.inner.token.name)) } { "Next page" } }
+                    p.more { a rel="next" href={ "/dashboard/tokens?start=" (percent_encode(&next.name)) } { "Next page" } }
                 }
             }
         }
@@ -42,15 +42,14 @@ pub(super) async fn page<S: Service>(app: &App<S>, parts: &Parts, access: &Acces
     Ok(("Tokens".to_owned(), main))
 }
 
-fn render_row(access_token: &AccessToken, now_ms: u64) -> Markup {
-    let token = &access_token.inner.inner.token;
+fn render_row(token: &AccessToken, now_ms: u64) -> Markup {
     html! {
         tr {
             th scope="row" {
                 (token.name)
                 @if let Some(made) = &token.made { small { "created " (time_ago(made.0, now_ms)) } }
             }
-            td { @for right in describe_rights(access_token) { div { (right) } } }
+            td { @for right in describe_rights(token) { div { (right) } } }
             td { @if let Some(expires) = &token.expires { (time_until(expires.0, now_ms)) } @else { "never" } }
             td {
                 details data-script hidden {
@@ -67,17 +66,16 @@ fn render_row(access_token: &AccessToken, now_ms: u64) -> Markup {
 }
 
 /// Returns phrases that can follow "may".
-fn describe_rights(access_token: &AccessToken) -> Vec<String> {
-    let WithReportRight { inner: WithFollowRight { token, follow }, report } = &access_token.inner;
+fn describe_rights(token: &AccessToken) -> Vec<String> {
     let flags = [
         (token.admin, "administer the cluster, and read and write all keys"),
-        (follow.is_some() && access_token.scope.is_none(), "follow"),
-        (*follow == Some(FollowRight::Relay), "relay"),
-        (*report, "report on bundles"),
+        (token.follow.is_some() && token.scope.is_none(), "follow"),
+        (token.follow == Some(FollowRight::Relay), "relay"),
+        (token.report, "report on bundles"),
     ];
     let mut rights: Vec<String> =
         flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, right)| right.to_owned()).collect();
-    let scope = access_token.scope.as_deref().unwrap_or_default();
+    let scope = token.scope.as_deref().unwrap_or_default();
     for (verb, prefixes) in [("follow", scope), ("read", &token.read), ("write", &token.write)] {
         rights.extend(prefixes.iter().map(|encoded| match model::prefix_from_percent(encoded) {
             Ok(prefix) if prefix.is_empty() => format!("{verb} all keys"),

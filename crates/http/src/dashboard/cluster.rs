@@ -21,7 +21,7 @@ pub(super) async fn page<S: Service>(
     access: &Access,
     upstream: &str,
 ) -> Result<Markup, Problem> {
-    let view = service.cluster_details(access).await?;
+    let view = service.cluster_view(access).await?;
     let peer_views = if view.members.len() <= links::RING_MEMBERS_MAX {
         service.peer_views(access).await?
     } else {
@@ -32,8 +32,7 @@ pub(super) async fn page<S: Service>(
         .list_followers(access, &everyone)
         .map(|roster| (roster.followers, roster.counts))
         .unwrap_or_default();
-    let followers: Vec<_> = followers.into_iter().map(|follower| follower.inner).collect();
-    let members: Vec<&str> = view.members.iter().map(|member| member.view.name.as_str()).collect();
+    let members: Vec<&str> = view.members.iter().map(|member| member.name.as_str()).collect();
     Ok(html! {
         section #cluster {
             h1 { "The cluster" }

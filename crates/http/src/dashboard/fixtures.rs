@@ -3,7 +3,7 @@
 
 use api::{Liveness, RepairMethod, RepairPhase, RepairSession, Repairs};
 use model::{ClusterId, NodeId};
-use service::{ClusterView, GcView, MemberView, NodeView, UnixMillis};
+use service::{ClusterView, MemberView, NodeView, UnixMillis};
 
 /// The current time in all fixtures, in Unix milliseconds.
 pub(crate) const NOW: u64 = 1_700_000_000_000;
@@ -11,22 +11,11 @@ pub(crate) const NOW: u64 = 1_700_000_000_000;
 /// Returns a member that was last verified in sync `sync_age_ms` ago (`last_identical`), and has all writes
 /// up to that time (`holds_until`).
 pub(crate) fn member(id: u64, liveness: Liveness, sync_age_ms: u64) -> MemberView {
-    MemberView {
-        zone: None,
-        id: NodeId(id),
-        name: format!("n{id}"),
-        liveness,
-        leaving: false,
-        joined: None,
-        root: Some("aa".into()),
-        last_identical: Some(UnixMillis(NOW - sync_age_ms)),
-        holds_until: Some(UnixMillis(NOW - sync_age_ms)),
-        clock_ahead_ms: 0,
-        repair: None,
-        refused: None,
-        http: None,
-        gossip: None,
-    }
+    let mut member = MemberView::new(NodeId(id), format!("n{id}"), liveness);
+    member.root = Some("aa".into());
+    member.last_identical = Some(UnixMillis(NOW - sync_age_ms));
+    member.holds_until = Some(UnixMillis(NOW - sync_age_ms));
+    member
 }
 
 /// Returns the view of node n1. The members last converged `converged_age_ms` ago. If `has_differences` is
@@ -36,39 +25,26 @@ pub(crate) fn cluster_view(
     converged_age_ms: u64,
     has_differences: bool,
 ) -> ClusterView {
-    ClusterView {
-        cluster: Some(ClusterId([7; 16])),
-        node: NodeView {
-            ready: Some(true),
-            reason: None,
-            warnings: Vec::new(),
-            id: NodeId(1),
-            name: "n1".into(),
-            version: "0.1.0".into(),
-            // The oldest and newest supported versions of the wire protocol.
-            wire: Some([1, 1]),
-            uptime_ms: 5_000,
-            http: "127.0.0.1:7710".into(),
-            gossip: "127.0.0.1:7711".into(),
-        },
-        root: "aa".into(),
-        converged_at: Some(UnixMillis(NOW - converged_age_ms)),
-        difference_age_ms: has_differences.then_some(converged_age_ms),
-        keys: 7,
-        tombstones: 0,
-        conflicts: None,
-        secrets: None,
-        expiring_tokens: Vec::new(),
-        tree_bytes: 0,
-        // The state of tombstone garbage collection.
-        forgetting: GcView::default(),
-        scrub: None,
-        damage: None,
-        quarantine_bytes: 0,
-        disk_nearly_full: false,
-        members,
-        removed: Vec::new(),
-    }
+    let mut view = ClusterView::new(NodeView {
+        ready: Some(true),
+        reason: None,
+        warnings: Vec::new(),
+        id: NodeId(1),
+        name: "n1".into(),
+        version: "0.1.0".into(),
+        // The oldest and newest supported versions of the wire protocol.
+        wire: Some([1, 1]),
+        uptime_ms: 5_000,
+        http: "127.0.0.1:7710".into(),
+        gossip: "127.0.0.1:7711".into(),
+    });
+    view.cluster = Some(ClusterId([7; 16]));
+    view.root = "aa".into();
+    view.converged_at = Some(UnixMillis(NOW - converged_age_ms));
+    view.difference_age_ms = has_differences.then_some(converged_age_ms);
+    view.keys = 7;
+    view.members = members;
+    view
 }
 
 pub(crate) fn repairs_view(running: Option<RepairSession>) -> Repairs {

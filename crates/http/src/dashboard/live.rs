@@ -116,7 +116,6 @@ async fn load_overview_data<S: Service>(
 ) -> Result<OverviewData, AccessError> {
     Ok(OverviewData {
         cluster: service.cluster_view(access).await?,
-        catching_up: service.members_catching_up(access)?,
         repairs: service.repairs(access).await?,
         // For each pair of members, the time at which they were last verified to be in sync.
         pairs: service.member_pairs(access)?,

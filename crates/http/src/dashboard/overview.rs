@@ -8,7 +8,6 @@ use api::{
     Brake, FollowersView, RepairMethod, RepairOutcome, RepairSession, Repairs, RosterCounts, WaitsWhy,
 };
 use maud::{Markup, html};
-use model::NodeId;
 use service::{ClusterView, GcBlockerView, PairView, SampleView};
 
 use super::charts::{render_rates, render_timeline};
@@ -26,8 +25,6 @@ const FINISHED_REPAIRS_MAX: usize = 5;
 /// The data from which the overview is rendered.
 pub(super) struct OverviewData {
     pub cluster: ClusterView,
-    /// The members that are fetching the writes that they missed.
-    pub catching_up: Vec<NodeId>,
     /// When each pair of members was last verified in sync.
     pub pairs: Vec<PairView>,
     pub repairs: Repairs,
@@ -56,7 +53,8 @@ pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Marku
             (render_fleet(&data.followers, data.roster))
         };
     }
-    let summary = summarize_status(view, &data.catching_up, &data.repairs);
+    let catching_up = view.members_catching_up();
+    let summary = summarize_status(view, &catching_up, &data.repairs);
     html! {
         section #verdict class=(summary.severity.css_class()) {
             h1 { (summary.title) }
@@ -69,7 +67,7 @@ pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Marku
             (render_timeline(&data.history, summary.severity, now_ms))
         }
         @if !view.members.is_empty() {
-            (render_members(view, &data.catching_up, &data.repairs, member_filter))
+            (render_members(view, &catching_up, &data.repairs, member_filter))
             (render_sync_matrix(view, &data.pairs, now_ms))
         }
         (render_fleet(&data.followers, data.roster))
@@ -268,7 +266,6 @@ mod tests {
                 1_000,
                 false,
             ),
-            catching_up: Vec::new(),
             pairs: Vec::new(),
             repairs,
             followers,
@@ -327,7 +324,6 @@ mod tests {
             let history = (0..360).map(sample).collect();
             let data = OverviewData {
                 cluster: cluster_view(members, 90_000, true),
-                catching_up: Vec::new(),
                 pairs,
                 repairs: repairs_view(Some(running_session())),
                 followers: FollowersView::default(),

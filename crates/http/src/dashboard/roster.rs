@@ -1,13 +1,13 @@
 //! The page that lists the followers by name. All text in a row comes from a follower, and is untrusted.
 
-use api::{FollowerState, RosterCounts, RosterDetails, RosterEntry, RosterFilter, WithScope};
+use api::{FollowerState, RosterCounts, RosterEntry, RosterFilter, RosterView};
 use maud::{Markup, html};
 
 use super::format::{duration_rounded_up, format_count, percent_encode, pluralize};
 
 pub(super) const FOLLOWERS_PER_PAGE: usize = 200;
 
-pub(super) fn render_page(view: &RosterDetails, filter: &RosterFilter) -> Markup {
+pub(super) fn render_page(view: &RosterView, filter: &RosterFilter) -> Markup {
     let query: String =
         filter.parameters().map(|(name, value)| format!("{name}={}&", percent_encode(value))).collect();
     html! {
@@ -62,7 +62,7 @@ fn render_counts(counts: RosterCounts) -> Markup {
     }
 }
 
-fn render_row(WithScope { inner: entry, scope, .. }: &WithScope<RosterEntry>) -> Markup {
+fn render_row(entry: &RosterEntry) -> Markup {
     let class = match entry.state {
         FollowerState::Connected if entry.warnings.is_empty() => "state",
         FollowerState::Missing => "state away",
@@ -74,7 +74,7 @@ fn render_row(WithScope { inner: entry, scope, .. }: &WithScope<RosterEntry>) ->
             th scope="row" {
                 (entry.name)
                 small { (entry.version) @if entry.relay { ", relay" } @if let Some(zone) = &entry.zone { ", zone " (zone) } }
-                @if let Some(scope) = scope { small { "holds only " bdi { (scope.join(", ")) } } }
+                @if let Some(scope) = &entry.scope { small { "holds only " bdi { (scope.join(", ")) } } }
             }
             td {
                 span class=(class) { (entry.state.name()) }

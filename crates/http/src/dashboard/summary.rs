@@ -303,9 +303,10 @@ mod tests {
         let mut unjoined = cluster_view(Vec::new(), 0, false);
         (unjoined.cluster, unjoined.converged_at) = (None, None);
         (unjoined.node.ready, unjoined.node.reason) = (Some(false), Some("no seed answers.".into()));
-        let member_with_other_root = MemberView { root: Some("bb".into()), ..member(3, Alive, 600_000) };
-        let incompatible_member =
-            MemberView { refused: Some("no common version".into()), ..member(3, Alive, 600_000) };
+        let mut member_with_other_root = member(3, Alive, 600_000);
+        member_with_other_root.root = Some("bb".into());
+        let mut incompatible_member = member(3, Alive, 600_000);
+        incompatible_member.refused = Some("no common version".into());
         let mut never_converged = cluster_view(with_third_member(member(3, Alive, 9_000)), 0, true);
         never_converged.converged_at = None;
         let mut down_and_lagging = cluster_view(with_third_member(member(3, Down, 600_000)), 600_000, true);

@@ -9,9 +9,8 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use model::{Scope, prefix_from_percent};
-use serde::Serialize;
 use service::{
-    AccessToken, AccessTokenRequest, NewAccessToken, Rights, Service, ServiceError, check_access_token_name,
+    AccessTokenRequest, NewAccessToken, Rights, Service, ServiceError, check_access_token_name,
     check_prefix_count,
 };
 
@@ -31,19 +30,13 @@ const DEFAULT_OVERLAP: Duration = Duration::from_secs(24 * 60 * 60);
 const UNCONFIRMED_REVOCATION: &str = "No majority has confirmed the revocation, so other members may still \
     accept the token, and a rotation there can give it a new secret. Repeat it at a member that reaches a majority.";
 
-/// [`api::TokensView`], with each token's rights to follow and to report, and its scope.
-#[derive(Serialize)]
-struct TokenList {
-    tokens: Vec<AccessToken>,
-}
-
 /// Lists the valid access tokens.
 pub(crate) async fn list<S: Service>(
     _: MayManageAccessTokens,
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
-    json_response(&TokenList { tokens: app.service.admin(&access)?.list_access_tokens().await? })
+    json_response(&api::TokensView { tokens: app.service.admin(&access)?.list_access_tokens().await? })
 }
 
 /// Creates an access token.
@@ -189,7 +182,6 @@ pub(crate) mod spec {
     use api::{NewAccessToken, TokensView};
     use service::ACCESS_TOKEN_PREFIXES_MAX;
     use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder};
-    use utoipa::openapi::{RefOr, Schema};
 
     pub(crate) fn operations() -> Vec<Endpoint> {
         vec![
@@ -198,21 +190,6 @@ pub(crate) mod spec {
             Endpoint("/v1/tokens/{name}", Delete, revoke()),
             Endpoint("/v1/tokens/{name}/rotate", Post, rotate()),
         ]
-    }
-
-    /// Adds the fields of [`api::WithReportRight`] to the schema of a token.
-    pub(crate) fn add_right_fields(schemas: &mut Schemas) {
-        let description = "The token's right to replicate data: `leaf` allows following, and `relay` also \
-                           allows other followers to be sent to the holder. Omitted if it has neither.";
-        for (_, schema) in schemas.iter_mut().filter(|(name, _)| name == "TokenView") {
-            let RefOr::T(Schema::Object(token)) = schema else { panic!("a token must be an object") };
-            token
-                .properties
-                .insert("follow".to_owned(), follow_schema().description(Some(description)).into());
-            let report =
-                "Whether the token may send reports for the bundles that it can read. Omitted if not.";
-            token.properties.insert("report".to_owned(), params::boolean().description(Some(report)).into());
-        }
     }
 
     fn follow_schema() -> ObjectBuilder {
@@ -354,16 +331,9 @@ mod tests {
 
     #[test]
     fn secret_appears_in_json_but_not_in_debug_output() {
-        let (name, created_at) = ("a".into(), Some(UnixMillis(0)));
-        let view = AccessToken {
-            name,
-            read: vec!["".into()],
-            write: vec![],
-            admin: false,
-            // `made` is the public JSON name of the creation time.
-            made: created_at,
-            expires: None,
-        };
+        let mut view = AccessToken::new("a".into());
+        view.read = vec!["".into()];
+        view.made = Some(UnixMillis(0));
         let new_token = NewAccessToken { view, token: "the secret".into() };
         assert!(!format!("{new_token:?}").contains("secret"));
         let json = serde_json::to_value(&new_token).unwrap();

@@ -23,7 +23,7 @@ pub(crate) async fn cluster<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
-    json_response(&app.service.cluster_details(&access).await?)
+    json_response(&app.service.cluster_view(&access).await?)
 }
 
 /// Serves `/v1/cluster/agreement`, which reports when each pair of members was last verified in sync.

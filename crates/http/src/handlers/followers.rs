@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use api::WithScope;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
@@ -106,7 +105,7 @@ pub(crate) async fn followers<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
 ) -> Result<Response, Problem> {
-    json_response(&WithScope::new(app.service.followers_view(&access)?, app.service.scope()))
+    json_response(&app.service.followers_view(&access)?)
 }
 
 /// Makes all followers replace their data. The body may be empty, but its content type is still required,
@@ -130,7 +129,6 @@ pub(crate) async fn reset<S: Service>(
 #[cfg(test)]
 pub(crate) mod spec {
     use api::{FollowersReset, FollowersView};
-    use utoipa::openapi::{ArrayBuilder, RefOr, Schema};
 
     use crate::openapi::builder::*;
 
@@ -140,28 +138,6 @@ pub(crate) mod spec {
             Endpoint("/v1/followers", Get, followers()),
             Endpoint("/v1/followers/reset", Post, reset()),
         ]
-    }
-
-    /// Adds the field of [`api::WithScope`] to the schemas that have it.
-    pub(crate) fn add_scope_fields(schemas: &mut Schemas) {
-        for (name, schema) in schemas {
-            let description = match name.as_str() {
-                "TokenView" => {
-                    "The percent-encoded key prefixes to which `follow` is limited. Omitted if there is no limit."
-                }
-                "FollowersView" => {
-                    "The percent-encoded key prefixes that this follower holds. Omitted if the node holds all data."
-                }
-                "RosterEntry" => {
-                    "The percent-encoded key prefixes that the follower holds. Omitted if it holds all data, and in the \
-                     result of a wait. A long list ends with a count such as `(3 more)`, and only admins see the prefixes."
-                }
-                _ => continue,
-            };
-            let RefOr::T(Schema::Object(object)) = schema else { panic!("{name} must be an object") };
-            let prefixes = ArrayBuilder::new().items(params::string()).description(Some(description));
-            object.properties.insert("scope".to_owned(), prefixes.into());
-        }
     }
 
     fn follow() -> OperationSpec {

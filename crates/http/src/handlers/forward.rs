@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api::{KeyRange, RangeDeleted, ResultView};
+use api::{KeyRange, ResultView};
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version, header};
@@ -82,7 +82,7 @@ impl<'a, S: Service> Forwarding<'a, S> {
     pub async fn forward_range_delete(self, mut range: KeyRange) -> Result<Response, Problem> {
         let response = self.send(Bytes::new()).await?;
         if response.status == StatusCode::OK
-            && let Ok(RangeDeleted { next, .. }) = serde_json::from_slice(&response.body)
+            && let Ok(api::history::RangeDeleteOutcome { next, .. }) = serde_json::from_slice(&response.body)
         {
             // The member has not yet deleted the keys from `next` on.
             range.end = next.map(|next| next.as_bytes().to_vec()).or(range.end);

@@ -61,10 +61,7 @@ fn build_document() -> OpenApi {
         schemas.extend(referenced_schemas);
         paths = paths.path(path, utoipa::openapi::PathItem::new(method, operation));
     }
-    handlers::access_tokens::spec::add_right_fields(&mut schemas);
     handlers::quotas::spec::add_problem_fields(&mut schemas);
-    handlers::followers::spec::add_scope_fields(&mut schemas);
-    schemas.iter_mut().for_each(|(name, schema)| add_extra_warning_types(name, schema));
     schemas.iter_mut().for_each(|(_, schema)| remove_unknown_variant(schema));
     schemas.iter_mut().for_each(|(_, schema)| flatten_all_of(schema));
     let bearer = HttpBuilder::new().scheme(HttpAuthScheme::Bearer);
@@ -100,15 +97,6 @@ fn build_document() -> OpenApi {
             SecurityRequirement::new::<_, [&str; 0], _>(SECURITY_SCHEME, []),
         ]))
         .build()
-}
-
-/// Two Rust enums define the types of warnings, but JSON has only one.
-fn add_extra_warning_types(name: &str, schema: &mut RefOr<Schema>) {
-    if name == "WarningType"
-        && let RefOr::T(Schema::Object(Object { enum_values: Some(variants), .. })) = schema
-    {
-        variants.extend(api::ExtraWarningType::ALL.iter().map(|kind| Value::from(kind.name())));
-    }
 }
 
 /// Removes the `unknown` enum variant from the schema. No node ever sends that variant. It exists only so

@@ -99,13 +99,13 @@ impl Dialer {
     ) -> impl Future<Output = Result<Box<dyn FollowerConnection>, DialError>> + Send + use<> {
         let certificate = self.seed_client.certificate();
         let client = match address.certificate_hash {
-            Some(hash) => Http::pinned_with_certificate(
+            Some(hash) => Http::pinned(
                 move |presented| blake3::hash(presented) == hash,
                 certificate.as_ref(),
                 CONNECT_TIMEOUT,
             ),
             None if address.is_https() && !self.seed_client.trusts_authorities => {
-                Http::for_nodes_with_certificate(None, true, certificate.as_ref(), CONNECT_TIMEOUT)
+                Http::for_nodes(None, true, certificate.as_ref(), CONNECT_TIMEOUT)
             }
             None => Ok(self.seed_client.get()),
         };

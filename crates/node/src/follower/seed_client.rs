@@ -61,12 +61,7 @@ impl TlsFiles<Vec<u8>> {
         let certificate = certificate
             .transpose()
             .map_err(|error| format!("{error}; check the settings follow_cert and follow_key"))?;
-        let client = Http::for_nodes_with_certificate(
-            self.ca.as_deref(),
-            uses_https,
-            certificate.as_ref(),
-            CONNECT_TIMEOUT,
-        );
+        let client = Http::for_nodes(self.ca.as_deref(), uses_https, certificate.as_ref(), CONNECT_TIMEOUT);
         Ok((client.map_err(|error| format!("{error}; check the setting follow_ca"))?, certificate))
     }
 }

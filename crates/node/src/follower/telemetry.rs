@@ -159,12 +159,12 @@ impl FollowerState {
             connections: status.traffic.links_opened,
         };
         let relay = status.relay.unwrap_or_default();
-        FollowersView {
-            node: self.name.clone(),
-            fleet: views::fleet_view(&relay.subtree),
-            slots: views::slots_view(&relay, admission),
-            follower: Some(follower),
-        }
+        let mut view = FollowersView::default();
+        view.node = self.name.clone();
+        view.fleet = views::fleet_view(&relay.subtree);
+        view.slots = views::slots_view(&relay, admission);
+        view.follower = Some(follower);
+        view
     }
 
     /// Builds the view of a follower, which knows no members. This may block on the store's lock.
@@ -174,44 +174,33 @@ impl FollowerState {
         let counts = replica.as_ref().map(|replica| replica.store.counts()).unwrap_or_default();
         let bounds = status.replica.map(|(_, bounds)| bounds).unwrap_or_default();
         let to_time = |time: Hlc| (time != Hlc::ZERO).then(|| UnixMillis(time.millis()));
-        ClusterView {
-            cluster: status.replica.map(|(lineage, _)| lineage.cluster),
-            node: NodeView {
-                ready: Some(reason.is_none()),
-                reason,
-                warnings: self.warnings(),
-                id: self.id,
-                name: self.name.clone(),
-                version: env!("CARGO_PKG_VERSION").into(),
-                wire: Some([gossip::wire::WIRE_VERSION; 2]),
-                uptime_ms: to_millis(self.started_at.elapsed()),
-                http: self.http.clone(),
-                gossip: String::new(),
-            },
-            root: replica
-                .as_ref()
-                .map(|replica| hex(&replica.store.root().root_hash(&replica.digest_key.0)))
-                .unwrap_or_default(),
-            converged_at: None,
-            difference_age_ms: None,
-            keys: counts.keys,
-            tombstones: counts.tombstones,
-            conflicts: None,
-            secrets: None,
-            expiring_tokens: Vec::new(),
-            tree_bytes: replica.map_or(0, |replica| replica.store.tree_bytes() as u64),
-            forgetting: GcView {
-                watermark: to_time(bounds.watermark),
-                horizon: to_time(bounds.horizon),
-                ..GcView::default()
-            },
-            scrub: None,
-            damage: None,
-            quarantine_bytes: 0,
-            disk_nearly_full: status.link.is_some_and(|link| link.is_disk_full),
-            members: Vec::new(),
-            removed: Vec::new(),
-        }
+        let mut view = ClusterView::new(NodeView {
+            ready: Some(reason.is_none()),
+            reason,
+            warnings: self.warnings(),
+            id: self.id,
+            name: self.name.clone(),
+            version: env!("CARGO_PKG_VERSION").into(),
+            wire: Some([gossip::wire::WIRE_VERSION; 2]),
+            uptime_ms: to_millis(self.started_at.elapsed()),
+            http: self.http.clone(),
+            gossip: String::new(),
+        });
+        view.cluster = status.replica.map(|(lineage, _)| lineage.cluster);
+        view.root = replica
+            .as_ref()
+            .map(|replica| hex(&replica.store.root().root_hash(&replica.digest_key.0)))
+            .unwrap_or_default();
+        view.keys = counts.keys;
+        view.tombstones = counts.tombstones;
+        view.tree_bytes = replica.map_or(0, |replica| replica.store.tree_bytes() as u64);
+        view.forgetting = GcView {
+            watermark: to_time(bounds.watermark),
+            horizon: to_time(bounds.horizon),
+            ..GcView::default()
+        };
+        view.disk_nearly_full = status.link.is_some_and(|link| link.is_disk_full);
+        view
     }
 
     pub async fn encode_metrics(&self, encoder: &mut MetricsEncoder) {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::ExtraWarningType;
+use api::WarningType;
 use http_api::metric;
 use parking_lot::Mutex;
 use service::{Histogram, MetricsEncoder};
@@ -111,11 +111,11 @@ impl MetricsCollector {
         });
         let details = [
             (
-                ExtraWarningType::CertificateExpires,
+                WarningType::CertificateExpires,
                 expiry::describe("http_cert", https.and_then(CertificateResolver::expiry)),
             ),
-            (ExtraWarningType::CertificateExpires, expiry::describe("tls_cert", peer_expiry)),
-            (ExtraWarningType::CertificateRefused, refusal),
+            (WarningType::CertificateExpires, expiry::describe("tls_cert", peer_expiry)),
+            (WarningType::CertificateRefused, refusal),
         ];
         let warnings = details.into_iter().filter_map(|(kind, detail)| {
             Some(service::Warning {

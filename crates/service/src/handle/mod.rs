@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use api::history::{RangeDeleteOutcome, UndoOffer};
 use api::reports::{AgentReport, ReportReceipt, ReportsView};
-use api::{Drills, FollowersView, FollowersWaited, KeyRange, Repairs, RosterDetails};
+use api::{Drills, FollowersView, FollowersWaited, KeyRange, Repairs, RosterView};
 use futures_util::{FutureExt, StreamExt, TryFutureExt};
-use model::{ClusterId, Key, NodeId, Scope, SpanRef, TraceParent};
+use model::{ClusterId, Key, Scope, SpanRef, TraceParent};
 
 pub use self::admin::AdminHandle;
 pub use self::reads::ReadGroupHandle;
@@ -369,7 +369,9 @@ impl<S: Service> ServiceHandle<S> {
     /// Any valid access token may read the view, but only admins see URLs and the details of failures.
     pub fn followers_view(&self, access: &Access) -> Result<FollowersView, AccessError> {
         access.check_authenticated()?;
-        Ok(access.redact_followers_view(self.service.followers_view()))
+        let mut view = self.service.followers_view();
+        view.scope = self.scope().map(model::Scope::encoded_prefixes);
+        Ok(access.redact_followers_view(view))
     }
 
     /// Any valid access token may read the roster, but only admins see scopes and the details of warnings.
@@ -377,7 +379,7 @@ impl<S: Service> ServiceHandle<S> {
         &self,
         access: &Access,
         request: &RosterRequest,
-    ) -> Result<RosterDetails, ServiceError> {
+    ) -> Result<RosterView, ServiceError> {
         access.check_authenticated()?;
         let mut view = self.service.roster()?.list(request);
         access.redact_roster(&mut view);
@@ -465,24 +467,9 @@ impl<S: Service> ServiceHandle<S> {
         Ok(self.service.member_endpoints())
     }
 
-    /// Returns the cluster view with the details of each member.
-    pub async fn cluster_details(
-        &self,
-        access: &Access,
-    ) -> Result<api::ClusterDetails<crate::UnixMillis>, AccessError> {
-        let details =
-            api::ClusterDetails::new(self.cluster_view(access).await?, &self.service.members_catching_up());
-        Ok(details.with_broken_links(&self.service.members_with_broken_link()))
-    }
-
-    pub async fn peer_views(&self, access: &Access) -> Result<Vec<api::ClusterDetails>, AccessError> {
+    pub async fn peer_views(&self, access: &Access) -> Result<Vec<api::ClusterView>, AccessError> {
         access.check_authenticated()?;
         Ok(self.service.peer_views(access.access_token().map(str::to_owned)).await)
-    }
-
-    pub fn members_catching_up(&self, access: &Access) -> Result<Vec<NodeId>, AccessError> {
-        access.check_authenticated()?;
-        Ok(self.service.members_catching_up())
     }
 
     /// Returns, for each pair of members, when they were last verified to have the same data.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::ExtraWarningType;
+use api::WarningType;
 use jiff::Timestamp;
 
 use super::ShareError;
@@ -73,7 +73,7 @@ impl Refusals {
             let is_recent = record.refused_at.elapsed() < REPORT_INTERVAL;
             record.since = record.since.filter(|_| is_recent || holds_share(&record.latest));
             Some(Warning {
-                kind: ExtraWarningType::ShareReached.name().to_owned(),
+                kind: WarningType::ShareReached.name().to_owned(),
                 since: Some(record.since?),
                 detail: to_sentence(&format!("{}, so the node refuses it more", record.latest)),
             })

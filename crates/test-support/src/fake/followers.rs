@@ -114,7 +114,9 @@ impl FollowerService for FakeService {
     }
 
     fn followers_view(&self) -> FollowersView {
-        FollowersView { node: "a".into(), ..self.state.lock().unwrap().followers.clone() }
+        let mut view = self.state.lock().unwrap().followers.clone();
+        view.node = "a".into();
+        view
     }
 
     fn scope(&self) -> Option<&model::Scope> {
@@ -178,7 +180,11 @@ pub fn sample_fleet_view() -> FollowersView {
         redirects: 40,
         refusals: BTreeMap::from([("token".into(), 2)]),
     };
-    FollowersView { node: "a".into(), fleet, slots, follower: None }
+    let mut view = FollowersView::default();
+    view.node = "a".into();
+    view.fleet = fleet;
+    view.slots = slots;
+    view
 }
 
 /// Returns the view of a connected leaf that failed to use another upstream before.
@@ -200,5 +206,8 @@ pub fn sample_follower_view() -> FollowersView {
         connections: 2,
         ..FollowerView::default()
     };
-    FollowersView { node: "a".into(), follower: Some(follower), ..FollowersView::default() }
+    let mut view = FollowersView::default();
+    view.node = "a".into();
+    view.follower = Some(follower);
+    view
 }

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use api::{Brake, Drills, Governor, Imported, Leave, LeaveState, RepairBegun, RepairTotals, Repairs};
-use api::{FollowRight, FollowersView, KeyRange, WithFollowRight, WithReportRight, WithScope};
+use api::{FollowRight, FollowersView, KeyRange};
 use futures_util::StreamExt;
 use futures_util::stream::{iter, unfold};
 use http_api::metric;
@@ -229,15 +229,13 @@ fn leave_view(state: LeaveState) -> Leave {
 
 fn access_token_view(name: &str, ttl: Option<Duration>) -> api::AccessToken<UnixMillis> {
     let created_ms = BASE_TIME_MS;
-    api::AccessToken {
-        name: name.to_owned(),
-        read: vec!["app/".to_owned()],
-        write: vec![String::new()],
-        admin: false,
-        // The creation time.
-        made: Some(UnixMillis(created_ms)),
-        expires: ttl.map(|ttl| UnixMillis(created_ms + u64::try_from(ttl.as_millis()).unwrap())),
-    }
+    let mut token = api::AccessToken::new(name.to_owned());
+    token.read = vec!["app/".to_owned()];
+    token.write = vec![String::new()];
+    // The creation time.
+    token.made = Some(UnixMillis(created_ms));
+    token.expires = ttl.map(|ttl| UnixMillis(created_ms + u64::try_from(ttl.as_millis()).unwrap()));
+    token
 }
 
 impl DataService for FakeService {
@@ -471,17 +469,13 @@ impl AdminService for FakeService {
 
     async fn list_access_tokens(&self) -> Result<Vec<AccessToken>, ServiceError> {
         self.start_call().await?;
-        let mut tokens = vec![WithFollowRight { token: access_token_view("web", None), follow: None }];
+        let mut tokens = vec![access_token_view("web", None)];
         if self.state.lock().unwrap().followers.slots.max > 0 {
-            tokens.insert(
-                0,
-                WithFollowRight { token: access_token_view("edge", None), follow: Some(FollowRight::Leaf) },
-            );
+            let mut edge = access_token_view("edge", None);
+            edge.follow = Some(FollowRight::Leaf);
+            tokens.insert(0, edge);
         }
-        Ok(tokens
-            .into_iter()
-            .map(|inner| WithScope::new(WithReportRight { inner, report: false }, None))
-            .collect())
+        Ok(tokens)
     }
 
     async fn create_access_token(&self, request: AccessTokenRequest) -> Result<NewAccessToken, ServiceError> {
@@ -489,13 +483,12 @@ impl AdminService for FakeService {
         if request.name == "web" {
             return Err(ServiceError::AccessTokenExists { name: request.name });
         }
-        let view = access_token_view(&request.name, request.ttl);
-        let token = api::NewAccessToken { view, token: "the-secret".into() };
         let Rights { follow, follow_scope, report, .. } = request.rights;
-        Ok(WithScope::new(
-            WithReportRight { inner: WithFollowRight { token, follow }, report },
-            follow_scope.as_ref(),
-        ))
+        let mut view = access_token_view(&request.name, request.ttl);
+        view.follow = follow;
+        view.report = report;
+        view.scope = follow_scope.as_ref().map(model::Scope::encoded_prefixes);
+        Ok(NewAccessToken { view, token: "the-secret".into() })
     }
 
     async fn rotate_access_token(
@@ -508,11 +501,7 @@ impl AdminService for FakeService {
         if name != "web" {
             return Err(ServiceError::NoSuchAccessToken { name });
         }
-        let token = api::NewAccessToken { view: access_token_view(&name, ttl), token: "the-secret".into() };
-        Ok(WithScope::new(
-            WithReportRight { inner: WithFollowRight { token, follow: None }, report: false },
-            None,
-        ))
+        Ok(NewAccessToken { view: access_token_view(&name, ttl), token: "the-secret".into() })
     }
 
     async fn revoke_access_token(&self, name: String) -> Result<bool, ServiceError> {
@@ -623,15 +612,7 @@ impl TelemetryService for FakeService {
         api::EndpointsView::default()
     }
 
-    fn members_catching_up(&self) -> Vec<model::NodeId> {
-        Vec::new()
-    }
-
-    fn members_with_broken_link(&self) -> Vec<model::NodeId> {
-        Vec::new()
-    }
-
-    async fn peer_views(&self, _: Option<String>) -> Vec<api::ClusterDetails> {
+    async fn peer_views(&self, _: Option<String>) -> Vec<api::ClusterView> {
         Vec::new()
     }
 

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use client::{Change, WatchEvent, WatchOptions};
+use client::{Change, Notification, WatchOptions};
 use command::progress::Progress;
 use futures_util::future::try_join_all;
 use futures_util::{Stream, StreamExt};
@@ -113,11 +113,12 @@ pub(super) async fn wait_connected(fleet: &mut Fleet) -> Result<(), CliError> {
 
 /// Reads a watch until it reports a value for `key`. Returns the reason if the watch is interrupted.
 async fn wait_for_put(
-    watch: &mut (impl Stream<Item = Result<WatchEvent, client::Error>> + Unpin),
+    watch: &mut (impl Stream<Item = Result<Notification, client::Error>> + Unpin),
     key: &Key,
 ) -> Result<(), String> {
-    while let Some(event) = watch.next().await {
-        match event.map_err(|error| error.to_string())?.change {
+    while let Some(notification) = watch.next().await {
+        let Notification::Event(event) = notification.map_err(|error| error.to_string())? else { continue };
+        match event.change {
             Change::Put { listed, .. } if listed.key == *key => return Ok(()),
             Change::Put { .. } | Change::Delete { .. } => {}
             Change::Reset { reason } => return Err(format!("its watch was reset: {reason}")),

@@ -87,7 +87,8 @@ async fn run_relay(member_url: &str, size: u64) -> Result<(), Box<dyn Error>> {
         .header("upgrade", "mangrove-follow/1")
         .header("mangrove-follow-features", follow::LinkFeatures { compression: false }.names().join(", "))
         .body(Default::default())?;
-    let upgraded = Http::for_nodes(None, false, CONNECT_TIMEOUT)?.upgrade(request, CONNECT_TIMEOUT).await?;
+    let upgraded =
+        Http::for_nodes(None, false, None, CONNECT_TIMEOUT)?.upgrade(request, CONNECT_TIMEOUT).await?;
     let mut stream = upgraded.map_err(|response| format!("the member answered {}", response.status))?;
     let mut frames = vec![ChildFrame::Hello(Box::new(Hello {
         id: FollowerId(0),

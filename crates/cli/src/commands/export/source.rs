@@ -73,13 +73,11 @@ pub(super) async fn choose(endpoints: &EndpointArgs, prefix: &[u8]) -> Result<So
 }
 
 async fn inspect(remote: RemoteClient, prefix: &[u8]) -> Result<Source, CliError> {
-    let details = remote.client.cluster_details().await?;
-    let is_catching_up = is_catching_up(&details);
-    let view = details.into_view();
+    let view = remote.client.cluster().await?;
     if is_follower(&view) {
         remote.check_scope(prefix).await?;
     }
-    let doubt = Doubt::of(&view, is_catching_up);
+    let doubt = Doubt::of(&view, is_catching_up(&view));
     if doubt == Some(Doubt::NotServing) {
         remote.ensure_ready().await?;
     }

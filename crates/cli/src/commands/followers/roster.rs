@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser};
-use client::{Error, FollowerState, RosterCounts, RosterEntry, RosterFilter, WithScope};
+use client::{Error, FollowerState, RosterCounts, RosterEntry, RosterFilter};
 use command::error::CliError;
 use command::explain::explain_read_error;
 use command::output::{self, Colour, Screen, TableCell, format_count, pluralize, sanitize};
@@ -115,9 +115,9 @@ pub(super) async fn list(arguments: ListArgs) -> Result<(), CliError> {
     let ListArgs { selection, runs: version, upstream, warnings, json, endpoints } = arguments;
     let filter = RosterFilter { version, upstream, warnings, ..selection.into() };
     let client = endpoints.connect_refusing_follower().await?.0.client;
-    let mut view = client.roster_details(&filter, "", ROSTER_PAGE_MAX).await.map_err(explain_error)?;
+    let mut view = client.roster(&filter, "", ROSTER_PAGE_MAX).await.map_err(explain_error)?;
     while let Some(start) = view.next.take() {
-        let page = client.roster_details(&filter, &start, ROSTER_PAGE_MAX).await.map_err(explain_error)?;
+        let page = client.roster(&filter, &start, ROSTER_PAGE_MAX).await.map_err(explain_error)?;
         view.followers.extend(page.followers);
         view.next = page.next.filter(|next| *next > start);
     }
@@ -125,7 +125,7 @@ pub(super) async fn list(arguments: ListArgs) -> Result<(), CliError> {
         return output::print_json(&view);
     }
     // The followers that need attention come last, where a terminal still shows them.
-    view.followers.sort_by_key(|WithScope { inner: entry, .. }| match entry.state {
+    view.followers.sort_by_key(|entry| match entry.state {
         FollowerState::Stopped => 0,
         FollowerState::Connected if entry.warnings.is_empty() => 1,
         FollowerState::Missing => 3,
@@ -156,8 +156,7 @@ pub(super) async fn wait(arguments: WaitArgs) -> Result<(), CliError> {
             pluralize(waited.confirmed, "follower is", "followers are")
         ));
     }
-    let entries: Vec<_> = waited.followers.into_iter().map(|entry| WithScope::new(entry, None)).collect();
-    output::print(render_entries(Screen::stdout(), &entries, Timestamp::now()))?;
+    output::print(render_entries(Screen::stdout(), &waited.followers, Timestamp::now()))?;
     let unconfirmed = (waited.unconfirmed > 0).then(|| {
         format!(
             "{} of {} did not confirm the writes within {}",
@@ -220,13 +219,13 @@ fn describe_counts(counts: RosterCounts) -> String {
 }
 
 /// Renders a table of followers, and below it the details of their warnings.
-fn render_entries(screen: Screen, entries: &[WithScope<RosterEntry>], now: Timestamp) -> String {
+fn render_entries(screen: Screen, entries: &[RosterEntry], now: Timestamp) -> String {
     if entries.is_empty() {
         return String::new();
     }
     let mut header =
         vec!["name", "state", "zone", "version", "upstream", "staleness", "last seen", "warnings"];
-    let mut rows: Vec<_> = entries.iter().map(|entry| to_row(&entry.inner, now)).collect();
+    let mut rows: Vec<_> = entries.iter().map(|entry| to_row(entry, now)).collect();
     if entries.iter().any(|entry| entry.scope.is_some()) {
         header.push("scope");
         for (row, entry) in rows.iter_mut().zip(entries) {
@@ -235,7 +234,7 @@ fn render_entries(screen: Screen, entries: &[WithScope<RosterEntry>], now: Times
         }
     }
     let mut text = screen.table(&header, rows) + "\n";
-    for WithScope { inner: entry, .. } in entries {
+    for entry in entries {
         text.extend(
             entry
                 .warnings

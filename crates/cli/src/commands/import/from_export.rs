@@ -132,13 +132,16 @@ async fn import_missing(job: &ImportJob<'_>, arguments: &FromExportArgs) -> Resu
     // they were deleted after the export.
     let bring_back = arguments.bring_back && arguments.dry_run;
     let mut report = job
-        .send_entries(ImportMode::Merge(ImportOptions { bring_back, dry_run: arguments.dry_run }), |_| true)
+        .send_entries(
+            ImportMode::Merge(ImportOptions { bring_back, tokens: false, dry_run: arguments.dry_run }),
+            |_| true,
+        )
         .await?;
     if arguments.bring_back && !arguments.dry_run && report.outcomes.deleted > 0 {
         let deleted = pluralize(report.outcomes.deleted, "value", "values");
         let prompt = format!("this brings back {deleted} deleted since the export");
         output::confirm(arguments.yes, /* require_yes_without_terminal */ true, &prompt)?;
-        let mode = ImportMode::Merge(ImportOptions { bring_back: true, dry_run: false });
+        let mode = ImportMode::Merge(ImportOptions { bring_back: true, tokens: false, dry_run: false });
         let second_pass = job.send_entries(mode, |_| true).await?;
         (report.outcomes.brought_back, report.outcomes.deleted) =
             (second_pass.outcomes.brought_back, second_pass.outcomes.deleted);

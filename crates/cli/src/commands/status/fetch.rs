@@ -1,6 +1,6 @@
 //! Fetches the status report: the members, the running repairs and the followers.
 
-use client::{ClusterDetails, ClusterView, FleetView, FollowersView, WithScope};
+use client::{ClusterView, FleetView, FollowersView};
 use command::error::CliError;
 use command::test_timeouts::response_timeout;
 
@@ -25,18 +25,17 @@ impl Nodes<'_> {
     /// Returns the report, and a client for the node that it comes from. That is the first node that responds, unless it
     /// has not joined or was removed, and another endpoint is a member.
     pub async fn fetch_report(self) -> Result<(StatusReport, RemoteClient), CliError> {
-        let details = self.remote.client.cluster_details().await?;
-        let view = details.clone().into_view();
+        let view = self.remote.client.cluster().await?;
         if view.own().is_none()
             && !is_follower(&view)
             && self.endpoints.addresses().len() > 1
             && let Ok((member, member_view)) = self.endpoints.connect_to_first_member().await
             && member_view.own().is_some()
         {
-            let report = build_report(&member, member.client.cluster_details().await?).await?;
+            let report = build_report(&member, member_view).await?;
             return Ok((StatusReport { outsider: Some(describe_outsider(&view)), ..report }, member));
         }
-        Ok((build_report(self.remote, details).await?, self.remote.clone()))
+        Ok((build_report(self.remote, view).await?, self.remote.clone()))
     }
 }
 
@@ -48,9 +47,8 @@ fn describe_outsider(view: &ClusterView) -> String {
 
 /// Takes the membership from the queried node, and then asks each member for its key count and Merkle root. The
 /// roots are sampled at different times, so they can differ in a healthy cluster that is accepting writes.
-async fn build_report(remote: &RemoteClient, details: ClusterDetails) -> Result<StatusReport, CliError> {
-    let catching_up = details.members_catching_up();
-    let view = details.into_view();
+async fn build_report(remote: &RemoteClient, view: ClusterView) -> Result<StatusReport, CliError> {
+    let catching_up = view.members_catching_up();
     if is_follower(&view) {
         return fetch_follower_report(remote, view).await;
     }
@@ -83,8 +81,7 @@ async fn fetch_fleet(remote: &RemoteClient) -> Option<FleetView> {
 }
 
 async fn fetch_follower_report(remote: &RemoteClient, view: ClusterView) -> Result<StatusReport, CliError> {
-    let WithScope { inner: FollowersView { node, fleet, slots, follower }, scope, .. } =
-        remote.client.followers_with_scope().await?;
+    let FollowersView { node, fleet, slots, follower, scope, .. } = remote.client.followers().await?;
     let Some(replication) = follower.filter(|_| node == view.node.name) else {
         let reason = "a different node is responding now; specify a single node in --endpoint";
         return Err(CliError::Failed(reason.to_owned()));

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueHint};
-use client::{NewAccessToken, WithFollowRight, WithReportRight, WithScope};
+use client::NewAccessToken;
 use command::error::CliError;
 use command::output::{self, sanitize};
 use command::output_file::OutputFile;
@@ -131,12 +131,9 @@ fn try_writing(path: &Path, replacement: &files::Replacement) -> io::Result<()> 
 }
 
 impl Destination {
-    pub(super) fn deliver(
-        self,
-        created: &WithScope<WithReportRight<NewAccessToken>>,
-    ) -> Result<(), CliError> {
-        let WithFollowRight { token: NewAccessToken { view, token }, follow } = &created.inner.inner;
-        let scope = created.scope.as_deref();
+    pub(super) fn deliver(self, created: &NewAccessToken) -> Result<(), CliError> {
+        let NewAccessToken { view, token } = created;
+        let scope = view.scope.as_deref();
         let (name, text) = (&view.name, format!("{token}\n"));
         let lost = |cause: String| {
             CliError::Failed(sanitize(&format!(
@@ -160,7 +157,7 @@ impl Destination {
                 format!("its token is in {path}")
             }
         };
-        let permissions = describe_permissions(view, *follow, scope, created.inner.report);
+        let permissions = describe_permissions(view);
         output::print_stderr(&sanitize(&format!("{name} may {permissions}; {location}")));
         Ok(())
     }

@@ -11,7 +11,7 @@ use crate::endpoint::{EndpointArgs, RemoteClient};
 
 pub(super) async fn run(name: &str, endpoints: &EndpointArgs) -> Result<(), CliError> {
     let client = endpoints.connect()?.client;
-    let warning = client.revoke_token_with_warning(name).await.map_err(explain_write_error)?;
+    let warning = client.revoke_token(name).await.map_err(explain_write_error)?;
     if let Some(warning) = warning
         && !repeat_at_each(name, &endpoints.connect_each()?).await
     {
@@ -32,7 +32,7 @@ async fn repeat_at_each(name: &str, remotes: &[RemoteClient]) -> bool {
         return false;
     }
     let mut results: FuturesUnordered<_> =
-        remotes.iter().map(|remote| remote.client.revoke_token_with_warning(name)).collect();
+        remotes.iter().map(|remote| remote.client.revoke_token(name)).collect();
     while let Some(result) = results.next().await {
         match result {
             Ok(None) => return true,

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::f64::consts::TAU;
 
-use api::{ClusterDetails, Liveness, MemberDetails};
+use api::{ClusterView, Liveness, MemberView};
 use maud::{Markup, html};
 use model::NodeId;
 use service::UnixMillis;
@@ -23,7 +23,7 @@ const GRID_COLUMNS: usize = 16;
 const GRID_STEP: usize = 22;
 const LISTED_PROBLEMS_MAX: usize = 8;
 
-type Member = MemberDetails<UnixMillis>;
+type Member = MemberView<UnixMillis>;
 /// The members of each zone.
 type Zones<'a> = BTreeMap<Option<&'a str>, Vec<&'a Member>>;
 
@@ -43,33 +43,32 @@ struct Links {
 }
 
 impl Links {
-    fn add<Time>(&mut self, view: &ClusterDetails<Time>, own_version: &str) {
+    fn add<Time>(&mut self, view: &ClusterView<Time>, own_version: &str) {
         // The view of another version may omit `link_broken`.
         if view.node.version == own_version {
             self.reporters.insert(view.node.id);
         }
         let unreached =
-            view.members.iter().filter(|member| member.link_broken || member.view.liveness == Liveness::Down);
-        self.broken.extend(unreached.map(|member| (view.node.id, member.view.id)));
+            view.members.iter().filter(|member| member.link_broken || member.liveness == Liveness::Down);
+        self.broken.extend(unreached.map(|member| (view.node.id, member.id)));
     }
 
     fn is_broken(&self, first: &Member, second: &Member) -> bool {
-        self.broken.contains(&(first.view.id, second.view.id))
-            || self.broken.contains(&(second.view.id, first.view.id))
+        self.broken.contains(&(first.id, second.id)) || self.broken.contains(&(second.id, first.id))
     }
 
     fn is_known(&self, first: &Member, second: &Member) -> bool {
-        self.reporters.contains(&first.view.id) || self.reporters.contains(&second.view.id)
+        self.reporters.contains(&first.id) || self.reporters.contains(&second.id)
     }
 }
 
-pub(super) fn render(view: &ClusterDetails<UnixMillis>, peer_views: &[ClusterDetails]) -> Markup {
+pub(super) fn render(view: &ClusterView<UnixMillis>, peer_views: &[ClusterView]) -> Markup {
     let mut links = Links::default();
     links.add(view, &view.node.version);
     peer_views.iter().for_each(|peer_view| links.add(peer_view, &view.node.version));
     let mut zones = Zones::new();
     for member in &view.members {
-        zones.entry(member.view.zone.as_deref()).or_default().push(member);
+        zones.entry(member.zone.as_deref()).or_default().push(member);
     }
     let is_ring = view.members.len() <= RING_MEMBERS_MAX;
     let problems = describe_problems(&view.members, &links);
@@ -96,7 +95,7 @@ pub(super) fn render(view: &ClusterDetails<UnixMillis>, peer_views: &[ClusterDet
 /// Returns a sentence for each broken link.
 fn describe_problems(members: &[Member], links: &Links) -> Vec<String> {
     let names: BTreeMap<NodeId, &str> =
-        members.iter().map(|member| (member.view.id, member.view.name.as_str())).collect();
+        members.iter().map(|member| (member.id, member.name.as_str())).collect();
     let mut problems = Vec::new();
     for (from, to) in &links.broken {
         let (Some(from_name), Some(to_name)) = (names.get(from), names.get(to)) else { continue };
@@ -112,7 +111,7 @@ fn describe_problems(members: &[Member], links: &Links) -> Vec<String> {
 
 /// Returns a member's CSS class, its mark and its state in words.
 fn state_of(member: &Member) -> (&'static str, &'static str, &'static str) {
-    match member.view.liveness {
+    match member.liveness {
         Liveness::Alive if member.catching_up => ("differs", "!", "catching up"),
         Liveness::Alive => ("same", "", "alive"),
         Liveness::Suspect => ("differs", "!", "suspect"),
@@ -158,9 +157,9 @@ fn render_ring(zones: &Zones<'_>, links: &Links) -> Markup {
             @for (center, member) in &members {
                 @let (class, mark, state) = state_of(member);
                 g.member.(class) {
-                    title { (member.view.name) " is " (state) }
+                    title { (member.name) " is " (state) }
                     rect x=(center.x - MEMBER_WIDTH / 2.0) y=(center.y - MEMBER_HEIGHT / 2.0) width=(MEMBER_WIDTH) height=(MEMBER_HEIGHT) rx="12" {}
-                    text.middle x=(center.x) y=(center.y) { (mark) " " (shorten(&member.view.name, if mark.is_empty() { 10 } else { 8 })) }
+                    text.middle x=(center.x) y=(center.y) { (mark) " " (shorten(&member.name, if mark.is_empty() { 10 } else { 8 })) }
                 }
             }
         }
@@ -214,14 +213,14 @@ fn render_grid(zones: &Zones<'_>, links: &Links, local: NodeId) -> Markup {
         }
         row += 1;
     }
-    let own_cell = cells.iter().find(|(_, member)| member.view.id == local);
+    let own_cell = cells.iter().find(|(_, member)| member.id == local);
     html! {
         svg.drawing viewBox={ "0 0 " (WIDTH) " " (row * GRID_STEP) } role="img" aria-label="the members, one square each" {
             @for (y, heading) in &headings { text.label x="4" y=(y) { (heading) } }
             @for (center, member) in &cells {
                 @let (class, mark, state) = state_of(member);
-                g.member.(class).local[member.view.id == local] {
-                    title { (member.view.name) " is " (state) }
+                g.member.(class).local[member.id == local] {
+                    title { (member.name) " is " (state) }
                     rect x=(center.x - 9.0) y=(center.y - 9.0) width="18" height="18" rx="4" {}
                     @if !mark.is_empty() { text.middle x=(center.x) y=(center.y) { (mark) } }
                 }

@@ -1,32 +1,27 @@
 //! Tests the drawings at the largest supported sizes. With `SCREENSHOTS=DIR`, it saves the page there.
 
-use api::{ClusterDetails, FollowerState, Liveness, RosterEntry};
+use api::{ClusterView, FollowerState, Liveness, RosterEntry};
 use model::NodeId;
 
 use super::{links, relays};
 use crate::dashboard::fixtures::{cluster_view, member};
 
 fn follower(name: String, upstream: String, relay: bool) -> RosterEntry {
-    RosterEntry {
-        name,
-        state: FollowerState::Connected,
-        zone: None,
-        version: "1.0.0".into(),
-        relay,
-        upstream: Some(upstream),
-        staleness_ms: None,
-        warnings: Vec::new(),
-        last_seen: String::new(),
-    }
+    let mut entry = RosterEntry::new(name, FollowerState::Connected, "1.0.0".into(), String::new());
+    entry.relay = relay;
+    entry.upstream = Some(upstream);
+    entry
 }
 
-fn cluster_in_zones(count: u64) -> ClusterDetails<service::UnixMillis> {
-    let members = (1..=count).map(|id| service::MemberView {
-        zone: Some(["eu-north", "us-east", "ap-south"][id as usize % 3].to_owned()),
-        ..member(id, if id == count { Liveness::Down } else { Liveness::Alive }, 1_000)
+fn cluster_in_zones(count: u64) -> ClusterView<service::UnixMillis> {
+    let members = (1..=count).map(|id| {
+        let mut view = member(id, if id == count { Liveness::Down } else { Liveness::Alive }, 1_000);
+        view.zone = Some(["eu-north", "us-east", "ap-south"][id as usize % 3].to_owned());
+        view.catching_up = id == 3;
+        view.link_broken = id == count - 2;
+        view
     });
-    ClusterDetails::new(cluster_view(members.collect(), 1_000, false), &[NodeId(3)])
-        .with_broken_links(&[NodeId(count - 2)])
+    cluster_view(members.collect(), 1_000, false)
 }
 
 #[test]
@@ -41,7 +36,7 @@ fn largest_cluster_shows_its_problems_in_a_small_drawing() {
     followers[7_777].state = FollowerState::Missing;
     followers[9_000].upstream = None;
     let view = cluster_in_zones(256);
-    let members: Vec<&str> = view.members.iter().map(|member| member.view.name.as_str()).collect();
+    let members: Vec<&str> = view.members.iter().map(|member| member.name.as_str()).collect();
     let links = links::render(&view, &[]).into_string();
     let relays = relays::render(&members, &followers, "").into_string();
     if let Some(dir) = std::env::var_os("SCREENSHOTS") {
@@ -81,15 +76,15 @@ fn cycles_and_markup_in_reports_are_harmless() {
 #[test]
 fn link_between_members_of_another_version_is_unknown() {
     let members = (1..=3).map(|id| member(id, Liveness::Alive, 1_000)).collect();
-    let view = ClusterDetails::new(cluster_view(members, 1_000, false), &[]);
-    let mut peer_view: ClusterDetails = serde_json::from_value(serde_json::to_value(&view).unwrap()).unwrap();
+    let view = cluster_view(members, 1_000, false);
+    let mut peer_view: ClusterView = serde_json::from_value(serde_json::to_value(&view).unwrap()).unwrap();
     peer_view.node.id = NodeId(2);
     assert_eq!(count_unknown_links(&view, &peer_view), 0);
     peer_view.node.version = "0.0.1".into();
     assert_eq!(count_unknown_links(&view, &peer_view), 1);
 }
 
-fn count_unknown_links(view: &ClusterDetails<service::UnixMillis>, peer_view: &ClusterDetails) -> usize {
+fn count_unknown_links(view: &ClusterView<service::UnixMillis>, peer_view: &ClusterView) -> usize {
     links::render(view, std::slice::from_ref(peer_view)).into_string().matches("link unknown").count()
 }
 

@@ -11,7 +11,7 @@ mod followers;
 
 use std::sync::Arc;
 
-use api::{Brake, ExtraWarningType, Governor, Liveness, Repairs, WarningType};
+use api::{Brake, Governor, Liveness, Repairs, WarningType};
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderValue, header};
@@ -137,8 +137,7 @@ fn members_with_series(cluster: &ClusterView, now_ms: u64) -> Vec<&MemberView> {
 fn encode_node(encoder: &mut MetricsEncoder, cluster: &ClusterView) {
     encoder.write_value(&SERVING, cluster.node.ready == Some(true));
     let has_warning = |kind: &str| cluster.node.warnings.iter().any(|warning| warning.kind == kind);
-    let extra_kinds = ExtraWarningType::ALL.iter().map(|kind| kind.name());
-    let kinds = WarningType::ALL.map(WarningType::name).into_iter().chain(extra_kinds);
+    let kinds = WarningType::ALL.iter().map(|kind| kind.name());
     encoder.write_series(&WARNING, kinds.map(|kind| ([kind], has_warning(kind))));
     encoder.write_series(&BUILD_INFO, [([&cluster.node.version], 1_u64)]);
     encoder.write_value(&KEYS, cluster.keys);

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use api::{WithFollowRight, WithReportRight, WithScope};
 use command::test_timeouts::response_timeout;
 use gossip::clock::ExpiryClockReading;
 use model::{Entry, Hlc, HowMany, Key, Preconditions, Sibling, Tags};
@@ -151,10 +150,7 @@ pub(super) fn with_secret(
     let view = view.ok_or_else(|| ServiceError::Internal {
         reason: "the access token is missing after it was stored".into(),
     })?;
-    Ok(view.map(|WithReportRight { inner, report }| {
-        let token = api::NewAccessToken { view: inner.token, token: access_token.encode() };
-        WithReportRight { inner: WithFollowRight { token, follow: inner.follow }, report }
-    }))
+    Ok(NewAccessToken { view, token: access_token.encode() })
 }
 
 pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<bool, ServiceError> {
@@ -270,17 +266,15 @@ fn to_view(
 ) -> Option<service::AccessToken> {
     let (_, Rights { read, write, admin, follow, follow_scope, report }) =
         StoredAccessToken::decode(sibling)?;
-    let token = api::AccessToken {
-        name: name.to_owned(),
-        read: encode_prefixes(&read),
-        write: encode_prefixes(&write),
-        admin,
-        // `made` is the creation time.
-        made: Some(UnixMillis(sibling.dot().hlc.millis())),
-        expires: now_for_expiry.to_wall_ms(sibling.expiry()).map(UnixMillis),
-    };
-    Some(WithScope::new(
-        WithReportRight { inner: WithFollowRight { token, follow }, report },
-        follow_scope.as_ref(),
-    ))
+    let mut token = api::AccessToken::new(name.to_owned());
+    token.read = encode_prefixes(&read);
+    token.write = encode_prefixes(&write);
+    token.admin = admin;
+    // `made` is the creation time.
+    token.made = Some(UnixMillis(sibling.dot().hlc.millis()));
+    token.expires = now_for_expiry.to_wall_ms(sibling.expiry()).map(UnixMillis);
+    token.follow = follow;
+    token.report = report;
+    token.scope = follow_scope.as_ref().map(model::Scope::encoded_prefixes);
+    Some(token)
 }

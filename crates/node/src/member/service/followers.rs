@@ -32,12 +32,11 @@ impl MemberService {
 
     pub fn followers_view(&self) -> FollowersView {
         let fleet = &self.node_state.fleet;
-        FollowersView {
-            node: self.node_state.name.clone(),
-            fleet: views::fleet_view(&fleet.summary()),
-            slots: views::slots_view(&fleet.local_status(), fleet.admission()),
-            follower: None,
-        }
+        let mut view = FollowersView::default();
+        view.node = self.node_state.name.clone();
+        view.fleet = views::fleet_view(&fleet.summary());
+        view.slots = views::slots_view(&fleet.local_status(), fleet.admission());
+        view
     }
 
     pub fn roster(&self) -> Result<Box<dyn RosterService>, ServiceError> {

@@ -73,7 +73,7 @@ impl MemberService {
         }
         let replica = self.replica_for_read()?;
         for token in access_tokens::list(self).await? {
-            let name = &token.inner.inner.token.name;
+            let name = &token.name;
             let Some(key) = storage_key(name) else { continue };
             let entry = replica.read_entry(&key).await?.unwrap_or_default();
             if unexpired_tokens(&entry, replica.now_for_expiry().now_ms)

@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use api::ClusterDetails;
+use api::ClusterView;
 use client::{Client, ClientOptions};
 use command::test_timeouts::response_timeout;
 use futures_util::future::join_all;
@@ -44,7 +44,7 @@ impl NodeState {
     }
 
     /// Returns the views of the other members that respond.
-    pub async fn peer_views(&self, access_token: Option<String>) -> Vec<ClusterDetails> {
+    pub async fn peer_views(&self, access_token: Option<String>) -> Vec<ClusterView> {
         let Some(member) = self.member() else { return Vec::new() };
         let mut peers = member.status.borrow().members.clone();
         peers.retain(|peer| peer.id != self.node);
@@ -52,8 +52,8 @@ impl NodeState {
         views.into_iter().flatten().collect()
     }
 
-    async fn peer_view(&self, peer: &MemberStatus, access_token: Option<String>) -> Option<ClusterDetails> {
-        let view = self.peer_client(peer, access_token).await.ok()?.cluster_details().await.ok()?;
+    async fn peer_view(&self, peer: &MemberStatus, access_token: Option<String>) -> Option<ClusterView> {
+        let view = self.peer_client(peer, access_token).await.ok()?.cluster().await.ok()?;
         (view.node.id == peer.id).then_some(view)
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::{
-    FollowerState, FollowersForgotten, FollowersWaited, RosterCounts, RosterDetails, RosterEntry,
-    RosterFilter, RosterWarning, WithScope,
+    FollowerState, FollowersForgotten, FollowersWaited, RosterCounts, RosterEntry, RosterFilter, RosterView,
+    RosterWarning,
 };
 use follow::roster::{Barrier, Listed, RunId, State};
 use futures_util::FutureExt;
@@ -38,18 +38,17 @@ struct WaitProgress {
 }
 
 impl RosterService for MemberRoster {
-    fn list(&self, request: &RosterRequest) -> RosterDetails {
+    fn list(&self, request: &RosterRequest) -> RosterView {
         self.roster.read(|roster, now| {
             let all = roster.list(now);
             let first = all.partition_point(|listed| cursor(listed) < request.start);
             let mut selected = all.iter().skip(first).filter(|listed| matches(&request.filter, listed));
-            let followers = selected.by_ref().take(request.limit).map(to_entry_with_scope).collect();
-            RosterDetails::new(
-                self.node_state.name.clone(),
-                self.count(&all),
-                followers,
-                selected.next().map(cursor),
-            )
+            let mut view = RosterView::default();
+            view.node.clone_from(&self.node_state.name);
+            view.counts = self.count(&all);
+            view.followers = selected.by_ref().take(request.limit).map(to_entry_with_scope).collect();
+            view.next = selected.next().map(cursor);
+            view
         })
     }
 
@@ -198,8 +197,8 @@ fn to_state(state: State) -> FollowerState {
     }
 }
 
-fn to_entry_with_scope(listed: &Listed<'_>) -> WithScope<RosterEntry> {
-    let mut entry = WithScope::new(to_entry(listed), None);
+fn to_entry_with_scope(listed: &Listed<'_>) -> RosterEntry {
+    let mut entry = to_entry(listed);
     entry.scope = listed.report.scope();
     entry
 }
@@ -211,17 +210,18 @@ fn to_entry(listed: &Listed<'_>) -> RosterEntry {
         "Another follower has this name, so neither counts as missing while the other runs. Give each its own --name.",
     ));
     let warnings = report.problems().map(|warning| (&*warning.kind, &*warning.detail)).chain(duplicate);
-    RosterEntry {
-        name: report.name.to_string(),
-        state: to_state(listed.state),
-        zone: report.zone.as_deref().map(str::to_owned),
-        version: report.version.to_string(),
-        relay: report.is_relay,
-        upstream: report.upstream.as_deref().map(str::to_owned),
-        staleness_ms: listed.staleness_ms,
-        warnings: warnings
-            .map(|(kind, detail)| RosterWarning { kind: kind.to_owned(), detail: detail.to_owned() })
-            .collect(),
-        last_seen: rfc3339(listed.last_seen_ms).unwrap_or_default(),
-    }
+    let mut entry = RosterEntry::new(
+        report.name.to_string(),
+        to_state(listed.state),
+        report.version.to_string(),
+        rfc3339(listed.last_seen_ms).unwrap_or_default(),
+    );
+    entry.zone = report.zone.as_deref().map(str::to_owned);
+    entry.relay = report.is_relay;
+    entry.upstream = report.upstream.as_deref().map(str::to_owned);
+    entry.staleness_ms = listed.staleness_ms;
+    entry.warnings = warnings
+        .map(|(kind, detail)| RosterWarning { kind: kind.to_owned(), detail: detail.to_owned() })
+        .collect();
+    entry
 }

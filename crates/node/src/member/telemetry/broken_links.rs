@@ -1,6 +1,6 @@
 //! Reports the live members that this node's frames do not reach.
 
-use api::ExtraWarningType;
+use api::WarningType;
 use gossip::core::{MemberStatus, Status};
 use model::NodeId;
 use service::{UnixMillis, Warning};
@@ -24,7 +24,7 @@ impl NodeState {
         };
         let links: Vec<String> = unreached_members(&status).map(describe).collect();
         Some(Warning {
-            kind: ExtraWarningType::LinkBroken.name().to_owned(),
+            kind: WarningType::LinkBroken.name().to_owned(),
             since: Some(UnixMillis(wall_ms().saturating_sub(elapsed.as_millis() as u64))),
             detail: format!(
                 "The link is broken {}, although both ends are alive. Other members pass the writes on if they can. \

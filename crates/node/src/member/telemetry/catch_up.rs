@@ -1,7 +1,7 @@
 //! Reports that a member is *catching up*: it answers requests, but is still fetching the writes that it missed while it was
 //! stopped or cut off. After a start it is not ready for a limited time, and otherwise it only warns.
 
-use api::ExtraWarningType;
+use api::WarningType;
 use api::format::{format_bytes, format_count};
 use gossip::core::{CatchUpStatus, ServingState, Status};
 use model::NodeId;
@@ -51,7 +51,7 @@ impl NodeState {
         let elapsed = member.monotonic_clock.now().mono.saturating_sub(catch_up.since);
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         Some(Warning {
-            kind: ExtraWarningType::CatchingUp.name().to_owned(),
+            kind: WarningType::CatchingUp.name().to_owned(),
             since: Some(UnixMillis(wall_ms().saturating_sub(elapsed_ms))),
             detail: format!(
                 "This node is catching up, so its reads may be stale: {}.",

@@ -44,63 +44,46 @@ impl NodeState {
             gossip: self.gossip.clone(),
         };
         let Some(member) = self.member() else {
-            return ClusterView {
-                cluster: None,
-                node: node_view(self.node, &self.name),
-                root: String::new(),
-                converged_at: None,
-                difference_age_ms: None,
-                keys: 0,
-                tombstones: 0,
-                conflicts: None,
-                secrets: self.secrets_view(),
-                expiring_tokens: Vec::new(),
-                tree_bytes: 0,
-                // `forgetting` is the public name for the garbage collection of tombstones.
-                forgetting: GcView::default(),
-                scrub: None,
-                damage: self.damage.view(),
-                quarantine_bytes: 0,
-                disk_nearly_full: self.supervisor.disk_space.is_low(),
-                members: Vec::new(),
-                removed: Vec::new(),
-            };
+            let mut view = ClusterView::new(node_view(self.node, &self.name));
+            view.secrets = self.secrets_view();
+            view.damage = self.damage.view();
+            view.disk_nearly_full = self.supervisor.disk_space.is_low();
+            return view;
         };
         let status: Status = member.status.borrow().clone();
         let root = hex(&member.replica.store.root().root_hash(&member.replica.digest_key.0));
         let counts = member.replica.store.counts();
-        let members: Vec<MemberView> = status
+        let mut members: Vec<MemberView> = status
             .members
             .iter()
             .map(|member_status| member_view(member_status, &status, &root, &member.peer_refusals))
             .collect();
+        let catching_up = self.members_catching_up();
+        let broken_links = self.members_with_broken_link();
+        for view in &mut members {
+            view.catching_up = catching_up.contains(&view.id);
+            view.link_broken = broken_links.contains(&view.id);
+        }
         let (converged_at, difference_age_ms) =
             convergence_time_and_difference_age(&status, &members, wall_ms());
-        ClusterView {
-            cluster: Some(status.cluster),
-            node: node_view(status.node, &status.name),
-            root,
-            converged_at,
-            difference_age_ms,
-            keys: counts.keys,
-            tombstones: counts.tombstones,
-            conflicts: None,
-            secrets: self.secrets_view(),
-            expiring_tokens: Vec::new(),
-            tree_bytes: member.replica.store.tree_bytes() as u64,
-            forgetting: gc_view(
-                &status,
-                member.replica.store.tombstone_stats(),
-                wall_ms(),
-                &member.peer_refusals,
-            ),
-            scrub: Some(member.replica.scrubber.view(wall_ms())),
-            damage: self.damage.view(),
-            quarantine_bytes: member.files.quarantine_bytes(),
-            disk_nearly_full: self.supervisor.disk_space.is_low(),
-            members,
-            removed: status.removed.iter().map(removed_view).collect(),
-        }
+        let mut view = ClusterView::new(node_view(status.node, &status.name));
+        view.cluster = Some(status.cluster);
+        view.root = root;
+        view.converged_at = converged_at;
+        view.difference_age_ms = difference_age_ms;
+        view.keys = counts.keys;
+        view.tombstones = counts.tombstones;
+        view.secrets = self.secrets_view();
+        view.tree_bytes = member.replica.store.tree_bytes() as u64;
+        view.forgetting =
+            gc_view(&status, member.replica.store.tombstone_stats(), wall_ms(), &member.peer_refusals);
+        view.scrub = Some(member.replica.scrubber.view(wall_ms()));
+        view.damage = self.damage.view();
+        view.quarantine_bytes = member.files.quarantine_bytes();
+        view.disk_nearly_full = self.supervisor.disk_space.is_low();
+        view.members = members;
+        view.removed = status.removed.iter().map(removed_view).collect();
+        view
     }
 
     fn secrets_view(&self) -> Option<SecretsView> {
@@ -217,26 +200,24 @@ fn member_view(
     refusals: &PeerRefusals,
 ) -> MemberView {
     let is_local = member.id == status.node;
-    MemberView {
-        id: member.id,
-        name: member.name.clone(),
-        zone: member.zone.clone(),
-        liveness: member.state,
-        leaving: member.leaving,
-        joined: member.joined_ms.map(UnixMillis),
-        root: if is_local { Some(local_root.to_owned()) } else { member.root.as_ref().map(|root| hex(root)) },
-        // `last_identical` is the time of the last verified sync with this node. A node is always in sync
-        // with itself.
-        last_identical: if is_local { Some(wall_ms()) } else { member.last_identical_ms }.map(UnixMillis),
-        // `holds_until` is the time up to which the member is known to have every member's data.
-        holds_until: member.has_all_data_until_ms.map(UnixMillis),
-        clock_ahead_ms: member.skew_ms,
-        repair: member.session.map(|_| "running".to_owned()),
-        // Set if the member refuses this node's connections because they share no protocol version.
-        refused: refusals.version_refusal_reason(member.id),
-        http: member.http.clone(),
-        gossip: member.gossip.clone(),
-    }
+    let mut view = MemberView::new(member.id, member.name.clone(), member.state);
+    view.zone = member.zone.clone();
+    view.leaving = member.leaving;
+    view.joined = member.joined_ms.map(UnixMillis);
+    view.root =
+        if is_local { Some(local_root.to_owned()) } else { member.root.as_ref().map(|root| hex(root)) };
+    // `last_identical` is the time of the last verified sync with this node. A node is always in sync
+    // with itself.
+    view.last_identical = if is_local { Some(wall_ms()) } else { member.last_identical_ms }.map(UnixMillis);
+    // `holds_until` is the time up to which the member is known to have every member's data.
+    view.holds_until = member.has_all_data_until_ms.map(UnixMillis);
+    view.clock_ahead_ms = member.skew_ms;
+    view.repair = member.session.map(|_| "running".to_owned());
+    // Set if the member refuses this node's connections because they share no protocol version.
+    view.refused = refusals.version_refusal_reason(member.id);
+    view.http = member.http.clone();
+    view.gossip = member.gossip.clone();
+    view
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Reports the usage of quotas, and the members that ignore them. Nothing here reads the disk.
 
 use api::format::format_bytes;
-use api::{ExtraWarningType, QuotaView, QuotasView};
+use api::{QuotaView, QuotasView, WarningType};
 use http_api::metric;
 use model::prefix_to_percent;
 use requests::quotas::Quota;
@@ -68,7 +68,7 @@ fn nearly_full_warning(quotas: &[QuotaView]) -> Option<Warning> {
     let usages: Vec<String> =
         quotas.iter().filter(|quota| quota.is_nearly_full()).map(describe_usage).collect();
     (!usages.is_empty()).then(|| Warning {
-        kind: ExtraWarningType::QuotaNearlyFull.name().to_owned(),
+        kind: WarningType::QuotaNearlyFull.name().to_owned(),
         since: None,
         detail: format!(
             "A quota is full or nearly full: {}. Delete keys, or raise it with `mangrove quota set`.",
@@ -88,7 +88,7 @@ fn describe_usage(quota: &QuotaView) -> String {
 
 fn ignored_warning(outdated_members: &[String]) -> Option<Warning> {
     (!outdated_members.is_empty()).then(|| Warning {
-        kind: ExtraWarningType::QuotaIgnored.name().to_owned(),
+        kind: WarningType::QuotaIgnored.name().to_owned(),
         since: None,
         detail: format!(
             "Quotas do not limit the clients of members before version 0.13. Upgrade {}.",
