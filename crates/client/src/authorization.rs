@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
+use crate::error::Error;
 use crate::health::Health;
-use crate::{Client, Error};
 
 /// How long a failed request waits for the files with the credentials.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,21 +38,6 @@ pub(crate) struct TokenFile {
     path: PathBuf,
     header: HeaderValue,
     pub access_file: Option<AccessFile>,
-}
-
-impl Client {
-    /// Takes the access token from a file, and reads that file again whenever a node refuses the token. The client thus
-    /// follows a rotation without a restart.
-    ///
-    /// The file may also be an access file, of which this method uses only the token, or hold the cluster secret, from
-    /// which it derives the operator token.
-    ///
-    /// # Errors
-    /// Returns [`Error::BadRequest`] if the file cannot be used.
-    pub fn with_token_file(mut self, path: impl AsRef<Path>) -> Result<Self, Error> {
-        self.authorization = Some(Authorization::from_file(TokenFile::read(path.as_ref())?));
-        Ok(self)
-    }
 }
 
 impl Authorization {

@@ -1,15 +1,17 @@
 //! Batches, which execute many operations in one request.
 
 use api::operations::{BatchRepr, OperationKind, OperationRepr, TagsRepr};
-use api::{ResultView, ResultsView};
+use api::{Problem, ResultView, ResultsView};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hyper::Method;
 use model::Key;
 
+use crate::client::Client;
+use crate::error::Error;
+use crate::kv::{BatchOptions, DeleteOptions, Deleted, PutOptions, Read, Value, Written};
 use crate::send::{BufferedResponse, PreparedRequest};
-use crate::{BatchOptions, Client, DeleteOptions, Deleted, Error, Problem, PutOptions, Read, Value, Written};
 
 /// One operation of a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]

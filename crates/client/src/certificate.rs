@@ -10,8 +10,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
-use crate::Error;
 use crate::endpoint::crypto_provider;
+use crate::error::Error;
 
 /// A client certificate and its private key, for [`crate::Client::with_certificate`]. It is cheap to clone.
 #[derive(Clone)]

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use api::{Drills, Health, Leave, Ready, RepairBegun, Repairs, TreeRange, WarningType};
 use hyper::Method;
-use serde::Deserialize;
 
+use crate::client::Client;
+use crate::error::Error;
 use crate::send::{BufferedResponse, PreparedRequest};
-use crate::{Client, Error};
 
 // These aliases use RFC 3339 strings for the `Time` type parameter of the `api` types, so that struct
 // literals need no type annotation.
@@ -175,17 +175,6 @@ impl Client {
     pub async fn drill_isolate(&self, duration: Duration) -> Result<Drills, Error> {
         self.post_json("/v1/drills", &serde_json::json!({ "isolate": format!("{}ms", duration.as_millis()) }))
             .await
-    }
-
-    pub(crate) async fn post_json<T: for<'de> Deserialize<'de>>(
-        &self,
-        target: &str,
-        body: &serde_json::Value,
-    ) -> Result<T, Error> {
-        let mut request =
-            PreparedRequest::new(Method::POST, target).header("content-type", "application/json")?;
-        request.body = body.to_string().into();
-        self.send(request).await?.json()
     }
 }
 

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use crate::{Client, Error};
+use crate::error::Error;
 
 pub(crate) const DEFAULT_CONNECTIONS_MAX: usize = 256;
 
@@ -17,19 +17,6 @@ pub(crate) const DEFAULT_CONNECTIONS_MAX: usize = 256;
 pub(crate) struct ConnectionLimit {
     count: usize,
     permits: Arc<Mutex<HashMap<String, Arc<Semaphore>>>>,
-}
-
-impl Client {
-    /// Sets the number of concurrent requests to one endpoint, which is 256 by default and at least 1. Further requests
-    /// wait for up to `request_time_max`, and their own timeout starts afterwards. Watches, long polls, exports and probes
-    /// do not count.
-    ///
-    /// Later clones of the returned client share the limit.
-    #[must_use]
-    pub fn with_connections_max(mut self, count: usize) -> Self {
-        self.connection_limit = ConnectionLimit::new(count);
-        self
-    }
 }
 
 impl ConnectionLimit {

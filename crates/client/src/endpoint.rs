@@ -16,8 +16,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_platform_verifier::Verifier;
 
-use crate::Error;
-use crate::http::base_url;
+use crate::error::Error;
 
 /// The bytes that are percent-encoded in paths and query values.
 const PERCENT_ENCODE_SET: &AsciiSet =
@@ -94,6 +93,30 @@ impl Endpoint {
         let url = format!("{}{target}", self.base);
         url.parse().map_err(|error: InvalidUri| Error::BadRequest { reason: format!("{url}: {error}") })
     }
+}
+
+/// Validates a server's base URL, and returns it without a trailing slash.
+///
+/// # Errors
+/// Returns a description of the problem if `text` is not a valid base URL.
+pub fn base_url(text: &str) -> Result<String, String> {
+    let uri: Uri = text.parse().map_err(|error: InvalidUri| error.to_string())?;
+    let (Some(scheme), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
+        return Err("it has no host".to_owned());
+    };
+    let has_port = authority.as_str().len() > authority.host().len();
+    let reason = if !matches!(scheme, "http" | "https") {
+        "only http and https are supported"
+    } else if authority.as_str().contains('@') {
+        "it contains a user name or password"
+    } else if authority.host().is_empty() || (has_port && authority.port_u16().is_none()) {
+        "it has no host, or its port is invalid"
+    } else if text.contains(['?', '#']) {
+        "it contains a query or a fragment"
+    } else {
+        return Ok(format!("{scheme}://{authority}{}", uri.path().trim_end_matches('/')));
+    };
+    Err(reason.to_owned())
 }
 
 /// Returns whether the host is followed by a numeric port.
@@ -268,6 +291,17 @@ pub(crate) fn crypto_provider() -> CryptoProvider {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn base_url_requires_host_and_rejects_query_and_credentials() {
+        assert_eq!(base_url("http://127.0.0.1:4318/").as_deref(), Ok("http://127.0.0.1:4318"));
+        assert_eq!(base_url("https://a.example/otlp").as_deref(), Ok("https://a.example/otlp"));
+        for invalid in
+            ["", "127.0.0.1:4318", "localhost:4318", "ftp://a", "http://", "http://a?b", "http://u:p@a"]
+        {
+            assert!(base_url(invalid).is_err(), "{invalid}");
+        }
+    }
 
     #[test]
     fn prefers_x25519_and_still_offers_the_nist_curves() {

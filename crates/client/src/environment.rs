@@ -1,62 +1,25 @@
-//! Creates a client from environment variables.
+//! Reads a client's endpoints and credentials from environment variables, and from the files that those name.
 
 use std::env::var_os;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use crate::authorization::{Authorization, TokenFile};
+use crate::authorization::TokenFile;
+use crate::certificate::ClientCertificate;
+use crate::connections::{Connections, DEFAULT_CONNECT_TIMEOUT};
 use crate::endpoint::{
-    ACCESS_TOKEN_ENV_VAR, CA_ENV_VAR, CLIENT_CERT_ENV_VAR, CLIENT_KEY_ENV_VAR, ENDPOINTS_ENV_VAR,
+    self, ACCESS_TOKEN_ENV_VAR, CA_ENV_VAR, CLIENT_CERT_ENV_VAR, CLIENT_KEY_ENV_VAR, ENDPOINTS_ENV_VAR,
     parse_env_endpoints,
 };
-use crate::reload::Reloader;
-use crate::{Client, ClientCertificate, ClientOptions, Error};
+use crate::error::Error;
 
 const TOKEN_FILE_ENV_VAR: &str = "MANGROVE_TOKEN_FILE";
-
-impl Client {
-    /// Creates a client from the same environment variables that the command line uses:
-    ///
-    /// - `MANGROVE_ENDPOINTS`: the comma-separated endpoints. The default is `127.0.0.1:7710`.
-    /// - `MANGROVE_TOKEN`: the access token, if the nodes require one.
-    /// - `MANGROVE_TOKEN_FILE`: the path of a file for [`Client::with_token_file`]. An access file also supplies the
-    ///   defaults of the endpoints and the CA certificates. Unlike the command line, the client ignores this variable if
-    ///   `MANGROVE_TOKEN` is set, so that `client.env` cannot make an admin of a program that has its own token.
-    /// - `MANGROVE_CA`: the path of a PEM file with the CA certificates to trust for HTTPS.
-    /// - `MANGROVE_CLIENT_CERT`: the path of a PEM file with a client certificate, if the nodes require one.
-    /// - `MANGROVE_CLIENT_KEY`: the path of its private key, unless that is in the same file.
-    ///
-    /// When a request has failed at all endpoints, the client reads these files again, and adopts their endpoints and
-    /// certificates. A client from [`Client::with_endpoints`] or [`Client::with_certificate`] does not.
-    ///
-    /// # Errors
-    /// See [`Client::new`]. Also returns [`Error::BadRequest`] if one of the files cannot be used.
-    pub fn from_env() -> Result<Self, Error> {
-        let token =
-            non_empty_variable(ACCESS_TOKEN_ENV_VAR).map(|token| token.to_string_lossy().into_owned());
-        let environment = Environment {
-            endpoints: var_os(ENDPOINTS_ENV_VAR),
-            token_file: path_in(TOKEN_FILE_ENV_VAR).filter(|_| token.is_none()),
-            ca: path_in(CA_ENV_VAR),
-            certificate: path_in(CLIENT_CERT_ENV_VAR),
-            key: path_in(CLIENT_CERT_ENV_VAR).and(path_in(CLIENT_KEY_ENV_VAR)),
-        };
-        let (settings, token_file) = environment.read()?;
-        let mut client = settings.to_client()?;
-        client.authorization = match token_file {
-            Some(file) => Some(Authorization::from_file(file)),
-            None => token.as_deref().map(Authorization::from_token).transpose()?,
-        };
-        client.reloader = environment.can_change().then(|| Arc::new(Reloader::new(environment, settings)));
-        Ok(client)
-    }
-}
 
 /// The values that the variables had when a client was created.
 #[derive(Clone)]
 pub(crate) struct Environment {
     endpoints: Option<OsString>,
+    pub token: Option<String>,
     token_file: Option<PathBuf>,
     ca: Option<PathBuf>,
     certificate: Option<PathBuf>,
@@ -73,6 +36,19 @@ pub(crate) struct ConnectionSettings {
 }
 
 impl Environment {
+    pub fn capture() -> Self {
+        let token =
+            non_empty_variable(ACCESS_TOKEN_ENV_VAR).map(|token| token.to_string_lossy().into_owned());
+        Self {
+            endpoints: var_os(ENDPOINTS_ENV_VAR),
+            token_file: if token.is_none() { path_in(TOKEN_FILE_ENV_VAR) } else { None },
+            token,
+            ca: path_in(CA_ENV_VAR),
+            certificate: path_in(CLIENT_CERT_ENV_VAR),
+            key: path_in(CLIENT_CERT_ENV_VAR).and(path_in(CLIENT_KEY_ENV_VAR)),
+        }
+    }
+
     pub fn read(&self) -> Result<(ConnectionSettings, Option<TokenFile>), Error> {
         let token_file = self.token_file.as_deref().map(TokenFile::read).transpose()?;
         let access_file = token_file.as_ref().and_then(|file| file.access_file.as_ref());
@@ -91,7 +67,7 @@ impl Environment {
     }
 
     /// Returns whether there are files, and all can be read again, which a pipe cannot.
-    fn can_change(&self) -> bool {
+    pub fn can_change(&self) -> bool {
         let paths: Vec<_> =
             [&self.token_file, &self.ca, &self.certificate, &self.key].into_iter().flatten().collect();
         !paths.is_empty() && paths.iter().all(|path| path.is_file())
@@ -99,12 +75,12 @@ impl Environment {
 }
 
 impl ConnectionSettings {
-    /// Returns a client without an access token.
-    pub fn to_client(&self) -> Result<Client, Error> {
-        let options = ClientOptions { authorities: self.authorities.clone(), ..ClientOptions::default() };
-        let client = Client::with(&self.endpoints, options)?;
-        let Some(chain) = &self.certificate else { return Ok(client) };
-        Ok(client.with_certificate(&ClientCertificate::from_pem(chain, self.key.as_deref())?))
+    pub fn to_connections(&self) -> Result<Connections, Error> {
+        let endpoints = endpoint::parse_all(&self.endpoints)?;
+        let connections =
+            Connections::trusting(endpoints, self.authorities.as_deref(), DEFAULT_CONNECT_TIMEOUT)?;
+        let Some(chain) = &self.certificate else { return Ok(connections) };
+        Ok(connections.with_certificate(&ClientCertificate::from_pem(chain, self.key.as_deref())?))
     }
 }
 

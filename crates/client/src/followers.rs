@@ -6,10 +6,11 @@ use api::{FollowersForgotten, FollowersReset, FollowersView, FollowersWaited, Ro
 use hyper::Method;
 use model::ClusterId;
 
+use crate::client::Client;
 use crate::endpoint::url_encode;
-use crate::long_poll::{shorter_wait, was_cut};
+use crate::error::Error;
+use crate::proxy_timeout::{shorter_wait, was_cut};
 use crate::send::PreparedRequest;
-use crate::{Client, Error};
 
 impl Client {
     /// Returns the counts of connected followers and the responding node's child slots. If that node is a

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::Error;
+use crate::error::Error;
 
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 

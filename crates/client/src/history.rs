@@ -7,9 +7,10 @@ use api::history::{
 use hyper::Method;
 use serde_json::json;
 
+use crate::client::Client;
 use crate::endpoint::url_encode;
+use crate::error::Error;
 use crate::send::PreparedRequest;
-use crate::{Client, Error};
 
 impl Client {
     /// Returns one page of the changes that all members have recorded. A member that does not respond is no error, so

@@ -14,7 +14,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Frame, Incoming};
-use hyper::http::uri::InvalidUri;
 use hyper::{HeaderMap, Request, StatusCode, Uri};
 use hyper_rustls::HttpsConnectorBuilder;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -32,10 +31,11 @@ use tower::{BoxError, Service, ServiceExt};
 use self::proxy::{ProxyConnector, connect_either, tunnel};
 use self::proxy_variables::matcher_from_env;
 pub(crate) use self::stream::ConnectionHistory;
-use self::stream::RecordingStream;
-use super::endpoint;
-use crate::certificate::present;
-use crate::{ClientCertificate, Error, describe_certificate_refusal, with_causes};
+use self::stream::{Connector, RecordingStream};
+use crate::certificate::{ClientCertificate, describe_certificate_refusal, present};
+use crate::endpoint;
+pub use crate::endpoint::base_url;
+use crate::error::{Error, with_causes};
 
 /// How long an idle connection stays in the pool. A node waits longer before it closes an idle connection, so
 /// the client never reuses one that is about to be closed.
@@ -54,9 +54,6 @@ const BYTES_PER_SECOND_MIN: u32 = 4_000;
 /// The kernel closes a connection if the server accepts no request data for this long.
 #[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A type-erased connector, which opens connections either directly or through a proxy tunnel.
-type Connector = BoxCloneSyncService<Uri, RecordingStream, BoxError>;
 
 /// An HTTP client. It is cheap to clone, and clones share a connection pool.
 #[derive(Debug, Clone)]
@@ -328,30 +325,6 @@ fn max_transfer_time(bytes: usize) -> Duration {
     Duration::from_secs(bytes as u64) / BYTES_PER_SECOND_MIN
 }
 
-/// Validates a server's base URL, and returns it without a trailing slash.
-///
-/// # Errors
-/// Returns a description of the problem if `text` is not a valid base URL.
-pub fn base_url(text: &str) -> Result<String, String> {
-    let uri: Uri = text.parse().map_err(|error: InvalidUri| error.to_string())?;
-    let (Some(scheme), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
-        return Err("it has no host".to_owned());
-    };
-    let has_port = authority.as_str().len() > authority.host().len();
-    let reason = if !matches!(scheme, "http" | "https") {
-        "only http and https are supported"
-    } else if authority.as_str().contains('@') {
-        "it contains a user name or password"
-    } else if authority.host().is_empty() || (has_port && authority.port_u16().is_none()) {
-        "it has no host, or its port is invalid"
-    } else if text.contains(['?', '#']) {
-        "it contains a query or a fragment"
-    } else {
-        return Ok(format!("{scheme}://{authority}{}", uri.path().trim_end_matches('/')));
-    };
-    Err(reason.to_owned())
-}
-
 fn tcp_connector(connect_timeout: Duration) -> HttpConnector {
     let mut connector = HttpConnector::new();
     // This connector also opens the TCP connections for `https://` URLs.
@@ -366,20 +339,4 @@ fn tcp_connector(connect_timeout: Duration) -> HttpConnector {
     #[cfg(target_os = "linux")]
     connector.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
     connector
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn base_url_requires_host_and_rejects_query_and_credentials() {
-        assert_eq!(base_url("http://127.0.0.1:4318/").as_deref(), Ok("http://127.0.0.1:4318"));
-        assert_eq!(base_url("https://a.example/otlp").as_deref(), Ok("https://a.example/otlp"));
-        for invalid in
-            ["", "127.0.0.1:4318", "localhost:4318", "ftp://a", "http://", "http://a?b", "http://u:p@a"]
-        {
-            assert!(base_url(invalid).is_err(), "{invalid}");
-        }
-    }
 }

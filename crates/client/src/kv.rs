@@ -13,11 +13,11 @@ use bytes::Bytes;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG};
 use hyper::{Method, StatusCode};
 use model::{HowMany, Key, Tags};
-use serde::Deserialize;
 
+use crate::client::Client;
 use crate::endpoint::{key_target, with_parameter};
+use crate::error::Error;
 use crate::send::{BufferedResponse, PreparedRequest};
-use crate::{Client, Error};
 
 const CONTEXT_HEADER: &str = "mangrove-context";
 const SIBLINGS_HEADER: &str = "mangrove-siblings";
@@ -245,14 +245,6 @@ pub(crate) fn context_if_not_found(error: Error) -> Result<Option<String>, Error
 }
 
 impl BufferedResponse {
-    pub(crate) fn decode_error(&self, reason: impl Into<String>) -> Error {
-        Error::Decode { endpoint: self.endpoint.clone(), reason: reason.into() }
-    }
-
-    pub(crate) fn json<T: for<'de> Deserialize<'de>>(&self) -> Result<T, Error> {
-        serde_json::from_slice(&self.body).map_err(|error| self.decode_error(error.to_string()))
-    }
-
     pub(crate) fn value(&self) -> Result<Value, Error> {
         Ok(Value {
             content_type: self.content_type(),

@@ -29,26 +29,29 @@
 //! # }
 //! ```
 //!
-//! | Module | Contents |
-//! |---|---|
-//! | `send` | The `Client` type, with timeouts and retries |
-//! | `chooser` | The choice of an endpoint, with failover and hedging |
-//! | `endpoint` | Endpoint parsing, URL encoding and TLS configuration |
-//! | `environment`, `authorization` | Environment variables, token files and the rotation of a token |
-//! | `connection_limit` | The bound on concurrent requests |
-//! | `health` | The logging of failures in the background |
-//! | `http` | The HTTP transport |
-//! | `kv` | Operations on a single key |
-//! | `types` | Counters, hashes, sets and TTL updates |
-//! | `list`, `batch` | Operations on many keys |
-//! | `usage` | Keys and bytes by folder |
-//! | `watch`, `long_poll` | Streams of changes, and waiting for one key |
-//! | `mirror`, `register` | A live copy of a prefix, and a key that lasts as long as its program |
-//! | `history` | The history of keys, and undo |
-//! | `transfer` | Exports and imports |
-//! | `cluster`, `tokens` | Cluster administration and access tokens |
-//! | `followers` | The status, the roster and the reset of followers (read-only replicas) |
-//! | `reports` | The reports of the agents that install bundles |
+//! The modules form four layers, and none imports from a later one: the transport, the client, sending, and the operations.
+//!
+//! | Layer | Module | Contents |
+//! |---|---|---|
+//! | Transport | `error`, `health` | The error type, and the logging of failures in the background |
+//! | | `endpoint`, `certificate` | Endpoint parsing, URL encoding and TLS configuration |
+//! | | `http`, `proxy_timeout` | HTTP, and waits that a proxy cuts |
+//! | | `chooser` | The choice of an endpoint, with failover and hedging |
+//! | | `connections`, `connection_limit` | The endpoints with their pool, and the bound on concurrent requests |
+//! | Client | `authorization`, `environment`, `reload` | Token files, environment variables, and changes to their files |
+//! | | `client` | The `Client` type and its options |
+//! | Sending | `send` | Requests, with timeouts and retries |
+//! | Operations | `kv` | Operations on a single key |
+//! | | `types` | Counters, hashes, sets and TTL updates |
+//! | | `list`, `batch` | Operations on many keys |
+//! | | `usage`, `quotas` | Keys and bytes by folder, and their limits |
+//! | | `watch`, `long_poll` | Streams of changes, and waiting for one key |
+//! | | `mirror`, `register` | A live copy of a prefix, and a key that lasts as long as its program |
+//! | | `history` | The history of keys, and undo |
+//! | | `transfer` | Exports and imports |
+//! | | `cluster`, `tokens` | Cluster administration and access tokens |
+//! | | `followers` | The status, the roster and the reset of followers (read-only replicas) |
+//! | | `reports` | The reports of the agents that install bundles |
 //!
 //! The following table explains the less obvious type names:
 //!
@@ -71,8 +74,10 @@ mod authorization;
 mod batch;
 mod certificate;
 pub mod chooser;
+mod client;
 mod cluster;
 mod connection_limit;
+mod connections;
 mod endpoint;
 mod environment;
 mod error;
@@ -84,6 +89,7 @@ mod kv;
 mod list;
 mod long_poll;
 mod mirror;
+mod proxy_timeout;
 mod quotas;
 mod register;
 mod reload;
@@ -116,6 +122,7 @@ pub use api::{FolderUsage, Usage, UsagePage};
 pub use api::{QuotaView, QuotasView};
 pub use batch::{Operation, Outcome};
 pub use certificate::{ClientCertificate, describe_certificate_refusal};
+pub use client::{Client, ClientOptions};
 pub use cluster::{
     AgreementView, ClusterView, DamageView, Evicted, Forgetting, MemberView, NodeView, PairView, Readiness,
     RemovedView, WaitsFor, Warning, is_cut_off,
@@ -130,7 +137,6 @@ pub use long_poll::LongPoll;
 pub use mirror::{DecodedMirror, Mirror, MirrorOptions};
 pub use model::{ClusterId, HowMany, Part, Scope, ScopeError, Tags};
 pub use register::{RegisterOptions, Registration};
-pub use send::{Client, ClientOptions};
 pub use tokens::{AccessToken, AccessTokenOptions, NewAccessToken};
 pub use transfer::{Export, ImportOptions, RecoveryOptions};
 pub use types::{Update, UpdateOptions, Updated};

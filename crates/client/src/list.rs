@@ -9,9 +9,11 @@ use hyper::Method;
 use model::Key;
 use serde::Deserialize;
 
+use crate::client::Client;
 use crate::endpoint::url_encode;
+use crate::error::Error;
+use crate::kv::BatchOptions;
 use crate::send::PreparedRequest;
-use crate::{BatchOptions, Client, Error};
 
 /// The page size that [`Client::keys`] requests.
 const KEY_STREAM_PAGE_SIZE: usize = 1_000;

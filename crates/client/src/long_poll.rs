@@ -6,17 +6,15 @@ use hyper::{Method, StatusCode};
 use model::Key;
 use tokio::time::sleep;
 
+use crate::client::Client;
 use crate::endpoint::{key_target, with_parameter};
-use crate::kv::{context_if_not_found, parse_read};
+use crate::error::Error;
+use crate::kv::{Read, context_if_not_found, parse_read};
+use crate::proxy_timeout::{TOLERANCE, shorter_wait, was_cut};
 use crate::send::PreparedRequest;
-use crate::{Client, Error, Read};
 
-/// A wait that fails sooner than this was not ended by a proxy's timeout.
-const PROXY_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// Waits stay short only for this long, because a node that dies behind a proxy looks like a timeout too.
 const WAIT_LIMIT_LIFETIME: Duration = Duration::from_secs(600);
-/// A wait that misses its timeout by more than this was ended early, or was repeated at another node.
-const TOLERANCE: Duration = Duration::from_secs(1);
 const WAIT_MIN: Duration = Duration::from_millis(1);
 const PAUSE_BETWEEN_WAITS: Duration = Duration::from_millis(100);
 
@@ -29,17 +27,6 @@ pub enum LongPoll<T = Read> {
     Unchanged,
     /// No change was seen, and the node may have stopped or another one may be in use.
     Interrupted,
-}
-
-/// Returns whether a proxy's timeout may be the reason why a wait has ended with this error.
-pub(crate) fn was_cut(error: &Error, started_at: Instant, wait: Duration) -> bool {
-    matches!(error, Error::Unreachable { sent: true, .. } | Error::Decode { .. })
-        && (PROXY_TIMEOUT_MIN..wait.saturating_add(TOLERANCE)).contains(&started_at.elapsed())
-}
-
-/// Returns a wait that fits the timeout of a proxy which has cut one after this time.
-pub(crate) fn shorter_wait(cut_after: Duration) -> Duration {
-    cut_after * 2 / 3
 }
 
 impl Client {
@@ -78,7 +65,7 @@ impl Client {
         let started_at = Instant::now();
         let endpoint = self.endpoint_in_use()?;
         let end_of_fallback = async {
-            while !self.current().chooser.is_falling_back() {
+            while !self.current().connections.chooser.is_falling_back() {
                 sleep(TOLERANCE).await;
             }
             self.current().wait_for_majority().await;

@@ -1,10 +1,10 @@
 //! A *mirror* is a copy in memory of the keys with a prefix, which a background task keeps current.
 
+mod options;
 mod state;
 mod task;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,8 +12,10 @@ use bytes::Bytes;
 use model::Key;
 use tokio::sync::watch;
 
-use self::state::Status;
-use crate::{Client, Error};
+pub use self::options::MirrorOptions;
+use self::task::View;
+use crate::client::Client;
+use crate::error::Error;
 
 /// A live copy of the keys with a prefix. It keeps its values while no node is reachable, and replaces them all at once
 /// after a reload. Clones share the copy, and dropping the last one closes the connection.
@@ -24,63 +26,6 @@ pub struct Mirror(DecodedMirror<Bytes>);
 #[derive(Debug, Clone)]
 pub struct DecodedMirror<V> {
     view: watch::Receiver<View<V>>,
-}
-
-/// What the readers of a mirror see.
-#[derive(Debug)]
-struct View<V> {
-    values: Arc<BTreeMap<Key, V>>,
-    decode_errors: BTreeMap<Key, String>,
-    status: Status,
-}
-
-type Decoder<V> = Box<dyn Fn(&Bytes) -> Result<V, String> + Send + Sync>;
-
-type ChangeCallback<V> = Box<dyn Fn(&Key, Option<&V>) + Send + Sync>;
-
-/// Options for [`Client::mirror_with`]. By default, the values stay bytes.
-pub struct MirrorOptions<V> {
-    decode: Decoder<V>,
-    defaults: Option<BTreeMap<Key, V>>,
-    on_change: Option<ChangeCallback<V>>,
-}
-
-impl Default for MirrorOptions<Bytes> {
-    fn default() -> Self {
-        Self { decode: Box::new(|bytes| Ok(bytes.clone())), defaults: None, on_change: None }
-    }
-}
-
-impl<V: fmt::Debug> fmt::Debug for MirrorOptions<V> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("MirrorOptions").field("defaults", &self.defaults).finish_non_exhaustive()
-    }
-}
-
-impl<V> MirrorOptions<V> {
-    /// Decodes each new value once, in the mirror's task. If `decode` fails or panics, the key keeps its last good value.
-    /// The mirror logs the error, and lists it in [`DecodedMirror::decode_errors`].
-    pub fn decode<E: fmt::Display>(decode: impl Fn(&[u8]) -> Result<V, E> + Send + Sync + 'static) -> Self {
-        Self {
-            decode: Box::new(move |bytes| decode(bytes).map_err(|error| error.to_string())),
-            defaults: None,
-            on_change: None,
-        }
-    }
-
-    /// Sets the values of the keys that the store lacks, so a deleted key returns to its default. During an outage, a
-    /// mirror starts with its defaults, even with empty ones, as soon as it has tried each endpoint.
-    #[must_use]
-    pub fn defaults(self, defaults: impl IntoIterator<Item = (Key, V)>) -> Self {
-        Self { defaults: Some(defaults.into_iter().collect()), ..self }
-    }
-
-    /// Calls `on_change` in the mirror's task after each change that follows the start, with the key and its new value.
-    /// The value is `None` if the key was removed. The next change waits for the call, and a panic in it is logged.
-    #[must_use]
-    pub fn on_change(self, on_change: impl Fn(&Key, Option<&V>) + Send + Sync + 'static) -> Self {
-        Self { on_change: Some(Box::new(on_change)), ..self }
-    }
 }
 
 impl Client {

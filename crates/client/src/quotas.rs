@@ -5,9 +5,10 @@ use std::time::Duration;
 use api::QuotasView;
 use hyper::Method;
 
+use crate::client::Client;
 use crate::endpoint::url_encode;
+use crate::error::Error;
 use crate::send::PreparedRequest;
-use crate::{Client, Error};
 
 /// A member responds within about this time even if it has not finished counting a prefix.
 const RECOUNT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,6 +1,7 @@
 //! A *registration* is a value with a TTL that a background task renews, so that it expires once its program is gone.
 
 mod holder;
+mod options;
 mod renewals;
 
 use std::time::Duration;
@@ -11,11 +12,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 use self::holder::Holder;
+pub use self::options::RegisterOptions;
 use self::renewals::{Renewals, Status, ValueUpdate};
-use crate::{Client, Error};
-
-/// The number of registrations of a client and its clones that may hold a connection to watch their key.
-pub(crate) const KEY_WATCHES_MAX: usize = 16;
+use crate::client::Client;
+use crate::error::Error;
 
 /// A key that stays in the store until [`Registration::close`]. If the registration is dropped instead, the key expires.
 #[derive(Debug)]
@@ -27,26 +27,6 @@ pub struct Registration {
     updates: mpsc::Sender<ValueUpdate>,
     status: watch::Receiver<Status>,
     renewals: JoinHandle<Holder>,
-}
-
-/// Options for [`Client::register_with`].
-#[derive(Debug, Clone)]
-pub struct RegisterOptions {
-    ttl: Duration,
-    starts_offline: bool,
-}
-
-impl RegisterOptions {
-    /// Returns the options with which [`Client::register`] registers a value for this TTL.
-    pub fn new(ttl: Duration) -> Self {
-        Self { ttl, starts_offline: false }
-    }
-
-    /// Lets the registration start during an outage, as soon as it has tried each endpoint. The renewals then store the value.
-    #[must_use]
-    pub fn start_offline(self) -> Self {
-        Self { starts_offline: true, ..self }
-    }
 }
 
 impl Client {

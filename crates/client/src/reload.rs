@@ -1,17 +1,16 @@
 //! Follows changes to the files that name a client's endpoints and certificates.
 
-use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
-use crate::authorization::READ_TIMEOUT;
+use crate::connections::Connections;
 use crate::environment::{ConnectionSettings, Environment};
+use crate::error::Error;
 use crate::health::Health;
-use crate::{Client, Error};
 
 /// An outage fails many requests, which cause only one read in this time.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
@@ -19,8 +18,8 @@ const READ_INTERVAL: Duration = Duration::from_secs(1);
 /// The state that the clones of a client share.
 pub(crate) struct Reloader {
     source: Arc<tokio::sync::Mutex<Source>>,
-    /// A client with the newest settings, once they have changed.
-    newest: Mutex<Option<Client>>,
+    /// The connections for the newest settings, once those have changed.
+    newest: Mutex<Option<Connections>>,
 }
 
 struct Source {
@@ -44,8 +43,14 @@ impl Reloader {
         Self { source: Arc::new(tokio::sync::Mutex::new(source)), newest: Mutex::default() }
     }
 
+    /// Returns the connections for the newest settings, unless they are those in use.
+    pub fn replacement_for(&self, in_use: &Connections) -> Option<Connections> {
+        let newest = self.newest.lock();
+        newest.as_ref().filter(|newest| !Arc::ptr_eq(&newest.endpoints, &in_use.endpoints)).cloned()
+    }
+
     /// Keeps the settings if a file is unusable, as it may be while it is being replaced.
-    async fn reload(self: Arc<Self>) {
+    pub async fn reload(self: Arc<Self>) {
         let mut source = Arc::clone(&self.source).lock_owned().await;
         if source.read_at.is_some_and(|at| at.elapsed() < READ_INTERVAL) {
             return;
@@ -54,8 +59,8 @@ impl Reloader {
         // The thread keeps the lock even if this request ends, so a hung disk blocks only one thread.
         let read = tokio::task::spawn_blocking(move || {
             let result = source.read_changes();
-            if let Ok(Some(client)) = &result {
-                *self.newest.lock() = Some(client.clone());
+            if let Ok(Some(connections)) = &result {
+                *self.newest.lock() = Some(connections.clone());
                 tracing::info!("the client has read new endpoints or certificates");
             }
             source.health.record(result.as_ref().err());
@@ -65,37 +70,14 @@ impl Reloader {
 }
 
 impl Source {
-    /// Returns a client with the new settings, if there are any.
-    fn read_changes(&mut self) -> Result<Option<Client>, Error> {
+    /// Returns the connections for the new settings, if there are any.
+    fn read_changes(&mut self) -> Result<Option<Connections>, Error> {
         let (settings, _) = self.environment.read()?;
         if settings == self.settings {
             return Ok(None);
         }
-        let client = settings.to_client()?;
+        let connections = settings.to_connections()?;
         self.settings = settings;
-        Ok(Some(client))
-    }
-}
-
-impl Client {
-    /// Returns this client with the newest endpoints and certificates. An endpoint's index is valid only for the client
-    /// that has returned it.
-    pub(crate) fn current(&self) -> Cow<'_, Self> {
-        let Some(reloader) = &self.reloader else { return Cow::Borrowed(self) };
-        match &*reloader.newest.lock() {
-            Some(newest) if !Arc::ptr_eq(&newest.endpoints, &self.endpoints) => {
-                Cow::Owned(self.with_connections_of(newest))
-            }
-            _ => Cow::Borrowed(self),
-        }
-    }
-
-    /// Reads the files again, and returns a client with their settings if those differ from this one's.
-    pub(crate) async fn reload(&self) -> Option<Self> {
-        let _ = timeout(READ_TIMEOUT, Arc::clone(self.reloader.as_ref()?).reload()).await;
-        match self.current() {
-            Cow::Owned(client) => Some(client),
-            Cow::Borrowed(_) => None,
-        }
+        Ok(Some(connections))
     }
 }

@@ -3,9 +3,10 @@
 use api::reports::{AgentReport, ReportReceipt, ReportsView};
 use hyper::Method;
 
+use crate::client::Client;
 use crate::endpoint::url_encode;
+use crate::error::Error;
 use crate::send::PreparedRequest;
-use crate::{Client, Error};
 
 impl Client {
     /// Sends an agent's report. A follower passes it on to a member. It is safe to repeat a report.

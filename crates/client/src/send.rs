@@ -1,40 +1,33 @@
-//! Defines `Client`, and sends its requests with failover, hedging and retries.
+//! Sends a client's requests with failover, hedging and retries.
 //!
 //! Reads are idempotent, so they may be sent to several endpoints and retried. A write is sent to another
 //! endpoint only if it was definitely not stored, because a duplicate write would create a second sibling.
 
-use std::fmt;
 use std::future::{Future, ready};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use api::Ready;
+use api::{Problem, Ready};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, stream};
 use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION, RETRY_AFTER};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::client::legacy::connect::capture_connection;
-use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use serde::Deserialize;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use crate::authorization::Authorization;
-use crate::certificate::present;
-use crate::chooser::{Attempt, Chooser, Plan, Probe, Verdict};
-use crate::connection_limit::{ConnectionLimit, DEFAULT_CONNECTIONS_MAX};
-use crate::endpoint::{self, Endpoint};
-use crate::error::{INTERRUPTED_PREFIX, STOPPED_RESPONDING_PREFIX, with_causes};
-use crate::http::{ConnectionHistory, Http, Response};
-use crate::long_poll::was_cut;
-use crate::register::KEY_WATCHES_MAX;
-use crate::reload::Reloader;
-use crate::{ClientCertificate, Error, Problem, describe_certificate_refusal};
-
-/// The default time to wait for a response before a read is also sent to the next endpoint.
-const DEFAULT_HEDGE_DELAY: Duration = Duration::from_secs(2);
+use crate::certificate::describe_certificate_refusal;
+use crate::chooser::{Attempt, Plan, Probe, Verdict};
+use crate::client::Client;
+use crate::endpoint::Endpoint;
+use crate::error::{Error, INTERRUPTED_PREFIX, STOPPED_RESPONDING_PREFIX, with_causes};
+use crate::http::{ConnectionHistory, Response};
+use crate::proxy_timeout::was_cut;
 
 const MAJORITY_HEADER: &str = "mangrove-majority";
 const MAJORITY_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,81 +47,6 @@ const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// A request in progress. An `async fn` is compiled again in every crate that awaits it, but a future that a
 /// non-inlined function has boxed is compiled only here.
 type PendingRequest<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + Sync + 'a>>;
-
-/// The timeouts, limits and credentials of a client.
-#[derive(Clone)]
-pub struct ClientOptions {
-    /// The timeout for connecting to one endpoint.
-    pub connect_time_max: Duration,
-    /// The timeout for a request to one endpoint.
-    ///
-    /// If left at its default, this is an idle timeout, so a slow transfer continues while it makes progress.
-    /// Any other value is a deadline for the whole request and response, unless
-    /// [`Client::allow_slow_transfers`] is called.
-    pub request_time_max: Duration,
-    /// How long a read is retried if all endpoints fail, measured from the start of the read. Zero disables
-    /// retries. Writes are never retried, because a write without a response may have been stored.
-    pub retry_time_max: Duration,
-    /// The maximum size of a response body, in bytes. Note that all siblings of a key are returned in one
-    /// response, base64-encoded.
-    pub answer_bytes_max: usize,
-    /// The access token, for nodes that require one.
-    pub token: Option<String>,
-    /// The PEM-encoded CA certificates to trust for HTTPS, or `None` to trust those of the system.
-    pub authorities: Option<Vec<u8>>,
-}
-
-impl fmt::Debug for ClientOptions {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter
-            .debug_struct("ClientOptions")
-            .field("connect_time_max", &self.connect_time_max)
-            .field("request_time_max", &self.request_time_max)
-            .field("retry_time_max", &self.retry_time_max)
-            .field("answer_bytes_max", &self.answer_bytes_max)
-            .finish_non_exhaustive()
-    }
-}
-
-impl Default for ClientOptions {
-    /// Returns a 2 s connect timeout, a 30 s request timeout, 5 s for retries, a 128 MiB response limit, and
-    /// no access token.
-    fn default() -> Self {
-        ClientOptions {
-            connect_time_max: Duration::from_secs(2),
-            request_time_max: Duration::from_secs(30),
-            retry_time_max: Duration::from_secs(5),
-            answer_bytes_max: 128 * 1024 * 1024,
-            token: None,
-            authorities: None,
-        }
-    }
-}
-
-/// A client for one cluster. It is cheap to clone, and clones share a connection pool.
-#[derive(Debug, Clone)]
-pub struct Client {
-    http: Http,
-    tls: Arc<rustls::ClientConfig>,
-    connect_timeout: Duration,
-    pub(crate) authorization: Option<Authorization>,
-    pub(crate) reloader: Option<Arc<Reloader>>,
-    pub(crate) endpoints: Arc<[Endpoint]>,
-    /// For each endpoint, whether it has ever returned a successful response.
-    endpoint_has_succeeded: Arc<[AtomicBool]>,
-    pub(crate) chooser: Chooser,
-    /// The longest wait that a proxy is presumed to allow, and the time at which it has cut a longer one.
-    pub(crate) wait_limit: Arc<Mutex<Option<(Duration, Instant)>>>,
-    pub(crate) hedge_delay: Duration,
-    pub(crate) request_timeout: Duration,
-    allows_slow_transfers: bool,
-    is_import: bool,
-    pub(crate) retry_timeout: Duration,
-    pub(crate) response_bytes_max: usize,
-    pub(crate) connection_limit: ConnectionLimit,
-    /// The permits for the watches of registrations.
-    pub(crate) key_watches: Arc<Semaphore>,
-}
 
 /// A request that is not yet bound to an endpoint.
 #[derive(Clone)]
@@ -225,130 +143,33 @@ pub(crate) struct BufferedResponse {
     pub body: Bytes,
 }
 
+impl BufferedResponse {
+    pub(crate) fn decode_error(&self, reason: impl Into<String>) -> Error {
+        Error::Decode { endpoint: self.endpoint.clone(), reason: reason.into() }
+    }
+
+    pub(crate) fn json<T: for<'de> Deserialize<'de>>(&self) -> Result<T, Error> {
+        serde_json::from_slice(&self.body).map_err(|error| self.decode_error(error.to_string()))
+    }
+}
+
 impl Client {
-    /// Creates a client for the given endpoints, each of the form `host:port`, `http://host:port` or
-    /// `https://host:port`. Connections are opened on first use.
-    ///
-    /// # Errors
-    /// Returns [`Error::BadEndpoint`] if an endpoint is invalid, or [`Error::NoEndpoint`] if the list is
-    /// empty.
-    pub fn new(endpoints: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Self, Error> {
-        Self::with(endpoints, ClientOptions::default())
-    }
-
-    /// Presents `certificate` to nodes that ask for a client certificate. The access token still decides the
-    /// permissions. The returned client shares no connections with earlier clones.
-    #[must_use]
-    pub fn with_certificate(self, certificate: &ClientCertificate) -> Self {
-        let client = self.current().into_owned();
-        let tls = present(client.tls.as_ref().clone(), Some(certificate));
-        Self { http: Http::direct_or_proxied(tls, client.connect_timeout), reloader: None, ..client }
-    }
-
-    /// Returns whether every endpoint uses HTTPS.
-    pub fn is_secure(&self) -> bool {
-        self.current().endpoints.iter().all(Endpoint::is_https)
-    }
-
-    /// Like [`Client::new`], but with custom options.
-    ///
-    /// # Errors
-    /// See [`Client::new`].
-    pub fn with(
-        endpoints: impl IntoIterator<Item = impl AsRef<str>>,
-        options: ClientOptions,
-    ) -> Result<Self, Error> {
-        Self::build(None, endpoints, options)
-    }
-
-    /// Creates a client for a single node with a pinned, PEM-encoded certificate. Over HTTPS, the client
-    /// trusts only a server that has this certificate, regardless of the certificate's names and issuer.
-    ///
-    /// # Errors
-    /// See [`Client::new`]. Also returns [`Error::BadRequest`] if `pinned_certificate` contains no
-    /// certificate.
-    pub fn of_node(endpoint: &str, pinned_certificate: &[u8], options: ClientOptions) -> Result<Self, Error> {
-        Self::build(Some(pinned_certificate), [endpoint], options)
-    }
-
-    /// Sets the hedge delay, which is 2 s by default. It has no effect with a single endpoint.
-    ///
-    /// If an endpoint has not started to respond to a read within this delay, the read is also sent to the
-    /// next endpoint, and the first response wins. Writes are never hedged. Instead, the client probes for a
-    /// responsive endpoint before a write, unless one has responded within this delay.
-    #[must_use]
-    pub fn next_after(self, delay: Duration) -> Self {
-        Self { hedge_delay: delay, ..self }
-    }
-
-    /// Returns a client for other endpoints, which shares this one's options, credentials and connections.
-    ///
-    /// # Errors
-    /// See [`Client::new`].
-    pub fn with_endpoints(
-        &self,
-        endpoints: impl IntoIterator<Item = impl AsRef<str>>,
-    ) -> Result<Self, Error> {
-        let endpoints = endpoint::parse_all(endpoints)?;
-        Ok(Self {
-            endpoint_has_succeeded: endpoints.iter().map(|_| AtomicBool::new(false)).collect(),
-            chooser: Chooser::new(endpoints.len()),
-            endpoints,
-            reloader: None,
-            ..self.current().into_owned()
-        })
-    }
-
-    /// Returns this client with the endpoints, certificates and connections of another.
-    pub(crate) fn with_connections_of(&self, other: &Self) -> Self {
-        Self {
-            http: other.http.clone(),
-            tls: Arc::clone(&other.tls),
-            endpoints: Arc::clone(&other.endpoints),
-            endpoint_has_succeeded: Arc::clone(&other.endpoint_has_succeeded),
-            chooser: other.chooser.clone(),
-            ..self.clone()
-        }
-    }
-
-    fn build(
-        pinned_certificate: Option<&[u8]>,
-        endpoints: impl IntoIterator<Item = impl AsRef<str>>,
-        options: ClientOptions,
-    ) -> Result<Self, Error> {
-        let endpoints = endpoint::parse_all(endpoints)?;
-        let uses_https = endpoints.iter().any(Endpoint::is_https);
-        let tls = match pinned_certificate {
-            Some(pinned_certificate) => endpoint::pinned_tls_config(pinned_certificate)?,
-            None => endpoint::tls_config(options.authorities.as_deref(), uses_https)?,
-        };
-        Ok(Client {
-            tls: Arc::new(tls.clone()),
-            connect_timeout: options.connect_time_max,
-            http: Http::direct_or_proxied(tls, options.connect_time_max),
-            authorization: options.token.as_deref().map(Authorization::from_token).transpose()?,
-            reloader: None,
-            endpoint_has_succeeded: endpoints.iter().map(|_| AtomicBool::new(false)).collect(),
-            chooser: Chooser::new(endpoints.len()),
-            endpoints,
-            wait_limit: Arc::default(),
-            hedge_delay: DEFAULT_HEDGE_DELAY,
-            request_timeout: options.request_time_max,
-            // The default timeout is an idle timeout, whereas one that the user chose is a deadline.
-            allows_slow_transfers: options.request_time_max == ClientOptions::default().request_time_max,
-            is_import: false,
-            retry_timeout: options.retry_time_max,
-            response_bytes_max: options.answer_bytes_max,
-            connection_limit: ConnectionLimit::new(DEFAULT_CONNECTIONS_MAX),
-            key_watches: Arc::new(Semaphore::new(KEY_WATCHES_MAX)),
-        })
-    }
-
     /// Sends a request, and fails over to the other endpoints if that is safe. If a read fails on all
     /// endpoints with a transient error, it is retried with backoff.
     #[inline(never)]
     pub(crate) fn send(&self, request: PreparedRequest) -> PendingRequest<'_, BufferedResponse> {
         Box::pin(self.send_with_retry(request))
+    }
+
+    pub(crate) async fn post_json<T: for<'de> Deserialize<'de>>(
+        &self,
+        target: &str,
+        body: &serde_json::Value,
+    ) -> Result<T, Error> {
+        let mut request =
+            PreparedRequest::new(Method::POST, target).header("content-type", "application/json")?;
+        request.body = body.to_string().into();
+        self.send(request).await?.json()
     }
 
     async fn send_with_retry(&self, request: PreparedRequest) -> Result<BufferedResponse, Error> {
@@ -465,20 +286,6 @@ impl Client {
         Ok(BufferedResponse { endpoint: endpoint.as_str().to_owned(), status, headers, body })
     }
 
-    /// Turns `request_time_max` into an idle timeout. It then bounds the wait for the response to start and
-    /// each pause within the response, instead of the whole request. A large body also gets the time that it
-    /// takes to transfer at 32 kbit/s.
-    #[must_use]
-    pub fn allow_slow_transfers(self) -> Self {
-        Self { allows_slow_transfers: true, ..self }
-    }
-
-    /// Marks this client's writes as the parts of an import, which gives them a line in the node's audit log.
-    #[must_use]
-    pub fn for_import(self) -> Self {
-        Self { is_import: true, ..self }
-    }
-
     /// Sends a request to one endpoint, and returns the response without reading its body.
     async fn send_attempt(
         &self,
@@ -526,11 +333,11 @@ impl Client {
         }
         let connection = capture_connection(&mut http_request);
         let result = match limit {
-            TimeLimit::Idle(limit) => self.http.send_with_idle_timeout(http_request, limit).await,
-            TimeLimit::Total(limit) => self.http.send(http_request, limit).await,
+            TimeLimit::Idle(limit) => self.connections.http.send_with_idle_timeout(http_request, limit).await,
+            TimeLimit::Total(limit) => self.connections.http.send(http_request, limit).await,
         };
         // If this endpoint has succeeded before, a failure is reported as an interruption.
-        let has_succeeded = self.endpoint_has_succeeded.get(attempt.index);
+        let has_succeeded = self.connections.endpoint_has_succeeded.get(attempt.index);
         let response = result.map_err(|error| {
             // The request can also time out while it waits for a connection.
             let history = connection.connection_metadata().as_ref().map(ConnectionHistory::of);
@@ -794,13 +601,13 @@ pub(crate) async fn next_chunk(
 
 impl Client {
     pub(crate) fn endpoint(&self, index: usize) -> Result<&Endpoint, Error> {
-        self.endpoints.get(index).ok_or(Error::NoEndpoint)
+        self.connections.endpoints.get(index).ok_or(Error::NoEndpoint)
     }
 
     /// Returns the endpoint that the next request tries first.
     pub(crate) fn endpoint_in_use(&self) -> Result<String, Error> {
         let client = self.current();
-        Ok(client.endpoint(client.chooser.current())?.as_str().to_owned())
+        Ok(client.endpoint(client.connections.chooser.current())?.as_str().to_owned())
     }
 
     /// `acquire` waits for a permit, `start` returns the head of a response, and `read` converts it to the result.
@@ -840,9 +647,9 @@ impl Client {
                 .then(|| self.hedge_delay.saturating_add(request.long_poll_timeout)),
             failures_max: usize::MAX,
         };
-        let result = self.chooser.send_queued(plan, acquire, start, finish).await;
+        let result = self.connections.chooser.send_queued(plan, acquire, start, finish).await;
         if result.is_ok()
-            && let Some((from, to)) = self.chooser.take_move()
+            && let Some((from, to)) = self.connections.chooser.take_move()
         {
             let from = self.endpoint(from)?.as_str();
             let to = self.endpoint(to)?.as_str();
@@ -869,7 +676,7 @@ impl Client {
     }
 
     fn recheck_endpoint(&self) {
-        self.chooser.recheck(&|index| self.probe_majority(index));
+        self.connections.chooser.recheck(&|index| self.probe_majority(index));
     }
 
     async fn check_majority(&self, index: usize) -> bool {
@@ -886,11 +693,11 @@ impl Client {
     /// Returns whether the node in use is ready, and is not stale, catching up or cut off from the majority of the members.
     pub async fn reaches_majority(&self) -> bool {
         let client = self.current();
-        client.check_majority(client.chooser.current()).await
+        client.check_majority(client.connections.chooser.current()).await
     }
 
     pub(crate) async fn wait_for_majority(&self) {
-        self.chooser.search_until_found(&|index| self.probe_majority(index)).await;
+        self.connections.chooser.search_until_found(&|index| self.probe_majority(index)).await;
     }
 
     /// Before a write, finds an endpoint that responds and makes it the preferred endpoint. The probe is
@@ -899,7 +706,9 @@ impl Client {
     /// A write that is sent to a hung node cannot fail over, because the node may still apply it when it
     /// resumes, and the write would then be stored twice.
     async fn probe_for_responsive_endpoint(&self, prefers_majority: bool) {
-        if self.endpoints.len() < 2 || self.chooser.has_responded_within(self.hedge_delay) {
+        if self.connections.endpoints.len() < 2
+            || self.connections.chooser.has_responded_within(self.hedge_delay)
+        {
             return;
         }
         let request = &PreparedRequest { prefers_majority, ..PreparedRequest::new(Method::GET, "/healthz") };
@@ -913,7 +722,10 @@ impl Client {
                 .await)
         };
         // If no endpoint responds to the probe, the write is sent anyway, with the normal request timeout.
-        self.chooser.share_probe(self.send_through_chooser(request, |_| ready(Ok(())), start, read)).await;
+        self.connections
+            .chooser
+            .share_probe(self.send_through_chooser(request, |_| ready(Ok(())), start, read))
+            .await;
     }
 }
 

@@ -6,9 +6,10 @@ use api::{FollowRight, TokensView};
 use hyper::Method;
 use model::Scope;
 
+use crate::client::Client;
 use crate::endpoint::url_encode;
+use crate::error::Error;
 use crate::send::PreparedRequest;
-use crate::{Client, Error};
 
 /// The permissions and lifetime of a new access token. Every token may read the cluster status and metrics.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

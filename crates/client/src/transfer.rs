@@ -7,9 +7,10 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use hyper::Method;
 
+use crate::client::Client;
 use crate::endpoint::{url_encode, with_parameter};
+use crate::error::Error;
 use crate::send::PreparedRequest;
-use crate::{Client, Error};
 
 const EXPORT_MEDIA_TYPE: &str = "application/vnd.mangrove.export";
 

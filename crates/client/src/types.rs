@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::operations::{OperationKind, OperationRepr};
-use api::{COUNTER_CONTENT_TYPE, HASH_CONTENT_TYPE, HashView, SET_CONTENT_TYPE, SetView};
+use api::{COUNTER_CONTENT_TYPE, HASH_CONTENT_TYPE, HashView, Problem, SET_CONTENT_TYPE, SetView};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -12,10 +12,11 @@ use hyper::Method;
 use model::{HowMany, Key, Part, Tags, prefix_to_percent};
 use percent_encoding::percent_decode_str;
 
+use crate::client::Client;
 use crate::endpoint::{key_target, url_encode, with_parameter};
-use crate::kv::{apply_common_options, context_if_not_found};
+use crate::error::Error;
+use crate::kv::{BatchOptions, ReadOptions, Value, apply_common_options, context_if_not_found};
 use crate::send::PreparedRequest;
-use crate::{BatchOptions, Client, Error, Problem, ReadOptions, Value};
 
 /// A change to a counter, hash, set or TTL.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,9 +4,10 @@ use api::UsagePage;
 use hyper::Method;
 use model::Key;
 
+use crate::client::Client;
 use crate::endpoint::url_encode;
+use crate::error::Error;
 use crate::send::PreparedRequest;
-use crate::{Client, Error};
 
 impl Client {
     /// Returns one page of the usage of `prefix`. A folder ends at the first `delimiter` after the prefix, and an empty

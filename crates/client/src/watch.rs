@@ -6,7 +6,7 @@ use std::future::pending;
 use std::pin::Pin;
 use std::time::Duration;
 
-use api::{FreshnessReport, KeyContent, KeyRepr, WatchFreshness, WatchInterruption};
+use api::{FreshnessReport, KeyContent, KeyRepr, Listed, WatchFreshness, WatchInterruption};
 use bytes::Bytes;
 use futures_util::stream::{self, Stream};
 use hyper::Method;
@@ -14,11 +14,11 @@ use model::Key;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
-use crate::Listed;
+use crate::client::Client;
 use crate::endpoint::url_encode;
+use crate::error::Error;
 use crate::http::Response;
 use crate::send::{PreparedRequest, RequestKind, can_fail_over, next_chunk};
-use crate::{Client, Error};
 
 const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// The connection is considered dead if no data arrives for three heartbeat intervals, and for at least this long.
@@ -301,9 +301,9 @@ impl Watcher {
             self.client.open_stream(&request, self.idle_timeout, REQUEST_TIMEOUT).await?;
         self.client = client;
         self.clock = StreamClock::new(response.requested_at);
-        let (client, was_refused) = (self.client.clone(), !self.client.chooser.is_falling_back());
+        let (client, was_refused) = (self.client.clone(), !self.client.connections.chooser.is_falling_back());
         let end_of_fallback = Box::pin(async move {
-            if attempt.requires_majority || client.endpoints.len() < 2 {
+            if attempt.requires_majority || client.connections.endpoints.len() < 2 {
                 pending::<()>().await;
             } else if was_refused {
                 sleep(REFUSAL_PAUSE).await;
@@ -342,7 +342,7 @@ impl Watcher {
         };
         // After any failure but silence, the same node is tried first, because only it can resume the watch.
         if chunk.is_err() && started_at.elapsed() >= self.idle_timeout {
-            self.client.chooser.leave(connection.index);
+            self.client.connections.chooser.leave(connection.index);
         }
         let Some(chunk) = chunk? else {
             let reason = "the node closed the watch".to_owned();

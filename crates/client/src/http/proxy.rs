@@ -15,8 +15,8 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tower::{BoxError, Service, ServiceExt};
 
-use super::{Connector, RecordingStream};
-use crate::{Error, with_causes};
+use super::stream::{Connector, RecordingStream};
+use crate::error::{Error, with_causes};
 
 /// How long a direct connection may take before the proxy is tried as well.
 const DIRECT_HEAD_START: Duration = Duration::from_millis(500);

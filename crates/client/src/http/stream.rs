@@ -11,12 +11,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
+use hyper::Uri;
 use hyper::http::Extensions;
 use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_rustls::MaybeHttpsStream;
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
+use tower::BoxError;
+use tower::util::BoxCloneSyncService;
+
+/// A type-erased connector, which opens connections either directly or through a proxy tunnel.
+pub(super) type Connector = BoxCloneSyncService<Uri, RecordingStream, BoxError>;
 
 #[derive(Default)]
 pub(crate) struct ConnectionHistory {

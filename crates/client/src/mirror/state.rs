@@ -6,11 +6,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use api::WatchFreshness;
 use bytes::Bytes;
 use model::Key;
 use tokio::time::Instant;
 
-use crate::{Change, Error, Notification, WatchFreshness};
+use crate::error::Error;
+use crate::watch::{Change, Notification};
 
 /// A mirror that has processed nothing for this long is stale, even if its task has not noticed that yet.
 const SILENCE_MAX: Duration = Duration::from_secs(5);

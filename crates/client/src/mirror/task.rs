@@ -9,14 +9,23 @@ use model::Key;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use super::state::{State, replace};
-use super::{MirrorOptions, View};
+use super::options::MirrorOptions;
+use super::state::{State, Status, replace};
+use crate::client::Client;
+use crate::error::Error;
 use crate::health::Health;
 use crate::send::is_outage;
-use crate::watch::Watcher;
-use crate::{Client, Error, Notification, WatchOptions};
+use crate::watch::{Notification, WatchOptions, Watcher};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What the readers of a mirror see.
+#[derive(Debug)]
+pub(super) struct View<V> {
+    pub values: Arc<BTreeMap<Key, V>>,
+    pub decode_errors: BTreeMap<Key, String>,
+    pub status: Status,
+}
 
 struct Task<V> {
     watcher: Watcher,

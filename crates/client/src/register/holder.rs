@@ -16,10 +16,12 @@ use model::{Key, Tags};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
+use crate::client::Client;
 use crate::endpoint::key_target;
+use crate::error::Error;
+use crate::kv::{DeleteOptions, PutOptions};
 use crate::send::PreparedRequest;
-use crate::watch::Watcher;
-use crate::{Change, Client, DeleteOptions, Error, Notification, PutOptions, WatchOptions};
+use crate::watch::{Change, Notification, WatchOptions, Watcher};
 
 const HANDOVER_TIME: Duration = Duration::from_secs(1);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,11 +8,12 @@ use model::Key;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
-use super::RegisterOptions;
 use super::holder::{Holder, watch_key};
+use super::options::RegisterOptions;
+use crate::client::Client;
+use crate::error::Error;
 use crate::health::Health;
 use crate::send::is_outage;
-use crate::{Client, Error};
 
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(50);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
