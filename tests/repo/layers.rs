@@ -37,7 +37,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "headers websocket",
         ],
     ),
-    ("http/src/router", &["openapi", "routes server", "dispatch middleware read_limit", "route"]),
+    ("http/src/router", &["openapi", "routes server", "middleware read_limit", "route"]),
     (
         "http/src/handlers",
         &[

@@ -41,6 +41,6 @@ pub use handlers::watch::LONG_POLL_TIMEOUT_MAX;
 pub use problem::ProblemKind;
 pub use request::host::AllowedHosts;
 pub use request::options::{LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX, ParseDurationError, parse_duration};
-pub use router::{Router, port, router, serve};
+pub use router::{port, router, serve};
 pub use state::app::RouterOptions;
 pub use state::metrics::table::{self as metric, METRICS, MetricGroup};

@@ -80,9 +80,6 @@ pub(crate) async fn handle_request<S: Service>(
     if matches!(request_info.method, Method::GET | Method::HEAD) {
         default_to_no_store(response.headers_mut());
     }
-    if request_info.method == Method::HEAD {
-        replace_body_with_its_length(&mut response);
-    }
     let micros = timer.finish(response.status()).as_micros() as u64;
     if let Some(span_guard) = span_guard {
         span_guard.finish(response.status());
@@ -223,12 +220,6 @@ fn header_bytes(headers: &HeaderMap) -> usize {
 /// listing or a 404 indefinitely.
 fn default_to_no_store(headers: &mut HeaderMap) {
     headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
-}
-
-fn replace_body_with_its_length(response: &mut Response) {
-    if let Some(length) = std::mem::take(response.body_mut()).size_hint().exact() {
-        response.headers_mut().entry(header::CONTENT_LENGTH).or_insert(length.into());
-    }
 }
 
 fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {

@@ -1,13 +1,16 @@
 //! The route table. The router is built from it, and a test checks the OpenAPI document against it.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::sync::Arc;
 
+use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::handler::Handler;
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::Response;
+use axum::routing::{MethodFilter, MethodRouter, any_service, on_service};
 use futures_util::future::BoxFuture;
 use service::{Service, ServiceHandle};
 
@@ -18,7 +21,6 @@ use crate::handlers::{
 };
 use crate::problem::{Problem, ProblemKind};
 use crate::request::access::AuthRequirement;
-use crate::router::dispatch::{Endpoint, PathEndpoints, Router};
 use crate::router::middleware::handle_request;
 use crate::router::route::Route;
 use crate::state::app::{App, RouterOptions};
@@ -32,9 +34,9 @@ macro_rules! routes {
             Route::new(stringify!($method), $path, AuthRequirement::$auth, RequestKind::$kind)$(.$builder($($argument)?))?,
         )*];
 
-        /// Returns the handler of each row.
-        fn handlers<S: Service>() -> Vec<ErasedHandler<S>> {
-            vec![$(erase($handler)),*]
+        /// Returns the method and the handler of each row.
+        fn handlers<S: Service>() -> Vec<(MethodFilter, ErasedHandler<S>)> {
+            vec![$((MethodFilter::$method, erase($handler))),*]
         }
     };
 }
@@ -127,30 +129,28 @@ pub fn router<S: Service>(service: ServiceHandle<S>, options: RouterOptions) -> 
     let mut documented_paths: Vec<&str> = ROUTES.iter().filter_map(|route| route.documented_path).collect();
     documented_paths.dedup();
     let app = Arc::new(App::new(service, options, documented_paths));
-    let mut paths = BTreeMap::new();
-    for (&route, handler) in ROUTES.iter().zip(handlers()) {
-        let endpoints = paths.entry(route.path).or_insert_with(|| PathEndpoints {
-            by_method: Vec::new(),
-            for_other_methods: endpoint_for_other_methods(&app, route),
-        });
-        endpoints.by_method.push((route.method, with_middleware(&app, route, handler)));
+    let mut router = Router::new();
+    let mut paths = BTreeSet::new();
+    for (&route, (method, handler)) in ROUTES.iter().zip(handlers()) {
+        router = router.route(route.path, on_service(method, with_middleware(&app, route, handler)));
+        if paths.insert(route.path) {
+            router = router.route(route.path, endpoint_for_other_methods(&app, route));
+        }
     }
-    let mut by_path = matchit::Router::new();
-    for (path, endpoints) in paths {
-        let result = by_path.insert(path, endpoints);
-        assert!(result.is_ok(), "the route table has an invalid path {path}: {result:?}");
-    }
-    Router::new(by_path, with_middleware(&app, FALLBACK_ROUTE, erase(handle_unknown_path::<S>)))
+    // Without `any_service`, the router would leave the body in the response to a HEAD request.
+    router.fallback_service(any_service(with_middleware(
+        &app,
+        FALLBACK_ROUTE,
+        erase(handle_unknown_path::<S>),
+    )))
 }
 
-fn endpoint_for_other_methods<S: Service>(app: &Arc<App<S>>, route: Route) -> Endpoint {
+/// Returns the endpoint for the methods that have no row for the path of `route`.
+fn endpoint_for_other_methods<S: Service>(app: &Arc<App<S>>, route: Route) -> MethodRouter {
     let methods = allowed_methods(route.path);
     let handler = erase(move |method: Method| std::future::ready(handle_unrouted_method(&method, &methods)));
-    with_middleware(
-        app,
-        Route { auth: AuthRequirement::Public, kind: RequestKind::Unknown, ..route },
-        handler,
-    )
+    let route = Route { auth: AuthRequirement::Public, kind: RequestKind::Unknown, ..route };
+    any_service(with_middleware(app, route, handler))
 }
 
 /// A handler without its type, so that the middleware is compiled once rather than once per handler.
@@ -163,14 +163,22 @@ fn erase<S: Service, T>(
 }
 
 /// Wraps a handler in the middleware.
-fn with_middleware<S: Service>(app: &Arc<App<S>>, route: Route, handler: ErasedHandler<S>) -> Endpoint {
-    let shared = Arc::new((Arc::clone(app), handler));
-    Box::new(move |request| {
+///
+/// The middleware is a function rather than a layer, because the router clones and boxes each layer for each
+/// request.
+fn with_middleware<S: Service>(
+    app: &Arc<App<S>>,
+    route: Route,
+    handler: ErasedHandler<S>,
+) -> impl tower::Service<Request, Response = Response, Error = Infallible, Future: Send + 'static> + Clone + use<S>
+{
+    let shared = Arc::new((Arc::clone(app), route, handler));
+    tower::service_fn(move |request| {
         let shared = Arc::clone(&shared);
-        Box::pin(async move {
-            let (app, handler) = &*shared;
-            Ok(handle_request(app, route, request, &mut |request| handler(request, Arc::clone(app))).await)
-        })
+        async move {
+            let (app, route, handler) = &*shared;
+            Ok(handle_request(app, *route, request, &mut |request| handler(request, Arc::clone(app))).await)
+        }
     })
 }
 

@@ -6,6 +6,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use axum::Router;
 use axum::body::{Body, HttpBody};
 use axum::http::{HeaderValue, Request, StatusCode, header};
 use bytes::Bytes;
@@ -16,10 +17,10 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use listener::{ActiveRequest, Connection, ConnectionActivity, Port, ServeOptions};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
+use tower::Service;
 
 use crate::request::extensions::ClientInfo;
 use crate::response::TolerateSlowReader;
-use crate::router::dispatch::Router;
 use crate::router::read_limit::ReadLimit;
 
 /// The size limit of a connection's read buffer. If the request line and headers do not fit, the response is
@@ -103,7 +104,7 @@ fn serve_http<S: AsyncRead + AsyncWrite + Send + Unpin + 'static, F: Future<Outp
         // This is `None` if the connection has been evicted. The request must then not run, because its
         // response would be lost.
         let started_request =
-            activity.start_request().map(|active_request| (active_request, router.dispatch(request)));
+            activity.start_request().map(|active_request| (active_request, router.clone().call(request)));
         async move {
             let (active_request, response) =
                 started_request.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionAborted))?;

@@ -168,8 +168,8 @@ async fn does_not_relay_hop_by_hop_headers() {
     *pair.forwarder.next_outcome.lock().unwrap() = Some(Ok(response));
     let response = pair.follower.put("/v1/kv/a", "1").await;
     assert_eq!((response.status.as_u16(), response.text().as_str()), (502, "proxy"));
-    assert_eq!((response.header("retry-after"), response.header("content-length")), (Some("7"), None));
-    assert_eq!(response.headers.len(), 1, "{:?}", response.headers);
+    assert_eq!((response.header("retry-after"), response.header("content-length")), (Some("7"), Some("5")));
+    assert_eq!(response.headers.len(), 2, "{:?}", response.headers);
 }
 
 #[tokio::test]

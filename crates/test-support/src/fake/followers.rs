@@ -7,12 +7,12 @@ use api::{
     FleetView, FollowerView, FollowersReset, FollowersView, SlotsView, StalenessBucket, StalestFollower,
     UpstreamFailure,
 };
+use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, header};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use http_api::Router;
 use model::ClusterId;
 use service::{
     AccessError, AdminService, ExpectedState, FollowerAcceptor, FollowerService, ForwardedRequest,
