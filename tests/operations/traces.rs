@@ -2,9 +2,11 @@
 //! repairs.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use crate::support::{Api, Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, run, wait_until};
 use axum::Router;
@@ -254,17 +256,42 @@ fn span_count(api: Api, outcome: &str) -> u64 {
 }
 
 #[test]
-fn exporter_honors_retry_after() {
+fn batch_is_not_retried_before_retry_after() {
     let collector = Collector::with_responder(|_| {
         (StatusCode::TOO_MANY_REQUESTS, [("retry-after", "600")]).into_response()
     });
-    let mut cluster = collector.start_node(&[]);
+    let cluster = collector.start_node(&[]);
     cluster.api(0).put("k", "1");
-    cluster.nodes[0].wait_log("requested a retry after 600 s", 1);
-    // The shutdown would normally flush this span, but it must also honor `Retry-After`.
-    cluster.api(0).put("k", "2");
-    cluster.nodes[0].stop();
+    cluster.nodes[0].wait_log("the collector responded with 429", 1);
+    assert_eq!(span_count(cluster.api(0), "lost"), 1);
     assert_eq!(collector.requests.load(Ordering::Relaxed), 1);
+}
+
+#[test]
+fn hung_collector_gets_the_headers_and_delays_neither_requests_nor_shutdown() {
+    let collector = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    collector.set_nonblocking(true).unwrap();
+    let endpoint = format!("http://{}", collector.local_addr().unwrap());
+    let mut cluster = Cluster::new(1, &["--otlp-endpoint", &endpoint]);
+    let mut command = cluster.nodes[0].command();
+    command.env("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer%20abc");
+    cluster.nodes[0].start_with(command);
+    cluster.nodes[0].wait_ready();
+    cluster.api(0).put("k", "0");
+    let (connection, _) = wait_until("the node connects", WAIT_TIMEOUT, || {
+        collector.accept().map_err(|error| error.to_string())
+    });
+    connection.set_nonblocking(false).unwrap();
+    connection.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    let lines = BufReader::new(&connection).lines().map(Result::unwrap);
+    assert!(lines.take_while(|line| !line.is_empty()).any(|line| line == "authorization: Bearer abc"));
+    // These spans fill six batches, and each batch would wait five seconds for the collector.
+    for _ in 0..3_000 {
+        assert_eq!(cluster.api(0).fetch("/v1/kv/k").unwrap().status, 200);
+    }
+    let stop_started_at = Instant::now();
+    cluster.nodes[0].stop();
+    assert!(stop_started_at.elapsed() < Duration::from_secs(15), "{:?}", stop_started_at.elapsed());
 }
 
 #[test]

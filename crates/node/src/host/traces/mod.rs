@@ -7,14 +7,14 @@
 //! Tracing adds little traffic between members. A quorum request carries the ID of its parent span, and both
 //! sides of a repair derive the trace ID from the session ID.
 
+mod collector;
 mod exporter;
-mod response;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::{NonZeroU64, NonZeroU128};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use api::{RepairOutcome, RepairSession};
@@ -24,28 +24,34 @@ use gossip::quorum::{BatchItems, KeyOperation, KeyRequest};
 use gossip::repair::session::SessionId;
 use gossip::wire::Frame;
 use model::{NodeId, SpanRef, TraceParent};
+use opentelemetry::trace::{SpanContext, SpanId, SpanKind, TraceFlags, TraceState};
+use opentelemetry::{InstrumentationScope, KeyValue};
+use opentelemetry_sdk::trace::{BatchSpanProcessor, SpanData, SpanEvents, SpanLinks, SpanProcessor};
 use service::TracedRequest;
 use storage::{Flusher, Seq};
-use tokio::sync::mpsc::Sender;
 use tokio::sync::watch;
 
-use self::exporter::{Attribute, SpanKind, number_attribute, text_attribute};
 use super::tasks;
 
 /// The `trace_ratio` setting is stored in parts per million.
 const PARTS_PER_MILLION: u64 = 1_000_000;
+/// The maximum number of queued spans. A span takes about 600 bytes.
+const QUEUE_CAPACITY: usize = 8_192;
+const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Makes sampling decisions, and queues finished spans for the exporter.
 #[derive(Debug)]
 pub struct Tracer {
     /// The sampling ratio for requests that have no parent span, in parts per million.
     sample_ratio_ppm: u64,
-    queue: Sender<Span>,
+    queue: BatchSpanProcessor,
     counters: Arc<SpanCounters>,
 }
 
 #[derive(Debug, Default)]
 struct SpanCounters {
+    /// The number of spans in the queue. The queue does not report what it drops, so `Tracer::record` applies its limit.
+    queued: AtomicUsize,
     sent: AtomicU64,
     lost: AtomicU64,
 }
@@ -59,9 +65,43 @@ pub struct Span {
     pub parent: Option<SpanRef>,
     pub start_time: SystemTime,
     pub duration: Duration,
-    pub attributes: Vec<Attribute>,
+    pub attributes: Vec<KeyValue>,
     /// The error message, if the operation failed. The message may be empty.
     pub error: Option<String>,
+}
+
+impl From<Span> for SpanData {
+    fn from(span: Span) -> Self {
+        let trace_id = span.id.trace.get().into();
+        let span_id = span.id.span.get().into();
+        let is_remote = false;
+        Self {
+            span_context: SpanContext::new(
+                trace_id,
+                span_id,
+                TraceFlags::SAMPLED,
+                is_remote,
+                TraceState::NONE,
+            ),
+            parent_span_id: span.parent.map_or(SpanId::INVALID, |parent| parent.span.get().into()),
+            parent_span_is_remote: span.parent.is_some(),
+            span_kind: span.kind,
+            name: span.name,
+            start_time: span.start_time,
+            end_time: span.start_time + span.duration,
+            attributes: span.attributes,
+            dropped_attributes_count: 0,
+            events: SpanEvents::default(),
+            links: SpanLinks::default(),
+            status: span.error.map(opentelemetry::trace::Status::error).unwrap_or_default(),
+            instrumentation_scope: InstrumentationScope::builder("mangrove").with_version(VERSION).build(),
+        }
+    }
+}
+
+/// OTLP integers are signed.
+fn number_attribute(name: &'static str, number: u64) -> KeyValue {
+    KeyValue::new(name, i64::try_from(number).unwrap_or(i64::MAX))
 }
 
 /// Returns a new span ID in the trace of `parent`.
@@ -90,9 +130,9 @@ impl Tracer {
             false => ("_OTHER", "HTTP"),
         };
         let name = if route.is_empty() { name_prefix.to_owned() } else { format!("{name_prefix} {route}") };
-        let mut attributes = vec![text_attribute("http.request.method", method.to_owned())];
+        let mut attributes = vec![KeyValue::new("http.request.method", method.to_owned())];
         if !route.is_empty() {
-            attributes.push(text_attribute("http.route", route));
+            attributes.push(KeyValue::new("http.route", route));
         }
         let error_type = match status {
             Some(status) => {
@@ -102,7 +142,7 @@ impl Tracer {
             None => Some("client_gone".to_owned()),
         };
         let has_error = error_type.is_some();
-        attributes.extend(error_type.map(|reason| text_attribute("error.type", reason)));
+        attributes.extend(error_type.map(|reason| KeyValue::new("error.type", reason)));
         self.record(Span {
             name: name.into(),
             kind: SpanKind::Server,
@@ -117,7 +157,10 @@ impl Tracer {
 
     /// Queues a span for export, or drops it if the queue is full.
     pub fn record(&self, span: Span) {
-        if self.queue.try_send(span).is_err() {
+        if self.counters.queued.fetch_add(1, Ordering::Relaxed) < QUEUE_CAPACITY {
+            self.queue.on_end(span.into());
+        } else {
+            self.counters.queued.fetch_sub(1, Ordering::Relaxed);
             self.record_lost_span();
         }
     }
@@ -231,7 +274,7 @@ impl ReplicaSpan {
             parent: Some(parent),
             start_time: SystemTime::now() - duration,
             duration,
-            attributes: vec![text_attribute("mangrove.peer.id", from.to_string())],
+            attributes: vec![KeyValue::new("mangrove.peer.id", from.to_string())],
             error: None,
         }
     }
@@ -272,8 +315,8 @@ fn repair_span(report: &RepairSession, outcome: RepairOutcome) -> Option<Span> {
         false => (SpanKind::Server, new_child_span(initiator_span), Some(initiator_span)),
     };
     let mut attributes = vec![
-        text_attribute("mangrove.peer", report.peer.clone()),
-        text_attribute("mangrove.repair.outcome", outcome.name()),
+        KeyValue::new("mangrove.peer", report.peer.clone()),
+        KeyValue::new("mangrove.repair.outcome", outcome.name()),
         // `report.found` is the number of keys that differed.
         number_attribute("mangrove.repair.keys", report.found),
         number_attribute("mangrove.repair.entries_sent", report.sent),
@@ -283,7 +326,7 @@ fn repair_span(report: &RepairSession, outcome: RepairOutcome) -> Option<Span> {
         number_attribute("mangrove.repair.round_trips", u64::from(report.round_trips)),
     ];
     attributes
-        .extend(report.method.map(|method| text_attribute("mangrove.repair.method", method.to_string())));
+        .extend(report.method.map(|method| KeyValue::new("mangrove.repair.method", method.to_string())));
     let error = report.failure.as_ref().and_then(|reason| match outcome {
         RepairOutcome::Aborted => Some(format!("aborted by the peer: {reason}")),
         RepairOutcome::Failed => Some(format!("failed: {reason}")),
@@ -303,18 +346,34 @@ fn repair_span(report: &RepairSession, outcome: RepairOutcome) -> Option<Span> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc::{Receiver, Sender, channel};
+
     use api::RepairPhase;
     use gossip::clock::Now;
     use gossip::quorum::KeyResponse;
     use gossip::repair::session::SessionReporter;
     use model::{Hlc, Key, NodeId};
-    use tokio::sync::mpsc::{Receiver, channel};
+    use opentelemetry_sdk::error::OTelSdkResult;
+    use opentelemetry_sdk::trace::SpanExporter;
 
     use super::*;
 
-    pub fn test_tracer(sample_ratio_ppm: u64, capacity: usize) -> (Tracer, Receiver<Span>) {
-        let (queue, spans) = channel(capacity);
-        (Tracer { sample_ratio_ppm, queue, counters: Arc::default() }, spans)
+    #[derive(Debug)]
+    struct ChannelExporter(Sender<Vec<SpanData>>);
+
+    impl SpanExporter for ChannelExporter {
+        async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+            let _ = self.0.send(batch);
+            Ok(())
+        }
+    }
+
+    /// Returns a tracer whose queue has room for `capacity` more spans, and the batches that it exports.
+    fn test_tracer(sample_ratio_ppm: u64, capacity: usize) -> (Tracer, Receiver<Vec<SpanData>>) {
+        let (sender, batches) = channel();
+        let queue = BatchSpanProcessor::builder(ChannelExporter(sender)).build();
+        let counters = SpanCounters { queued: (QUEUE_CAPACITY - capacity).into(), ..SpanCounters::default() };
+        (Tracer { sample_ratio_ppm, queue, counters: Arc::new(counters) }, batches)
     }
 
     #[test]
@@ -334,7 +393,7 @@ mod tests {
 
     #[test]
     fn counts_spans_lost_to_full_queue() {
-        let (tracer, mut spans) = test_tracer(PARTS_PER_MILLION, 1);
+        let (tracer, batches) = test_tracer(PARTS_PER_MILLION, 1);
         for _ in 0..3 {
             tracer.record_request(TracedRequest {
                 span: tracer.start_request_span(None).unwrap(),
@@ -346,10 +405,11 @@ mod tests {
             });
         }
         assert_eq!(tracer.stats(), SpanStats { sent: 0, lost: 2 });
-        let span = spans.try_recv().unwrap();
-        assert_eq!((&*span.name, span.parent), ("HTTP", None));
-        assert!(span.attributes.contains(&text_attribute("http.request.method", "_OTHER")));
-        assert!(span.error.is_some());
+        tracer.queue.force_flush().unwrap();
+        let span = batches.try_recv().unwrap().remove(0);
+        assert_eq!((&*span.name, span.parent_span_id), ("HTTP", SpanId::INVALID));
+        assert!(span.attributes.contains(&KeyValue::new("http.request.method", "_OTHER")));
+        assert_eq!(span.status, opentelemetry::trace::Status::error(""));
     }
 
     #[test]
