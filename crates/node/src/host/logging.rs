@@ -18,8 +18,6 @@ use settings::{LogFormat, Settings};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::Directive;
 
-use super::log_aliases;
-
 /// The maximum time that an exiting process waits for the queued lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -100,7 +98,7 @@ fn build_filter(level: Directive) -> Result<EnvFilter, FatalError> {
         let Some(text) = std::env::var(variable).ok().filter(|text| !text.trim().is_empty()) else {
             continue;
         };
-        return EnvFilter::builder().parse(log_aliases::expand(&text)).map_err(|error| {
+        return EnvFilter::builder().parse(&text).map_err(|error| {
             FatalError::InvalidSettings(format!(
                 "{variable} is {text:?}, which is not a valid filter ({error}): use a filter such as info,gossip=debug"
             ))

@@ -4,7 +4,6 @@ pub mod clock;
 pub mod connection_limits;
 pub mod disk;
 pub mod freed_memory;
-mod log_aliases;
 pub mod logging;
 pub mod memory_pool;
 pub mod ports;
