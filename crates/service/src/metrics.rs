@@ -1,7 +1,7 @@
 //! Metric types, and an encoder for the Prometheus text format.
 //!
-//! The encoder is written by hand instead of using `prometheus-client`. That crate emits only OpenMetrics,
-//! which promtool cannot check, and it would need a second definition of each metric.
+//! The encoder is written by hand instead of using `prometheus-client`, which would need a second definition of
+//! each metric.
 
 use std::fmt::{Display, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
