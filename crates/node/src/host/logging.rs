@@ -4,17 +4,17 @@
 //! pipe blocks only that thread. If the queue is full, new lines are dropped and counted.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
-use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::panic::PanicHookInfo;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anstream::{AutoStream, ColorChoice};
 use command::exit::FatalError;
-use parking_lot::{Condvar, Mutex};
 use settings::{LogFormat, Settings};
+use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::Directive;
 
@@ -35,7 +35,7 @@ pub fn init(settings: &Settings) -> Result<(), FatalError> {
     let on_dropped = |lines| tracing::warn!(lines, "log lines were dropped: stderr was not read fast enough");
     let init_error =
         |error: &dyn std::fmt::Display| FatalError::Failed(format!("cannot start logging: {error}"));
-    let queue = LogQueue::spawn(std::io::stderr(), on_dropped).map_err(|error| init_error(&error))?;
+    let queue = LogQueue::spawn(std::io::stderr(), on_dropped);
     let writer = queue.clone();
     // Disable the subscriber's own error reports. It prints them directly to stderr, and would panic if
     // stderr were closed.
@@ -114,100 +114,84 @@ fn build_filter(level: Directive) -> Result<EnvFilter, FatalError> {
     Ok(EnvFilter::builder().parse_lossy(library_directives).add_directive(level))
 }
 
-/// The capacity of the queue. Lines that would exceed it are dropped, but an empty queue accepts a line of
-/// any size.
-const QUEUE_BYTES_MAX: usize = 1 << 18;
+/// The capacity of the queue.
+const QUEUE_LINES_MAX: usize = 1_024;
+/// A longer line is dropped, so that the queue's memory is bounded too. A part of it would not be valid JSON.
+const LINE_BYTES_MAX: usize = 32 * 1024;
 
 /// A handle to the bounded queue of lines that are waiting for the writer thread.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct LogQueue(Arc<SharedQueue>);
-
-#[derive(Debug, Default)]
-struct SharedQueue {
-    state: Mutex<QueueState>,
-    changed: Condvar,
+#[derive(Clone, Debug)]
+struct LogQueue {
+    sender: NonBlocking,
+    counters: Arc<LineCounters>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct QueueState {
-    pending: VecDeque<Vec<u8>>,
-    pending_bytes: usize,
-    dropped: u64,
-    /// Whether the writer thread has taken a line from the queue but not finished writing it.
-    write_in_progress: bool,
+struct LineCounters {
+    pushed: AtomicU64,
+    written: AtomicU64,
+    /// The lines that were too long, or that the output refused, as a closed pipe does.
+    failed: AtomicU64,
+    /// The lines that found the queue full.
+    overflowed: OnceLock<ErrorCounter>,
+}
+
+impl LineCounters {
+    fn dropped(&self) -> u64 {
+        let overflowed = self.overflowed.get().map_or(0, ErrorCounter::dropped_lines);
+        overflowed as u64 + self.failed.load(Ordering::Relaxed)
+    }
 }
 
 impl LogQueue {
     /// Creates a queue and starts its writer thread. If lines were dropped, that thread calls `on_dropped` as
     /// soon as the queue is empty again. The argument is the number of lines dropped since the previous call.
-    fn spawn(
-        mut output: impl Write + Send + 'static,
-        on_dropped: impl Fn(u64) + Send + 'static,
-    ) -> io::Result<Self> {
-        let queue = Self::default();
-        let worker_queue = queue.clone();
-        let write_loop = move || {
-            let mut reported_drops = 0;
-            loop {
-                let (line, dropped) = worker_queue.pop_blocking();
-                let write_succeeded = output.write_all(&line).and_then(|()| output.flush()).is_ok();
-                if write_succeeded
-                    && dropped > reported_drops
-                    && worker_queue.0.state.lock().pending.is_empty()
-                {
-                    on_dropped(dropped - reported_drops);
-                    reported_drops = dropped;
-                }
-                worker_queue.finish_write(write_succeeded);
-            }
+    fn spawn(output: impl Write + Send + 'static, on_dropped: impl Fn(u64) + Send + 'static) -> Self {
+        let counters = Arc::<LineCounters>::default();
+        let output = CountingOutput {
+            output,
+            on_dropped,
+            counters: Arc::clone(&counters),
+            is_failing: false,
+            reported_drops: 0,
         };
-        thread::Builder::new().name("log".into()).spawn(write_loop)?;
-        Ok(queue)
+        let (sender, guard) = NonBlockingBuilder::default()
+            .lossy(true)
+            .buffered_lines_limit(QUEUE_LINES_MAX)
+            .thread_name("log")
+            .finish(output);
+        // If the queue is full, dropping the guard prints to stdout, which may be the same hung pipe as stderr.
+        // `wait_until_drained` takes its place.
+        std::mem::forget(guard);
+        counters.overflowed.get_or_init(|| sender.error_counter());
+        Self { sender, counters }
     }
 
-    /// Enqueues a line, or drops and counts it if the queue is full. This never waits for the output.
+    /// Enqueues a line, or drops and counts it if it does not fit. This never waits for the output.
     fn push(&self, line: &[u8]) {
-        let mut state = self.0.state.lock();
-        if state.pending_bytes > 0 && state.pending_bytes + line.len() > QUEUE_BYTES_MAX {
-            state.dropped += 1;
+        self.counters.pushed.fetch_add(1, Ordering::Relaxed);
+        if line.len() > LINE_BYTES_MAX {
+            self.counters.failed.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        state.pending_bytes += line.len();
-        state.pending.push_back(line.to_vec());
-        drop(state);
-        self.0.changed.notify_all();
+        // A lossy sender never fails.
+        let _ = self.sender.clone().write_all(line);
     }
 
     fn dropped_lines(&self) -> u64 {
-        self.0.state.lock().dropped
+        self.counters.dropped()
     }
 
     /// Waits until all lines are written. `timeout` bounds the total wait, even if new lines keep arriving.
     fn wait_until_drained(&self, timeout: Duration) {
-        let has_unwritten = |state: &mut QueueState| state.write_in_progress || !state.pending.is_empty();
+        let LineCounters { pushed, written, .. } = &*self.counters;
+        let deadline = Instant::now() + timeout;
         // A timeout is not an error: the remaining lines are abandoned.
-        self.0.changed.wait_while_for(&mut self.0.state.lock(), has_unwritten, timeout);
-    }
-
-    /// Waits for the next line, and returns it with the total number of lines dropped so far.
-    fn pop_blocking(&self) -> (Vec<u8>, u64) {
-        let is_empty = |state: &mut QueueState| state.pending.is_empty();
-        let mut state = self.0.state.lock();
-        self.0.changed.wait_while(&mut state, is_empty);
-        let line = state.pending.pop_front().unwrap_or_default();
-        state.pending_bytes -= line.len();
-        state.write_in_progress = true;
-        (line, state.dropped)
-    }
-
-    /// Marks the current write as finished. A failed write, such as to a closed pipe, counts as a dropped
-    /// line.
-    fn finish_write(&self, write_succeeded: bool) {
-        let mut state = self.0.state.lock();
-        state.write_in_progress = false;
-        state.dropped += u64::from(!write_succeeded);
-        drop(state);
-        self.0.changed.notify_all();
+        while written.load(Ordering::Relaxed) + self.dropped_lines() < pushed.load(Ordering::Relaxed)
+            && Instant::now() < deadline
+        {
+            thread::sleep(Duration::from_millis(1));
+        }
     }
 }
 
@@ -220,6 +204,34 @@ impl Write for LogQueue {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// The output of the writer thread, which calls `write` for each line, and `flush` when the queue is empty.
+struct CountingOutput<W, F> {
+    output: W,
+    on_dropped: F,
+    counters: Arc<LineCounters>,
+    /// True if the last write failed. A report of dropped lines would then be dropped too.
+    is_failing: bool,
+    reported_drops: u64,
+}
+
+impl<W: Write, F: Fn(u64)> Write for CountingOutput<W, F> {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.is_failing = self.output.write_all(line).is_err();
+        let counter = if self.is_failing { &self.counters.failed } else { &self.counters.written };
+        counter.fetch_add(1, Ordering::Relaxed);
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        let dropped = self.counters.dropped();
+        if dropped > self.reported_drops && !self.is_failing {
+            (self.on_dropped)(dropped - self.reported_drops);
+            self.reported_drops = dropped;
+        }
+        self.output.flush()
     }
 }
 
@@ -248,17 +260,17 @@ mod tests {
     #[test]
     fn drops_lines_when_full_and_reports_the_count() {
         let ((pipe, reader), (dropped_tx, dropped_rx)) = (mpsc::sync_channel(0), mpsc::channel());
-        let queue =
-            LogQueue::spawn(BlockingPipe(pipe), move |count| dropped_tx.send(count).unwrap()).unwrap();
-        let line = vec![b'x'; QUEUE_BYTES_MAX / 8];
-        for _ in 0..100 {
+        let queue = LogQueue::spawn(BlockingPipe(pipe), move |count| dropped_tx.send(count).unwrap());
+        let line = b"line".to_vec();
+        let line_count = QUEUE_LINES_MAX as u64 + 100;
+        for _ in 0..line_count {
             queue.push(&line);
         }
         let dropped = queue.dropped_lines();
-        // The queue has space for 8 lines, and the writer thread may already have taken one more.
-        assert!((91..=92).contains(&dropped), "{dropped}");
+        // The writer thread may already have taken one line from the queue.
+        assert!((99..=100).contains(&dropped), "{dropped}");
         queue.wait_until_drained(Duration::from_millis(1));
-        for _ in dropped..100 {
+        for _ in dropped..line_count {
             assert_eq!(reader.recv_timeout(TEST_TIMEOUT).unwrap(), line);
         }
         assert_eq!(dropped_rx.recv_timeout(TEST_TIMEOUT).unwrap(), dropped);
@@ -266,11 +278,24 @@ mod tests {
         assert_eq!(reader.recv_timeout(TEST_TIMEOUT).unwrap(), b"more");
     }
 
+    #[test]
+    fn counts_long_lines_and_failed_writes_as_dropped() {
+        let (pipe, reader) = mpsc::sync_channel(0);
+        let queue = LogQueue::spawn(BlockingPipe(pipe), |_| {});
+        queue.push(&vec![b'x'; 2 * LINE_BYTES_MAX]);
+        queue.push(b"short");
+        assert_eq!(reader.recv_timeout(TEST_TIMEOUT).unwrap(), b"short");
+        drop(reader);
+        queue.push(b"line");
+        queue.wait_until_drained(TEST_TIMEOUT);
+        assert_eq!(queue.dropped_lines(), 2);
+    }
+
     /// At the `trace` level, new lines can arrive as fast as they are read, so the queue never drains.
     #[test]
     fn continuous_logging_does_not_delay_exit() {
         let (pipe, reader) = mpsc::sync_channel(0);
-        let queue = LogQueue::spawn(BlockingPipe(pipe), |_| {}).unwrap();
+        let queue = LogQueue::spawn(BlockingPipe(pipe), |_| {});
         (0..10).for_each(|_| queue.push(b"line"));
         let producer = queue.clone();
         thread::spawn(move || reader.iter().for_each(|line| producer.push(&line)));
@@ -285,7 +310,7 @@ mod tests {
     #[test]
     fn flush_writes_all_queued_lines() {
         let (pipe, reader) = mpsc::sync_channel(1_000);
-        let queue = LogQueue::spawn(BlockingPipe(pipe), |_| {}).unwrap();
+        let queue = LogQueue::spawn(BlockingPipe(pipe), |_| {});
         for _ in 0..1_000 {
             queue.push(b"line");
         }
