@@ -53,11 +53,14 @@ def test_files_may_be_saved_in_other_ways(connect: Connect, secure: Cluster, acc
     originals = {access: access.read_text()} | {
         path: (secure.directory / name).read_text() for path, name in ((ca, "ca.crt"), (secret, "secret"))
     }
-    for encoding in "utf-8", "utf-16-le", "utf-16-be":
-        for path, original in originals.items():
-            path.write_text("\ufeff" + textwrap.indent(original, "  "), encoding, newline="\r\n")
-        connect(token_file=str(access)).put(key, encoding)
-        assert text(connect(endpoints=secure.urls, token_file=str(secret), ca=str(ca)), key) == encoding
+    for path, original in originals.items():
+        path.write_text("\ufeff" + textwrap.indent(original, "  "), "utf-8", newline="\r\n")
+    connect(token_file=str(access)).put(key, "saved")
+    assert text(connect(endpoints=secure.urls, token_file=str(secret), ca=str(ca)), key) == "saved"
+    for encoding in "utf-16", "latin-1":
+        access.write_text("# café\n" + originals[access], encoding)
+        with pytest.raises(ValueError, match=f"{access.name} is not valid UTF-8"):
+            connect(token_file=str(access))
 
 
 def test_unusable_file_is_named_but_not_quoted(connect: Connect, secure: Cluster, access: Path) -> None:

@@ -12,7 +12,7 @@ use test_support::authority::TestAuthority;
 
 /// Returns a text in the encodings and line endings that common editors and shells produce, each with a
 /// label.
-fn encodings(text: &str) -> Vec<(&'static str, Vec<u8>)> {
+pub(super) fn encodings(text: &str) -> Vec<(&'static str, Vec<u8>)> {
     let with_bom = format!("\u{feff}{}", text.replace('\n', "\r\n"));
     vec![
         ("plain UTF-8", text.into()),
@@ -90,32 +90,6 @@ fn reads_secrets_tokens_and_certificates_in_any_text_encoding() {
     write_file(&token_file, b"m\0a\0");
     let rejection = run_with_files(&token_file, &ca_file, &["get", "a"]).expect_code(2);
     assert!(rejection.stderr.contains("UTF-16"), "{}", rejection.stderr);
-}
-
-#[test]
-fn batch_accepts_utf8_variants_and_rejects_utf16() {
-    let cluster = Cluster::start(1, FAST_REPAIR);
-    let (api, file) = (cluster.api(0), cluster.temp_dir().join("batch"));
-    let lines =
-        "{\"op\":\"put\",\"key\":\"a\",\"text\":\"1\"}\n{\"op\":\"get\",\"key\":\"a\",\"text\":true}\n";
-    for (encoding, bytes) in encodings(lines) {
-        write_file(&file, &bytes);
-        let output = run_cli(api, &["batch", file.to_str().unwrap()]);
-        if encoding.starts_with("UTF-16") {
-            assert!(
-                output.code() == Some(2) && output.stderr.contains("UTF-16"),
-                "{encoding}: {}",
-                output.stderr
-            );
-        } else {
-            assert_eq!(
-                (output.code(), output.stdout_text().lines().count()),
-                (Some(0), 2),
-                "{encoding}: {}",
-                output.stderr
-            );
-        }
-    }
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use crate::cli::export_import::synthetic_export;
+use crate::cli::file_formats::encodings;
 use crate::support::{
     Cluster, CommandOutput, WAIT_TIMEOUT, assert_fails, mangrove, parse_json, run, run_cli,
 };
@@ -103,8 +104,8 @@ fn unusable_files_are_explained_and_write_nothing() {
     for (bytes, expected) in [
         (&altered[..], "checksum"),
         (&dump.as_bytes()[..dump.len() - 1], "is cut short"),
-        (b"\xff\xfe[\0]", "UTF-16 text is cut short"),
-        (b"\xff\xfe[\0\0\xd8]\0", "UTF-16 text is invalid"),
+        (b"\xff\xfe[\0]", "line 1 is not valid UTF-16LE"),
+        (b"\xff\xfe[\0\0\xd8]\0", "line 1 is not valid UTF-16LE"),
         (&[gzip(b"[]"), vec![0, 0, 1]].concat(), "data follows the padding"),
         // This frame has the window of `zstd --long=31`.
         (b"\x28\xb5\x2f\xfd\0\xa8\x11\0\0[]", "decompress it first, with zstd -d --long=31"),
@@ -151,6 +152,57 @@ fn reads_the_consul_api_and_utf16_and_padded_gzip() {
             Some("one".repeat(2_000))
         );
     }
+}
+
+/// Returns `text` in each form in which a file may be saved, with the name of that form.
+fn saved_forms(text: &str) -> Vec<(&'static str, Vec<u8>)> {
+    let mut forms = encodings(text);
+    let utf16: Vec<u8> = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+    forms.push(("gzip", gzip(text.as_bytes())));
+    forms.push(("UTF-16 in Zstandard", zstd(&utf16)));
+    forms
+}
+
+#[test]
+fn import_and_batch_read_and_refuse_the_same_forms() {
+    let cluster = Cluster::start(1, &[]);
+    let api = cluster.api(0);
+    let file = cluster.temp_dir().join("saved.json");
+    let path = file.to_str().unwrap();
+    for (command, template, error_code) in [
+        (
+            &["import", "--restore", "--yes"][..],
+            "[\n{\"key\": \"KEY\", \"flags\": 0, \"value\": \"MQ==\"}\n]\n",
+            1,
+        ),
+        (&["batch"], "\n{\"op\": \"put\", \"key\": \"KEY\", \"text\": \"1\"}\n", 2),
+        (&["batch"], "[\n{\"op\": \"put\", \"key\": \"KEY\", \"text\": \"1\"}\n]\n", 2),
+    ] {
+        // A replacement character that the file really contains is valid text.
+        for (form, bytes) in saved_forms(&template.replace("KEY", "é🌳\u{fffd}")) {
+            fs::write(&file, bytes).unwrap();
+            run_cli(api, &[command, &[path]].concat()).expect_code(0);
+            let key = "%C3%A9%F0%9F%8C%B3%EF%BF%BD";
+            assert_eq!(api.get_text(key).as_deref(), Some("1"), "{command:?}: {form}");
+            api.put(key, "2");
+        }
+        let text = template.replace("KEY", "caf?");
+        let latin1: Vec<u8> = text.bytes().map(|byte| if byte == b'?' { 0xe9 } else { byte }).collect();
+        let without_bom: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let units = text.encode_utf16().map(|unit| if unit == u16::from(b'?') { 0xd800 } else { unit });
+        let lone_surrogate: Vec<u8> = [0xfeff].into_iter().chain(units).flat_map(u16::to_le_bytes).collect();
+        for (bytes, cause) in [
+            (latin1, "line 2 is not valid UTF-8"),
+            (lone_surrogate, "line 2 is not valid UTF-16LE"),
+            (without_bom, "may be UTF-16"),
+        ] {
+            fs::write(&file, bytes).unwrap();
+            let output = run_cli(api, &[command, &[path]].concat());
+            assert!(output.stderr.contains(path), "{}", output.stderr);
+            assert_fails(output, error_code, cause);
+        }
+    }
+    assert_eq!(api.list_keys("").len(), 1);
 }
 
 #[test]

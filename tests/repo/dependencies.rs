@@ -89,8 +89,13 @@ const IO_LIBRARIES: &[&str] =
     &["axum", "hyper", "hyper-util", "mio", "rustix", "socket2", "tokio", "tokio-util"];
 
 /// Libraries that only one crate may depend on, each with that crate.
-const CONFINED_LIBRARIES: &[(&str, &str)] =
-    &[("fjall", "storage"), ("foca", "gossip"), ("lsm-tree", "storage"), ("sled", "storage")];
+const CONFINED_LIBRARIES: &[(&str, &str)] = &[
+    ("encoding_rs", "model"),
+    ("fjall", "storage"),
+    ("foca", "gossip"),
+    ("lsm-tree", "storage"),
+    ("sled", "storage"),
+];
 
 /// Returns the direct dependencies of each workspace crate, except dev-dependencies.
 fn read_dependencies() -> BTreeMap<String, Vec<String>> {

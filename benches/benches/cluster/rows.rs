@@ -17,8 +17,8 @@ impl Rows {
     /// Reads the elements of a JSON array. The array may be a field of the top-level object.
     pub fn from_json_file(path: &str) -> Result<Rows, String> {
         let contents = std::fs::read(path).map_err(|error| format!("{path}: {error}"))?;
-        let json: Value = serde_json::from_slice(&model::text::normalize_to_utf8(contents))
-            .map_err(|error| format!("{path}: {error}"))?;
+        let text = model::text::decode(&contents).map_err(|error| format!("{path}: {error}"))?;
+        let json: Value = serde_json::from_str(&text).map_err(|error| format!("{path}: {error}"))?;
         let array = json.as_array().or_else(|| json.as_object()?.values().find_map(Value::as_array));
         let array =
             array.filter(|array| !array.is_empty()).ok_or(format!("{path} contains no array of values"))?;

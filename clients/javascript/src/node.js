@@ -11,10 +11,6 @@ import { createSecureContext } from "node:tls";
 
 const IDLE_TIMEOUT_MS = 30_000;
 const FILE_BYTES_MAX = 4 << 20;
-const BYTE_ORDER_MARKS = new Map([
-  [0xfffe, "utf-16le"],
-  [0xfeff, "utf-16be"],
-]);
 
 export const absolutePath = resolve;
 
@@ -22,7 +18,7 @@ export const absolutePath = resolve;
 export const isFile = (path) => statSync(path, { throwIfNoEntry: false })?.isFile() ?? false;
 
 /**
- * Decodes UTF-8 or UTF-16, and removes indentation and carriage returns.
+ * Decodes UTF-8, and removes byte-order marks, indentation and carriage returns.
  * @param {string} path
  */
 export function readText(path) {
@@ -31,9 +27,14 @@ export function readText(path) {
     throw new TypeError(`${path} is too large for a file of credentials`);
   }
   const bytes = readFileSync(path);
-  const encoding = BYTE_ORDER_MARKS.get((bytes[0] << 8) | bytes[1]) ?? "utf-8";
-  const lines = new TextDecoder(encoding).decode(bytes).split(/\r\n|\r|\n/);
-  return lines
+  let text;
+  try {
+    text = new TextDecoder("utf-8", { fatal: true }).decode(bytes);
+  } catch {
+    throw new TypeError(`${path} is not valid UTF-8: save the file as UTF-8`);
+  }
+  return text
+    .split(/\r\n|\r|\n/)
     .map((line) => line.trim())
     .join("\n")
     .trim();

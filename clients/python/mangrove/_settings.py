@@ -1,6 +1,5 @@
 """Finds the endpoints and credentials in the arguments, the environment and files, in that order of precedence."""
 
-import codecs
 import os
 import re
 import ssl
@@ -93,13 +92,17 @@ class Settings:
 
 
 def read_text(path: str) -> str:
-    """Decodes UTF-8 or UTF-16, and removes indentation and carriage returns."""
+    """Decodes UTF-8, and removes byte-order marks, indentation and carriage returns."""
     with open(path, "rb") as file:
         data = file.read(FILE_BYTES_MAX + 1)
     if len(data) > FILE_BYTES_MAX:
         raise ValueError(f"{path} is too large for a file of credentials")
-    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8"
-    lines = data.decode(encoding, errors="replace").replace("\ufeff", "").splitlines()
+    try:
+        text = data.decode("utf-8")
+    except UnicodeDecodeError:
+        # The original error holds the file's contents, which are secret.
+        raise ValueError(f"{path} is not valid UTF-8: save the file as UTF-8") from None
+    lines = text.replace("\ufeff", "").splitlines()
     return "\n".join(line.strip() for line in lines).strip()
 
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use model::text::normalize_to_utf8;
+use model::text::decode;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::pki_types::pem::PemObject;
@@ -26,14 +26,15 @@ impl ClientCertificate {
     pub fn from_pem(chain: &[u8], key: Option<&[u8]>) -> Result<Self, Error> {
         let to_error =
             |cause: &str| Error::BadRequest { reason: format!("cannot use the client certificate: {cause}") };
-        let [chain, key] = [chain, key.unwrap_or(chain)].map(|pem| normalize_to_utf8(pem.to_vec()));
+        let key = decode(key.unwrap_or(chain)).map_err(|error| to_error(&error.to_string()))?;
+        let chain = decode(chain).map_err(|error| to_error(&error.to_string()))?;
         // The parser's errors are omitted, because they can quote a line of the key.
         let chain: Vec<_> =
-            CertificateDer::pem_slice_iter(&chain).collect::<Result<_, _>>().unwrap_or_default();
+            CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<_, _>>().unwrap_or_default();
         if chain.is_empty() {
             return Err(to_error("no valid PEM certificate was found"));
         }
-        let key = PrivateKeyDer::from_pem_slice(&key)
+        let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
             .map_err(|_| to_error("no unencrypted PEM private key was found"))?;
         match CertifiedKey::from_der(chain, key, &crypto_provider()) {
             Ok(certified_key) => Ok(Self(Arc::new(certified_key.into()))),

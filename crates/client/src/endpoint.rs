@@ -7,7 +7,7 @@ use std::sync::Arc;
 use hyper::Uri;
 use hyper::http::uri::InvalidUri;
 use model::Key;
-use model::text::normalize_to_utf8;
+use model::text::decode;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
@@ -182,8 +182,8 @@ pub(crate) fn pinned_tls_config(pem: &[u8]) -> Result<ClientConfig, Error> {
     let to_error = |cause: &dyn Display| Error::BadRequest {
         reason: format!("cannot use the node's HTTPS certificate: {cause}"),
     };
-    let certificate =
-        CertificateDer::from_pem_slice(&normalize_to_utf8(pem.to_vec())).map_err(|error| to_error(&error))?;
+    let pem = decode(pem).map_err(|error| to_error(&error))?;
+    let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| to_error(&error))?;
     tls_config_trusting(Box::new(move |presented| presented == certificate.as_ref()))
         .map_err(|error| to_error(&error))
 }
@@ -269,7 +269,8 @@ fn load_root_certificates(pem: &[u8], requires_certificate: bool) -> Result<Root
         reason: format!("cannot use the CA certificates for HTTPS: {cause}"),
     };
     let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(&normalize_to_utf8(pem.to_vec())) {
+    let pem = decode(pem).map_err(|error| to_error(&error))?;
+    for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
         roots.add(certificate.map_err(|error| to_error(&error))?).map_err(|error| to_error(&error))?;
     }
     if requires_certificate && roots.is_empty() {

@@ -33,7 +33,7 @@
 //! | `export` | the export file format, and `ShownHash` (the keyed hash that users see instead of a digest) |
 //! | `context_token` | the signed string that records which writes a client has seen |
 //! | `options` | the consistency level (`HowMany`) and preconditions (entity `Tags`) of a request |
-//! | `text` | decoding of text files that have a byte-order mark or use UTF-16 |
+//! | `text` | the decoding of bytes to text |
 //! | `trace` | the W3C `traceparent` header |
 //! | `hex` | hexadecimal formatting |
 //! | `frozen` | golden-file tests that keep the encodings from changing |

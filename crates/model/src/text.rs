@@ -1,114 +1,177 @@
-//! Decodes text files that editors, shells and spreadsheets have saved with a byte-order mark (BOM) or in
-//! UTF-16.
+//! Turns bytes into text. Text is UTF-8, unless a byte-order mark (BOM) declares UTF-16, as Windows PowerShell
+//! writes it. Invalid text is an error, because a replacement character could alter a key.
 
+use std::borrow::Cow;
+use std::io::{self, BufRead, Cursor, ErrorKind, Read};
+
+use encoding_rs::{Decoder, DecoderResult, UTF_8};
 use thiserror::Error;
 
-/// The byte-order mark. Many editors put it at the start of a UTF-8 file, but few parsers accept it.
+/// The byte-order mark. Decoding removes it, but an environment variable that came from a file may contain it.
 pub const BOM: &str = "\u{feff}";
 
-/// The error returned when a file cannot be decoded as text.
+/// The number of bytes of text that a [`TextReader`] decodes at a time.
+const BLOCK_BYTES: usize = 16 * 1024;
+
+/// The error returned when bytes cannot be decoded as text.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum TextError {
-    /// The file contains invalid UTF-8, starting on this line (counted from 1).
-    #[error("line {0} is not valid UTF-8: save the file as UTF-8")]
-    NotUtf8(usize),
-    /// The file contains NUL bytes.
+    /// The bytes are not valid in their encoding.
+    #[error("line {line} is not valid {encoding}: save the file as UTF-8")]
+    Invalid {
+        /// The number of the first invalid line, counted from 1.
+        line: usize,
+        /// The name of the encoding.
+        encoding: &'static str,
+    },
+    /// The text contains NUL bytes.
     #[error("it contains NUL bytes and may be UTF-16: save it as UTF-8")]
     NulBytes,
 }
 
-/// Converts the contents of a small file to UTF-8 and removes byte-order marks. Only contents that start with
-/// a UTF-16 BOM are transcoded. Other contents keep their encoding, even if they are not valid UTF-8.
-#[must_use]
-pub fn normalize_to_utf8(contents: Vec<u8>) -> Vec<u8> {
-    let (is_utf16, decode_code_unit): (_, fn([u8; 2]) -> u16) = match contents.get(..2) {
-        Some([0xff, 0xfe]) => (true, u16::from_le_bytes),
-        Some([0xfe, 0xff]) => (true, u16::from_be_bytes),
-        _ => (false, u16::from_le_bytes),
-    };
-    if !is_utf16 {
-        return remove_boms(contents);
-    }
-    let (pairs, _) = contents.as_chunks::<2>();
-    let text = char::decode_utf16(pairs.iter().map(|pair| decode_code_unit(*pair)));
-    let text: String = text.map(|decoded| decoded.unwrap_or(char::REPLACEMENT_CHARACTER)).collect();
-    remove_boms(text.into_bytes())
-}
-
-/// Normalizes `contents` like `normalize_to_utf8` and returns the result as a string.
+/// Decodes `bytes`. Clean UTF-8 is not copied.
 ///
 /// # Errors
-/// Returns an error if the result is not valid UTF-8 or contains NUL bytes.
+/// Returns an error if the text is invalid or contains NUL bytes.
+pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
+    let (text, encoding, is_invalid) = UTF_8.decode(bytes);
+    if is_invalid {
+        let valid_start = text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();
+        return Err(TextError::Invalid { line: 1 + count_newlines(valid_start), encoding: encoding.name() });
+    }
+    if text.contains('\0') {
+        return Err(TextError::NulBytes);
+    }
+    // Concatenated files have a BOM at the start of each part, where it would hide a certificate from a PEM parser.
+    if text.contains("\n\u{feff}") {
+        return Ok(text.replace("\n\u{feff}", "\n").into());
+    }
+    Ok(text)
+}
+
+/// Like [`decode`], but takes and returns owned values.
+///
+/// # Errors
+/// See [`decode`].
 pub fn decode_text(contents: Vec<u8>) -> Result<String, TextError> {
-    let text = String::from_utf8(normalize_to_utf8(contents)).map_err(|error| {
-        let valid_prefix = error.as_bytes().get(..error.utf8_error().valid_up_to()).unwrap_or_default();
-        TextError::NotUtf8(1 + valid_prefix.iter().filter(|byte| **byte == b'\n').count())
-    })?;
-    if text.contains('\0') { Err(TextError::NulBytes) } else { Ok(text) }
+    decode(&contents).map(Cow::into_owned)
 }
 
-/// Returns `text` without its leading UTF-8 BOM, if any. The text is not copied.
+fn count_newlines(text: &str) -> usize {
+    text.matches('\n').count()
+}
+
+/// Decodes a stream of any length to UTF-8. It yields the text before a [`TextError`], and then that error.
 ///
-/// # Errors
-/// Returns [`TextError::NulBytes`] if the first two bytes suggest UTF-16.
-pub fn strip_bom(text: &[u8]) -> Result<&[u8], TextError> {
-    match text {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, _, ..] | [_, 0, ..] => Err(TextError::NulBytes),
-        _ => Ok(text.strip_prefix(BOM.as_bytes()).unwrap_or(text)),
+/// `encoding_rs_io` cannot serve here, because it replaces invalid UTF-16 and has no strict mode.
+pub struct TextReader<R> {
+    input: R,
+    decoder: Decoder,
+    block: Cursor<String>,
+    /// The number of the line in which `block` ends.
+    line: usize,
+    /// How the text ends after `block`, once that is known.
+    end: Option<Result<(), TextError>>,
+}
+
+impl<R: BufRead> TextReader<R> {
+    /// Creates a reader of the text in `input`.
+    pub fn new(input: R) -> Self {
+        Self { input, decoder: UTF_8.new_decoder(), block: Cursor::default(), line: 1, end: None }
+    }
+
+    /// Returns false once the input has turned out to be UTF-16, whose size differs from that of its text.
+    pub fn is_utf8(&self) -> bool {
+        self.decoder.encoding() == UTF_8
+    }
+
+    fn decode_block(&mut self) -> io::Result<()> {
+        let bytes = self.input.fill_buf()?;
+        let is_last = bytes.is_empty();
+        let mut text = String::with_capacity(BLOCK_BYTES);
+        let (result, length) = self.decoder.decode_to_string_without_replacement(bytes, &mut text, is_last);
+        self.input.consume(length);
+        self.line += count_newlines(&text);
+        if let Some(position) = text.find('\0') {
+            text.truncate(position);
+            self.end = Some(Err(TextError::NulBytes));
+        } else if let DecoderResult::Malformed(..) = result {
+            self.end =
+                Some(Err(TextError::Invalid { line: self.line, encoding: self.decoder.encoding().name() }));
+        } else if is_last {
+            self.end = Some(Ok(()));
+        }
+        self.block = Cursor::new(text);
+        Ok(())
     }
 }
 
-/// Removes a BOM from the start of any line, not just the first. A file that was made by concatenating others
-/// may have a BOM at the start of each part.
-fn remove_boms(contents: Vec<u8>) -> Vec<u8> {
-    let bom = BOM.as_bytes();
-    if !contents.windows(bom.len()).any(|window| window == bom) {
-        return contents;
+impl<R: BufRead> BufRead for TextReader<R> {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        while self.block.fill_buf()?.is_empty() {
+            match self.end {
+                None => self.decode_block()?,
+                Some(Ok(())) => break,
+                Some(Err(error)) => return Err(io::Error::new(ErrorKind::InvalidData, error)),
+            }
+        }
+        self.block.fill_buf()
     }
-    let lines = contents.split_inclusive(|byte| *byte == b'\n');
-    lines.flat_map(|line| line.strip_prefix(bom).unwrap_or(line)).copied().collect()
+
+    fn consume(&mut self, length: usize) {
+        self.block.consume(length);
+    }
+}
+
+impl<R: BufRead> Read for TextReader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.fill_buf()?;
+        self.block.read(buffer)
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::BufReader;
+
     use super::*;
 
     fn utf16(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
         format!("{BOM}{text}").encode_utf16().flat_map(to_bytes).collect()
     }
 
+    /// Checks `decode`, and a `TextReader` whose input arrives in pieces of several sizes.
+    #[track_caller]
+    fn assert_decodes(bytes: &[u8], expected: Result<&str, TextError>) {
+        assert_eq!(decode(bytes), expected.map(Cow::from));
+        for piece_bytes in [1, 3, 1 << 20] {
+            let text = io::read_to_string(TextReader::new(BufReader::with_capacity(piece_bytes, bytes)));
+            let text = text.map_err(|error| error.downcast::<TextError>().unwrap());
+            assert_eq!(text, expected.map(str::to_owned), "in pieces of {piece_bytes} bytes");
+        }
+    }
+
     #[test]
     fn decodes_utf8_and_utf16_to_same_text() {
-        let expected = "name = \"zoë 🌴\"\r\nfanout = 3\n";
-        for contents in [
-            expected.as_bytes().to_vec(),
-            format!("{BOM}{expected}").into_bytes(),
-            utf16(expected, u16::to_le_bytes),
-            utf16(expected, u16::to_be_bytes),
-        ] {
-            assert_eq!(decode_text(contents).as_deref(), Ok(expected));
+        let text = "name = \"zoë 🌴\u{fffd}\"\r\nfanout = 3\n";
+        for expected in ["", text, &text.repeat(1_000)] {
+            assert_decodes(expected.as_bytes(), Ok(expected));
+            assert_decodes(format!("{BOM}{expected}").as_bytes(), Ok(expected));
+            assert_decodes(&utf16(expected, u16::to_le_bytes), Ok(expected));
+            assert_decodes(&utf16(expected, u16::to_be_bytes), Ok(expected));
         }
         let concatenated = format!("{BOM}one\n{BOM}two{BOM}\n");
         assert_eq!(decode_text(concatenated.into_bytes()).unwrap(), format!("one\ntwo{BOM}\n"));
-        assert_eq!(
-            (decode_text(Vec::new()).as_deref(), decode_text(vec![0xff, 0xfe]).as_deref()),
-            (Ok(""), Ok(""))
-        );
     }
 
     #[test]
     fn reports_why_contents_cannot_be_decoded() {
-        let without_bom = utf16("a", u16::to_le_bytes).split_off(2);
-        assert_eq!(decode_text(without_bom), Err(TextError::NulBytes));
-        assert_eq!(decode_text(b"a\nb\ncaf\xe9\n".to_vec()), Err(TextError::NotUtf8(3)));
-        for contents in [utf16("{}", u16::to_le_bytes), utf16("{}", u16::to_be_bytes), b"{\0}\0".to_vec()] {
-            assert_eq!(strip_bom(&contents), Err(TextError::NulBytes));
-        }
-        assert_eq!(
-            (strip_bom(b"\xef\xbb\xbf{}"), strip_bom(b"{}"), strip_bom(b"")),
-            (Ok(&b"{}"[..]), Ok(&b"{}"[..]), Ok(&b""[..]))
-        );
-        let certificate = b"subject=caf\xe9\n-----BEGIN".to_vec();
-        assert_eq!(normalize_to_utf8(certificate.clone()), certificate);
+        let invalid = |line, encoding| Err(TextError::Invalid { line, encoding });
+        assert_decodes(b"a\0", Err(TextError::NulBytes));
+        assert_decodes(b"a\nb\ncaf\xe9\n", invalid(3, "UTF-8"));
+        assert_decodes(b"\xef\xbb", invalid(1, "UTF-8"));
+        assert_decodes(b"\xff\xfe\n\0\0\xd8a\0", invalid(2, "UTF-16LE"));
+        assert_decodes(b"\xfe\xff\0a\0", invalid(1, "UTF-16BE"));
     }
 }

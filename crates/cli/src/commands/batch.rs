@@ -1,8 +1,7 @@
 //! `mangrove batch`: runs operations from a file, up to a thousand per request.
 
-use std::fs::File;
-use std::io::{BufRead, BufReader, Cursor, Read};
-use std::path::{Path, PathBuf};
+use std::io::{BufRead, Cursor, Read};
+use std::path::PathBuf;
 
 use bytes::Bytes;
 use clap::Args;
@@ -10,12 +9,12 @@ use client::{BatchOptions, Error};
 use command::error::CliError;
 use command::explain::explain_write_error;
 use command::output;
-use model::text::{BOM, strip_bom};
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::arguments::options::WriteQuorumArgs;
 use crate::endpoint::EndpointArgs;
+use crate::transfer::input::open_text;
 
 /// The maximum number of lines per request.
 const REQUEST_LINES_MAX: usize = 1_000;
@@ -43,6 +42,8 @@ const INVALID_INPUT_PROBLEMS: &[&str] = &[
 ///
 /// The file may also be a JSON array of operations, or a request body of the HTTP API: {"operations": [...]}.
 /// Each operation then counts as one line.
+///
+/// Like the input of an import, the file may be in UTF-16, or compressed with gzip or Zstandard.
 #[derive(Debug, Args)]
 pub(crate) struct BatchArgs {
     /// The file with the operations, or - for stdin
@@ -127,14 +128,11 @@ pub(crate) async fn run(arguments: BatchArgs) -> Result<(), CliError> {
     let WriteQuorumArgs { w, timeout } = arguments.quorum;
     let options = BatchOptions { w, timeout };
     let file_name = arguments.file.display().to_string();
-    let input: Box<dyn BufRead> = if arguments.file == Path::new("-") {
-        Box::new(BufReader::new(std::io::stdin()))
-    } else {
-        let file = File::open(&arguments.file);
-        Box::new(BufReader::new(
-            file.map_err(|error| CliError::Refused(format!("{file_name} cannot be read: {error}")))?,
-        ))
-    };
+    let input = open_text(&arguments.file).map_err(|error| match error {
+        // The input is invalid, and nothing was done.
+        CliError::Failed(reason) => CliError::Refused(reason),
+        other => other,
+    })?;
     let (input_format, mut input) =
         into_ndjson(input).map_err(|reason| CliError::Refused(format!("{file_name}: {reason}")))?;
     let (mut completed, mut failed, mut first_line) = (0, 0, 1);
@@ -195,11 +193,7 @@ fn into_ndjson(mut input: Box<dyn BufRead>) -> Result<(InputFormat, Box<dyn BufR
         if input.by_ref().take(remaining).read_until(b'\n', &mut leading_bytes).map_err(read_error)? == 0 {
             break;
         }
-        if let Some(stripped) = leading_bytes.strip_prefix(BOM.as_bytes()) {
-            leading_bytes = stripped.to_vec();
-        }
     }
-    strip_bom(&leading_bytes).map_err(|error| error.to_string())?;
     let is_array = leading_bytes.trim_ascii().starts_with(b"[");
     let after_brace = leading_bytes.trim_ascii().strip_prefix(b"{").map(<[u8]>::trim_ascii);
     let is_document = after_brace
@@ -233,8 +227,7 @@ fn read_chunk(input: &mut impl BufRead, first_line: usize) -> Result<RequestChun
         let start_offset = chunk.body.len();
         let limit = (http_api::BATCH_BYTES_MAX - start_offset) as u64;
         let bytes_read = input.by_ref().take(limit).read_until(b'\n', &mut chunk.body);
-        let bytes_read = bytes_read
-            .map_err(|error| format!("line {} cannot be read: {error}", first_line + chunk.line_count))?;
+        let bytes_read = bytes_read.map_err(|error| format!("it cannot be read: {error}"))?;
         if bytes_read == 0 {
             break;
         }
@@ -282,8 +275,7 @@ mod tests {
         let expected = "{\"key\":\"a\",\"op\":\"get\"}\n";
         for document in [
             "{\"operations\":[{\"op\":\"get\",\"key\":\"a\"}]}",
-            "\u{feff}{\"operations\":[{\"op\":\"get\",\"key\":\"a\"}]}",
-            "\u{feff}\n{\"operations\":[{\"op\":\"get\",\"key\":\"a\"}]}",
+            "\n{\"operations\":[{\"op\":\"get\",\"key\":\"a\"}]}",
             "\n{\n  \"operations\" : [{\"op\":\n\"get\",\"key\":\"a\"}]\n}\n",
         ] {
             assert_eq!(convert(document).unwrap(), expected, "{document}");
@@ -297,7 +289,7 @@ mod tests {
 
     #[test]
     fn rejects_line_longer_than_request_limit() {
-        let mut endless = BufReader::new(std::io::repeat(b'x'));
+        let mut endless = std::io::BufReader::new(std::io::repeat(b'x'));
         assert!(read_chunk(&mut endless, 7).unwrap_err().starts_with("line 7 is longer"));
     }
 }

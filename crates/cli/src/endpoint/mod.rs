@@ -136,7 +136,7 @@ impl EndpointArgs {
     fn read_certificate(&self) -> Result<Option<ClientCertificate>, CliError> {
         let read = |flag, path: &Option<PathBuf>| {
             let path = path.as_ref().filter(|path| !path.as_os_str().is_empty());
-            path.map(|path| read_file_argument(flag, path)).transpose()
+            path.map(|path| read_file_argument(flag, path).map(String::into_bytes)).transpose()
         };
         match (read("--client-cert", &self.client_cert)?, read("--client-key", &self.client_key)?) {
             (None, None) => Ok(None),
@@ -177,7 +177,7 @@ impl EndpointArgs {
             .ca
             .as_ref()
             .filter(|path| is_non_empty(path))
-            .map(|path| read_file_argument("--ca", path))
+            .map(|path| read_file_argument("--ca", path).map(String::into_bytes))
             .transpose()?;
         if let (Some(path), Some("")) = (&self.token_file, access_token.as_deref()) {
             return Err(CliError::Refused(format!("--token-file {} is empty", path.display())));
@@ -388,8 +388,7 @@ fn read_token_file(path: &Path) -> Result<String, CliError> {
     let unusable = |error: &dyn Display| {
         CliError::Refused(format!("--token-file {} cannot be used: {error}", path.display()))
     };
-    let text = model::text::decode_text(read_file_argument("--token-file", path)?)
-        .map_err(|error| unusable(&error))?;
+    let text = read_file_argument("--token-file", path)?;
     if !contains_secret(&text) {
         return Ok(text);
     }
@@ -397,8 +396,11 @@ fn read_token_file(path: &Path) -> Result<String, CliError> {
     Ok(AccessToken::operator(secrets.primary()).encode())
 }
 
-fn read_file_argument(flag: &str, path: &Path) -> Result<Vec<u8>, CliError> {
-    read_small_file(path).map_err(|error| file_error(flag, path, &format!("cannot be read: {error}")))
+fn read_file_argument(flag: &str, path: &Path) -> Result<String, CliError> {
+    let bytes =
+        read_small_file(path).map_err(|error| file_error(flag, path, &format!("cannot be read: {error}")))?;
+    model::text::decode_text(bytes)
+        .map_err(|error| file_error(flag, path, &format!("cannot be used: {error}")))
 }
 
 /// Returns whether `name_or_id` identifies the node that sent `view`.

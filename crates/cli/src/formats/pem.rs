@@ -15,9 +15,7 @@ pub(crate) fn encode(label: &str, der: &[u8]) -> String {
 
 /// Returns the certificates up to the first damaged section.
 pub(crate) fn certificates(pem: &[u8]) -> Vec<CertificateDer<'static>> {
-    CertificateDer::pem_slice_iter(&model::text::normalize_to_utf8(pem.to_vec()))
-        .map_while(Result::ok)
-        .collect()
+    CertificateDer::pem_slice_iter(pem).map_while(Result::ok).collect()
 }
 
 /// Returns only the certificates of a file, so that a private key beside them is not passed on.

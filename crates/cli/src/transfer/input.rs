@@ -1,13 +1,13 @@
-//! Opens a file for an import, decompresses it, and recognizes its format by its first bytes.
+//! Opens a file for an import or a batch, decompresses it, and recognizes its format by its first bytes.
 
 use std::fs::File;
-use std::io::{self, Cursor, Read, Seek, SeekFrom};
+use std::io::{self, BufRead, BufReader, Cursor, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use command::error::CliError;
-use model::text::strip_bom;
+use model::text::TextReader;
 
-use super::decode::{GzipReader, Utf16Reader};
+use super::decode::GzipReader;
 
 /// The number of bytes from which the format is recognized.
 const HEAD_BYTES: u64 = 512;
@@ -51,7 +51,7 @@ pub(super) enum Format {
 
 pub(super) struct Input {
     pub(super) format: Format,
-    /// The uncompressed contents, without a byte-order mark.
+    /// The uncompressed contents. JSON is decoded to UTF-8.
     pub(super) bytes: Box<dyn Read + Send>,
     /// The size of the contents, or 0 if they are compressed, are UTF-16 or come from a pipe.
     pub(super) size_bytes: u64,
@@ -66,6 +66,52 @@ impl Input {
                 "{name} is a directory: specify an export file, or use import --dir {name}"
             )));
         }
+        let Contents { head, bytes, size_bytes } = Contents::open(path)?;
+        if !head.is_empty() && (head.starts_with(EXPORT_MAGIC) || EXPORT_MAGIC.starts_with(&head)) {
+            return Ok(Self { format: Format::Export, bytes, size_bytes });
+        }
+        let mut text = TextReader::new(BufReader::new(bytes));
+        let reason = match text.fill_buf() {
+            Ok([]) => "empty: the command that wrote it has failed or was cut short".to_owned(),
+            Ok(start) if matches!(start.trim_ascii_start(), [] | [b'[' | b'{', ..]) => {
+                let size_bytes = if text.is_utf8() { size_bytes } else { 0 };
+                return Ok(Self { format: Format::Json, bytes: Box::new(text), size_bytes });
+            }
+            _ => describe_other_format(&head),
+        };
+        Err(CliError::Failed(format!("{name} is {reason}")))
+    }
+
+    /// Returns the uncompressed contents of a regular file, from `offset` on.
+    pub(super) fn open_at(path: &Path, offset: u64) -> Result<Box<dyn Read + Send>, CliError> {
+        let Self { mut bytes, size_bytes, .. } = Self::open(path)?;
+        let read_error = |error| read_error(path, &error);
+        if size_bytes == 0 {
+            io::copy(&mut bytes.by_ref().take(offset), &mut io::sink()).map_err(read_error)?;
+            return Ok(bytes);
+        }
+        let mut file = File::open(path).map_err(read_error)?;
+        file.seek(SeekFrom::Start(offset)).map_err(read_error)?;
+        Ok(Box::new(file))
+    }
+}
+
+/// Opens `path`, or stdin for `-`, as text in any compression and encoding that an import reads.
+pub(crate) fn open_text(path: &Path) -> Result<Box<dyn BufRead>, CliError> {
+    Ok(Box::new(TextReader::new(BufReader::new(Contents::open(path)?.bytes))))
+}
+
+/// The uncompressed contents of a file.
+struct Contents {
+    /// A copy of the first `HEAD_BYTES` of `bytes`.
+    head: Vec<u8>,
+    bytes: Box<dyn Read + Send>,
+    /// The size of the contents, or 0 if they are compressed or come from a pipe.
+    size_bytes: u64,
+}
+
+impl Contents {
+    fn open(path: &Path) -> Result<Self, CliError> {
         let (mut bytes, mut size_bytes): (Box<dyn Read + Send>, u64) = (Box::new(io::stdin()), 0);
         if path != Path::new("-") {
             let file = File::open(path).map_err(|error| read_error(path, &error))?;
@@ -85,29 +131,7 @@ impl Input {
             };
             (head, size_bytes) = (read_head(&mut bytes).map_err(decompression_error)?, 0);
         }
-        if let [0xff, 0xfe, ..] | [0xfe, 0xff, ..] = head.as_slice() {
-            let to_code_unit =
-                if head.starts_with(&[0xff]) { u16::from_le_bytes } else { u16::from_be_bytes };
-            bytes = Box::new(Utf16Reader::new(Cursor::new(head).chain(bytes), to_code_unit));
-            let text_error = |error| CliError::Failed(format!("{name} cannot be read: {error}"));
-            (head, size_bytes) = (read_head(&mut bytes).map_err(text_error)?, 0);
-        }
-        let head = strip_bom(&head).unwrap_or(&head).to_vec();
-        let format = recognize(&head).map_err(|reason| CliError::Failed(format!("{name} is {reason}")))?;
-        Ok(Self { format, bytes: Box::new(Cursor::new(head).chain(bytes)), size_bytes })
-    }
-
-    /// Returns the uncompressed contents of a regular file, from `offset` on.
-    pub(super) fn open_at(path: &Path, offset: u64) -> Result<Box<dyn Read + Send>, CliError> {
-        let Self { mut bytes, size_bytes, .. } = Self::open(path)?;
-        let read_error = |error| read_error(path, &error);
-        if size_bytes == 0 {
-            io::copy(&mut bytes.by_ref().take(offset), &mut io::sink()).map_err(read_error)?;
-            return Ok(bytes);
-        }
-        let mut file = File::open(path).map_err(read_error)?;
-        file.seek(SeekFrom::Start(offset)).map_err(read_error)?;
-        Ok(Box::new(file))
+        Ok(Self { head: head.clone(), bytes: Box::new(Cursor::new(head).chain(bytes)), size_bytes })
     }
 }
 
@@ -128,21 +152,12 @@ fn read_head(input: impl Read) -> io::Result<Vec<u8>> {
     Ok(head)
 }
 
-/// Returns the format of a file that starts with `head`, or says what the file is instead.
-fn recognize(head: &[u8]) -> Result<Format, String> {
-    if head.is_empty() {
-        return Err("empty: the command that wrote it has failed or was cut short".to_owned());
-    }
-    if head.starts_with(EXPORT_MAGIC) || EXPORT_MAGIC.starts_with(head) {
-        return Ok(Format::Export);
-    }
-    if let [] | [b'[' | b'{', ..] = head.trim_ascii_start() {
-        return Ok(Format::Json);
-    }
+/// Says what a file is that starts with `head`, and is neither an export nor JSON.
+fn describe_other_format(head: &[u8]) -> String {
     let has_signature =
         |offset, signature| head.get(offset..).is_some_and(|rest: &[u8]| rest.starts_with(signature));
     match OTHER_FORMATS.iter().find(|(offset, signature, _)| has_signature(*offset, *signature)) {
-        Some((_, _, advice)) => Err((*advice).to_owned()),
-        None => Err(format!("not {SUPPORTED_FORMATS}")),
+        Some((_, _, advice)) => (*advice).to_owned(),
+        None => format!("not {SUPPORTED_FORMATS}"),
     }
 }

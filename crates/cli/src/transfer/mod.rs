@@ -5,7 +5,7 @@
 mod decode;
 mod dump;
 pub(crate) mod export_file;
-mod input;
+pub(crate) mod input;
 pub(crate) mod job;
 pub(crate) mod mode;
 mod pipeline;

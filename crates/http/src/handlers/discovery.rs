@@ -96,8 +96,11 @@ pub(crate) async fn prometheus<S: Service>(
 
 /// Returns `None` if the value has no address. One such value must not hide the other instances.
 fn to_target_group(key: &Key, value: &[u8]) -> Option<TargetGroup> {
-    let text = str::from_utf8(value).ok().filter(|text| text.len() <= VALUE_BYTES_MAX)?;
-    let text = text.trim_start_matches('\u{feff}').trim();
+    if value.len() > VALUE_BYTES_MAX {
+        return None;
+    }
+    let text = model::text::decode(value).ok()?;
+    let text = text.trim();
     let (address, fields) = match serde_json::from_str(text) {
         Ok(Value::Object(mut fields)) => (fields.remove("address")?, fields),
         Ok(other) => (other, Map::new()),

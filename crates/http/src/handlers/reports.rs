@@ -11,7 +11,7 @@ use service::{ReportsRequest, Service};
 use crate::handlers::forward::Forwarding;
 use crate::problem::{Problem, ProblemKind};
 use crate::request::extensions::AdmittedRequest;
-use crate::request::json::{JsonBody, bad_field, strip_bom};
+use crate::request::json::{JsonBody, bad_field, decode_body};
 use crate::request::target::{NoQuery, Query};
 use crate::response::json_response;
 use crate::state::app::App;
@@ -28,7 +28,7 @@ fn name_in_path(uri: &Uri, position: usize) -> Result<String, Problem> {
 }
 
 fn parse_report(body: &[u8]) -> Result<AgentReport, Problem> {
-    let report: AgentReport = serde_json::from_slice(strip_bom(body)?)
+    let report: AgentReport = serde_json::from_str(&decode_body(body)?)
         .map_err(|error| Problem::new(ProblemKind::BadJson, format!("The body is not a report: {error}.")))?;
     if ![&report.installed, &report.target, &report.seen].into_iter().flatten().all(|id| is_name(id)) {
         return Err(bad_field(format!("'installed', 'target' and 'seen' must have {NAME_RULE}.")));

@@ -1,5 +1,6 @@
 //! Parses the small JSON bodies of admin requests: a single object without unknown or duplicate fields.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::time::Duration;
 
@@ -44,9 +45,9 @@ where
 impl JsonFields {
     /// Parses an object, and rejects duplicate fields and fields that are not in `allowed_fields`.
     pub fn parse(bytes: &[u8], allowed_fields: &[&str]) -> Result<JsonFields, Problem> {
-        let bytes = strip_bom(bytes)?;
+        let text = decode_body(bytes)?;
         let fields: JsonFields =
-            serde_json::from_slice(bytes).map_err(|error| bad_json(&error, allowed_fields))?;
+            serde_json::from_str(&text).map_err(|error| bad_json(&error, allowed_fields))?;
         for (index, (name, _)) in fields.0.iter().enumerate() {
             if !allowed_fields.contains(&name.as_str()) {
                 let detail =
@@ -153,9 +154,9 @@ impl<'de> Deserialize<'de> for JsonFields {
     }
 }
 
-/// Removes a leading byte-order mark, which some editors write at the start of a JSON file.
-pub(crate) fn strip_bom(json: &[u8]) -> Result<&[u8], Problem> {
-    model::text::strip_bom(json).map_err(|error| {
+/// Returns the text of a JSON body.
+pub(crate) fn decode_body(json: &[u8]) -> Result<Cow<'_, str>, Problem> {
+    model::text::decode(json).map_err(|error| {
         let detail = format!("The body is not JSON: {error}. Nothing was done.");
         Problem::new(ProblemKind::BadJson, detail)
     })

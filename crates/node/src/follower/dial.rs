@@ -26,7 +26,7 @@ use transport::access_token::AccessToken;
 
 use super::seed_client::{CONNECT_TIMEOUT, SeedClient};
 use super::seed_urls::SeedUrls;
-use crate::host::security::credentials::{read_setting_file, warn_if_world_accessible};
+use crate::host::security::credentials::{read_setting_text, warn_if_world_accessible};
 
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The dial of a seed that is cut off or catching up takes this much longer. The search tries other seeds meanwhile, and
@@ -67,8 +67,7 @@ impl Dialer {
 
     fn reload_token(&self) -> Result<(), String> {
         let Some(path) = &self.token_file else { return Ok(()) };
-        let text =
-            model::text::decode_text(read_setting_file("follow_token_file", path)?).unwrap_or_default();
+        let text = read_setting_text("follow_token_file", path)?;
         let access_file = settings::AccessFile::parse(&text)
             .map_err(|reason| format!("follow_token_file cannot be used: {reason}"))?;
         let text = access_file.map_or(text, |file| file.access_token.encode());

@@ -43,8 +43,8 @@ impl Receipts {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             result => result.map_err(|error| refuse(format!("cannot be read ({error})")))?,
         };
-        let lines = parse(&String::from_utf8_lossy(&bytes))
-            .map_err(|number| refuse(format!("is damaged in line {number}")))?;
+        let text = model::text::decode(&bytes).map_err(|error| refuse(format!("is damaged ({error})")))?;
+        let lines = parse(&text).map_err(|number| refuse(format!("is damaged in line {number}")))?;
         Ok(Self { path, lines })
     }
 
@@ -75,7 +75,7 @@ fn format_batch(hashes: impl Iterator<Item = String>) -> String {
 /// Returns the receipts, or the number of the first damaged line.
 fn parse(text: &str) -> Result<BTreeSet<String>, usize> {
     let mut receipts = BTreeSet::new();
-    let mut lines = text.trim_start_matches('\u{feff}').lines().map(str::trim).zip(1..).peekable();
+    let mut lines = text.lines().map(str::trim).zip(1..).peekable();
     while let Some((line, number)) = lines.next() {
         let is_cut_short = line.len() < HASH_DIGITS + CHECKSUM_DIGITS
             && line.bytes().all(|byte| byte.is_ascii_hexdigit())
@@ -102,7 +102,7 @@ mod tests {
         let (first, second) = (batch(&["a", "b"]), batch(&["c"]));
         let expected = parse(&first).unwrap();
         assert_eq!(expected.len(), 2);
-        assert_eq!(parse(&format!("\u{feff}{}", first.replace('\n', "\r\n"))).unwrap(), expected);
+        assert_eq!(parse(&first.replace('\n', "\r\n")).unwrap(), expected);
         for length in 0..second.len() {
             let interrupted = format!("{first}{}", &second[..length]);
             assert!(parse(&interrupted).unwrap().is_superset(&expected));

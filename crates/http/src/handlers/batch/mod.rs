@@ -651,13 +651,13 @@ mod tests {
     }
 
     #[test]
-    fn accepts_bom_and_crlf_but_rejects_utf16() {
+    fn accepts_bom_and_crlf_but_rejects_utf16_without_bom() {
         let (operation, bom) = ("{\"op\":\"get\",\"key\":\"a\"}", "\u{feff}");
         let json_document = format!("{bom}{{\"operations\":[\r\n{operation},\r\n{operation}]}}\r\n\r\n");
         let ndjson_lines = format!("{bom}{operation}\r\n{bom}{operation}\r\n\r\n  ");
         for (text, format) in [(json_document, BatchFormat::Json), (ndjson_lines, BatchFormat::Ndjson)] {
             assert_eq!(deserialize_operations(&text.clone().into(), format).unwrap().len(), 2, "{text:?}");
-            let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let utf16: Vec<u8> = text.replace(bom, "").encode_utf16().flat_map(u16::to_le_bytes).collect();
             let problem = deserialize_operations(&utf16.into(), format).unwrap_err();
             assert!(
                 problem.kind == ProblemKind::BadJson && problem.detail.contains("UTF-16"),

@@ -7,14 +7,13 @@ use api::operations::{
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use model::text::BOM;
 use model::{Key, Preconditions, prefix_from_percent};
 use service::{BatchOperation, CONTENT_TYPE_BYTES_MAX, DeleteRequest, PutRequest, WriteOptions, to_sentence};
 
 use super::{BatchFormat, OperationMeta, too_many_operations};
 use crate::handlers::update::{CONTEXT_TOKEN_REFUSAL, InvalidUpdate, Update};
 use crate::problem::{Problem, ProblemKind, bad_ttl};
-use crate::request::json::strip_bom;
+use crate::request::json::decode_body;
 use crate::request::options::{check_content_type, parse_duration, to_part};
 
 const EXAMPLE_OPERATION: &str = "{\"op\": \"put\", \"key\": \"a\", \"text\": \"1\"}";
@@ -24,25 +23,23 @@ pub(super) fn deserialize_operations(
     bytes: &Bytes,
     format: BatchFormat,
 ) -> Result<Vec<OperationRepr>, Problem> {
-    let bytes = strip_bom(bytes)?;
+    let text = decode_body(bytes)?;
     if format == BatchFormat::Json {
-        let batch: Result<JsonObject<BatchRepr>, _> = serde_json::from_slice(bytes);
+        let batch: Result<JsonObject<BatchRepr>, _> = serde_json::from_str(&text);
         return batch
             .map(|JsonObject(batch)| batch.operations)
             .map_err(|error| json_error_to_problem(&error, error.line()));
     }
     let mut operations = Vec::new();
-    for (line, line_number) in bytes.split(|byte| *byte == b'\n').zip(1..) {
-        // If the body is a concatenation of files, any line may start with a byte-order mark.
-        let line = line.strip_prefix(BOM.as_bytes()).unwrap_or(line);
-        if line.iter().all(u8::is_ascii_whitespace) {
+    for (line, line_number) in text.split('\n').zip(1..) {
+        if line.trim_ascii().is_empty() {
             continue;
         }
         if operations.len() == BATCH_OPERATIONS_MAX {
             return Err(too_many_operations());
         }
         let JsonObject(operation) =
-            serde_json::from_slice(line).map_err(|error| json_error_to_problem(&error, line_number))?;
+            serde_json::from_str(line).map_err(|error| json_error_to_problem(&error, line_number))?;
         operations.push(operation);
     }
     Ok(operations)

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use command::exit::FatalError;
 use model::NodeId;
-use model::text::{decode_text, normalize_to_utf8};
+use model::text::decode_text;
 use settings::{Settings, read_small_file};
 use transport::secret::{SecretId, Secrets};
 use transport::{Certificates, ClusterKeys, Transport};
@@ -134,8 +134,7 @@ impl CredentialSource {
                         "secret_file {path} cannot be used: {reason}; create one with: mangrove secret new FILE"
                     )
                 };
-                let text = decode_text(read_setting_file("secret_file", path)?)
-                    .map_err(|error| invalid_file(error.to_string()))?;
+                let text = read_setting_text("secret_file", path)?;
                 Secrets::parse(&text).map_err(|error| invalid_file(error.to_string()))?
             }
         };
@@ -189,11 +188,14 @@ pub(crate) fn warn_if_world_accessible(setting: &str, path: &Path) {
     }
 }
 
-/// Reads the text file at `path` and converts it to UTF-8. `setting` is the name of the setting that supplied
-/// the path. The error message includes both.
+/// Reads the text file at `path`. `setting` is the name of the setting that supplied the path. The error message
+/// includes both.
+pub(crate) fn read_setting_text(setting: &str, path: &Path) -> Result<String, String> {
+    let text = read_small_file(path).and_then(|bytes| decode_text(bytes).map_err(|error| error.to_string()));
+    text.map_err(|reason| format!("{setting} {} cannot be read: {reason}", path.display()))
+}
+
+/// Like [`read_setting_text`], but returns UTF-8 bytes, which PEM parsers take.
 pub(crate) fn read_setting_file(setting: &str, path: &Path) -> Result<Vec<u8>, String> {
-    let bytes = read_small_file(path);
-    bytes
-        .map(normalize_to_utf8)
-        .map_err(|reason| format!("{setting} {} cannot be read: {reason}", path.display()))
+    read_setting_text(setting, path).map(String::into_bytes)
 }
