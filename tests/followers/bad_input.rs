@@ -147,7 +147,9 @@ fn upgrade(node: Api) -> TcpStream {
     let mut stream = TcpStream::connect(node.address).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let headers = "Host: localhost\r\nConnection: upgrade\r\nUpgrade: mangrove-follow/1";
-    write!(stream, "GET /v1/follow HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
+    let features = follow::LinkFeatures::ALL.names().join(",");
+    write!(stream, "GET /v1/follow HTTP/1.1\r\n{headers}\r\nMangrove-Follow-Features: {features}\r\n\r\n")
+        .unwrap();
     let mut response = Vec::new();
     while !response.ends_with(b"\r\n\r\n") {
         let mut byte = [0];

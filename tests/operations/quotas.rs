@@ -338,21 +338,6 @@ fn export_restores_quotas_in_the_same_and_in_a_new_cluster() {
 }
 
 #[test]
-fn set_warns_only_of_members_that_may_ignore_the_quota() {
-    let mut cluster = Cluster::start_for_faults(2, FAST_REPAIR);
-    let api = cluster.api(0);
-    let wait_for_warning = |expected: &str| {
-        wait_until(expected, WAIT_TIMEOUT, || {
-            let warning = run_cli(api, &["quota", "set", "a/", "1MiB"]).expect_code(0).stderr;
-            if warning.split(';').next() == Some(expected) { Ok(()) } else { Err(warning) }
-        });
-    };
-    wait_for_warning("");
-    cluster.nodes[1].stop();
-    wait_for_warning("warning: this member is not connected to n2");
-}
-
-#[test]
 fn quota_that_probably_misses_its_keys_gets_a_warning() {
     let cluster = Cluster::start(1, FAST_REPAIR);
     for prefix in ["a/*", "a/,b/", "a/\r"] {

@@ -399,8 +399,6 @@ pub enum WarningType {
     CertificateRefused,
     /// A prefix uses at least nine tenths of its quota.
     QuotaNearlyFull,
-    /// The cluster has quotas, but the version of some members ignores them.
-    QuotaIgnored,
     /// An access token holds its whole share of the node's watches, exports or connections.
     ShareReached,
 }
@@ -424,7 +422,6 @@ impl WarningType {
         WarningType::CertificateExpires,
         WarningType::CertificateRefused,
         WarningType::QuotaNearlyFull,
-        WarningType::QuotaIgnored,
         WarningType::ShareReached,
     ];
 
@@ -447,7 +444,6 @@ impl WarningType {
             WarningType::CertificateExpires => "certificate-expires",
             WarningType::CertificateRefused => "certificate-refused",
             WarningType::QuotaNearlyFull => "quota-nearly-full",
-            WarningType::QuotaIgnored => "quota-ignored",
             WarningType::ShareReached => "share-reached",
         }
     }

@@ -114,8 +114,7 @@ impl RecordedValue {
 pub struct MemberHistory {
     /// The member's name.
     pub name: String,
-    /// `recording` if it records all selected keys. Otherwise `not-recording`, `unreachable`, `outdated`, `failed` or
-    /// `removed`.
+    /// `recording` if it records all selected keys. Otherwise `not-recording`, `unreachable`, `failed` or `removed`.
     pub state: String,
     /// The prefixes that it records, percent-encoded.
     pub prefixes: Vec<String>,

@@ -9,10 +9,9 @@ use serde::{Deserialize, Serialize};
 pub struct QuotasView {
     /// The quotas, in the order of their prefixes.
     pub quotas: Vec<QuotaView>,
-    /// The names of the members whose version ignores quotas.
+    /// Always empty, because every member applies quotas.
     pub outdated_members: Vec<String>,
-    /// The names of the members of which that is unknown, because they are down or have not been connected to the responding
-    /// member.
+    /// Always empty, for the same reason.
     pub unconfirmed_members: Vec<String>,
 }
 

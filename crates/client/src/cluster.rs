@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use api::{Drills, Health, Leave, Ready, RepairBegun, Repairs, TreeRange, WarningType};
+use api::{Drills, Health, Leave, Ready, RepairBegun, Repairs, TreeRange};
 use hyper::Method;
 
 use crate::client::Client;
@@ -47,17 +47,6 @@ pub struct Readiness {
     pub reason: Option<String>,
     /// The warnings of a node that is ready.
     pub warnings: Vec<Warning>,
-}
-
-/// Returns whether a node warns in its response to `/readyz` that it is cut off from its peers or its upstream.
-/// Such a node still answers requests.
-pub fn is_cut_off(ready: &Ready) -> bool {
-    let kinds = [WarningType::Isolated, WarningType::RepairStalled, WarningType::NoUpstream];
-    kinds.into_iter().any(|kind| has_warning(ready, kind))
-}
-
-fn has_warning(ready: &Ready, kind: WarningType) -> bool {
-    ready.warnings.iter().any(|warning| warning.kind == kind.name())
 }
 
 impl Client {

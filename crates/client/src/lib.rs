@@ -125,7 +125,7 @@ pub use certificate::{ClientCertificate, describe_certificate_refusal};
 pub use client::{Client, ClientOptions};
 pub use cluster::{
     AgreementView, ClusterView, DamageView, Evicted, Forgetting, MemberView, NodeView, PairView, Readiness,
-    RemovedView, WaitsFor, Warning, is_cut_off,
+    RemovedView, WaitsFor, Warning,
 };
 pub use error::{Error, with_causes};
 pub use kv::{

@@ -1,6 +1,6 @@
 //! The counts that describe a subtree of followers. Each heartbeat carries the summary of its sender's
-//! subtree, and each node adds up those of its children. Unlike the roster, the summary includes the
-//! followers of older versions, and no disconnected ones.
+//! subtree, and each node adds up those of its children. Unlike the roster, the summary includes no
+//! disconnected followers.
 
 use std::time::Duration;
 

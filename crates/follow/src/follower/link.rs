@@ -83,7 +83,7 @@ pub(super) struct Link {
     pub connection: u64,
     pub address: Address,
     pub path: Path,
-    /// `None` if the upstream is too old to accept reports.
+    /// `None` until the upstream has sent its notice.
     pub roster_notice: Option<RosterNotice>,
     pub has_reports_in_flight: bool,
     pub opened_at: Duration,

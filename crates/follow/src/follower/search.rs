@@ -8,7 +8,7 @@ use rand::{Rng, RngExt};
 
 use super::failure::{Failure, FailureKind};
 use crate::codec::{FrameReader, HANDSHAKE_BYTES_MAX};
-use crate::event::{Action, Connection, DialError};
+use crate::event::{Action, Connection};
 use crate::frames::{Address, Control, EXCLUDED_RELAYS_MAX, Refusal, UpstreamFrame, Welcome};
 use crate::lineage::Lineage;
 use crate::rules::{Rule, Rules};

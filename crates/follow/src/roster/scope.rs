@@ -1,8 +1,6 @@
 //! The scope in a follower's report.
 //!
-//! The encoding of a [`Report`] is frozen, so the scope travels as the first of its warnings, with a kind of its own. Older
-//! relays and members therefore pass it on and save it. They also list it as a warning, so that their operators do not take
-//! the follower for a full one.
+//! The encoding of a [`Report`] is frozen, so the scope travels as the first of its warnings, with a kind of its own.
 
 use model::Scope;
 

@@ -121,7 +121,7 @@ pub(crate) mod spec {
             "Returns each quota with its usage at this member.",
         )
         .tag(tag::QUOTAS)
-        .json_response::<QuotasView>("The quotas, and the members that may ignore them.")
+        .json_response::<QuotasView>("The quotas.")
         .problems(&[STATUS_PROBLEMS, &[MemberRequired, NotReady, WritesStopped]])
     }
 
@@ -135,7 +135,7 @@ pub(crate) mod spec {
             .tag(tag::QUOTAS)
             .parameters([prefix()])
             .request_body("The limit in bytes.", [json_with_schema(body)])
-            .json_response::<QuotasView>("This quota, and the members that may ignore it.")
+            .json_response::<QuotasView>("This quota.")
             .problems(&[
                 COMMON_PROBLEMS,
                 JSON_BODY_PROBLEMS,

@@ -122,7 +122,7 @@ pub(crate) mod spec {
                 query(
                     "ignore_unnamed",
                     boolean(),
-                    "Ignores the followers that are too old to confirm anything.",
+                    "Succeeds even if the roster lacks some connected followers.",
                 ),
             ])
             .json_response::<FollowersWaited>(

@@ -101,7 +101,8 @@ impl World {
 
 #[test]
 fn member_is_ready_as_soon_as_it_has_its_hints() {
-    let mut world = cluster_with_stopped_member(&SimConfig::default());
+    // With a few seeds, the other peer's regular session starts during the handoff, and sends the hints too.
+    let mut world = cluster_with_stopped_member(&SimConfig { seed: 1, ..SimConfig::default() });
     assert!(world.time_start(h(3)) < Duration::from_millis(200));
     assert_eq!(world.key_count(h(3)), ALL_KEYS);
     world.run_for(secs(60)).unwrap();

@@ -92,7 +92,7 @@ pub(super) fn render(members: &[&str], followers: &[RosterEntry], upstream: &str
 pub(super) fn render_unnamed(count: u64) -> Markup {
     html! {
         @if count > 0 {
-            p.quiet { (pluralize(count, "follower is", "followers are")) " not drawn. Those of older versions are unnamed, as is one that has just moved." }
+            p.quiet { (pluralize(count, "follower is", "followers are")) " not drawn. A follower that has just moved is unnamed." }
         }
     }
 }

@@ -75,7 +75,7 @@ table! {
              catching-up (a member is fetching the writes that it missed), \
              link-broken (a live member cannot be reached from this one), \
              certificate-expires (a renewal is overdue), certificate-refused (a new certificate was not loaded), \
-             quota-nearly-full (a prefix uses nine tenths of its quota), quota-ignored (an older member ignores quotas), \
+             quota-nearly-full (a prefix uses nine tenths of its quota), \
              share-reached (an access token holds its whole share of a resource), \
              data-lost (no member could heal a loss of data), \
              store-moved-aside (a store that could not be opened is still on disk), repair-stalled (no \

@@ -20,8 +20,8 @@ const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const WAIT_POLL_INTERVAL_MAX: Duration = Duration::from_secs(3);
 /// Each check reads the whole roster under its lock, so waits poll less often if the roster is large or contended.
 const PAUSE_PER_CHECK_TIME: u32 = 200;
-/// A live member that has not responded to a barrier for this long is taken to be too old for a roster.
-const OLDER_MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
+/// A live member with which no roster has been exchanged for this long, as over a broken link, no longer holds up a wait.
+const SILENT_MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct MemberRoster {
     pub node_state: Arc<NodeState>,
@@ -132,7 +132,7 @@ impl MemberRoster {
             confirmed.iter().for_each(|listed| drop(namesakes.remove(&listed.report.run)));
             let unnamed = self.count(&all).unnamed;
             let has_all_rosters =
-                peers.iter().all(|peer| roster.has_caught_up_with(*peer).unwrap_or(elapsed >= OLDER_MEMBER_TIMEOUT));
+                peers.iter().all(|peer| roster.has_caught_up_with(*peer).unwrap_or(elapsed >= SILENT_MEMBER_TIMEOUT));
             let reason = if !reaches_majority {
                 Some(format!("{} cannot reach a majority of the members", self.node_state.name))
             } else if let Some(name) = namesakes.values().next() {

@@ -1,7 +1,7 @@
 //! Gives an access token a new secret, while its previous secrets stay valid for an *overlap*.
 //!
 //! One update of the token's key shortens the TTLs of the previous secrets, and adds the new one as the latest sibling.
-//! Every release accepts each unexpired sibling, so older members and followers honour the overlap too. The previous
+//! Members and followers accept each unexpired sibling. The previous
 //! secrets are not written again, because that would undo a concurrent revocation.
 
 use std::time::Duration;

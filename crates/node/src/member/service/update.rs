@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use history::removals::{Target, fingerprint};
 use model::{Action, Condition, Entry, Key, Operation, ValueType};
-use requests::operations::{EntryEditor, OperationError};
+use requests::operations::EntryEditor;
 use service::{
     BatchOutcome, KeyState, PendingUpdate, PendingUpdates, ServiceError, UpdateRequest, UpdateResponse,
     UpdatesRequest, WriteOptions,

@@ -1,4 +1,4 @@
-//! Reports the usage of quotas, and the members that ignore them. Nothing here reads the disk.
+//! Reports the usage of quotas. Nothing here reads the disk.
 
 use api::format::format_bytes;
 use api::{QuotaView, QuotasView, WarningType};
@@ -23,14 +23,8 @@ impl ActiveMember {
 
 impl NodeState {
     pub(super) fn quota_warnings(&self) -> Vec<Warning> {
-        let Some(member) = self.member().filter(|member| member.quotas.last_loaded().iter().len() > 0) else {
-            return Vec::new();
-        };
-        let view = member.quotas_view();
-        [nearly_full_warning(&view.quotas), ignored_warning(&view.outdated_members)]
-            .into_iter()
-            .flatten()
-            .collect()
+        let Some(member) = self.member() else { return Vec::new() };
+        nearly_full_warning(&member.quotas_view().quotas).into_iter().collect()
     }
 
     pub(super) fn encode_quota_metrics(&self, encoder: &mut MetricsEncoder) {
@@ -84,15 +78,4 @@ fn describe_usage(quota: &QuotaView) -> String {
         format_bytes(quota.usage_bytes),
         format_bytes(quota.limit_bytes)
     )
-}
-
-fn ignored_warning(outdated_members: &[String]) -> Option<Warning> {
-    (!outdated_members.is_empty()).then(|| Warning {
-        kind: WarningType::QuotaIgnored.name().to_owned(),
-        since: None,
-        detail: format!(
-            "Quotas do not limit the clients of members before version 0.13. Upgrade {}.",
-            format_truncated_list(outdated_members)
-        ),
-    })
 }

@@ -19,7 +19,6 @@ use super::later::{KeyUndo, LaterRemovals, compare_range_deletes};
 use super::step::{self, FIRST_STEP_BYTES, Reversal, TIME_BUDGET, down_members};
 use super::{Answer, MemberService, TASK_TIMEOUT, Task, TaskResult, audit_fields, failure, removed_since};
 use crate::member::history::ChangeHistory;
-use crate::member::history::exchange::AskError;
 use crate::member::service::quorum::DEFAULT_TIMEOUT;
 use crate::member::service::quorum_batches::next_step_size;
 use crate::member::service::range_delete::parse_id;
