@@ -108,8 +108,7 @@ impl Core {
         self.repair.reset_session_interval(env.now.mono, &mut self.node.rng);
         for peer in previous.members().filter(|id| *id != local_id) {
             if !self.node.meta.membership.contains(peer) {
-                // "Roster" means the membership. The docs tell operators to look for this message.
-                tracing::info!(member = %previous.display_name(peer), "removed from the roster");
+                tracing::info!(member = %previous.display_name(peer), "removed from the membership");
                 self.sessions(env).end_session_with_peer(peer);
                 self.gc.resend_all_publications(peer);
                 self.catch_up.remove_peer(peer);

@@ -71,8 +71,7 @@ impl Peers {
         for peer in &node.other_members().collect::<Vec<_>>() {
             self.peer_states.entry(*peer).or_default();
             if !previous.contains(*peer) {
-                // "Roster" means the membership. The docs tell operators to look for this message.
-                tracing::info!(member = %node.meta.membership.display_name(*peer), "added to the roster");
+                tracing::info!(member = %node.meta.membership.display_name(*peer), "added to the membership");
                 self.add_peers(&[*peer], node, env);
             } else {
                 self.handle_contact_change(*peer, previous.contact(*peer), node, env);
