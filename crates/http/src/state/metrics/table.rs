@@ -70,21 +70,8 @@ table! {
         CATCHING_UP Gauge "mangrove_catching_up" []
             "1 while a member is fetching the writes that it missed, whether it is ready or not.";
         WARNING Gauge "mangrove_warning" ["type"]
-            "1 for each condition that needs attention although the node is serving: isolated (no recent \
-             contact with another member), no-datagrams (heartbeats arrive over TCP but not UDP), \
-             catching-up (a member is fetching the writes that it missed), \
-             link-broken (a live member cannot be reached from this one), \
-             certificate-expires (a renewal is overdue), certificate-refused (a new certificate was not loaded), \
-             quota-nearly-full (a prefix uses nine tenths of its quota), \
-             share-reached (an access token holds its whole share of a resource), \
-             data-lost (no member could heal a loss of data), \
-             store-moved-aside (a store that could not be opened is still on disk), repair-stalled (no \
-             repair with a majority has completed recently), foreign-seed (a seed belongs to another \
-             cluster), no-upstream (a follower has no upstream), replica-differs (a follower's data has \
-             long differed from its upstream's, or a node has no disk space for new values), stale (a \
-             follower has an upstream but lacks recent writes), \
-             replica-damaged (a follower serves only the intact part of its copy), clock-differs (a \
-             follower's clock differs from its member's). /readyz and mangrove status give details.";
+            "1 for each warning, which is a condition that needs attention although the node is serving. \
+             docs/reference/http-cluster.md#warnings lists the types.";
         BEHIND Gauge "mangrove_behind" []
             "1 while a member may lack data and waits for a repair session before it serves clients.";
         WRITES_STOPPED Gauge "mangrove_writes_stopped" []
