@@ -64,7 +64,8 @@ exemptions! {
         "If you restore several members together, or restore one whose clock is wrong, acknowledged writes can be lost";
     /// All members were behind at the same time, so none knew which tombstones had been collected.
     AllMembersBehind, "all_members_behind",
-        "If every member lost records or was restored at the same time, deleted values may return";
+        "If every member lost records or was restored at the same time, the members respond with 503 until you accept \
+         the loss, and deleted values may then return";
     /// Every disk with the highest watermark or horizon was lost or restored.
     GcBoundsLost, "gc_bounds_lost",
         "They may also return if every disk that recorded their garbage collection is lost or restored";
