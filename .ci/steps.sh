@@ -36,7 +36,7 @@ test_patterns() {
     memory:*) system "deploy::containers::memory::${1#*:}_" ;;
     upgrade) system frozen::mixed:: ;;
     recovery) system 'cluster::recovery_table::.*(every_fault|each_disk_fault|reset_ends_)' disk::last_copy::campaign::hundred_ ;;
-    long:sim) printf '%s\n' ::default_id_limit_ ::collects_tombstones_with_more_ _no_violations_in_many_seeds ;;
+    long:sim) printf '%s\n' ::collects_tombstones_with_more_ _no_violations_in_many_seeds ;;
     long:month) echo ::month_long_outage_ ;;
     long:storage) printf '%s\n' ::survives_300_kills_ ::open_survives_every_amount_ ;;
     long:power) echo ::power_cuts_over_busy_hour_ ;;

@@ -59,7 +59,8 @@ fn source_paths_in_the_docs_exist() {
         for code_span in prose_lines.flat_map(|line| line.split('`').skip(1).step_by(2)) {
             // A leading slash indicates an HTTP route, and a space indicates a command.
             let is_path = code_span.contains('/') && !code_span.starts_with('/') && !code_span.contains(' ');
-            if is_path && !repo_root().join(code_span).exists() {
+            let is_generated = code_span.starts_with("target/") || code_span.starts_with("~/");
+            if is_path && !is_generated && !repo_root().join(code_span).exists() {
                 missing.push(format!("{}: {code_span}", page.display()));
             }
         }

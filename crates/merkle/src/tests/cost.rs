@@ -201,7 +201,6 @@ fn tree_cost_for_100k_keys_at_full_width() {
 }
 
 #[test]
-#[ignore = "heavy: .ci/run heavy runs it"]
 fn tree_cost_for_1m_keys() {
     insta::assert_snapshot!(tree_cost_table(
         million_key_store(),
@@ -232,7 +231,6 @@ fn cost_by_method_for_20k_keys() {
 /// * 100,000 differing keys: 16 bytes per differing key, in 5 round trips.
 /// * 500,000 differing keys: 22 bytes per differing key, in 3 round trips.
 #[test]
-#[ignore = "heavy: .ci/run heavy runs it"]
 fn auto_method_cost_for_1m_keys() {
     let base = million_key_store();
     let table = [
@@ -269,7 +267,6 @@ fn stores_with_only_differing_keys(diff_count: u64, seed: u64) -> (StaticStore, 
 /// Averages hide the worst cases, so this test records the distribution of round trips and bytes over 100
 /// seeds.
 #[test]
-#[ignore = "heavy: .ci/run heavy runs it"]
 fn sketch_cost_distribution_over_100_seeds() {
     let mut table = String::new();
     for diff_count in [1, 10, 100, 1_000, 10_000] {

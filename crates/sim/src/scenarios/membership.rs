@@ -350,7 +350,6 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "takes minutes: cargo test -p mangrove-sim --lib default_id_limit -- --ignored"]
     fn default_id_limit_keeps_membership_bounded() {
         let max_ids = replace_nodes_repeatedly(1_100, CoreConfig::default().membership_gc_threshold);
         assert!((512..IDS_MAX).contains(&max_ids), "a membership had {max_ids} IDs");
