@@ -4,8 +4,9 @@ use std::thread;
 use std::time::Duration;
 
 use crate::support::{
-    Api, Cluster, FAST_REPAIR, Input, percent_encode, random_bytes, real_files, wait_until,
+    Api, Cluster, FAST_REPAIR, Input, WAIT_TIMEOUT, percent_encode, random_bytes, real_files, wait_until,
 };
+use hyper::Method;
 use jiff::Timestamp;
 
 /// The number of concurrent clients.
@@ -83,6 +84,28 @@ fn write_just_before_clean_stop_is_replicated() {
     cluster.api(2).put("last", value.clone());
     cluster.nodes[2].stop();
     cluster.wait_everywhere("last", Some(&value));
+}
+
+#[test]
+fn clean_stop_completes_the_quorum_writes_that_it_has_accepted() {
+    let mut cluster = Cluster::start(2, &["--transport-delay=200ms"]);
+    let api = cluster.api(0);
+    let batch = r#"{"operations":[{"op":"put","key":"batch","text":"v"}]}"#;
+    let requests = [(Method::PUT, "/v1/kv/single?w=all", "1"), (Method::POST, "/v1/batch?w=all", batch)];
+    let clients = requests.map(|(method, target, body)| {
+        thread::spawn(move || {
+            api.send(method, target, &[("content-type", "application/json")], body).unwrap()
+        })
+    });
+    wait_until("the member has accepted both writes", WAIT_TIMEOUT, || {
+        let keys = api.list_keys("");
+        if keys.len() == 2 { Ok(()) } else { Err(format!("{keys:?}")) }
+    });
+    cluster.nodes[0].stop();
+    for response in clients.map(|client| client.join().unwrap()) {
+        assert!(response.is_success() && !response.text().contains("too-few-copies"), "{}", response.text());
+    }
+    assert_eq!(cluster.api(1).list_keys(""), ["batch", "single"]);
 }
 
 /// Writes, overwrites and deletes keys through all nodes, and asserts that every node has the final state.

@@ -4,12 +4,11 @@ use std::sync::Arc;
 
 use listener::TlsConfig;
 use service::{AccessPolicy, Service, ServiceHandle};
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::Node;
 use crate::host::ports::{ClientListeners, spawn_server};
-use crate::host::systemd;
+use crate::host::{systemd, tasks};
 use crate::member::runtime::disk_monitor;
 use crate::member::service::MemberService;
 use crate::member::telemetry::history;
@@ -19,7 +18,7 @@ impl Node {
     /// Spawns the server, the task that samples the node's status for the dashboard, the disk space
     /// monitor and the systemd notifier.
     ///
-    /// All of them run until `draining` is cancelled at the start of shutdown. The returned task finishes
+    /// All of them run until `draining` is cancelled at the start of shutdown. The returned token is cancelled
     /// when the last connection has closed.
     pub(crate) fn spawn_client_server<S: Service>(
         &self,
@@ -27,7 +26,7 @@ impl Node {
         listeners: ClientListeners,
         tls: Option<Arc<TlsConfig>>,
         draining: &CancellationToken,
-    ) -> JoinHandle<()> {
+    ) -> CancellationToken {
         let settings = &self.settings;
         history::spawn_sampler(&self.node_state, draining.clone());
         disk_monitor::spawn_monitor(&self.node_state, settings, draining.clone());
@@ -37,7 +36,7 @@ impl Node {
             MemberService::new(Arc::clone(&self.node_state), self.client_drain.clone(), draining.clone());
         let policy =
             if settings.require_token { AccessPolicy::RequireAccessToken } else { AccessPolicy::Open };
-        spawn_server(
+        let server = spawn_server(
             ServiceHandle::new(Arc::new(into_service(service)), policy),
             settings,
             listeners,
@@ -45,6 +44,13 @@ impl Node {
             tls,
             &self.client_drain,
             draining,
-        )
+        );
+        let drained = CancellationToken::new();
+        let guard = drained.clone().drop_guard();
+        tasks::spawn(async move {
+            let _ = server.await;
+            drop(guard);
+        });
+        drained
     }
 }

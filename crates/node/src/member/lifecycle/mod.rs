@@ -91,13 +91,15 @@ enum IncarnationExit {
     StoreStopped(Option<Arc<dyn Engine>>),
 }
 
-/// The cancellation tokens for the two stages of stopping a node.
+/// The cancellation tokens for the stages of stopping a node.
 #[derive(Clone, Copy)]
 struct StopSignals<'a> {
     /// Cancelled from outside, to request a shutdown.
     shutdown: &'a CancellationToken,
     /// Cancelled by the node, to stop serving clients.
     draining: &'a CancellationToken,
+    /// Cancelled once the clients' last connection has closed or was aborted.
+    drained: &'a CancellationToken,
 }
 
 /// The resources of a node that live as long as the process, across incarnations and changes of cluster.
@@ -201,7 +203,7 @@ pub async fn run<S: Service>(
     )
     .await;
     upstream::spawn(&node.node_state, &roster, &node.settings, draining.clone())?;
-    let server = node.spawn_client_server(into_service, listeners, tls, &draining);
+    let drained = node.spawn_client_server(into_service, listeners, tls, &draining);
     readiness::log_if_removed(meta.as_ref().filter(|_| !node.settings.rejoin));
     // The marker lets a later start detect that the data volume is not mounted.
     let is_marker_needed = !node.settings.require_data && !node.settings.rejoin;
@@ -210,10 +212,11 @@ pub async fn run<S: Service>(
     let is_ready = move || node_state.not_ready_reason().is_none();
     let stop = &supervisor.stop;
     stop_after_drain(shutdown, stop.clone(), node.client_drain.clone(), is_ready);
-    let result = node.run_until_shutdown(meta, &mut inbox, stop, &draining).await;
+    let stop_signals = StopSignals { shutdown: stop, draining: &draining, drained: &drained };
+    let result = node.run_until_shutdown(meta, &mut inbox, stop_signals).await;
     stop.cancel();
     draining.cancel();
-    let _ = server.await;
+    drained.cancelled().await;
     tokio::join!(roster.save(), node.transport.shutdown(DRAIN_TIMEOUT), traces::shutdown_exporter(exporter));
     let result = close_store(&node.node_state, result).await;
     Arc::clone(&node.node_state.changes).close(node.node_state.member().is_some()).await;
@@ -251,9 +254,9 @@ impl Node {
         &self,
         mut meta: Option<Meta>,
         inbox: &mut Inbox,
-        shutdown: &CancellationToken,
-        draining: &CancellationToken,
+        stop_signals: StopSignals<'_>,
     ) -> Result<NodeExit, FatalError> {
+        let shutdown = stop_signals.shutdown;
         let had_left_at_start = meta.as_ref().is_some_and(Meta::has_left);
         let (mut is_process_restart, mut reusable_engine) = (meta.is_some(), None);
         loop {
@@ -270,13 +273,7 @@ impl Node {
                 }
             };
             match self
-                .run_incarnation(
-                    member_meta,
-                    reusable_engine.take(),
-                    is_process_restart,
-                    inbox,
-                    StopSignals { shutdown, draining },
-                )
+                .run_incarnation(member_meta, reusable_engine.take(), is_process_restart, inbox, stop_signals)
                 .await?
             {
                 IncarnationExit::Stopped => return Ok(NodeExit::Stopped),
@@ -416,7 +413,7 @@ impl Node {
         is_process_restart: bool,
         stop_signals: StopSignals<'_>,
     ) -> Result<IncarnationExit, FatalError> {
-        let StopSignals { shutdown, draining } = stop_signals;
+        let StopSignals { shutdown, draining, drained } = stop_signals;
         let member = Arc::clone(&protocol.member);
         let meta = protocol.core.meta();
         let founded_at =
@@ -458,10 +455,11 @@ impl Node {
             duplicate_error = self.wait_until_duplicate_detected(&member) => Err(duplicate_error),
             result = &mut result_rx => return to_incarnation_exit(result),
         };
-        // In-flight client writes finish first, so that the protocol can still send them to other members.
+        // Open requests finish first, because they need the protocol to reach other members.
         if matches!(exit, Ok(IncarnationExit::Stopped)) {
             draining.cancel();
             let _ = tokio::time::timeout(DRAIN_TIMEOUT, member.write_gate.close()).await;
+            drained.cancelled().await;
         }
         stop_protocol.cancel();
         match result_rx.await {
