@@ -60,7 +60,7 @@ def test_files_may_be_saved_in_other_ways(connect: Connect, secure: Cluster, acc
     for encoding in "utf-16", "latin-1":
         access.write_text("# café\n" + originals[access], encoding)
         with pytest.raises(ValueError, match=f"{access.name} is not valid UTF-8"):
-            connect(token_file=str(access))
+            connect(token_file=str(access)).get(key)
 
 
 def test_unusable_file_is_named_but_not_quoted(connect: Connect, secure: Cluster, access: Path) -> None:
