@@ -57,7 +57,7 @@ measure() {
     measure_command "$1" 'SET -P 16' set 16
     measure_command "$1" 'GET -P 16' get 16
     measure_command "$1" PING ping_mbulk
-    if [ "$2" = "$mangrove" ]; then
+    if [ "$2" != redis-server ]; then
         for method in PUT GET; do
             rate=$(wrk -t 1 -c "$connections" -d 3s -s "$directory/requests.lua" "http://127.0.0.1:$port" -- "$method" | awk '/^Requests/ { print $2 }')
             printf '%s\tHTTP %s\t%s\n' "$1" "$method" "$rate"
