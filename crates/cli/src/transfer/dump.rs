@@ -65,11 +65,11 @@ pub(super) fn parse_in_background(input: Box<dyn Read + Send>) -> io::Result<Dum
             record_start: Cell::new(0),
         };
         let mut json = serde_json::Deserializer::from_reader(BufReader::new(LimitedReader(input, &parser)));
-        let result = json.deserialize_any(&parser).map_err(|error| describe_error(&error));
+        let result = json.deserialize_any(&parser).map_err(describe_error);
         let trailing_text =
             |_| "continues after its first JSON document: import one output at a time".to_owned();
         let check_end = |end| match json.end() {
-            Err(error) if error.is_io() => Err(describe_error(&error)),
+            Err(error) if error.is_io() => Err(describe_error(error)),
             result => result.map(|()| end).map_err(trailing_text),
         };
         let mut batch = parser.batch.take();
@@ -79,10 +79,10 @@ pub(super) fn parse_in_background(input: Box<dyn Read + Send>) -> io::Result<Dum
     Ok(receiver.into_iter().flatten())
 }
 
-fn describe_error(error: &serde_json::Error) -> String {
+fn describe_error(error: serde_json::Error) -> String {
     let message: String = error.to_string().chars().take(MESSAGE_CHARS_MAX).collect();
     match error.classify() {
-        Category::Io => format!("cannot be read: {message}"),
+        Category::Io => format!("cannot be read: {}", std::io::Error::from(error)),
         Category::Eof => format!("is cut short: {message}"),
         Category::Syntax | Category::Data => format!("is not {SUPPORTED_FORMATS}: {message}"),
     }
