@@ -38,7 +38,7 @@ pub type Forgetting = api::Forgetting<String>;
 pub type WaitsFor = api::WaitsFor<String>;
 
 /// The result of a readiness check.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Readiness {
     /// Whether the node serves reads and writes.
