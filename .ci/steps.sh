@@ -256,6 +256,8 @@ fixed_seeds='0 260 2000
 0 60 1000 --hints
 0 60 1000 --links
 0 60 1000 --bursts
+0 40 1000 --majorities
+1000 1020 1500 --majorities --types
 0 40 1000 --quotas
 1000 1020 1500 --quotas --types
 0 45 300 --types --followers 5
@@ -445,7 +447,7 @@ step_search() {
     local mode flags seed=${SEARCH_SEED:-$(($(date +%s) * 1000000))}
     echo "SEARCH_SEED=$seed"
     build_program release
-    for mode in "" --plain-clients --keep-deletes --followers=5 '--followers=5 --scopes' --types --zones --hints --links --bursts --quotas; do
+    for mode in "" --plain-clients --keep-deletes --followers=5 '--followers=5 --scopes' --types --zones --hints --links --bursts --majorities --quotas; do
         read -ra flags <<<"$mode"
         echo "starting at seed $seed${mode:+, with $mode}:"
         simulate --seeds "$seed..$((seed + 1000000))" --for "$((${SIMULATE_SECONDS:-120} / 8))s" "${flags[@]}"

@@ -21,3 +21,4 @@ mod unread_siblings;
 mod watch;
 mod watch_snapshots;
 mod write_groups;
+mod write_reads;

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 /// Disables background replication, so that data only moves between nodes as part of a client request.
 pub(super) const NO_AUTO_REPLICATION: &[&str] =
-    &["--rumors", "off", "--anti-entropy", "off", "--allow-drills"];
+    &["--rumors", "off", "--anti-entropy", "off", "--consistency", "local", "--allow-drills"];
 
 #[track_caller]
 fn send(api: Api, method: Method, target: &str, headers: &[(&str, &str)], body: &str) -> Response {
@@ -78,7 +78,7 @@ fn write_that_misses_quorum_still_replicates_later() {
     // The patient failure detector still takes the peers for alive.
     api3.isolate("10m");
     let read_response = get(api3, "k?r=2&timeout=300ms");
-    let write_response = put(api3, "/v1/kv/k?w=2&timeout=500ms", "v");
+    let write_response = put(api3, "/v1/kv/k?w=2&r=1&timeout=500ms", "v");
     assert_problem(&write_response, 503, "too-few-copies");
     assert_eq!(
         (write_response.header("mangrove-copies"), write_response.header("retry-after")),
@@ -182,7 +182,7 @@ fn batch_is_durable_on_requested_number_of_members() {
     let two_operations =
         [json!({"op": "put", "key": "k0", "text": "alone"}), json!({"op": "get", "key": "k1", "text": true})];
     api3.isolate("10m");
-    let write_response = batch(api3, "?w=2&timeout=500ms", &two_operations);
+    let write_response = batch(api3, "?w=2&r=1&timeout=500ms", &two_operations);
     let batch_results = results(&write_response);
     assert_eq!(
         (&batch_results[0]["status"], &batch_results[0]["copies"]),
@@ -362,7 +362,7 @@ fn batch_prefix_delete_and_undo_need_no_response_for_each_key() {
     assert_eq!(response["results"].as_array().unwrap().iter().find(|result| result["status"] != 201), None);
     assert_eq!(far.view().unwrap().keys, KEYS + 1);
 
-    let deleted = send(near, Method::DELETE, "/v1/kv?prefix=k/&w=all&timeout=20s", &[], "").json();
+    let deleted = send(near, Method::DELETE, "/v1/kv?prefix=k/&w=all&r=1&timeout=20s", &[], "").json();
     // A busy machine may end the delete early.
     let remaining = near.view().unwrap().keys;
     assert!(remaining < KEYS && far.view().unwrap().keys == remaining, "{deleted}");

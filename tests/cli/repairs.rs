@@ -9,7 +9,7 @@ use crate::support::{
 use serde_json::Value;
 
 /// Disables rumors and anti-entropy, so that only the repairs that a test requests move data.
-const NO_AUTO_REPLICATION: &[&str] = &["--rumors", "off", "--anti-entropy", "off"];
+const NO_AUTO_REPLICATION: &[&str] = &["--rumors", "off", "--anti-entropy", "off", "--consistency", "local"];
 
 /// Writes `count` keys under `prefix` from several threads.
 fn write_keys(api: Api, prefix: &str, count: usize, value: &[u8]) {

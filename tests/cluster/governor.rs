@@ -7,7 +7,7 @@ use crate::support::{Api, Cluster, WAIT_TIMEOUT, random_bytes, wait_until};
 use serde_json::Value;
 
 /// Disables rumors and automatic anti-entropy, so that only the requested repair transfers data.
-const NO_AUTO_REPLICATION: &[&str] = &["--rumors", "off", "--anti-entropy", "off"];
+const NO_AUTO_REPLICATION: &[&str] = &["--rumors", "off", "--anti-entropy", "off", "--consistency", "local"];
 const RATE_LIMIT: u64 = 1 << 20;
 /// The number of missing keys, which take ten seconds to transfer at the rate limit.
 const KEYS: u64 = 160;

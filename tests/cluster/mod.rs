@@ -5,6 +5,7 @@ mod chaos;
 mod clocks;
 mod conflicts;
 mod connectivity;
+pub(crate) mod consistency;
 mod duplicate_node;
 mod faults;
 mod governor;

@@ -55,8 +55,16 @@ fn for_each_concurrently<T: Sync>(inputs: &[T], action: impl Fn(&T) + Sync) {
 
 #[test]
 fn converges_with_anti_entropy_only() {
-    let cluster =
-        assert_converges(&["--rumors", "off", "--repair-interval", "100ms", "--forget-deletes", "on"]);
+    let cluster = assert_converges(&[
+        "--rumors",
+        "off",
+        "--consistency",
+        "local",
+        "--repair-interval",
+        "100ms",
+        "--forget-deletes",
+        "on",
+    ]);
     // A tombstone is collected once every member is known to have it.
     wait_until("tombstones are collected", Duration::from_secs(90), || {
         let views = cluster.apis().iter().map(|api| api.view()).collect::<Result<Vec<_>, _>>()?;
@@ -71,7 +79,7 @@ fn converges_with_anti_entropy_only() {
 
 #[test]
 fn converges_with_rumors_only() {
-    assert_converges(&["--anti-entropy", "off"]);
+    assert_converges(&["--anti-entropy", "off", "--consistency", "local"]);
 }
 
 /// The write's rumor waits for a flush, but the goodbye datagram does not and can overtake it.

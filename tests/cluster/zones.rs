@@ -16,7 +16,7 @@ fn start(zones: &[&str]) -> Cluster {
 #[track_caller]
 fn wait_write_status(api: Api, status: u16) {
     wait_until(format!("a write to two zones gets {status}"), WAIT_TIMEOUT, || {
-        let response = api.try_put("probe?w=two-zones&timeout=500ms", "v")?;
+        let response = api.try_put("probe?w=two-zones&r=1&timeout=500ms", "v")?;
         (response.status == status && !response.text().contains("too-few-copies"))
             .then_some(())
             .ok_or(response.text())

@@ -169,7 +169,7 @@ fn put_behind_proxy(cluster: &mut Cluster, node: usize) -> Arc<LinkLimits> {
 #[test]
 #[ignore = "slow: .ci/run slow runs it"]
 fn large_value_crosses_slow_link_without_timeout() {
-    let mut cluster = Cluster::new_for_faults(2, &["--rumors", "off"]);
+    let mut cluster = Cluster::new_for_faults(2, &["--rumors", "off", "--consistency", "local"]);
     let link = put_behind_proxy(&mut cluster, 1);
     cluster.start_all();
     link.bytes_per_second.store(16_000, Ordering::SeqCst);
@@ -186,7 +186,8 @@ fn large_value_crosses_slow_link_without_timeout() {
 #[test]
 #[ignore = "large: .ci/run large runs it"]
 fn stalled_repair_is_reported_with_last_error() {
-    let mut cluster = Cluster::new_for_faults(2, &[FAST_REPAIR, &["--rumors", "off"]].concat());
+    let mut cluster =
+        Cluster::new_for_faults(2, &[FAST_REPAIR, &["--rumors", "off", "--consistency", "local"]].concat());
     let link = put_behind_proxy(&mut cluster, 1);
     cluster.start_all();
     link.break_after_bytes.store(100_000, Ordering::SeqCst);

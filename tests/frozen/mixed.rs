@@ -96,6 +96,7 @@ fn rolling_upgrade_and_downgrade_under_load_lose_no_write() {
                     while !is_done.load(Ordering::Relaxed) {
                         api.put(&format!("k/{count}?w=quorum"), "v");
                         patch(api, "count?incr=1&w=quorum");
+                        api.put("default", count.to_string());
                         count += 1;
                     }
                 });
@@ -112,6 +113,7 @@ fn rolling_upgrade_and_downgrade_under_load_lose_no_write() {
         }
         cluster.wait_in_sync(Timestamp::now());
         cluster.wait_everywhere("count", Some(&count.to_string()));
+        cluster.wait_everywhere("default", Some(&(count - 1).to_string()));
         assert_eq!(cluster.api(0).list_keys("k/").len(), count);
         cluster.nodes.iter().for_each(assert_no_damage);
     }

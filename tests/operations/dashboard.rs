@@ -218,7 +218,10 @@ fn edit_form_preserves_content_type_and_expiry() {
 #[test]
 #[ignore = "needs Chromium: .ci/run browser"]
 fn differences_page_drills_down_to_keys() {
-    let cluster = Cluster::start(2, &["--rumors", "off", "--anti-entropy", "off", "--allow-drills"]);
+    let cluster = Cluster::start(
+        2,
+        &["--rumors", "off", "--anti-entropy", "off", "--consistency", "local", "--allow-drills"],
+    );
     let browser = Browser::start();
     for number in 0..400 {
         cluster.api(0).put(&format!("here/{number:03}"), "x");

@@ -128,7 +128,8 @@ fn range_delete_is_undone_at_another_member_and_later_changes_stay() {
 
 #[test]
 fn undo_sees_a_write_that_has_not_replicated_and_names_a_member_that_is_down() {
-    let mut cluster = Cluster::start_for_faults(2, &["--rumors=off", "--anti-entropy=off"]);
+    let mut cluster =
+        Cluster::start_for_faults(2, &["--rumors=off", "--anti-entropy=off", "--consistency=local"]);
     let (first, second) = (cluster.api(0), cluster.api(1));
     for key in ["a/1", "a/2", "b/1"] {
         first.put(&format!("{key}?w=all"), "old");
@@ -147,7 +148,7 @@ fn undo_sees_a_write_that_has_not_replicated_and_names_a_member_that_is_down() {
 #[test]
 #[ignore = "slow: .ci/run slow runs it"]
 fn range_delete_that_a_kill_interrupted_is_found_and_undone() {
-    let mut cluster = Cluster::start(2, FAST_REPAIR);
+    let mut cluster = Cluster::start(3, FAST_REPAIR);
     let api = cluster.api(0);
     fill(api, "app/", 2_100);
     cluster.wait_equal_roots();
@@ -179,7 +180,9 @@ fn undo_ignores_the_keys_that_a_failed_delete_saved_but_did_not_reach() {
     fill(api, "app/", 1_100);
     cluster.wait_equal_roots();
     cluster.nodes[1].pause();
-    assert!(!api.send(Method::DELETE, "/v1/kv?prefix=app/&w=all&timeout=1ms", &[], "").unwrap().is_success());
+    assert!(
+        !api.send(Method::DELETE, "/v1/kv?prefix=app/&w=all&r=1&timeout=1ms", &[], "").unwrap().is_success()
+    );
     cluster.nodes[1].resume();
     api.put("app/1050", "later");
     api.delete("app/1050");
@@ -253,7 +256,7 @@ fn history_and_undo_cross_a_thin_link_in_several_requests() {
 
 #[test]
 fn either_of_two_concurrent_range_deletes_can_be_undone() {
-    let cluster = Cluster::start(2, &["--rumors=off", "--anti-entropy=off"]);
+    let cluster = Cluster::start(2, &["--rumors=off", "--anti-entropy=off", "--consistency=local"]);
     let (first, second) = (cluster.api(0), cluster.api(1));
     for key in ["a/same", "a/rewritten-before", "a/rewritten-after"] {
         first.put(&format!("{key}?w=all"), "old");
@@ -885,8 +888,10 @@ fn undo_keeps_later_fields_elements_and_increments() {
 
 #[test]
 fn forced_undo_leaves_the_other_components_to_a_member_that_is_down() {
-    let mut cluster =
-        Cluster::start_for_faults(2, &["--history-prefix=*", "--rumors=off", "--anti-entropy=off"]);
+    let mut cluster = Cluster::start_for_faults(
+        2,
+        &["--history-prefix=*", "--rumors=off", "--anti-entropy=off", "--consistency=local"],
+    );
     let (first, second) = (cluster.api(0), cluster.api(1));
     for (target, value) in [
         ("h?field=limit", "old"),

@@ -195,7 +195,7 @@ fn request_and_repair_each_form_one_trace_across_nodes() {
     }
 
     // Rumors are off, so only a repair can replicate this write.
-    cluster.api(0).put("plain", "v");
+    cluster.api(0).put("plain?w=1", "v");
     let repairs = wait_until("both sides of a repair", WAIT_TIMEOUT, || {
         let repairs = collector.wait_for_spans("repair", 2);
         let pair = repairs.iter().find_map(|first| {

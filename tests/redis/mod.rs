@@ -1,6 +1,7 @@
 //! Tests the Redis port of real nodes.
 
 mod bad_input;
+mod consistency;
 mod database_zero;
 mod differential;
 mod followers;

@@ -120,7 +120,7 @@ impl System for Mangrove {
 
     async fn connect(&self, slot: &NodeSlot, acks: Acks) -> io::Result<HttpClient> {
         let connection = Connection::to_address(slot.client_address);
-        let query = if acks == Acks::Majority { "?w=quorum" } else { "" };
+        let query = if acks == Acks::Majority { "?w=quorum" } else { "?w=1" };
         Ok(HttpClient { connection, query })
     }
 }

@@ -24,8 +24,11 @@ impl Capabilities {
     pub const LARGE_WINDOWS: Self = Self(1 << 10);
     /// The other bits of the lowest 16. Every node of [`OLDEST_PEER_VERSION`] advertises them, and no older one has them all.
     pub const REQUIRED: Self = Self(0xffff).without(Self::COMPRESSION).without(Self::LARGE_WINDOWS);
+    /// The node accepts the batches for which [`crate::quorum::BatchItems::is_read`] holds, and the responses to them.
+    pub const BATCH_READS: Self = Self(1 << 16);
     /// Every capability of this version.
-    pub const ALL: Self = Self(Self::REQUIRED.0 | Self::COMPRESSION.0 | Self::LARGE_WINDOWS.0);
+    pub const ALL: Self =
+        Self(Self::REQUIRED.0 | Self::COMPRESSION.0 | Self::LARGE_WINDOWS.0 | Self::BATCH_READS.0);
 
     /// Creates a set from its wire encoding, ignoring the bits that this version does not know.
     pub fn from_bits(bits: u64) -> Self {

@@ -342,6 +342,12 @@ fn frame_encoding_is_stable() {
         BatchRequest "Frame::BatchRequest" = batch_frame(BatchItems::Writes(Vec::new())),
         BatchResponse "Frame::BatchResponse" =
             Frame::BatchResponse { request_id: 7, watermark: at(0), confirmed: vec![true, false] },
+        BatchEntries "Frame::BatchEntries" = Frame::BatchEntries(Box::new(quorum::BatchEntries {
+            request_id: 7, watermark: at(0), confirmed: vec![false, true], entries: vec![(1, tombstone())],
+        })),
+        BatchKeys "Frame::BatchKeys" = Frame::BatchKeys(Box::new(quorum::BatchKeys {
+            request_id: 7, watermark: at(0), page: quorum::KeyPage { keys: vec![key("a")], next: Some(key("b")) },
+        })),
         // `request_frames` and `session_frames` add more examples of the following variants.
         Session "Frame::Session" = Frame::Session { id, body: SessionFrame::Opened(OpenResponse::Busy) },
         PromiseResponse "Frame::PromiseResponse" = Frame::PromiseResponse(PromiseResponse {
@@ -354,6 +360,9 @@ fn frame_encoding_is_stable() {
     let batches = each!(BatchItems {
         Writes "BatchItems::Writes" = BatchItems::Writes(vec![(key("b"), tombstone())]),
         Digests "BatchItems::Digests" = BatchItems::Digests(vec![(key("a"), u128::MAX)]),
+        Reads "BatchItems::Reads" = BatchItems::Reads(vec![(key("a"), entry().context().clone())]),
+        Listing "BatchItems::Listing" =
+            BatchItems::Listing(quorum::KeyBounds { prefix: b"a".into(), start: Some(b"ab".into()), end: None }),
     });
     frames.extend(batches.into_iter().map(|(name, items)| (name, batch_frame(items))));
     let link_messages = each!(LinkMessage {

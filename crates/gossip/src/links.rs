@@ -11,6 +11,9 @@ use std::time::Duration;
 
 use model::NodeId;
 use serde::{Deserialize, Serialize};
+use storage::Seq;
+
+use crate::capabilities::Capabilities;
 
 /// The shortest interval between two probes, and between two unasked receipts.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -20,6 +23,11 @@ const SLOW_DELAY: Duration = Duration::from_millis(250);
 const SLOW_MEMORY: Duration = Duration::from_secs(60);
 /// A link is stalled if no receipt has arrived for this much longer than four round trips.
 const STALL_DELAY: Duration = Duration::from_secs(2);
+/// A peer is silent if it has answered no quorum request for this much longer than two round trips. This exceeds the interval
+/// of the receipts that a slow transfer brings.
+const SILENCE_DELAY: Duration = Duration::from_millis(1_100);
+/// A flush that is still running after this long has stalled.
+const FLUSH_TIME_MAX: Duration = Duration::from_millis(50);
 /// A link is broken if a receipt or a connection has been overdue for this long.
 const BREAK_DELAY: Duration = Duration::from_secs(10);
 /// A connection is unused if it has carried no frame for this long.
@@ -62,15 +70,31 @@ impl LinkState {
     }
 }
 
+/// The wait for any answer from a peer, by the writes that may proceed without it.
+#[derive(Debug)]
+struct Unanswered {
+    /// The start, moved by the time in which this node was at fault.
+    since: Duration,
+    polled_at: Duration,
+    /// What the store had flushed at that poll.
+    durable_seq: Option<Seq>,
+}
+
 #[derive(Debug, Default)]
 struct Link {
     /// Whether the connection on which this node sends is open.
     is_connected: bool,
+    /// Those of that connection. They are known even if it has opened before the peer became a member.
+    capabilities: Option<Capabilities>,
     /// The time at which the driver first gave up on opening that connection.
     unreachable_since: Option<Duration>,
     last_probe_at: Option<Duration>,
     /// The time since which this node has waited for the next receipt.
     awaiting_since: Option<Duration>,
+    unanswered: Option<Unanswered>,
+    is_silent: bool,
+    /// The store's writes up to this one must be durable before all frames for the peer can leave.
+    required_seq: Seq,
     slow_until: Duration,
     broken_since: Option<Duration>,
     /// The first and the last arrival of data since this node's last receipt, without a pause between them.
@@ -108,6 +132,12 @@ impl Link {
         self.unreachable_since = None;
         self.awaiting_since = None;
         self.broken_since = None;
+        self.record_answer();
+    }
+
+    fn record_answer(&mut self) {
+        self.unanswered = None;
+        self.is_silent = false;
     }
 }
 
@@ -149,9 +179,19 @@ impl Links {
         link.awaiting_since.is_some().then(|| link.probe(now))
     }
 
+    pub fn record_capabilities(&mut self, peer: NodeId, capabilities: Capabilities) {
+        self.link(peer).capabilities = Some(capabilities);
+    }
+
+    /// Returns the capabilities of the connection on which this node sends, if it is open.
+    pub fn capabilities(&self, peer: NodeId) -> Option<Capabilities> {
+        self.by_peer.get(&peer)?.capabilities
+    }
+
     /// Records that the connection on which this node sends has closed, or could not be opened.
     pub fn handle_disconnected(&mut self, peer: NodeId, now: Duration) {
         let link = self.link(peer);
+        link.capabilities = None;
         if !std::mem::take(&mut link.is_connected) {
             link.unreachable_since.get_or_insert(now);
         }
@@ -177,6 +217,55 @@ impl Links {
         self.link(peer).probe(now)
     }
 
+    /// Records a quorum request that stops waiting if the peer is silent.
+    pub fn record_request(&mut self, peer: NodeId, now: Duration) {
+        self.link(peer).unanswered.get_or_insert(Unanswered {
+            since: now,
+            polled_at: now,
+            durable_seq: None,
+        });
+    }
+
+    /// Records the response to any quorum request. An overloaded peer keeps responding, however late, so it is never silent.
+    pub fn record_answer(&mut self, peer: NodeId) {
+        self.link(peer).record_answer();
+    }
+
+    /// Records that a frame for the peer, and all after it, wait until the store has flushed `seq`.
+    pub fn record_required_seq(&mut self, peer: NodeId, seq: Seq) {
+        let link = self.link(peer);
+        link.required_seq = link.required_seq.max(seq);
+    }
+
+    /// Decides whether the peer has become silent. The time since the last poll does not count if this process `was_paused`,
+    /// or if its own stalled disk has held the requests back.
+    pub fn poll_silence(
+        &mut self,
+        peer: NodeId,
+        round_trip: Duration,
+        durable_seq: Seq,
+        was_paused: bool,
+        now: Duration,
+    ) {
+        let Some(link) = self.by_peer.get_mut(&peer) else { return };
+        let Some(unanswered) = &mut link.unanswered else { return };
+        let elapsed = now.saturating_sub(unanswered.polled_at);
+        if elapsed < FLUSH_TIME_MAX {
+            return;
+        }
+        let is_held_back = link.required_seq > durable_seq && unanswered.durable_seq == Some(durable_seq);
+        if was_paused || is_held_back {
+            unanswered.since += elapsed;
+        }
+        unanswered.polled_at = now;
+        unanswered.durable_seq = Some(durable_seq);
+        link.is_silent |= now >= unanswered.since + SILENCE_DELAY + 2 * round_trip;
+    }
+
+    pub fn is_silent(&self, peer: NodeId) -> bool {
+        self.by_peer.get(&peer).is_some_and(|link| link.is_silent)
+    }
+
     /// Records a frame in either direction that is no [`LinkMessage`].
     pub fn record_use(&mut self, peer: NodeId, now: Duration) {
         let link = self.link(peer);
@@ -196,9 +285,11 @@ impl Links {
 
     /// Records that a frame from the peer is arriving slowly. The peer's receipts wait behind it.
     pub fn record_partial_frame(&mut self, peer: NodeId, now: Duration) {
-        if let Some(since) = &mut self.link(peer).awaiting_since {
+        let link = self.link(peer);
+        if let Some(since) = &mut link.awaiting_since {
             *since = now;
         }
+        link.record_answer();
     }
 
     pub fn handle_probe(&mut self, peer: NodeId, sent_at_ms: u64) -> LinkMessage {
@@ -215,6 +306,7 @@ impl Links {
         now: Duration,
     ) {
         let link = self.link(peer);
+        link.record_answer();
         let Some(awaiting_since) = link.awaiting_since else { return };
         if is_slow(now.saturating_sub(probe_sent_at.unwrap_or(awaiting_since)), round_trip) {
             link.slow_until = now + SLOW_MEMORY;
@@ -237,12 +329,13 @@ impl Links {
         has_changed
     }
 
-    /// Returns the peers from which a connection or a receipt is overdue.
+    /// Returns the peers from which a connection, a receipt or an answer is overdue.
     pub fn overdue_peers(&self, now: Duration) -> impl Iterator<Item = NodeId> {
         let is_overdue = move |link: &Link| {
             link.unreachable_since
                 .into_iter()
                 .chain(link.awaiting_since)
+                .chain(link.unanswered.as_ref().map(|unanswered| unanswered.since))
                 .any(|since| now >= since + PROBE_INTERVAL)
         };
         self.by_peer.iter().filter(move |(_, link)| is_overdue(link)).map(|(peer, _)| *peer)

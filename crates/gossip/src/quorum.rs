@@ -1,7 +1,7 @@
 //! The messages that a coordinator exchanges with other members for quorum reads and writes.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use model::{Context, DigestKey, Entry, Key, NodeId, Patch, SpanRef};
+use model::{Context, DigestKey, Entry, Hlc, Key, NodeId, Patch, SpanRef};
 use serde::{Deserialize, Serialize};
 use storage::{Seq, Store, StoreError};
 use thiserror::Error;
@@ -171,6 +171,58 @@ pub enum BatchItems {
     Writes(Vec<(Key, Entry)>),
     /// The peer confirms the keys whose durable entries have these digests, from [`entry_digest`].
     Digests(Vec<(Key, u128)>),
+    /// The coordinator is about to write these keys, and its entries have these contexts. The peer confirms the keys for
+    /// which it has no other writes. It also confirms those whose entries it returns as [`BatchEntries`].
+    Reads(Vec<(Key, Context)>),
+    /// The coordinator is about to delete this range. The peer returns the first keys that have values, as [`BatchKeys`].
+    Listing(KeyBounds),
+}
+
+/// A range of clients' keys. The fields are those of [`storage::ListingQuery`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyBounds {
+    pub prefix: Vec<u8>,
+    pub start: Option<Vec<u8>>,
+    pub end: Option<Vec<u8>>,
+}
+
+/// The first keys of a range.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyPage {
+    /// In ascending order.
+    pub keys: Vec<Key>,
+    /// The start of the rest of the range, if there is one.
+    pub next: Option<Key>,
+}
+
+impl KeyPage {
+    /// Adds another member's page of the same range. The result ends where the shorter page does.
+    pub fn merge(&mut self, other: Self) {
+        self.next = self.next.take().into_iter().chain(other.next).min();
+        self.keys.extend(other.keys);
+        self.keys.retain(|key| self.next.as_ref().is_none_or(|next| key < next));
+        self.keys.sort();
+        self.keys.dedup();
+    }
+}
+
+/// The response to [`BatchItems::Listing`]. The other fields are those of [`crate::wire::Frame::BatchResponse`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct BatchKeys {
+    pub request_id: u64,
+    pub watermark: Hlc,
+    pub page: KeyPage,
+}
+
+/// The response to [`BatchItems::Reads`] if it has entries. The other fields are those of
+/// [`crate::wire::Frame::BatchResponse`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct BatchEntries {
+    pub request_id: u64,
+    pub watermark: Hlc,
+    pub confirmed: Vec<bool>,
+    /// Each entry with the index of its key.
+    pub entries: Vec<(u32, Entry)>,
 }
 
 impl BatchItems {
@@ -181,10 +233,17 @@ impl BatchItems {
         match self {
             Self::Writes(items) => items.len(),
             Self::Digests(items) => items.len(),
+            Self::Reads(items) => items.len(),
+            Self::Listing(_) => 1,
         }
     }
 
-    /// Returns the writes, of which a batch of digests has none.
+    /// Returns whether the items belong to the read that precedes a write.
+    pub fn is_read(&self) -> bool {
+        matches!(self, Self::Reads(_) | Self::Listing(_))
+    }
+
+    /// Returns the writes, of which the other kinds of batch have none.
     pub fn writes(&self) -> &[(Key, Entry)] {
         if let Self::Writes(writes) = self { writes } else { &[] }
     }
@@ -199,7 +258,22 @@ pub enum QuorumError {
     /// The request timed out. Contains the number of members that responded.
     #[error("only {0} members responded in time")]
     TooFewResponses(usize),
+    /// A request with the default level has stopped waiting, because too few members are available. Contains the number of
+    /// members that responded. Its write proceeds.
+    #[error("only {0} members are available")]
+    NoMajority(usize),
+    /// The request needs a member of the previous release, which does not know its kind of batch.
+    #[error("a member runs the previous release")]
+    Unsupported,
     /// Enough members responded, but none had all the writes that the client has already seen.
     #[error("no reachable member has all the writes in the client's context")]
     ContextNotReplicated,
+}
+
+impl QuorumError {
+    /// Returns this error as that of a request which has stopped waiting for a majority.
+    #[must_use]
+    pub fn without_majority(self) -> Self {
+        if let Self::TooFewResponses(count) = self { Self::NoMajority(count) } else { self }
+    }
 }

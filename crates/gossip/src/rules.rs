@@ -216,6 +216,11 @@ define_rules! {
     /// Hints may be lost. If their delivery counted as being in sync, the receiver would claim deletes that it lacks, and
     /// would keep values whose tombstones the others then collect.
     HandoffProvesNothing(H52) = "a session that delivers hints never verifies that the sides are in sync",
+    /// A client writes at one member and then deletes at another. The delete would otherwise miss the value, which would stay
+    /// for good.
+    WriteReadsFirst(H53) = "a write that needs other members merges their entries before it is applied",
+    /// A busy or distant cluster would otherwise keep its writes on one disk, although all members are there.
+    WaitWhileMajorityAnswers(H54) = "a write proceeds without a majority only if too many members are down, refuse it, or have been silent for a second",
     /// A restored or cloned member would otherwise continue a stale total, and replace its own later increments.
     ContributionPerIncarnation(T1) = "a counter's contribution belongs to one incarnation, not to a member",
     /// An import assigns new dots, so importing a counter at two members would otherwise count it twice.

@@ -12,7 +12,7 @@ use thiserror::Error;
 use crate::links::LinkMessage;
 use crate::membership::{Membership, MembershipVersion};
 use crate::promise::{PromiseRequest, PromiseResponse};
-use crate::quorum::{BatchRequest, KeyOperation, KeyRequest, KeyResponse};
+use crate::quorum::{BatchEntries, BatchKeys, BatchRequest, KeyOperation, KeyRequest, KeyResponse};
 use crate::ranges::{RangeRequest, RangeSummary};
 use crate::repair::DownloadClaim;
 use crate::repair::session::{SessionFrame, SessionId};
@@ -114,6 +114,8 @@ pub enum Frame {
     VerificationRequest(u64),
     VerificationAges(Box<VerificationAges>),
     RelayRequest(RelayRequest),
+    BatchEntries(Box<BatchEntries>),
+    BatchKeys(Box<BatchKeys>),
 }
 
 /// Whether a frame may change places with others in the send queue.
@@ -143,6 +145,8 @@ impl Frame {
             | Self::RumorResponse { .. }
             | Self::BatchRequest(_)
             | Self::BatchResponse { .. }
+            | Self::BatchEntries(_)
+            | Self::BatchKeys(_)
             | Self::EntryRequest(_)
             | Self::KeyRequest(_)
             | Self::KeyResponse { .. }
@@ -174,7 +178,8 @@ impl Frame {
     /// Returns whether the frame pushes writes, whose rumor depends on its arrival.
     pub fn has_writes(&self) -> bool {
         match self {
-            Self::Rumor(_) | Self::PatchedRumor { .. } | Self::BatchRequest(_) => true,
+            Self::Rumor(_) | Self::PatchedRumor { .. } => true,
+            Self::BatchRequest(request) => !request.items.is_read(),
             Self::KeyRequest(request) => !matches!(request.operation, KeyOperation::Read { .. }),
             _ => false,
         }
@@ -194,6 +199,8 @@ impl Frame {
                 | Self::KeyResponse { .. }
                 | Self::BatchRequest(_)
                 | Self::BatchResponse { .. }
+                | Self::BatchEntries(_)
+                | Self::BatchKeys(_)
                 | Self::RangeRequest(_)
                 | Self::RangeResponse { .. }
                 | Self::FleetSummary(_)

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use gossip::capabilities::Capabilities;
 use gossip::core::{CoreResponse, Event, QuorumBatch, ReplyId};
 use gossip::quorum::{BatchItems, QuorumError, entry_digest};
 use gossip::wire::Frame;
@@ -136,4 +137,41 @@ fn later_write_on_one_replica_leaves_its_digest_unconfirmed() {
     let items = BatchItems::Digests(["k0", "k1", "absent"].map(digest).to_vec());
     start(&mut cluster, items, HowMany::All);
     assert_eq!(results_after(&mut cluster, 1), [Ok(()), Err(QuorumError::TooFewResponses(2)), Ok(())]);
+}
+
+fn read(cluster: &mut TestCluster, names: &[&str]) {
+    let known =
+        |name: &&str| (key(name), cluster.get(id(1), &key(name)).unwrap_or_default().context().clone());
+    let items = BatchItems::Reads(names.iter().map(known).collect());
+    start(cluster, items, HowMany::All);
+}
+
+#[test]
+fn read_fetches_newer_entries_in_one_round_trip() {
+    let mut cluster = connected_cluster();
+    cluster.put_without_rumor(id(1), &key("ours"), "value", None);
+    cluster.put_without_rumor(id(2), &key("theirs"), "value", None);
+    cluster.traffic = Default::default();
+    read(&mut cluster, &["ours", "theirs", "absent"]);
+    assert_eq!(results_after(&mut cluster, 1), [Ok(()); 3]);
+    assert_eq!(cluster.traffic.frames - cluster.traffic.link_frames, 4);
+    assert_eq!(cluster.get(id(1), &key("theirs")), cluster.get(id(2), &key("theirs")));
+}
+
+#[test]
+fn read_leaves_a_large_entry_to_a_single_request() {
+    let mut cluster = connected_cluster();
+    cluster.put_without_rumor(id(2), &key("large"), &"x".repeat(40_000), None);
+    read(&mut cluster, &["large", "absent"]);
+    assert_eq!(results_after(&mut cluster, 1), [Err(QuorumError::TooFewResponses(2)), Ok(())]);
+}
+
+#[test]
+fn member_of_the_previous_release_gets_no_batch_of_reads() {
+    let mut cluster = connected_cluster();
+    let capabilities = Capabilities::ALL.without(Capabilities::BATCH_READS);
+    let incarnation = cluster.next_dot(id(2)).writer;
+    cluster.handle_event(id(1), Event::Connected { peer: id(2), incarnation, address: None, capabilities });
+    read(&mut cluster, &["k"]);
+    assert_eq!(results_after(&mut cluster, 1), [Err(QuorumError::Unsupported)]);
 }

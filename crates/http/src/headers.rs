@@ -9,8 +9,11 @@ pub(crate) const CONTEXT: HeaderName = HeaderName::from_static("mangrove-context
 pub(crate) const SIBLINGS: HeaderName = HeaderName::from_static("mangrove-siblings");
 
 /// `Mangrove-Copies`: the number of members that are known to have stored a write. It is sent if fewer than
-/// `w` members confirmed the write in time.
+/// `w` members, or by default a majority, confirmed the write.
 pub(crate) const COPIES: HeaderName = HeaderName::from_static("mangrove-copies");
+
+/// `Mangrove-Degraded`: the steps of a successful write that lacked a majority, which are `read`, `write` or both.
+pub(crate) const DEGRADED: HeaderName = HeaderName::from_static("mangrove-degraded");
 
 /// `Mangrove-Type`: `counter`, `hash` or `set`. A plain value has no such header.
 pub(crate) const TYPE: HeaderName = HeaderName::from_static("mangrove-type");
@@ -24,6 +27,8 @@ pub(crate) const AS_OF: HeaderName = HeaderName::from_static("mangrove-as-of");
 
 /// `Mangrove-Hops`: the number of followers that have forwarded the request.
 pub(crate) const HOPS: HeaderName = HeaderName::from_static(service::HOPS_HEADER);
+/// See [`service::LOCAL_CONSISTENCY_HEADER`].
+pub(crate) const CONSISTENCY: HeaderName = HeaderName::from_static(service::LOCAL_CONSISTENCY_HEADER.0);
 /// The cluster of the follower that has forwarded a request.
 pub(crate) const CLUSTER: HeaderName = HeaderName::from_static(service::CLUSTER_HEADER);
 

@@ -358,8 +358,8 @@ fn quorum_problem(error: &ServiceError) -> Problem {
         ServiceError::TooFewResponses { responded, required } => Problem::retryable(
             Kind::TooFewResponses,
             format!(
-                "The read requires {required} members, but only {responded} responded in time. Try again \
-                 with a longer 'timeout', or ask for fewer members."
+                "The request must read from {required} members, but only {responded} responded in time. Nothing \
+                 was stored; try again with a longer 'timeout', or ask for fewer members."
             ),
         ),
         _ => Problem::retryable(
@@ -910,7 +910,7 @@ kinds! {
          read with `r`. With `w=two-zones`, repeat the write.";
     /// Fewer than `r` members responded to a read before the timeout.
     TooFewResponses SERVICE_UNAVAILABLE "too-few-answers" "Too few members responded" NOT_STORED
-        "Try again with a longer `timeout`, or a smaller `r`.";
+        "Try again with a longer `timeout`, or a smaller `r` or `w`.";
     /// This node does not yet have all writes that the read's `Mangrove-Context` covers.
     ContextNotReplicated SERVICE_UNAVAILABLE "not-seen-yet" "The context token's writes have not arrived yet" NOT_STORED
         "Try again with a longer `timeout`, or use the node that issued the token.";

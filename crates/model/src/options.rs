@@ -9,8 +9,12 @@ use thiserror::Error;
 use crate::Value;
 
 /// A consistency level: the number of members that must store a write (`w`) or respond to a read (`r`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HowMany {
+    /// The level of a request that names none. A read involves only the coordinator. A write involves a majority, or three
+    /// members of a large cluster, and proceeds with fewer if those are unavailable. A node can be set to keep such writes local.
+    #[default]
+    Default,
     /// A fixed number of members, including the coordinator.
     Members(NonZeroU16),
     /// A majority of the members.
@@ -39,20 +43,26 @@ pub enum SiblingSelection {
 #[error("the member count must be a number from 1 to 65535, 'quorum' or 'all', or 'two-zones' for a write")]
 pub struct HowManyError;
 
-impl Default for HowMany {
-    /// Requires only the coordinator.
-    fn default() -> Self {
-        Self::Members(NonZeroU16::MIN)
-    }
-}
-
 impl HowMany {
-    /// Returns how many members this level requires in a cluster of `cluster_size` members. For `Members`,
+    /// Only the coordinator.
+    pub const ONE: Self = Self::Members(NonZeroU16::MIN);
+
+    /// In a larger cluster, a write with the default level involves three members, so that its cost does not grow.
+    pub const MAJORITY_MEMBERS_MAX: usize = 17;
+
+    /// Returns `level` if this is the default level.
+    #[must_use]
+    pub fn or(self, level: Self) -> Self {
+        if self == Self::Default { level } else { self }
+    }
+
+    /// Returns how many members this level requires of a write in a cluster of `cluster_size` members. For `Members`,
     /// the result may exceed the size of the cluster.
     pub fn of(self, cluster_size: usize) -> usize {
         match self {
             Self::Members(count) => usize::from(count.get()),
-            Self::Quorum => cluster_size / 2 + 1,
+            Self::Default if cluster_size > Self::MAJORITY_MEMBERS_MAX => 3,
+            Self::Default | Self::Quorum => cluster_size / 2 + 1,
             Self::All => cluster_size.max(1),
             Self::TwoZones => 2,
         }
@@ -63,6 +73,7 @@ impl fmt::Display for HowMany {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Members(count) => write!(f, "{count}"),
+            Self::Default => f.write_str("default"),
             Self::Quorum => f.write_str("quorum"),
             Self::All => f.write_str("all"),
             Self::TwoZones => f.write_str("two-zones"),
@@ -75,6 +86,7 @@ impl FromStr for HowMany {
 
     fn from_str(text: &str) -> Result<Self, HowManyError> {
         match text {
+            "default" => Ok(Self::Default),
             "quorum" => Ok(Self::Quorum),
             "all" => Ok(Self::All),
             "two-zones" => Ok(Self::TwoZones),
@@ -208,7 +220,7 @@ mod tests {
         {
             assert_eq!(text.parse::<HowMany>(), Err(HowManyError), "{text}");
         }
-        assert_eq!(HowMany::default().of(3), 1);
+        assert_eq!([1, 3, 17, 18, 200].map(|size| HowMany::Default.of(size)), [1, 2, 9, 3, 3]);
     }
 
     #[test]

@@ -177,7 +177,10 @@ impl DataService for NodeService {
         usage::measure(self.replica_for_read()?, request).await
     }
 
-    async fn delete_range(&self, request: RangeDeleteRequest) -> Result<RangeDeleteOutcome, ServiceError> {
+    async fn delete_range(
+        &self,
+        request: RangeDeleteRequest,
+    ) -> Result<(RangeDeleteOutcome, service::Shortfall), ServiceError> {
         self.member()?.delete_range(request).await
     }
 

@@ -5,7 +5,7 @@ mod ranges;
 
 use std::net::IpAddr;
 
-use model::{Action, Key, Operation, Outcome};
+use model::{Action, HowMany, Key, Operation, Outcome};
 use service::{Access, MemoryPermit, Service, ServiceError, UpdateRequest, WriteOptions};
 use tokio::task::coop::consume_budget;
 
@@ -23,6 +23,7 @@ use crate::reply::Reply;
 pub(crate) struct Keyspace<'a, S> {
     pub server: &'a Server<S>,
     pub access: &'a Access,
+    pub w: HowMany,
     pub client: IpAddr,
     pub output: &'a mut Output,
     /// Covers the latest read, until its reply has been charged to the output.
@@ -66,7 +67,7 @@ impl<S: Service> Keyspace<'_, S> {
             converters.push((key.clone(), grows_collection(&operation), to_reply));
             updates.push(UpdateRequest { key, operation, options: WriteOptions::default(), describes_key });
         }
-        let pending = self.server.service.start_updates(self.access, updates).await?;
+        let pending = self.server.service.start_updates(self.access, self.w, updates).await?;
         self.output.hold_for(pending.acknowledgement);
         let replies =
             pending.responses.into_iter().zip(converters).map(|(response, (key, names_key, to_reply))| {
@@ -115,7 +116,7 @@ impl<S: Service> Keyspace<'_, S> {
         let request = UpdateRequest {
             key,
             operation,
-            options: WriteOptions::default(),
+            options: WriteOptions { w: self.w, ..WriteOptions::default() },
             describes_key: reported_key.is_some(),
         };
         let is_write = request.is_write();

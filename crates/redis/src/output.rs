@@ -228,7 +228,12 @@ mod tests {
         let memory = MemoryCharge::new(&MemoryBudget::new(1), [127, 0, 0, 1].into());
         let mut output = Output::new(memory, Arc::default());
         let failure = || Err(ServiceError::NotAnInteger);
-        for results in [vec![failure()], vec![Ok(())], vec![failure(), Ok(()), failure()], vec![]] {
+        for results in [
+            vec![failure()],
+            vec![Ok(Default::default())],
+            vec![failure(), Ok(Default::default()), failure()],
+            vec![],
+        ] {
             results.into_iter().for_each(|result| output.hold_for(Some(async { result }.boxed())));
             output.push(&Reply::OK);
         }

@@ -13,6 +13,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use listener::{BudgetExhausted, ConnectionShare};
+use model::HowMany;
 use service::{Access, Service, ServiceError};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -20,7 +21,9 @@ pub use self::executor::executor;
 use self::follower::ForwardQueue;
 use self::reads::OpenReadGroup;
 use self::transaction::{Transaction, transaction_aborted};
-use crate::commands::{self, Command, CommandSpec, DataCommand, Flag, Hello, KeyCommand, SessionCommand};
+use crate::commands::{
+    self, Command, CommandSpec, Credentials, DataCommand, Flag, Hello, KeyCommand, SessionCommand,
+};
 use crate::database::Database;
 use crate::error::{CommandError, ErrorPrefix};
 use crate::forwarding::Forwarding;
@@ -50,6 +53,8 @@ pub(crate) struct Session<S> {
     name: Option<Bytes>,
     database: Database,
     access_token: Option<String>,
+    /// The consistency level of this connection's writes.
+    w: HowMany,
     /// The client's permissions, or the error for the commands that need any.
     access: Result<Access, CommandError>,
     /// Whether the node had no capacity for the current pipeline.
@@ -87,6 +92,7 @@ impl<S: Service> Session<S> {
             name: None,
             database: Database::zero(&server.options.db0_prefix),
             access_token: None,
+            w: HowMany::Default,
             access: access_without_token(service, address),
             is_overloaded: false,
             transaction: None,
@@ -337,6 +343,7 @@ impl<S: Service> Session<S> {
         Ok(Keyspace {
             server: &self.server,
             access,
+            w: self.w,
             client: self.address.ip(),
             output: &mut self.output,
             read_memory: None,
@@ -367,7 +374,7 @@ impl<S: Service> Session<S> {
                 server_info::check_ready(&self.server, self.access.as_ref().map_err(Clone::clone)?)?;
                 return Ok(message.map_or(Reply::Status("PONG"), Reply::Bulk));
             }
-            SessionCommand::Auth(password) => self.authenticate(&password).await?,
+            SessionCommand::Auth(credentials) => self.authenticate(credentials).await?,
             SessionCommand::Hello(hello) => return self.hello(hello).await,
             SessionCommand::Select(database) => self.database = database,
             SessionCommand::Quit => self.is_closing = true,
@@ -398,9 +405,9 @@ impl<S: Service> Session<S> {
 
     /// A node that requires no tokens accepts any password, as it ignores tokens over HTTP. A wrong password leaves
     /// the connection's access unchanged.
-    async fn authenticate(&mut self, password: &[u8]) -> Result<(), CommandError> {
+    async fn authenticate(&mut self, Credentials { password, w }: Credentials) -> Result<(), CommandError> {
         if self.server.service.requires_access_token() {
-            let access_token = String::from_utf8_lossy(password).trim().to_owned();
+            let access_token = String::from_utf8_lossy(&password).trim().to_owned();
             let access = self.server.service.authenticate(&access_token).await?;
             if let Some(share) = &self.share {
                 share.claim(&self.server.service, &access).await.inspect_err(|_| self.is_closing = true)?;
@@ -410,14 +417,15 @@ impl<S: Service> Session<S> {
         }
         if let Some(forwarding) = &mut self.forwarding {
             // A follower may learn only later that its cluster requires tokens.
-            self.access_token = forwarding.set_password(password).map(str::to_owned);
+            self.access_token = forwarding.set_password(&password).map(str::to_owned);
         }
+        self.w = w;
         Ok(())
     }
 
-    async fn hello(&mut self, Hello { protocol, password, name }: Hello) -> Result<Reply, CommandError> {
-        if let Some(password) = password {
-            self.authenticate(&password).await?;
+    async fn hello(&mut self, Hello { protocol, credentials, name }: Hello) -> Result<Reply, CommandError> {
+        if let Some(credentials) = credentials {
+            self.authenticate(credentials).await?;
         }
         self.access.as_ref().map_err(Clone::clone)?;
         if let Some(name) = name {

@@ -112,9 +112,9 @@ pub struct TooFewMembers {
 /// # Errors
 /// Returns an error if too few members are live to reach that number.
 pub fn required_members(status: &Status, consistency_level: HowMany) -> Result<usize, TooFewMembers> {
-    // The default level requires only this node.
-    if consistency_level == HowMany::default() {
-        return Ok(1);
+    // A write with the default level proceeds however few members are live.
+    if matches!(consistency_level, HowMany::Default | HowMany::ONE) {
+        return Ok(consistency_level.of(status.members.len()));
     }
     if consistency_level == HowMany::TwoZones {
         return require_two_zones(status);

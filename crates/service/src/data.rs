@@ -73,8 +73,7 @@ pub trait DataService {
         request: DeleteRequest,
     ) -> impl Future<Output = Result<DeleteResponse, ServiceError>> + Send;
 
-    /// Applies an operation to one key, without waiting for the disk or for other members. If it is not a write, this is
-    /// a local read.
+    /// Applies an operation to one key, without waiting until it is stored. If it is not a write, this is a local read.
     ///
     /// # Errors
     /// May return any [`ServiceError`]. An operation that fails by itself has its error in the response.
@@ -92,7 +91,7 @@ pub trait DataService {
         request: crate::UpdatesRequest,
     ) -> impl Future<Output = Result<crate::PendingUpdates, ServiceError>> + Send;
 
-    /// Runs steps on any keys atomically, without waiting for the disk or for other members, which receive the keys
+    /// Runs steps on any keys atomically, without waiting until they are stored. Other members receive the keys
     /// separately. If none of the steps is a write, this is a local read.
     ///
     /// # Errors
@@ -169,7 +168,7 @@ pub trait DataService {
     fn delete_range(
         &self,
         request: crate::RangeDeleteRequest,
-    ) -> impl Future<Output = Result<RangeDeleteOutcome, ServiceError>> + Send;
+    ) -> impl Future<Output = Result<(RangeDeleteOutcome, Shortfall), ServiceError>> + Send;
 
     /// Runs operations in order, so that each one sees the effects of the earlier ones. Returns once all
     /// writes are durable on the requested number of members.
@@ -179,8 +178,8 @@ pub trait DataService {
     /// to completion even if the future is dropped.
     ///
     /// # Errors
-    /// Returns [`ServiceError::NotReady`], [`ServiceError::ClusterTooSmall`] or
-    /// [`ServiceError::TooFewMembers`] without running any operation.
+    /// Returns [`ServiceError::NotReady`], [`ServiceError::ClusterTooSmall`], [`ServiceError::TooFewMembers`] or
+    /// [`ServiceError::TooFewResponses`] without running any operation.
     fn batch(
         &self,
         request: BatchRequest,
@@ -222,6 +221,8 @@ pub struct WriteOptions {
     pub author: crate::Author,
     /// The number of members that must durably store the write before it is acknowledged.
     pub w: HowMany,
+    /// Whether the write acts on this node's entry alone. Otherwise one that needs other members first merges their entries.
+    pub skips_read: bool,
     /// The time to wait for those members, from 1 ms to [`TIMEOUT_MAX`]. `None` selects the service's
     /// default.
     pub timeout: Option<Duration>,
@@ -229,6 +230,35 @@ pub struct WriteOptions {
     pub conditions: Preconditions,
     /// The request's tracing span, if the request is traced.
     pub trace: Option<SpanRef>,
+}
+
+impl WriteOptions {
+    /// Returns the options of a write that the node makes by itself. It reads what it needs before.
+    pub fn internal(w: HowMany) -> Self {
+        Self { w, skips_read: true, ..Self::default() }
+    }
+}
+
+/// What a write with the default level has lacked, because no majority was available. It has succeeded nevertheless.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Shortfall {
+    /// Whether the write has acted without the entries of a majority.
+    pub lacks_read: bool,
+    /// The number of members that are known to have stored the write, if those are no majority.
+    pub copies: Option<usize>,
+}
+
+impl Shortfall {
+    pub fn is_empty(self) -> bool {
+        self == Self::default()
+    }
+
+    /// Returns the shortfall of a request that has both.
+    #[must_use]
+    pub fn and(self, other: Self) -> Self {
+        let copies = self.copies.into_iter().chain(other.copies).min();
+        Self { lacks_read: self.lacks_read || other.lacks_read, copies }
+    }
 }
 
 /// The options of a get.
@@ -298,6 +328,7 @@ pub struct PutResponse {
     pub dot: Option<model::Dot>,
     /// The new sibling's expiry time in Unix milliseconds, if it has one.
     pub expires_ms: Option<u64>,
+    pub shortfall: Shortfall,
 }
 
 /// The result of a read.
@@ -354,6 +385,7 @@ pub struct DeleteResponse {
     pub remaining_sibling_count: usize,
     /// A context token that covers the delete, but none of the remaining siblings.
     pub context: Option<String>,
+    pub shortfall: Shortfall,
 }
 
 /// A request for one page of a listing.
@@ -458,6 +490,8 @@ pub struct BatchRequest {
     pub operations: Vec<BatchOperation>,
     /// The number of members that must durably store all writes before the response is sent.
     pub w: HowMany,
+    /// See [`WriteOptions::skips_read`].
+    pub skips_read: bool,
     /// The time to wait for those members, from 1 ms to [`crate::TIMEOUT_MAX`]. `None` selects the service's
     /// default.
     pub timeout: Option<Duration>,
@@ -507,6 +541,7 @@ pub struct BatchGetResponse {
 #[derive(Debug)]
 pub struct BatchResponse {
     pub outcomes: BatchOutcomes,
+    pub shortfall: Shortfall,
     /// The memory that is reserved for this response.
     pub memory: MemoryPermit,
 }

@@ -91,6 +91,8 @@ pub const CLUSTER_HEADER: &str = "mangrove-cluster";
 
 /// The number of followers that have forwarded a request. In the response to a probe, it marks a seed as a follower.
 pub const HOPS_HEADER: &str = "mangrove-hops";
+/// With this header and value, a follower asks for local consistency for the writes that name no `w`.
+pub const LOCAL_CONSISTENCY_HEADER: (&str, &str) = ("mangrove-consistency", "local");
 /// The header from which a follower learns the zone of a seed.
 pub const ZONE_HEADER: &str = "mangrove-zone";
 
@@ -120,6 +122,7 @@ pub trait RedisExecutor: std::fmt::Debug + Send + Sync {
         &self,
         access: Access,
         follower: SocketAddr,
+        w: model::HowMany,
         body: Bytes,
     ) -> BoxFuture<'_, Result<Option<Bytes>, ServiceError>>;
 

@@ -50,6 +50,7 @@ impl Step {
 #[derive(Debug, Clone)]
 pub struct TransactionRequest<'a> {
     pub author: Author,
+    pub w: model::HowMany,
     pub steps: &'a [Step],
 }
 

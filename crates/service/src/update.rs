@@ -1,9 +1,9 @@
 //! Requests and responses of *updates*, which apply operations to a counter, hash, set or TTL.
 
 use futures_util::future::BoxFuture;
-use model::{Key, Operation, Outcome};
+use model::{HowMany, Key, Operation, Outcome};
 
-use crate::{Author, MemoryPermit, ServiceError, WriteOptions};
+use crate::{Author, MemoryPermit, ServiceError, Shortfall, WriteOptions};
 
 /// One operation on one key. Several operations need a [`crate::TransactionRequest`].
 #[derive(Debug, Clone)]
@@ -47,7 +47,7 @@ pub struct KeyState {
 }
 
 /// Completes once a write is as durable as its options require.
-pub type Acknowledgement = BoxFuture<'static, Result<(), ServiceError>>;
+pub type Acknowledgement = BoxFuture<'static, Result<Shortfall, ServiceError>>;
 
 /// An update that has been applied locally. Its response must not reach the client before the acknowledgement has
 /// completed. A front end can start several updates first, so that they share a flush.
@@ -61,18 +61,19 @@ pub struct PendingUpdate {
 
 impl PendingUpdate {
     /// Waits for the acknowledgement, and returns the response.
-    pub async fn finish(self) -> Result<UpdateResponse, ServiceError> {
-        if let Some(acknowledgement) = self.acknowledgement {
-            acknowledgement.await?;
-        }
-        Ok(self.response)
+    pub async fn finish(self) -> Result<(UpdateResponse, Shortfall), ServiceError> {
+        let Some(acknowledgement) = self.acknowledgement else {
+            return Ok((self.response, Shortfall::default()));
+        };
+        Ok((self.response, acknowledgement.await?))
     }
 }
 
-/// The consecutive writes of a pipeline, which need only this node. Their options are ignored, except the preconditions.
+/// The consecutive writes of a pipeline. Their options are ignored, except the preconditions.
 #[derive(Debug, Clone)]
 pub struct UpdatesRequest {
     pub author: Author,
+    pub w: HowMany,
     pub updates: Vec<UpdateRequest>,
 }
 

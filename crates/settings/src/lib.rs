@@ -65,6 +65,15 @@ pub enum Durability {
     Interval,
 }
 
+/// The members that a write involves if it names no `w`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Consistency {
+    /// A majority, while there is one. This is the default.
+    Majority,
+    /// Only the member that receives the write.
+    Local,
+}
+
 /// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {

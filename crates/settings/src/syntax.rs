@@ -17,7 +17,7 @@ use super::values::{
     parse_bind_address, parse_choice, parse_duration, parse_host_names, parse_millionths, parse_peer_address,
     parse_scope, parse_size, parse_switch,
 };
-use super::{DEFAULT_GOSSIP_PORT, Durability, FoundingPolicy, LogFormat, Settings};
+use super::{Consistency, DEFAULT_GOSSIP_PORT, Durability, FoundingPolicy, LogFormat, Settings};
 
 /// The parser and formatter for a setting of type `T`.
 pub(super) struct Syntax<T> {
@@ -315,6 +315,14 @@ pub(super) const DURABILITY: Syntax<Durability> = Syntax {
     value_name: "fsync|interval",
     parse: |text, _| parse_choice(DURABILITIES, text),
     format: |choice| format_choice(DURABILITIES, *choice),
+};
+
+const CONSISTENCIES: &[(&str, Consistency)] =
+    &[("majority", Consistency::Majority), ("local", Consistency::Local)];
+pub(super) const CONSISTENCY: Syntax<Consistency> = Syntax {
+    value_name: "majority|local",
+    parse: |text, _| parse_choice(CONSISTENCIES, text),
+    format: |choice| format_choice(CONSISTENCIES, *choice),
 };
 
 const REPAIR_METHODS: &[(&str, MethodPreference)] = &[

@@ -34,15 +34,16 @@ use super::memory::{
 };
 use super::setting::{ImplicitDefault, Setting, SettingGroup};
 use super::syntax::{
-    ACCESS_TOKEN, ADVERTISED_ADDRESS, BIND_ADDRESS, DIRECTORY, DURABILITY, DURATION, ENGINE, EVICTION_DELAY,
-    FILE, FOLLOWER_SLOTS, FOUNDING_POLICY, HOST_NAMES, KEY_PREFIXES, LIMIT, LOG_FORMAT, LOG_LEVEL, LOG_SIZE,
-    NODE_NAME, NODE_URL, NODE_URLS, NUMBER, OPTIONAL_BIND_ADDRESS, OPTIONAL_SIZE, RATIO, REDIS_PREFIX,
-    REPAIR_METHOD, REPAIR_RATE, SCOPE, SCRUB_RATE, SECRETS, SEEDS, SIZE, STALENESS_LIMIT, SWITCH, Syntax,
-    URL, ZONE,
+    ACCESS_TOKEN, ADVERTISED_ADDRESS, BIND_ADDRESS, CONSISTENCY, DIRECTORY, DURABILITY, DURATION, ENGINE,
+    EVICTION_DELAY, FILE, FOLLOWER_SLOTS, FOUNDING_POLICY, HOST_NAMES, KEY_PREFIXES, LIMIT, LOG_FORMAT,
+    LOG_LEVEL, LOG_SIZE, NODE_NAME, NODE_URL, NODE_URLS, NUMBER, OPTIONAL_BIND_ADDRESS, OPTIONAL_SIZE, RATIO,
+    REDIS_PREFIX, REPAIR_METHOD, REPAIR_RATE, SCOPE, SCRUB_RATE, SECRETS, SEEDS, SIZE, STALENESS_LIMIT,
+    SWITCH, Syntax, URL, ZONE,
 };
 use super::values::{NodeName, PATH_EXPECTED, in_range};
 use super::{
-    DEFAULT_GOSSIP_PORT, DEFAULT_HTTP_PORT, Durability, FoundingPolicy, LogFormat, VALUE_BYTES_LIMIT,
+    Consistency, DEFAULT_GOSSIP_PORT, DEFAULT_HTTP_PORT, Durability, FoundingPolicy, LogFormat,
+    VALUE_BYTES_LIMIT,
 };
 
 const MS: Duration = Duration::from_millis(1);
@@ -221,6 +222,15 @@ define_settings! {
                 isolated, the load balancers have no node left to use.",
             syntax: SWITCH,
             default: true,
+        }
+
+        consistency: Consistency {
+            summary: "The members that a write of this node's clients involves, unless it names `w`",
+            details: "`majority`: the write reads from a majority and waits for it, while there is one. `local`: it \
+                involves one member, which saves two round trips. It can then miss a write that another member has \
+                just acknowledged, and is lost if that one disk is.",
+            syntax: CONSISTENCY,
+            default: Consistency::Majority,
         }
 
         catch_up_wait: Duration {
@@ -705,8 +715,8 @@ define_settings! {
     Tuning {
         durability: Durability {
             summary: "When a write is flushed to this node's disk",
-            details: "`fsync`: before it is acknowledged. `interval`: within about a second afterwards. \
-                Until then, a crash of the process or the machine can lose it.",
+            details: "`fsync`: before it is acknowledged. `interval`: within about a second afterwards, unless it \
+                waits for other members. Until then, a crash of the process or the machine can lose it.",
             syntax: DURABILITY,
             default: Durability::Fsync,
         }

@@ -158,6 +158,14 @@ impl World {
         let key = context_token
             .as_ref()
             .map_or_else(|| key(op.key_number), |context_token| context_token.key.clone());
+        if self.writes_read_first {
+            self.read_and_execute(op, key, context_token);
+        } else {
+            self.execute_on_key(op, key, context_token);
+        }
+    }
+
+    pub(crate) fn execute_on_key(&mut self, op: Op, key: Key, context_token: Option<ReceivedContextToken>) {
         let request = OpRequest {
             host: op.host,
             key: &key,
@@ -385,7 +393,7 @@ impl World {
         dot: Option<Dot>,
     ) -> OpResult {
         let needs_replication = required_members > 1 && !entry.is_blank();
-        let quorum = options.map(|options| options.quorum).unwrap_or_default();
+        let quorum = options.map_or(HowMany::ONE, |options| options.quorum);
         let (deadline, data_loss_count) = (self.now + request_timeout(options), self.ledger.data_loss_count);
         let replication = needs_replication
             .then(|| Box::new(ReplicationRequirement { quorum, deadline, entry, data_loss_count }));

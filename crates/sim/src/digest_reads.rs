@@ -165,7 +165,7 @@ impl World {
     pub(crate) fn pending_read_mut(&mut self, reply: ReplyId) -> Option<&mut PendingRead> {
         match self.pending_ops.get_mut(&reply)? {
             PendingOp::Read(read) => Some(read),
-            PendingOp::Write(_) | PendingOp::Group(_) => None,
+            PendingOp::Write(_) | PendingOp::Group(_) | PendingOp::WriteReads(_) => None,
         }
     }
 }

@@ -13,6 +13,7 @@
 //! | `lifecycle`, `seeds`, `driver` | starting and stopping nodes, joining a cluster, and executing the actions that the core requests |
 //! | `network`, `throttle` | connections, datagrams and low-bandwidth links |
 //! | `client`, `reads`, `digest_reads`, `quorum`, `ledger` | client writes and reads, and a record of the outcome of every write |
+//! | `write_reads` | the reads that precede quorum writes |
 //! | `typed` | client writes to counters, hashes and sets, and TTL updates |
 //! | `checks`, `exemption` | the invariant checks, and the situations in which they accept a violation |
 //! | `zones` | the placement of hosts in zones, and the loss of a zone |
@@ -36,7 +37,7 @@
 //! | `lifecycle`, `seeds` | `crates/node/src/member/lifecycle/`: `mod.rs` starts and stops a member, `bootstrap.rs` contacts the seeds |
 //! | `driver` | `crates/node/src/member/runtime/protocol.rs`, which implements [`gossip::policy::runtime::Runtime`] for real nodes |
 //! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `inbound/` receives |
-//! | `client`, `reads`, `digest_reads`, `quorum` | `crates/node/src/member/service/`, which serves writes and reads |
+//! | `client`, `reads`, `digest_reads`, `quorum`, `write_reads` | `crates/node/src/member/service/`, which serves writes and reads |
 //! | `fleet` | the code in `crates/node/src/` that drives [`follow::Upstream`] and [`follow::Follower`] |
 //!
 //! Change the simulator and the production code together. Where they differ, the simulator does not test the
@@ -72,6 +73,7 @@ mod throttle;
 mod trace;
 pub mod typed;
 mod world;
+mod write_reads;
 pub mod zones;
 
 pub use disk::SurvivingWrites;

@@ -52,6 +52,8 @@ pub struct PlanOptions {
     pub use_links: bool,
     /// Whether several clients send quorum writes at once.
     pub use_bursts: bool,
+    /// Whether most writes need a majority, and read from it first.
+    pub use_majorities: bool,
     /// Whether admins set and remove quotas that the workload reaches.
     pub use_quotas: bool,
     /// The number of followers.
@@ -73,6 +75,7 @@ impl Default for PlanOptions {
             use_hints: false,
             use_links: false,
             use_bursts: false,
+            use_majorities: false,
             use_quotas: false,
             followers: 0,
             use_scopes: false,
@@ -131,6 +134,7 @@ impl Plan {
             retain_context_tokens_from_writes,
             disable_digest_reads: false,
             pads_values: false,
+            writes_read_first: options.use_majorities,
             link_checks: None,
             fleet: FleetConfig::default(),
         };
@@ -180,7 +184,12 @@ impl Plan {
             }
         }
         ops.sort_by_key(|(at, _)| *at);
-        let mut plan = Self { config, hosts, ops, faults, end };
+        Self { config, hosts, ops, faults, end }.with_modes(options, &rng_source)
+    }
+
+    /// Adds the requests and faults of the modes that `options` selects.
+    fn with_modes(self, options: PlanOptions, rng_source: &RngSource) -> Self {
+        let mut plan = self;
         if options.use_types {
             types::use_typed_workload(&mut plan, &mut rng_source.derive("types", [0, 0]));
         }
@@ -194,7 +203,10 @@ impl Plan {
             crate::links::add_link_faults(&mut plan, &mut rng_source.derive("links", [0, 0]));
         }
         if options.use_bursts {
-            options::add_write_bursts(end, &mut plan.ops, &mut rng_source.derive("bursts", [0, 0]));
+            options::add_write_bursts(plan.end, &mut plan.ops, &mut rng_source.derive("bursts", [0, 0]));
+        }
+        if options.use_majorities {
+            options::use_majorities(&mut plan, &mut rng_source.derive("majorities", [0, 0]));
         }
         if options.use_quotas {
             crate::quotas::add_quotas(&mut plan, &mut rng_source.derive("quotas", [0, 0]));

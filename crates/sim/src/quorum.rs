@@ -5,7 +5,9 @@
 use std::time::Duration;
 
 use gossip::core::{CoreResponse, Event, QuorumWrite, ReplyId};
-use gossip::policy::write_groups::{DurableWrite, fits_group, form_groups, needs_single_request, results_of};
+use gossip::policy::write_groups::{
+    GroupedRequest, fits_group, form_groups, needs_single_request, results_of,
+};
 use gossip::quorum::QuorumError;
 use model::{Dot, Entry, HowMany, Key};
 use requests::{TooFewMembers, required_members};
@@ -15,6 +17,7 @@ use crate::client::{ReceivedContextToken, RequestOptions};
 use crate::host::HostId;
 use crate::reads::PendingRead;
 use crate::world::{SimEvent, World};
+use crate::write_reads::ReadingWrite;
 
 /// The replication that a write requires once it is durable at its coordinator.
 #[derive(Clone, Debug)]
@@ -46,6 +49,8 @@ pub(crate) enum PendingOp {
     Write(Box<PendingWrite>),
     Group(Vec<PendingWrite>),
     Read(Box<PendingRead>),
+    /// The reads that precede a write.
+    WriteReads(Box<ReadingWrite>),
 }
 
 impl World {
@@ -56,7 +61,7 @@ impl World {
         host: HostId,
         options: Option<RequestOptions>,
     ) -> Result<usize, TooFewMembers> {
-        let quorum = options.map(|options| options.quorum).unwrap_or_default();
+        let quorum = options.map_or(HowMany::ONE, |options| options.quorum);
         let status =
             self.hosts.get(&host).and_then(|host| host.member()).and_then(|member| member.status.as_ref());
         status.map_or(Ok(1), |status| required_members(status, quorum))
@@ -104,9 +109,9 @@ impl World {
     /// Replicates the writes that have just become durable on `host`, in groups.
     pub(crate) fn submit_durable_writes(&mut self, host: HostId) {
         let now = self.now;
-        let writes = self.durable_writes.drain(..).map(|pending| DurableWrite {
+        let writes = self.durable_writes.drain(..).map(|pending| GroupedRequest {
             key: pending.key.clone(),
-            entry: pending.entry.clone(),
+            item: pending.entry.clone(),
             quorum: pending.quorum,
             timeout: pending.deadline.saturating_sub(now),
             trace: None,
@@ -137,10 +142,14 @@ impl World {
 
     fn complete_write(&mut self, host: HostId, pending: PendingWrite, result: Result<(), QuorumError>) {
         let PendingWrite { key, expectation, context_token, .. } = pending;
+        if matches!(result, Ok(()) | Err(QuorumError::NoMajority(_))) {
+            context_token.into_iter().for_each(|context_token| self.remember_context_token(context_token));
+        }
+        if matches!(result, Err(QuorumError::NoMajority(_))) {
+            self.check_majority_is_missing(host);
+        }
         match result {
-            Ok(()) => {
-                context_token.into_iter().for_each(|context_token| self.remember_context_token(context_token))
-            }
+            Ok(()) => {}
             // The write has already been sent to the other members, so it needs no rumor.
             Err(QuorumError::TooFewResponses(_)) => {}
             // The write may not have been sent to any member, so it must be spread as a rumor.
@@ -174,6 +183,7 @@ impl World {
                     self.complete_quorum_read(host, *pending, stored_entry.as_ref());
                 }
             }
+            (Some(PendingOp::WriteReads(write)), response) => self.handle_write_reads(*write, response),
             _ => {}
         }
     }

@@ -97,7 +97,7 @@ impl World {
         }
         let expectation = self.read_expectation(host, key, required_members);
         let full_read = FullRead {
-            quorum: options.map(|options| options.quorum).unwrap_or_default(),
+            quorum: options.map_or(HowMany::ONE, |options| options.quorum),
             deadline: self.now + request_timeout(options),
         };
         let reply = self.register_pending_op(PendingOp::Read(Box::new(PendingRead {

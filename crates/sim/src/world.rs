@@ -55,6 +55,8 @@ pub struct SimConfig {
     pub disable_digest_reads: bool,
     /// Whether typed writes pad their values, so that later changes are sent as patches.
     pub pads_values: bool,
+    /// Whether a quorum write of the plan reads its key first. Otherwise it acts as one with `r=1`.
+    pub writes_read_first: bool,
     /// The checks of a run that measures gossip, if this is one.
     pub link_checks: Option<LinkChecks>,
     /// The followers, if there are any.
@@ -166,6 +168,9 @@ pub struct World {
     pub(crate) core_config: CoreConfig,
     pub(crate) limits: WriteLimits,
     pub(crate) pads_values: bool,
+    pub(crate) writes_read_first: bool,
+    /// Set by a scenario while its cluster has no fault.
+    pub(crate) expects_majorities: bool,
     /// The quorum writes that the current flush has released.
     pub(crate) durable_writes: Vec<crate::quorum::PendingWrite>,
     pub(crate) link_checks: Option<LinkChecks>,
@@ -216,6 +221,8 @@ impl World {
             retain_context_tokens_from_writes: config.retain_context_tokens_from_writes,
             disable_digest_reads: config.disable_digest_reads,
             pads_values: config.pads_values,
+            writes_read_first: config.writes_read_first,
+            expects_majorities: false,
             durable_writes: Vec::new(),
             link_checks: config.link_checks.clone(),
             pending_write_tokens: BTreeMap::new(),

@@ -87,6 +87,8 @@ scenario_tests! {
     h50_old_hint_resurrects_nothing: FilterHints,
     h51_behind_node_gets_no_hints: HandoffOnlyIfUpToDate,
     h52_incomplete_hints_verify_nothing: HandoffProvesNothing,
+    h53_delete_removes_what_a_majority_has_confirmed: WriteReadsFirst,
+    h54_slow_members_still_store_a_write: WaitWhileMajorityAnswers,
     t1_restored_member_loses_no_increment: ContributionPerIncarnation,
     t2_counter_imported_twice_counts_once: ContributionNamesWriter,
     t3_compaction_hides_no_increment: CompactOnlyBelowWatermark,

@@ -41,6 +41,29 @@ fn groups_of_quorum_writes_cause_no_violations() {
     assert!(is_detected, "no seed notices a group that is confirmed before its flush");
 }
 
+fn plan_with_majorities(seed: u64) -> Plan {
+    let options = PlanOptions {
+        use_majorities: true,
+        use_types: seed % 3 == 1,
+        use_bursts: seed % 3 == 2,
+        ..PlanOptions::default()
+    };
+    Plan::random(seed, options)
+}
+
+#[test]
+fn writes_that_read_first_cause_no_violations() {
+    assert_exemptions(
+        "majorities",
+        (0..30).map(|seed| run_passing(&plan_with_majorities(seed), "majorities")),
+    );
+    let is_detected = (0..30).map(plan_with_majorities).any(|mut plan| {
+        plan.config.rules = Rules::default().without(Rule::WriteReadsFirst);
+        run(&plan, false).violation.is_some_and(|violation| violation.check == "shown")
+    });
+    assert!(is_detected, "no seed notices a write that misses a confirmed one");
+}
+
 fn plan_with_quotas(seed: u64, rules: Rules) -> Plan {
     Plan::random(
         seed,

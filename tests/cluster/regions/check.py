@@ -88,7 +88,7 @@ def check_latency(rig: Rig) -> Iterator[Figure]:
     for node in Node(1, 1), Node(2, 1):
         seconds = [measure_seconds(partial(node.put, f"{node.name}/{i}", level="two-zones")) for i in range(25)]
         description = f"3+1+1, median of w=two-zones in region {node.region}"
-        yield Figure(description, rig.round_trips(median(seconds)), 1.2, "round trips")
+        yield Figure(description, rig.round_trips(median(seconds)), 2.4, "round trips")
 
 
 def check_write_bytes(rig: Rig) -> Iterator[Figure]:

@@ -1,10 +1,11 @@
-//! Writes or deletes a sequence of keys with concurrent clients, as fast as the nodes accept them.
+//! Writes or deletes a sequence of keys with concurrent clients, as fast as the nodes accept them. The writes are local,
+//! because benchmarks use them to make nodes differ.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Client, Operation, PutOptions};
+use client::{BatchOptions, Client, HowMany, Operation, PutOptions};
 use command::progress::Progress;
 use model::Key;
 use tokio::time::sleep;
@@ -158,10 +159,11 @@ async fn send_batch_with_retry(
     let operations: Vec<Operation> = writes.map(to_operation).collect::<Result<_, CliError>>()?;
     let mut last_error = None;
     for _ in (0..ATTEMPTS_MAX).take_while(|_| !operations.is_empty()) {
-        last_error = match client.batch(&operations).await {
-            Ok(results) => results.into_iter().find_map(Result::err).map(|problem| problem.to_string()),
-            Err(error) => Some(error.to_string()),
-        };
+        last_error =
+            match client.batch_with(&operations, BatchOptions { w: HowMany::ONE, timeout: None }).await {
+                Ok(results) => results.into_iter().find_map(Result::err).map(|problem| problem.to_string()),
+                Err(error) => Some(error.to_string()),
+            };
         if last_error.is_none() {
             break;
         }
@@ -179,9 +181,9 @@ async fn send_with_retry(
     value: &[u8],
 ) -> Result<(), CliError> {
     let (method, target, value) = match action {
-        KeyAction::Put | KeyAction::BatchedPut => ("PUT", format!("/v1/kv/{key}"), value),
-        KeyAction::PutWithTtl(seconds) => ("PUT", format!("/v1/kv/{key}?ttl={seconds}s"), value),
-        KeyAction::Delete => ("DELETE", format!("/v1/kv/{key}"), &b""[..]),
+        KeyAction::Put | KeyAction::BatchedPut => ("PUT", format!("/v1/kv/{key}?w=1"), value),
+        KeyAction::PutWithTtl(seconds) => ("PUT", format!("/v1/kv/{key}?w=1&ttl={seconds}s"), value),
+        KeyAction::Delete => ("DELETE", format!("/v1/kv/{key}?w=1"), &b""[..]),
     };
     let mut last_error = String::new();
     for attempt in 0..ATTEMPTS_MAX {

@@ -244,8 +244,8 @@ impl Operation {
 // A `HowMany` is a quorum size: a number of members, a majority, or all members.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct QuorumArgs {
-    /// Number of members that must store a write on disk: a number, quorum, all or two-zones
-    #[arg(long, value_name = "MEMBERS", default_value = "1")]
+    /// Number of members that must store a write on disk: a number, quorum, all or two-zones [default: a majority, while there is one]
+    #[arg(long, value_name = "MEMBERS", default_value = "default", hide_default_value = true)]
     w: HowMany,
 
     /// Number of members that must respond to a read: a number, quorum or all
@@ -258,7 +258,9 @@ impl QuorumArgs {
     /// quorum.
     fn query_string(self, operation: Operation) -> String {
         let (name, quorum) = if operation == Operation::Get { ("r", self.r) } else { ("w", self.w) };
-        if quorum == HowMany::default() { String::new() } else { format!("?{name}={quorum}") }
+        let is_default =
+            quorum == HowMany::Default || (operation == Operation::Get && quorum == HowMany::ONE);
+        if is_default { String::new() } else { format!("?{name}={quorum}") }
     }
 }
 

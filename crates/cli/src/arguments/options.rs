@@ -15,7 +15,8 @@ use super::keys;
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct WriteQuorumArgs {
     /// Number of members that must store the write on disk before it succeeds: a number, quorum, all or two-zones
-    #[arg(long, value_name = "MEMBERS", default_value = "1")]
+    /// [default: a majority, while there is one]
+    #[arg(long, value_name = "MEMBERS", default_value = "default", hide_default_value = true)]
     pub(crate) w: HowMany,
 
     /// How long to wait for those members, at most 20s [default: 5s]

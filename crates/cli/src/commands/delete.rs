@@ -158,12 +158,10 @@ async fn delete_by_prefix(
         warn_about_unsaved(&preview, "would not be", arguments);
     }
     let WriteQuorumArgs { w, timeout } = arguments.options.quorum;
-    if w != HowMany::default() {
-        options.quorum = BatchOptions { w, timeout };
-    }
-    // The request keeps the undo of an earlier delete from restoring these keys. With nothing to delete, it may fail, unless
-    // it must bring the tombstones of an earlier attempt to a quorum.
-    if total == 0 && arguments.yes && !arguments.dry_run && w == HowMany::default() {
+    options.quorum = BatchOptions { w, timeout };
+    // The request keeps the undo of an earlier delete from restoring these keys. With nothing to delete, a local one may
+    // fail. Any other must also delete the keys that only other members have.
+    if total == 0 && arguments.yes && !arguments.dry_run && w == HowMany::ONE {
         let result = delete_range(remote, range, options, total).await;
         if let Some(message) = result.as_ref().err().and_then(CliError::message) {
             output::print_stderr(&format!("warning: no member has confirmed this delete: {message}"));

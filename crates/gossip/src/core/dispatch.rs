@@ -135,6 +135,12 @@ impl Core {
                 .with_batch_coordinator(env, |batches, cx| {
                     batches.handle_response(from, request_id, watermark, confirmed, cx)
                 }),
+            Frame::BatchEntries(response) => {
+                self.with_batch_coordinator(env, |batches, cx| batches.handle_entries(from, *response, cx))
+            }
+            Frame::BatchKeys(response) => {
+                self.with_batch_coordinator(env, |batches, cx| batches.handle_keys(from, *response, cx))
+            }
             Frame::RangeRequest(request) => ranges::handle_range_request(from, request, &mut self.node, env),
             Frame::RangeResponse { request_id, summary } => {
                 self.range_requests.handle_response(from, request_id, summary, &mut self.node)
@@ -198,6 +204,13 @@ impl Core {
                     &self.peers.neighbours(&self.node),
                 );
                 replica::send_batch_response(from, request_id, confirmed, &mut self.node, env);
+            }
+            Some(PendingOp::BatchEntries { from, request_id, watermark, keys, confirmed }) => {
+                let keys = rumors::changed_keys(keys, changed);
+                self.rumors.enqueue_all(env.now.mono, keys, &[from], &[], &self.peers.neighbours(&self.node));
+                self.with_batch_coordinator(env, |batches, cx| {
+                    batches.handle_response(from, request_id, watermark, confirmed, cx)
+                });
             }
             Some(
                 PendingOp::SessionFlush(..)

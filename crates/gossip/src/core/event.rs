@@ -16,7 +16,7 @@ use storage::{GcBounds, Seq};
 use crate::capabilities::Capabilities;
 use crate::membership::Membership;
 use crate::meta::Meta;
-use crate::quorum::{BatchItems, QuorumError};
+use crate::quorum::{BatchItems, KeyPage, QuorumError};
 use crate::ranges::RangeSummary;
 use crate::repair::governor::ForegroundLoad;
 use crate::repair::session::{FinishedStep, LoadInput, RepairStep, SessionId};
@@ -190,6 +190,8 @@ impl Event {
                     | Frame::KeyResponse { .. }
                     | Frame::BatchRequest(_)
                     | Frame::BatchResponse { .. }
+                    | Frame::BatchEntries(_)
+                    | Frame::BatchKeys(_)
                     | Frame::RangeRequest(_)
                     | Frame::RangeResponse { .. }
             ),
@@ -233,7 +235,7 @@ pub struct QuorumRead {
     pub trace: Option<SpanRef>,
 }
 
-/// Writes that are durable on this node, or digests of its entries. The other fields are those of [`QuorumWrite`].
+/// Writes that are durable on this node, or digests or contexts of its entries. The other fields are those of [`QuorumWrite`].
 #[derive(Debug)]
 pub struct QuorumBatch {
     pub reply: ReplyId,
@@ -405,6 +407,8 @@ pub enum CoreResponse {
     ReadLargeEntry,
     /// The result for each key of a batch. If time remains, the caller repeats each failed key as a single request.
     Batch(Vec<Result<(), QuorumError>>),
+    /// The result of [`BatchItems::Listing`]: the keys that have values on any of the members that have responded.
+    Listing(Result<KeyPage, QuorumError>),
     /// The other member's summary of the range, or `None` if it is unavailable.
     Range(Option<Box<RangeSummary>>),
 }
@@ -455,6 +459,17 @@ pub enum PendingOp {
         /// The keys, in the order of the merged entries.
         keys: Vec<Key>,
         /// The response.
+        confirmed: Vec<bool>,
+    },
+    /// Merging the entries with which a replica has responded to a batch of reads.
+    BatchEntries {
+        from: NodeId,
+        request_id: u64,
+        /// The replica's watermark.
+        watermark: Hlc,
+        /// The keys, in the order of the merged entries.
+        keys: Vec<Key>,
+        /// The keys for which the response counts after the merge.
         confirmed: Vec<bool>,
     },
     /// A flush that must complete before this node acknowledges a replica write.

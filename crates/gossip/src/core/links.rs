@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use model::NodeId;
 use rand::seq::IteratorRandom;
+use storage::Seq;
 
 use super::{Action, Core, Env};
 use crate::links::LinkMessage;
@@ -18,6 +19,11 @@ impl Core {
     pub(super) fn take_actions(&mut self, now: Duration) -> Vec<Action> {
         let mut actions = self.node.take_actions();
         for action in &actions {
+            if let Action::Send { to, required_seq, .. } = action
+                && *required_seq > Seq::default()
+            {
+                self.peers.links.record_required_seq(*to, *required_seq);
+            }
             if let Action::Send { to, frame, .. } = action
                 && !matches!(frame, Frame::Link(_))
                 && let Some(probe) = self.peers.links.record_sent(*to, frame.has_writes(), now)
@@ -33,6 +39,15 @@ impl Core {
     pub(super) fn record_received_frame(&mut self, from: NodeId, frame: &Frame, now: Duration) {
         if !matches!(frame, Frame::Link(_)) {
             self.peers.links.record_use(from, now);
+        }
+        if matches!(
+            frame,
+            Frame::KeyResponse { .. }
+                | Frame::BatchResponse { .. }
+                | Frame::BatchEntries(_)
+                | Frame::BatchKeys(_)
+        ) {
+            self.peers.links.record_answer(from);
         }
         if frame.has_writes() || matches!(frame, Frame::Session { body, .. } if body.data_bytes() > 0) {
             self.record_data(from, now);

@@ -356,6 +356,7 @@ impl Core {
                 let is_outbound = address.is_none();
                 if is_outbound {
                     self.peers.handle_outbound_connection(peer, &mut self.node, env.now.mono);
+                    self.peers.links.record_capabilities(peer, capabilities);
                 }
                 self.handle_connected(peer, incarnation, address, env);
                 if is_outbound {

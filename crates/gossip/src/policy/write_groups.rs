@@ -1,11 +1,12 @@
-//! Combines the quorum writes of different clients that have become durable in the same flush.
+//! Combines the quorum writes of different clients that have become durable in the same flush, and likewise the
+//! [reads](super::write_reads) that precede them.
 //!
 //! Such a *group* travels as one [`QuorumBatch`], so it needs one event, one frame for each replica, one timer and one
-//! response. No write waits for another, and a lone write is a group of one.
+//! response. No request waits for another, and a lone one is a group of one.
 
 use std::time::Duration;
 
-use model::{Entry, HowMany, Key, SpanRef};
+use model::{Context, Entry, HowMany, Key, SpanRef};
 use storage::Store;
 
 use crate::core::{CoreResponse, Event, QuorumBatch, ReplyId};
@@ -15,32 +16,61 @@ use crate::quorum::{BatchItems, GROUP_BYTES_MAX, QuorumError, write_bytes};
 const TIMEOUT_SPREAD_MAX: Duration = Duration::from_millis(10);
 /// A write looks for company only in this many of the latest groups.
 const OPEN_GROUPS_MAX: usize = 16;
+/// The encoded size of a writer with its timestamp.
+const DOT_BYTES: usize = 18;
 
 /// Returns whether a write may join a group. Any other needs a single request, which can carry a patch or start a session.
 pub fn fits_group(key: &Key, entry: &Entry, store: &Store) -> bool {
     write_bytes(key, entry) <= GROUP_BYTES_MAX && store.find_edit(key, entry).is_none()
 }
 
-/// Returns whether a write must be repeated as a single request, because its batch has ended early.
+/// Returns whether a read or a write must be repeated as a single request, because its batch has ended early.
 pub fn needs_single_request(result: Result<(), QuorumError>, time_left: Duration) -> bool {
     match result {
-        Ok(()) => false,
+        Ok(()) | Err(QuorumError::NoMajority(_)) => false,
         Err(QuorumError::TooFewResponses(_)) => !time_left.is_zero(),
         Err(_) => true,
     }
 }
 
-/// Returns the result of each write of a group, from the core's response to it.
+/// Returns the result of each request of a group, from the core's response to it.
 pub fn results_of(response: CoreResponse) -> impl Iterator<Item = Result<(), QuorumError>> {
     let results = if let CoreResponse::Batch(results) = response { results } else { Vec::new() };
     results.into_iter().chain(std::iter::repeat(Err(QuorumError::Unavailable)))
 }
 
-/// A write that is durable on this node. The fields are those of [`crate::core::QuorumWrite`].
+/// What a group carries for a key: the entry of a write that is durable on this node, or the context of a read.
+pub trait GroupItem: Sized {
+    /// Returns the approximate size in a frame.
+    fn bytes(&self, key: &Key) -> usize;
+    fn into_batch(items: Vec<(Key, Self)>) -> BatchItems;
+}
+
+impl GroupItem for Entry {
+    fn bytes(&self, key: &Key) -> usize {
+        write_bytes(key, self)
+    }
+
+    fn into_batch(items: Vec<(Key, Self)>) -> BatchItems {
+        BatchItems::Writes(items)
+    }
+}
+
+impl GroupItem for Context {
+    fn bytes(&self, key: &Key) -> usize {
+        key.as_bytes().len() + (1 + self.writer_count()) * DOT_BYTES
+    }
+
+    fn into_batch(items: Vec<(Key, Self)>) -> BatchItems {
+        BatchItems::Reads(items)
+    }
+}
+
+/// A client's request for one key. The fields are those of [`crate::core::QuorumWrite`].
 #[derive(Debug)]
-pub struct DurableWrite<W> {
+pub struct GroupedRequest<I, W> {
     pub key: Key,
-    pub entry: Entry,
+    pub item: I,
     pub quorum: HowMany,
     pub timeout: Duration,
     pub trace: Option<SpanRef>,
@@ -48,10 +78,10 @@ pub struct DurableWrite<W> {
     pub waiter: W,
 }
 
-/// Writes with the same consistency level and nearly the same timeout.
+/// Requests with the same consistency level and nearly the same timeout.
 #[derive(Debug)]
-pub struct WriteGroup {
-    writes: Vec<(Key, Entry)>,
+pub struct Group<I> {
+    items: Vec<(Key, I)>,
     bytes: usize,
     quorum: HowMany,
     shortest_timeout: Duration,
@@ -59,41 +89,41 @@ pub struct WriteGroup {
     trace: Option<SpanRef>,
 }
 
-impl WriteGroup {
-    fn for_terms_of<W>(write: &DurableWrite<W>) -> Self {
+impl<I: GroupItem> Group<I> {
+    fn for_terms_of<W>(request: &GroupedRequest<I, W>) -> Self {
         Self {
-            writes: Vec::new(),
+            items: Vec::new(),
             bytes: 0,
-            quorum: write.quorum,
-            shortest_timeout: write.timeout,
-            longest_timeout: write.timeout,
-            trace: write.trace,
+            quorum: request.quorum,
+            shortest_timeout: request.timeout,
+            longest_timeout: request.timeout,
+            trace: request.trace,
         }
     }
 
-    fn accepts<W>(&self, write: &DurableWrite<W>) -> bool {
+    fn accepts<W>(&self, request: &GroupedRequest<I, W>) -> bool {
         let timeout_spread =
-            self.longest_timeout.max(write.timeout) - self.shortest_timeout.min(write.timeout);
-        self.quorum == write.quorum
-            && self.trace == write.trace
+            self.longest_timeout.max(request.timeout) - self.shortest_timeout.min(request.timeout);
+        self.quorum == request.quorum
+            && self.trace == request.trace
             && timeout_spread <= TIMEOUT_SPREAD_MAX
-            && self.bytes + write_bytes(&write.key, &write.entry) <= GROUP_BYTES_MAX
+            && self.bytes + request.item.bytes(&request.key) <= GROUP_BYTES_MAX
     }
 
-    fn push<W>(&mut self, write: DurableWrite<W>) -> W {
-        self.bytes += write_bytes(&write.key, &write.entry);
-        self.shortest_timeout = self.shortest_timeout.min(write.timeout);
-        self.longest_timeout = self.longest_timeout.max(write.timeout);
-        self.writes.push((write.key, write.entry));
-        write.waiter
+    fn push<W>(&mut self, request: GroupedRequest<I, W>) -> W {
+        self.bytes += request.item.bytes(&request.key);
+        self.shortest_timeout = self.shortest_timeout.min(request.timeout);
+        self.longest_timeout = self.longest_timeout.max(request.timeout);
+        self.items.push((request.key, request.item));
+        request.waiter
     }
 
-    /// Returns the event that replicates the group.
+    /// Returns the event that sends the group to the replicas.
     pub fn into_event(self, reply: ReplyId) -> Event {
-        let Self { writes, quorum, longest_timeout: timeout, trace, .. } = self;
+        let Self { items, quorum, longest_timeout: timeout, trace, .. } = self;
         Event::QuorumBatch(Box::new(QuorumBatch {
             reply,
-            items: BatchItems::Writes(writes),
+            items: I::into_batch(items),
             quorum,
             timeout,
             trace,
@@ -101,15 +131,17 @@ impl WriteGroup {
     }
 }
 
-/// Returns each group with the waiters of its writes, in the order of their results.
-pub fn form_groups<W>(writes: impl IntoIterator<Item = DurableWrite<W>>) -> Vec<(WriteGroup, Vec<W>)> {
-    let mut groups: Vec<(WriteGroup, Vec<W>)> = Vec::new();
-    for write in writes {
-        match groups.iter_mut().rev().take(OPEN_GROUPS_MAX).find(|(group, _)| group.accepts(&write)) {
-            Some((group, waiters)) => waiters.push(group.push(write)),
+/// Returns each group with the waiters of its requests, in the order of their results.
+pub fn form_groups<I: GroupItem, W>(
+    requests: impl IntoIterator<Item = GroupedRequest<I, W>>,
+) -> Vec<(Group<I>, Vec<W>)> {
+    let mut groups: Vec<(Group<I>, Vec<W>)> = Vec::new();
+    for request in requests {
+        match groups.iter_mut().rev().take(OPEN_GROUPS_MAX).find(|(group, _)| group.accepts(&request)) {
+            Some((group, waiters)) => waiters.push(group.push(request)),
             None => {
-                let mut group = WriteGroup::for_terms_of(&write);
-                let waiter = group.push(write);
+                let mut group = Group::for_terms_of(&request);
+                let waiter = group.push(request);
                 groups.push((group, vec![waiter]));
             }
         }
@@ -124,13 +156,13 @@ mod tests {
     use crate::quorum::BatchRequest;
     use crate::wire::{self, Frame};
 
-    fn write(number: usize, quorum: HowMany, timeout_ms: u64) -> DurableWrite<usize> {
+    fn write(number: usize, quorum: HowMany, timeout_ms: u64) -> GroupedRequest<Entry, usize> {
         let dot = model::Dot { hlc: model::Hlc::new(1 << 41, 0), writer: model::WriterId(u64::MAX) };
         let mut entry = Entry::default();
         entry.insert(model::Sibling::new(dot, "v".into(), None, model::Expiry::NEVER));
         let key = Key::new(format!("k{number}")).unwrap();
         let timeout = Duration::from_millis(timeout_ms);
-        DurableWrite { key, entry, quorum, timeout, trace: None, waiter: number }
+        GroupedRequest { key, item: entry, quorum, timeout, trace: None, waiter: number }
     }
 
     #[test]
@@ -161,7 +193,7 @@ mod tests {
     fn full_group_can_overtake_a_backlog() {
         let mut groups = form_groups((0..1_000).map(|number| write(number, HowMany::Quorum, 5_000)));
         assert!(groups.iter().flat_map(|(_, waiters)| waiters).copied().eq(0..1_000));
-        let items = BatchItems::Writes(groups.swap_remove(0).0.writes);
+        let items = BatchItems::Writes(groups.swap_remove(0).0.items);
         assert!(items.key_count() > 50);
         let request = BatchRequest { request_id: u64::MAX, items, informed_members: Vec::new(), trace: None };
         assert!(wire::encode(&Frame::BatchRequest(Box::new(request))).unwrap().len() <= SMALL_FRAME_BYTES);

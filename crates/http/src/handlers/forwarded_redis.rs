@@ -11,6 +11,7 @@ use crate::handlers::forward::Forwarding;
 use crate::problem::{Problem, ProblemKind};
 use crate::request::body::BodyLimits;
 use crate::request::extensions::{AdmittedRequest, BodyGuard, ClientInfo};
+use crate::request::options::forwarded_write_level;
 use crate::request::target::NoQuery;
 use crate::state::app::App;
 
@@ -48,7 +49,7 @@ pub(crate) async fn run<S: Service>(
     }
     // The executor charges the parsed commands to the same budget, and frees the body.
     drop(reservation);
-    let replies = executor.execute(access, follower, bytes).await?;
+    let replies = executor.execute(access, follower, forwarded_write_level(&parts.headers), bytes).await?;
     let mut response = Response::new(replies.ok_or_else(bad_body)?.into());
     response.headers_mut().insert(header::CONTENT_TYPE, media_type);
     Ok(response)

@@ -33,7 +33,7 @@ use crate::request::key::KeyRequest;
 use crate::request::options::{self, parse_duration, parse_etags};
 use crate::response::{
     HEADER_CAPACITY, context_header_value, empty_body_without_length, etag_header, json_response,
-    response_with_status, set_context_header, set_expires_header, set_siblings_header,
+    response_with_status, set_context_header, set_expires_header, set_shortfall_headers, set_siblings_header,
 };
 use crate::state::app::App;
 
@@ -79,6 +79,7 @@ pub(crate) async fn put<S: Service>(
     let headers = response.headers_mut();
     headers.insert(header::ETAG, etag_header(&put_response.etag)?);
     set_siblings_header(headers, put_response.sibling_count);
+    set_shortfall_headers(headers, put_response.shortfall);
     set_expires_header(headers, put_response.expires_ms);
     set_context_header(headers, put_response.context)?;
     crate::handlers::forward::set_dot_header(headers, put_response.dot);
@@ -114,6 +115,7 @@ pub(crate) async fn delete<S: Service>(
     };
     let mut response = empty_response(StatusCode::NO_CONTENT);
     set_siblings_header(response.headers_mut(), delete_response.remaining_sibling_count);
+    set_shortfall_headers(response.headers_mut(), delete_response.shortfall);
     set_context_header(response.headers_mut(), delete_response.context)?;
     Ok(response)
 }
@@ -380,7 +382,7 @@ pub(crate) mod spec {
         let description = "Stores the whole body, unchanged, as the value. Without a context token, the \
                            write replaces all siblings that this node has. With a token, it replaces \
                            exactly the siblings that the client has seen.";
-        let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES];
+        let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, DEGRADED, DEGRADED_COPIES];
         OperationSpec::new(id, summary, description)
             .tag(tag::KEYS)
             .parameters(params::write_options())

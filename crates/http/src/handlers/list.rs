@@ -187,7 +187,7 @@ pub(crate) async fn delete<S: Service>(
     let (parts, _) = request.into_parts();
     reject_single_key_headers(&parts.headers)?;
     let mut query =
-        Query::parse(parts.uri.query(), &[&DELETE_PARAMETERS[..], &["undo", "w", "timeout"]].concat())?;
+        Query::parse(parts.uri.query(), &[&DELETE_PARAMETERS[..], &["undo", "w", "r", "timeout"]].concat())?;
     let range = parse_range(&mut query)?;
     access.check_prefix(Permission::Write, &range.prefix)?;
     let limit = parse_limit(query.take("limit"), u64::MAX)?;
@@ -229,13 +229,15 @@ pub(crate) async fn delete<S: Service>(
         options,
     };
     let result = app.service.delete_range(&access, request).await;
-    let RangeDeleteOutcome { keys, next, undo } = match (result, Forwarding::new(&app, &parts)) {
+    let (RangeDeleteOutcome { keys, next, undo }, shortfall) = match (result, Forwarding::new(&app, &parts)) {
         (Err(ServiceError::MemberRequired { .. }), Some(forwarding)) => {
             return forwarding.forward_range_delete(range).await;
         }
         (result, _) => result?,
     };
-    json_response(&DeletedView { keys, dry_run, next, undo })
+    let mut response = json_response(&DeletedView { keys, dry_run, next, undo })?;
+    crate::response::set_shortfall_headers(response.headers_mut(), shortfall);
+    Ok(response)
 }
 
 /// Rejects the precondition headers and the context token header. They describe a single key, so they cannot
@@ -495,6 +497,7 @@ pub(crate) mod spec {
                     ClusterTooSmall,
                     TooFewMembers,
                     TooFewCopies,
+                    TooFewResponses,
                 ],
             ])
     }

@@ -17,7 +17,9 @@ use crate::headers::{SIBLINGS, TYPE};
 use crate::problem::{Problem, ProblemKind, bad_ttl, key_not_found};
 use crate::request::key::KeyRequest;
 use crate::request::options::{self, parse_duration};
-use crate::response::{etag_header, response_with_status, set_context_header, set_expires_header};
+use crate::response::{
+    etag_header, response_with_status, set_context_header, set_expires_header, set_shortfall_headers,
+};
 use crate::state::app::App;
 
 /// The reason why a context token is refused.
@@ -154,7 +156,8 @@ pub(crate) async fn respond<S: Service>(
         }
         (result, _) => result?,
     };
-    let Updated { status, number, key_state } = kind.interpret(&key, pending.finish().await?)?;
+    let (update_response, shortfall) = pending.finish().await?;
+    let Updated { status, number, key_state } = kind.interpret(&key, update_response)?;
     let mut response =
         response_with_status(status, number.map_or_else(Body::empty, |number| number.to_string().into()));
     let headers = response.headers_mut();
@@ -166,6 +169,7 @@ pub(crate) async fn respond<S: Service>(
         headers.insert(header::ETAG, etag_header(etag)?);
     }
     headers.insert(SIBLINGS, HeaderValue::from(key_state.sibling_count));
+    set_shortfall_headers(headers, shortfall);
     set_expires_header(headers, key_state.expires_ms);
     set_context_header(headers, key_state.context)?;
     crate::handlers::forward::set_dot_header(headers, key_state.dot);
@@ -210,7 +214,7 @@ pub(crate) mod spec {
             .response(
                 StatusCode::OK,
                 "The counter's new value.",
-                &[ETAG, SIBLINGS, CONTEXT, EXPIRES, TYPE],
+                &[ETAG, SIBLINGS, CONTEXT, EXPIRES, TYPE, DEGRADED, DEGRADED_COPIES],
                 [BodySpec::new(api::COUNTER_CONTENT_TYPE, params::amount_schema())],
             )
             .response(StatusCode::NO_CONTENT, "The TTL was updated.", &[ETAG, SIBLINGS, EXPIRES], [])

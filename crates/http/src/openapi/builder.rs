@@ -50,12 +50,23 @@ pub(crate) const FORWARDING_PROBLEMS: &[ProblemKind] = &[BadHeader, TooManyHops,
 // The problems and response headers of requests for a single key.
 pub(crate) const KEY_PROBLEMS: &[ProblemKind] = &[KeyEmpty, KeyTooLong, BadContext, BadHeader];
 pub(crate) const QUORUM_PROBLEMS: &[ProblemKind] = &[ClusterTooSmall, TooFewMembers];
-pub(crate) const WRITE_PROBLEMS: &[ProblemKind] =
-    &[ConditionFailed, ContextTooLarge, UnsupportedCondition, WritesStopped, TooFewCopies, WrongType];
+pub(crate) const WRITE_PROBLEMS: &[ProblemKind] = &[
+    ConditionFailed,
+    ContextTooLarge,
+    UnsupportedCondition,
+    WritesStopped,
+    TooFewCopies,
+    TooFewResponses,
+    WrongType,
+];
 
 pub(crate) const ETAG: HeaderSpec = ("ETag", "The version of the value.");
 pub(crate) const SIBLINGS: HeaderSpec =
     ("Mangrove-Siblings", "The key's number of siblings; 0 if it was deleted.");
+pub(crate) const DEGRADED: HeaderSpec =
+    ("Mangrove-Degraded", "The steps of the write that lacked a majority, if any: `read`, `write` or both.");
+pub(crate) const DEGRADED_COPIES: HeaderSpec =
+    ("Mangrove-Copies", "The number of members that have stored the write, if those are no majority.");
 pub(crate) const CONTEXT: HeaderSpec = (
     "Mangrove-Context",
     "The context token for the next write. That write replaces only the values that the client has read or written.",

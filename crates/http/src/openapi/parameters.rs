@@ -148,10 +148,21 @@ fn timeout_param() -> Parameter {
     )
 }
 
-pub(crate) fn write_options() -> [Parameter; 2] {
+pub(crate) fn write_options() -> [Parameter; 3] {
     let description = "The number of members that must have the write on disk before the response: a \
-                       number, `quorum`, `all`, or `two-zones` for members in two zones. The default is 1.";
-    [replica_count_param("w", &["quorum", "all", "two-zones"], description), timeout_param()]
+                       number, `quorum`, `all`, or `two-zones` for members in two zones. By default, the write \
+                       waits for a majority while there is one.";
+    [
+        replica_count_param("w", &["quorum", "all", "two-zones"], description),
+        skip_read_param(),
+        timeout_param(),
+    ]
+}
+
+fn skip_read_param() -> Parameter {
+    let description = "With 1, the write acts on this node's value alone. By default, a write that needs other \
+                       members first reads the key from them.";
+    query("r", ObjectBuilder::new().schema_type(Type::Integer).enum_values(Some([1])), description)
 }
 
 pub(crate) fn read_options() -> [Parameter; 2] {

@@ -24,9 +24,11 @@ impl<S: Sync> FromRequestParts<S> for KeyRequest {
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
         // `w` and `r` are the numbers of members that must acknowledge a write or answer a read.
         let (permission, allowed_params): (_, &[&str]) = match parts.method {
-            Method::PUT => (Permission::Write, &["key", "ttl", "add", "w", "timeout", "field", "element"]),
-            Method::PATCH => (Permission::Write, &["key", "incr", "ttl", "w", "timeout"]),
-            Method::DELETE => (Permission::Write, &["key", "w", "timeout", "field", "element"]),
+            Method::PUT => {
+                (Permission::Write, &["key", "ttl", "add", "w", "r", "timeout", "field", "element"])
+            }
+            Method::PATCH => (Permission::Write, &["key", "incr", "ttl", "w", "r", "timeout"]),
+            Method::DELETE => (Permission::Write, &["key", "w", "r", "timeout", "field", "element"]),
             _ => (Permission::Read, &["key", "siblings", "r", "timeout", "wait", "field", "element", "raw"]),
         };
         let (key, query) = match parts.uri.path().strip_prefix("/v1/kv/") {

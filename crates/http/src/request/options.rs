@@ -14,7 +14,7 @@ use model::{HowMany, KEY_BYTES_MAX, Part, Preconditions, SiblingSelection, SpanR
 use service::{CONTENT_TYPE_BYTES_MAX, ReadOptions, ValidationError, WriteOptions, check_timeout};
 use thiserror::Error;
 
-use crate::headers::{CONTEXT, TRACE_PARENT};
+use crate::headers::{CONSISTENCY, CONTEXT, TRACE_PARENT};
 use crate::problem::{Problem, ProblemKind};
 use crate::request::target::Query;
 
@@ -36,12 +36,36 @@ pub(crate) fn parse_write_options(query: &mut Query, headers: &HeaderMap) -> Res
     };
     let trace = sampled_span(headers);
     Ok(WriteOptions {
-        w: parse_replica_count(query, "w")?,
+        w: parse_write_level(query, headers)?,
+        skips_read: parse_skips_read(query)?,
         timeout: parse_timeout(query)?,
         conditions,
         trace,
         ..WriteOptions::default()
     })
+}
+
+pub(crate) fn parse_write_level(query: &mut Query, headers: &HeaderMap) -> Result<HowMany, Problem> {
+    Ok(parse_replica_count(query, "w")?.or(forwarded_write_level(headers)))
+}
+
+/// Returns the level that a follower has chosen for the writes that name none.
+pub(crate) fn forwarded_write_level(headers: &HeaderMap) -> HowMany {
+    let is_local = headers.get(CONSISTENCY).is_some_and(|value| value == service::LOCAL_CONSISTENCY_HEADER.1);
+    if is_local { HowMany::ONE } else { HowMany::Default }
+}
+
+/// Parses the `r` of a write.
+pub(crate) fn parse_skips_read(query: &mut Query) -> Result<bool, Problem> {
+    match query.take("r").as_deref() {
+        None => Ok(false),
+        Some(b"1") => Ok(true),
+        Some(_) => {
+            let detail = "On a write, 'r' can only be 1, which skips the read from other members. Nothing was \
+                          stored; use 'w' to involve more members.";
+            Err(Problem::new(ProblemKind::BadParameter, detail))
+        }
+    }
 }
 
 pub(crate) fn parse_read_options(
@@ -95,7 +119,7 @@ pub(crate) fn to_part(
 
 /// Parses `w` or `r` into a `HowMany`, which is the consistency level: a number of members, `quorum` or
 /// `all`.
-pub(crate) fn parse_replica_count(query: &mut Query, name: &str) -> Result<HowMany, Problem> {
+fn parse_replica_count(query: &mut Query, name: &str) -> Result<HowMany, Problem> {
     let Some(bytes) = query.take(name) else { return Ok(HowMany::default()) };
     let replica_count = std::str::from_utf8(&bytes).ok().and_then(|text| text.parse().ok());
     let is_too_large =
@@ -105,7 +129,7 @@ pub(crate) fn parse_replica_count(query: &mut Query, name: &str) -> Result<HowMa
         let zones = if is_write { "'two-zones', " } else { "" };
         let detail = format!(
             "'{name}' must be a number of members from 1 to {REPLICA_COUNT_MAX}, {zones}'quorum' or 'all'. Use \
-             {name}=quorum, for example, or omit it to involve only this node."
+             {name}=quorum, for example, or {name}=1 to involve only this node."
         );
         Problem::new(ProblemKind::BadParameter, detail)
     })

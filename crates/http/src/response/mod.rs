@@ -11,7 +11,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream::empty;
 
-use crate::headers::{CONTEXT, EXPIRES, SIBLINGS, timestamp_header};
+use crate::headers::{CONTEXT, COPIES, DEGRADED, EXPIRES, SIBLINGS, timestamp_header};
 use crate::problem::Problem;
 
 /// The approximate number of headers in a response.
@@ -51,6 +51,19 @@ pub(crate) fn etag_header(tag: &str) -> Result<HeaderValue, Problem> {
 pub(crate) fn set_siblings_header(headers: &mut HeaderMap, count: usize) {
     // Formatting a number takes two allocations, and nearly all keys have one value.
     headers.insert(SIBLINGS, if count == 1 { HeaderValue::from_static("1") } else { count.into() });
+}
+
+pub(crate) fn set_shortfall_headers(headers: &mut HeaderMap, shortfall: service::Shortfall) {
+    let steps = match (shortfall.lacks_read, shortfall.copies) {
+        (false, None) => return,
+        (true, None) => "read",
+        (false, Some(_)) => "write",
+        (true, Some(_)) => "read, write",
+    };
+    headers.insert(DEGRADED, HeaderValue::from_static(steps));
+    if let Some(copies) = shortfall.copies {
+        headers.insert(COPIES, copies.into());
+    }
 }
 
 pub(crate) fn set_expires_header(headers: &mut HeaderMap, expires_ms: Option<u64>) {

@@ -14,7 +14,7 @@ async fn passes_options_to_service_unchanged() {
     assert_eq!(api.fake.state.lock().unwrap().last_write_options, WriteOptions::default());
     let options = |w, timeout| WriteOptions { w, timeout, ..WriteOptions::default() };
     for (query, expected) in [
-        ("w=1", options(HowMany::default(), None)),
+        ("w=1", options(HowMany::ONE, None)),
         ("w=quorum", options(HowMany::Quorum, None)),
         ("timeout=1.5s&w=all", options(HowMany::All, Some(Duration::from_millis(1_500)))),
         ("w=3&timeout=1ms", options("3".parse().unwrap(), Some(Duration::from_millis(1)))),
@@ -45,7 +45,7 @@ async fn rejects_invalid_options_without_storing() {
         ("PUT", "/v1/kv/a?w=0", "bad-parameter"),
         ("PUT", "/v1/kv/a?w=%2B1", "bad-parameter"),
         ("PUT", "/v1/kv/a?w=most", "bad-parameter"),
-        ("PUT", "/v1/kv/a?r=1", "unknown-parameter"),
+        ("PUT", "/v1/kv/a?r=2", "bad-parameter"),
         ("DELETE", "/v1/kv/a?w=%ff", "bad-parameter"),
         ("GET", "/v1/kv/a?r=", "bad-parameter"),
         ("GET", "/v1/kv/a?r=99999999999", "bad-parameter"),

@@ -11,7 +11,11 @@ use client::chooser::{Attempt, Plan, Verdict};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use requests::reads::ReadPlan;
-use service::{ExpectedState, ForwardedRequest, ForwardedResponse, Forwarder, ListRequest, ServiceError};
+use service::{
+    ExpectedState, ForwardedRequest, ForwardedResponse, Forwarder, LOCAL_CONSISTENCY_HEADER, ListRequest,
+    ServiceError,
+};
+use settings::Consistency;
 use tokio::sync::Semaphore;
 
 use super::outage::Outage;
@@ -31,6 +35,7 @@ pub struct SeedForwarder {
     state: Arc<FollowerState>,
     /// Limits the pending requests, so that a seed that hangs does not take the permits of local reads.
     permits: Semaphore,
+    consistency: Consistency,
 }
 
 impl SeedForwarder {
@@ -38,6 +43,7 @@ impl SeedForwarder {
         client: Arc<SeedClient>,
         state: Arc<FollowerState>,
         requests_max: usize,
+        consistency: Consistency,
         memory: MemoryPool,
     ) -> Self {
         let permits = Semaphore::new((requests_max / 2).max(1));
@@ -46,10 +52,18 @@ impl SeedForwarder {
             outage: Arc::default(),
             state,
             permits,
+            consistency,
         }
     }
 
-    async fn forward_to_seed(&self, request: ForwardedRequest) -> Result<ForwardedResponse, ServiceError> {
+    async fn forward_to_seed(
+        &self,
+        mut request: ForwardedRequest,
+    ) -> Result<ForwardedResponse, ServiceError> {
+        if self.consistency == Consistency::Local {
+            let (name, value) = LOCAL_CONSISTENCY_HEADER;
+            request.headers.push((name.into(), value.into()));
+        }
         if self.outage.refuses_request().await {
             let reason = "this follower cannot reach a seed to forward the request to (none of them answers)";
             return Err(ServiceError::NotReady { reason: reason.into() });

@@ -100,6 +100,7 @@ pub async fn run<S: Service>(
         dialer.seed_client(),
         Arc::clone(&state),
         settings.requests_max,
+        settings.consistency,
         MemoryPool::for_reads(&settings),
     );
     let zone = settings.zone.as_ref().map(ToString::to_string);

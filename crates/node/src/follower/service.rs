@@ -49,7 +49,7 @@ impl FollowerNodeService {
     }
 
     pub async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
-        if options.r != HowMany::default() {
+        if options.r.or(HowMany::ONE) != HowMany::ONE {
             return self.member_required();
         }
         let Serving { replica, progress } = self.state.serving_for_read()?;

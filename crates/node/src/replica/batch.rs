@@ -72,7 +72,7 @@ pub(crate) async fn read_keys(
 
 impl BatchProgress {
     pub fn into_response(self) -> BatchResponse {
-        BatchResponse { outcomes: self.outcomes, memory: self.memory }
+        BatchResponse { outcomes: self.outcomes, shortfall: Default::default(), memory: self.memory }
     }
 
     /// Reads an entry once there is memory for it and for the values that the batch already holds.

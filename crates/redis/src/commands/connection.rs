@@ -1,11 +1,11 @@
 //! The commands that concern the connection or the server.
 
 use bytes::Bytes;
-use model::parse_integer;
+use model::{HowMany, parse_integer};
 
 use super::arguments::Arguments;
 use super::table::{self, COMMANDS, CommandSpec};
-use super::{Command, Hello, SessionCommand, Translated};
+use super::{Command, Credentials, Hello, SessionCommand, Translated};
 use crate::error::{CommandError, ErrorPrefix};
 use crate::pattern::Pattern;
 use crate::reply::{Protocol, Reply};
@@ -20,12 +20,17 @@ pub(super) fn ping(mut arguments: Arguments) -> Translated {
     Ok(Command::Session(SessionCommand::Ping(arguments.remaining.next())))
 }
 
-/// The user name is ignored, because an access token contains its name.
 pub(super) fn auth(arguments: Arguments) -> Translated {
     match arguments.rest().as_slice() {
-        [password] | [_, password] => Ok(Command::Session(SessionCommand::Auth(password.clone()))),
+        [password] => Ok(Command::Session(SessionCommand::Auth(credentials(b"", password.clone())))),
+        [user, password] => Ok(Command::Session(SessionCommand::Auth(credentials(user, password.clone())))),
         _ => Err(CommandError::syntax()),
     }
+}
+
+/// An access token contains its name, so the user name is free to choose the consistency.
+fn credentials(user: &[u8], password: Bytes) -> Credentials {
+    Credentials { password, w: if user == b"local" { HowMany::ONE } else { HowMany::Default } }
 }
 
 pub(super) fn hello(mut arguments: Arguments) -> Translated {
@@ -38,7 +43,7 @@ pub(super) fn hello(mut arguments: Arguments) -> Translated {
     let mut hello = Hello { protocol: protocol.transpose()?, ..Hello::default() };
     while let Some(keyword) = arguments.keyword() {
         match (keyword.as_str(), arguments.remaining.len()) {
-            ("AUTH", 2..) => hello.password = arguments.remaining.nth(1),
+            ("AUTH", 2..) => hello.credentials = Some(credentials(&arguments.bytes()?, arguments.bytes()?)),
             ("SETNAME", 1..) => hello.name = Some(client_name(arguments.bytes()?)?),
             // The keyword is not quoted, because it may be a misplaced password.
             _ => return Err(CommandError::new("Syntax error in HELLO option")),

@@ -10,7 +10,7 @@ mod table;
 mod unsupported;
 
 use bytes::Bytes;
-use model::{Action, Key, Operation, Outcome, ValueType};
+use model::{Action, HowMany, Key, Operation, Outcome, ValueType};
 use service::{Access, AccessError, Permission, Step};
 
 pub use self::table::command_names;
@@ -85,7 +85,7 @@ pub(crate) struct KeyFilter {
 /// A command that uses or changes the state of its connection.
 pub(crate) enum SessionCommand {
     Ping(Option<Bytes>),
-    Auth(Bytes),
+    Auth(Credentials),
     Hello(Hello),
     Select(Database),
     Quit,
@@ -99,10 +99,16 @@ pub(crate) enum SessionCommand {
     Unsubscribe(SubscriptionKind, Vec<Bytes>),
 }
 
+pub(crate) struct Credentials {
+    pub password: Bytes,
+    /// The consistency level that the user name selects.
+    pub w: HowMany,
+}
+
 #[derive(Default)]
 pub(crate) struct Hello {
     pub protocol: Option<Protocol>,
-    pub password: Option<Bytes>,
+    pub credentials: Option<Credentials>,
     pub name: Option<Bytes>,
 }
 

@@ -10,10 +10,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::{Dot, Key};
+use model::{Dot, HowMany, Key};
 use service::{
     Access, ExpectedState, FORWARDED_REDIS_MEDIA_TYPE, FORWARDED_REDIS_PATH, ForwardedRequest,
-    ForwardedResponse, Forwarder, Readiness, Service, ServiceError, ServiceHandle,
+    ForwardedResponse, Forwarder, LOCAL_CONSISTENCY_HEADER, Readiness, Service, ServiceError, ServiceHandle,
 };
 
 use crate::error::{CommandError, ErrorPrefix};
@@ -52,6 +52,7 @@ impl Forwarding {
         &mut self,
         service: &ServiceHandle<S>,
         access: &Access,
+        w: HowMany,
         body: Bytes,
         reply_count: usize,
     ) -> Result<Vec<Reply>, CommandError> {
@@ -63,6 +64,7 @@ impl Forwarding {
             ("content-type", Some(FORWARDED_REDIS_MEDIA_TYPE.into())),
             ("mangrove-hops", Some("1".into())),
             ("mangrove-cluster", service.cluster_id().map(|id| id.to_string().into())),
+            (LOCAL_CONSISTENCY_HEADER.0, (w == HowMany::ONE).then(|| LOCAL_CONSISTENCY_HEADER.1.into())),
             ("authorization", self.authorization.clone()),
         ];
         let headers =

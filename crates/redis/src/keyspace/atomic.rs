@@ -89,7 +89,11 @@ impl<S: Service> Keyspace<'_, S> {
         let (mut remaining, mut part_len_max) = (steps, steps.len());
         while !remaining.is_empty() {
             let (part, rest) = remaining.split_at(part_len_max.min(remaining.len()));
-            let pending = match self.server.service.start_transaction(self.access, part, &mut collector).await
+            let pending = match self
+                .server
+                .service
+                .start_transaction(self.access, self.w, part, &mut collector)
+                .await
             {
                 Ok(pending) => pending,
                 Err(TransactionError::TooLarge) if part.len() > 1 && can_split(steps) => {

@@ -241,9 +241,10 @@ impl<S: Service> Keyspace<'_, S> {
             range,
             undo: UndoMode::Off,
             is_flush: true,
+            options: service::WriteOptions { w: self.w, ..Default::default() },
             ..RangeDeleteRequest::default()
         };
-        while let Some(next) = self.server.service.delete_range(self.access, request.clone()).await?.next {
+        while let Some(next) = self.server.service.delete_range(self.access, request.clone()).await?.0.next {
             request.range.start = Some(next.as_bytes().to_vec());
         }
         Ok(())

@@ -39,6 +39,7 @@ impl<S: Service> RedisExecutor for Executor<S> {
         &self,
         access: Access,
         follower: SocketAddr,
+        w: model::HowMany,
         body: Bytes,
     ) -> BoxFuture<'_, Result<Option<Bytes>, ServiceError>> {
         async move {
@@ -50,6 +51,7 @@ impl<S: Service> RedisExecutor for Executor<S> {
             let Some((mode, mut session)) = self.open_session(&mut input, access, follower) else {
                 return Ok(None);
             };
+            session.w = w;
             let Some(requests) = session.parse_forwarded(mode, input)? else { return Ok(None) };
             drop(body);
             Ok(Some(session.run_forwarded(mode, requests).await))

@@ -12,10 +12,15 @@ use crate::forwarding::wire::{self, Mode, PIPELINE_BYTES_MAX, PIPELINE_COMMANDS_
 use crate::memory::MemoryCharge;
 use crate::reply::Reply;
 
+/// The seed reads the keys of each command on several keys from a majority by itself, which takes a round trip.
+const ATOMIC_COMMANDS_MAX: usize = 32;
+
 /// Consecutive writes, which share one round trip to the seed.
 pub(super) struct ForwardQueue {
     commands: Vec<Vec<Bytes>>,
     bytes: usize,
+    /// The number of commands on several keys.
+    atomic_count: usize,
     memory: MemoryCharge,
 }
 
@@ -29,8 +34,10 @@ impl<S: Service> Session<S> {
         // A command that returns a value ends its pipeline, which keeps the response small. So does a flush, because the
         // follower waits until the database is empty.
         let mut ends_pipeline = false;
+        let mut is_atomic = false;
         if let Command::Data(command) = spec.translate(arguments.clone(), &self.database)? {
             command.check_access(self.access.as_ref().map_err(Clone::clone)?)?;
+            is_atomic = matches!(command, DataCommand::Atomic(_));
             ends_pipeline = match command {
                 DataCommand::Key(command) if command.operation.returns_previous => {
                     // The value may be gone afterwards, so its reply cannot be refused then. A counter's reply is small.
@@ -45,10 +52,17 @@ impl<S: Service> Session<S> {
         // The queue takes over the charge for this command.
         self.charge_input(0).map_err(|_| CommandError::overloaded())?;
         let memory = self.new_request_charge();
-        let queue = self.forward_queue.get_or_insert(ForwardQueue { commands: Vec::new(), bytes: 0, memory });
+        let queue = self.forward_queue.get_or_insert(ForwardQueue {
+            commands: Vec::new(),
+            bytes: 0,
+            atomic_count: 0,
+            memory,
+        });
         queue.bytes += request_bytes(&arguments);
         queue.memory.set(queue.bytes).map_err(|_| CommandError::overloaded())?;
         queue.commands.push(arguments);
+        queue.atomic_count += usize::from(is_atomic);
+        ends_pipeline |= queue.atomic_count >= ATOMIC_COMMANDS_MAX;
         if ends_pipeline || queue.commands.len() >= PIPELINE_COMMANDS_MAX || queue.bytes >= PIPELINE_BYTES_MAX
         {
             self.forward_deferred().await;
@@ -109,6 +123,6 @@ impl<S: Service> Session<S> {
             .ok_or_else(|| CommandError::unavailable("this node is not a follower"))?;
         let reply_count = if mode == Mode::Pipeline { commands.len() } else { 1 };
         let body = wire::encode_request(mode, &self.database, &self.server.options, commands);
-        forwarding.send(&self.server.service, access, body, reply_count).await
+        forwarding.send(&self.server.service, access, self.w, body, reply_count).await
     }
 }

@@ -169,12 +169,13 @@ impl<S: Service> ServiceHandle<S> {
     pub async fn start_updates(
         &self,
         access: &Access,
+        w: model::HowMany,
         updates: Vec<UpdateRequest>,
     ) -> Result<PendingUpdates, ServiceError> {
         for update in &updates {
             access.check_operation(&update.key, &update.operation)?;
         }
-        let request = UpdatesRequest { author: access.author(), updates };
+        let request = UpdatesRequest { author: access.author(), w, updates };
         let PendingUpdates { responses, mut acknowledgement } =
             self.service.start_updates(request).await.map_err(|error| access.redact_error(error))?;
         redact_acknowledgement(&mut acknowledgement, access);
@@ -248,7 +249,7 @@ impl<S: Service> ServiceHandle<S> {
         &self,
         access: &Access,
         mut request: crate::RangeDeleteRequest,
-    ) -> Result<RangeDeleteOutcome, ServiceError> {
+    ) -> Result<(RangeDeleteOutcome, crate::Shortfall), ServiceError> {
         access.check_prefix(Write, &request.range.prefix)?;
         check_timeout(request.options.timeout)?;
         request.options.author = access.author();
@@ -291,9 +292,11 @@ impl<S: Service> ServiceHandle<S> {
             && access.is_admin()
             && request.operations.iter().all(|operation| matches!(operation, BatchOperation::Delete(_)));
         let redact = |error| access.redact_error(error);
-        let BatchResponse { outcomes, memory } = self.service.batch(request).await.map_err(redact)?;
+        let BatchResponse { outcomes, shortfall, memory } =
+            self.service.batch(request).await.map_err(redact)?;
         Ok(BatchResponse {
             outcomes: outcomes.into_iter().map(|outcome| outcome.map_err(redact)).collect(),
+            shortfall,
             memory,
         })
     }

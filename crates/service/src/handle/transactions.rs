@@ -11,11 +11,12 @@ impl<S: Service> ServiceHandle<S> {
     pub async fn start_transaction(
         &self,
         access: &Access,
+        w: model::HowMany,
         steps: &[Step],
         collector: &mut dyn OutcomeCollector,
     ) -> Result<PendingTransaction, TransactionError> {
         steps.iter().try_for_each(|step| step.check_access(access)).map_err(ServiceError::from)?;
-        let request = TransactionRequest { author: access.author(), steps };
+        let request = TransactionRequest { author: access.author(), w, steps };
         match self.service.start_transaction(request, collector).await {
             Ok(mut pending) => {
                 redact_acknowledgement(&mut pending.acknowledgement, access);

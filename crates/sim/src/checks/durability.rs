@@ -462,7 +462,7 @@ impl World {
         let reported_copies = match outcome {
             // `quorum.of(n)` is the number of copies that the quorum requires among `n` members.
             Ok(()) => quorum.of(members_throughout_request.len()),
-            Err(QuorumError::TooFewResponses(count)) => count,
+            Err(QuorumError::TooFewResponses(count) | QuorumError::NoMajority(count)) => count,
             Err(_) => return,
         };
         let entries = self.durable_entries_on_members(host, &(&members_throughout_request - &removed), key);

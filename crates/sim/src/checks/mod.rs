@@ -292,8 +292,7 @@ mod tests {
         let expectation = world.replication_expectation(HOST, dot, HowMany::All, data_loss_count).unwrap();
         world.check_reported_replica_count(HOST, &key(1), &expectation, Ok(()));
         assert_eq!(violation_text(&world), "");
-        let expectation =
-            world.replication_expectation(HOST, dot, HowMany::default(), data_loss_count).unwrap();
+        let expectation = world.replication_expectation(HOST, dot, HowMany::ONE, data_loss_count).unwrap();
         world.check_reported_replica_count(HOST, &key(1), &expectation, Err(QuorumError::TooFewResponses(3)));
         assert!(
             violation_text(&world).contains("reported that 3 members store"),
@@ -331,10 +330,8 @@ mod tests {
             let OpResult::Read(_, context_token) = world.get(HOST, &key, /* all_siblings */ true) else {
                 panic!("expected a read result")
             };
-            let options = Some(RequestOptions {
-                condition: Some(condition),
-                ..RequestOptions::new(HowMany::default())
-            });
+            let options =
+                Some(RequestOptions { condition: Some(condition), ..RequestOptions::new(HowMany::ONE) });
             let request = OpRequest { host: HOST, key: &key, context_token: context_token.as_ref(), options };
             let first = world.put_with_options(request, "first".into(), None);
             let second = world.put_with_options(request, "second".into(), None);

@@ -9,6 +9,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngExt};
 
+use super::Plan;
 use crate::client::{Condition, Op, OpKind, RequestOptions};
 use crate::host::HostId;
 
@@ -16,6 +17,9 @@ use crate::host::HostId;
 const BATCH_KEYS_MAX: u16 = 8;
 /// The values of bursts differ from those of all other writes, because the checks recognize a refused write by its value.
 const BURST_VALUES_START: u64 = 1 << 41;
+
+/// The values of the writes that follow others at another member.
+const SUCCESSOR_VALUES_START: u64 = 1 << 42;
 
 /// The lowest value that a racing conditional write stores. It keeps those values distinct from the values of
 /// other writes.
@@ -47,10 +51,9 @@ pub(super) fn add_request_options(
 }
 
 fn random_options(kind: OpKind, rng: &mut StdRng) -> RequestOptions {
-    // `HowMany` is the consistency level. Its default is one member.
     let two_members = HowMany::Members(NonZeroU16::MIN.saturating_add(1));
     let is_read = matches!(kind, OpKind::Get | OpKind::GetAll);
-    let quorums = [HowMany::Quorum, HowMany::Quorum, HowMany::default(), two_members, HowMany::All];
+    let quorums = [HowMany::Quorum, HowMany::Quorum, HowMany::ONE, two_members, HowMany::All];
     let quorum = *quorums.choose(rng).unwrap_or(&HowMany::Quorum);
     let condition = match rng.random_range(0..8) {
         _ if is_read => None,
@@ -120,7 +123,7 @@ fn quorum_write_then_reads(host_count: u16, workload_end: Duration, rng: &mut St
 pub(super) fn add_write_bursts(end: Duration, ops: &mut Vec<(Duration, Op)>, rng: &mut StdRng) {
     let mut added = Vec::new();
     for (start, op) in ops.iter().filter(|(_, op)| matches!(op.kind, OpKind::Put(_) | OpKind::Delete)) {
-        let Some(options) = op.options.filter(|options| options.quorum != HowMany::default()) else {
+        let Some(options) = op.options.filter(|options| options.quorum != HowMany::ONE) else {
             continue;
         };
         if !rng.random_ratio(1, 3) {
@@ -143,4 +146,26 @@ pub(super) fn add_write_bursts(end: Duration, ops: &mut Vec<(Duration, Op)>, rng
     }
     ops.extend(added.into_iter().filter(|(at, _)| *at < end));
     ops.sort_by_key(|(at, _)| *at);
+}
+
+/// Gives most writes the default level, and follows some with a write to the same key at any member.
+pub(super) fn use_majorities(plan: &mut Plan, rng: &mut StdRng) {
+    let options =
+        Some(RequestOptions { timeout: Duration::from_secs(20), ..RequestOptions::new(HowMany::Default) });
+    let mut successors = Vec::new();
+    for (at, op) in &mut plan.ops {
+        if matches!(op.kind, OpKind::Get | OpKind::GetAll) || op.options.is_some() || rng.random_ratio(1, 5) {
+            continue;
+        }
+        op.options = options;
+        if matches!(op.kind, OpKind::Put(_)) && rng.random_ratio(1, 3) {
+            let value = SUCCESSOR_VALUES_START + successors.len() as u64;
+            let kind = if rng.random() { OpKind::Delete } else { OpKind::Put(value) };
+            let host = plan.hosts.choose(rng).map_or(op.host, |(host, ..)| *host);
+            let successor = Op { host, key_number: op.key_number, kind, context_token_index: None, options };
+            successors.push((*at + Duration::from_millis(rng.random_range(5..300)), successor));
+        }
+    }
+    plan.ops.extend(successors.into_iter().filter(|(at, _)| *at < plan.end));
+    plan.ops.sort_by_key(|(at, _)| *at);
 }

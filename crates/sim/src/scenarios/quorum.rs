@@ -12,10 +12,10 @@ use model::HowMany;
 
 use super::{Scenario, h, secs, without_rumors};
 use crate::checks::Violation;
-use crate::client::{OpRequest, OpResult, ReceivedContextToken, RequestOptions, key};
+use crate::client::{Op, OpKind, OpRequest, OpResult, ReceivedContextToken, RequestOptions, key};
 use crate::fault::Fault;
 use crate::host::HostId;
-use crate::world::World;
+use crate::world::{SimConfig, World};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
@@ -48,6 +48,21 @@ pub(super) const SCENARIOS: &[Scenario] = &[
                 the write when only two do.",
         configure: without_rumors,
         script: member_leaves_during_quorum_write,
+    },
+    Scenario {
+        rule: Rule::WriteReadsFirst,
+        description: "Two of three members store a value, and a client then deletes it at the third. If that \
+                member did not read from a majority first, it would find nothing to delete, and the value \
+                would stay.",
+        configure: without_rumors,
+        script: delete_at_member_that_lacks_the_value,
+    },
+    Scenario {
+        rule: Rule::WaitWhileMajorityAnswers,
+        description: "Three members are so busy that each response takes several hundred milliseconds. If a \
+                write stopped waiting after a fixed time, it would be on one disk although no member has failed.",
+        configure: with_slow_network,
+        script: write_to_slow_members,
     },
 ];
 
@@ -118,7 +133,7 @@ fn read_with_token_at_lagging_node(world: &mut World) -> Result<(), Violation> {
     if context_token.is_none() || world.has_record(h(2), &key(1)) {
         return world.scenario_error("there is no context token, or host 2 already has the value");
     }
-    world.read_and_wait(h(2), context_token.as_ref(), RequestOptions::new(HowMany::default()))?;
+    world.read_and_wait(h(2), context_token.as_ref(), RequestOptions::new(HowMany::ONE))?;
     if world.has_record(h(2), &key(1)) {
         Ok(())
     } else {
@@ -144,4 +159,44 @@ fn member_leaves_during_quorum_write(world: &mut World) -> Result<(), Violation>
     world.inject(&Fault::Leave { host: h(4), force: false });
     world.run_for(secs(40))?;
     if world.pending_ops.is_empty() { Ok(()) } else { world.scenario_error("the write is still pending") }
+}
+
+fn delete_at_member_that_lacks_the_value(world: &mut World) -> Result<(), Violation> {
+    world.start_cluster(3)?;
+    let options = Some(RequestOptions::new(HowMany::Quorum));
+    let op = |host, kind| Op { host, key_number: 1, kind, context_token_index: None, options };
+    world.inject(&Fault::Partition {
+        group: vec![h(3)],
+        one_way: false,
+        duration: Duration::from_millis(300),
+    });
+    world.read_and_execute(op(h(1), OpKind::Put(1)), key(1), None);
+    world.wait_for_pending_ops()?;
+    world.run_for(Duration::from_millis(150))?;
+    if !world.has_record(h(2), &key(1)) || world.has_record(h(3), &key(1)) {
+        return world.scenario_error("expected host 2 to have the value and host 3 to lack it");
+    }
+    world.read_and_execute(op(h(3), OpKind::Delete), key(1), None);
+    world.run_for(secs(6))?;
+    let (count, _) = world.read_all_siblings(h(1), 1)?;
+    if count == 0 { Ok(()) } else { world.scenario_error("the deleted value remains") }
+}
+
+fn with_slow_network(config: &mut SimConfig) {
+    config.network.normal_delay_max = Duration::from_millis(250);
+}
+
+fn write_to_slow_members(world: &mut World) -> Result<(), Violation> {
+    world.start_cluster(3)?;
+    world.run_for(secs(10))?;
+    world.expects_majorities = true;
+    let options = Some(RequestOptions::new(HowMany::Default));
+    for value in 0..20 {
+        let op =
+            Op { host: h(1), key_number: 1, kind: OpKind::Put(value), context_token_index: None, options };
+        world.read_and_execute(op, key(1), None);
+        world.run_for(Duration::from_millis(200))?;
+    }
+    world.run_for(secs(5))?;
+    if world.pending_ops.is_empty() { Ok(()) } else { world.scenario_error("a write is still pending") }
 }

@@ -205,7 +205,7 @@ fn two_conditional_writes_may_name_sibling_that_arrives_between_them() {
         world.run_session(h(1), h(2))?;
         world.run_session(h(2), h(3))?;
         let condition = Some(Condition::IfMatch { with_context_token: false });
-        let options = Some(RequestOptions { condition, ..RequestOptions::new(HowMany::default()) });
+        let options = Some(RequestOptions { condition, ..RequestOptions::new(HowMany::ONE) });
         for value in ["first", "second"] {
             let (_, token) = world.read_all_siblings(h(2), 1)?;
             let request = OpRequest { host: h(1), key: &key(1), context_token: token.as_ref(), options };

@@ -259,7 +259,15 @@ impl DataService for FakeService {
         let sibling_count = siblings.len();
         let context = (sibling_count == 1).then_some(context_token);
         self.change_notifier.send_modify(|count| *count += 1);
-        Ok(PutResponse { created: previous_count == 0, sibling_count, etag, context, dot: None, expires_ms })
+        Ok(PutResponse {
+            created: previous_count == 0,
+            sibling_count,
+            etag,
+            context,
+            dot: None,
+            expires_ms,
+            shortfall: Default::default(),
+        })
     }
 
     fn empty_context_token(&self, _: &Key) -> Option<String> {
@@ -268,7 +276,7 @@ impl DataService for FakeService {
 
     async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
         // A fake follower has seen no context.
-        if options.r != HowMany::default() || options.context.is_some() {
+        if options.r.or(HowMany::ONE) != HowMany::ONE || options.context.is_some() {
             self.start_member_call().await?;
         } else {
             self.start_call().await?;
@@ -298,6 +306,7 @@ impl DataService for FakeService {
         let sibling_count = state.entries.get(request.key.as_bytes()).map_or(0, Vec::len);
         self.change_notifier.send_modify(|count| *count += 1);
         Ok(DeleteResponse {
+            shortfall: Default::default(),
             remaining_sibling_count: sibling_count,
             context: (sibling_count == 0).then(|| state.context_token(&request.key)),
         })
@@ -386,9 +395,10 @@ impl DataService for FakeService {
     async fn delete_range(
         &self,
         request: service::RangeDeleteRequest,
-    ) -> Result<api::history::RangeDeleteOutcome, ServiceError> {
+    ) -> Result<(api::history::RangeDeleteOutcome, service::Shortfall), ServiceError> {
         self.start_member_call().await?;
-        self.apply_range_delete(&request.range, request.limit.unwrap_or(u64::MAX)).await
+        let outcome = self.apply_range_delete(&request.range, request.limit.unwrap_or(u64::MAX)).await?;
+        Ok((outcome, service::Shortfall::default()))
     }
 
     async fn batch(&self, request: BatchRequest) -> Result<BatchResponse, ServiceError> {
@@ -398,7 +408,11 @@ impl DataService for FakeService {
             self.start_member_call().await?;
         }
         self.state.lock().unwrap().last_batch_options = (request.w, request.timeout);
-        Ok(BatchResponse { outcomes: self.apply_batch(request).await, memory: None })
+        Ok(BatchResponse {
+            outcomes: self.apply_batch(request).await,
+            shortfall: Default::default(),
+            memory: None,
+        })
     }
 
     async fn watch(&self, request: WatchRequest, encoder: EventEncoder) -> Result<EventStream, ServiceError> {

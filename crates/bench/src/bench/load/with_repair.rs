@@ -71,6 +71,7 @@ fn node_flags(governor_setting: &str, durability: Durability) -> Vec<String> {
         ["--anti-entropy", "off", "--rumors", "off", "--repair-governor", governor_setting, "--durability"];
     let mut flags: Vec<String> = fixed_flags.map(str::to_owned).to_vec();
     flags.push(durability.as_str().to_owned());
+    flags.push("--consistency=local".to_owned());
     flags
 }
 

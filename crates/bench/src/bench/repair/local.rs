@@ -103,6 +103,7 @@ fn node_flags(method: Method, rtt: Duration, durability: &str) -> Vec<String> {
     let pairs = [
         ["--anti-entropy", "off"],
         ["--rumors", "off"],
+        ["--consistency", "local"],
         ["--repair-method", method.as_str()],
         ["--transport-delay", &one_way_delay],
         ["--durability", durability],

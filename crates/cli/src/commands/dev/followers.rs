@@ -19,13 +19,14 @@ const FOLLOWER_FLAGS: [&str; 5] =
     ["--follow-heartbeat", "--follow-prefix", "--memory", "--staleness-max", "--zone"];
 
 /// The flags that both members and followers get. All flags that are in neither list go to the members.
-const SHARED_FLAGS: [&str; 17] = [
+const SHARED_FLAGS: [&str; 18] = [
     "--body-memory-max",
     "--cache-memory",
     "--catalogue-prefix",
     "--connections-each-max",
     "--connections-idle-max",
     "--connections-max",
+    "--consistency",
     "--disk-kept-free",
     "--engine",
     "--http-names",

@@ -1,4 +1,4 @@
-//! The coordinator side of *batches*: many writes or digests in one frame, with one response from each replica.
+//! The coordinator side of *batches*: many writes, reads or digests in one frame, with one response from each replica.
 //!
 //! A batch is only the fast path. It ends early if replicas refuse some keys, and the caller
 //! then repeats those keys as single requests, which handle every special case.
@@ -12,14 +12,18 @@ use std::time::Duration;
 use model::{Hlc, NodeId};
 
 use super::QuorumContext;
+use super::availability::Availability;
 use super::counting::{QuorumRequirement, should_ignore_response};
 use super::spares::SparePolicy;
 use super::targets::{choose_first_targets, network_delay};
 use crate::backoff::Backoff;
+use crate::capabilities::Capabilities;
 use crate::core::local::LocalNode;
 use crate::core::rumors::can_exchange_rumors;
-use crate::core::{Action, CoreResponse, QuorumBatch, ReplyId};
-use crate::quorum::{BatchItems, BatchRequest, GROUP_BYTES_MAX, QuorumError, write_bytes};
+use crate::core::{Action, CoreResponse, PendingOp, QuorumBatch, ReplyId, ingest};
+use crate::quorum::{
+    BatchEntries, BatchItems, BatchKeys, BatchRequest, GROUP_BYTES_MAX, KeyPage, QuorumError, write_bytes,
+};
 use crate::wire::{Frame, Rumor};
 
 /// The delay doubles with each retry, because probes queue up behind a backlog.
@@ -34,11 +38,16 @@ pub(in crate::core) const PENDING_BATCHES_MAX: usize = 1_024;
 struct PendingBatch {
     batch: QuorumBatch,
     requirement: QuorumRequirement,
+    availability: Availability,
     /// The replicas to which the items may still be on their way.
     in_flight: BTreeSet<NodeId>,
     /// The replicas that have been sent a probe since their items.
     probed: BTreeSet<NodeId>,
+    /// The number of probes that each replica has not answered. Any further empty response is a refusal.
+    unanswered_probes: BTreeMap<NodeId, u32>,
     responses: BTreeMap<NodeId, Vec<bool>>,
+    /// The merged responses to a listing.
+    page: KeyPage,
     /// The recipients of the first attempt, including the spares.
     recipients: Vec<NodeId>,
     /// The [spares](super::spares) that have not been asked yet.
@@ -101,11 +110,15 @@ impl BatchCoordinator {
     pub(in crate::core) fn start(&mut self, batch: QuorumBatch, cx: &mut QuorumContext<'_>) {
         let (now, is_write) = (cx.env.now.mono, matches!(batch.items, BatchItems::Writes(_)));
         let is_group = is_write && bytes_of(&batch.items) <= GROUP_BYTES_MAX;
+        let is_read = batch.items.is_read();
         let mut pending = PendingBatch {
             requirement: QuorumRequirement::new(batch.quorum, is_write, cx.node),
+            availability: Availability::new(batch.quorum, now),
+            unanswered_probes: BTreeMap::new(),
             in_flight: BTreeSet::new(),
             probed: BTreeSet::new(),
             responses: BTreeMap::new(),
+            page: KeyPage::default(),
             recipients: Vec::new(),
             spares: Vec::new(),
             ask_spares_at: now + self.spare_policy.delay().min(batch.timeout / 4),
@@ -113,7 +126,7 @@ impl BatchCoordinator {
             retry_at: now,
             backoff: Backoff::new(
                 RETRY_DELAY,
-                if is_group { GROUP_RETRY_DELAY_MAX } else { RETRY_DELAY_MAX },
+                if is_group || is_read { GROUP_RETRY_DELAY_MAX } else { RETRY_DELAY_MAX },
             ),
             deadline: now + batch.timeout,
             batch,
@@ -121,10 +134,16 @@ impl BatchCoordinator {
         let Some(mut targets) =
             pending.awaited_peers(cx).filter(|_| self.pending.len() < PENDING_BATCHES_MAX)
         else {
-            let response =
-                CoreResponse::Batch(vec![Err(QuorumError::Unavailable); pending.batch.items.key_count()]);
-            return cx.node.emit(Action::Respond { reply: pending.batch.reply, response });
+            return pending.refuse(QuorumError::Unavailable, cx.node);
         };
+        if pending.lacks_majority(cx) {
+            return pending.respond_without_majority(cx.node);
+        }
+        let peer_count = targets.len();
+        targets.retain(|peer| !pending.is_too_new_for(*peer, cx));
+        if targets.len() < peer_count && pending.requirement.progress(&targets, cx.node).check().is_err() {
+            return pending.refuse(QuorumError::Unsupported, cx.node);
+        }
         choose_first_targets(&mut targets, &pending.requirement, /* wants_spares */ true, cx);
         pending.recipients.clone_from(&targets);
         // A larger batch has little to gain from one sync less, and must not be sent to a spare twice.
@@ -165,18 +184,77 @@ impl BatchCoordinator {
         }
         if counts {
             pending.responses.insert(from, confirmed);
+        } else if confirmed.is_empty()
+            && let Some(count @ 1..) = pending.unanswered_probes.get_mut(&from)
+        {
+            *count -= 1;
+        } else {
+            pending.availability.record_refusal(from);
         }
         if counts && pending.is_confirmed(cx.node) {
             self.record_end(&pending, now);
             return pending.respond(cx.node);
         }
+        if !counts && pending.lacks_majority(cx) {
+            return pending.respond_without_majority(cx.node);
+        }
         if is_refusal || pending.in_flight.is_empty() {
             pending.ask_spares(request_id, cx);
         }
-        if counts && pending.has_enough_responses(cx.node) && pending.in_flight.is_empty() {
+        // A replica leaves out the large entries of a read, which the others would do too.
+        let is_final = pending.in_flight.is_empty() || pending.batch.items.is_read();
+        if counts && pending.has_enough_responses(cx.node) && is_final {
             return pending.respond(cx.node);
         }
         self.insert(request_id, pending);
+    }
+
+    /// Merges the entries of a response to reads, as those of a rumor. The response counts once they are stored.
+    pub(in crate::core) fn handle_entries(
+        &mut self,
+        from: NodeId,
+        response: BatchEntries,
+        cx: &mut QuorumContext<'_>,
+    ) {
+        let BatchEntries { request_id, watermark, mut confirmed, entries } = response;
+        let Some(BatchItems::Reads(reads)) =
+            self.pending.get(&request_id).map(|pending| &pending.batch.items)
+        else {
+            return;
+        };
+        if should_ignore_response(watermark, cx.node) {
+            return self.handle_response(from, request_id, watermark, confirmed, cx);
+        }
+        let mut admitted = Vec::with_capacity(entries.len());
+        for (index, entry) in entries {
+            let index = index as usize;
+            let Some(((key, _), is_confirmed)) = reads.get(index).zip(confirmed.get_mut(index)) else {
+                return;
+            };
+            let has_space = cx.env.store.admit_from_peer(key, &entry);
+            match ingest::filter_rumor_entry(key, entry, cx.node, cx.env) {
+                Some(entry) if has_space => admitted.push((key.clone(), entry)),
+                _ => *is_confirmed = false,
+            }
+        }
+        let keys = admitted.iter().map(|(key, _)| key.clone()).collect();
+        let op = PendingOp::BatchEntries { from, request_id, watermark, keys, confirmed };
+        ingest::merge_entries(from, op, admitted, cx.node, cx.peers, cx.env);
+    }
+
+    pub(in crate::core) fn handle_keys(
+        &mut self,
+        from: NodeId,
+        response: BatchKeys,
+        cx: &mut QuorumContext<'_>,
+    ) {
+        let BatchKeys { request_id, watermark, page } = response;
+        if let Some(pending) = self.pending.get_mut(&request_id)
+            && matches!(pending.batch.items, BatchItems::Listing(_))
+        {
+            pending.page.merge(page);
+            self.handle_response(from, request_id, watermark, vec![true], cx);
+        }
     }
 
     fn record_end(&mut self, pending: &PendingBatch, now: Duration) {
@@ -195,9 +273,20 @@ impl BatchCoordinator {
             && poll_at <= now
             && let Some(mut pending) = self.remove(request_id)
         {
+            pending.availability.check(cx);
+            if pending.lacks_majority(cx) {
+                pending.respond_without_majority(cx.node);
+                continue;
+            }
             if now < pending.retry_at {
-                pending.ask_spares(request_id, cx);
+                if now >= pending.ask_spares_at {
+                    pending.ask_spares(request_id, cx);
+                }
             } else if let Some(targets) = pending.retry_targets(cx) {
+                if targets.iter().any(|peer| pending.is_too_new_for(*peer, cx)) {
+                    pending.refuse(QuorumError::Unsupported, cx.node);
+                    continue;
+                }
                 pending.spares.clear();
                 pending.send(request_id, &targets, cx);
             } else {
@@ -228,20 +317,44 @@ impl PendingBatch {
         if !cx.node.can_serve_quorum() {
             return None;
         }
-        Some(cx.peers.live_peers(cx.node).iter().copied().filter(is_awaited).collect())
+        Some(self.availability.candidates(cx).iter().copied().filter(is_awaited).collect())
+    }
+
+    /// Returns whether the peer needs single requests in place of these items, because it runs the previous release, or
+    /// because a probe has not shown which release it runs.
+    fn is_too_new_for(&self, peer: NodeId, cx: &QuorumContext<'_>) -> bool {
+        let lacks_reads = match cx.peers.links.capabilities(peer) {
+            Some(capabilities) => !capabilities.contains(Capabilities::BATCH_READS),
+            None => self.unanswered_probes.get(&peer) == Some(&0),
+        };
+        self.batch.items.is_read() && lacks_reads
     }
 
     fn poll_at(&self) -> Duration {
-        if self.spares.is_empty() { self.retry_at } else { self.retry_at.min(self.ask_spares_at) }
+        let poll_at = self.retry_at.min(self.availability.next_check());
+        if self.spares.is_empty() { poll_at } else { poll_at.min(self.ask_spares_at) }
+    }
+
+    fn lacks_majority(&self, cx: &QuorumContext<'_>) -> bool {
+        self.availability.lacks_majority(&self.requirement, self.responses.keys(), cx)
     }
 
     /// Returns the recipients of a retry, or `None` if the batch must end.
     fn retry_targets(&self, cx: &QuorumContext<'_>) -> Option<Vec<NodeId>> {
         // If some replicas have refused keys, the others get half of the time to confirm them.
-        let reserve =
-            if self.has_enough_responses(cx.node) { self.batch.timeout / 2 } else { Duration::ZERO };
+        let mut reserve = Duration::ZERO;
+        if self.has_enough_responses(cx.node) {
+            reserve = self.batch.timeout / 2;
+            if !self.in_flight.is_empty()
+                && !self.in_flight.iter().any(|peer| self.availability.awaits(*peer, cx))
+            {
+                return None;
+            }
+        }
+        if cx.env.now.mono + reserve >= self.deadline || self.is_confirmed(cx.node) {
+            return None;
+        }
         self.awaited_peers(cx)
-            .filter(|_| cx.env.now.mono + reserve < self.deadline && !self.is_confirmed(cx.node))
     }
 
     /// Sends an attempt, and schedules the next one.
@@ -259,7 +372,9 @@ impl PendingBatch {
 
     fn send_requests(&mut self, request_id: u64, targets: &[NodeId], cx: &mut QuorumContext<'_>) {
         for peer in targets {
-            let (items, informed_members, trace) = match self.in_flight.insert(*peer) {
+            // A probe opens the connection, whose handshake shows whether the peer accepts reads.
+            let may_send = !self.batch.items.is_read() || cx.peers.links.capabilities(*peer).is_some();
+            let (items, informed_members, trace) = match may_send && self.in_flight.insert(*peer) {
                 true => {
                     let later_targets = targets.iter().filter(|target| !self.recipients.contains(target));
                     let informed = cx.informed_among(self.recipients.iter().chain(later_targets).copied());
@@ -267,10 +382,12 @@ impl PendingBatch {
                 }
                 false => {
                     self.probed.insert(*peer);
+                    *self.unanswered_probes.entry(*peer).or_default() += 1;
                     (BatchItems::Writes(Vec::new()), Vec::new(), None)
                 }
             };
             cx.peers.ensure_membership_sent(*peer, cx.node);
+            self.availability.record_request(*peer, cx);
             let request = BatchRequest { request_id, items, informed_members, trace };
             cx.node.send(*peer, Frame::BatchRequest(Box::new(request)));
         }
@@ -308,8 +425,24 @@ impl PendingBatch {
         })
     }
 
+    fn refuse(&self, error: QuorumError, node: &mut LocalNode) {
+        self.respond_with(vec![Err(error); self.batch.items.key_count()], node);
+    }
+
     fn respond(&self, node: &mut LocalNode) {
-        let response = CoreResponse::Batch(self.results(node).collect());
+        self.respond_with(self.results(node).collect(), node);
+    }
+
+    fn respond_without_majority(&self, node: &mut LocalNode) {
+        let results = self.results(node).map(|result| result.map_err(QuorumError::without_majority));
+        self.respond_with(results.collect(), node);
+    }
+
+    fn respond_with(&self, results: Vec<Result<(), QuorumError>>, node: &mut LocalNode) {
+        let response = match (&self.batch.items, results.as_slice()) {
+            (BatchItems::Listing(_), [result]) => CoreResponse::Listing(result.map(|()| self.page.clone())),
+            _ => CoreResponse::Batch(results),
+        };
         node.emit(Action::Respond { reply: self.batch.reply, response });
     }
 }

@@ -14,6 +14,7 @@ use model::{ClientContext, Context, Entry, Hlc, HowMany, Key, NodeId, SpanRef};
 use storage::Store;
 
 use super::QuorumContext;
+use super::availability::Availability;
 use super::counting::{QuorumProgress, QuorumRequirement, should_ignore_response};
 use super::delivery::Deliveries;
 use super::targets::{choose_first_targets, network_delay};
@@ -72,6 +73,7 @@ struct PendingRequest {
     trace: Option<SpanRef>,
     kind: RequestKind,
     requirement: QuorumRequirement,
+    availability: Availability,
     /// The replicas that have responded, each with the digest of its entry (`NO_DIGEST` for a write).
     responses: BTreeMap<NodeId, u128>,
     /// The entries of a read's responses for which the disk had no space. They are merged only into the result.
@@ -145,7 +147,7 @@ impl QuorumCoordinator {
     fn schedule(&mut self, request_id: u64, now: Duration) {
         let Some(request) = self.pending.get_mut(&request_id) else { return };
         self.timers.remove(&(request.poll_at, request_id));
-        request.poll_at = request.retry_at.min(request.deadline);
+        request.poll_at = request.retry_at.min(request.deadline).min(request.availability.next_check());
         if let RequestKind::Read(Some(_)) = request.kind {
             request.poll_at = request.poll_at.min(now + CONTEXT_POLL_INTERVAL);
         }
@@ -189,6 +191,11 @@ impl QuorumCoordinator {
         let now = cx.env.now.mono;
         let retry_delay = if let RequestKind::Write(_) = kind { WRITE_RETRY_DELAY } else { READ_RETRY_DELAY };
         let requirement = QuorumRequirement::new(quorum, matches!(kind, RequestKind::Write(_)), cx.node);
+        let availability = Availability::new(quorum, now);
+        if availability.lacks_majority(&requirement, [].iter(), cx) {
+            respond_with_quorum_error(reply, &kind, QuorumError::NoMajority(1), cx.node);
+            return (0, Vec::new());
+        }
         self.last_id += 1;
         let request_id = self.last_id;
         let request = PendingRequest {
@@ -197,6 +204,7 @@ impl QuorumCoordinator {
             trace,
             kind,
             requirement,
+            availability,
             responses: BTreeMap::new(),
             unstored: Vec::new(),
             contacted_count: 0,
@@ -213,14 +221,15 @@ impl QuorumCoordinator {
     /// Sends the request to live members that have not responded, and returns those members. The first
     /// attempt goes to some of the nearest, and retries go to all.
     fn send_key_requests(&mut self, request_id: u64, cx: &mut QuorumContext<'_>) -> Vec<NodeId> {
-        let live = cx.peers.live_peers(cx.node);
         let Some(request) = self.pending.get_mut(&request_id) else { return Vec::new() };
+        let live = request.availability.candidates(cx);
         let mut targets: Vec<NodeId> = live.iter().copied().filter(|id| request.is_awaiting(*id)).collect();
         // Any member may be the only one that has the writes in the client's context.
         if request.contacted_count == 0 && !matches!(request.kind, RequestKind::Read(Some(_))) {
             let is_write = matches!(request.kind, RequestKind::Write(_));
             choose_first_targets(&mut targets, &request.requirement, is_write, cx);
         }
+        targets.iter().for_each(|peer| request.availability.record_request(*peer, cx));
         request.contacted_count = request.contacted_count.max(targets.len());
         let bytes = if let RequestKind::Write(entry) = &request.kind { entry.estimated_size() } else { 0 };
         request.retry_at =
@@ -282,14 +291,15 @@ impl QuorumCoordinator {
         cx: &mut QuorumContext<'_>,
     ) {
         if should_ignore_response(replica_watermark, cx.node) {
-            return;
+            return self.record_refusal(from, request_id, cx);
         }
         let Some(request) = self.pending.get(&request_id) else {
             return self.handle_late_response(from, request_id, response, cx);
         };
         let key = request.key.clone();
         match (&request.kind, response) {
-            (_, KeyResponse::Unavailable) | (RequestKind::Read(_), KeyResponse::Stored) => {}
+            (_, KeyResponse::Unavailable) => self.record_refusal(from, request_id, cx),
+            (RequestKind::Read(_), KeyResponse::Stored) => {}
             (_, KeyResponse::NeedsEntry { attempt, .. }) => {
                 self.send_whole_entry(from, request_id, attempt, cx)
             }
@@ -443,6 +453,24 @@ impl QuorumCoordinator {
         }
     }
 
+    fn record_refusal(&mut self, from: NodeId, request_id: u64, cx: &mut QuorumContext<'_>) {
+        if let Some(request) = self.pending.get_mut(&request_id) {
+            request.availability.record_refusal(from);
+            self.stop_without_majority(request_id, cx);
+        }
+    }
+
+    /// Ends a request that has nothing left to wait for.
+    fn stop_without_majority(&mut self, request_id: u64, cx: &mut QuorumContext<'_>) {
+        let Some(request) = self.pending.get(&request_id) else { return };
+        if request.availability.lacks_majority(&request.requirement, request.responses.keys(), cx)
+            && let Err(error) = request.requirement.progress(request.responses.keys(), cx.node).check()
+            && let Some(request) = self.remove(request_id)
+        {
+            respond_with_quorum_error(request.reply, &request.kind, error.without_majority(), cx.node);
+        }
+    }
+
     fn progress(&self, request_id: u64, node: &LocalNode) -> Option<QuorumProgress> {
         let request = self.pending.get(&request_id)?;
         Some(request.requirement.progress(request.responses.keys(), node))
@@ -506,8 +534,12 @@ impl QuorumCoordinator {
         while let Some((_, request_id)) =
             self.timers.first().copied().filter(|(deadline, _)| *deadline <= now)
         {
+            if let Some(request) = self.pending.get_mut(&request_id) {
+                request.availability.check(cx);
+            }
             self.schedule(request_id, now);
             self.try_complete_request(request_id, cx);
+            self.stop_without_majority(request_id, cx);
             let Some(request) = self.pending.get(&request_id) else { continue };
             if now >= request.deadline || !cx.node.can_serve_quorum() {
                 self.fail_request(request_id, cx.node);

@@ -9,9 +9,12 @@
 //! [some](spares) need not sync it. After their round trip and a short delay, the coordinator retries
 //! with all members that have not responded.
 //!
+//! A request with the default level [stops waiting](availability) once too few members are available.
+//!
 //! For a read, the coordinator merges the replicas' entries in the same way as entries that arrive by gossip
 //! (*rumors*). It then responds to the client, and sends a read repair to the replicas with older data.
 
+mod availability;
 pub(super) mod batches;
 pub(super) mod coordinator;
 mod counting;

@@ -2,20 +2,28 @@
 //!
 //! A *rumor* spreads a new write by gossip. A `Rule` is a safety rule that only the simulator can disable.
 
-use model::{Entry, Key, NodeId, Sibling};
-use storage::Seq;
+use model::{Context, Entry, Hlc, Key, NodeId, Sibling};
+use storage::{ListingPage, ListingQuery, ListingRow, Seq};
 
 use super::QuorumContext;
 use crate::core::local::LocalNode;
 use crate::core::rumors::ENTRY_BYTES_MAX;
 use crate::core::{Action, Env, PendingOp, ingest, sessions};
-use crate::quorum::{BatchItems, BatchRequest, KeyOperation, KeyRequest, KeyResponse, entry_digest};
+use crate::quorum::{
+    BatchEntries, BatchItems, BatchKeys, BatchRequest, KeyBounds, KeyOperation, KeyPage, KeyRequest,
+    KeyResponse, entry_digest,
+};
 use crate::rules::Rule;
 use crate::wire::Frame;
 
 /// While more writes than this await a flush, acknowledgements wait outside the send queue, which would drop them
 /// once it is half full.
 const QUEUED_ACKS_MAX: u64 = 128;
+/// The maximum total size of the entries in the response to a batch of reads.
+const RESPONSE_BYTES_MAX: usize = 32 << 10;
+/// The response to a listing ends at either limit.
+const LISTED_KEYS_MAX: usize = 4 * BatchItems::KEYS_MAX;
+const LISTED_BYTES_MAX: usize = 128 << 10;
 
 fn has_flush_backlog(env: Env<'_>) -> bool {
     env.store.last_assigned_seq().0.saturating_sub(env.store.durable_seq().0) > QUEUED_ACKS_MAX
@@ -123,9 +131,63 @@ pub(in crate::core) fn handle_batch_request(from: NodeId, request: BatchRequest,
             };
             digests.iter().map(matches).collect()
         }
-        BatchItems::Writes(_) | BatchItems::Digests(_) => Vec::new(),
+        BatchItems::Reads(reads) if can_serve && cx.node.has_complete_data() => {
+            return serve_reads(from, request_id, &reads, cx.node, cx.env);
+        }
+        BatchItems::Listing(bounds) if can_serve && cx.node.has_complete_data() => {
+            return serve_listing(from, request_id, bounds, cx.node, cx.env);
+        }
+        BatchItems::Writes(_) | BatchItems::Digests(_) | BatchItems::Reads(_) | BatchItems::Listing(_) => {
+            Vec::new()
+        }
     };
     send_batch_response(from, request_id, confirmed, cx.node, cx.env);
+}
+
+/// Responds with the entries that have writes which the coordinator lacks. A response without entries says nothing about this
+/// node's data, so it waits for no flush.
+fn serve_reads(to: NodeId, request_id: u64, reads: &[(Key, Context)], node: &mut LocalNode, env: Env<'_>) {
+    let mut confirmed = vec![false; reads.len()];
+    let mut entries = Vec::new();
+    let mut read_bytes = 0;
+    let mut response_bytes = 0;
+    for (index, ((key, known), is_confirmed)) in (0..).zip(reads.iter().zip(&mut confirmed)) {
+        // Many large entries would stall the protocol, so they are left to single requests.
+        if read_bytes > 2 * ENTRY_BYTES_MAX {
+            break;
+        }
+        let Ok(entry) = env.store.get(key) else { continue };
+        let entry = entry.unwrap_or_default();
+        let size = entry.estimated_size();
+        read_bytes += size;
+        if known.includes(entry.context()) {
+            *is_confirmed = true;
+        } else if response_bytes + size <= RESPONSE_BYTES_MAX {
+            *is_confirmed = true;
+            response_bytes += size;
+            entries.push((index, entry));
+        }
+    }
+    let watermark = node.meta.stability.watermark;
+    if entries.is_empty() {
+        return node.send(to, Frame::BatchResponse { request_id, watermark, confirmed });
+    }
+    let response = BatchEntries { request_id, watermark, confirmed, entries };
+    node.send_when_durable(to, Frame::BatchEntries(Box::new(response)), env.store.last_seq());
+}
+
+/// Lists the keys with expired values too, because those may still be visible on other members.
+fn serve_listing(to: NodeId, request_id: u64, bounds: KeyBounds, node: &mut LocalNode, env: Env<'_>) {
+    let KeyBounds { prefix, start, end } = bounds;
+    let query = ListingQuery { prefix, start, end, now: Hlc::ZERO, ..ListingQuery::default() };
+    let Ok(ListingPage { rows, next }) = env.store.list(&query, LISTED_KEYS_MAX, LISTED_BYTES_MAX) else {
+        return send_batch_response(to, request_id, Vec::new(), node, env);
+    };
+    let keys =
+        rows.into_iter().map(|(ListingRow::Key(key, _) | ListingRow::CommonPrefix(key))| key).collect();
+    let response =
+        BatchKeys { request_id, watermark: node.meta.stability.watermark, page: KeyPage { keys, next } };
+    node.send(to, Frame::BatchKeys(Box::new(response)));
 }
 
 /// Sends a response once everything that it confirms is durable.

@@ -36,7 +36,7 @@ pub(super) fn choose_first_targets(
         // One late flush makes a link slow for a while, which must not make a near peer lose to a distant one.
         let is_slow_gateway = is_distant && link == LinkState::Slow;
         (
-            is_doubtful(*peer, cx.node, cx.peers, cx.repair, now),
+            is_doubtful(*peer, cx.node, cx.peers, cx.repair, now) || cx.peers.links.is_silent(*peer),
             is_slow_gateway,
             steps(*peer),
             is_distant,

@@ -28,7 +28,7 @@ use crate::headers::{CONTEXT, COPIES, IMPORT, SIBLINGS};
 use crate::problem::{ExtendedDocument, Problem, ProblemKind, key_not_found, overloaded, redact_problem};
 use crate::request::body::BodyLimits;
 use crate::request::extensions::{AdmittedRequest, BodyGuard};
-use crate::request::options::{self, parse_replica_count, parse_timeout};
+use crate::request::options::{self, parse_timeout, parse_write_level};
 use crate::request::target::Query;
 use crate::response::budget::reserve_response_memory;
 use crate::response::json_response;
@@ -59,9 +59,11 @@ pub(crate) async fn run_batch<S: Service>(
 ) -> Result<Response, Problem> {
     access.check_has_any_key_permission()?;
     let (parts, _) = request.into_parts();
-    let mut query = Query::parse(parts.uri.query(), &["w", "timeout"])?;
+    let mut query = Query::parse(parts.uri.query(), &["w", "r", "timeout"])?;
     // `w` is the number of members that must store each write before it is acknowledged.
-    let (write_replicas, timeout) = (parse_replica_count(&mut query, "w")?, parse_timeout(&mut query)?);
+    let (write_replicas, timeout) =
+        (parse_write_level(&mut query, &parts.headers)?, parse_timeout(&mut query)?);
+    let skips_read = options::parse_skips_read(&mut query)?;
     let trace_span = options::sampled_span(&parts.headers);
     let format = batch_format(&parts.headers)?;
     let limits = BodyLimits { bytes_max: BATCH_BYTES_MAX, ..app.body_limits };
@@ -81,6 +83,7 @@ pub(crate) async fn run_batch<S: Service>(
     let request = BatchRequest {
         operations,
         w: write_replicas,
+        skips_read,
         timeout,
         trace: trace_span,
         is_for_restore: parts.headers.contains_key(IMPORT),
@@ -91,8 +94,10 @@ pub(crate) async fn run_batch<S: Service>(
             forward_batch(forwarding, bytes, format, charge_budget).await
         }
         (response, _) => {
-            let BatchResponse { outcomes, memory: _memory } = response?;
-            Ok(as_of.add_to(build_response(&operation_metas, outcomes, format, &access, charge_budget)?))
+            let BatchResponse { outcomes, shortfall, memory: _memory } = response?;
+            let mut response = build_response(&operation_metas, outcomes, format, &access, charge_budget)?;
+            crate::response::set_shortfall_headers(response.headers_mut(), shortfall);
+            Ok(as_of.add_to(response))
         }
     }
 }
@@ -439,14 +444,23 @@ pub(crate) mod spec {
             .response(
                 StatusCode::OK,
                 "One result per operation.",
-                &[FOLLOWER_AS_OF, STALE],
+                &[FOLLOWER_AS_OF, STALE, DEGRADED, DEGRADED_COPIES],
                 [json::<ResultsView>(), ndjson::<ResultView, ResultView>()],
             )
             .problems(&[
                 COMMON_PROBLEMS,
                 WRITE_BODY_PROBLEMS,
                 FORWARDING_PROBLEMS,
-                &[BadJson, UnknownField, BadField, BadTtl, ResponseTooLarge, ClusterTooSmall, TooFewMembers],
+                &[
+                    BadJson,
+                    UnknownField,
+                    BadField,
+                    BadTtl,
+                    ResponseTooLarge,
+                    ClusterTooSmall,
+                    TooFewMembers,
+                    TooFewResponses,
+                ],
             ])
     }
 

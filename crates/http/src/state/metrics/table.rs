@@ -226,6 +226,8 @@ table! {
         PEER_BYTES_RECEIVED Counter "mangrove_peer_received_bytes_total" []
             "Bytes of frames received from other members.";
         PEER_FRAMES_SENT Counter "mangrove_peer_sent_frames_total" [] "Frames written to other members.";
+        DEGRADED_WRITES Counter "mangrove_degraded_writes_total" []
+            "Requests whose writes proceeded without reading from a majority, or without being stored by one.";
         PROTOCOL_EVENTS Counter "mangrove_protocol_events_total" []
             "Frames, timers and requests that a member's protocol thread has handled.";
         COMPRESSION_SAVED_BYTES Counter "mangrove_compression_saved_bytes_total" []

@@ -222,7 +222,7 @@ impl ReplicaSpans {
                 (request_id, trace, matches!(operation, KeyOperation::Read { .. }))
             }
             Frame::BatchRequest(request) => {
-                (&request.request_id, &request.trace, matches!(request.items, BatchItems::Digests(_)))
+                (&request.request_id, &request.trace, !matches!(request.items, BatchItems::Writes(_)))
             }
             _ => return,
         };
@@ -242,8 +242,11 @@ impl ReplicaSpans {
 
     /// Removes and returns the span of the request that the outgoing `frame` responds to.
     pub fn take_for_response(&mut self, to: NodeId, frame: &Frame) -> Option<ReplicaSpan> {
-        let (Frame::KeyResponse { request_id, .. } | Frame::BatchResponse { request_id, .. }) = frame else {
-            return None;
+        let request_id = match frame {
+            Frame::KeyResponse { request_id, .. } | Frame::BatchResponse { request_id, .. } => request_id,
+            Frame::BatchEntries(response) => &response.request_id,
+            Frame::BatchKeys(response) => &response.request_id,
+            _ => return None,
         };
         self.0.remove(&(to, *request_id))
     }

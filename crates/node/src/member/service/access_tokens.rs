@@ -80,14 +80,14 @@ pub(super) async fn store_secret(
     let timeout = Some(response_timeout(QUORUM_TIMEOUT));
     let store = async {
         let write =
-            service.admit_write(&WriteOptions { w: HowMany::Quorum, timeout, ..WriteOptions::default() })?;
+            service.admit_write(&WriteOptions { timeout, ..WriteOptions::internal(HowMany::Quorum) })?;
         let ((), updated) =
             edit_key(&write.serving, key, |entry, editor| Ok((Some(edit(entry, editor)?), ()))).await?;
         write.announce(key, &updated);
         let now = write.serving.member.replica.now_for_expiry();
         match write.acknowledge(key, &updated).await {
             // The secret will spread even if too few members have confirmed it, so the client needs it.
-            Ok(()) | Err(ServiceError::TooFewCopies { .. }) => {}
+            Ok(_) | Err(ServiceError::TooFewCopies { .. }) => {}
             Err(error) => return Err(error),
         }
         Ok(latest(updated.entry.siblings().iter()).and_then(|sibling| to_view(name, sibling, now)))
@@ -157,7 +157,7 @@ pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<bool, 
     let no_such_token_error = || ServiceError::NoSuchAccessToken { name: name.to_owned() };
     let key = storage_key(name).ok_or_else(no_such_token_error)?;
     let conditions = Preconditions { if_match: Some(Tags::Any), ..Preconditions::default() };
-    let single_node_options = WriteOptions { conditions, ..WriteOptions::default() };
+    let single_node_options = WriteOptions { conditions, ..WriteOptions::internal(HowMany::ONE) };
     // Use a quorum if enough members are reachable, so that the revocation survives the loss of any node. `w`
     // is the consistency level of the write.
     let quorum_options = WriteOptions {
@@ -166,12 +166,14 @@ pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<bool, 
         ..single_node_options.clone()
     };
     // A successful result says whether a quorum has the delete.
-    let mut result = match service.write(&key, None, &quorum_options, WriteOp::Delete, |_, _, _| true).await {
-        Err(ServiceError::TooFewMembers { .. }) => {
-            service.write(&key, None, &single_node_options, WriteOp::Delete, |_, _, _| false).await
-        }
-        result => result,
-    };
+    let mut result =
+        match service.write(&key, None, &quorum_options, WriteOp::Delete, |_, _, _| ()).await.map(|_| true) {
+            Err(ServiceError::TooFewMembers { .. }) => service
+                .write(&key, None, &single_node_options, WriteOp::Delete, |_, _, _| ())
+                .await
+                .map(|_| false),
+            result => result,
+        };
     // The delete does not cover the new secret of a rotation that this member has missed. A quorum read fetches that for a second
     // delete. It comes last, so that slow members cannot delay the first one.
     let read = fetch_from_majority(service, key.clone());
@@ -182,7 +184,8 @@ pub(crate) async fn revoke(service: &MemberService, name: &str) -> Result<bool, 
         Err(_) => false,
     };
     if has_read_quorum {
-        let second = service.write(&key, None, &quorum_options, WriteOp::Delete, |_, _, _| true).await;
+        let second =
+            service.write(&key, None, &quorum_options, WriteOp::Delete, |_, _, _| ()).await.map(|_| true);
         if !matches!(second, Err(ServiceError::ConditionFailed { .. })) {
             result = second;
         }
@@ -219,7 +222,7 @@ async fn replicate_tombstone(
     let conditions = Preconditions { if_none_match: Some(Tags::Any), ..Preconditions::default() };
     let options = WriteOptions { conditions, ..quorum_options };
     match service.write(key, None, &options, WriteOp::Delete, |_, _, _| ()).await {
-        Ok(()) => Ok(true),
+        Ok(_) => Ok(true),
         Err(ServiceError::TooFewCopies { .. } | ServiceError::ConditionFailed { .. }) => Ok(false),
         Err(error) => Err(error),
     }

@@ -5,13 +5,14 @@
 use api::{Imported, Leave, RepairBegun};
 use gossip::core::ServingState;
 use history::record::Cause;
+use model::HowMany;
 use service::{EvictionView, ImportRequest, ServiceError, TreeComparison, TreePath, WriteOptions};
 
 use super::{MemberService, import};
 
 impl MemberService {
     pub async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {
-        let options = WriteOptions { author: request.author.clone(), ..WriteOptions::default() };
+        let options = WriteOptions { author: request.author.clone(), ..WriteOptions::internal(HowMany::ONE) };
         let write = self.admit_change(&options, Cause::Import)?.for_many_keys();
         if !request.dry_run {
             let siblings = request.entries.iter().flat_map(|exported| exported.entry.siblings());
@@ -27,7 +28,7 @@ impl MemberService {
     }
 
     pub async fn recover(&self, request: service::RecoveryRequest) -> Result<api::Recovered, ServiceError> {
-        let options = WriteOptions { author: request.author.clone(), ..WriteOptions::default() };
+        let options = WriteOptions { author: request.author.clone(), ..WriteOptions::internal(HowMany::ONE) };
         let write = self.admit_change(&options, Cause::Import)?.for_many_keys();
         if !request.dry_run {
             let siblings = request.entries.iter().flat_map(|saved| saved.entry.siblings());

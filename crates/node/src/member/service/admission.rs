@@ -5,19 +5,27 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
+use futures_util::FutureExt;
+use gossip::quorum::QuorumError;
 use history::record::Cause;
 use model::{Entry, HowMany, Key};
 use requests::AccessKind;
-use service::{MemoryPermit, ServiceError, WriteOptions};
+use service::{Acknowledgement, MemoryPermit, ServiceError, Shortfall, WriteOptions};
+use settings::Consistency;
 use storage::{Seq, UpdateOutcome};
 use tokio::sync::Semaphore;
 
 use super::quorum::Quorum;
+use super::quorum_batches::Replication;
 use super::{MemberService, ServingMember};
 use crate::member::history::Recorder;
 use crate::member::state::WritePermit;
 use crate::member::state::latency::{LatencyTracker, RequestTimer};
+
+/// A pipeline or a transaction holds only entries up to this size for a quorum, and reads the others again.
+const SMALL_ENTRY_BYTES_MAX: usize = 8 << 10;
 
 /// The local part of a write, which ends when this guard is dropped. The wait for the replicas does not count
 /// as in flight. It does not count as latency either, because the node throttles repairs only for local load.
@@ -27,9 +35,82 @@ struct LocalWrite {
 }
 
 impl MemberService {
+    /// Applies this node's consistency to a write that names no level.
+    pub(super) fn write_level(&self, options: &WriteOptions) -> HowMany {
+        match self.node_state.consistency {
+            Consistency::Majority => options.w,
+            Consistency::Local => options.w.or(HowMany::ONE),
+        }
+    }
+
+    /// Counts a request that has succeeded without a majority, and returns its shortfall.
+    pub(super) fn record_shortfall(&self, shortfall: Shortfall) -> Shortfall {
+        if !shortfall.is_empty() {
+            self.node_state.degraded_writes.fetch_add(1, Ordering::Relaxed);
+        }
+        shortfall
+    }
+
+    /// Starts to wait for the replicas at once. A pipeline polls its acknowledgements one by one, and only at its end.
+    pub(super) fn spawn_acknowledgement(
+        &self,
+        replication: impl Future<Output = Result<Shortfall, ServiceError>> + Send + 'static,
+    ) -> Acknowledgement {
+        let service = self.clone();
+        let task = tokio::spawn(async move {
+            Ok(service.record_shortfall(service.abort_on_disk_hang(replication).await?))
+        });
+        async move { task.await.map_err(|error| ServiceError::Internal { reason: error.to_string() })? }
+            .boxed()
+    }
+
+    /// Like [`Self::spawn_acknowledgement`]. All keys fail if one does.
+    pub(super) fn acknowledge_all(&self, mut write: MultiKeyWrite) -> Acknowledgement {
+        let permits = Arc::clone(&self.replication_permits);
+        self.spawn_acknowledgement(async move {
+            write.wait_durable().await?;
+            write.replicate(&permits).await.into_result()
+        })
+    }
+
     /// Checks that the node can accept a write with these options.
     pub(super) fn admit_write(&self, options: &WriteOptions) -> Result<AdmittedWrite, ServiceError> {
         self.admit_change(options, Cause::Request)
+    }
+
+    /// Like `admit_write`, but a write that needs other members first merges their entries for `keys`.
+    pub(super) async fn read_and_admit<'k>(
+        &self,
+        options: &WriteOptions,
+        keys: impl IntoIterator<Item = &'k Key>,
+    ) -> Result<AdmittedWrite, ServiceError> {
+        let write = self.admit_write(options)?;
+        if write.quorum.is_local_only() || options.skips_read {
+            return Ok(write);
+        }
+        // This future is large, so boxing it keeps the future of a local write small.
+        Box::pin(self.read_and_readmit(write, options, Vec::from_iter(keys))).await
+    }
+
+    /// The node may stop serving during the read, so the write is admitted again afterwards.
+    async fn read_and_readmit(
+        &self,
+        write: AdmittedWrite,
+        options: &WriteOptions,
+        keys: Vec<&Key>,
+    ) -> Result<AdmittedWrite, ServiceError> {
+        let AdmittedWrite { serving: ServingMember { member, .. }, quorum, mut local_write, .. } = write;
+        local_write.timer.discard();
+        drop(local_write);
+        let read_quorum = member.read_quorum_of(quorum);
+        let lacks_read = match member.read_before_write(read_quorum, &keys, &self.replication_permits).await {
+            Ok(()) => false,
+            Err(QuorumError::NoMajority(_)) => true,
+            Err(error) => return Err(member.write_read_error(read_quorum, error)),
+        };
+        let shortfall = Shortfall { lacks_read, copies: None };
+        let write = self.admit_write(options)?;
+        Ok(AdmittedWrite { quorum: write.quorum.started_with(quorum), shortfall, ..write })
     }
 
     /// Like `admit_write`, with the cause that the history shows.
@@ -43,13 +124,14 @@ impl MemberService {
         }
         let mut serving = self.member_for_access(AccessKind::Write)?;
         serving.recorder = Recorder::new(&self.node_state.changes, &options.author, cause);
-        let quorum = serving.member.resolve_quorum(options.w, options.timeout, options.trace)?;
+        let quorum =
+            serving.member.resolve_quorum(self.write_level(options), options.timeout, options.trace)?;
         let in_flight_guard = serving.member.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
         let local_write = LocalWrite {
             timer: RequestTimer::start(Arc::clone(&self.node_state.latency)),
             _in_flight_guard: in_flight_guard,
         };
-        Ok(AdmittedWrite { serving, quorum, local_write })
+        Ok(AdmittedWrite { serving, quorum, shortfall: Shortfall::default(), local_write })
     }
 
     /// Reserves memory for the stored entry if a write will hold it while it waits for other members. A small write
@@ -59,7 +141,10 @@ impl MemberService {
         key: &Key,
         options: &WriteOptions,
     ) -> Result<MemoryPermit, ServiceError> {
-        if options.w == HowMany::default() {
+        let level = self.write_level(options);
+        let is_alone =
+            || self.node_state.member().is_none_or(|member| member.status.borrow().members.len() <= 1);
+        if level == HowMany::ONE || is_alone() {
             return Ok(None);
         }
         // This future is large, so boxing it keeps the future of a local write small.
@@ -71,10 +156,16 @@ impl MemberService {
 pub(super) struct AdmittedWrite {
     pub serving: ServingMember,
     quorum: Quorum,
+    /// That of the read.
+    shortfall: Shortfall,
     local_write: LocalWrite,
 }
 
 impl AdmittedWrite {
+    pub fn is_local_only(&self) -> bool {
+        self.quorum.is_local_only()
+    }
+
     /// Deleting an absent key yields a blank entry (no siblings and no context), which needs no replication.
     pub fn needs_replicas(&self, updated: &UpdateOutcome) -> bool {
         !self.quorum.is_local_only() && !updated.entry.is_blank()
@@ -94,18 +185,22 @@ impl AdmittedWrite {
     }
 
     /// Waits until the write is durable on enough members.
-    pub async fn acknowledge(self, key: &Key, updated: &UpdateOutcome) -> Result<(), ServiceError> {
+    pub async fn acknowledge(self, key: &Key, updated: &UpdateOutcome) -> Result<Shortfall, ServiceError> {
         if !self.needs_replicas(updated) {
             return self.acknowledge_locally(updated.seq).await;
         }
         // This future is large, so boxing it keeps the future of a local write small.
-        Box::pin(self.serving.member.replicate_when_durable(self.quorum, key, updated, self.local_write))
-            .await
+        let replication =
+            Box::pin(self.serving.member.replicate_when_durable(self.quorum, key, updated, self.local_write));
+        Ok(self.shortfall.and(replication.await?))
     }
 
     /// Like `acknowledge`, for the writes up to `seq`, which need no replicas.
-    pub async fn acknowledge_locally(self, seq: Seq) -> Result<(), ServiceError> {
-        if self.is_acknowledgeable() { Ok(()) } else { self.serving.member.wait_durable(seq).await }
+    pub async fn acknowledge_locally(self, seq: Seq) -> Result<Shortfall, ServiceError> {
+        if !self.is_acknowledgeable() {
+            self.serving.member.wait_durable(seq).await?;
+        }
+        Ok(self.shortfall)
     }
 
     /// Turns this into a write to any number of keys. Its duration says nothing about the load, so it does not count
@@ -115,6 +210,7 @@ impl AdmittedWrite {
         MultiKeyWrite {
             serving: self.serving,
             quorum: self.quorum,
+            shortfall: self.shortfall,
             local_write: Some(self.local_write),
             written: BTreeMap::new(),
             held_bytes: 0,
@@ -129,6 +225,8 @@ impl AdmittedWrite {
 pub(super) struct MultiKeyWrite {
     pub serving: ServingMember,
     quorum: Quorum,
+    /// That of the read.
+    shortfall: Shortfall,
     /// `None` once the keys are durable.
     local_write: Option<LocalWrite>,
     written: BTreeMap<Key, WrittenKey>,
@@ -139,7 +237,7 @@ pub(super) struct MultiKeyWrite {
 
 #[derive(Default)]
 struct WrittenKey {
-    /// The entry after the last write to the key, if a quorum needs it.
+    /// The entry after the last write to the key, if it is held for a quorum.
     entry: Option<Box<Entry>>,
     is_changed: bool,
 }
@@ -171,6 +269,22 @@ impl MultiKeyWrite {
         self.last_seq = self.last_seq.max(Some(seq));
     }
 
+    /// Like [`Self::record`], for a caller that has reserved no memory for the entry.
+    pub fn record_within_budget(&mut self, key: Key, updated: UpdateOutcome) {
+        if updated.entry.estimated_size() <= SMALL_ENTRY_BYTES_MAX {
+            return self.record(key, updated);
+        }
+        let written = self.written.entry(key).or_default();
+        written.is_changed |= updated.changed;
+        self.held_bytes -= written.entry.take().map_or(0, |entry| entry.estimated_size());
+        self.depend_on(updated.seq);
+    }
+
+    /// Makes the acknowledgement wait until the store's writes up to `seq` are durable.
+    pub fn depend_on(&mut self, seq: Seq) {
+        self.last_seq = self.last_seq.max(Some(seq));
+    }
+
     /// Records a key that a bulk load has changed. It is spread only as a rumor.
     pub fn record_loaded_key(&mut self, key: Key) {
         self.written.entry(key).or_default().is_changed = true;
@@ -195,21 +309,31 @@ impl MultiKeyWrite {
         Ok(())
     }
 
-    /// Waits until the quorum stores the last entry of each key, and returns the keys for which that failed. The keys
-    /// must be durable. Each replication needs one of the `permits`.
-    pub async fn replicate(mut self, permits: &Semaphore) -> BTreeMap<Key, ServiceError> {
+    /// Waits until the quorum stores the last entry of each key. The keys must be durable. Each replication needs one of the
+    /// `permits`.
+    pub async fn replicate(mut self, permits: &Semaphore) -> Replication {
         if !self.needs_replicas() {
-            return BTreeMap::new();
+            return Replication::default();
         }
-        // Deleting an absent key yields a blank entry, which needs no replication.
-        let entries: Vec<(Key, Entry)> = (self.written.iter_mut())
-            .filter_map(|(key, written)| Some((key.clone(), *written.entry.take()?)))
-            .filter(|(_, entry)| !entry.is_blank())
-            .collect();
-        let failures = self.serving.member.replicate_entries(self.quorum, entries, permits).await;
-        // The protocol has already sent these writes to all peers.
+        let mut entries = Vec::with_capacity(self.written.len());
+        let mut large_keys = Vec::new();
+        for (key, written) in &mut self.written {
+            match written.entry.take() {
+                // Deleting an absent key yields a blank entry, which needs no replication.
+                Some(entry) if entry.is_blank() => {}
+                Some(entry) => entries.push((key.clone(), *entry)),
+                None => large_keys.push(key.clone()),
+            }
+        }
+        let member = &self.serving.member;
+        let (mut replication, results) = tokio::join!(
+            member.replicate_entries(self.quorum, entries, permits),
+            member.replicate_stored(self.quorum, large_keys, permits)
+        );
+        results.into_iter().for_each(|(key, result)| replication.record(key, result));
+        // These writes have been sent to all peers, or queued as rumors.
         self.written.clear();
-        failures
+        Replication { shortfall: replication.shortfall.and(self.shortfall), ..replication }
     }
 }
 

@@ -8,11 +8,13 @@ use std::sync::Arc;
 use model::Key;
 use requests::WriteOp;
 use service::{
-    BatchOperation, BatchRequest, BatchResponse, DeleteRequest, PutRequest, ServiceError, WriteOptions,
+    BatchOperation, BatchRequest, BatchResponse, DeleteRequest, PutRequest, ServiceError, UpdateRequest,
+    WriteOptions,
 };
 
 use super::MemberService;
 use super::admission::MultiKeyWrite;
+use super::quorum_batches::Replication;
 use super::write::{PlainWrite, to_put_op};
 use super::write_group::{AppliedWrites, GROUP_KEYS_MAX, KeyWrite, apply_group, fills_group};
 use crate::member::state::ActiveMember;
@@ -35,11 +37,10 @@ pub(crate) async fn run_batch(
         run_operations(&task_service, request).await
     });
     let (mut progress, write) = task.await.map_err(|error| internal_error(error.to_string()))??;
-    if let Some(write) = write {
-        let failures = write.replicate(&service.replication_permits).await;
-        progress.fail_writes(|key| failures.get(key).cloned());
-    }
-    Ok(progress.into_response())
+    let Some(write) = write else { return Ok(progress.into_response()) };
+    let Replication { failures, shortfall } = write.replicate(&service.replication_permits).await;
+    progress.fail_writes(|key| failures.get(key).cloned());
+    Ok(BatchResponse { shortfall: service.record_shortfall(shortfall), ..progress.into_response() })
 }
 
 /// Runs all operations locally. Also returns the writes if they are durable.
@@ -47,16 +48,16 @@ async fn run_operations(
     service: &MemberService,
     request: BatchRequest,
 ) -> Result<(BatchProgress, Option<MultiKeyWrite>), ServiceError> {
-    let BatchRequest { author, operations, w, timeout, trace, is_for_restore: _ } = request;
+    let BatchRequest { author, operations, w, skips_read, timeout, trace, is_for_restore: _ } = request;
     let mut progress = BatchProgress::default();
     if let Some(keys) = keys_if_read_only(&operations) {
         let member = service.member_for_read()?;
         progress.run_gets(&member.replica, member.membership_hash(), keys).await;
         return Ok((progress, None));
     }
-    let mut write = service
-        .admit_write(&WriteOptions { author, w, timeout, trace, ..WriteOptions::default() })?
-        .for_many_keys();
+    let options = WriteOptions { author, w, skips_read, timeout, trace, ..WriteOptions::default() };
+    let mut write =
+        service.read_and_admit(&options, operations.iter().filter_map(key_to_read)).await?.for_many_keys();
     let member = Arc::clone(&write.serving.member);
     let mut admitted = Vec::new();
     for (operation, count) in operations.into_iter().zip(1..) {
@@ -87,6 +88,16 @@ async fn run_operations(
         return Ok((progress, None));
     }
     Ok((progress, Some(write)))
+}
+
+/// A write with a context token or with `add` replaces nothing that its client has not seen, so it needs no read.
+fn key_to_read(operation: &BatchOperation) -> Option<&Key> {
+    match operation {
+        BatchOperation::Put(PutRequest { key, context: None, add_as_sibling: false, .. })
+        | BatchOperation::Delete(DeleteRequest { key, context: None, .. })
+        | BatchOperation::Update(UpdateRequest { key, .. }) => Some(key),
+        BatchOperation::Put(_) | BatchOperation::Delete(_) | BatchOperation::Get(..) => None,
+    }
 }
 
 fn admit_put(

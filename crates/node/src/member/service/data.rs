@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use api::history::RangeDeleteOutcome;
 use gossip::quorum::entry_digest;
-use model::{Entry, Key};
+use model::{Entry, HowMany, Key};
 use requests::reads::ReadPlan;
 use requests::{AccessKind, ServingSnapshot, WriteOp};
 use service::{
     BatchRequest, BatchResponse, DeleteRequest, DeleteResponse, GetResponse, PendingUpdate, PutRequest,
-    PutResponse, RangeDeleteRequest, ReadOptions, ServiceError, UpdateRequest,
+    PutResponse, RangeDeleteRequest, ReadOptions, ServiceError, Shortfall, UpdateRequest,
 };
 
 use super::quorum::ReadResult;
@@ -29,7 +29,9 @@ impl MemberService {
         let options = request.options.clone();
         let respond =
             |member: &ActiveMember, created, entry: &Entry| member.build_put_response(&key, created, entry);
-        self.write(&key, context.as_deref(), &options, to_put_op(request), respond).await
+        let (response, shortfall) =
+            self.write(&key, context.as_deref(), &options, to_put_op(request), respond).await?;
+        Ok(PutResponse { shortfall, ..response })
     }
 
     pub async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
@@ -37,7 +39,7 @@ impl MemberService {
         // has every write.
         let ServingMember { member, snapshot: ServingSnapshot { watermark, .. }, .. } =
             self.member_for_access(AccessKind::Read)?;
-        let quorum = member.resolve_quorum(options.r, options.timeout, options.trace)?;
+        let quorum = member.resolve_quorum(options.r.or(HowMany::ONE), options.timeout, options.trace)?;
         let timer = self.node_state.latency.start_timer();
         let LocalRead { mut entry, client_context, plan, mut memory } =
             member.replica.read_local(&key, options.context.as_deref(), watermark, quorum.required).await?;
@@ -94,7 +96,9 @@ impl MemberService {
     pub async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
         let DeleteRequest { key, context, options } = request;
         let respond = |member: &ActiveMember, _, entry: &Entry| member.build_delete_response(&key, entry);
-        self.write(&key, context.as_deref(), &options, WriteOp::Delete, respond).await
+        let (response, shortfall) =
+            self.write(&key, context.as_deref(), &options, WriteOp::Delete, respond).await?;
+        Ok(DeleteResponse { shortfall, ..response })
     }
 
     pub async fn start_update(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
@@ -115,7 +119,7 @@ impl MemberService {
     pub async fn delete_range(
         &self,
         request: RangeDeleteRequest,
-    ) -> Result<RangeDeleteOutcome, ServiceError> {
+    ) -> Result<(RangeDeleteOutcome, Shortfall), ServiceError> {
         self.abort_on_disk_hang(Box::pin(range_delete::delete_range(self, request))).await
     }
 

@@ -6,7 +6,7 @@ use api::{FollowersReset, FollowersView};
 use follow::lineage::{Lineage, reset_key, reset_value};
 use gossip::core::ServingState;
 use gossip::liveness::LivenessState;
-use model::ClusterId;
+use model::{ClusterId, HowMany};
 use requests::WriteOp;
 use service::{FollowFeatures, FollowerAcceptor, RosterService, ServiceError, WriteOptions, rfc3339};
 
@@ -53,8 +53,9 @@ impl MemberService {
         let previous = Lineage::of_member(replica.cluster, replica.read_entry(&key).await?.as_ref());
         let value = reset_value(replaces.or(previous.replaces));
         let put = WriteOp::Put { value, content_type: None, ttl: None, add_as_sibling: false };
-        let entry =
-            self.write(&key, None, &WriteOptions::default(), put, |_, _, entry| entry.clone()).await?;
+        let (entry, _) = self
+            .write(&key, None, &WriteOptions::internal(HowMany::ONE), put, |_, _, entry| entry.clone())
+            .await?;
         let lineage = Lineage::of_member(replica.cluster, Some(&entry));
         let generation = rfc3339(lineage.generation.millis()).unwrap_or_default();
         Ok(FollowersReset { generation, replaces: lineage.replaces })

@@ -82,9 +82,10 @@ impl MemberService {
                 continue;
             }
             // The other members serve again as soon as they learn that the loss is accepted, so they need the delete first.
-            let everywhere = WriteOptions { w: HowMany::All, ..WriteOptions::default() };
+            let everywhere = WriteOptions::internal(HowMany::All);
             if self.write(&key, None, &everywhere, WriteOp::Delete, |_, _, _| ()).await.is_err() {
-                self.write(&key, None, &WriteOptions::default(), WriteOp::Delete, |_, _, _| ()).await?;
+                self.write(&key, None, &WriteOptions::internal(HowMany::ONE), WriteOp::Delete, |_, _, _| ())
+                    .await?;
             }
             tracing::warn!(target: "audit", token = %name, "an access token was revoked, because a loss of data may have brought it back");
         }

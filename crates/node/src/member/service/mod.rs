@@ -29,6 +29,7 @@ mod tree;
 mod update;
 mod write;
 mod write_group;
+mod write_reads;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -12,11 +12,12 @@ use command::test_timeouts::response_timeout;
 use gossip::core::{CoreResponse, Event, QuorumBatch, QuorumRead, QuorumWrite, ReplyId};
 use gossip::membership::MembershipVersion;
 use gossip::policy::digest_reads::{DigestRead, DigestReadProgress, DigestResponder};
-use gossip::policy::write_groups::DurableWrite;
+use gossip::policy::write_groups::GroupedRequest;
+use gossip::policy::write_reads::read_level;
 use gossip::quorum::{BatchItems, DigestCheck, QuorumError};
 use model::{ClientContext, Entry, HowMany, Key, NodeId, SpanRef};
 use requests::{TooFewMembers, required_members};
-use service::ServiceError;
+use service::{ServiceError, Shortfall};
 use storage::Seq;
 use tokio::sync::Notify;
 use transport::{RpcHandler, RpcReply};
@@ -24,11 +25,14 @@ use transport::{RpcHandler, RpcReply};
 use crate::host::traces::ReplicaSpan;
 use crate::member::state::pending_requests::NoResponseError;
 use crate::member::state::quorum_writes::{QueuedWrite, ResultSender};
+use crate::member::state::write_reads::QueuedRead;
 use crate::member::state::{ActiveMember, NodeState};
 use crate::replica::Replica;
 
 /// How long a request waits for other members, unless the client specifies a timeout.
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for a write with the default level, which stops early if members are unavailable. Only overload makes it last.
+const DEFAULT_LEVEL_TIMEOUT: Duration = service::TIMEOUT_MAX;
 /// The extra time to wait for the protocol after the request's timeout. The protocol enforces that timeout
 /// itself, so the margin only matters if the protocol has stopped.
 pub(super) const TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
@@ -39,7 +43,7 @@ pub struct Quorum {
     /// The number of members, including this node. At least 1.
     pub required: usize,
     /// The client's `r` or `w` parameter. `HowMany` is the public name of the consistency level.
-    consistency_level: HowMany,
+    pub(super) consistency_level: HowMany,
     /// The membership version from which `required` was computed.
     membership_version: MembershipVersion,
     started_at: Instant,
@@ -62,18 +66,39 @@ impl Quorum {
         self.required <= 1
     }
 
-    pub(super) fn replication_error(&self, error: QuorumError) -> ServiceError {
-        // If the protocol has not run the request, only the local copy is known to exist.
-        let stored = if let QuorumError::TooFewResponses(stored) = error { stored } else { 1 };
-        ServiceError::TooFewCopies {
+    /// Converts the protocol's result for a write.
+    pub(super) fn replication_result(
+        &self,
+        result: Result<(), QuorumError>,
+    ) -> Result<Shortfall, ServiceError> {
+        let stored = match result {
+            Ok(()) => return Ok(Shortfall::default()),
+            Err(QuorumError::NoMajority(copies)) => {
+                return Ok(Shortfall { lacks_read: false, copies: Some(copies) });
+            }
+            Err(QuorumError::TooFewResponses(stored)) => stored,
+            // If the protocol has not run the request, only the local copy is known to exist.
+            Err(QuorumError::Unavailable | QuorumError::Unsupported | QuorumError::ContextNotReplicated) => 1,
+        };
+        Err(ServiceError::TooFewCopies {
             stored,
             required: self.required,
             counts_zones: self.consistency_level == HowMany::TwoZones,
-        }
+        })
     }
 
     pub(super) fn remaining_time(&self) -> Duration {
         self.timeout.saturating_sub(self.started_at.elapsed())
+    }
+
+    /// Returns this quorum with a timeout that counts from the start of `earlier`.
+    pub(super) fn started_with(self, earlier: Self) -> Self {
+        Self { started_at: earlier.started_at, ..self }
+    }
+
+    /// Returns this quorum with its whole timeout, for the next step of a long request.
+    pub(super) fn restarted(self) -> Self {
+        Self { started_at: Instant::now(), ..self }
     }
 
     /// Returns whether the margin after the timeout has passed too.
@@ -88,7 +113,27 @@ impl Quorum {
 
     pub(super) fn queued_write(&self, key: Key, entry: Entry, seq: Seq, waiter: ResultSender) -> QueuedWrite {
         let Self { consistency_level: quorum, started_at, timeout, trace, .. } = *self;
-        QueuedWrite { seq, started_at, write: DurableWrite { key, entry, quorum, timeout, trace, waiter } }
+        QueuedWrite {
+            seq,
+            started_at,
+            write: GroupedRequest { key, item: entry, quorum, timeout, trace, waiter },
+        }
+    }
+
+    pub(super) fn queued_read(&self, key: Key, waiter: ResultSender) -> QueuedRead {
+        let Self { consistency_level: quorum, started_at, timeout, trace, .. } = *self;
+        QueuedRead { key, quorum, deadline: started_at + timeout, trace, waiter }
+    }
+
+    pub(super) fn read_event(
+        &self,
+        reply: ReplyId,
+        key: Key,
+        client_context: Option<ClientContext>,
+    ) -> Event {
+        let Self { consistency_level: quorum, trace, .. } = *self;
+        let timeout = self.remaining_time();
+        Event::QuorumRead(Box::new(QuorumRead { reply, key, client_context, quorum, timeout, trace }))
     }
 
     pub(super) fn write_event(&self, reply: ReplyId, key: Key, entry: Entry) -> Event {
@@ -111,7 +156,10 @@ impl ActiveMember {
     ) -> Result<Quorum, ServiceError> {
         let status = self.status.borrow();
         let membership_version = status.membership_version;
-        let timeout = timeout.unwrap_or_else(|| response_timeout(DEFAULT_TIMEOUT));
+        let timeout = timeout.unwrap_or_else(|| match consistency_level {
+            HowMany::Default => DEFAULT_LEVEL_TIMEOUT,
+            _ => response_timeout(DEFAULT_TIMEOUT),
+        });
         let required = required_members(&status, consistency_level).map_err(
             |TooFewMembers { required, live, members }| {
                 if consistency_level == HowMany::TwoZones {
@@ -131,6 +179,36 @@ impl ActiveMember {
             timeout,
             trace,
         })
+    }
+
+    /// Returns the quorum from which a write reads first. It shares the write's timeout.
+    pub(super) fn read_quorum_of(&self, write: Quorum) -> Quorum {
+        let member_count = self.status.borrow().members.len();
+        let consistency_level = read_level(write.consistency_level, member_count, self.limits.rules);
+        Quorum { required: consistency_level.of(member_count), consistency_level, ..write }
+    }
+
+    /// Like [`Self::read_error`], for the read that precedes a write.
+    pub(super) fn write_read_error(&self, quorum: Quorum, error: QuorumError) -> ServiceError {
+        match self.replica.store.stop_reason() {
+            Some(reason) => ServiceError::WritesStopped { reason },
+            None => self.read_error(quorum, error),
+        }
+    }
+
+    /// Converts the error of a read, which has changed nothing.
+    fn read_error(&self, quorum: Quorum, error: QuorumError) -> ServiceError {
+        match error {
+            QuorumError::TooFewResponses(responded) | QuorumError::NoMajority(responded) => {
+                ServiceError::TooFewResponses { responded, required: quorum.required }
+            }
+            QuorumError::ContextNotReplicated => ServiceError::ContextNotReplicated,
+            QuorumError::Unavailable | QuorumError::Unsupported => {
+                let stopped =
+                    self.replica.store.stop_reason().map(|reason| format!("its store has stopped: {reason}"));
+                ServiceError::NotReady { reason: stopped.unwrap_or_else(|| error.to_string()) }
+            }
+        }
     }
 
     /// Reads a key from a quorum, given the `digest` of this node's entry.
@@ -221,33 +299,14 @@ impl ActiveMember {
         key: Key,
         client_context: Option<ClientContext>,
     ) -> Result<ReadResult, ServiceError> {
-        let (consistency_level, timeout, trace) =
-            (quorum.consistency_level, quorum.remaining_time(), quorum.trace);
-        let request = |reply| {
-            Event::QuorumRead(Box::new(QuorumRead {
-                reply,
-                key,
-                client_context,
-                quorum: consistency_level,
-                timeout,
-                trace,
-            }))
-        };
-        match self.pending_requests.request(&self.events, timeout + TIMEOUT_MARGIN, request).await {
+        let request = |reply| quorum.read_event(reply, key, client_context);
+        let time_limit = quorum.remaining_time() + TIMEOUT_MARGIN;
+        match self.pending_requests.request(&self.events, time_limit, request).await {
             Ok(CoreResponse::Read(Ok(entry))) => Ok(ReadResult::Merged(entry)),
             Ok(CoreResponse::ReadLargeEntry) => Ok(ReadResult::Stored),
-            Ok(CoreResponse::Read(Err(QuorumError::TooFewResponses(response_count)))) => {
-                Err(ServiceError::TooFewResponses { responded: response_count, required: quorum.required })
-            }
-            Ok(CoreResponse::Read(Err(QuorumError::ContextNotReplicated))) => {
-                Err(ServiceError::ContextNotReplicated)
-            }
+            Ok(CoreResponse::Read(Err(error))) => Err(self.read_error(quorum, error)),
             Ok(_) | Err(NoResponseError::NotSubmitted | NoResponseError::TimedOut) => {
-                let stopped =
-                    self.replica.store.stop_reason().map(|reason| format!("its store has stopped: {reason}"));
-                Err(ServiceError::NotReady {
-                    reason: stopped.unwrap_or_else(|| QuorumError::Unavailable.to_string()),
-                })
+                Err(self.read_error(quorum, QuorumError::Unavailable))
             }
         }
     }

@@ -10,7 +10,7 @@ use gossip::core::CoreResponse;
 use gossip::policy::write_groups::needs_single_request;
 use gossip::quorum::{BatchItems, QuorumError, write_bytes};
 use model::{Entry, Key};
-use service::ServiceError;
+use service::{ServiceError, Shortfall};
 use tokio::sync::Semaphore;
 
 use super::quorum::{Quorum, TIMEOUT_MARGIN};
@@ -20,19 +20,39 @@ use crate::member::state::ActiveMember;
 const BATCH_BYTES: usize = 32 << 10;
 /// The maximum number of batches and single keys in flight, for all clients together.
 pub(super) const IN_FLIGHT_MAX: usize = 512;
-const IN_FLIGHT_PER_CALL_MAX: usize = 128;
+pub(super) const IN_FLIGHT_PER_CALL_MAX: usize = 128;
 /// A link's burst allowance can make a small step look fast.
 const STEP_GROWTH_MAX: f64 = 16.0;
 
+/// The result of replicating many keys.
+#[derive(Default)]
+pub(super) struct Replication {
+    pub failures: BTreeMap<Key, ServiceError>,
+    pub shortfall: Shortfall,
+}
+
+impl Replication {
+    pub fn record(&mut self, key: Key, result: Result<Shortfall, ServiceError>) {
+        match result {
+            Ok(shortfall) => self.shortfall = self.shortfall.and(shortfall),
+            Err(error) => drop(self.failures.insert(key, error)),
+        }
+    }
+
+    /// Fails if any key has.
+    pub fn into_result(self) -> Result<Shortfall, ServiceError> {
+        self.failures.into_values().next().map_or(Ok(self.shortfall), Err)
+    }
+}
+
 impl ActiveMember {
-    /// Waits until the quorum stores the entries, which must be durable, and returns the keys for which that failed. Each
-    /// request needs one of the `permits`.
+    /// Waits until the quorum stores the entries, which must be durable. Each request needs one of the `permits`.
     pub(super) async fn replicate_entries(
         &self,
         quorum: Quorum,
         entries: Vec<(Key, Entry)>,
         permits: &Semaphore,
-    ) -> BTreeMap<Key, ServiceError> {
+    ) -> Replication {
         let size = |(key, entry): &(Key, Entry)| write_bytes(key, entry);
         // A large entry travels alone, so that it can be sent as a patch or by a session.
         let (batched, mut singles): (Vec<_>, Vec<_>) = entries.into_iter().partition(|write| {
@@ -40,23 +60,53 @@ impl ActiveMember {
                 || (size(write) <= BATCH_BYTES && self.replica.store.find_edit(&write.0, &write.1).is_none())
         });
         let batches = split(batched.clone(), size).into_iter().map(BatchItems::Writes).collect();
-        let mut failures = BTreeMap::new();
+        let mut replication = Replication::default();
         for ((key, entry), result) in
             batched.into_iter().zip(self.run_batches(quorum, batches, permits).await)
         {
-            match result {
-                Ok(()) => {}
-                Err(_) if needs_single_request(result, quorum.remaining_time()) => singles.push((key, entry)),
-                Err(error) => drop(failures.insert(key, quorum.replication_error(error))),
+            if needs_single_request(result, quorum.remaining_time()) {
+                singles.push((key, entry));
+                continue;
             }
+            if matches!(result, Err(QuorumError::NoMajority(_))) {
+                self.written_keys.push([key.clone()]);
+            }
+            replication.record(key, quorum.replication_result(result));
         }
-        let replications = singles.into_iter().map(|(key, entry)| async move {
+        let writes = singles.into_iter().map(|(key, entry)| async move {
             let _permit = permits.acquire().await;
-            self.replicate_write(quorum, &key, entry).await.err().map(|error| (key, error))
+            let result = self.replicate_write(quorum, &key, entry).await;
+            (key, result)
         });
-        let results = stream::iter(replications).buffer_unordered(IN_FLIGHT_PER_CALL_MAX);
-        failures.extend(results.filter_map(std::future::ready).collect::<Vec<_>>().await);
-        failures
+        let results: Vec<_> = stream::iter(writes).buffer_unordered(IN_FLIGHT_PER_CALL_MAX).collect().await;
+        results.into_iter().for_each(|(key, result)| replication.record(key, result));
+        replication
+    }
+
+    /// Like [`Self::replicate_entries`], but reads each entry from the store once there is memory for it.
+    pub(super) async fn replicate_stored(
+        &self,
+        quorum: Quorum,
+        keys: Vec<Key>,
+        permits: &Semaphore,
+    ) -> Vec<(Key, Result<Shortfall, ServiceError>)> {
+        let writes = keys.into_iter().map(|key| async move {
+            let _permit = permits.acquire().await;
+            let result = self.replicate_stored_key(quorum, &key).await;
+            (key, result)
+        });
+        stream::iter(writes).buffer_unordered(IN_FLIGHT_PER_CALL_MAX).collect().boxed().await
+    }
+
+    async fn replicate_stored_key(&self, quorum: Quorum, key: &Key) -> Result<Shortfall, ServiceError> {
+        let mut memory = None;
+        let Ok(Some(entry)) = self.replica.read_entry_reserving(key, &mut memory).await else {
+            self.written_keys.push([key.clone()]);
+            return quorum.replication_result(Err(QuorumError::Unavailable));
+        };
+        // The entry may have later writes.
+        self.wait_durable(self.replica.store.last_seq()).await?;
+        self.replicate_write(quorum, key, entry).await
     }
 
     /// Returns for each key whether the quorum has confirmed its digest.

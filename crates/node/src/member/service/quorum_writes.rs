@@ -9,7 +9,7 @@ use gossip::core::CoreResponse;
 use gossip::policy::write_groups::{fits_group, needs_single_request};
 use gossip::quorum::QuorumError;
 use model::{Entry, Key};
-use service::ServiceError;
+use service::{ServiceError, Shortfall};
 use storage::{Seq, StoreError, UpdateOutcome};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -26,11 +26,11 @@ struct UnspreadWrite<'a> {
 }
 
 impl UnspreadWrite<'_> {
-    fn finish(mut self, quorum: Quorum, result: Result<(), QuorumError>) -> Result<(), ServiceError> {
+    fn finish(mut self, quorum: Quorum, result: Result<(), QuorumError>) -> Result<Shortfall, ServiceError> {
         if matches!(result, Ok(()) | Err(QuorumError::TooFewResponses(_))) {
             self.key = None;
         }
-        result.map_err(|error| quorum.replication_error(error))
+        quorum.replication_result(result)
     }
 }
 
@@ -55,7 +55,7 @@ impl ActiveMember {
         key: &Key,
         updated: &UpdateOutcome,
         local_write: impl Send + 'static,
-    ) -> Result<(), ServiceError> {
+    ) -> Result<Shortfall, ServiceError> {
         let unspread = UnspreadWrite { member: self, key: Some(key) };
         let is_grouped = fits_group(key, &updated.entry, &self.replica.store);
         // The rare paths are boxed, because every write would otherwise copy their large futures.
@@ -78,7 +78,7 @@ impl ActiveMember {
         quorum: Quorum,
         key: &Key,
         entry: Entry,
-    ) -> Result<(), ServiceError> {
+    ) -> Result<Shortfall, ServiceError> {
         let unspread = UnspreadWrite { member: self, key: Some(key) };
         unspread.finish(quorum, self.request_durable(quorum, key.clone(), entry).await)
     }

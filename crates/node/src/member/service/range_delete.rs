@@ -9,24 +9,26 @@ use std::time::{Duration, Instant};
 use api::KeyRange;
 use api::history::{RangeDeleteOutcome, UndoMode, UndoOffer};
 use futures_util::future::OptionFuture;
+use gossip::quorum::QuorumError;
 use history::ChangeId;
 use history::record::{Body, Page, Record, Stage, push_entry, push_kept_key};
 use history::removals::RangeRemoval;
 use model::{ClusterId, Context, Dot, Entry, Hlc, Key, WriterId, prefix_to_percent};
 use requests::operations::PlainWriteError;
 use requests::{WriteOp, WriteRejection};
-use service::{HistoryFailure, MemoryPermit, RangeDeleteRequest, ServiceError};
+use service::{HistoryFailure, MemoryPermit, RangeDeleteRequest, ServiceError, Shortfall};
 use storage::{ListingPage, ListingQuery, ListingRow, PerKey, Store, StoreError, UpdateOutcome};
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::admission::MultiKeyWrite;
 use super::edit::edit_group;
 use super::history::audit_fields;
-use super::quorum::DEFAULT_TIMEOUT;
+use super::quorum::{DEFAULT_TIMEOUT, Quorum};
 use super::quorum_batches::next_step_size;
 use super::write_group::GROUP_KEYS_MAX;
 use super::{MemberService, ServingMember};
 use crate::member::history::{ChangeHistory, Recorder, to_client};
+use crate::member::state::ActiveMember;
 use crate::replica::errors::to_service_error;
 use crate::replica::listing::{read_page, run_blocking, to_listing_query};
 
@@ -39,6 +41,8 @@ const STEP_PAGES_MAX: usize = 16;
 const TOMBSTONES_MAX: usize = STEP_PAGES_MAX * PAGE_KEYS as usize;
 /// How long a range delete may run. It then stops and returns the key at which to continue.
 const TIME_BUDGET: Duration = Duration::from_secs(5);
+/// How much of that time it may read from other members.
+const READ_TIME_BUDGET: Duration = Duration::from_secs(2);
 
 pub(super) fn parse_id(text: &str, cluster: ClusterId) -> Result<ChangeId, ServiceError> {
     ChangeId::parse(text, cluster).ok_or_else(|| ServiceError::History {
@@ -125,9 +129,13 @@ impl Drop for Totals<'_> {
 pub(super) async fn delete_range(
     service: &MemberService,
     request: RangeDeleteRequest,
-) -> Result<RangeDeleteOutcome, ServiceError> {
+) -> Result<(RangeDeleteOutcome, Shortfall), ServiceError> {
     let (member, history) = (service.member_for_read()?, &service.node_state.changes);
-    let quorum = member.resolve_quorum(request.options.w, None, None)?;
+    let quorum = member.resolve_quorum(
+        service.write_level(&request.options),
+        request.options.timeout,
+        request.options.trace,
+    )?;
     let id = history.begin_delete(match &request.undo {
         UndoMode::Continue(text) => parse_id(text, member.replica.cluster)?,
         _ => ChangeId { member: service.node_state.name.clone(), time_us: history.next_time_us() },
@@ -138,18 +146,20 @@ pub(super) async fn delete_range(
     let (writer, stamp) = (member.incarnation, member.removal_stamp(Hlc::ZERO));
     let delete = Arc::new(RangeDelete { service: service.clone(), request, id, undo_id, writer, stamp });
 
-    let unconfirmed = match quorum.is_local_only() {
-        true => None,
+    let (unread, lacks_read) = delete.read_range(&member, quorum).await?;
+    let (unconfirmed, shortfall) = match quorum.is_local_only() {
+        true => (None, Shortfall::default()),
         false => delete.replicate_tombstones(deadline).await?,
     };
-    let continue_at = |next: Option<Key>| next.into_iter().chain(unconfirmed).min();
+    let shortfall = Shortfall { lacks_read, ..shortfall };
+    let is_read = |key: &Key| unread.as_ref().is_none_or(|unread| key < unread);
+    let continue_at = |next: Option<Key>| next.into_iter().chain(unconfirmed).chain(unread.clone()).min();
     let mut page = delete.prepare_page(delete.request.range.start.clone(), remaining).await?;
     if page.keys.is_empty() {
         delete.record_removal(page.next.as_ref());
-        return Ok(RangeDeleteOutcome {
-            next: continue_at(page.next.take()),
-            ..RangeDeleteOutcome::default()
-        });
+        let outcome =
+            RangeDeleteOutcome { next: continue_at(page.next.take()), ..RangeDeleteOutcome::default() };
+        return Ok((outcome, service.record_shortfall(shortfall)));
     }
     delete.audit("began", None);
     let mut totals = Totals { delete: &delete, keys: 0, unsaved: 0, has_advanced: false, next: None };
@@ -158,7 +168,8 @@ pub(super) async fn delete_range(
         remaining = remaining.saturating_sub(page.keys.len() as u64);
         // The next page is read and saved while this one is deleted.
         let page_end = page.next.clone();
-        let start = page_end.as_ref().filter(|_| remaining > 0 && Instant::now() < deadline);
+        let start =
+            page_end.as_ref().filter(|key| remaining > 0 && is_read(key) && Instant::now() < deadline);
         let prepare = OptionFuture::from(
             start.map(|key| delete.prepare_page(Some(key.as_bytes().to_vec()), remaining)),
         );
@@ -183,7 +194,9 @@ pub(super) async fn delete_range(
         seconds: config.retention.as_secs(),
         unsaved: totals.unsaved,
     };
-    Ok(RangeDeleteOutcome { keys: totals.keys, next: continue_at(next), undo: wants_undo.then_some(offer) })
+    let outcome =
+        RangeDeleteOutcome { keys: totals.keys, next: continue_at(next), undo: wants_undo.then_some(offer) };
+    Ok((outcome, service.record_shortfall(shortfall.and(step.shortfall))))
 }
 
 impl RangeDelete {
@@ -238,9 +251,37 @@ impl RangeDelete {
         result.map_err(|error| to_service_error(&error))
     }
 
+    /// Merges the quorum's entries for the range. Returns the first key that is left for the next request, and whether the
+    /// delete must proceed without those entries.
+    async fn read_range(
+        &self,
+        member: &Arc<ActiveMember>,
+        quorum: Quorum,
+    ) -> Result<(Option<Key>, bool), ServiceError> {
+        let RangeDeleteRequest { range, limit, options, .. } = &self.request;
+        if quorum.is_local_only() || options.skips_read {
+            return Ok((None, false));
+        }
+        let quorum = member.read_quorum_of(quorum);
+        let deadline = Instant::now() + READ_TIME_BUDGET;
+        let permits = &self.service.replication_permits;
+        match member
+            .read_range_before_delete(quorum, range, limit.unwrap_or(u64::MAX), deadline, permits)
+            .await
+        {
+            Ok(unread) => Ok((unread, false)),
+            // A member of the previous release cannot list its keys for another.
+            Err(QuorumError::NoMajority(_) | QuorumError::Unsupported) => Ok((None, true)),
+            Err(error) => Err(member.write_read_error(quorum, error)),
+        }
+    }
+
     /// Waits until the quorum stores the range's existing tombstones. A listing omits them, but they may lack copies, for
     /// example after a request that timed out. Returns the first key that is left for the next request.
-    async fn replicate_tombstones(&self, deadline: Instant) -> Result<Option<Key>, ServiceError> {
+    async fn replicate_tombstones(
+        &self,
+        deadline: Instant,
+    ) -> Result<(Option<Key>, Shortfall), ServiceError> {
         let KeyRange { prefix, start, end } = self.request.range.clone();
         let is_in_range = move |key: &Key| {
             !key.is_reserved()
@@ -269,7 +310,7 @@ impl RangeDelete {
             }
         }
         step.finish().await?;
-        Ok(keys.into_iter().chain(excess).next())
+        Ok((keys.into_iter().chain(excess).next(), step.shortfall))
     }
 
     /// Lists a page and tries to save it. This precedes the admission, so that the waits do not count as a write in flight.
@@ -346,14 +387,20 @@ impl RangeDelete {
 /// The deleted pages that wait for the quorum, while the next ones are deleted. A failure fails the whole request,
 /// because a continuation would skip the keys that lack copies.
 struct ReplicationStep {
-    pages: JoinSet<Option<ServiceError>>,
+    pages: JoinSet<Result<Shortfall, ServiceError>>,
+    shortfall: Shortfall,
     pages_max: usize,
     started_at: Instant,
 }
 
 impl ReplicationStep {
     fn new() -> Self {
-        Self { pages: JoinSet::new(), pages_max: 1, started_at: Instant::now() }
+        Self {
+            pages: JoinSet::new(),
+            shortfall: Shortfall::default(),
+            pages_max: 1,
+            started_at: Instant::now(),
+        }
     }
 
     /// Starts to replicate a page, and waits for the quorum if that completes the step.
@@ -362,7 +409,7 @@ impl ReplicationStep {
             return Ok(());
         }
         let permits = Arc::clone(&delete.service.replication_permits);
-        self.pages.spawn(async move { write.replicate(&permits).await.into_values().next() });
+        self.pages.spawn(async move { write.replicate(&permits).await.into_result() });
         if self.pages.len() >= self.pages_max {
             self.finish().await?;
             let timeout = delete.request.options.timeout.unwrap_or(DEFAULT_TIMEOUT).min(TIME_BUDGET);
@@ -375,9 +422,9 @@ impl ReplicationStep {
 
     async fn finish(&mut self) -> Result<(), ServiceError> {
         while let Some(joined) = self.pages.join_next().await {
-            joined
-                .map_err(|error| ServiceError::Internal { reason: error.to_string() })?
-                .map_or(Ok(()), Err)?;
+            let shortfall =
+                joined.map_err(|error| ServiceError::Internal { reason: error.to_string() })??;
+            self.shortfall = self.shortfall.and(shortfall);
         }
         Ok(())
     }

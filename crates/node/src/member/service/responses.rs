@@ -24,6 +24,7 @@ impl ActiveMember {
             .max_by_key(|sibling| sibling.dot());
         PutResponse {
             created,
+            shortfall: Default::default(),
             sibling_count: self.replica.visibility_at(time).count(entry),
             etag: written_sibling.map(Sibling::etag).unwrap_or_default(),
             dot: written_sibling.map(Sibling::dot),
@@ -36,6 +37,7 @@ impl ActiveMember {
     pub(crate) fn build_delete_response(&self, key: &Key, entry: &Entry) -> DeleteResponse {
         let visible_count = self.replica.visibility().count(entry);
         DeleteResponse {
+            shortfall: Default::default(),
             remaining_sibling_count: visible_count,
             context: self.context_token_after_write(key, entry, &[]),
         }

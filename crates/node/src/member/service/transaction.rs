@@ -1,7 +1,7 @@
 //! Executes a client's transaction: all of its steps under one hold of the store's write lock, or none of them.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
@@ -11,7 +11,7 @@ use requests::transaction::Transaction;
 use service::{
     OutcomeCollector, PendingTransaction, Step, TransactionError, TransactionRequest, WriteOptions,
 };
-use storage::{Seq, StoreError, UpdateError};
+use storage::{Seq, StoreError, UpdateError, UpdateOutcome};
 
 use super::edit::{reserve_clock, with_coordinator};
 use super::update::record_removals;
@@ -45,8 +45,8 @@ type AppliedOperations<'k> = Vec<(&'k Key, Cow<'k, Operation>, i64)>;
 type StepResult = Result<Result<Outcome, OperationError>, UpdateError<Rejection>>;
 
 /// A transaction that the store has accepted.
-struct Committed {
-    writes: Vec<(Key, model::Dot)>,
+struct Committed<'k> {
+    updates: BTreeMap<&'k Key, UpdateOutcome>,
     seq: Seq,
 }
 
@@ -61,14 +61,30 @@ impl MemberService {
             let _timer = self.node_state.latency.start_timer();
             return transaction::read(&self.member_for_read()?.replica, request.steps, keys, collector).await;
         }
-        let write = self.admit_write(&WriteOptions { author: request.author, ..WriteOptions::default() })?;
+        let options = WriteOptions { author: request.author, w: request.w, ..WriteOptions::default() };
+        let write = self
+            .abort_on_disk_hang(self.read_and_admit(&options, Vec::from_iter(keys.iter().copied())))
+            .await?;
         for step in request.steps {
             if let Step::Apply(key, operation) = step {
                 self.check_space_for_operation(key, operation)?;
             }
         }
         let commit = self.commit(&write.serving, request.steps, keys, collector);
-        let Committed { writes, seq } = self.abort_on_disk_hang(commit.map(Ok)).await??;
+        let Committed { updates, seq } = self.abort_on_disk_hang(commit.map(Ok)).await??;
+        let member = &write.serving.member;
+        let writes = updates
+            .iter()
+            .filter_map(|(&key, updated)| Some((key.clone(), member.last_write(&updated.entry)?)))
+            .collect();
+        if !write.is_local_only() {
+            let mut write = write.for_many_keys();
+            updates.into_iter().for_each(|(key, updated)| write.record_within_budget(key.clone(), updated));
+            write.depend_on(seq);
+            return Ok(PendingTransaction { writes, acknowledgement: Some(self.acknowledge_all(write)) });
+        }
+        let changed_keys = updates.iter().filter(|(_, updated)| updated.changed).map(|(&key, _)| key.clone());
+        member.written_keys.push(Vec::from_iter(changed_keys));
         let acknowledgement = (!write.is_acknowledgeable()).then(|| {
             let service = self.clone();
             async move { service.abort_on_disk_hang(write.acknowledge_locally(seq)).await }.boxed()
@@ -77,13 +93,13 @@ impl MemberService {
     }
 
     /// Repeats the transaction until it has the memory and the timestamps that it needs.
-    async fn commit(
+    async fn commit<'k>(
         &self,
         serving: &ServingMember,
-        steps: &[Step],
-        keys: &BTreeSet<&Key>,
+        steps: &'k [Step],
+        keys: &BTreeSet<&'k Key>,
         collector: &mut dyn OutcomeCollector,
-    ) -> Result<Committed, TransactionError> {
+    ) -> Result<Committed<'k>, TransactionError> {
         let member = &serving.member;
         let mut memory = TransactionMemory::new(&member.replica, keys.len());
         loop {
@@ -108,7 +124,7 @@ impl MemberService {
         }
     }
 
-    /// Stores the transaction, records its changes and queues their rumors.
+    /// Stores the transaction, and records its changes.
     fn try_commit<'k>(
         &self,
         serving: &ServingMember,
@@ -116,7 +132,7 @@ impl MemberService {
         keys: &BTreeSet<&'k Key>,
         memory: &mut TransactionMemory<'_>,
         collector: &mut dyn OutcomeCollector,
-    ) -> Result<Committed, UpdateError<Rejection>> {
+    ) -> Result<Committed<'k>, UpdateError<Rejection>> {
         let ServingMember { member, recorder, .. } = serving;
         let mut applied = AppliedOperations::new();
         let (replaced, updates) = with_coordinator(serving, |coordinator| {
@@ -150,13 +166,8 @@ impl MemberService {
                 record_removals(serving, key, &operation, number, updated);
             }
         }
-        let changed_keys = updates.iter().filter(|(_, updated)| updated.changed).map(|(&key, _)| key.clone());
-        member.written_keys.push(Vec::from_iter(changed_keys));
-        let writes = updates
-            .iter()
-            .filter_map(|(&key, updated)| Some((key.clone(), member.last_write(&updated.entry)?)));
         // A transaction that wrote nothing may still have read writes that are not durable yet.
-        Ok(Committed { writes: writes.collect(), seq: member.replica.store.last_assigned_seq() })
+        Ok(Committed { updates, seq: member.replica.store.last_assigned_seq() })
     }
 
     fn rename<'k>(

@@ -13,8 +13,9 @@ use service::{
 use storage::{PerKey, Seq, UpdateOutcome};
 use tokio::task::coop::consume_budget;
 
+use super::admission::MultiKeyWrite;
 use super::edit::{Edit, edit_key};
-use super::write_group::{KeyWrite, apply_group};
+use super::write_group::{AppliedWrites, KeyWrite, apply_group};
 use super::{MemberService, ServingMember};
 use crate::member::state::ActiveMember;
 use crate::replica::errors::operation_error;
@@ -25,21 +26,21 @@ const LOCK_TIME_MAX: Duration = Duration::from_secs(1);
 impl MemberService {
     pub(super) async fn start_write(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
         let memory = self.reserve_for_replication(&request.key, &request.options).await?;
-        let write = self.admit_write(&request.options)?;
-        let (response, mut updated) =
+        let write = self.abort_on_disk_hang(self.read_and_admit(&request.options, [&request.key])).await?;
+        let (response, updated) =
             self.abort_on_disk_hang(self.apply_update(&write.serving, &request)).await?;
         write.announce(&request.key, &updated);
-        if !write.needs_replicas(&updated) {
-            // A pipeline holds thousands of acknowledgements, and a small update can have a large entry.
-            updated.entry = Entry::default();
-        }
-        let acknowledgement = (!write.is_acknowledgeable()).then(|| {
-            let (service, key) = (self.clone(), request.key);
-            async move {
+        if !write.is_local_only() {
+            let acknowledgement = self.spawn_acknowledgement(async move {
                 let _memory = memory;
-                service.abort_on_disk_hang(write.acknowledge(&key, &updated)).await
-            }
-            .boxed()
+                write.acknowledge(&request.key, &updated).await
+            });
+            return Ok(PendingUpdate { response, acknowledgement: Some(acknowledgement), memory: None });
+        }
+        let seq = updated.seq;
+        let acknowledgement = (!write.is_acknowledgeable()).then(|| {
+            let service = self.clone();
+            async move { service.abort_on_disk_hang(write.acknowledge_locally(seq)).await }.boxed()
         });
         Ok(PendingUpdate { response, acknowledgement, memory: None })
     }
@@ -64,9 +65,17 @@ impl MemberService {
 
     /// Admits the updates of a pipeline once, and applies them in groups.
     pub async fn start_updates(&self, request: UpdatesRequest) -> Result<PendingUpdates, ServiceError> {
-        let UpdatesRequest { author, updates } = request;
-        let write = self.admit_write(&WriteOptions { author, ..WriteOptions::default() })?;
+        let UpdatesRequest { author, w, updates } = request;
+        let options = WriteOptions { author, w, ..WriteOptions::default() };
+        let keys = Vec::from_iter(updates.iter().map(|update| &update.key));
+        let write = self.abort_on_disk_hang(self.read_and_admit(&options, keys)).await?;
         let writes: Vec<KeyWrite> = updates.into_iter().map(|update| self.admit_update(update)).collect();
+        if !write.is_local_only() {
+            let mut write = write.for_many_keys();
+            let responses =
+                self.abort_on_disk_hang(Box::pin(apply_for_quorum(&mut write, &writes)).map(Ok)).await?;
+            return Ok(PendingUpdates { responses, acknowledgement: Some(self.acknowledge_all(write)) });
+        }
         let (responses, last_seq) =
             self.abort_on_disk_hang(apply_pipeline(&write.serving, &writes).map(Ok)).await?;
         let acknowledgement = last_seq.filter(|_| !write.is_acknowledgeable()).map(|seq| {
@@ -113,16 +122,39 @@ async fn apply_pipeline(
             };
             last_seq = Some(applied.updated.seq);
             changed_keys.extend(applied.updated.changed.then_some(applied.key));
-            responses.extend(applied.outcomes.into_iter().map(|outcome| match outcome {
-                BatchOutcome::Update(response) => Ok(response),
-                _ => Err(ServiceError::Internal {
-                    reason: "an update has the outcome of another write".into(),
-                }),
-            }));
+            responses.extend(applied.outcomes.into_iter().map(to_update_response));
         }
         serving.member.written_keys.push(changed_keys);
     }
     (responses, last_seq)
+}
+
+/// Like [`apply_pipeline`], but records the updates in `write`, which replicates them.
+async fn apply_for_quorum(
+    write: &mut MultiKeyWrite,
+    writes: &[KeyWrite],
+) -> Vec<Result<UpdateResponse, ServiceError>> {
+    let mut responses = Vec::with_capacity(writes.len());
+    while let Some(remaining @ [_, ..]) = writes.get(responses.len()..) {
+        consume_budget().await;
+        for result in apply_group(&write.serving, remaining).await {
+            match result {
+                Ok(AppliedWrites { key, updated, outcomes }) => {
+                    write.record_within_budget(key, updated);
+                    responses.extend(outcomes.into_iter().map(to_update_response));
+                }
+                Err(error) => responses.push(Err(error)),
+            }
+        }
+    }
+    responses
+}
+
+fn to_update_response(outcome: BatchOutcome) -> Result<UpdateResponse, ServiceError> {
+    match outcome {
+        BatchOutcome::Update(response) => Ok(response),
+        _ => Err(ServiceError::Internal { reason: "an update has the outcome of another write".into() }),
+    }
 }
 
 /// Applies consecutive updates of one key under the store's write lock. Only the first may have preconditions. After

@@ -10,7 +10,7 @@ use history::removals::Target;
 use model::{ClientContext, Entry, Hlc, Key, Preconditions};
 use requests::operations::EntryEditor;
 use requests::{PlainWriteEffect, WriteOp};
-use service::{PutRequest, ReadOptions, ServiceError, WriteOptions};
+use service::{PutRequest, ReadOptions, ServiceError, Shortfall, WriteOptions};
 use storage::StoreError;
 
 use super::edit::{Edit, edit_key};
@@ -34,12 +34,14 @@ impl MemberService {
         options: &WriteOptions,
         op: WriteOp,
         respond: impl FnOnce(&ActiveMember, bool, &Entry) -> T,
-    ) -> Result<T, ServiceError> {
-        // Any other write leaves only its own value, which the front end has charged to its budget.
+    ) -> Result<(T, Shortfall), ServiceError> {
+        // Any other write leaves only its own value, which the front end has charged to its budget. It replaces
+        // the values of the replicas too, so it must read them.
         let keeps_values = context_token.is_some() || matches!(op, WriteOp::Put { add_as_sibling: true, .. });
+        let keys_to_read = if keeps_values { None } else { Some(key) };
         let _memory = if keeps_values { self.reserve_for_replication(key, options).await? } else { None };
         self.abort_on_disk_hang(async {
-            let write = self.admit_write(options)?;
+            let write = self.read_and_admit(options, keys_to_read).await?;
             let plain =
                 PlainWrite::new(&write.serving.member, key, op, context_token, options.conditions.clone())?;
             if plain.client_context.as_ref().is_some_and(|context| !context.received_dots().is_empty()) {
@@ -53,8 +55,7 @@ impl MemberService {
             if !write.needs_replicas(&updated) {
                 updated.entry = Entry::default();
             }
-            write.acknowledge(key, &updated).await?;
-            Ok(response)
+            Ok((response, self.record_shortfall(write.acknowledge(key, &updated).await?)))
         })
         .await
     }

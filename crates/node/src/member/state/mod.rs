@@ -15,6 +15,7 @@ pub mod quorum_writes;
 mod quotas;
 pub mod roster;
 pub mod samples;
+pub mod write_reads;
 pub mod written_keys;
 
 use std::collections::BTreeMap;
@@ -30,6 +31,7 @@ use model::{Hlc, NodeId, WriterId};
 use parking_lot::RwLock;
 use requests::coordinator::WriteLimits;
 use requests::quotas::Quotas;
+use settings::Consistency;
 use tokio::sync::{Mutex, mpsc, watch};
 use transport::Transport;
 
@@ -42,6 +44,7 @@ use self::peer_refusals::PeerRefusals;
 use self::pending_requests::PendingRequests;
 use self::quorum_writes::QuorumWriteQueue;
 use self::samples::History;
+use self::write_reads::WriteReadQueue;
 use self::written_keys::WrittenKeyQueue;
 use super::history::ChangeHistory;
 use crate::host::clock::{IncarnationClock, MonotonicClock};
@@ -70,6 +73,7 @@ pub struct ActiveMember {
     /// The keys that clients have written. They wait here until the protocol pushes them to the peers.
     pub written_keys: WrittenKeyQueue,
     pub quorum_writes: QuorumWriteQueue,
+    pub write_reads: WriteReadQueue,
     /// Supplies the protocol's monotonic time.
     pub monotonic_clock: MonotonicClock,
     /// The latest status published by the protocol thread.
@@ -182,6 +186,9 @@ pub struct NodeState {
     pub metrics: MetricsCollector,
     /// The number of events that the protocol thread has handled.
     pub protocol_events: AtomicU64,
+    pub consistency: Consistency,
+    /// The number of requests whose writes have proceeded without a majority.
+    pub degraded_writes: AtomicU64,
     pub supervisor: Arc<Supervisor>,
     /// The supervisor's watchdog, which detects a disk that hangs.
     pub watchdog: Arc<Watchdog>,
@@ -209,6 +216,7 @@ pub struct NodeParts {
     pub metrics: MetricsCollector,
     pub changes: Arc<ChangeHistory>,
     pub tracer: Option<Arc<Tracer>>,
+    pub consistency: Consistency,
 }
 
 enum Phase {
@@ -222,7 +230,7 @@ impl NodeState {
     pub fn new(
         identity: NodeIdentity,
         limits: WriteLimits,
-        NodeParts { drills, metrics, changes, tracer }: NodeParts,
+        NodeParts { drills, metrics, changes, tracer, consistency }: NodeParts,
         supervisor: Arc<Supervisor>,
         transport: Transport,
     ) -> Self {
@@ -242,6 +250,8 @@ impl NodeState {
             damage,
             metrics,
             protocol_events: AtomicU64::new(0),
+            consistency,
+            degraded_writes: AtomicU64::new(0),
             watchdog: Arc::clone(&supervisor.watchdog),
             supervisor,
             fleet: Fleet::default(),

@@ -4,8 +4,9 @@
 use std::time::Instant;
 
 use gossip::core::{CoreResponse, Event};
-use gossip::policy::write_groups::{DurableWrite, form_groups, results_of};
+use gossip::policy::write_groups::{GroupItem, GroupedRequest, form_groups, results_of};
 use gossip::quorum::QuorumError;
+use model::Entry;
 use parking_lot::Mutex;
 use storage::Seq;
 use tokio::runtime::Handle;
@@ -14,7 +15,7 @@ use tokio::sync::oneshot;
 
 use super::ActiveMember;
 
-/// Receives the result of one write. It is dropped if the write cannot be submitted.
+/// Receives the result of one request of a group. It is dropped if the group cannot be submitted.
 pub type ResultSender = oneshot::Sender<Result<(), QuorumError>>;
 
 pub struct QueuedWrite {
@@ -22,7 +23,7 @@ pub struct QueuedWrite {
     pub seq: Seq,
     /// The time from which the write's timeout counts.
     pub started_at: Instant,
-    pub write: DurableWrite<ResultSender>,
+    pub write: GroupedRequest<Entry, ResultSender>,
 }
 
 /// The writes that wait for the flush. Each has a callback in the flusher, which removes it.
@@ -35,10 +36,10 @@ impl QuorumWriteQueue {
     }
 
     /// Removes the writes up to `seq`, and reduces their timeouts by the time that they have waited.
-    pub fn take_up_to(&self, seq: Seq) -> Vec<DurableWrite<ResultSender>> {
+    pub fn take_up_to(&self, seq: Seq) -> Vec<GroupedRequest<Entry, ResultSender>> {
         let mut queue = self.0.lock();
         let taken = queue.extract_if(.., |queued| queued.seq <= seq).map(
-            |QueuedWrite { started_at, write, .. }| DurableWrite {
+            |QueuedWrite { started_at, write, .. }| GroupedRequest {
                 timeout: write.timeout.saturating_sub(started_at.elapsed()),
                 ..write
             },
@@ -50,8 +51,15 @@ impl QuorumWriteQueue {
 impl ActiveMember {
     /// Submits all queued writes that are durable. This does not block, so the flusher's thread may call it.
     pub fn submit_durable_writes(&self, runtime: &Handle) {
-        let writes = self.quorum_writes.take_up_to(self.replica.store.durable_seq());
-        for (group, waiters) in form_groups(writes) {
+        self.submit_in_groups(self.quorum_writes.take_up_to(self.replica.store.durable_seq()), runtime);
+    }
+
+    pub(super) fn submit_in_groups<I: GroupItem>(
+        &self,
+        requests: Vec<GroupedRequest<I, ResultSender>>,
+        runtime: &Handle,
+    ) {
+        for (group, waiters) in form_groups(requests) {
             if let Some(reply) =
                 self.pending_requests.register(move |response| send_results(waiters, response))
                 && !self.submit_without_blocking(group.into_event(reply), runtime)

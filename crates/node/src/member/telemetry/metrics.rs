@@ -24,6 +24,7 @@ impl NodeState {
         encoder.write_series(&metric::REPAIR_STALLED, [([error_label], stall_duration.as_secs_f64())]);
         encoder.write_value(&metric::CATCHING_UP, u64::from(self.is_catching_up()));
         encoder.write_value(&metric::PROTOCOL_EVENTS, self.protocol_events.load(Ordering::Relaxed));
+        encoder.write_value(&metric::DEGRADED_WRITES, self.degraded_writes.load(Ordering::Relaxed));
         let unreached = self.broken_link_members();
         encoder.write_series(&metric::LINK_BROKEN, unreached.iter().map(|name| ([name.as_str()], true)));
         let member = self.member();

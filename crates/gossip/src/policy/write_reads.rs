@@ -1,0 +1,58 @@
+//! The read that precedes a write which needs other members.
+//!
+//! The coordinator merges the replicas' entries into its store, and only then applies the write, once. The write therefore
+//! replaces what other members have confirmed, although its client has read nothing. Applying it first and correcting it
+//! afterwards would save a round trip, but the correction would revive a value that another client has deleted meanwhile.
+//!
+//! Reads travel in [groups](super::write_groups). A read may join only a group that has not been sent, because an earlier
+//! response can predate a write that was confirmed before this one started.
+
+use model::{Context, HowMany, Key};
+use storage::Store;
+
+use crate::core::CoreResponse;
+use crate::quorum::QuorumError;
+use crate::rules::{Rule, Rules};
+
+/// Returns the members from which a write with the level `w` reads: as many as store it, but at most a majority, which
+/// overlaps every other.
+pub fn read_level(w: HowMany, member_count: usize, rules: Rules) -> HowMany {
+    if !rules.is_enabled(Rule::WriteReadsFirst) {
+        HowMany::ONE
+    } else if w.of(member_count) > HowMany::Quorum.of(member_count) {
+        HowMany::Quorum
+    } else {
+        w
+    }
+}
+
+/// Returns the writes to `key` that this node has. If the store has failed, the write itself reports that.
+pub fn known_writes(key: &Key, store: &Store) -> Context {
+    store.get(key).ok().flatten().unwrap_or_default().context().clone()
+}
+
+/// Returns the result of a read that was repeated as a single request. Such a request also succeeds if the disk has no space
+/// for the replicas' entries, but the write would not see those. One with the default `level` then proceeds, because deletes
+/// must be able to free the disk.
+///
+/// # Errors
+/// Returns an error unless the store has the entries of enough members.
+pub fn result_of_single_read(
+    response: CoreResponse,
+    level: HowMany,
+    key: &Key,
+    store: &Store,
+) -> Result<(), QuorumError> {
+    match response {
+        CoreResponse::Read(Ok(Some(entry))) if !known_writes(key, store).includes(entry.context()) => {
+            Err(if level == HowMany::Default {
+                QuorumError::NoMajority(1)
+            } else {
+                QuorumError::TooFewResponses(1)
+            })
+        }
+        CoreResponse::Read(result) => result.map(drop),
+        CoreResponse::ReadLargeEntry => Ok(()),
+        _ => Err(QuorumError::Unavailable),
+    }
+}

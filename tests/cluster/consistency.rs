@@ -1,0 +1,148 @@
+//! Tests writes with default settings: they wait for a majority while there is one, and proceed without it otherwise.
+
+use std::time::Duration;
+use std::{fs, thread};
+
+use hyper::Method;
+use serde_json::json;
+
+use crate::support::{Api, Cluster, Response, WAIT_TIMEOUT, build_fault_shim, wait_until};
+
+/// Writes reach other members only as part of a client's request.
+pub(crate) const FLAGS: &[&str] =
+    &["--rumors", "off", "--anti-entropy", "off", "--allow-drills", "--followers-max", "2"];
+const DEGRADED_WRITES: &str = "mangrove_degraded_writes_total";
+
+#[track_caller]
+fn send(api: Api, method: Method, target: &str, body: &str) -> Response {
+    api.send(method, target, &[("content-type", "application/json")], body.to_owned()).unwrap()
+}
+
+fn shortfall(response: &Response) -> (Option<&str>, Option<&str>) {
+    assert!(response.is_success(), "{}", response.text());
+    (response.header("mangrove-degraded"), response.header("mangrove-copies"))
+}
+
+/// Waits until the members answer each other, which a busy machine can delay.
+fn wait_for_majority(api: Api) {
+    wait_until("a write reaches a majority", WAIT_TIMEOUT, || match shortfall(&api.put("probe", "v")) {
+        (None, None) => Ok(()),
+        shortfall => Err(format!("{shortfall:?}")),
+    });
+}
+
+/// Returns what `run` observes in a round in which no write of the `members` is degraded. A stall of the machine looks like a
+/// partition. `run` receives the number of the round.
+pub(crate) fn observe_with_majority<T>(members: &[Api], mut run: impl FnMut(usize) -> T) -> T {
+    let degraded_count = || members.iter().map(|api| api.metric(DEGRADED_WRITES)).sum::<f64>();
+    for round in 1..=5 {
+        members.iter().copied().for_each(wait_for_majority);
+        let before = degraded_count();
+        let observation = run(round);
+        if degraded_count() == before {
+            return observation;
+        }
+    }
+    panic!("every round had a degraded write");
+}
+
+#[test]
+fn delete_at_another_member_removes_an_acknowledged_write() {
+    let cluster = Cluster::start(2, FLAGS);
+    let (first, second) = (cluster.api(0), cluster.api(1));
+    let values = observe_with_majority(&cluster.apis(), |round| {
+        let (key, local) = (format!("k{round}"), format!("local{round}"));
+        first.put(&key, "v");
+        first.put(&format!("{local}?w=1"), "v");
+        let before = [second.get_text(&key), second.get_text(&local), first.get_text(&local)];
+        second.delete(&local);
+        (before.map(|value| value.is_some()), first.get_text(&local))
+    });
+    assert_eq!(values, ([true, false, true], None));
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+fn stall_of_the_own_disk_delays_a_write_but_keeps_its_copies() {
+    let mut cluster = Cluster::new(2, &[]);
+    let (hang_file, mut command) = (cluster.temp_dir().join("hang"), cluster.nodes[0].command());
+    command.env("LD_PRELOAD", build_fault_shim(cluster.temp_dir())).env("HANG", &hang_file);
+    cluster.nodes[0].start_with(command);
+    cluster.start_all();
+    let (stalled, other) = (cluster.api(0), cluster.api(1));
+    let value = observe_with_majority(&[stalled], |round| {
+        fs::write(&hang_file, "").unwrap();
+        // The acknowledgement of this write blocks the requests behind it.
+        other.put("blocker", "v");
+        thread::scope(|scope| {
+            scope.spawn(|| stalled.put(&format!("k{round}"), "v"));
+            thread::sleep(Duration::from_secs(2));
+            fs::remove_file(&hang_file).unwrap();
+        });
+        other.get_text(&format!("k{round}"))
+    });
+    assert_eq!(value.as_deref(), Some("v"));
+}
+
+#[test]
+fn every_kind_of_write_proceeds_in_a_minority_and_says_so() {
+    let cluster = Cluster::start(3, &["--allow-drills"]);
+    let api = cluster.api(2);
+    wait_for_majority(api);
+    let before = api.metric(DEGRADED_WRITES);
+    api.isolate("10m");
+    let batch = json!({"operations": [{"op": "put", "key": "batched", "text": "v"}]}).to_string();
+    let large = "v".repeat(100_000);
+    let writes = [
+        (Method::PUT, "/v1/kv/k", "v"),
+        (Method::PUT, "/v1/kv/large", &large),
+        (Method::PATCH, "/v1/kv/count?incr=1", ""),
+        (Method::POST, "/v1/batch", &batch),
+        (Method::DELETE, "/v1/kv/probe", ""),
+        (Method::DELETE, "/v1/kv?prefix=large", ""),
+    ];
+    for (method, target, body) in writes {
+        assert_eq!(shortfall(&send(api, method, target, body)), (Some("read, write"), Some("1")), "{target}");
+    }
+    assert_eq!(api.metric(DEGRADED_WRITES), before + 6.0);
+    assert_eq!(shortfall(&send(api, Method::PUT, "/v1/kv/local?w=1", "v")), (None, None));
+    wait_for_majority(cluster.api(0));
+
+    cluster.heal(2);
+    cluster.wait_everywhere("batched", Some("v"));
+    wait_for_majority(api);
+}
+
+#[test]
+fn write_proceeds_beside_a_frozen_majority() {
+    let cluster = Cluster::start(3, &[]);
+    wait_for_majority(cluster.api(0));
+    cluster.nodes[1].pause();
+    wait_for_majority(cluster.api(0));
+    cluster.nodes[2].pause();
+    let response = cluster.api(0).put("k", "v");
+    cluster.nodes[1].resume();
+    cluster.nodes[2].resume();
+    assert_eq!(shortfall(&response), (Some("read, write"), Some("1")));
+    cluster.wait_everywhere("k", Some("v"));
+}
+
+#[test]
+fn setting_keeps_the_writes_of_a_member_or_a_follower_local() {
+    let mut cluster = Cluster::start(2, FLAGS);
+    let local = cluster.add_follower("local", &[0], &["--consistency", "local"]);
+    let ordinary = cluster.add_follower("ordinary", &[0], &[]);
+    [local, ordinary].into_iter().for_each(|index| cluster.nodes[index].start_and_wait());
+    let are_copied = observe_with_majority(&[cluster.api(0)], |round| {
+        [(local, "a", ""), (ordinary, "b", ""), (local, "c", "?w=2")].map(|(follower, name, query)| {
+            cluster.api(follower).put(&format!("{name}{round}{query}"), "v");
+            cluster.api(1).get_text(&format!("{name}{round}")).is_some()
+        })
+    });
+    assert_eq!(are_copied, [false, true, true]);
+
+    let cluster = Cluster::start(2, &[FLAGS, &["--consistency", "local"]].concat());
+    assert_eq!(shortfall(&cluster.api(0).put("a", "v")), (None, None));
+    send(cluster.api(0), Method::PUT, "/v1/kv/b?w=2", "v");
+    assert_eq!(cluster.api(1).list_keys(""), ["b"]);
+}
