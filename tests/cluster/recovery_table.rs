@@ -200,11 +200,15 @@ fn wait_identical(setup: &Setup, role: Role) {
 }
 
 /// Checks that `/readyz`, the log since the start of the fault, and a metric name the fault.
+/// If a background thread of fjall meets a fault first, fjall only logs the cause.
+const CAUSE_IN_LOG: &str = "see the log for the cause";
+
 fn check_report(setup: &Setup, fault: Fault) -> Result<(), String> {
     let (subject, (texts, metrics)) = (setup.cluster.api(1), fault.signs());
     let (readiness, log) = (subject.fetch("/readyz")?.text(), setup.log_since_fault());
     assert!(!readiness.contains("Os {"), "an error appears as debug text: {readiness}");
-    if !texts.iter().any(|text| readiness.contains(text) && log.contains(text)) {
+    let refers_to_log = readiness.contains(CAUSE_IN_LOG);
+    if !texts.iter().any(|text| (refers_to_log || readiness.contains(text)) && log.contains(text)) {
         return Err(format!("/readyz or the log lacks {texts:?}: {readiness}"));
     }
     let is_raised =
@@ -218,7 +222,7 @@ fn check_roster(member: Api, Case(fault, role, ..): Case) -> Result<(), String> 
     let roster = member.fetch("/v1/followers/roster?name=subject")?.json();
     let (state, warnings) =
         (&roster["followers"][0]["state"], roster["followers"][0]["warnings"].to_string());
-    let has_cause = fault.signs().0.iter().any(|text| warnings.contains(text));
+    let has_cause = fault.signs().0.iter().chain([&CAUSE_IN_LOG]).any(|text| warnings.contains(text));
     let is_cut_off = matches!(fault, Fault::LinkSilent | Fault::CertificateRenewed)
         && state.is_string()
         && state != "connected";

@@ -107,7 +107,8 @@ fn wiped_first_member_with_writes_stops_serving_and_keeps_them() {
     wait_refusal(api, "second cluster");
     while watch.next_event().is_some() {}
 
-    // The node remembers this although nobody calls any more.
+    // The node remembers this although nobody calls any more. It logs the refusal once it has saved it.
+    cluster.nodes[0].wait_log("mangrove salvage", 1);
     cluster.nodes[..2].iter_mut().for_each(Node::kill9);
     cluster.nodes[0].start();
     wait_refusal(api, "mangrove salvage");

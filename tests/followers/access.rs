@@ -220,7 +220,8 @@ fn follower_keeps_serving_if_another_cluster_refuses_its_token() {
 #[test]
 #[ignore = "slow: .ci/run slow runs it"]
 fn member_that_is_cut_off_neither_revokes_a_follower_nor_revives_one() {
-    let mut setup = Setup::start(3, &["--require-token", "--catch-up-wait=0s"]);
+    // The follower would refuse n3 if the watermark advanced without it.
+    let mut setup = Setup::start(3, &["--require-token", "--catch-up-wait=0s", "--forget-deletes=off"]);
     let client = setup.operate("token new app --read");
     setup.create_follower_token("old");
     let (index, _) = setup.start_follower(&[0, 2], &[]);
@@ -288,7 +289,9 @@ fn child_of_a_revoked_relay_moves_to_the_member_and_learns_of_revocations() {
         setup.cluster.add_relay("r1", &[0], &[&format!("--follow-token-file={}", relay_file.display())]);
     setup.create_follower_token("f1");
     setup.cluster.nodes[relay].start_and_wait();
-    let (index, _) = setup.start_follower(&[relay], &[]);
+    // A follower forgets the way past its relay if their link ends within its first heartbeat.
+    let (index, _) = setup.start_follower(&[relay], &["--follow-heartbeat=100ms"]);
+    std::thread::sleep(std::time::Duration::from_millis(100));
     setup.operate("token revoke relay");
     wait_readiness(&setup.cluster.nodes[relay], 503, "--follow-token-file");
     setup.operate("token revoke app");

@@ -354,7 +354,8 @@ fn partitioned_member_is_compared_over_https() {
             if text.contains(expected) { Ok(()) } else { Err(text) }
         });
     };
-    wait_response(0, "/v1/kv/absent?r=quorum", &[], "key-not-found");
+    // The first member is a quorum by itself until the second has joined.
+    [1, 0].into_iter().for_each(|index| wait_response(index, "/v1/kv/absent?r=quorum", &[], "key-not-found"));
     let new_admin = ["-HContent-Type:application/json", r#"-d{"name": "new", "admin": true}"#];
     let created = fetch_over_https(&cluster, 0, &operator, "/v1/tokens", &new_admin);
     let created: serde_json::Value = serde_json::from_str(&created).unwrap();
