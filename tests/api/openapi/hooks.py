@@ -60,6 +60,7 @@ def before_call(ctx, case, kwargs):
     # Parameters that do not go together.
     if "siblings" in query:
         query.pop("wait", None)
+        query.pop("raw", None)
     if "field" in query:
         query.pop("element", None)
     if "field" in query or "element" in query:
