@@ -101,7 +101,8 @@ fn full_disk_stops_one_node_without_data_loss() {
     let rejection = loop {
         let response =
             full_node.try_put(&format!("k/{acknowledged}"), random_bytes(acknowledged, 100_000)).unwrap();
-        if !response.is_success() {
+        // The last write that fits is stored, but the node may stop before it has sent the copies.
+        if !response.is_success() && response.problem_type().as_deref() != Some("too-few-copies") {
             break response;
         }
         acknowledged += 1;
