@@ -158,6 +158,7 @@ require_php_with_redis() {
 
 # Usage: require_rust VERSION. Makes `cargo` and `rustc` use that version.
 require_rust() {
+    if [[ $(rustc --version) == "rustc $1."* ]]; then return; fi
     if [ -x "$cache/conda/rust-$1/bin/cargo" ] || create_conda_environment "rust-$1" "rust=$1"; then
         PATH=$cache/conda/rust-$1/bin:$PATH
     elif has rustup && quietly rustup toolchain install --profile minimal --no-self-update "$1"; then

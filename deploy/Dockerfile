@@ -21,7 +21,7 @@ RUN find . -type f -name '*.rs' \
 # --- 2. The build: first the dependencies, against the skeleton, and then the binary.
 FROM rust:1-slim-bookworm AS build
 # The image's tag moves, so this installs the compiler of the gate if the image has another one.
-ARG RUST_VERSION=1.95
+ARG RUST_VERSION=1.100
 RUN rustc --version | grep -q "^rustc $RUST_VERSION[. ]" \
  || { rustup toolchain install "$RUST_VERSION" --profile minimal --no-self-update && rustup default "$RUST_VERSION"; }
 WORKDIR /build

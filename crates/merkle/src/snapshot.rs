@@ -165,7 +165,7 @@ impl DigestChange {
 
 type KeyChange = (Box<[u8]>, DigestChange);
 /// The changed keys of one token, in ascending order. There is almost always just one.
-type TokenChanges = SmallVec<[KeyChange; 1]>;
+type TokenChanges = SmallVec<KeyChange, 1>;
 
 /// A key that has changed since a snapshot was taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

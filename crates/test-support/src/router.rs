@@ -64,7 +64,7 @@ impl TestApi {
     ) -> TestResponse {
         let mut request = Request::builder().method(method).uri(uri);
         for (name, value) in headers {
-            request = request.header(*name, *value);
+            request = request.header(*name, value.as_bytes());
         }
         self.send(request.body(body.into()).unwrap()).await
     }

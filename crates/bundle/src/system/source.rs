@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use walkdir::WalkDir;
+use walkdir::os::unix::MetadataExt as _;
 
 use super::directory::{DATA_LINK, is_version_of};
 use crate::archive::{Archive, FILES_MAX, File, FileChecker, Files, PRIVATE_LIST, Packer, read_path_list};

@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn proxy_applies_only_to_remote_https_servers_that_are_not_excluded() {
-        let matcher = Matcher::builder().all("http://proxy.test:3128").no(".site.test").build();
+        let matcher = Matcher::builder().all("http://proxy.test:3128").no(".site.test").build_lossy();
         let connector = ProxyConnector::new(matcher, HttpConnector::new());
         let uses_proxy = |url: &str| connector.proxy_for(&url.parse().unwrap()).is_some();
         assert!(uses_proxy("https://store.test:7710"));

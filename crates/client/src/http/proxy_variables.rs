@@ -22,7 +22,7 @@ fn build_matcher(variable: impl Fn(&str) -> Option<String>) -> Matcher {
         .https(escape_credentials(read("HTTPS_PROXY").trim()))
         .all(escape_credentials(read("ALL_PROXY").trim()))
         .no(hosts.join(","))
-        .build()
+        .build_lossy()
 }
 
 /// Percent-encodes the user and the password. Otherwise `DOMAIN\user` would turn the proxy off, and the part of a

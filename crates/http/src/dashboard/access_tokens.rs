@@ -2,7 +2,7 @@
 
 use api::FollowRight;
 use axum::http::request::Parts;
-use maud::{Markup, html};
+use maud::{Html, html};
 use service::{Access, AccessToken, Service};
 
 use super::format::{display_name, percent_encode, time_ago, time_until};
@@ -42,7 +42,7 @@ pub(super) async fn page<S: Service>(app: &App<S>, parts: &Parts, access: &Acces
     Ok(("Tokens".to_owned(), main))
 }
 
-fn render_row(token: &AccessToken, now_ms: u64) -> Markup {
+fn render_row(token: &AccessToken, now_ms: u64) -> Html {
     html! {
         tr {
             th scope="row" {
@@ -90,7 +90,7 @@ fn describe_rights(token: &AccessToken) -> Vec<String> {
     rights
 }
 
-fn render_create_form() -> Markup {
+fn render_create_form() -> Html {
     html! {
         details #new data-script hidden {
             summary { "Create a token" }

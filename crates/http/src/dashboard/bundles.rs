@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use api::reports::{AgentState, ReportEntry, ReportsView, index_key, is_name};
 use api::{HashView, KeyRange, Show};
 use axum::http::request::Parts;
-use maud::{Markup, html};
+use maud::{Html, html};
 use model::Key;
 use service::{Access, ListRequest, ListRow, ReadOptions, ReportCounts, ReportsRequest, Service};
 
@@ -92,7 +92,7 @@ fn url(bundle: &str, state: Option<AgentState>) -> String {
     )
 }
 
-fn render_counts(counts: &ReportCounts, revisions: &BTreeMap<String, Revisions>) -> Markup {
+fn render_counts(counts: &ReportCounts, revisions: &BTreeMap<String, Revisions>) -> Html {
     html! {
         @if counts.is_empty() { p { "There is no bundle to show." } }
         @for (bundle, states) in counts {
@@ -111,7 +111,7 @@ fn render_counts(counts: &ReportCounts, revisions: &BTreeMap<String, Revisions>)
     }
 }
 
-fn render_agents(view: &ReportsView, request: &ReportsRequest) -> Markup {
+fn render_agents(view: &ReportsView, request: &ReportsRequest) -> Html {
     html! {
         div.scrolls {
             table {
@@ -125,7 +125,7 @@ fn render_agents(view: &ReportsView, request: &ReportsRequest) -> Markup {
     }
 }
 
-fn render_row(entry @ ReportEntry { agent, age_ms, report }: &ReportEntry) -> Markup {
+fn render_row(entry @ ReportEntry { agent, age_ms, report }: &ReportEntry) -> Html {
     let class = match entry.state() {
         AgentState::Healthy => "state",
         AgentState::Failed | AgentState::Unhealthy | AgentState::Silent => "state away",

@@ -5,7 +5,7 @@
 
 use std::fmt::Write;
 
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 use service::{SAMPLE_INTERVAL, SAMPLES_MAX, SampleView};
 
 use super::format::{duration, format_bytes, format_count};
@@ -22,7 +22,7 @@ const INCIDENT_WIDTH_MIN: u64 = 8;
 const SEGMENT_JOIN_DISTANCE: u64 = 3;
 
 /// Renders the cluster's health over the last hour, with the current state at the right edge.
-pub(super) fn render_timeline(history: &[SampleView], current_severity: Severity, now_ms: u64) -> Markup {
+pub(super) fn render_timeline(history: &[SampleView], current_severity: Severity, now_ms: u64) -> Html {
     let interval_ms = SAMPLE_INTERVAL.as_millis() as u64;
     let past_points = history.iter().filter_map(|sample| {
         let right_x = CHART_WIDTH.checked_sub(now_ms.saturating_sub(sample.at_ms) / interval_ms + 1)?;
@@ -79,7 +79,7 @@ pub(super) fn render_timeline(history: &[SampleView], current_severity: Severity
 }
 
 /// Renders the charts of the client request rate and of repair traffic.
-pub(super) fn render_rates(history: &[SampleView]) -> Markup {
+pub(super) fn render_rates(history: &[SampleView]) -> Html {
     let request_rate = |sample: &SampleView| sample.requests_per_second;
     let repair_rate = |sample: &SampleView| sample.repair_bytes_per_second;
     html! {
@@ -98,7 +98,7 @@ fn render_chart(
     title: &str,
     rate: &dyn Fn(&SampleView) -> u64,
     format_rate: &dyn Fn(u64) -> String,
-) -> Markup {
+) -> Html {
     let peak = history.iter().map(rate).max().unwrap_or(0);
     let current = history.last().map_or(0, rate);
     let start_x = CHART_WIDTH.saturating_sub(history.len() as u64);
@@ -112,7 +112,7 @@ fn render_chart(
         figure.chart {
             figcaption { (title) ": " strong { (format_rate(current)) } " now, " (format_rate(peak)) " at peak" }
             svg viewBox={ "0 0 " (CHART_WIDTH) " " (CHART_HEIGHT) } preserveAspectRatio="none" aria-hidden="true" {
-                path d=(PreEscaped(path)) {}
+                path d=(path) {}
             }
         }
     }

@@ -10,7 +10,7 @@ mod relays;
 #[cfg(test)]
 mod tests;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use service::{Access, RosterRequest, Service, ServiceHandle};
 
 use crate::problem::Problem;
@@ -20,7 +20,7 @@ pub(super) async fn page<S: Service>(
     service: &ServiceHandle<S>,
     access: &Access,
     upstream: &str,
-) -> Result<Markup, Problem> {
+) -> Result<Html, Problem> {
     let view = service.cluster_view(access).await?;
     let peer_views = if view.members.len() <= links::RING_MEMBERS_MAX {
         service.peer_views(access).await?

@@ -1,7 +1,7 @@
 //! Renders hashes and sets as tables.
 
 use api::{Content, HASH_CONTENT_TYPE, HashView, SET_CONTENT_TYPE, SetView};
-use maud::{Markup, html};
+use maud::{Html, html};
 use model::{Key, prefix_from_percent};
 use service::SiblingData;
 
@@ -13,7 +13,7 @@ const FIELD_PREVIEW_CHARS: usize = 256;
 const FIELD_PREVIEW_HEX_BYTES: usize = 16;
 
 /// Returns `None` unless the sibling is a hash or a set. `download_key` is the key if a GET returns this sibling.
-pub(super) fn render_collection(sibling: &SiblingData, download_key: Option<&Key>) -> Option<Markup> {
+pub(super) fn render_collection(sibling: &SiblingData, download_key: Option<&Key>) -> Option<Html> {
     let (row_count, table) = match sibling.content_type.as_deref()? {
         HASH_CONTENT_TYPE => {
             let HashView { fields } = serde_json::from_slice(&sibling.value).ok()?;
@@ -51,11 +51,11 @@ fn decode_name(encoded: &str) -> Vec<u8> {
     prefix_from_percent(encoded).unwrap_or_else(|_| encoded.into())
 }
 
-fn render_name(name: &[u8]) -> Markup {
+fn render_name(name: &[u8]) -> Html {
     html! { @if name.is_empty() { small { "(empty)" } } @else { bdi { (display_name(name)) } } }
 }
 
-fn render_field_value(name: &[u8], content: &Content, download_key: Option<&Key>) -> Markup {
+fn render_field_value(name: &[u8], content: &Content, download_key: Option<&Key>) -> Html {
     let (preview, size, is_truncated) = if let Some(text) = &content.text {
         let start: String = text.chars().take(FIELD_PREVIEW_CHARS).collect();
         (html! { bdi { (start) } }, text.len(), start.len() < text.len())

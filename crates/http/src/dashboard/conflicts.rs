@@ -1,6 +1,6 @@
 //! The list of the keys that have conflicts, and the overview's note about them.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use service::{ConflictPage, ListRow};
 
 use super::format::{percent_encode, pluralize};
@@ -11,7 +11,7 @@ fn describe_count(count: u64) -> String {
     pluralize(count, "key has a conflict", "keys have conflicts")
 }
 
-pub(super) fn render_note(count: u64) -> Markup {
+pub(super) fn render_note(count: u64) -> Html {
     html! {
         @if count > 0 {
             p #conflict-note .note.differs {
@@ -22,7 +22,7 @@ pub(super) fn render_note(count: u64) -> Markup {
 }
 
 /// Renders one page. `total` counts all of the node's conflicts, including those that the client cannot list.
-pub(super) fn render_page(mut page: ConflictPage, prefix: &[u8], total: u64, now_ms: u64) -> Markup {
+pub(super) fn render_page(mut page: ConflictPage, prefix: &[u8], total: u64, now_ms: u64) -> Html {
     page.keys.sort_by(|(first, _), (second, _)| first.cmp(second));
     let rows: Vec<ListRow> = page.keys.into_iter().map(|(key, item)| ListRow::Key(key, Some(item))).collect();
     html! {

@@ -4,7 +4,7 @@
 //! digits that all hashes in the range share. The user clicks a range to see its 16 subranges, and eventually
 //! the keys that differ.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use service::{ClusterView, KeyDifference, TreeComparison};
 
 use crate::problem::Problem;
@@ -20,7 +20,7 @@ pub(super) fn render_page(
     view: &ClusterView,
     comparison: Option<&Result<TreeComparison, Problem>>,
     selected_peer: &str,
-) -> Markup {
+) -> Html {
     html! {
         section #differences {
             h1 { "Compare " (view.node.name) " with another member" }
@@ -39,7 +39,7 @@ pub(super) fn render_page(
     }
 }
 
-fn render_comparison(view: &ClusterView, comparison: &TreeComparison) -> Markup {
+fn render_comparison(view: &ClusterView, comparison: &TreeComparison) -> Html {
     let TreeComparison { peer, path, whole_range, subranges, .. } = comparison;
     let differing_subranges = subranges.iter().filter(|subrange| !subrange.equal).count();
     html! {
@@ -64,7 +64,7 @@ fn render_comparison(view: &ClusterView, comparison: &TreeComparison) -> Markup 
 }
 
 /// Lists the differing keys of a small range. For a larger one, it lists the first of those that its subranges have.
-fn render_keys(view: &ClusterView, comparison: &TreeComparison) -> Markup {
+fn render_keys(view: &ClusterView, comparison: &TreeComparison) -> Html {
     let TreeComparison { peer, whole_range, differing_keys, differing_subranges, .. } = comparison;
     let keys: Vec<&KeyDifference> = match differing_keys {
         Some(keys) => keys.iter().collect(),
@@ -97,7 +97,7 @@ fn render_keys(view: &ClusterView, comparison: &TreeComparison) -> Markup {
 }
 
 /// Links to the key's page, unless only the peer has the key.
-fn render_key(difference: &KeyDifference) -> Markup {
+fn render_key(difference: &KeyDifference) -> Html {
     let text = html! { bdi { (format::display_key(&difference.key)) } };
     html! {
         @if difference.has_local_entry { a href={ "/dashboard/key?key=" (difference.key.to_percent()) } { (text) } }

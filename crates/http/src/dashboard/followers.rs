@@ -4,7 +4,7 @@
 //! and `bdi` keeps it from changing the direction of the surrounding text.
 
 use api::{FleetView, FollowerView, FollowersView, RosterCounts, SlotsView};
-use maud::{Markup, html};
+use maud::{Html, html};
 use service::{NodeView, to_sentence};
 
 use super::format::{duration, duration_rounded_up, format_bytes, format_count, pluralize};
@@ -56,7 +56,7 @@ fn format_optional_staleness(millis: Option<u64>) -> String {
 }
 
 /// Renders a follower's connection, and the reasons why it could not use other upstreams.
-pub(super) fn render_upstream(follower: &FollowerView) -> Markup {
+pub(super) fn render_upstream(follower: &FollowerView) -> Html {
     html! {
         section #upstream {
             h2 { "Upstream" }
@@ -90,7 +90,7 @@ pub(super) fn render_upstream(follower: &FollowerView) -> Markup {
 }
 
 /// Renders the fleet and this node's slots. Renders nothing if there are neither followers nor slots.
-pub(super) fn render_fleet(view: &FollowersView, roster: RosterCounts) -> Markup {
+pub(super) fn render_fleet(view: &FollowersView, roster: RosterCounts) -> Html {
     let FollowersView { fleet, slots, follower, .. } = view;
     html! {
         @if fleet.followers > 0 || slots.max > 0 || roster != RosterCounts::default() {
@@ -110,7 +110,7 @@ pub(super) fn render_fleet(view: &FollowersView, roster: RosterCounts) -> Markup
 }
 
 /// The fleet's total counts a follower twice for a few seconds after it has moved, so the roster takes precedence.
-fn render_counts(fleet: &FleetView, roster: RosterCounts) -> Markup {
+fn render_counts(fleet: &FleetView, roster: RosterCounts) -> Html {
     html! {
         dl {
             div { dt { "connected" @if roster.unnamed > 0 { " and named" } } dd { (format_count(fleet.followers.saturating_sub(roster.unnamed))) } }
@@ -124,7 +124,7 @@ fn render_counts(fleet: &FleetView, roster: RosterCounts) -> Markup {
     }
 }
 
-fn render_staleness(fleet: &FleetView) -> Markup {
+fn render_staleness(fleet: &FleetView) -> Html {
     let rows = fleet.staleness.iter().map(|bucket| {
         let label = bucket.up_to_ms.map(|bound| format!("up to {}", format_staleness(bound)));
         (label.unwrap_or_else(|| "more, or unknown".to_owned()), bucket.followers)
@@ -132,7 +132,7 @@ fn render_staleness(fleet: &FleetView) -> Markup {
     render_histogram("staleness", rows, fleet.followers)
 }
 
-fn render_versions(fleet: &FleetView) -> Markup {
+fn render_versions(fleet: &FleetView) -> Html {
     // The view lists only the most common versions.
     let unlisted = fleet.versions.values().fold(fleet.followers, |rest, count| rest.saturating_sub(*count));
     let listed = fleet.versions.iter().map(|(version, count)| (version.clone(), *count));
@@ -140,7 +140,7 @@ fn render_versions(fleet: &FleetView) -> Markup {
     render_histogram("version", rows, fleet.followers)
 }
 
-fn render_histogram(heading: &str, rows: impl Iterator<Item = (String, u64)>, total: u64) -> Markup {
+fn render_histogram(heading: &str, rows: impl Iterator<Item = (String, u64)>, total: u64) -> Html {
     html! {
         div {
             table.histogram {
@@ -159,7 +159,7 @@ fn render_histogram(heading: &str, rows: impl Iterator<Item = (String, u64)>, to
     }
 }
 
-fn render_slots(slots: &SlotsView) -> Markup {
+fn render_slots(slots: &SlotsView) -> Html {
     let refusals = slots.refusals.iter().filter(|(_, count)| **count > 0);
     let refusals: Vec<String> =
         refusals.map(|(reason, count)| format!("{reason}: {}", format_count(*count))).collect();

@@ -1,7 +1,7 @@
 //! Formats numbers, times and keys for display.
 
 pub(super) use api::format::{format_bytes, format_count};
-use maud::{Markup, html};
+use maud::{Html, html};
 use model::Key;
 use service::rfc3339;
 
@@ -36,7 +36,7 @@ pub(super) fn utc_time(at_ms: u64, now_ms: u64) -> String {
 
 /// Renders a relative time such as `9 s ago`, with the absolute time in the `datetime` attribute and the
 /// tooltip.
-pub(super) fn time_ago(at_ms: u64, now_ms: u64) -> Markup {
+pub(super) fn time_ago(at_ms: u64, now_ms: u64) -> Html {
     let datetime = rfc3339(at_ms).unwrap_or_default();
     let text = match now_ms.saturating_sub(at_ms) {
         ..SECOND_MS => "just now".to_owned(),
@@ -46,7 +46,7 @@ pub(super) fn time_ago(at_ms: u64, now_ms: u64) -> Markup {
 }
 
 /// Like `time_ago`, for a time in the future: `in 9 s`.
-pub(super) fn time_until(at_ms: u64, now_ms: u64) -> Markup {
+pub(super) fn time_until(at_ms: u64, now_ms: u64) -> Html {
     let datetime = rfc3339(at_ms).unwrap_or_default();
     html! { time datetime=(datetime) title=(utc_time(at_ms, now_ms)) { "in " (duration(at_ms.saturating_sub(now_ms))) } }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::history::{HistoryQuery, HistoryView, MemberHistory, RecordedChange, RecordedValue};
-use maud::{Markup, html};
+use maud::{Html, html};
 use model::Key;
 use service::{Access, Service, ServiceHandle};
 use similar::{ChangeTag, TextDiff};
@@ -24,7 +24,7 @@ pub(super) async fn section<S: Service>(
     access: &Access,
     key: &Key,
     start: Option<u64>,
-) -> Markup {
+) -> Html {
     let Ok(admin) = service.admin(access) else { return html! {} };
     let query = HistoryQuery { start, limit: Some(CHANGES_PER_PAGE), ..HistoryQuery::key(key) };
     let result = admin.list_changes(query, MEMBER_TIMEOUT).await;
@@ -39,7 +39,7 @@ pub(super) async fn section<S: Service>(
     }
 }
 
-fn render_view(view: &HistoryView, key: &Key, is_first_page: bool) -> Markup {
+fn render_view(view: &HistoryView, key: &Key, is_first_page: bool) -> Html {
     let last_write =
         view.changes.iter().position(|change| is_first_page && change.action != RecordedChange::RANGE_DELETE);
     html! {
@@ -57,7 +57,7 @@ fn render_view(view: &HistoryView, key: &Key, is_first_page: bool) -> Markup {
     }
 }
 
-fn render_change(change: &RecordedChange, is_last_write: bool) -> Markup {
+fn render_change(change: &RecordedChange, is_last_write: bool) -> Html {
     let is_range = change.action == RecordedChange::RANGE_DELETE;
     let keys = pluralize(change.keys, "key", "keys");
     html! {
@@ -112,7 +112,7 @@ fn describe(values: &[RecordedValue]) -> String {
     values.iter().map(describe_value).collect()
 }
 
-fn render_diff(old: &str, new: &str) -> Markup {
+fn render_diff(old: &str, new: &str) -> Html {
     let diff = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(old, new);
     html! {
         pre tabindex="0" {

@@ -5,7 +5,7 @@
 //! through the HTTP API. `data-put` or `data-remove` holds the key to write or delete, and `data-context` and
 //! `data-match` hold the `WritePrecondition`.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use model::Key;
 use service::{GetResponse, ListItem, ListPage, ListRow, SiblingData};
 
@@ -22,7 +22,7 @@ const HEX_PREVIEW_BYTES: usize = 256;
 pub(super) const EXCERPT_BYTES: usize = 80;
 
 /// Renders one page of a listing, and a form for writing a new key.
-pub(super) fn render_listing(page: &ListPage, sizes: &FolderSizes, prefix: &[u8], now_ms: u64) -> Markup {
+pub(super) fn render_listing(page: &ListPage, sizes: &FolderSizes, prefix: &[u8], now_ms: u64) -> Html {
     html! {
         section #keys {
             (render_heading(prefix, ""))
@@ -40,7 +40,7 @@ pub(super) fn render_listing(page: &ListPage, sizes: &FolderSizes, prefix: &[u8]
 }
 
 /// Renders the title, the search form and the path of a list of keys.
-pub(super) fn render_heading(prefix: &[u8], search_text: &str) -> Markup {
+pub(super) fn render_heading(prefix: &[u8], search_text: &str) -> Html {
     html! {
         h1 { "Keys" }
         form role="search" {
@@ -52,14 +52,14 @@ pub(super) fn render_heading(prefix: &[u8], search_text: &str) -> Markup {
     }
 }
 
-pub(super) fn render_search_field(name: &str, label: &str, value: &str) -> Markup {
+pub(super) fn render_search_field(name: &str, label: &str, value: &str) -> Html {
     html! {
         label.field { (label) input id=(name) name=(name) value=(value) autocomplete="off" spellcheck="false" maxlength="1024"; }
     }
 }
 
 /// Renders keys with their metadata. Their names omit the directory part of `prefix`.
-pub(super) fn render_table(rows: &[ListRow], sizes: &FolderSizes, prefix: &[u8], now_ms: u64) -> Markup {
+pub(super) fn render_table(rows: &[ListRow], sizes: &FolderSizes, prefix: &[u8], now_ms: u64) -> Html {
     html! {
         @if !rows.is_empty() {
             div.scrolls {
@@ -73,7 +73,7 @@ pub(super) fn render_table(rows: &[ListRow], sizes: &FolderSizes, prefix: &[u8],
 }
 
 /// Renders a link for each slash-separated segment of `prefix`.
-fn render_breadcrumbs(prefix: &[u8]) -> Markup {
+fn render_breadcrumbs(prefix: &[u8]) -> Html {
     let segment_ends: Vec<usize> =
         prefix.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(index, _)| index + 1).collect();
     html! {
@@ -97,7 +97,7 @@ fn last_segment(directory: &[u8]) -> String {
     Key::new(segment.to_vec()).map_or_else(|_| "/".to_owned(), |key| format::display_key(&key))
 }
 
-fn render_row(row: &ListRow, sizes: &FolderSizes, prefix: &[u8], now_ms: u64) -> Markup {
+fn render_row(row: &ListRow, sizes: &FolderSizes, prefix: &[u8], now_ms: u64) -> Html {
     match row {
         ListRow::CommonPrefix(directory) => html! {
             tr {
@@ -123,7 +123,7 @@ fn relative_key(key: &Key, prefix: &[u8]) -> String {
     Key::new(rest.to_vec()).map_or_else(|_| format::display_key(key), |rest| format::display_key(&rest))
 }
 
-fn render_metadata(item: &ListItem, now_ms: u64) -> Markup {
+fn render_metadata(item: &ListItem, now_ms: u64) -> Html {
     // The dot is the ID of the write, and `hlc` is its hybrid logical clock timestamp.
     html! {
         td { @if let Some(text) = excerpt(item) { bdi.excerpt { (text) } } small { (format_bytes(item.size)) } }
@@ -151,7 +151,7 @@ fn type_label(content_type: &str) -> &str {
 }
 
 /// Renders the siblings of a key, and the forms for writing and deleting it.
-pub(super) fn render_key(key: &Key, entry: Option<&GetResponse>, now_ms: u64) -> Markup {
+pub(super) fn render_key(key: &Key, entry: Option<&GetResponse>, now_ms: u64) -> Html {
     let siblings = entry.map(|entry| entry.siblings.as_slice()).unwrap_or_default();
     let precondition = WritePrecondition::from_entry(entry);
     html! {
@@ -189,7 +189,7 @@ pub(super) fn render_key(key: &Key, entry: Option<&GetResponse>, now_ms: u64) ->
     }
 }
 
-fn render_key_breadcrumbs(key: &Key) -> Markup {
+fn render_key_breadcrumbs(key: &Key) -> Html {
     let bytes = key.as_bytes();
     let segment_ends =
         bytes.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(index, _)| index + 1);
@@ -202,7 +202,7 @@ fn render_key_breadcrumbs(key: &Key) -> Markup {
 }
 
 /// Renders one sibling. Only the winner, which is the sibling that a plain GET returns, has a download link.
-fn render_sibling(sibling: &SiblingData, key: &Key, now_ms: u64, is_winner: bool) -> Markup {
+fn render_sibling(sibling: &SiblingData, key: &Key, now_ms: u64, is_winner: bool) -> Html {
     let (size, text) = (sibling.value.len(), editable_text(sibling));
     // The script uses these attributes to preserve the metadata of an edited value. `data-kind` is the
     // content type, `data-left` the remaining TTL in milliseconds, and `data-until` the expiry time.
@@ -328,7 +328,7 @@ fn render_write_form(
     target: WriteTarget<'_>,
     current_sibling: Option<&SiblingData>,
     precondition: &WritePrecondition<'_>,
-) -> Markup {
+) -> Html {
     let (key, prefix) = match target {
         WriteTarget::Key(key) => (Some(key), None),
         WriteTarget::NewKey { prefix } => (None, Some(prefix)),

@@ -10,7 +10,7 @@ use axum::response::Response;
 use futures_util::StreamExt;
 use futures_util::future::select;
 use futures_util::stream::unfold;
-use maud::Markup;
+use maud::Html;
 use service::{Access, AccessError, RosterRequest, Service, ServiceHandle, TreePath};
 use tokio::time::Instant;
 
@@ -66,11 +66,7 @@ impl LivePage {
     }
 
     /// Renders the page's main content, which is also the payload of each update.
-    async fn render<S: Service>(
-        &self,
-        service: &ServiceHandle<S>,
-        access: &Access,
-    ) -> Result<Markup, Problem> {
+    async fn render<S: Service>(&self, service: &ServiceHandle<S>, access: &Access) -> Result<Html, Problem> {
         self.check(service, access)?;
         match self {
             Self::Overview { member_filter } => {

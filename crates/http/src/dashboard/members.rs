@@ -10,7 +10,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use api::{Liveness, Repairs};
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 use model::NodeId;
 use service::{ClusterView, MemberView, PairView, UnixMillis, find_node};
 
@@ -34,7 +34,7 @@ pub(super) fn render_members(
     catching_up: &[NodeId],
     repairs: &Repairs,
     member_filter: &str,
-) -> Markup {
+) -> Html {
     let mut matching: Vec<&MemberView> = view
         .members
         .iter()
@@ -93,7 +93,7 @@ fn render_member_row(
     view: &ClusterView,
     catching_up: &[NodeId],
     repairs: &Repairs,
-) -> Markup {
+) -> Html {
     let now_ms = repairs.now_ms;
     let is_local = member.id == view.node.id;
     let (class, state) = match member.liveness {
@@ -130,7 +130,7 @@ fn render_member_row(
 }
 
 /// Renders a drop-down list of the peers, or a text input in a large cluster.
-pub(super) fn render_peer_picker(view: &ClusterView, selected_peer: &str) -> Markup {
+pub(super) fn render_peer_picker(view: &ClusterView, selected_peer: &str) -> Html {
     let peers = view.members.iter().filter(|member| member.id != view.node.id);
     let selected_id =
         find_node(&view.members, selected_peer, |member| (member.id, &member.name)).map(|member| member.id);
@@ -161,7 +161,7 @@ fn pair_css_class(
 }
 
 /// Renders the time at which each pair of members was last verified in sync.
-pub(super) fn render_sync_matrix(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> Markup {
+pub(super) fn render_sync_matrix(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> Html {
     if view.members.len() < 3 || pairs.is_empty() {
         return html! {};
     }
@@ -184,7 +184,7 @@ fn pair_sync_times(pairs: &[PairView]) -> PairSyncTimes<'_> {
     both_orders.collect()
 }
 
-fn render_matrix_table(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> Markup {
+fn render_matrix_table(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> Html {
     let sync_times = pair_sync_times(pairs);
     html! {
         div.scrolls {
@@ -206,7 +206,7 @@ fn render_matrix_table(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> M
     }
 }
 
-fn render_matrix_cell(pair: [&MemberView; 2], sync_times: &PairSyncTimes<'_>, now_ms: u64) -> Markup {
+fn render_matrix_cell(pair: [&MemberView; 2], sync_times: &PairSyncTimes<'_>, now_ms: u64) -> Html {
     let verified_at = sync_times.get(&pair.map(|member| member.name.as_str())).copied().flatten();
     // Pass `MATRIX_TABLE_MEMBERS_MAX` as the member count, so that all tables use the same in-sync threshold.
     html! {
@@ -217,7 +217,7 @@ fn render_matrix_cell(pair: [&MemberView; 2], sync_times: &PairSyncTimes<'_>, no
 }
 
 /// Renders the sync matrix as a heatmap, with a list of the pairs that were verified least recently.
-fn render_heatmap(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> Markup {
+fn render_heatmap(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> Html {
     let (sync_times, member_count) = (pair_sync_times(pairs), view.members.len());
     // Builds an SVG path with one square for each pair that has this CSS class.
     let squares_path = |css_class: &str| {
@@ -238,7 +238,7 @@ fn render_heatmap(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> Markup
     html! {
         div.map {
             svg viewBox={ "0 1 " (member_count) " " (member_count - 1) } role="img" aria-label="one square for each pair of members, sorted by name" {
-                @for class in ["same", "differs", "away"] { path class=(class) d=(PreEscaped(squares_path(class))) {} }
+                @for class in ["same", "differs", "away"] { path class=(class) d=(squares_path(class)) {} }
             }
             div {
                 p { "Each square is a pair of members. These pairs were verified least recently:" }

@@ -1,7 +1,7 @@
 //! Draws three levels of the Merkle trees of two members, from left to right: a range, its 16 subranges, and the 16 parts
 //! of each subrange that differs. An equal subrange is one bar, because a repair does not look inside it either.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use service::{RangeComparison, TreeComparison, TreePath};
 
 use super::format::{format_count, percent_encode, pluralize, shorten};
@@ -21,7 +21,7 @@ pub(super) fn range_url(peer: &str, path: TreePath) -> String {
     format!("/dashboard/differences?peer={}&range={}", percent_encode(peer), path.to_hex())
 }
 
-pub(super) fn render(comparison: &TreeComparison, local_name: &str) -> Markup {
+pub(super) fn render(comparison: &TreeComparison, local_name: &str) -> Html {
     let drawing = Drawing { comparison, local_name };
     let TreeComparison { path, whole_range, subranges, peer, .. } = comparison;
     let root_name = if path.digit_count == 0 { "root".to_owned() } else { shorten(&path.to_hex(), 6) };
@@ -47,7 +47,7 @@ struct Drawing<'a> {
 }
 
 impl Drawing<'_> {
-    fn render_row(&self, digit: u8, subrange: &RangeComparison) -> Markup {
+    fn render_row(&self, digit: u8, subrange: &RangeComparison) -> Html {
         let path = self.comparison.path.child(digit);
         let top = usize::from(digit) * ROW_HEIGHT + (ROW_HEIGHT - BOX_HEIGHT) / 2;
         let middle = top + BOX_HEIGHT / 2;
@@ -70,7 +70,7 @@ impl Drawing<'_> {
     }
 
     /// The keyboard reaches a cell through its row, so that the drawing has 16 tab stops instead of 272.
-    fn render_cell(&self, path: TreePath, left: usize, top: usize, part: &RangeComparison) -> Markup {
+    fn render_cell(&self, path: TreePath, left: usize, top: usize, part: &RangeComparison) -> Html {
         html! {
             a.cell.(css_class(part)) href=(range_url(&self.comparison.peer, path)) tabindex="-1" {
                 title { (self.describe(path, part)) }

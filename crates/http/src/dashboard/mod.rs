@@ -61,7 +61,7 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::Response;
 use futures_util::FutureExt;
-use maud::{Markup, html};
+use maud::{Html, html};
 use model::{Key, SiblingSelection};
 use service::{Access, ListPage, ListRequest, ListRow, ReadOptions, Service};
 
@@ -113,7 +113,7 @@ pub(crate) async fn dashboard<S: Service>(
     Ok(html_response(status, render_layout(app, &node, access, tab, live_url, &title, &main)))
 }
 
-fn render_problem(problem: &Problem) -> Markup {
+fn render_problem(problem: &Problem) -> Html {
     html! { section { h1 { (problem.kind.title()) } p { (problem.detail) } } }
 }
 

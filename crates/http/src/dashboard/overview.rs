@@ -7,7 +7,7 @@
 use api::{
     Brake, FollowersView, RepairMethod, RepairOutcome, RepairSession, Repairs, RosterCounts, WaitsWhy,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use service::{ClusterView, GcBlockerView, PairView, SampleView};
 
 use super::charts::{render_rates, render_timeline};
@@ -38,7 +38,7 @@ pub(super) struct OverviewData {
 }
 
 /// Renders the main content of the overview, which is also the payload of each live update.
-pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Markup {
+pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Html {
     let (view, now_ms) = (&data.cluster, data.repairs.now_ms);
     if let Some(follower) = &data.followers.follower {
         let summary = summarize_follower(&view.node, follower);
@@ -78,7 +78,7 @@ pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Marku
     }
 }
 
-fn render_repairs(view: &Repairs) -> Markup {
+fn render_repairs(view: &Repairs) -> Html {
     let (running, finished): (Vec<&RepairSession>, Vec<&RepairSession>) =
         view.repairs.iter().partition(|session| session.outcome.is_none());
     html! {
@@ -110,7 +110,7 @@ fn render_repairs(view: &Repairs) -> Markup {
     }
 }
 
-fn render_progress(session: &RepairSession) -> Markup {
+fn render_progress(session: &RepairSession) -> Html {
     html! {
         // `estimate` is the estimated number of differing keys.
         @if session.estimate > 0 {
@@ -119,7 +119,7 @@ fn render_progress(session: &RepairSession) -> Markup {
     }
 }
 
-fn render_finished_repair(session: &RepairSession, now_ms: u64) -> Markup {
+fn render_finished_repair(session: &RepairSession, now_ms: u64) -> Html {
     let (class, outcome) = match session.outcome {
         Some(RepairOutcome::Identical) => ("same", "in sync"),
         // The session reached its transfer limit, and another one continues the repair.
@@ -141,7 +141,7 @@ fn render_finished_repair(session: &RepairSession, now_ms: u64) -> Markup {
 }
 
 /// Renders the details of the node that serves the page.
-fn render_node(view: &ClusterView, now_ms: u64) -> Markup {
+fn render_node(view: &ClusterView, now_ms: u64) -> Html {
     let node = &view.node;
     html! {
         section #node {
@@ -186,7 +186,7 @@ fn render_node(view: &ClusterView, now_ms: u64) -> Markup {
 /// garbage-collected.
 const WATERMARK_LAG_WARNING_MS: u64 = 120_000;
 
-fn render_gc(view: &ClusterView, now_ms: u64) -> Markup {
+fn render_gc(view: &ClusterView, now_ms: u64) -> Html {
     let gc = &view.forgetting;
     // `waiting` counts the tombstones that are still stored.
     let backlog = gc.waiting;
@@ -225,7 +225,7 @@ fn render_gc(view: &ClusterView, now_ms: u64) -> Markup {
     }
 }
 
-fn render_gc_blocker(blocker: &GcBlockerView, now_ms: u64) -> Markup {
+fn render_gc_blocker(blocker: &GcBlockerView, now_ms: u64) -> Html {
     let name = &blocker.name;
     html! {
         p.note.differs {

@@ -5,14 +5,14 @@ use std::time::SystemTime;
 use axum::body::Body;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::Response;
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 use service::{Access, NodeView, Service};
 
 use crate::problem::Problem;
 use crate::state::app::App;
 
 /// The title and the main content of a page.
-pub(super) type PageResult = Result<(String, Markup), Problem>;
+pub(super) type PageResult = Result<(String, Html), Problem>;
 
 pub(super) fn now_ms() -> u64 {
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -70,7 +70,7 @@ impl Tab {
     }
 }
 
-fn render_head(title: &str, is_live: bool) -> Markup {
+fn render_head(title: &str, is_live: bool) -> Html {
     html! {
         head {
             meta charset="utf-8";
@@ -85,7 +85,7 @@ fn render_head(title: &str, is_live: bool) -> Markup {
 }
 
 /// Renders a page for an unauthenticated user. It reveals nothing about the node.
-pub(super) fn render_anonymous_page(title: &str, main: &Markup) -> Markup {
+pub(super) fn render_anonymous_page(title: &str, main: &Html) -> Html {
     let is_live = false;
     html! {
         (DOCTYPE)
@@ -104,8 +104,8 @@ pub(super) fn render_layout<S: Service>(
     tab: Tab,
     live_url: Option<&str>,
     title: &str,
-    main: &Markup,
-) -> Markup {
+    main: &Html,
+) -> Html {
     let is_live = live_url.is_some();
     let tabs = TABS.into_iter().filter(|(item, ..)| match item {
         Tab::Overview | Tab::Keys | Tab::Conflicts => true,
@@ -143,7 +143,7 @@ pub(super) fn render_layout<S: Service>(
 }
 
 /// Renders the sign-out form for the page footer.
-fn render_sign_out(token_name: &str) -> Markup {
+fn render_sign_out(token_name: &str) -> Html {
     html! {
         form method="post" action="/dashboard/sign-in" {
             input type="hidden" name="token" value="";
@@ -179,7 +179,7 @@ pub(super) fn asset_response(name: &str) -> Option<Response> {
     ))
 }
 
-pub(super) fn html_response(status: StatusCode, page: Markup) -> Response {
+pub(super) fn html_response(status: StatusCode, page: Html) -> Response {
     build_response(status, Body::from(page.into_string()), "text/html; charset=utf-8", "no-store")
 }
 

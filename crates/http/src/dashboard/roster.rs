@@ -1,13 +1,13 @@
 //! The page that lists the followers by name. All text in a row comes from a follower, and is untrusted.
 
 use api::{FollowerState, RosterCounts, RosterEntry, RosterFilter, RosterView};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::format::{duration_rounded_up, format_count, percent_encode, pluralize};
 
 pub(super) const FOLLOWERS_PER_PAGE: usize = 200;
 
-pub(super) fn render_page(view: &RosterView, filter: &RosterFilter) -> Markup {
+pub(super) fn render_page(view: &RosterView, filter: &RosterFilter) -> Html {
     let query: String =
         filter.parameters().map(|(name, value)| format!("{name}={}&", percent_encode(value))).collect();
     html! {
@@ -44,7 +44,7 @@ pub(super) fn render_page(view: &RosterView, filter: &RosterFilter) -> Markup {
     }
 }
 
-fn render_counts(counts: RosterCounts) -> Markup {
+fn render_counts(counts: RosterCounts) -> Html {
     let links = [
         ("connected", "state=connected", counts.connected),
         ("with warnings", "state=connected&warnings=true", counts.with_warnings),
@@ -62,7 +62,7 @@ fn render_counts(counts: RosterCounts) -> Markup {
     }
 }
 
-fn render_row(entry: &RosterEntry) -> Markup {
+fn render_row(entry: &RosterEntry) -> Html {
     let class = match entry.state {
         FollowerState::Connected if entry.warnings.is_empty() => "state",
         FollowerState::Missing => "state away",
@@ -90,7 +90,7 @@ fn render_row(entry: &RosterEntry) -> Markup {
 }
 
 /// Renders the overview's notes on the followers that receive no writes.
-pub(super) fn render_notes(counts: RosterCounts) -> Markup {
+pub(super) fn render_notes(counts: RosterCounts) -> Html {
     html! {
         @for (state, count) in [("missing", counts.missing), ("disconnected", counts.disconnected)] {
             @if count > 0 {

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use api::{KeyRange, Show};
-use maud::{Markup, html};
+use maud::{Html, html};
 use model::Key;
 use service::{Access, ListPage, ListRequest, ListRow, Service, ServiceError, ServiceHandle};
 use tokio::time::Instant;
@@ -84,7 +84,7 @@ pub(super) async fn search<S: Service>(
     Ok(page)
 }
 
-pub(super) fn render_page(page: &SearchPage, range: &KeyRange, text: &str, now_ms: u64) -> Markup {
+pub(super) fn render_page(page: &SearchPage, range: &KeyRange, text: &str, now_ms: u64) -> Html {
     let prefix = &range.prefix;
     html! {
         section #keys {

@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use service::Service;
 
 use super::page::{TABS, asset_response, html_response, render_anonymous_page};
@@ -106,7 +106,7 @@ fn sign_in_prompt(error: Option<&str>) -> Response {
     response
 }
 
-fn render_form(error: Option<&str>) -> Markup {
+fn render_form(error: Option<&str>) -> Html {
     html! {
         section #sign-in {
             h1 { "Sign in" }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api::UsagePage;
-use maud::{Markup, html};
+use maud::{Html, html};
 use model::Key;
 use service::{Access, ListRow, Service, ServiceHandle, USAGE_PAGE_KEYS_MAX, UsageRequest};
 use tokio::time::{Instant, timeout_at};
@@ -43,7 +43,7 @@ pub(super) async fn measure_folders<S: Service>(
     sizes
 }
 
-pub(super) fn render_size(page: &UsagePage) -> Markup {
+pub(super) fn render_size(page: &UsagePage) -> Html {
     let total = page.total();
     html! {
         @if page.next.is_some() { "at least " }

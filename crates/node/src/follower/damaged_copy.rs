@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use files::{create_dir_durably, ignore_not_found};
 use follow::FollowerMeta;
 use storage::{REPLICAS_DIR, small_file};
+use walkdir::os::unix::MetadataExt as _;
 
 use crate::host::clock::wall_ms;
 use crate::host::disk::disk_space::DiskMeasurement;

@@ -3,7 +3,6 @@
 pub mod clock;
 pub mod connection_limits;
 pub mod disk;
-pub mod freed_memory;
 pub mod logging;
 pub mod memory_pool;
 pub mod ports;

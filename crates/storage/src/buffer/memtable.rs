@@ -49,7 +49,7 @@ impl State {
         self.log_bytes += frame::bytes_max(batch);
         for (space, key, value) in batch.writes().iter().map(WriteOp::as_parts) {
             if let Some(rows) = self.rows.get_mut(space.index()) {
-                rows.insert(RowKey::from_slice(key), value.cloned());
+                rows.insert(RowKey::from(key), value.cloned());
             }
         }
     }
@@ -117,8 +117,7 @@ impl Memtable {
     ) -> Vec<BufferedWrite> {
         let state = self.state.lock();
         let Some(rows) = state.rows.get(space.index()) else { return Vec::new() };
-        let writes =
-            rows.range::<[u8], _>(range).map(|(key, value)| (RowKey::from_slice(key), value.clone()));
+        let writes = rows.range::<[u8], _>(range).map(|(key, value)| (key.clone(), value.clone()));
         if reverse { writes.rev().take(limit).collect() } else { writes.take(limit).collect() }
     }
 

@@ -87,7 +87,7 @@ impl SealedBatch {
     pub fn read(&self, space: Space, range: KeyRange<'_>, reverse: bool, limit: usize) -> Vec<BufferedWrite> {
         let writes =
             self.positions_in_range(space, range).iter().filter_map(|position| self.get_write(*position));
-        let writes = writes.map(|(key, value)| (RowKey::from_slice(key), value.cloned()));
+        let writes = writes.map(|(key, value)| (RowKey::from(key), value.cloned()));
         if reverse { writes.rev().take(limit).collect() } else { writes.take(limit).collect() }
     }
 

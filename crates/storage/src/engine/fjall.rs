@@ -1,4 +1,4 @@
-//! The disk engine that is based on fjall 3.1.13, an LSM-tree store. No other module uses fjall directly.
+//! The disk engine that is based on fjall 3.1.14, an LSM-tree store. No other module uses fjall directly.
 //!
 //! Here a *tree* is an LSM tree, a *table* is an SSTable, a *merge* is an LSM compaction, and the *journal*
 //! is fjall's write-ahead log. A *space* is one of the store's key namespaces, such as the entries or an

@@ -99,7 +99,7 @@ pub enum ValuePart {
 pub const INLINE_PREFIX_BYTES: usize = 64;
 
 /// The key of a row. A short one needs no allocation.
-pub type RowKey = SmallVec<[u8; 32]>;
+pub type RowKey = SmallVec<u8, 32>;
 
 /// A single write to an engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -198,12 +198,12 @@ impl Batch {
 
     /// Appends a put.
     pub fn put(&mut self, space: Space, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> &mut Batch {
-        self.push(WriteOp::Put { space, key: RowKey::from_slice(key.as_ref()), value: value.into() })
+        self.push(WriteOp::Put { space, key: RowKey::from(key.as_ref()), value: value.into() })
     }
 
     /// Appends a removal.
     pub fn remove(&mut self, space: Space, key: impl AsRef<[u8]>) -> &mut Batch {
-        self.push(WriteOp::Remove { space, key: RowKey::from_slice(key.as_ref()) })
+        self.push(WriteOp::Remove { space, key: RowKey::from(key.as_ref()) })
     }
 
     pub(crate) fn push(&mut self, write: WriteOp) -> &mut Batch {

@@ -43,6 +43,6 @@ impl Store {
 
     fn spend_budget(&self, bytes: u64) -> bool {
         let spend = |remaining: u64| remaining.checked_sub(bytes);
-        self.peer_data_budget.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok()
+        self.peer_data_budget.0.try_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok()
     }
 }

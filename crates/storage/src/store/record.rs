@@ -64,8 +64,8 @@ fn gc_time_for(newest: Hlc) -> Hlc {
 /// Builds the engine key of an entry. Engine keys sort by token and then by key.
 pub(crate) fn engine_key(token: u64, key: &[u8]) -> RowKey {
     let mut engine_key = RowKey::with_capacity(size_of::<u64>() + key.len());
-    engine_key.extend_from_slice(&token.to_be_bytes());
-    engine_key.extend_from_slice(key);
+    engine_key.extend_from_slice_copy(&token.to_be_bytes());
+    engine_key.extend_from_slice_copy(key);
     engine_key
 }
 

@@ -272,7 +272,7 @@ impl<'a> WriteTxn<'a> {
             checksum::checksum_term(digest).wrapping_sub(checksum::checksum_term(previous.digest));
         self.written_bytes += record.as_ref().map_or(0, |record| engine_key.len() + record.len());
         self.replaced_bytes += previous.entry_state.bytes() as usize;
-        self.records.push(RecordWrite { engine_key: RowKey::from_slice(engine_key), record, checksum_delta });
+        self.records.push(RecordWrite { engine_key: RowKey::from(engine_key), record, checksum_delta });
         self.changes.push(KeyChange {
             key,
             token,

@@ -10,7 +10,7 @@ use super::{GcCursor, LoadedRecord, Seq, Store, StoreError, UpdateError, UpdateO
 use crate::engine::RowKey;
 
 /// One item for each key of a group. A group of one needs no allocation.
-pub type PerKey<T> = SmallVec<[T; 1]>;
+pub type PerKey<T> = SmallVec<T, 1>;
 
 /// What a writer finds out about a key before it takes the lock.
 struct PreparedKey<'a> {

@@ -46,7 +46,7 @@ fn find_other_files(directory: &Path, is_exported: impl Fn(&Metadata) -> bool) -
         WalkDir::new(directory).min_depth(1).same_file_system(true).into_iter().filter_entry(is_visible)
     {
         let entry = entry?;
-        if entry.file_type().is_file() && !is_exported(&entry.metadata()?) {
+        if entry.file_type().is_file() && !is_exported(&entry.path().symlink_metadata()?) {
             paths.push(entry.into_path());
         }
     }

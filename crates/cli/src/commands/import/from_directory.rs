@@ -1,7 +1,7 @@
 //! Scans a directory tree and imports its files. Each key is the prefix followed by the raw bytes of the
 //! file's relative path.
 
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use command::error::CliError;
 use model::Key;
 use settings::VALUE_BYTES_LIMIT;
-use walkdir::{DirEntry, WalkDir};
+use walkdir::{DirEntry, Metadata, WalkDir};
 
 use super::exclude::{Exclusion, is_excluded};
 use crate::formats::content_type::guess_content_type;
@@ -71,7 +71,7 @@ pub(crate) fn scan_directory(
                     walk_entries(link.path(), is_included)
                         .for_each(|entry| scan.add_entry(entry, directory, prefix));
                 } else {
-                    scan.add_file(link.path(), link.path().metadata().ok(), directory, prefix);
+                    scan.add_file(link.path(), walkdir::metadata(link.path()).ok(), directory, prefix);
                 }
             }
             entry => scan.add_entry(entry, directory, prefix),
@@ -84,7 +84,7 @@ pub(crate) fn scan_directory(
 fn walk_entries(
     directory: &Path,
     is_included: impl Fn(&DirEntry) -> bool,
-) -> impl Iterator<Item = walkdir::Result<DirEntry>> {
+) -> impl Iterator<Item = Result<DirEntry, walkdir::Error>> {
     let is_visible = move |entry: &DirEntry| {
         let has_internal_prefix = entry.depth() > 0 && entry.file_name().as_bytes().starts_with(b"..");
         let files_dir = entry.path().parent().filter(|_| has_internal_prefix).and_then(kubernetes_files_dir);
@@ -131,7 +131,7 @@ fn is_kubernetes_link(link: &Path) -> bool {
 }
 
 impl DirectoryScan {
-    fn add_entry(&mut self, entry: walkdir::Result<DirEntry>, directory: &Path, prefix: &[u8]) {
+    fn add_entry(&mut self, entry: Result<DirEntry, walkdir::Error>, directory: &Path, prefix: &[u8]) {
         match entry {
             Ok(entry) if entry.file_type().is_dir() => {}
             Ok(entry) if entry.path_is_symlink() => self.skip(entry.path(), SkipReason::Symlink),

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::f64::consts::TAU;
 
 use api::{ClusterView, Liveness, MemberView};
-use maud::{Markup, html};
+use maud::{Html, html};
 use model::NodeId;
 use service::UnixMillis;
 
@@ -62,7 +62,7 @@ impl Links {
     }
 }
 
-pub(super) fn render(view: &ClusterView<UnixMillis>, peer_views: &[ClusterView]) -> Markup {
+pub(super) fn render(view: &ClusterView<UnixMillis>, peer_views: &[ClusterView]) -> Html {
     let mut links = Links::default();
     links.add(view, &view.node.version);
     peer_views.iter().for_each(|peer_view| links.add(peer_view, &view.node.version));
@@ -133,7 +133,7 @@ fn on_ring(position: f64, count: usize, radius: f64) -> Point {
     }
 }
 
-fn render_ring(zones: &Zones<'_>, links: &Links) -> Markup {
+fn render_ring(zones: &Zones<'_>, links: &Links) -> Html {
     let count = zones.values().map(Vec::len).sum();
     let members =
         (0..).map(|position| on_ring(f64::from(position), count, RING_RADIUS)).zip(zones.values().flatten());
@@ -167,7 +167,7 @@ fn render_ring(zones: &Zones<'_>, links: &Links) -> Markup {
 }
 
 /// Draws a band behind the members from position `first` to `last`, with the zone's name.
-fn render_zone_arc(zone: Option<&str>, first: usize, last: usize, count: usize) -> Markup {
+fn render_zone_arc(zone: Option<&str>, first: usize, last: usize, count: usize) -> Html {
     let margin = 0.1 * count as f64 / TAU;
     let start = on_ring(first as f64 - margin, count, RING_RADIUS);
     let end = on_ring(last as f64 + margin, count, RING_RADIUS);
@@ -184,7 +184,7 @@ fn render_zone_arc(zone: Option<&str>, first: usize, last: usize, count: usize) 
     }
 }
 
-fn render_broken_link(from: Point, to: Point) -> Markup {
+fn render_broken_link(from: Point, to: Point) -> Html {
     // The mark is off the middle, where the links between opposite members cross.
     let x = (0.58 * from.x + 0.42 * to.x).round();
     let y = (0.58 * from.y + 0.42 * to.y).round();
@@ -197,7 +197,7 @@ fn render_broken_link(from: Point, to: Point) -> Markup {
     }
 }
 
-fn render_grid(zones: &Zones<'_>, links: &Links, local: NodeId) -> Markup {
+fn render_grid(zones: &Zones<'_>, links: &Links, local: NodeId) -> Html {
     let mut headings = Vec::new();
     let mut cells: Vec<(Point, &Member)> = Vec::new();
     let mut row = 0;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use api::{FollowerState, RosterEntry};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::dashboard::format::{format_count, percent_encode, pluralize, shorten};
 
@@ -46,7 +46,7 @@ fn has_problem(follower: &RosterEntry) -> bool {
 }
 
 /// Draws the followers below `upstream`, or below all members if that is empty.
-pub(super) fn render(members: &[&str], followers: &[RosterEntry], upstream: &str) -> Markup {
+pub(super) fn render(members: &[&str], followers: &[RosterEntry], upstream: &str) -> Html {
     let followers: Vec<&RosterEntry> =
         followers.iter().filter(|follower| follower.state != FollowerState::Stopped).collect();
     if followers.is_empty() {
@@ -89,7 +89,7 @@ pub(super) fn render(members: &[&str], followers: &[RosterEntry], upstream: &str
 }
 
 /// Counts the connected followers that the drawing lacks, because the roster does not name them.
-pub(super) fn render_unnamed(count: u64) -> Markup {
+pub(super) fn render_unnamed(count: u64) -> Html {
     html! {
         @if count > 0 {
             p.quiet { (pluralize(count, "follower is", "followers are")) " not drawn. A follower that has just moved is unnamed." }
@@ -228,7 +228,7 @@ fn to_line(branches: &[Branch<'_>], row: &Row) -> Option<Line> {
     })
 }
 
-fn render_row(branches: &[Branch<'_>], rows: &[Row], number: usize, row: &Row, total: u64) -> Markup {
+fn render_row(branches: &[Branch<'_>], rows: &[Row], number: usize, row: &Row, total: u64) -> Html {
     let Some(line) = to_line(branches, row) else { return html! {} };
     let x = 4 + INDENT * line.depth.min(INDENTS_MAX);
     let y = number * ROW_HEIGHT + ROW_HEIGHT / 2;

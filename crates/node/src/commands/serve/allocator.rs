@@ -27,6 +27,8 @@ pub(super) fn configure(settings: &Settings, can_restart: bool) {
 }
 
 pub(super) fn apply(purge_delay_ms: Option<&str>, can_restart: bool) {
+    // The allocator would otherwise keep most freed memory for four times the delay.
+    mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_mult, 1);
     let mut variables = Vec::new();
     if env::var_os(HUGE_PAGES_VARIABLE).is_none() && disable_transparent_huge_pages(true).is_ok() {
         variables.push((HUGE_PAGES_VARIABLE, "0"));

@@ -121,7 +121,7 @@ impl BlockingLimiter {
     fn try_take_inline_slot(&self) -> Option<InlineGuard<'_>> {
         let take = |count| (count < self.inline_max).then_some(count + 1);
         self.inline_count
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, take)
             .ok()
             .map(|_| InlineGuard(self))
     }

@@ -198,7 +198,7 @@ impl DiskSpace {
         let cost = (bytes as u64).saturating_add(RECORD_OVERHEAD_BYTES).saturating_mul(WRITE_AMPLIFICATION);
         let budget = self.client_budget.load(Ordering::Relaxed);
         let spend = |spent: u64| spent.checked_add(cost).filter(|spent| *spent <= budget);
-        let Ok(spent_before) = self.spent.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend) else {
+        let Ok(spent_before) = self.spent.try_update(Ordering::Relaxed, Ordering::Relaxed, spend) else {
             self.was_over_budget.store(true, Ordering::Relaxed);
             return Err(self.disk_full_error());
         };

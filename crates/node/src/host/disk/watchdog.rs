@@ -221,8 +221,9 @@ impl Watchdog {
                 && !self.client_operations.is_any_running();
             let interval = if is_idle { IDLE_CHECK_INTERVAL } else { CHECK_INTERVAL };
             self.client_operations.wake_runtime_until(Instant::now() + interval, wake_interval, runtime);
-            // Waking up is most of what an idle node costs, so this has no timer of its own.
-            crate::host::freed_memory::release();
+            // mimalloc returns freed memory to the system only while the process allocates, so an idle node must ask for that.
+            // Waking up is most of what such a node costs, so this has no timer of its own.
+            mimalloc::collect(/* force */ false);
             if stop.is_cancelled() {
                 return;
             }

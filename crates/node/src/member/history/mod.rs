@@ -135,7 +135,7 @@ impl ChangeHistory {
         let now = wall_us();
         let next = |last: u64| if (now..now + CLOCK_STEP_US).contains(&last) { last + 1 } else { now };
         self.last_time_us
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)))
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)))
             .map_or(now, next)
     }
 

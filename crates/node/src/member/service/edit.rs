@@ -51,7 +51,7 @@ pub(super) async fn edit_group<'a, I, T>(
             break error;
         }
     };
-    PerKey::from_buf([Err(error)])
+    PerKey::from([Err(error)])
 }
 
 struct Attempt<T> {

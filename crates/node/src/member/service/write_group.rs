@@ -133,7 +133,7 @@ impl Effect<'_> {
         match self {
             Self::Plain(write, effect) => {
                 write.record_removal(serving, key, effect);
-                PerKey::from_buf([match write.op {
+                PerKey::from([match write.op {
                     WriteOp::Put { .. } => BatchOutcome::Put(serving.member.build_put_response(
                         key,
                         effect.created,

@@ -36,7 +36,8 @@ impl TableSize {
     }
 
     fn finish_block(&mut self) {
-        let len = if self.is_compressed { lz4_flex::compress(&self.block).len() } else { self.block.len() };
+        let len =
+            if self.is_compressed { lz4_flex::block::compress(&self.block).len() } else { self.block.len() };
         self.bytes += len as u64;
         self.block.clear();
     }

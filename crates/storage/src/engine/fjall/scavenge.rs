@@ -91,7 +91,7 @@ fn parse_block(mut bytes: &[u8]) -> Option<(Block, &[u8])> {
         .filter(|stored| xxh3_128(stored) == header.checksum.into_u128())?;
     // Only the table's metadata names the compression, and a block may happen to keep its length under it.
     let len = header.uncompressed_length as usize;
-    let data = lz4_flex::decompress(stored, len)
+    let data = lz4_flex::block::decompress(stored, len)
         .ok()
         .filter(|data| data.len() == len)
         .unwrap_or_else(|| stored.to_vec());

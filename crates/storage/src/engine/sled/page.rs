@@ -23,7 +23,7 @@ const ROWS_MAX: usize = 48;
 const CHECKSUM_BYTES: usize = 4;
 
 /// A key that usually needs no allocation.
-pub(super) type KeyBuf = SmallVec<[u8; 64]>;
+pub(super) type KeyBuf = SmallVec<u8, 64>;
 
 /// A key and its encoded value.
 pub(super) struct Row<'a> {
@@ -140,7 +140,7 @@ impl<'a> PageReader<'a> {
         let (_, mut rest) =
             page.split_first_chunk().filter(|(field, body)| **field == checksum(body)).ok_or(InvalidPage)?;
         let lower = read_bytes(&mut rest).ok_or(InvalidPage)?;
-        Ok(Self { lower, key: KeyBuf::from_slice(lower), rest })
+        Ok(Self { lower, key: KeyBuf::from(lower), rest })
     }
 
     /// Returns the next key and its encoded value.
@@ -151,14 +151,14 @@ impl<'a> PageReader<'a> {
         let shared =
             read_len(&mut self.rest).filter(|shared| *shared <= self.key.len()).ok_or(InvalidPage)?;
         self.key.truncate(shared);
-        self.key.extend_from_slice(read_bytes(&mut self.rest).ok_or(InvalidPage)?);
+        self.key.extend_from_slice_copy(read_bytes(&mut self.rest).ok_or(InvalidPage)?);
         Ok(Some((&self.key, read_bytes(&mut self.rest).ok_or(InvalidPage)?)))
     }
 
     pub fn into_rows(mut self) -> Result<Vec<Row<'a>>, InvalidPage> {
         let mut rows = Vec::with_capacity(ROWS_MAX);
         while let Some((key, value)) = self.next_row()? {
-            rows.push(Row { key: KeyBuf::from_slice(key), value });
+            rows.push(Row { key: KeyBuf::from(key), value });
         }
         Ok(rows)
     }
@@ -183,7 +183,7 @@ mod tests {
     fn format_is_stable_and_detects_any_damaged_byte() {
         let rows = [(&b"key/1"[..], &b"one"[..]), (b"key/12", b""), (b"other", &[7; 130])];
         let mut page = Vec::new();
-        encode(b"ke", &rows.map(|(key, value)| Row { key: KeyBuf::from_slice(key), value }), &mut page);
+        encode(b"ke", &rows.map(|(key, value)| Row { key: KeyBuf::from(key), value }), &mut page);
         let expected = (b"ke".to_vec(), rows.map(|(key, value)| (key.to_vec(), value.to_vec())).to_vec());
         let mut golden = GoldenFile::parse(include_str!("../../../../../tests/frozen/sled-page.txt"));
         golden.check_round_trip("three rows", &expected, &page, decode);

@@ -47,10 +47,10 @@ impl From<InvalidPage> for EngineError {
 /// A zero is inserted after each byte 0xFF, which preserves the order. To step backwards, sled assumes that no key
 /// has more than four such bytes in a row, and otherwise loops until it panics.
 fn page_key(upper: Option<&[u8]>) -> KeyBuf {
-    let Some(upper) = upper else { return KeyBuf::from_slice(LAST_PAGE_KEY) };
-    let mut key = KeyBuf::from_slice(&[BOUNDED]);
+    let Some(upper) = upper else { return KeyBuf::from(LAST_PAGE_KEY) };
+    let mut key = KeyBuf::from(&[BOUNDED]);
     for part in upper.split_inclusive(|byte| *byte == 0xff) {
-        key.extend_from_slice(part);
+        key.extend_from_slice_copy(part);
         key.extend(part.ends_with(&[0xff]).then_some(0));
     }
     key
@@ -74,13 +74,13 @@ fn half_open((from, to): KeyRange<'_>) -> (KeyBuf, Option<KeyBuf>) {
     let successor = |key: &[u8]| key.iter().copied().chain([0]).collect();
     let start = match from {
         Bound::Unbounded => KeyBuf::new(),
-        Bound::Included(key) => KeyBuf::from_slice(key),
+        Bound::Included(key) => KeyBuf::from(key),
         Bound::Excluded(key) => successor(key),
     };
     let end = match to {
         Bound::Unbounded => None,
         Bound::Included(key) => Some(successor(key)),
-        Bound::Excluded(key) => Some(KeyBuf::from_slice(key)),
+        Bound::Excluded(key) => Some(KeyBuf::from(key)),
     };
     (start, end)
 }
@@ -153,7 +153,7 @@ impl PagedTable {
     ) -> Result<(), EngineError> {
         let is_past_end = |key: &[u8]| end.is_some_and(|end| key >= end);
         let (mut pages, mut cache_tracker) = (self.pages_from(start), self.cache.start_scan());
-        let mut next_position = Some(KeyBuf::from_slice(start));
+        let mut next_position = Some(KeyBuf::from(start));
         while let Some(position) = next_position.filter(|position| !is_past_end(position)) {
             let visit_page = |page: &StoredPage, mut reader: PageReader<'_>| {
                 cache_tracker.record_load(&self.tree, &page.key, page.bytes.len()).map_err(read_error)?;
@@ -291,7 +291,7 @@ fn merge_writes<'a>(
     for write in writes {
         rows.extend(std::iter::from_fn(|| old_rows.next_if(|row| &row.key[..] < write.key)));
         old_rows.next_if(|row| &row.key[..] == write.key).inspect(|row| replaced(write.key, row.value));
-        rows.extend(write.value.map(|value| Row { key: KeyBuf::from_slice(write.key), value }));
+        rows.extend(write.value.map(|value| Row { key: KeyBuf::from(write.key), value }));
     }
     rows.extend(old_rows);
     rows
@@ -326,7 +326,7 @@ impl Table for PagedTable {
         while end.as_ref().is_none_or(|end| *end > start) {
             let (from, mut keys) = (self.boundary_below(end.as_deref())?.max(start.clone()), Vec::new());
             self.scan_half_open(&from, end.as_deref(), &mut |key, _| {
-                keys.push(KeyBuf::from_slice(key));
+                keys.push(KeyBuf::from(key));
                 Ok(ControlFlow::Continue(()))
             })?;
             if keys.iter().rev().any(|key| visit(key).is_break()) {
