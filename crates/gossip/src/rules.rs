@@ -239,7 +239,7 @@ define_rules! {
     /// between would otherwise never expire.
     ComponentWithoutTtlAdoptsTtl(T8) = "a component that never had a TTL expires with the components beside it",
     /// A rate limiter's new window would otherwise start with the previous total.
-    WriteRemovesExpiredSiblings(T9) = "a write to a counter, hash or set first removes the expired siblings",
+    IncrementSkipsExpired(T9) = "an increment never continues an expired contribution",
     /// Removing the last field of a hash would otherwise expose a concurrently written string.
     WriteRemovesOtherTypes(T10) = "a write to a counter, hash or set removes the siblings of other types",
     /// Setting one field would otherwise revive the fields that another member has removed.
@@ -257,6 +257,8 @@ define_rules! {
     ComponentAdoptsLaterTtl(T16) = "a component with a TTL adopts a later TTL update of the components beside it",
     /// A concurrent increment would otherwise revive its writer's total for the whole day.
     ResetLeavesMarkers(T17) = "a reset of a counter leaves a marker for each contribution that may still grow",
+    /// A member that has missed a renewal would otherwise erase a live hash everywhere by adding one field to it.
+    KeepExpiredWithoutMajority(T18) = "a write to a counter, hash or set keeps the expired siblings unless it has read from a majority",
     /// A client that creates and deletes keys would otherwise fill the disk.
     UsageIncludesTombstones(Q1) = "the usage of a prefix is the size of all its keys and records, including tombstones that have not been purged",
     /// One client could otherwise fill the disk. Contexts and markers do not count as growth, because they would block an

@@ -417,11 +417,12 @@ impl World {
         let Some(member) = sim_host.member() else { return Err(Box::new(no_member_running())) };
         let now = member.now(self.now, &sim_host.wall_clock);
         let status = member.status.as_ref();
-        let Some(snapshot) =
+        let Some(mut snapshot) =
             status.and_then(|status| serving_snapshot(status, AccessKind::Write, limits.rules))
         else {
             return Err(Box::new(no_member_running()));
         };
+        snapshot.has_read_majority |= self.has_read_majority;
         let (store, clock, incarnation) = (&member.store, &member.clock, member.incarnation);
         let coordinator = WriteCoordinator {
             store,

@@ -84,9 +84,9 @@ exemptions! {
 
     /// A node that had missed a TTL extension dropped the value at its old expiry.
     MissedExtension, "missed_extension", "A member that has missed an extension hides the value at its old expiry";
-    /// A member that saw an extended value as expired wrote the key, which removed the value everywhere.
+    /// A member that saw an extended value as expired replaced it, which removed the value everywhere.
     WriteAfterMissedExtension, "write_after_missed_extension",
-        "The value can then be lost on all members, if that member writes the key";
+        "The value is then lost on all members if that member replaces or deletes it";
     /// An extension has a timestamp after the expiry that it replaces.
     LateExtension, "late_extension",
         "An extension can be lost if the clocks of other members have already passed the old expiry";

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use gossip::core::{CoreResponse, Event, QuorumRead};
 use gossip::policy::write_groups::{GroupedRequest, form_groups, needs_single_request, results_of};
-use gossip::policy::write_reads::{known_writes, read_level, result_of_single_read};
+use gossip::policy::write_reads::{is_majority, known_writes, read_level, result_of_single_read};
 use gossip::quorum::QuorumError;
 use gossip::rules::Rules;
 use model::{HowMany, Key};
@@ -24,6 +24,7 @@ pub(crate) struct ReadingWrite {
     key: Key,
     context_token: Option<ReceivedContextToken>,
     level: HowMany,
+    reads_majority: bool,
     deadline: Duration,
     /// Each key that is read, with the writes that its entry must have afterwards.
     expectations: Vec<(Key, ReadExpectation)>,
@@ -76,6 +77,7 @@ impl World {
             key,
             context_token,
             level,
+            reads_majority: is_majority(level, member_count),
             deadline: self.now + timeout,
             singles: Vec::new(),
         };
@@ -92,7 +94,8 @@ impl World {
             Ok(()) => {}
             Err(QuorumError::NoMajority(_)) => {
                 self.check_majority_is_missing(host);
-                return self.execute_after_reads(ReadingWrite { expectations: Vec::new(), ..write });
+                let write = ReadingWrite { expectations: Vec::new(), reads_majority: false, ..write };
+                return self.execute_after_reads(write);
             }
             Err(error) => {
                 return self
@@ -143,7 +146,7 @@ impl World {
     }
 
     fn execute_after_reads(&mut self, write: ReadingWrite) {
-        let ReadingWrite { op, key, context_token, deadline, expectations, .. } = write;
+        let ReadingWrite { op, key, context_token, deadline, expectations, reads_majority, .. } = write;
         for (key, expectation) in &expectations {
             let member = self.hosts.get(&op.host).and_then(|host| host.member());
             if let Some(Ok(entry)) = member.map(|member| member.store.get(key)) {
@@ -152,6 +155,8 @@ impl World {
         }
         let timeout = deadline.saturating_sub(self.now);
         let options = op.options.map(|options| RequestOptions { timeout, ..options });
+        self.has_read_majority = reads_majority;
         self.execute_on_key(Op { options, ..op }, key, context_token);
+        self.has_read_majority = false;
     }
 }

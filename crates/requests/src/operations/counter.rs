@@ -91,7 +91,15 @@ impl EntryEditor<'_> {
         amount: i128,
         ttl: Ttl,
     ) -> Result<(), OperationError> {
-        let (counter, dot) = (Counter::from_siblings(entry.siblings()), self.next_dot(entry)?);
+        let dot = self.next_dot(entry)?;
+        // The dot is ahead of this node's clock if a member with a faster one has already started the next value.
+        let is_of_expired_value = |sibling: &Sibling| {
+            sibling.kind() == Kind::Contribution
+                && sibling.expiry() != ttl.expiry
+                && (self.has_expired(sibling.expiry()) || sibling.expiry().is_expired_at(dot.hlc))
+                && self.is_enabled(Rule::IncrementSkipsExpired)
+        };
+        let counter = Counter::from_siblings(entry.siblings().iter().filter(|sibling| !is_of_expired_value(sibling)));
         // An imported total may come from a cluster whose clocks were ahead. It must not hide this increment.
         let day_end = self.end_of_day(dot.hlc.max(counter.cutoff()));
         let own =
@@ -123,7 +131,10 @@ impl EntryEditor<'_> {
             .filter_map(Sibling::contribution)
             .map(|contribution| contribution.day_end);
         let final_days: Vec<Hlc> = days.filter(is_final).collect();
-        if final_days.len() < self.limits.compaction_threshold {
+        // The total would give the amounts of expired siblings a new TTL.
+        let is_expired_part =
+            |sibling: &Sibling| sibling.kind() != Kind::ResetMarker && self.has_expired(sibling.expiry());
+        if final_days.len() < self.limits.compaction_threshold || entry.siblings().iter().any(is_expired_part) {
             return Ok(());
         }
         let counter = Counter::from_siblings(entry.siblings());

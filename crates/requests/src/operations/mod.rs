@@ -132,8 +132,8 @@ impl EntryEditor<'_> {
     /// Completes a write that is not a removal, and checks it against the limits. A merge can exceed the limits on
     /// components, so the result may be as large as any of the `sources` from which it was built.
     pub(crate) fn finish_addition(&self, entry: Entry, sources: &[&Entry]) -> Result<Entry, OperationError> {
-        let (count, bytes) = component_size(&entry);
-        let source_sizes = || sources.iter().map(|source| component_size(source));
+        let (count, bytes) = self.component_size(&entry);
+        let source_sizes = || sources.iter().map(|source| self.component_size(source));
         if count > COMPONENTS_MAX && source_sizes().all(|(source_count, _)| count > source_count) {
             return Err(WriteLimitError::TooManyComponents.into());
         }
@@ -144,6 +144,29 @@ impl EntryEditor<'_> {
         let entry = coordinator::compact_context(entry, self.snapshot.watermark, self.limits);
         coordinator::check_writer_limit(&entry, self.limits)?;
         Ok(entry)
+    }
+
+    /// Returns the number of components, and the total size of the names and values among them. Concurrent writes of one
+    /// field or element count once. Reset markers and expired siblings do not count, so that a key can always be
+    /// replaced.
+    fn component_size(&self, entry: &Entry) -> (usize, usize) {
+        let (mut counter_parts, mut sizes) = (0, BTreeMap::new());
+        let unexpired = entry.siblings().iter().filter(|sibling| !self.has_expired(sibling.expiry()));
+        for component in unexpired.filter_map(Sibling::component) {
+            let value_type = component.kind().value_type();
+            let (name, value_bytes) = match component {
+                Component::Field { name, value } => (name, value.len()),
+                Component::Element(name) => (name, 0),
+                Component::ResetMarker(_) => continue,
+                Component::Contribution(_) | Component::CompactedTotal { .. } => {
+                    counter_parts += 1;
+                    continue;
+                }
+            };
+            let bytes = name.len() + value_bytes;
+            sizes.insert((value_type, name), bytes);
+        }
+        (counter_parts + sizes.len(), sizes.into_values().sum())
     }
 
     /// Performs an action, and returns [`Outcome::number`].
@@ -273,17 +296,18 @@ impl EntryEditor<'_> {
         Ok(())
     }
 
-    /// Removes what a write to a component must not build on or expose: expired siblings, and those of other types.
+    /// Removes what a write to a component must not expose: the siblings of other types, and the expired ones that no
+    /// renewal can revive.
     pub(crate) fn prepare(&self, entry: &mut Entry, value_type: ValueType) -> Result<(), OperationError> {
         let expired = self.store_ttls_and_find_expired(entry);
-        if self.is_enabled(Rule::WriteRemovesExpiredSiblings) {
-            entry.remove_siblings(|sibling| expired.contains(&sibling.dot()));
-        }
+        let renewable = self.renewable_dots(entry, &expired);
+        entry.remove_siblings(|sibling| expired.contains(&sibling.dot()) && !renewable.contains(&sibling.dot()));
         remove_markers_of_absent_value(entry);
         let has_other_type = |sibling: &Sibling| {
             sibling.kind().value_type() != value_type
                 && sibling.kind() != Kind::ResetMarker
                 && !self.is_spared(sibling)
+                && !renewable.contains(&sibling.dot())
         };
         if self.is_enabled(Rule::WriteRemovesOtherTypes) && entry.siblings().iter().any(has_other_type) {
             let before = BeforeReset::of_counter(entry);
@@ -349,25 +373,4 @@ fn name_of(sibling: &Sibling, value_type: ValueType) -> Option<Bytes> {
 
 fn has_name(value: Option<&Value>, name: &[u8]) -> bool {
     value.is_some_and(|value| value.contents.part(name).is_some())
-}
-
-/// Returns the number of components, and the total size of the names and values among them. Concurrent writes of one
-/// field or element count once. Reset markers do not count, so that a key can always be replaced.
-fn component_size(entry: &Entry) -> (usize, usize) {
-    let (mut counter_parts, mut sizes) = (0, BTreeMap::new());
-    for component in entry.siblings().iter().filter_map(Sibling::component) {
-        let value_type = component.kind().value_type();
-        let (name, value_bytes) = match component {
-            Component::Field { name, value } => (name, value.len()),
-            Component::Element(name) => (name, 0),
-            Component::ResetMarker(_) => continue,
-            Component::Contribution(_) | Component::CompactedTotal { .. } => {
-                counter_parts += 1;
-                continue;
-            }
-        };
-        let bytes = name.len() + value_bytes;
-        sizes.insert((value_type, name), bytes);
-    }
-    (counter_parts + sizes.len(), sizes.into_values().sum())
 }

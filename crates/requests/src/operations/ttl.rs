@@ -10,6 +10,10 @@ use model::{Component, Dot, Entry, Expiry, Hlc, Kind, Sibling, Ttl, TtlMarker, V
 use super::{EntryEditor, OperationError};
 use crate::coordinator::{self, WriteLimitError};
 
+/// A write keeps the expired siblings with this many distinct expiry times, because each window of a rate limiter adds one.
+/// It prefers the earliest, which the other side of a partition is most likely to have.
+const KEPT_EXPIRIES_MAX: usize = 3;
+
 /// The TTL of a value that a write is about to replace or delete.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct InheritableTtl {
@@ -92,7 +96,26 @@ impl EntryEditor<'_> {
         entry.siblings().iter().zip(ttls).filter(has_expired).map(|(sibling, _)| sibling.dot()).collect()
     }
 
-    fn has_expired(&self, expiry: Expiry) -> bool {
+    /// Returns those of the `expired` dots that a write keeps, because another member may have renewed their siblings. The
+    /// entry must have its adopted TTLs stored.
+    pub(super) fn renewable_dots(&self, entry: &Entry, expired: &BTreeSet<Dot>) -> BTreeSet<Dot> {
+        if self.snapshot.has_read_majority || !self.is_enabled(Rule::KeepExpiredWithoutMajority) {
+            return BTreeSet::new();
+        }
+        // Only a sibling whose own TTL ends before the write stays hidden beside it. This node has every renewal of a TTL
+        // that ends before the watermark.
+        let is_renewable = |sibling: &&Sibling| {
+            expired.contains(&sibling.dot())
+                && sibling.expiry().is_expired_at(Hlc::new(self.wall_ms, 0))
+                && !sibling.expiry().is_expired_at(self.snapshot.watermark)
+        };
+        let siblings = entry.siblings().iter().filter(is_renewable);
+        let expiries: BTreeSet<Expiry> = siblings.clone().map(Sibling::expiry).collect();
+        let latest = expiries.into_iter().take(KEPT_EXPIRIES_MAX).next_back();
+        siblings.filter(|sibling| Some(sibling.expiry()) <= latest).map(Sibling::dot).collect()
+    }
+
+    pub(super) fn has_expired(&self, expiry: Expiry) -> bool {
         expiry.is_expired_at(Hlc::end_of_millisecond(self.now_ms))
     }
 

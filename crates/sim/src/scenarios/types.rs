@@ -77,7 +77,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         script: increment_races_with_first_ttl,
     },
     Scenario {
-        rule: Rule::WriteRemovesExpiredSiblings,
+        rule: Rule::IncrementSkipsExpired,
         description: "A rate limiter's window has expired but is still on disk. If an increment built on it, the \
                 new window would start with the old total.",
         configure: default_config,
@@ -138,6 +138,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
                 would bring back its member's total for the whole day.",
         configure: default_config,
         script: increment_races_with_reset,
+    },
+    Scenario {
+        rule: Rule::KeepExpiredWithoutMajority,
+        description: "A member is cut off while a hash is renewed, and adds a field after the old expiry. If it removed \
+                the fields that it sees as expired, the renewed hash would lose them on all members.",
+        configure: default_config,
+        script: field_is_set_after_missed_renewal,
     },
 ];
 
@@ -374,6 +381,19 @@ fn member_misses_extension(world: &mut World) -> Result<(), Violation> {
     write(world, 1, &[UpdateTtl(HOUR)])?;
     world.run_for(secs(70))?;
     expect(world, &ALL, Some("a"))
+}
+
+fn field_is_set_after_missed_renewal(world: &mut World) -> Result<(), Violation> {
+    start(world)?;
+    write(world, 1, &[SetField('a'), UpdateTtl(Some(secs(10)))])?;
+    world.sync_all_pairs(&ALL)?;
+    world.inject(&partition(&[3], secs(30)));
+    write(world, 1, &[UpdateTtl(HOUR)])?;
+    world.run_for(secs(15))?;
+    write(world, 3, &[SetField('b')])?;
+    expect(world, &[h(3)], Some("b"))?;
+    world.run_for(secs(30))?;
+    expect(world, &ALL, Some("a,b"))
 }
 
 fn rumor_of_dropped_value(world: &mut World) -> Result<(), Violation> {

@@ -335,8 +335,9 @@ fn assert_all_explained(depth: usize) {
         (&[AddElement('a'), UpdateTtl(Some(SHORT))], SET_REQUESTS),
     ];
     let mut violation_count = 0;
-    for (start, requests) in starts {
-        let Report { explained, violations } = enumerate(start, requests, depth, Cluster::default());
+    for ((start, requests), removes_expired) in starts.into_iter().flat_map(|start| [(start, false), (start, true)]) {
+        let cluster = Cluster { removes_expired, ..Cluster::default() };
+        let Report { explained, violations } = enumerate(start, requests, depth, cluster);
         println!("after {start:?}: {} violations, and {explained:?}", violations.len());
         violations.iter().take(10).for_each(|(_, violation)| println!("  {violation}"));
         violation_count += violations.len();

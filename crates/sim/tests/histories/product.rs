@@ -48,6 +48,8 @@ impl TimeSource for RequestClock {
 pub struct Cluster {
     pub bounds: GcBounds,
     pub rules: Rules,
+    /// Whether writes remove the expired siblings, as they do after a read from a majority.
+    pub removes_expired: bool,
 }
 
 impl Cluster {
@@ -60,7 +62,7 @@ impl Cluster {
     pub fn execute(&self, entry: &Entry, event: &Event, export: &Entry) -> Option<Entry> {
         let editor = EntryEditor {
             limits: &WriteLimits { rules: self.rules, ..WriteLimits::default() },
-            snapshot: ServingSnapshot { watermark: self.bounds.watermark, ..ServingSnapshot::default() },
+            snapshot: ServingSnapshot { watermark: self.bounds.watermark, has_read_majority: self.removes_expired, ..ServingSnapshot::default() },
             incarnation: WriterId(event.member as u64 + 1),
             clock: &RequestClock(Cell::default()),
             wall_ms: event.time,

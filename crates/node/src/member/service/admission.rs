@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt;
+use gossip::policy::write_reads::is_majority;
 use gossip::quorum::QuorumError;
 use history::record::Cause;
 use model::{Entry, HowMany, Key};
@@ -109,7 +110,9 @@ impl MemberService {
             Err(error) => return Err(member.write_read_error(read_quorum, error)),
         };
         let shortfall = Shortfall { lacks_read, copies: None };
-        let write = self.admit_write(options)?;
+        let mut write = self.admit_write(options)?;
+        write.serving.snapshot.has_read_majority =
+            !lacks_read && is_majority(read_quorum.consistency_level, member.status.borrow().members.len());
         Ok(AdmittedWrite { quorum: write.quorum.started_with(quorum), shortfall, ..write })
     }
 
