@@ -1,13 +1,15 @@
 //! Tests the hybrid logical clock in real processes. A dot (the unique ID of a write) must never be reused,
 //! and clock skew must be reported.
 //!
-//! The tests simulate clock changes by editing the `clock` file. It holds the reservation, which is a
+//! Most tests simulate clock changes by editing the `clock` file. It holds the reservation, which is a
 //! persisted upper bound on the timestamps that the node has issued.
 
 use std::collections::BTreeSet;
 use std::fs;
 
-use crate::support::{Api, Cluster, FAST_REPAIR, WAIT_TIMEOUT, copy_dir, parse_json, run_cli, wait_until};
+use crate::support::{
+    Api, Cluster, FAST_REPAIR, WAIT_TIMEOUT, build_fault_shim, copy_dir, parse_json, run_cli, wait_until,
+};
 use gossip::meta::Meta;
 use hyper::Method;
 use jiff::Timestamp;
@@ -128,6 +130,37 @@ fn clock_rollback_keeps_timestamps_monotonic_and_is_reported() {
     cluster.wait_equal_roots();
     cluster.api(1).put("k", "later");
     cluster.wait_everywhere("k", Some("later"));
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+fn member_whose_clock_differs_from_the_majority_serves_again_once_it_is_corrected() {
+    let mut cluster = Cluster::start(3, &[]);
+    let (switch, mut command) = (cluster.temp_dir().join("ahead"), cluster.nodes[2].command());
+    command.env("LD_PRELOAD", build_fault_shim(cluster.temp_dir())).env("CLOCK_AHEAD", &switch);
+    cluster.nodes[2].stop();
+    cluster.nodes[2].start_with(command);
+    cluster.nodes[2].wait_ready();
+    let api = cluster.api(2);
+    cluster.api(0).put("session?ttl=30m&w=all", "ada");
+
+    fs::write(&switch, "").unwrap();
+    wait_until("the member is not ready", WAIT_TIMEOUT, || {
+        let response = api.fetch("/readyz")?;
+        let is_reported =
+            response.status == 503 && response.text().contains("ahead of those of most members");
+        if is_reported { Ok(()) } else { Err(response.text()) }
+    });
+    for response in [api.fetch("/v1/kv/session").unwrap(), api.try_put("code?ttl=60s&w=1", "1234").unwrap()] {
+        assert_eq!((response.status, response.problem_type().as_deref()), (503, Some("not-ready")));
+    }
+    cluster.api(0).put("meanwhile?w=all", "v");
+    assert_eq!(cluster.api(1).fetch("/readyz").unwrap().status, 200);
+
+    fs::remove_file(&switch).unwrap();
+    cluster.nodes[2].wait_ready();
+    let values = ["session", "meanwhile", "code"].map(|key| api.get_text(key));
+    assert_eq!(values, [Some("ada".into()), Some("v".into()), None]);
 }
 
 /// Simulates a node that ran while the system clock was a year ahead, and restarts after the clock was

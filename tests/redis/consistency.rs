@@ -1,5 +1,8 @@
 //! Tests which members the writes of a Redis connection involve.
 
+use std::thread;
+use std::time::Duration;
+
 use super::{add_follower, add_redis_ports};
 use crate::cluster::consistency::{FLAGS, observe_with_majority};
 use crate::support::{Cluster, RedisClient};
@@ -31,5 +34,29 @@ fn writes_involve_a_majority_unless_the_user_is_local() {
             (counts, writes, cluster.api(0).list_keys(&format!("redis/{}/", first_database + round)).len())
         });
         assert_eq!(observed, ("OK 6 0".into(), "2 2 nil nil OK".into(), 0));
+    }
+}
+
+#[test]
+fn write_at_a_member_that_has_missed_a_renewal_erases_nothing() {
+    const TTL: Duration = Duration::from_secs(5);
+    let mut cluster = Cluster::new(3, &["--allow-drills"]);
+    let members = add_redis_ports(&mut cluster);
+    cluster.start_all();
+    let (mut majority, mut cut_off) = (RedisClient::connect(members[0]), RedisClient::connect(members[2]));
+    // The member that will be cut off writes the values, so that its own increment is among the expired ones.
+    run(&mut cut_off, &["HSET cart user ada", "INCRBY count 100"]);
+    cluster.wait_equal_roots();
+    cluster.api(2).isolate("10m");
+    // The majority gets only the later TTL, so a slow machine cannot make its renewal come too late.
+    let expire = |key: &str| format!("EXPIRE {key} {}", TTL.as_secs());
+    assert_eq!(run(&mut cut_off, &[&expire("cart"), &expire("count")]), "1 1");
+    assert_eq!(run(&mut majority, &["AUTH local any", "EXPIRE cart 3600", "EXPIRE count 3600"]), "OK 1 1");
+    thread::sleep(TTL);
+    assert_eq!(run(&mut cut_off, &["HSET cart seen now", "HLEN cart", "INCR count"]), "1 1 1");
+
+    cluster.heal(2);
+    for client in [&mut majority, &mut cut_off] {
+        assert_eq!(run(client, &["HGET cart user", "HGET cart seen", "GET count"]), "ada now 101");
     }
 }

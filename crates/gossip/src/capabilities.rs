@@ -26,9 +26,12 @@ impl Capabilities {
     pub const REQUIRED: Self = Self(0xffff).without(Self::COMPRESSION).without(Self::LARGE_WINDOWS);
     /// The node accepts the batches for which [`crate::quorum::BatchItems::is_read`] holds, and the responses to them.
     pub const BATCH_READS: Self = Self(1 << 16);
+    /// The node answers [`crate::wire::Frame::ClockRequest`].
+    pub const CLOCK_READINGS: Self = Self(1 << 17);
+    /// The node accepts [`crate::repair::session::SessionFrame::OpenPull`].
+    pub const PULLS: Self = Self(1 << 18);
     /// Every capability of this version.
-    pub const ALL: Self =
-        Self(Self::REQUIRED.0 | Self::COMPRESSION.0 | Self::LARGE_WINDOWS.0 | Self::BATCH_READS.0);
+    pub const ALL: Self = Self((1 << 19) - 1);
 
     /// Creates a set from its wire encoding, ignoring the bits that this version does not know.
     pub fn from_bits(bits: u64) -> Self {

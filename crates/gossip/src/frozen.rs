@@ -181,7 +181,8 @@ fn session_frames() -> Vec<(&'static str, SessionFrame)> {
     // A *remainder* is the digest of the entries that a session found to be identical on both sides.
     let remainder = tree_summary().root;
     let mut frames = each!(SessionFrame {
-        Open "SessionFrame::Open" = SessionFrame::Open(Box::new(open)),
+        Open "SessionFrame::Open" = SessionFrame::Open(Box::new(open.clone())),
+        OpenPull "SessionFrame::OpenPull" = SessionFrame::OpenPull(Box::new(open)),
         Diff "SessionFrame::Diff" = SessionFrame::Diff(diff),
         Offers "SessionFrame::Offers" =
             SessionFrame::Offers(Offers { packed: pack_offers(&offers), is_last: true, truncated: false }),
@@ -348,6 +349,8 @@ fn frame_encoding_is_stable() {
         BatchKeys "Frame::BatchKeys" = Frame::BatchKeys(Box::new(quorum::BatchKeys {
             request_id: 7, watermark: at(0), page: quorum::KeyPage { keys: vec![key("a")], next: Some(key("b")) },
         })),
+        ClockRequest "Frame::ClockRequest" = Frame::ClockRequest { sent_at_ms: 7 },
+        ClockReading "Frame::ClockReading" = Frame::ClockReading { sent_at_ms: 7, wall_ms: 1_700_000_000_000 },
         // `request_frames` and `session_frames` add more examples of the following variants.
         Session "Frame::Session" = Frame::Session { id, body: SessionFrame::Opened(OpenResponse::Busy) },
         PromiseResponse "Frame::PromiseResponse" = Frame::PromiseResponse(PromiseResponse {

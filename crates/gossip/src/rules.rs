@@ -221,6 +221,12 @@ define_rules! {
     WriteReadsFirst(H53) = "a write that needs other members merges their entries before it is applied",
     /// A busy or distant cluster would otherwise keep its writes on one disk, although all members are there.
     WaitWhileMajorityAnswers(H54) = "a write proceeds without a majority only if too many members are down, refuse it, or have been silent for a second",
+    /// Two members that have both missed a delete are identical. Each would otherwise report that it is ready, and a load
+    /// balancer would send it clients.
+    CurrentNeedsMajority(H55) = "a member that has started or returned is current only once it has received all that a majority has had since",
+    /// A member whose clock is two hours ahead would otherwise take live values for expired, erase them with its next write,
+    /// and store a TTL of a minute as one of two hours.
+    WrongClockServesNoClients(H56) = "a member whose clock is more than 5 s from those of a majority serves no clients",
     /// A restored or cloned member would otherwise continue a stale total, and replace its own later increments.
     ContributionPerIncarnation(T1) = "a counter's contribution belongs to one incarnation, not to a member",
     /// An import assigns new dots, so importing a counter at two members would otherwise count it twice.

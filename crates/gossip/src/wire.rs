@@ -116,6 +116,15 @@ pub enum Frame {
     RelayRequest(RelayRequest),
     BatchEntries(Box<BatchEntries>),
     BatchKeys(Box<BatchKeys>),
+    /// Asks for the receiver's wall clock. The time is that of the sender's monotonic clock.
+    ClockRequest {
+        sent_at_ms: u64,
+    },
+    ClockReading {
+        /// The time from the request.
+        sent_at_ms: u64,
+        wall_ms: u64,
+    },
 }
 
 /// Whether a frame may change places with others in the send queue.
@@ -152,6 +161,8 @@ impl Frame {
             | Self::KeyResponse { .. }
             | Self::Zones(_)
             | Self::DownloadClaim(_)
+            | Self::ClockRequest { .. }
+            | Self::ClockReading { .. }
             | Self::History(_) => Precedence::Urgent,
             Self::Session { .. }
             | Self::PatchedRumor { .. }
@@ -208,6 +219,8 @@ impl Frame {
                 | Self::History(_)
                 | Self::DownloadClaim(_)
                 | Self::Link(_)
+                | Self::ClockRequest { .. }
+                | Self::ClockReading { .. }
                 | Self::VerificationRequest(_)
                 | Self::VerificationAges(_)
                 | Self::RelayRequest(_)

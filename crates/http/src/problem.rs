@@ -889,7 +889,7 @@ kinds! {
     /// Four followers have forwarded the request, and it has not reached a member.
     TooManyHops LOOP_DETECTED "too-many-hops" "The request was forwarded too often" NOT_STORED
         "Check that the `follow` settings lead to a member, or send the request to a member.";
-    /// The node has not joined yet, is behind, leaving or stopping, or was removed. Also returned if the node
+    /// The node has not joined yet, is behind, leaving or stopping, has a wrong clock, or was removed. Also returned if the node
     /// has reached its limit of concurrent exports, or if a follower is too stale or cannot reach a seed to
     /// forward the request.
     NotReady SERVICE_UNAVAILABLE "not-ready" "This node is not ready" NOT_STORED

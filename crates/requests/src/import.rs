@@ -14,6 +14,7 @@
 //! marker that applies to it. A counter that is restored or undeleted is written as one starting value instead.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use gossip::rules::Rule;
 use model::{Component, Contents, Contribution, Counter, Entry, Expiry, Hlc, Kind, Sibling, Ttl, Value};
@@ -83,7 +84,7 @@ pub fn import_entry(
     if options.restore {
         editor.reset(&mut entry, |_| Ok(()))?;
     }
-    remove_markers_of_absent_value(&mut entry);
+    remove_markers_of_absent_value(&mut entry, &BTreeSet::new());
     // A value that returns is a new write. Its TTL must win against those that it replaces, and its counter must not
     // continue the contributions that other members may still add to.
     let is_returning = options.restore || selected.iter().all(|(_, status)| *status != ImportStatus::Missing);

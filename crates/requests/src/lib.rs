@@ -79,8 +79,8 @@ pub struct ServingSnapshot {
 
 /// Returns the snapshot under which to serve a request, or `None` if the node must reject it.
 ///
-/// A leaving node serves reads until it has left. A node that may lack data (`Behind`) serves nothing. A node
-/// whose store has failed still admits requests: reads succeed where possible, and the store itself rejects
+/// A leaving node serves reads until it has left. A node that may lack data (`Behind`), or whose clock is wrong, serves
+/// nothing. A node whose store has failed still admits requests: reads succeed where possible, and the store itself rejects
 /// writes with the reason.
 pub fn serving_snapshot(status: &Status, access: AccessKind, rules: Rules) -> Option<ServingSnapshot> {
     let can_serve = match status.serving {
@@ -89,7 +89,9 @@ pub fn serving_snapshot(status: &Status, access: AccessKind, rules: Rules) -> Op
         ServingState::Behind => !rules.is_enabled(Rule::BehindNodeRejectsClients),
         ServingState::Starting | ServingState::Removed | ServingState::Stopping => false,
     };
-    can_serve.then_some(ServingSnapshot {
+    let has_wrong_clock =
+        status.clock_error_ms.is_some() && rules.is_enabled(Rule::WrongClockServesNoClients);
+    (can_serve && !has_wrong_clock).then_some(ServingSnapshot {
         membership_version: status.membership_version,
         watermark: status.gc.watermark,
         node_writer: status.node.0,

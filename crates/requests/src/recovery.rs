@@ -8,6 +8,8 @@
 //! it, which excludes every later write. Fields, elements and contributions are matched by their payloads, so a
 //! repeated recovery adds nothing.
 
+use std::collections::BTreeSet;
+
 use api::RecoveryOutcome;
 use model::{Component, Contribution, Counter, Dot, Entry, Expiry, Hlc, Kind, Sibling, Ttl, WriterId};
 
@@ -307,7 +309,7 @@ fn add_siblings(
     let mut missing: Vec<_> = saved.siblings().iter().zip(outcomes).collect();
     missing.retain(|(_, outcome)| **outcome == RecoveryOutcome::Brought);
     if !missing.is_empty() {
-        remove_markers_of_absent_value(entry);
+        remove_markers_of_absent_value(entry, &BTreeSet::new());
     }
     // The adoption of TTLs depends on the times of the writes, so it is computed with the original dots.
     let mut merged = entry.clone();

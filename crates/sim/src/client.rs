@@ -554,6 +554,7 @@ impl World {
             deleted_without_dot: false,
             resurrection: None,
             members_at_majority_ack: BTreeSet::new(),
+            majority_ack_at: None,
         };
         self.ledger.record_write(dot, ledger_write, replaced_dots);
     }

@@ -145,6 +145,7 @@ impl Runtime for HostRuntime<'_> {
 
     fn update_status(&mut self, status: Status) {
         self.world.check_no_false_down(self.id, &status);
+        self.world.check_ready_member(self.id, &status);
         if let Some(member) = self.member() {
             member.status = Some(status);
         }

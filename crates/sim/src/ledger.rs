@@ -6,6 +6,7 @@
 //! is the time up to which expired values can be removed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::membership::MembershipVersion;
@@ -47,6 +48,8 @@ pub(crate) struct LedgerWrite {
     pub(crate) resurrection: Option<Exemption>,
     /// The membership under which a majority acknowledged the write. Empty if no majority acknowledged it.
     pub(crate) members_at_majority_ack: BTreeSet<NodeId>,
+    /// The time of that acknowledgement.
+    pub(crate) majority_ack_at: Option<Duration>,
 }
 
 /// Returns a hash of the sibling that no TTL update changes.

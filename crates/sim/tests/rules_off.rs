@@ -9,7 +9,7 @@ use sim::{Rule, Rules};
 /// the protocol or to plan generation invalidates a row, the test prints a replacement seed.
 const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::DeleteMakesDot, 0, "purged"),
-    (Rule::NoDotReuse, 6, "dots"),
+    (Rule::NoDotReuse, 6, "vector"),
     (Rule::ExactContexts, 0, "covered"),
     (Rule::ContextCoversOnlyReturnedSiblings, 0, "covered"),
     (Rule::MergeAcceptsAnySize, 34, "vector"),

@@ -89,6 +89,8 @@ scenario_tests! {
     h52_incomplete_hints_verify_nothing: HandoffProvesNothing,
     h53_delete_removes_what_a_majority_has_confirmed: WriteReadsFirst,
     h54_slow_members_still_store_a_write: WaitWhileMajorityAnswers,
+    h55_two_stale_members_do_not_vouch_for_each_other: CurrentNeedsMajority,
+    h56_fast_clock_erases_nothing: WrongClockServesNoClients,
     t1_restored_member_loses_no_increment: ContributionPerIncarnation,
     t2_counter_imported_twice_counts_once: ContributionNamesWriter,
     t3_compaction_hides_no_increment: CompactOnlyBelowWatermark,

@@ -72,7 +72,8 @@ impl Source {
             membership_hash: status.membership_version.short_hash(),
             staleness: status.majority_data_as_of(now).map(|as_of| now.mono.saturating_sub(as_of.mono)),
             path: Path { member_url: own_status.and_then(|member| member.http.clone()), ..Path::default() },
-            wall_ms: Some(now.wall_ms),
+            // Followers would expire values by a wrong clock if it is the earlier one.
+            wall_ms: if status.clock_error_ms.is_none() { Some(now.wall_ms) } else { None },
             requires_token: false,
             session_bytes_per_second: status.governor.cap_bytes_per_second,
             session_paused_percent: status.governor.paused_percent,

@@ -90,8 +90,14 @@ impl Core {
                 }
             }
             Frame::DownloadClaim(claim) => self.sessions(env).handle_download_claim(from, claim),
+            Frame::ClockRequest { sent_at_ms } => {
+                self.node.send(from, Frame::ClockReading { sent_at_ms, wall_ms: env.now.wall_ms })
+            }
+            Frame::ClockReading { sent_at_ms, wall_ms } => {
+                self.clock_check.handle_reading(from, sent_at_ms, wall_ms, env.now.mono)
+            }
             Frame::CatchingUp(is_catching_up) => {
-                self.catch_up.handle_announcement(from, is_catching_up, &mut self.repair, env.now.mono);
+                self.catch_up.handle_announcement(from, is_catching_up);
                 self.node.status_dirty = true;
             }
             Frame::MembershipUpdate(update) => {
@@ -155,7 +161,7 @@ impl Core {
         match self.node.take_op(op) {
             Some(PendingOp::Session(id)) => {
                 if let Some(session) = self.repair.session(id) {
-                    self.catch_up.handle_entries(session.peer(), changed.contains(&true));
+                    self.catch_up.handle_entries(session.peer(), changed.contains(&true), env.now.mono);
                 }
                 self.sessions(env).handle_session_entries_stored(id);
             }
@@ -247,7 +253,7 @@ impl Core {
 
 /// Rejects a frame because its sender or this node is not a member.
 fn reject_non_member(from: NodeId, frame: &Frame, node: &mut LocalNode) {
-    if let Frame::Session { id, body: SessionFrame::Open(_) } = frame {
+    if let Frame::Session { id, body: SessionFrame::Open(_) | SessionFrame::OpenPull(_) } = frame {
         let body = SessionFrame::Abort(AbortReason::NotMember);
         node.send(from, Frame::Session { id: *id, body });
         node.send_membership(from);

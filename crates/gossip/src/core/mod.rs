@@ -31,6 +31,7 @@
 //! | `unreplicated` | `UnreplicatedScan` | after a removal, saving values that only this node may have |
 //! | `gc` | `GarbageCollector` | publishing, the GC bounds, purging tombstones, and detecting restores |
 //! | `catch_up` | `CatchUp` | whether this member has returned and still lacks newer data |
+//! | `clock_check` | `ClockCheck` | whether this member's clock differs from a majority's |
 //! | `absences` | `Absences` | the peers for which the store records hints |
 //! | `verifications` | `Verifications` | how recent this node's copy of each member's data is |
 //! | `rumors` | `Rumors` | sending and receiving rumors |
@@ -57,6 +58,7 @@
 mod absences;
 mod auto_eviction;
 mod catch_up;
+mod clock_check;
 mod dispatch;
 mod event;
 mod eviction;
@@ -102,6 +104,7 @@ use storage::{Seq, Store};
 use self::absences::Absences;
 use self::auto_eviction::AutoEviction;
 use self::catch_up::CatchUp;
+use self::clock_check::ClockCheck;
 use self::eviction::Evictions;
 use self::gc::GarbageCollector;
 use self::joining::Joins;
@@ -265,6 +268,7 @@ pub struct Core {
     gc: GarbageCollector,
     repair: RepairScheduler,
     catch_up: CatchUp,
+    clock_check: ClockCheck,
     absences: Absences,
     verifications: Verifications,
     /// The first timestamp of this incarnation.
@@ -311,7 +315,8 @@ impl Core {
             unreplicated_scan: UnreplicatedScan::default(),
             gc: GarbageCollector::new(&node.meta.membership, env.now.mono),
             repair,
-            catch_up: CatchUp::new(should_wait_for_peer, &node, env.now.mono),
+            catch_up: CatchUp::new(should_wait_for_peer, &node, env.now),
+            clock_check: ClockCheck::default(),
             absences: Absences::new(&node, &peers, env),
             verifications: Verifications::default(),
             started_at: contact.stamp,
@@ -361,6 +366,7 @@ impl Core {
                 self.handle_connected(peer, incarnation, address, env);
                 if is_outbound {
                     self.announce_zones(peer);
+                    self.clock_check.request_if_due(peer, &mut self.node, &self.peers, env.now.mono);
                 }
                 self.peers.record_capabilities(peer, incarnation, capabilities);
             }

@@ -112,6 +112,7 @@ impl Core {
                 self.sessions(env).end_session_with_peer(peer);
                 self.gc.resend_all_publications(peer);
                 self.catch_up.remove_peer(peer);
+                self.clock_check.remove_peer(peer);
                 self.absences.forget(peer, env);
                 self.verifications.remove(peer);
                 self.peers.remove_peer(peer, &mut self.node, &mut self.repair, env);
@@ -177,7 +178,8 @@ impl Core {
             };
             self.sessions(env).end_session_with_peer(peer);
             self.repair.cancel_request(peer);
-            self.catch_up.handle_peer_down(peer, &self.node, &self.peers);
+            self.catch_up.handle_peer_down(peer, &self.node, env.now.mono);
+            self.clock_check.remove_peer(peer);
             if peer_down.should_disconnect {
                 self.node.emit(Action::Disconnect { peer, permanent: false });
             }
@@ -205,7 +207,7 @@ impl Core {
             // Sending opens an outbound connection, which shows whether the peer is reachable from here.
             self.peers.ensure_membership_sent(peer, &mut self.node);
         }
-        self.catch_up.handle_connected(peer, is_outbound, &mut self.node, &mut self.repair, env.now.mono);
+        self.catch_up.handle_connected(peer, is_outbound, &mut self.node);
         if is_outbound {
             self.absences.record_return(peer, env);
         }
@@ -236,7 +238,7 @@ impl Core {
         self.gc.resend_all_publications(peer);
         self.gc.record_incarnation(peer, env.now.mono);
         if self.peers.has_known_incarnation(peer) {
-            self.catch_up.handle_peer_restart(peer);
+            self.clock_check.remove_peer(peer);
         }
         self.peers.reset_peer(peer, incarnation, &mut self.node, &mut self.repair, env);
     }

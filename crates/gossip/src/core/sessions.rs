@@ -130,8 +130,10 @@ impl SessionHost for CoreHost<'_> {
     }
 
     fn send_frame(&mut self, peer: NodeId, id: SessionId, frame: SessionFrame, required_seq: Seq) {
-        if matches!(frame, SessionFrame::Open(_) | SessionFrame::Opened(_)) {
-            self.core.catch_up.announce_to(peer, &mut self.core.node);
+        if matches!(frame, SessionFrame::Open(_) | SessionFrame::OpenPull(_) | SessionFrame::Opened(_)) {
+            let Core { node, peers, catch_up, clock_check, .. } = &mut *self.core;
+            catch_up.announce_to(peer, node);
+            clock_check.request_if_due(peer, node, peers, self.env.now.mono);
         }
         if matches!(frame, SessionFrame::Open(_)) && self.core.peers.skips_some_peers(&self.core.node) {
             self.core.node.send(peer, Frame::VerificationRequest(id.number));
@@ -250,7 +252,7 @@ impl SessionHost for CoreHost<'_> {
     }
 
     fn record_session_end(&mut self, session: &Session, outcome: &SessionOutcome) {
-        self.core.catch_up.handle_session_end(session, outcome, &mut self.core.repair, self.env.now.mono);
+        self.core.catch_up.handle_session_end(session, outcome, self.env.now.mono);
         let is_verified = matches!(outcome, SessionOutcome::Identical);
         self.core.verifications.handle_session_end(session, is_verified, &self.core.node);
         if is_verified {

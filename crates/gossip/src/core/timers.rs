@@ -44,6 +44,8 @@ pub(super) enum Timer {
     Sessions,
     /// This node starts or finishes catching up, or stops waiting for that.
     CatchUp,
+    /// This node compares its clock with the readings of its peers, and renews those while it differs.
+    ClockCheck,
     /// The store updates its ordered key index. It defers these updates during a repair.
     Maintenance,
     /// Quorum requests are retried or time out.
@@ -65,7 +67,7 @@ struct TimerEntry {
 
 impl Timer {
     /// All timers, in the order in which they are polled.
-    const ALL: [Self; 18] = [
+    const ALL: [Self; 19] = [
         Self::StartupWait,
         Self::Liveness,
         Self::RetryDownMembers,
@@ -79,6 +81,7 @@ impl Timer {
         Self::Leave,
         Self::Sessions,
         Self::CatchUp,
+        Self::ClockCheck,
         Self::Maintenance,
         Self::Quorums,
         Self::Rumors,
@@ -139,7 +142,11 @@ impl Timer {
             },
             Self::CatchUp => TimerEntry {
                 deadline: |core| core.catch_up.next_deadline().filter(|_| !core.node.stopping),
-                poll: |core, env| core.catch_up.poll(&mut core.node, &core.peers, &core.repair, env.now.mono),
+                poll: |core, env| core.catch_up.poll(&mut core.node, &core.peers, &mut core.repair, env.now),
+            },
+            Self::ClockCheck => TimerEntry {
+                deadline: |core| core.clock_check.next_deadline().filter(|_| !core.node.stopping),
+                poll: |core, env| core.clock_check.poll(&mut core.node, &core.peers, env.now),
             },
             Self::Maintenance => TimerEntry {
                 deadline: |core| core.node.timers.get(Self::Maintenance),
@@ -236,7 +243,9 @@ impl Core {
     }
 
     fn poll_status(&mut self, env: Env<'_>) {
-        if self.status_timer.poll(env.now.mono, self.catch_up.is_waiting(), &mut self.node, &self.peers) {
+        let (is_waiting, has_wrong_clock) =
+            (self.catch_up.is_waiting(), self.clock_check.error_ms().is_some());
+        if self.status_timer.poll(env.now.mono, is_waiting, has_wrong_clock, &mut self.node, &self.peers) {
             let convergence =
                 self.gc.build_convergence_report(&mut self.node, &self.repair, &self.verifications, env);
             let status = Box::new(self.build_status(convergence, env.now));

@@ -26,9 +26,9 @@ pub fn read_level(w: HowMany, member_count: usize, rules: Rules) -> HowMany {
     }
 }
 
-/// Returns whether a successful read at `level` counts as that of a majority. The default level counts in a cluster of any size.
+/// Returns whether a read at `level` involves a majority. That of a default write in a large cluster does not.
 pub fn is_majority(level: HowMany, member_count: usize) -> bool {
-    level == HowMany::Default || level.of(member_count) >= HowMany::Quorum.of(member_count)
+    level.of(member_count) >= HowMany::Quorum.of(member_count)
 }
 
 /// Returns the writes to `key` that this node has. If the store has failed, the write itself reports that.

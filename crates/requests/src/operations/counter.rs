@@ -99,7 +99,8 @@ impl EntryEditor<'_> {
                 && (self.has_expired(sibling.expiry()) || sibling.expiry().is_expired_at(dot.hlc))
                 && self.is_enabled(Rule::IncrementSkipsExpired)
         };
-        let counter = Counter::from_siblings(entry.siblings().iter().filter(|sibling| !is_of_expired_value(sibling)));
+        let counter =
+            Counter::from_siblings(entry.siblings().iter().filter(|sibling| !is_of_expired_value(sibling)));
         // An imported total may come from a cluster whose clocks were ahead. It must not hide this increment.
         let day_end = self.end_of_day(dot.hlc.max(counter.cutoff()));
         let own =
@@ -134,7 +135,8 @@ impl EntryEditor<'_> {
         // The total would give the amounts of expired siblings a new TTL.
         let is_expired_part =
             |sibling: &Sibling| sibling.kind() != Kind::ResetMarker && self.has_expired(sibling.expiry());
-        if final_days.len() < self.limits.compaction_threshold || entry.siblings().iter().any(is_expired_part) {
+        if final_days.len() < self.limits.compaction_threshold || entry.siblings().iter().any(is_expired_part)
+        {
             return Ok(());
         }
         let counter = Counter::from_siblings(entry.siblings());

@@ -301,8 +301,10 @@ impl EntryEditor<'_> {
     pub(crate) fn prepare(&self, entry: &mut Entry, value_type: ValueType) -> Result<(), OperationError> {
         let expired = self.store_ttls_and_find_expired(entry);
         let renewable = self.renewable_dots(entry, &expired);
-        entry.remove_siblings(|sibling| expired.contains(&sibling.dot()) && !renewable.contains(&sibling.dot()));
-        remove_markers_of_absent_value(entry);
+        entry.remove_siblings(|sibling| {
+            expired.contains(&sibling.dot()) && !renewable.contains(&sibling.dot())
+        });
+        remove_markers_of_absent_value(entry, &renewable);
         let has_other_type = |sibling: &Sibling| {
             sibling.kind().value_type() != value_type
                 && sibling.kind() != Kind::ResetMarker

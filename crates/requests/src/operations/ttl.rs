@@ -170,9 +170,14 @@ impl EntryEditor<'_> {
     }
 }
 
-/// Removes the markers of TTL updates if the entry has no value, so that its next value does not adopt them.
-pub(crate) fn remove_markers_of_absent_value(entry: &mut Entry) {
-    if !entry.is_live() {
+/// Removes the markers of TTL updates if the entry has no value besides the siblings with the `expired` dots, so that its next
+/// value does not adopt them.
+pub(crate) fn remove_markers_of_absent_value(entry: &mut Entry, expired: &BTreeSet<Dot>) {
+    if entry
+        .siblings()
+        .iter()
+        .all(|sibling| sibling.kind() == Kind::ResetMarker || expired.contains(&sibling.dot()))
+    {
         entry.remove_siblings(|sibling| {
             sibling.ttl_marker().is_some_and(|marker| marker.ttl.expiry != Expiry::NEVER)
         });

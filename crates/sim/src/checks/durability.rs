@@ -504,6 +504,7 @@ impl World {
             .filter(|_| exemption.is_none() && reported_copies > members_throughout_request.len() / 2)
         {
             write.members_at_majority_ack = members_throughout_request;
+            write.majority_ack_at = Some(self.now);
         }
     }
 

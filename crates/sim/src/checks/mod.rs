@@ -31,6 +31,7 @@
 //! | | `shown` | A quorum read reflects each write whose copies overlap with every read quorum. | 9 |
 //! | | `seen` | A read with a context token returns nothing older than the token. | 10 |
 //! | | `conditions` | Only one of several writes with the same precondition succeeds at a node. | 11 |
+//! | `readiness` | `ready` | A member that is ready after its start or return has all that a majority confirmed before. | 14 |
 //! | `types` | `types` | An increment counts exactly once until it is reset, and a timely TTL extension holds. | 12, 13 |
 //! | `quotas` | `quota` | A member stores no write that its quotas forbid, and they refuse no removal. | |
 //! | `quiescence` | `quiet` | After faults, members converge, purge tombstones and resurrect nothing. | 5 |
@@ -43,6 +44,7 @@ mod durability;
 mod membership;
 mod quiescence;
 mod quotas;
+mod readiness;
 mod removed;
 mod responses;
 mod stability;

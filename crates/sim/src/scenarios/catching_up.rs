@@ -342,3 +342,87 @@ fn member_waits_for_a_connection_to_peers_whose_heartbeats_arrive() {
     assert!(world.time_start(h(3)) > STARTUP_WAIT_TIMEOUT);
     assert_eq!(world.key_count(h(3)), ALL_KEYS);
 }
+
+#[test]
+fn only_the_stale_members_wait_after_a_staggered_restart() {
+    let mut world = start_cluster(5, &SimConfig::default());
+    let (complete, stale) = ([1, 2, 3].map(h), [4, 5].map(h));
+    stale.iter().for_each(|host| world.stop(*host));
+    world.write_missed_keys(h(1));
+    complete.iter().for_each(|host| world.stop(*host));
+    for host in stale {
+        for peer in complete {
+            world.inject(&Fault::Throttle { a: peer, b: host, link: THIN_LINK, duration: secs(600) });
+        }
+        world.start(host);
+    }
+    world.run_for(secs(10)).unwrap();
+    assert!(!stale.iter().any(|host| world.is_waiting(*host)));
+    complete.iter().for_each(|host| world.start(*host));
+    world.run_for(secs(8)).unwrap();
+    assert_eq!([1, 2, 3, 4, 5].map(|host| world.is_waiting(h(host))), [false, false, false, true, true]);
+    world.assert_ready_only_with_all_keys(stale.into(), secs(120));
+}
+
+#[test]
+fn member_pulls_from_a_majority_although_its_pulls_compete() {
+    let mut world = start_cluster(5, &SimConfig::default());
+    world.inject(&partition(&[5], secs(30)));
+    for key_number in 1_000..2_000 {
+        world.put(h(5), &key(key_number), vec![7; 20_000].into(), None);
+    }
+    world.write_missed_keys(h(1));
+    world.stop(h(5));
+    world.run_for(secs(30)).unwrap();
+    for peer in [1, 2, 3, 4].map(h) {
+        world.inject(&Fault::Throttle { a: peer, b: h(5), link: THIN_LINK, duration: secs(600) });
+    }
+    assert!(world.time_start(h(5)) < secs(120));
+    assert_eq!(world.key_count(h(5)), ALL_KEYS + 1_000);
+}
+
+/// With 3 stored keys, the upload is a bulk transfer.
+#[test]
+fn member_gets_what_it_lacks_without_waiting_for_its_upload() {
+    for stored_keys in [3, STORED_KEYS] {
+        let mut world = World::new(&SimConfig::default());
+        world.start_cluster(3).unwrap();
+        world.write_keys(h(1), 0..stored_keys);
+        world.stop(h(1));
+        world.stop(h(2));
+        world.run_for(secs(1)).unwrap();
+        for key_number in 1_000..1_400 {
+            world.put(h(3), &key(key_number), vec![7; 20_000].into(), None);
+        }
+        world.run_for(secs(1)).unwrap();
+        world.stop(h(3));
+        world.start(h(1));
+        world.time_start(h(2));
+        world.delete(h(1), &key(0), None);
+        world.run_for(secs(10)).unwrap();
+        world.throttle_links_of_third_host();
+        assert!(world.time_start(h(3)) < secs(20), "{stored_keys}");
+        assert_eq!(world.read_all_siblings(h(3), 0).unwrap().0, 0, "{stored_keys}");
+        assert!(world.key_count(h(1)) < 200, "{stored_keys}: the upload was too fast for this test");
+        let has_all_keys = |world: &World| world.key_count(h(1)) == world.key_count(h(3));
+        assert!(world.run_until(secs(600), has_all_keys).unwrap(), "{stored_keys}");
+    }
+}
+
+#[test]
+fn members_keep_waiting_while_their_source_restarts() {
+    let mut world = start_cluster(3, &SimConfig::default());
+    let stale = [2, 3].map(h);
+    stale.iter().for_each(|host| world.stop(*host));
+    world.write_missed_keys(h(1));
+    for host in stale {
+        world.inject(&Fault::Throttle { a: h(1), b: host, link: THIN_LINK, duration: secs(600) });
+        world.start(host);
+    }
+    world.run_for(secs(12)).unwrap();
+    world.stop(h(1));
+    world.run_for(secs(10)).unwrap();
+    assert!(stale.iter().all(|host| world.is_waiting(*host)));
+    world.start(h(1));
+    world.assert_ready_only_with_all_keys(stale.into(), secs(120));
+}

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use gossip::rules::Rule;
 
-use super::{Scenario, default_config, h, secs};
+use super::{Scenario, default_config, h, secs, without_clock_check};
 use crate::checks::Violation;
 use crate::client::key;
 use crate::disk::SurvivingWrites;
@@ -42,7 +42,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         description: "A coordinator whose timestamps lag by over a minute accepts a value with a TTL of 30 \
                 seconds. If the TTL started at the coordinator's time, the acknowledged value would already \
                 be expired at every other member.",
-        configure: default_config,
+        configure: without_clock_check,
         script: coordinator_with_slow_clock,
     },
     Scenario {

@@ -28,7 +28,7 @@ fn small_cluster(member_count: u16, seed: u64) -> World {
 
 fn settled_large_cluster(zones: Option<ZoneLayout>) -> World {
     let network = NetworkConfig { zones, ..NetworkConfig::default() };
-    let mut world = World::new(&SimConfig { seed: 1, network, ..SimConfig::default() });
+    let mut world = World::new(&SimConfig { seed: 2, network, ..SimConfig::default() });
     world.add_preformed_cluster(LARGE_CLUSTER).unwrap();
     world.run_for(secs(150)).unwrap();
     world

@@ -132,6 +132,11 @@ impl<R> Scenario<R> {
 
 fn default_config(_: &mut SimConfig) {}
 
+/// Lets a member with a wrong clock serve, as one does that cannot compare its clock with a majority's.
+fn without_clock_check(config: &mut SimConfig) {
+    config.rules = config.rules.without(Rule::WrongClockServesNoClients);
+}
+
 /// Disables rumors (the gossip of new writes), so that writes spread only through anti-entropy sessions.
 fn without_rumors(config: &mut SimConfig) {
     config.core.fanout = 0;

@@ -10,11 +10,13 @@ use std::time::Duration;
 use gossip::rules::Rule;
 use model::HowMany;
 
-use super::{Scenario, h, secs, without_rumors};
+use super::{Scenario, h, partition, secs, without_rumors};
 use crate::checks::Violation;
 use crate::client::{Op, OpKind, OpRequest, OpResult, ReceivedContextToken, RequestOptions, key};
 use crate::fault::Fault;
 use crate::host::HostId;
+use crate::throttle::ThrottledLink;
+use crate::typed::TypedOp;
 use crate::world::{SimConfig, World};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -64,7 +66,64 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         configure: with_slow_network,
         script: write_to_slow_members,
     },
+    Scenario {
+        rule: Rule::CurrentNeedsMajority,
+        description: "Two of five members miss a write, and start before their site has its uplink, which is slow. If \
+                it sufficed that they are identical, they would be ready without the write.",
+        configure: without_rumors,
+        script: two_stale_members_start,
+    },
+    Scenario {
+        rule: Rule::WrongClockServesNoClients,
+        description: "One member's clock jumps ahead by two hours. If it served clients, it would take a live value for \
+                expired, and its next write would erase that value everywhere.",
+        configure: without_rumors,
+        script: write_at_member_with_fast_clock,
+    },
 ];
+
+fn two_stale_members_start(world: &mut World) -> Result<(), Violation> {
+    world.start_cluster(5)?;
+    let stale = [h(4), h(5)];
+    stale.into_iter().for_each(|host| world.stop(host));
+    let options = Some(RequestOptions::new(HowMany::Quorum));
+    let request = OpRequest { host: h(1), key: &key(1), context_token: None, options };
+    world.put_with_options(request, "new".into(), None);
+    world.wait_for_pending_ops()?;
+    world.inject(&partition(&[4, 5], secs(10)));
+    let link = ThrottledLink { bytes_per_second: 32_000, round_trip: secs(1), loss_permille: 0 };
+    for host in stale {
+        for peer in [h(1), h(2), h(3)] {
+            world.inject(&Fault::Throttle { a: host, b: peer, link, duration: secs(60) });
+        }
+        world.start(host);
+    }
+    world.run_for(secs(70))
+}
+
+fn write_at_member_with_fast_clock(world: &mut World) -> Result<(), Violation> {
+    world.start_cluster(3)?;
+    let options = Some(RequestOptions::new(HowMany::Quorum));
+    let execute = |world: &mut World, host, op| {
+        let op = Op { host, key_number: 1, kind: OpKind::Typed(op), context_token_index: None, options };
+        world.read_and_execute(op, key(1), None);
+        world.run_for(secs(2))
+    };
+    execute(world, h(1), TypedOp::SetField('a'))?;
+    execute(world, h(1), TypedOp::UpdateTtl(Some(secs(1_800))))?;
+    world.inject(&Fault::ClockJump { host: h(3), delta_ms: 7_200_000 });
+    world.run_for(secs(1))?;
+    execute(world, h(3), TypedOp::SetField('b'))?;
+    world.inject(&Fault::ClockJump { host: h(3), delta_ms: -7_200_000 });
+    world.run_for(secs(10))?;
+    for host in [h(1), h(3)] {
+        let result = world.get(host, &key(1), /* all_siblings */ false);
+        if !matches!(&result, OpResult::Read(values, _) if *values == ["a"]) {
+            world.record_check("types", Err(format!("{host} has lost the live field: {result}")));
+        }
+    }
+    world.check_all()
+}
 
 fn three_members() -> HowMany {
     HowMany::Members(NonZeroU16::MIN.saturating_add(2))

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use model::{Entry, HowMany};
 
-use super::{Scenario, default_config, h, manual_sessions, partition, secs};
+use super::{Scenario, default_config, h, manual_sessions, partition, secs, without_clock_check};
 use crate::cases::{Case, watch};
 use crate::checks::Violation;
 use crate::client::{Condition, OpRequest, OpResult, RequestOptions, key};
@@ -43,20 +43,20 @@ fn unpadded(mut plan: Plan) -> Plan {
 fn seeds_reach_their_cases_without_violations() {
     let runs = [
         (Case::SyncAbandoned, plain(4_858, 5)),
-        (Case::SyncAbandoned, retimed(plain(5_282, 5), 2)),
+        (Case::SyncAbandoned, retimed(plain(5_282, 5), 1)),
         (Case::LastCopyOnEvictedNode, retimed(plain(101_430, 5), 3)),
         (Case::ExpiredWriteWhileGcBlocked, plain(423_816, 5)),
-        (Case::HorizonAtLimit, retimed(plain(444_467, 5), 1)),
+        (Case::HorizonAtLimit, retimed(plain(444_467, 5), 5)),
         (Case::AddressSuperseded, plain(446_448, 5)),
-        (Case::DownDuringRepair, retimed(plain(236, 5), 1)),
+        (Case::DownDuringRepair, retimed(plain(236, 5), 6)),
         (Case::WriteOfExitedMember, plain(641_861, 5)),
         (Case::OverwrittenValueHidden, plain(899_014, 5)),
         (Case::PeerNotYetMember, typed(1_006_945, 0)),
         (Case::ReplacedAfterPurge, typed(2_053_660, 0)),
-        (Case::FloorAheadOfClock, retimed(typed(2_077_345, 0), 9)),
+        (Case::FloorAheadOfClock, retimed(typed(2_077_345, 0), 37)),
         (Case::BackupLacksRemovedMember, typed(3_093_636, 0)),
         (Case::TtlUpdateAndDeleteRemoved, typed(3_099_362, 0)),
-        (Case::RelaysSwapped, retimed(unpadded(typed(9_001_535, 5)), 157)),
+        (Case::RelaysSwapped, retimed(unpadded(typed(9_001_535, 5)), 190)),
         (Case::DotOnlyInToken, retimed(plain(68_000_180, 0), 2)),
     ];
     let (mut failures, mut exemptions) = (Vec::new(), ExemptionCounts::default());
@@ -68,7 +68,7 @@ fn seeds_reach_their_cases_without_violations() {
         } else if !missed.is_empty() {
             let reaches_case =
                 |seed: &u64| watch(&[case], || run_untraced(&retimed(plan.clone(), *seed))).1.is_empty();
-            let advice = (1..=100)
+            let advice = (1..=400)
                 .find(reaches_case)
                 .map_or("write a script".into(), |seed| format!("retime it with {seed}"));
             failures.push(format!("seed {} does not reach {case:?}; {advice}", plan.config.seed));
@@ -101,6 +101,7 @@ fn script_that_misses_its_case_fails() {
 
 /// Frames that are sent together arrive together, so the leaf collects no garbage between them.
 fn with_leaf(config: &mut SimConfig) {
+    without_clock_check(config);
     config.fleet.member_slots = 2;
     config.fleet.links.chunking = Chunking::Whole;
     config.fleet.followers = vec![(LEAF, FollowerSettings::leaf(vec![Node::Member(h(1))]), secs(1))];

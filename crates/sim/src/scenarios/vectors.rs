@@ -16,13 +16,13 @@ use std::time::Duration;
 use gossip::core::Event;
 use gossip::rules::Rule;
 
-use super::{Scenario, default_config, h, manual_sessions, secs};
+use super::{Scenario, default_config, h, manual_sessions, secs, without_clock_check};
 use crate::checks::Violation;
 use crate::client::{OpResult, key};
 use crate::disk::SurvivingWrites;
 use crate::fault::Fault;
 use crate::host::{HostId, HostSettings};
-use crate::world::{World, seed_name};
+use crate::world::{SimConfig, World, seed_name};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
@@ -37,7 +37,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         rule: Rule::ClockStartsAboveWatermark,
         description: "A node whose clock is an hour slow joins a cluster and writes. If its timestamps were \
                 not above the watermark, the other members would treat its writes as overwritten long ago.",
-        configure: default_config,
+        configure: without_clock_check,
         script: join_with_slow_clock,
     },
     Scenario {
@@ -54,7 +54,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
                 has already passed. The other members' clocks are ahead. If the node claimed to have all of \
                 its own writes up to the present, its summary vector would look complete. A new write would \
                 replace the missing one without having seen it.",
-        configure: manual_sessions,
+        configure: manual_sessions_without_clock_check,
         script: restored_node_whose_vector_looks_complete,
     },
     Scenario {
@@ -66,6 +66,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         script: restored_node_advances_peer_vector,
     },
 ];
+
+fn manual_sessions_without_clock_check(config: &mut SimConfig) {
+    manual_sessions(config);
+    without_clock_check(config);
+}
 
 fn crash_with_slow_disk(world: &mut World) -> Result<(), Violation> {
     world.start_cluster(2)?;
@@ -205,7 +210,6 @@ fn restored_node_advances_peer_vector(world: &mut World) -> Result<(), Violation
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::world::SimConfig;
 
     /// Host 2's clock is fast, so its component in the other members' vectors is in the future. The host is
     /// then restored from a backup, and its clock is corrected. Its new writes now get timestamps that those
@@ -214,7 +218,7 @@ mod tests {
     #[test]
     fn reused_timestamps_do_not_advance_watermark() {
         let mut config = SimConfig { seed: 1, ..SimConfig::default() };
-        manual_sessions(&mut config);
+        manual_sessions_without_clock_check(&mut config);
         let mut world = World::new(&config);
         let all_hosts = [h(1), h(2), h(3)];
         let mut scenario = || {

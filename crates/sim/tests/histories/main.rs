@@ -335,7 +335,9 @@ fn assert_all_explained(depth: usize) {
         (&[AddElement('a'), UpdateTtl(Some(SHORT))], SET_REQUESTS),
     ];
     let mut violation_count = 0;
-    for ((start, requests), removes_expired) in starts.into_iter().flat_map(|start| [(start, false), (start, true)]) {
+    for ((start, requests), removes_expired) in
+        starts.into_iter().flat_map(|start| [(start, false), (start, true)])
+    {
         let cluster = Cluster { removes_expired, ..Cluster::default() };
         let Report { explained, violations } = enumerate(start, requests, depth, cluster);
         println!("after {start:?}: {} violations, and {explained:?}", violations.len());

@@ -62,7 +62,11 @@ impl Cluster {
     pub fn execute(&self, entry: &Entry, event: &Event, export: &Entry) -> Option<Entry> {
         let editor = EntryEditor {
             limits: &WriteLimits { rules: self.rules, ..WriteLimits::default() },
-            snapshot: ServingSnapshot { watermark: self.bounds.watermark, has_read_majority: self.removes_expired, ..ServingSnapshot::default() },
+            snapshot: ServingSnapshot {
+                watermark: self.bounds.watermark,
+                has_read_majority: self.removes_expired,
+                ..ServingSnapshot::default()
+            },
             incarnation: WriterId(event.member as u64 + 1),
             clock: &RequestClock(Cell::default()),
             wall_ms: event.time,

@@ -54,7 +54,7 @@ pub struct CatchUpStatus {
     /// Whether the member has just started, and must not report that it is ready. This lasts at most
     /// [`crate::core::CoreConfig::catch_up_wait`], and only a start sets it.
     pub is_waiting: bool,
-    /// The peers that may have newer data. The list is empty while a member that has started has reached none.
+    /// The peers that may have newer data.
     pub sources: Vec<NodeId>,
 }
 
@@ -89,6 +89,8 @@ pub struct MemberStatus {
     pub leaving: bool,
     /// Whether the member has announced that it is catching up.
     pub is_catching_up: bool,
+    /// Whether a peer has last reported that it is behind. Always false for this node.
+    pub is_behind: bool,
     /// When the member was admitted, in Unix milliseconds on the admitting member's clock.
     pub joined_ms: Option<u64>,
     /// The start of the member's last known incarnation (run), in Unix milliseconds on its own clock.
@@ -187,6 +189,9 @@ pub struct Status {
     pub serving: ServingState,
     /// Set while this node is catching up.
     pub catch_up: Option<CatchUpStatus>,
+    /// Set while this node's clock is more than [`crate::clock::SKEW_MS_MAX`] ahead of a majority's, or that far behind if
+    /// the value is negative. The node then serves no clients.
+    pub clock_error_ms: Option<i64>,
     /// Whether this node, as far as it knows, still has all data that it ever acknowledged. False while the
     /// node is behind or is still recovering lost records.
     pub has_complete_data: bool,

@@ -24,6 +24,7 @@ const STATUS_INTERVAL_BASE_MEMBERS: u32 = 256;
 struct RequestState {
     serving: ServingState,
     is_waiting_to_catch_up: bool,
+    has_wrong_clock: bool,
     has_complete_data: bool,
     membership_version: MembershipVersion,
 }
@@ -51,12 +52,14 @@ impl StatusTimer {
         &mut self,
         now: Duration,
         is_waiting_to_catch_up: bool,
+        has_wrong_clock: bool,
         node: &mut LocalNode,
         peers: &Peers,
     ) -> bool {
         let request_state = RequestState {
             serving: node.serving_state(),
             is_waiting_to_catch_up,
+            has_wrong_clock,
             has_complete_data: node.has_complete_data(),
             membership_version: node.membership_version,
         };

@@ -175,8 +175,8 @@ impl<'a, H: SessionHost> SessionRunner<'a, H> {
     }
 
     pub fn handle_session_frame(&mut self, from: NodeId, id: SessionId, body: SessionFrame) {
-        if let SessionFrame::Open(open) = body {
-            return self.handle_open_request(from, id, &open);
+        if let SessionFrame::Open(open) | SessionFrame::OpenPull(open) = &body {
+            return self.handle_open_request(from, id, open, matches!(body, SessionFrame::OpenPull(_)));
         }
         // Accept a frame only for an open session, and only from that session's peer. Garbage collection
         // keeps tombstones on disk for the sessions that are open, but not for those that have ended. A late

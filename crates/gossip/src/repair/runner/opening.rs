@@ -16,6 +16,7 @@ use model::NodeId;
 use rand::RngExt;
 
 use super::SessionRunner;
+use crate::capabilities::Capabilities;
 use crate::repair::host::SessionHost;
 use crate::repair::session::{
     AbortReason, Direction, OpenRequest, OpenResponse, Session, SessionError, SessionFrame, SessionId,
@@ -46,7 +47,11 @@ impl<H: SessionHost> SessionRunner<'_, H> {
         self.host.prepare_session(peer);
         let id = SessionId { initiator: self.host.meta().node, number: self.host.rng().random() };
         let params = self.session_params(peer, None);
-        match Session::initiate(id, params, self.session_env(peer)) {
+        let mut env = self.session_env(peer);
+        // The peer may have restarted with the previous release since the request.
+        env.options.is_pull = self.host.scheduler().wants_pull(peer, self.now.mono)
+            && self.host.capabilities(peer).contains(Capabilities::PULLS);
+        match Session::initiate(id, params, env) {
             Ok((session, actions)) => {
                 self.host.scheduler_mut().insert(session, self.now.mono);
                 self.host.record_session_start();
@@ -86,7 +91,13 @@ impl<H: SessionHost> SessionRunner<'_, H> {
         self.host.finish_startup_wait();
     }
 
-    pub(super) fn handle_open_request(&mut self, from: NodeId, id: SessionId, request: &OpenRequest) {
+    pub(super) fn handle_open_request(
+        &mut self,
+        from: NodeId,
+        id: SessionId,
+        request: &OpenRequest,
+        is_pull: bool,
+    ) {
         if self.host.scheduler().session(id).is_some_and(|session| session.peer() == from) {
             return self.fail_session(id, SessionError::Protocol("duplicate open request"));
         }
@@ -118,9 +129,12 @@ impl<H: SessionHost> SessionRunner<'_, H> {
             return self.send(from, id, SessionFrame::Opened(OpenResponse::Busy));
         }
         self.host.record_root(from, request.behind, request.tree.root);
-        let decline_repair = self.should_decline_repair(from, request.behind);
+        let decline_repair = self.should_decline_repair(from, request.behind)
+            || (!is_pull && self.host.scheduler().wants_pull(from, self.now.mono));
         let params = self.session_params(from, Some(request));
-        match Session::respond(id, params, request, peer_vector, decline_repair, self.session_env(from)) {
+        let mut env = self.session_env(from);
+        env.options.is_pull = is_pull;
+        match Session::respond(id, params, request, peer_vector, decline_repair, env) {
             Ok(Some((session, actions))) => {
                 self.host.scheduler_mut().insert(session, self.now.mono);
                 self.host.scheduler_mut().record_frame(

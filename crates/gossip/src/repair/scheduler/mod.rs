@@ -146,6 +146,8 @@ pub struct RepairScheduler {
     throttled_keepalive_deadline: Duration,
     /// The peers with which a session was explicitly requested and has not finished yet.
     requested_peers: BTreeSet<NodeId>,
+    /// The peers with which the next session is to be a pull, each with the time at which that request lapses.
+    pulls: BTreeMap<NodeId, Duration>,
     schedule: Schedule,
     governor: Governor,
     peers: PeerRepairStates,
@@ -166,6 +168,7 @@ impl RepairScheduler {
             runnable: VecDeque::new(),
             throttled_keepalive_deadline: Duration::ZERO,
             requested_peers: BTreeSet::new(),
+            pulls: BTreeMap::new(),
             schedule: Schedule::new(config, now, rng),
             governor: Governor::new(governor, now),
             peers: PeerRepairStates::new(now),
@@ -292,6 +295,16 @@ impl RepairScheduler {
         self.schedule.request(peer, at);
     }
 
+    /// Replaces the running repair with `peer` by [a pull](SessionFrame::OpenPull). The peer gets no repair until the pull
+    /// starts, but for at most a time slice.
+    pub fn request_pull(&mut self, peer: NodeId, now: Duration) {
+        self.pulls.insert(peer, now + TIME_SLICE);
+    }
+
+    pub fn wants_pull(&self, peer: NodeId, now: Duration) -> bool {
+        self.pulls.get(&peer).is_some_and(|deadline| now < *deadline)
+    }
+
     /// Returns the peers with a pending request.
     pub fn requested_peers(&self) -> &BTreeSet<NodeId> {
         &self.requested_peers
@@ -360,6 +373,7 @@ impl RepairScheduler {
     /// Drops all state of a peer that is no longer a member.
     pub fn remove_peer(&mut self, peer: NodeId) {
         self.requested_peers.remove(&peer);
+        self.pulls.remove(&peer);
         self.schedule.remove_peer(peer);
         self.peers.remove(peer);
     }
@@ -685,8 +699,12 @@ impl RepairScheduler {
     }
 
     /// Returns a session that must make way for others. Also backs off from that session's
-    /// peer.
+    /// peer, unless a pull with it is to follow.
     pub fn preempt(&mut self, now: Duration) -> Option<SessionId> {
+        let blocks_pull = |session: &&Session| !session.is_pull() && self.wants_pull(session.peer(), now);
+        if let Some(session) = self.repairs().map(|slot| &slot.session).find(blocks_pull) {
+            return Some(session.id());
+        }
         let start_order = |slot: &SessionSlot| (slot.session.started_at().mono, slot.session.id());
         let all_permits_taken = self.repairs().count() >= self.config.concurrent_repairs_max;
         let must_yield = |slot: &&SessionSlot| {
@@ -731,7 +749,7 @@ impl RepairScheduler {
     /// counts as a failure, so that a faulty peer gets a backoff instead of causing a busy loop.
     pub fn check_progress(&mut self, session: &Session, outcome: SessionOutcome) -> SessionOutcome {
         match outcome {
-            SessionOutcome::Partial if !self.peers.record_partial(session) => {
+            SessionOutcome::Partial if !session.is_pull() && !self.peers.record_partial(session) => {
                 SessionOutcome::Failed(SessionError::NoProgress)
             }
             outcome => outcome,
@@ -742,6 +760,9 @@ impl RepairScheduler {
     pub fn record_outcome(&mut self, session: &Session, session_outcome: &SessionOutcome, now: Duration) {
         let peer = session.peer();
         self.transfer_policy.record_outcome(peer, session, session_outcome);
+        if session.is_pull() && session.is_initiator() && !session.is_opening() {
+            self.pulls.remove(&peer);
+        }
         let (outcome, failure) = match session_outcome {
             SessionOutcome::Identical => (RepairOutcome::Identical, None),
             // `More` means that differences remain for a later session.

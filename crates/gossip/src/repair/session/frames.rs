@@ -90,13 +90,16 @@ pub enum SessionFrame {
     /// Replaces the diff with the delivery of hints. A side that has hints sends this as its first frame of the
     /// repair, and the other side responds with the same frame.
     Handoff,
+    /// Like `Open`, but starts a *pull*: a session in which only the responder sends entries. It shows a member that it has
+    /// all of the peer's data, without waiting for its own upload.
+    OpenPull(Box<OpenRequest>),
 }
 
 impl SessionFrame {
     /// Returns the stability information of an open request or its response.
     pub fn stability(&self) -> Option<&StabilityInfo> {
         match self {
-            Self::Open(request) => Some(&request.stability),
+            Self::Open(request) | Self::OpenPull(request) => Some(&request.stability),
             Self::Opened(
                 OpenResponse::Identical { stability, .. }
                 | OpenResponse::Different { stability, .. }

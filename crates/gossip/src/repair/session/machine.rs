@@ -84,6 +84,7 @@ pub struct Session {
     peer: NodeId,
     diff_preference: MethodPreference,
     rules: Rules,
+    is_pull: bool,
     state: State,
     snapshot_id: SnapshotId,
     /// The sequence number of the last write in the snapshot.
@@ -121,7 +122,8 @@ impl Session {
         let (membership_version, behind, stability) =
             (session.membership_version, session.started_behind, session.stability.clone());
         let request = OpenRequest { membership_version, behind, tree: session.local_tree, stability };
-        let frame = SessionFrame::Open(Box::new(request));
+        let open = if session.is_pull { SessionFrame::OpenPull } else { SessionFrame::Open };
+        let frame = open(Box::new(request));
         Ok((session, vec![SessionAction::Send { frame, required_seq: snapshot_seq }]))
     }
 
@@ -187,6 +189,7 @@ impl Session {
             peer: params.peer,
             diff_preference: params.diff_preference,
             rules: params.rules,
+            is_pull: env.options.is_pull,
             state: State::Opening,
             snapshot_id,
             snapshot_seq,
@@ -267,6 +270,20 @@ impl Session {
     /// Returns whether the session delivers hints.
     pub fn is_handoff(&self) -> bool {
         self.steps().is_some_and(|steps| steps.progress().is_handoff)
+    }
+
+    /// Returns whether the session was opened as [a pull](SessionFrame::OpenPull).
+    pub fn is_pull(&self) -> bool {
+        self.is_pull
+    }
+
+    /// Returns whether this node has durably stored all that the peer's snapshot has. The peer may still lack data.
+    pub fn has_received_all(&self) -> bool {
+        match &self.state {
+            State::Opening => false,
+            State::Identical => true,
+            State::Repairing(steps) => steps.progress().has_received_all,
+        }
     }
 
     fn steps(&self) -> Option<&StepQueue> {
@@ -528,7 +545,7 @@ impl Session {
         let repair = Repair::new(RepairParams {
             peer: self.peer,
             is_initiator: self.is_initiator(),
-            options: env.options,
+            options: TransferOptions { is_pull: self.is_pull, ..env.options },
             diff_preference: self.diff_preference,
             rules: self.rules,
             merge_filter: self.merge_filter,

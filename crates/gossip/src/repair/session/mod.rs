@@ -6,6 +6,7 @@
 //! the requester (`Q`).
 //! ```text
 //! I  Open      The membership version and the root of the initiator's snapshot.
+//! I  OpenPull  Replaces Open if only the responder is to send entries. It then makes the offers.
 //! R  Opened    If the roots are equal, the session ends after this round trip. Otherwise the diff starts.
 //!              If the memberships or the GC bounds differ, the sides merge them and the session restarts.
 //! *  Diff      The messages of the diff, until both sides know which keys or token ranges differ.
@@ -96,12 +97,19 @@ pub struct TransferOptions {
     pub sends_ttl_updates: bool,
     /// The number of keys from which this side sends its hints, or `None` if it sends none.
     pub hints_min: Option<u64>,
+    /// Whether a session that opens now is [a pull](SessionFrame::OpenPull).
+    pub is_pull: bool,
 }
 
 impl TransferOptions {
     /// Every feature of this version.
-    pub const ALL: Self =
-        Self { sends_records: true, may_resume_load: true, sends_ttl_updates: true, hints_min: Some(1) };
+    pub const ALL: Self = Self {
+        sends_records: true,
+        may_resume_load: true,
+        sends_ttl_updates: true,
+        hints_min: Some(1),
+        is_pull: false,
+    };
 }
 
 /// Entries that a repair has received.

@@ -28,7 +28,7 @@ use super::{
     DiffEntry, LoadInput, SessionAction, SessionCounters, SessionError, SessionOutcome, TransferOptions,
 };
 use crate::rules::{Rule, Rules};
-use crate::stability::MergeFilter;
+use crate::stability::{MergeFilter, MergeMode};
 
 /// The number of diff steps after which the repair yields to other sessions and to the governor.
 const DIFF_STEPS_PER_POLL: u32 = 8;
@@ -69,6 +69,19 @@ pub struct RepairParams {
     pub remote_tree: TreeSummary,
 }
 
+impl RepairParams {
+    /// Returns whether only the responder sends entries. The request for that is void if a side is behind, because such a side
+    /// draws conclusions from what it is not sent. A nearly empty initiator has no need for it.
+    fn is_pull(&self) -> bool {
+        let (local_count, remote_count) = (self.local_tree.root.count, self.remote_tree.root.count);
+        let is_bulk_download = match self.is_initiator {
+            true => bulk::is_worthwhile(local_count, remote_count),
+            false => bulk::is_worthwhile(remote_count, local_count),
+        };
+        self.options.is_pull && self.merge_filter.mode == MergeMode::UpToDate && !is_bulk_download
+    }
+}
+
 /// An event that advances a repair.
 #[derive(Debug)]
 pub(super) enum RepairInput {
@@ -100,6 +113,7 @@ pub(super) struct RepairProgress {
     pub method: Option<(RepairMethod, String, u64)>,
     pub is_resumed_load: bool,
     pub is_handoff: bool,
+    pub has_received_all: bool,
 }
 
 /// The event that advances a diff.
@@ -140,6 +154,8 @@ pub(super) struct Repair {
     is_resumed_load: bool,
     is_handoff: bool,
     has_received_frames: bool,
+    /// See [`super::Session::has_received_all`].
+    has_received_all: bool,
 }
 
 impl Repair {
@@ -164,6 +180,7 @@ impl Repair {
             is_resumed_load: false,
             is_handoff: false,
             has_received_frames: false,
+            has_received_all: false,
         }
     }
 
@@ -201,6 +218,7 @@ impl Repair {
             method,
             is_resumed_load,
             is_handoff: self.is_handoff,
+            has_received_all: self.has_received_all,
         }
     }
 
@@ -247,6 +265,10 @@ impl Repair {
         if bulk::is_worthwhile(local_count.min(remote_count), local_count.max(remote_count)) {
             return self.start_bulk_transfer(0, env);
         }
+        // The remainders of a pull cannot be compared, so its diff must not miss a key.
+        if self.params.is_pull() {
+            return self.start_diff(DigestWidth::Full, env);
+        }
         if let Some(handoff) = Handoff::with_hints(&self.params, env.store) {
             return self.start_handoff(handoff, env);
         }
@@ -275,7 +297,9 @@ impl Repair {
             _ => "one side lacks the end of the token range, so it receives those entries in order",
         };
         self.method = Some((RepairMethod::Bulk, reason.into(), local_root.count.abs_diff(remote_root.count)));
-        self.phase = Phase::Exchanging(if local_root.count < remote_root.count {
+        self.phase = Phase::Exchanging(if self.params.is_pull() && self.params.is_initiator {
+            Exchange::Requester(Box::new(Requester::for_pull(local_root, !remote_root.is_zero())))
+        } else if local_root.count < remote_root.count {
             let rows = env.store.snapshot(snapshot_id).entries(
                 first_token,
                 u64::MAX,
@@ -340,6 +364,9 @@ impl Repair {
     /// Returns whether the local node is the offerer. If one side has far fewer entries, that side offers.
     /// Otherwise the initiator offers, because it finishes the diff first.
     fn is_offerer(&self) -> bool {
+        if self.params.is_pull() {
+            return !self.params.is_initiator;
+        }
         let (local_count, remote_count) =
             (self.params.local_tree.root.count, self.params.remote_tree.root.count);
         let has_far_fewer = |count: u64, other_count: u64| count < other_count / 4;
@@ -433,6 +460,8 @@ impl Repair {
                 Some(scan) => Offerer::for_units(scan, root, remote_count),
                 None => Offerer::new(diff_entries, truncated, root, remote_count),
             }))
+        } else if self.params.is_pull() {
+            Exchange::Requester(Box::new(Requester::for_pull(root, /* expects_offers */ true)))
         } else {
             let local_entries = unit_scan
                 .map_or_else(|| LocalEntries::listed(diff_entries, truncated), LocalEntries::in_units);
@@ -491,7 +520,9 @@ impl Repair {
                 self.start_handoff(Handoff::join(&self.params, env.store), env)
             }
             SessionFrame::Handoff => Err(SessionError::Protocol("unexpected handoff")),
-            SessionFrame::Open(_) => Err(SessionError::Protocol("duplicate open request")),
+            SessionFrame::Open(_) | SessionFrame::OpenPull(_) => {
+                Err(SessionError::Protocol("duplicate open request"))
+            }
             SessionFrame::Opened(_) => Err(SessionError::Protocol("unexpected open response")),
             SessionFrame::Abort(_) => Err(SessionError::Protocol("abort queued for a repair step")),
             SessionFrame::ResumeLoad { first_token } => self.handle_resume_load(first_token, env),
@@ -742,6 +773,14 @@ impl Repair {
         }
         match self.peer_done {
             Some(PeerDone { has_invalid_deltas, has_unmerged_keys }) if self.is_flushed => {
+                // The initiator of a pull always reports that it has left keys out.
+                let has_covered_peer = match self.params.is_pull() && self.params.is_initiator {
+                    true => self.peer_close_frame.is_some_and(|close| !close.truncated),
+                    false => !self.has_more_differences,
+                };
+                self.has_received_all = has_covered_peer
+                    && self.delta_receiver.invalid_deltas == 0
+                    && self.delta_receiver.unmerged_keys == 0;
                 let is_partial =
                     self.has_more_differences || has_invalid_deltas || self.delta_receiver.invalid_deltas > 0;
                 let outcome = match has_unmerged_keys

@@ -90,6 +90,7 @@ impl SessionReporter {
         }
         match frame {
             SessionFrame::Open(_)
+            | SessionFrame::OpenPull(_)
             | SessionFrame::Opened(_)
             | SessionFrame::Diff(_)
             | SessionFrame::Handoff

@@ -307,6 +307,7 @@ pub fn initial_status(meta: &Meta) -> Status {
         // `Behind` means that the node may lack data, so it answers 503.
         serving: ServingState::Behind,
         catch_up: None,
+        clock_error_ms: None,
         membership_version: meta.membership.member_set_hash(),
         members: Vec::new(),
         last_exchange: gossip::core::LastExchange::default(),

@@ -241,6 +241,7 @@ mod tests {
             link_broken_since: None,
             leaving: false,
             is_catching_up: false,
+            is_behind: false,
             joined_ms: Some(NOW - 7_000_000 - id),
             started_ms: Some(NOW - 5_000_000 - id),
             gossip: None,

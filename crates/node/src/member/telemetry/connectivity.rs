@@ -245,6 +245,7 @@ mod tests {
             link_broken_since: None,
             leaving: false,
             is_catching_up: false,
+            is_behind: false,
             joined_ms: None,
             started_ms: None,
             gossip: None,

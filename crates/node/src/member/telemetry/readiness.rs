@@ -1,6 +1,8 @@
 //! Builds the messages that explain why this node is not ready, and the warnings that it reports while it is
 //! ready.
 
+use std::time::Duration;
+
 use api::WarningType;
 use gossip::core::{LeavingStatus, MemberStatus, ServingState, Status};
 use gossip::liveness::LivenessState;
@@ -73,6 +75,9 @@ impl NodeState {
             return Some(reason);
         }
         match &status.serving {
+            ServingState::Ready if let Some(error_ms) = status.clock_error_ms => {
+                Some(describe_wrong_clock(error_ms))
+            }
             ServingState::Ready if self.damage.awaits_former_peers() => Some(
                 "starting: this node has no --join, and waits 3 s for a call from any former peer".into(),
             ),
@@ -98,6 +103,15 @@ impl NodeState {
             ServingState::Stopping => Some("stopping".into()),
         }
     }
+}
+
+fn describe_wrong_clock(error_ms: i64) -> String {
+    let error = humantime::format_duration(Duration::from_secs(error_ms.unsigned_abs() / 1_000));
+    let direction = if error_ms > 0 { "ahead of" } else { "behind" };
+    format!(
+        "this node's clock is {error} {direction} those of most members, so values would expire at the wrong time. It serves \
+         again once the clocks agree; check NTP on this machine"
+    )
 }
 
 fn leave_message(status: &Status) -> String {

@@ -73,6 +73,8 @@ pub struct Requester {
     /// The snapshot's root minus the digests of the differing keys so far. The two sides compare their
     /// remainders at the end. Equal remainders show that the diff missed no key.
     remainder: RootRemainder,
+    /// Whether this side only receives.
+    is_pull: bool,
     is_finished: bool,
 }
 
@@ -97,8 +99,15 @@ impl Requester {
             outbox: Outbox::default(),
             surplus_bytes: 0,
             remainder: RootRemainder::new(snapshot_root),
+            is_pull: false,
             is_finished: false,
         }
+    }
+
+    /// Creates a requester that sends no entries.
+    pub fn for_pull(snapshot_root: RangeDigest, expects_offers: bool) -> Self {
+        let local_entries = LocalEntries::listed(Vec::new(), /* is_truncated */ true);
+        Self { is_pull: true, ..Self::new(local_entries, snapshot_root, expects_offers) }
     }
 
     pub fn close_frame(&self) -> Option<CloseFrame> {
@@ -368,7 +377,9 @@ impl Requester {
             // deleted, so it is moved to the quarantine file instead of being sent.
             let entry = env.remove_orphans(&key, entry, &remote_summary);
             let local_summary = entry.summary();
-            if let Some(delta) = env.delta_for(entry, &remote_summary) {
+            if !self.is_pull
+                && let Some(delta) = env.delta_for(entry, &remote_summary)
+            {
                 let key_ref = KeyRef::Offered(offer_index - self.data_cursor);
                 self.data_cursor = offer_index + 1;
                 self.outbox.push(key.as_bytes().len(), key_ref, Some(delta), env);

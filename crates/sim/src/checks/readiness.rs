@@ -1,0 +1,78 @@
+//! The `ready` check: a member that reports neither a wait nor a warning after its start or its return has every write that a
+//! majority had confirmed before. That holds only while it reaches a majority whose members serve.
+
+use std::time::Duration;
+
+use gossip::core::{MemberStatus, ServingState, Status};
+use gossip::liveness::LivenessState;
+use model::{Dot, HowMany, NodeId};
+
+use crate::host::{HostId, context_of};
+use crate::ledger::LedgerWrite;
+use crate::world::World;
+
+impl World {
+    /// Checks the status that `host` is about to publish.
+    pub(crate) fn check_ready_member(&mut self, host: HostId, status: &Status) {
+        let (majority, now) = (HowMany::Quorum.of(status.members.len()), self.now);
+        let live = status.members.iter().filter(|member| member.state != LivenessState::Down);
+        let is_source = |member: &&MemberStatus| {
+            member.link_broken_since.is_none() && !member.is_behind && self.has_working_store(member.id)
+        };
+        let is_ready = status.serving == ServingState::Ready
+            && status.catch_up.is_none()
+            && !status.session_failures.contains_key("disk_full")
+            && self.core_config.sessions.enabled
+            && status.members.len() <= HowMany::MAJORITY_MEMBERS_MAX
+            && live.clone().filter(is_source).count() >= majority;
+        let Some(member) = self.hosts.get_mut(&host).and_then(|host| host.member_mut()) else { return };
+        let known_count = member.observed_store.fewest_members.min(status.members.len());
+        member.observed_store.fewest_members = known_count;
+        if live.count() < majority {
+            member.observed_store.away_until = Some(now);
+        } else if is_ready && let Some(away_until) = member.observed_store.away_until.take() {
+            member.observed_store.fewest_members = status.members.len();
+            let missing = self.find_missing_write(host, status, away_until, known_count);
+            let result = missing.map_or(Ok(()), |(dot, write)| {
+                Err(format!(
+                    "{host} is ready without {dot} of {}, which a majority had confirmed while it was away",
+                    write.key
+                ))
+            });
+            self.record_check("ready", result);
+        }
+    }
+
+    fn has_working_store(&self, id: NodeId) -> bool {
+        let mut members = self.hosts.values().filter_map(|host| host.member());
+        members.any(|member| member.core.meta().node == id && member.store.stop_reason().is_none())
+    }
+
+    fn find_missing_write(
+        &self,
+        host: HostId,
+        status: &Status,
+        away_until: Duration,
+        known_count: usize,
+    ) -> Option<(Dot, &LedgerWrite)> {
+        let member = self.hosts.get(&host)?.member()?;
+        let members = status.members.iter().map(|member| member.id).collect();
+        let is_missing = |(dot, write): &(Dot, &LedgerWrite)| {
+            // Two majorities still overlap after one member is added or removed.
+            let is_required = write.majority_ack_at.is_some_and(|time| time < away_until)
+                && write.cluster == status.cluster
+                && !write.lost_a_copy
+                // One of at most two members takes itself for a part of every majority, even if others have joined since.
+                && (known_count > 2 || write.members_at_majority_ack.len() <= known_count)
+                && write.members_at_majority_ack.symmetric_difference(&members).count() <= 1;
+            is_required
+                && member.store.get(&write.key).is_ok_and(|entry| {
+                    let context = context_of(entry.as_ref());
+                    let covers = |dot| context.covers(dot);
+                    !covers(*dot)
+                        && !self.ledger.excuse_absence(*dot, self.max_watermark(write.cluster), &covers)
+                })
+        };
+        self.ledger.writes.iter().map(|(dot, write)| (*dot, write)).find(is_missing)
+    }
+}
