@@ -67,9 +67,8 @@ fn wrap_counter(counter: i16) -> i16 {
 impl From<[u8; ENCODED_BYTES]> for DiffEstimator {
     fn from(bytes: [u8; ENCODED_BYTES]) -> DiffEstimator {
         let mut estimator = DiffEstimator::default();
-        for (group, group_bytes) in
-            estimator.counters.chunks_exact_mut(COUNTERS_PER_GROUP).zip(bytes.chunks_exact(GROUP_BYTES))
-        {
+        let (groups, _) = estimator.counters.as_chunks_mut::<COUNTERS_PER_GROUP>();
+        for (group, group_bytes) in groups.iter_mut().zip(bytes.as_chunks::<GROUP_BYTES>().0) {
             let packed = group_bytes.iter().rev().fold(0, |packed, byte| packed << 8 | u64::from(*byte));
             for (index, counter) in (0..).zip(group) {
                 *counter = wrap_counter((packed >> (index * COUNTER_BITS)) as i16);
@@ -82,9 +81,8 @@ impl From<[u8; ENCODED_BYTES]> for DiffEstimator {
 impl From<DiffEstimator> for [u8; ENCODED_BYTES] {
     fn from(estimator: DiffEstimator) -> [u8; ENCODED_BYTES] {
         let mut bytes = [0; ENCODED_BYTES];
-        for (group_bytes, group) in
-            bytes.chunks_exact_mut(GROUP_BYTES).zip(estimator.counters.chunks_exact(COUNTERS_PER_GROUP))
-        {
+        let (groups, _) = estimator.counters.as_chunks::<COUNTERS_PER_GROUP>();
+        for (group_bytes, group) in bytes.as_chunks_mut::<GROUP_BYTES>().0.iter_mut().zip(groups) {
             let packed = (0..).zip(group).fold(0, |packed, (index, counter)| {
                 packed | (u64::from(*counter as u16) & ((1 << COUNTER_BITS) - 1)) << (index * COUNTER_BITS)
             });

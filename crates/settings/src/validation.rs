@@ -71,7 +71,7 @@ pub(super) fn validate(
 
 /// Checks that no two listeners share a port.
 fn validate_ports(settings: &Settings) -> Result<(), SettingsError> {
-    let gossip_address = Some(settings.gossip).filter(|_| !settings.is_follower());
+    let gossip_address = if settings.is_follower() { None } else { Some(settings.gossip) };
     let (http, gossip) = (("HTTP", "--http", Some(settings.http)), ("gossip", "--gossip", gossip_address));
     let redis = ("Redis", "--redis", settings.redis);
     for ((name, flag, address), (other_name, other_flag, other_address)) in

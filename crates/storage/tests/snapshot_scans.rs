@@ -83,7 +83,7 @@ fn spans_from_bounds(mut bounds: Vec<u64>, dense: bool) -> Vec<(u64, u64)> {
     }
     bounds.sort_unstable();
     bounds.dedup();
-    bounds.chunks_exact(2).map(|pair| (pair[0], pair[1] - 1)).collect()
+    bounds.as_chunks().0.iter().map(|[start, end]| (*start, end - 1)).collect()
 }
 
 fn filled_store(engine: Arc<dyn Engine>) -> Store {

@@ -322,8 +322,8 @@ impl Replica {
         let reconciler = Reconciler { watermark, gc_bounds: self.meta.gc_bounds(), rules: self.rules };
         let mut is_exact = omitted_bytes == 0;
         // A walk has no snapshot, so it also finds the tombstones that the upstream has removed since the round started.
-        let collected_up_to = Some(self.meta.bounds.watermark)
-            .filter(|_| self.scope.is_some() && self.rules.is_enabled(Rule::CollectedTombstoneIsExact));
+        let is_walk = self.scope.is_some() && self.rules.is_enabled(Rule::CollectedTombstoneIsExact);
+        let collected_up_to = if is_walk { Some(self.meta.bounds.watermark) } else { None };
         let mut resolve = |local, upstream: &Entry| {
             let (entry, is_equal) = reconciler.reconcile(local, upstream);
             is_exact &= is_equal

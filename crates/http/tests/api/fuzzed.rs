@@ -19,7 +19,7 @@ fn load_seeds() -> Vec<Vec<u8>> {
 fn mutate(seed: &[u8], round: u32) -> Vec<u8> {
     let mut mutated = seed.to_vec();
     let hash = blake3::hash(&[&round.to_le_bytes()[..], seed].concat());
-    for random in hash.as_bytes().chunks_exact(4).take(1 + round as usize % 4) {
+    for random in hash.as_bytes().as_chunks::<4>().0.iter().take(1 + round as usize % 4) {
         let offset = usize::from(u16::from_le_bytes([random[0], random[1]])) % mutated.len().max(1);
         match random[2] % 4 {
             0 => mutated[offset] = random[3],

@@ -17,7 +17,7 @@ async fn get_honors_if_match() {
         for (method, target) in [("GET", "/v1/kv/a"), ("HEAD", "/v1/kv?key=a"), ("GET", "/v1/kv/a?wait=1m")] {
             let response = api.call(method, target, &[("if-match", tags)], "").await;
             assert_eq!(response.status, status, "{method} {target} {tags}");
-            assert_eq!(response.header("etag"), Some("\"e1\"").filter(|_| status != 400), "{method} {tags}");
+            assert_eq!(response.header("etag"), (status != 400).then_some("\"e1\""), "{method} {tags}");
         }
     }
     let mismatch = api.call("GET", "/v1/kv/a", &[("if-match", "\"x\"")], "").await;

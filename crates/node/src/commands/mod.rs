@@ -11,7 +11,6 @@ use cli::NodeCommands;
 use crate::host::logging;
 
 /// Runs the command given on the command line and returns its exit code. An error is printed to stderr as a single line.
-#[must_use]
 pub fn run() -> ExitCode {
     let result = cli::run(&NodeCommands {
         serve: serve::run,

@@ -170,8 +170,10 @@ fn judge(
 /// Returns the detail of the response if the seed is not ready, has forwarded the request in a loop, or is a follower
 /// with another scope.
 fn refusal_detail(response: &ForwardedResponse) -> Option<String> {
-    let body = Some(&response.body).filter(|_| matches!(response.status, 403 | 503 | 508))?;
-    let problem: Problem = serde_json::from_slice(body).ok()?;
+    if !matches!(response.status, 403 | 503 | 508) {
+        return None;
+    }
+    let problem: Problem = serde_json::from_slice(&response.body).ok()?;
     matches!(problem.slug(), "not-ready" | "too-many-hops" | "outside-scope").then_some(problem.detail)
 }
 
