@@ -146,3 +146,14 @@ fn setting_keeps_the_writes_of_a_member_or_a_follower_local() {
     send(cluster.api(0), Method::PUT, "/v1/kv/b?w=2", "v");
     assert_eq!(cluster.api(1).list_keys(""), ["b"]);
 }
+
+#[test]
+fn quota_is_removed_at_a_member_that_has_missed_it() {
+    let cluster = Cluster::start(3, FLAGS);
+    let statuses = observe_with_majority(&cluster.apis(), |round| {
+        let target = format!("/v1/quotas?prefix=app{round}");
+        let set = send(cluster.api(0), Method::PUT, &target, r#"{"limit_bytes": 1000000}"#);
+        [set.is_success(), send(cluster.api(2), Method::DELETE, &target, "").is_success()]
+    });
+    assert_eq!(statuses, [true, true]);
+}

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use api::QuotasView;
 use futures_util::future::BoxFuture;
-use model::{HowMany, Key, Preconditions, Tags, prefix_to_percent};
+use model::{Key, Preconditions, Tags, prefix_to_percent};
 use requests::WriteOp;
 use requests::quotas::{encode_limit, quota_key};
 use service::{QUOTAS_MAX, QuotaService, ServiceError, WriteOptions};
@@ -53,8 +53,7 @@ impl MemberService {
         check_room(self)?;
         let value = encode_limit(limit_bytes);
         let put = WriteOp::Put { value, content_type: None, ttl: None, add_as_sibling: false };
-        self.write(&storage_key(&prefix)?, None, &WriteOptions::internal(HowMany::ONE), put, |_, _, _| ())
-            .await?;
+        self.write(&storage_key(&prefix)?, None, &WriteOptions::default(), put, |_, _, _| ()).await?;
         let encoded_prefix = prefix_to_percent(&prefix);
         tracing::info!(target: "audit", prefix = %encoded_prefix, limit_bytes, "a quota was set");
         let started_at = Instant::now();
@@ -72,7 +71,7 @@ impl MemberService {
 
     async fn remove_quota(&self, prefix: Vec<u8>) -> Result<(), ServiceError> {
         let conditions = Preconditions { if_match: Some(Tags::Any), ..Preconditions::default() };
-        let options = WriteOptions { conditions, ..WriteOptions::internal(HowMany::ONE) };
+        let options = WriteOptions { conditions, ..WriteOptions::default() };
         match self.write(&storage_key(&prefix)?, None, &options, WriteOp::Delete, |_, _, _| ()).await {
             Err(ServiceError::ConditionFailed { .. }) => return Err(ServiceError::NoSuchQuota),
             result => result?,
