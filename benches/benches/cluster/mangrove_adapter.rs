@@ -20,6 +20,8 @@ pub struct Mangrove {
     engine: Option<String>,
     round_trip_ms: u64,
     has_slow_disk: bool,
+    /// The query of a write that waits for a majority.
+    majority_query: &'static str,
 }
 
 impl Mangrove {
@@ -39,6 +41,8 @@ impl Mangrove {
                 engine,
                 round_trip_ms: options.round_trip_ms,
                 has_slow_disk: options.fault == Some(ReplicaFault::SlowDisk),
+                // A baseline may have another default.
+                majority_query: if options.baseline.as_deref() == Some(binary) { "?w=quorum" } else { "" },
             })
             .collect())
     }
@@ -120,7 +124,7 @@ impl System for Mangrove {
 
     async fn connect(&self, slot: &NodeSlot, acks: Acks) -> io::Result<HttpClient> {
         let connection = Connection::to_address(slot.client_address);
-        let query = if acks == Acks::Majority { "?w=quorum" } else { "?w=1" };
+        let query = if acks == Acks::Majority { self.majority_query } else { "?w=1" };
         Ok(HttpClient { connection, query })
     }
 }
