@@ -98,8 +98,7 @@ impl EntryEditor<'_> {
     /// Makes the plain values of `entry` expire after `ttl_max` at the latest. The caller must then [write](Self::write)
     /// the entry.
     ///
-    /// The values keep their dots, so a concurrent delete still removes them. If a member predates TTL updates, they
-    /// are rewritten with new dots instead.
+    /// The values keep their dots, so a concurrent delete still removes them.
     ///
     /// # Errors
     /// Returns an error if `ttl_max` is not a valid TTL, or if the clock cannot issue a timestamp.

@@ -1,7 +1,7 @@
 //! Executes a client's put or delete.
 //!
-//! A write is applied under the store's write lock. Once it is durable, it is acknowledged, and the gossip protocol
-//! pushes it to the other members as a *rumor*.
+//! A write is applied under the store's write lock. It is acknowledged once it is durable on enough members, and the gossip
+//! protocol pushes it to the others as a *rumor*.
 
 use std::time::Duration;
 
