@@ -1,10 +1,12 @@
 //! Tests that a write acts on the values that other members have confirmed.
 
+use std::thread;
+
 use hyper::Method;
 use serde_json::json;
 
 use super::quorum::NO_AUTO_REPLICATION;
-use crate::support::{Api, Cluster, Response};
+use crate::support::{Api, Cluster, Node, Response, WAIT_TIMEOUT, wait_until};
 
 #[track_caller]
 fn send(api: Api, method: Method, target: &str, body: &str) -> Response {
@@ -80,4 +82,25 @@ fn prefix_delete_removes_the_keys_that_its_member_lacks() {
     }
     assert_eq!(cluster.api(0).list_keys(""), ["kept"]);
     assert_eq!(cluster.api(1).get_text("kept"), None);
+}
+
+#[test]
+fn clean_stop_completes_a_write_that_is_still_reading() {
+    let mut cluster = Cluster::start(4, NO_AUTO_REPLICATION);
+    let api = cluster.api(0);
+    cluster.api(1).put("k?w=1", "old");
+    cluster.nodes[2..].iter().for_each(Node::pause);
+    let client = thread::spawn(move || send(api, Method::PUT, "/v1/kv/k?w=quorum&timeout=20s", "new"));
+    wait_until("the read has fetched the old value", WAIT_TIMEOUT, || api.get_text("k").ok_or("none".into()));
+    cluster.nodes[0].terminate();
+    wait_until("the member refuses new writes", WAIT_TIMEOUT, || {
+        match api.send(Method::PUT, "/v1/kv/other?w=1", &[], "v") {
+            Ok(response) if response.is_success() => Err("it has accepted one".into()),
+            _ => Ok(()),
+        }
+    });
+    cluster.nodes[2..].iter().for_each(Node::resume);
+    assert_eq!(client.join().unwrap().status, 204);
+    assert!(cluster.nodes[0].wait_exit().success());
+    assert_eq!(cluster.api(1).get_text("k?r=quorum").as_deref(), Some("new"));
 }

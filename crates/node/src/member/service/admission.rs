@@ -32,7 +32,7 @@ const SMALL_ENTRY_BYTES_MAX: usize = 8 << 10;
 /// as in flight. It does not count as latency either, because the node throttles repairs only for local load.
 struct LocalWrite {
     timer: RequestTimer<Arc<LatencyTracker>>,
-    _in_flight_guard: WritePermit,
+    in_flight_guard: WritePermit,
 }
 
 impl MemberService {
@@ -93,27 +93,39 @@ impl MemberService {
         Box::pin(self.read_and_readmit(write, options, Vec::from_iter(keys))).await
     }
 
-    /// The node may stop serving during the read, so the write is admitted again afterwards.
+    /// The node may stop serving during the read, so the write is admitted again afterwards. It stays in flight meanwhile,
+    /// so that a clean stop completes it.
     async fn read_and_readmit(
         &self,
         write: AdmittedWrite,
         options: &WriteOptions,
         keys: Vec<&Key>,
     ) -> Result<AdmittedWrite, ServiceError> {
-        let AdmittedWrite { serving: ServingMember { member, .. }, quorum, mut local_write, .. } = write;
-        local_write.timer.discard();
-        drop(local_write);
+        let AdmittedWrite { serving: ServingMember { member, recorder, .. }, quorum, local_write, .. } =
+            write;
+        let LocalWrite { mut timer, in_flight_guard } = local_write;
+        timer.discard();
+        drop(timer);
         let read_quorum = member.read_quorum_of(quorum);
         let lacks_read = match member.read_before_write(read_quorum, &keys, &self.replication_permits).await {
             Ok(()) => false,
             Err(QuorumError::NoMajority(_)) => true,
             Err(error) => return Err(member.write_read_error(read_quorum, error)),
         };
-        let shortfall = Shortfall { lacks_read, copies: None };
-        let mut write = self.admit_write(options)?;
-        write.serving.snapshot.has_read_majority =
+        let mut serving = self.member_for_write(recorder)?;
+        if !Arc::ptr_eq(&serving.member, &member) {
+            return Err(self.not_ready_error());
+        }
+        serving.snapshot.has_read_majority =
             !lacks_read && is_majority(read_quorum.consistency_level, member.status.borrow().members.len());
-        Ok(AdmittedWrite { quorum: write.quorum.started_with(quorum), shortfall, ..write })
+        let current_quorum =
+            member.resolve_quorum(quorum.consistency_level, options.timeout, options.trace)?;
+        Ok(AdmittedWrite {
+            serving,
+            quorum: current_quorum.started_with(quorum),
+            shortfall: Shortfall { lacks_read, copies: None },
+            local_write: self.start_local_write(in_flight_guard),
+        })
     }
 
     /// Like `admit_write`, with the cause that the history shows.
@@ -122,19 +134,24 @@ impl MemberService {
         options: &WriteOptions,
         cause: Cause,
     ) -> Result<AdmittedWrite, ServiceError> {
-        if let Some(reason) = self.node_state.watchdog.hang_reason() {
-            return Err(ServiceError::NotReady { reason });
-        }
-        let mut serving = self.member_for_access(AccessKind::Write)?;
-        serving.recorder = Recorder::new(&self.node_state.changes, &options.author, cause);
+        let serving =
+            self.member_for_write(Recorder::new(&self.node_state.changes, &options.author, cause))?;
         let quorum =
             serving.member.resolve_quorum(self.write_level(options), options.timeout, options.trace)?;
         let in_flight_guard = serving.member.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
-        let local_write = LocalWrite {
-            timer: RequestTimer::start(Arc::clone(&self.node_state.latency)),
-            _in_flight_guard: in_flight_guard,
-        };
+        let local_write = self.start_local_write(in_flight_guard);
         Ok(AdmittedWrite { serving, quorum, shortfall: Shortfall::default(), local_write })
+    }
+
+    fn member_for_write(&self, recorder: Recorder) -> Result<ServingMember, ServiceError> {
+        if let Some(reason) = self.node_state.watchdog.hang_reason() {
+            return Err(ServiceError::NotReady { reason });
+        }
+        Ok(ServingMember { recorder, ..self.member_for_access(AccessKind::Write)? })
+    }
+
+    fn start_local_write(&self, in_flight_guard: WritePermit) -> LocalWrite {
+        LocalWrite { timer: RequestTimer::start(Arc::clone(&self.node_state.latency)), in_flight_guard }
     }
 
     /// Reserves memory for the stored entry if a write will hold it while it waits for other members. A small write
@@ -169,7 +186,6 @@ impl AdmittedWrite {
         self.quorum.is_local_only()
     }
 
-    /// Deleting an absent key yields a blank entry (no siblings and no context), which needs no replication.
     pub fn needs_replicas(&self, updated: &UpdateOutcome) -> bool {
         !self.quorum.is_local_only() && !updated.entry.is_blank()
     }
