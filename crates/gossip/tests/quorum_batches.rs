@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use gossip::capabilities::Capabilities;
 use gossip::core::{CoreResponse, Event, QuorumBatch, ReplyId};
-use gossip::quorum::{BatchItems, QuorumError, entry_digest};
+use gossip::quorum::{BatchItems, KeyBounds, QuorumError, entry_digest};
 use gossip::wire::Frame;
 use model::{Hlc, HowMany};
 
@@ -174,4 +174,18 @@ fn member_of_the_previous_release_gets_no_batch_of_reads() {
     cluster.handle_event(id(1), Event::Connected { peer: id(2), incarnation, address: None, capabilities });
     read(&mut cluster, &["k"]);
     assert_eq!(results_after(&mut cluster, 1), [Err(QuorumError::Unsupported)]);
+}
+
+#[test]
+fn listing_includes_a_value_that_only_the_slower_replica_has() {
+    for keeper in [id(2), id(3)] {
+        let mut cluster = connected_cluster();
+        cluster.put_without_rumor(keeper, &key("k"), "value", None);
+        let bounds = KeyBounds { prefix: Vec::new(), start: None, end: None };
+        start(&mut cluster, BatchItems::Listing(bounds), HowMany::Default);
+        cluster.run_for(MS);
+        let response = cluster.nodes.get_mut(&id(1)).unwrap().responses.pop();
+        let Some(CoreResponse::Listing(Ok(page))) = response else { panic!("{response:?}") };
+        assert_eq!(page.keys, [key("k")]);
+    }
 }

@@ -191,6 +191,9 @@ impl BatchCoordinator {
         } else {
             pending.availability.record_refusal(from);
         }
+        if pending.awaits_further_listings(cx) {
+            return self.insert(request_id, pending);
+        }
         if counts && pending.is_confirmed(cx.node) {
             self.record_end(&pending, now);
             return pending.respond(cx.node);
@@ -337,6 +340,13 @@ impl PendingBatch {
 
     fn lacks_majority(&self, cx: &QuorumContext<'_>) -> bool {
         self.availability.lacks_majority(&self.requirement, self.responses.keys(), cx)
+    }
+
+    /// A listing omits tombstones, so a majority can omit a key whose delete has not reached the others. A listing therefore
+    /// waits for all available replicas, until its retry is due.
+    fn awaits_further_listings(&self, cx: &QuorumContext<'_>) -> bool {
+        matches!(self.batch.items, BatchItems::Listing(_))
+            && self.in_flight.iter().any(|peer| self.availability.awaits(*peer, cx))
     }
 
     /// Returns the recipients of a retry, or `None` if the batch must end.
