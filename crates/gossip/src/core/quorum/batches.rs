@@ -175,7 +175,8 @@ impl BatchCoordinator {
         if pending.probed.remove(&from) && confirmed.is_empty() {
             pending.retry_at = pending.retry_at.min(now + RETRY_DELAY);
         }
-        let counts = confirmed.len() == pending.batch.items.key_count()
+        let is_complete = confirmed.len() == pending.batch.items.key_count();
+        let counts = is_complete
             && pending.requirement.is_eligible(from)
             && !should_ignore_response(replica_watermark, cx.node);
         let is_refusal = !counts || confirmed.contains(&false);
@@ -188,7 +189,7 @@ impl BatchCoordinator {
             && let Some(count @ 1..) = pending.unanswered_probes.get_mut(&from)
         {
             *count -= 1;
-        } else {
+        } else if !is_complete {
             pending.availability.record_refusal(from);
         }
         if pending.awaits_further_listings(cx) {

@@ -291,7 +291,7 @@ impl QuorumCoordinator {
         cx: &mut QuorumContext<'_>,
     ) {
         if should_ignore_response(replica_watermark, cx.node) {
-            return self.record_refusal(from, request_id, cx);
+            return;
         }
         let Some(request) = self.pending.get(&request_id) else {
             return self.handle_late_response(from, request_id, response, cx);
