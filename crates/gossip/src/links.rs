@@ -164,6 +164,10 @@ impl Links {
         self.by_peer.get(&peer)?.broken_since
     }
 
+    pub fn broken_peers(&self) -> impl Iterator<Item = NodeId> {
+        self.by_peer.iter().filter(|(_, link)| link.broken_since.is_some()).map(|(peer, _)| *peer)
+    }
+
     /// Records that the connection on which this node sends has opened. A handshake is small and needs no other
     /// connection, so only a receipt ends a stall. Returns a probe if an earlier one may have been lost.
     pub fn handle_connected(&mut self, peer: NodeId, now: Duration) -> Option<LinkMessage> {

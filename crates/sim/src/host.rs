@@ -230,8 +230,6 @@ pub(crate) struct ObservedState {
     pub(crate) required_dots: BTreeMap<Key, BTreeSet<Dot>>,
     /// The start of this incarnation, or the last time at which it reached no majority. `None` once it has been ready since.
     pub(crate) away_until: Option<Duration>,
-    /// The fewest members that it has known since it started or was last checked as ready.
-    pub(crate) fewest_members: usize,
     /// The contexts of the tombstones that this incarnation has purged from its disk.
     pub(crate) purged_contexts: BTreeMap<Key, Context>,
     /// The writes that the node has applied, each with the position in the store that makes it durable.

@@ -71,8 +71,10 @@ pub(super) struct CatchUp {
     polled_at: Now,
     /// The time of the start or of the last return.
     returned_at: Duration,
-    /// Whether a majority was alive at the last poll.
+    /// Whether a majority was reachable at the last poll.
     reaches_majority: bool,
+    /// Whether this member has returned, and has neither discarded its evidence nor got new evidence since.
+    has_returned: bool,
     /// This node's epoch in the failure detector, which changes when it learns that it was declared down.
     epoch: Option<u64>,
     /// The pending peers for which this member waits.
@@ -104,6 +106,7 @@ impl CatchUp {
             polled_at,
             returned_at: now,
             reaches_majority: true,
+            has_returned: false,
             epoch: None,
             sources: BTreeSet::new(),
             next_deadline: None,
@@ -205,6 +208,7 @@ impl CatchUp {
         if session.is_pull() && session.is_initiator() && matches!(outcome, SessionOutcome::Partial) {
             self.next_pull_at.insert(session.peer(), now + PULL_INTERVAL);
         }
+        self.has_returned &= !session.has_received_all();
         let Some(pending) = self.pending.get_mut(&session.peer()) else { return };
         pending.is_futile = matches!(outcome, SessionOutcome::Aborted(AbortReason::Stopped))
             || session.counters().disk_full_keys > 0;
@@ -268,13 +272,18 @@ impl CatchUp {
     /// A member returns when a pause ends, or when it reaches a majority again.
     fn notice_return(&mut self, node: &LocalNode, peers: &Peers, now: Now) {
         let member_count = node.meta.membership.len();
-        let reaches_majority = peers.live_peers(node).len() + 1 >= HowMany::Quorum.of(member_count);
+        let live_peers = peers.live_peers(node);
+        let broken_count = peers.links.broken_peers().filter(|peer| live_peers.contains(peer)).count();
+        let reaches_majority = live_peers.len() - broken_count + 1 >= HowMany::Quorum.of(member_count);
         let had_majority = std::mem::replace(&mut self.reaches_majority, reaches_majority);
         let polled_at = std::mem::replace(&mut self.polled_at, now);
         let gap = Duration::from_millis(now.wall_ms.saturating_sub(polled_at.wall_ms_seen_from(now)));
-        // The first contacts belong to the start, and one of two members is part of every majority.
-        let may_return = now.mono >= self.reach_deadline && member_count > 2;
-        if may_return && (gap >= PAUSE_MIN || (reaches_majority && !had_majority)) {
+        // The first contacts belong to the start.
+        if now.mono >= self.reach_deadline && (gap >= PAUSE_MIN || (reaches_majority && !had_majority)) {
+            self.has_returned = true;
+        }
+        // One of two members is part of every majority, unless it learns that others have joined meanwhile.
+        if member_count > 2 && std::mem::take(&mut self.has_returned) {
             self.discard_evidence(node, now.mono);
         }
         // A peer that has declared this member down has sent it no writes. That peer may have been the one that was cut off.

@@ -15,24 +15,22 @@ impl World {
     /// Checks the status that `host` is about to publish.
     pub(crate) fn check_ready_member(&mut self, host: HostId, status: &Status) {
         let (majority, now) = (HowMany::Quorum.of(status.members.len()), self.now);
-        let live = status.members.iter().filter(|member| member.state != LivenessState::Down);
-        let is_source = |member: &&MemberStatus| {
-            member.link_broken_since.is_none() && !member.is_behind && self.has_working_store(member.id)
-        };
+        let reachable = status
+            .members
+            .iter()
+            .filter(|member| member.state != LivenessState::Down && member.link_broken_since.is_none());
+        let is_source = |member: &&MemberStatus| !member.is_behind && self.has_working_store(member.id);
         let is_ready = status.serving == ServingState::Ready
             && status.catch_up.is_none()
             && !status.session_failures.contains_key("disk_full")
             && self.core_config.sessions.enabled
             && status.members.len() <= HowMany::MAJORITY_MEMBERS_MAX
-            && live.clone().filter(is_source).count() >= majority;
+            && reachable.clone().filter(is_source).count() >= majority;
         let Some(member) = self.hosts.get_mut(&host).and_then(|host| host.member_mut()) else { return };
-        let known_count = member.observed_store.fewest_members.min(status.members.len());
-        member.observed_store.fewest_members = known_count;
-        if live.count() < majority {
+        if reachable.count() < majority {
             member.observed_store.away_until = Some(now);
         } else if is_ready && let Some(away_until) = member.observed_store.away_until.take() {
-            member.observed_store.fewest_members = status.members.len();
-            let missing = self.find_missing_write(host, status, away_until, known_count);
+            let missing = self.find_missing_write(host, status, away_until);
             let result = missing.map_or(Ok(()), |(dot, write)| {
                 Err(format!(
                     "{host} is ready without {dot} of {}, which a majority had confirmed while it was away",
@@ -53,7 +51,6 @@ impl World {
         host: HostId,
         status: &Status,
         away_until: Duration,
-        known_count: usize,
     ) -> Option<(Dot, &LedgerWrite)> {
         let member = self.hosts.get(&host)?.member()?;
         let members = status.members.iter().map(|member| member.id).collect();
@@ -62,8 +59,6 @@ impl World {
             let is_required = write.majority_ack_at.is_some_and(|time| time < away_until)
                 && write.cluster == status.cluster
                 && !write.lost_a_copy
-                // One of at most two members takes itself for a part of every majority, even if others have joined since.
-                && (known_count > 2 || write.members_at_majority_ack.len() <= known_count)
                 && write.members_at_majority_ack.symmetric_difference(&members).count() <= 1;
             is_required
                 && member.store.get(&write.key).is_ok_and(|entry| {

@@ -53,7 +53,6 @@ impl World {
         member.observed_store.entries = entries;
         member.observed_store.required_dots = required_dots;
         member.observed_store.away_until = Some(self.now);
-        member.observed_store.fewest_members = member.core.meta().membership.len();
         recompute_observed_totals(member);
         let entries: Vec<_> =
             member.observed_store.entries.iter().map(|(key, entry)| (key.clone(), entry.clone())).collect();

@@ -11,6 +11,7 @@ use crate::disk::SurvivingWrites;
 use crate::fault::Fault;
 use crate::hints::HintFault;
 use crate::host::HostId;
+use crate::links::OneWayBreak;
 use crate::throttle::ThrottledLink;
 use crate::world::{SimConfig, World};
 
@@ -425,4 +426,53 @@ fn members_keep_waiting_while_their_source_restarts() {
     assert!(stale.iter().all(|host| world.is_waiting(*host)));
     world.start(h(1));
     world.assert_ready_only_with_all_keys(stale.into(), secs(120));
+}
+
+#[test]
+fn member_catches_up_when_its_broken_links_heal() {
+    let mut world = start_cluster(3, &SimConfig::default());
+    // Heartbeats still pass, so no member is declared down.
+    for peer in [h(1), h(2)] {
+        for (from, to) in [(peer, h(3)), (h(3), peer)] {
+            world.inject(&Fault::BreakOneWay {
+                from,
+                to,
+                kind: OneWayBreak::Connections,
+                duration: secs(60),
+            });
+        }
+    }
+    world.write_keys(h(3), 0..1);
+    world.run_for(secs(20)).unwrap();
+    world.write_missed_keys(h(1));
+    world.throttle_links_of_third_host();
+    let is_cut_off = |world: &World| {
+        world
+            .status(h(3))
+            .members
+            .iter()
+            .all(|member| member.id == world.status(h(3)).node || member.link_broken_since.is_some())
+    };
+    assert!(is_cut_off(&world));
+    assert!(world.run_until(secs(120), |world| !is_cut_off(world)).unwrap());
+    assert!(world.is_catching_up(h(3)));
+    assert!(world.run_until(secs(300), |world| !world.is_catching_up(h(3))).unwrap());
+    assert_eq!(world.key_count(h(3)), ALL_KEYS);
+}
+
+#[test]
+fn one_of_two_members_catches_up_if_a_third_has_joined_in_its_absence() {
+    let mut world = start_cluster(2, &SimConfig::default());
+    world.add_and_start_host(h(3), "n3", &[h(1)]);
+    world.inject(&partition(&[2], secs(60)));
+    world.wait_until_serving(&[h(3)]).unwrap();
+    world.write_missed_keys(h(1));
+    assert_eq!(world.status(h(2)).members.len(), 2);
+    for peer in [h(1), h(3)] {
+        world.inject(&Fault::Throttle { a: peer, b: h(2), link: THIN_LINK, duration: secs(600) });
+    }
+    assert!(world.run_until(secs(120), |world| world.status(h(2)).members.len() == 3).unwrap());
+    assert!(world.is_catching_up(h(2)));
+    assert!(world.run_until(secs(300), |world| !world.is_catching_up(h(2))).unwrap());
+    assert_eq!(world.key_count(h(2)), ALL_KEYS);
 }
