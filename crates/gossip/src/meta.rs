@@ -78,6 +78,10 @@ impl Meta {
         digest_key: DigestKey,
         membership: Membership,
     ) -> Self {
+        // A member that has left has handed its writes over (`Rule::ReplacementRecoversLostWrites`).
+        let replaces_member = membership
+            .removals()
+            .any(|(id, removal)| removal.removed_by != id && membership.name(id) == Some(&request.name));
         Self {
             node: request.node,
             name: request.name.clone(),
@@ -89,6 +93,7 @@ impl Meta {
             stability: StabilityState {
                 behind_reason: Some(BehindReason::Joined),
                 just_joined: true,
+                lost_own_writes: replaces_member,
                 ..StabilityState::default()
             },
             last_identical_ms: BTreeMap::new(),

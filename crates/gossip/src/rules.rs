@@ -227,6 +227,18 @@ define_rules! {
     /// A member whose clock is two hours ahead would otherwise take live values for expired, erase them with its next write,
     /// and store a TTL of a minute as one of two hours.
     WrongClockServesNoClients(H56) = "a member whose clock is more than 5 s from those of a majority serves no clients",
+    /// A client reads the value of a write whose acknowledgement is slow, and deletes it. A second application would bring the
+    /// value back.
+    ApplyWriteOnce(H57) = "a write whose replicas do not answer is sent again, but never applied again",
+    /// The response to a read that is already in flight can predate a write that was confirmed before this one started.
+    ShareOnlyUnsentReads(H58) = "a write shares only a read that has not been sent",
+    /// A delete finds a tombstone that only its member has. If it sent nothing, the value would survive the loss of that disk.
+    ReplicateUnchangedEntry(H59) = "a write that changes nothing still waits for copies of the entry that it has found",
+    /// The lost disk may have had one of the two copies of a write. A read from the new member and from the one that has missed
+    /// the write would be a majority without it.
+    ReplacementRecoversLostWrites(H60) = "a member that replaces another counts for reads only after sessions with all other members",
+    /// Each side of a partition would otherwise have a majority of the members that it reaches.
+    MajorityCountsAllMembers(H61) = "a majority is one of all members, including those that are down",
     /// A restored or cloned member would otherwise continue a stale total, and replace its own later increments.
     ContributionPerIncarnation(T1) = "a counter's contribution belongs to one incarnation, not to a member",
     /// An import assigns new dots, so importing a counter at two members would otherwise count it twice.

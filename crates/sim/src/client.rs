@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::core::{ServingState, Status};
+use gossip::policy::write_reads::must_replicate;
 use model::{
     ClientContext, ClusterId, Dot, Entry, Expiry, Hash, HowMany, Key, Preconditions, Sibling, Tags,
     context_token,
@@ -389,10 +390,11 @@ impl World {
         &mut self,
         OpRequest { host, key, options, .. }: OpRequest<'_>,
         required_members: usize,
-        UpdateOutcome { seq, changed, entry }: UpdateOutcome,
+        updated: UpdateOutcome,
         dot: Option<Dot>,
     ) -> OpResult {
-        let needs_replication = required_members > 1 && !entry.is_blank();
+        let needs_replication = required_members > 1 && must_replicate(&updated, self.core_config.rules);
+        let UpdateOutcome { seq, changed, entry } = updated;
         let quorum = options.map_or(HowMany::ONE, |options| options.quorum);
         let (deadline, data_loss_count) = (self.now + request_timeout(options), self.ledger.data_loss_count);
         let replication = needs_replication

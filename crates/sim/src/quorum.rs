@@ -9,6 +9,7 @@ use gossip::policy::write_groups::{
     GroupedRequest, fits_group, form_groups, needs_single_request, results_of,
 };
 use gossip::quorum::QuorumError;
+use gossip::rules::Rule;
 use model::{Dot, Entry, HowMany, Key};
 use requests::{TooFewMembers, required_members};
 
@@ -141,7 +142,13 @@ impl World {
     }
 
     fn complete_write(&mut self, host: HostId, pending: PendingWrite, result: Result<(), QuorumError>) {
-        let PendingWrite { key, expectation, context_token, .. } = pending;
+        let PendingWrite { key, entry, expectation, context_token, .. } = pending;
+        if result.is_err()
+            && !self.core_config.rules.is_enabled(Rule::ApplyWriteOnce)
+            && let Some(written) = entry.winner()
+        {
+            self.put(host, &key, written.value().clone(), None);
+        }
         if matches!(result, Ok(()) | Err(QuorumError::NoMajority(_))) {
             context_token.into_iter().for_each(|context_token| self.remember_context_token(context_token));
         }

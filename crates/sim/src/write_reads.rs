@@ -8,7 +8,7 @@ use gossip::core::{CoreResponse, Event, QuorumRead};
 use gossip::policy::write_groups::{GroupedRequest, form_groups, needs_single_request, results_of};
 use gossip::policy::write_reads::{is_majority, known_writes, read_level, result_of_single_read};
 use gossip::quorum::QuorumError;
-use gossip::rules::Rules;
+use gossip::rules::{Rule, Rules};
 use model::{HowMany, Key};
 
 use crate::checks::ReadExpectation;
@@ -24,12 +24,13 @@ pub(crate) struct ReadingWrite {
     key: Key,
     context_token: Option<ReceivedContextToken>,
     level: HowMany,
-    reads_majority: bool,
     deadline: Duration,
     /// Each key that is read, with the writes that its entry must have afterwards.
     expectations: Vec<(Key, ReadExpectation)>,
     /// The keys that still need single requests, of which the last is in flight. It is empty while the group is.
     singles: Vec<Key>,
+    /// The later writes that use this read, which only a disabled `Rule::ShareOnlyUnsentReads` allows.
+    sharers: Vec<ReadingWrite>,
 }
 
 /// Returns the keys that a request reads if it needs other members.
@@ -77,12 +78,21 @@ impl World {
             key,
             context_token,
             level,
-            reads_majority: is_majority(level, member_count),
             deadline: self.now + timeout,
             singles: Vec::new(),
+            sharers: Vec::new(),
         };
         if level == HowMany::ONE {
             return self.execute_after_reads(write);
+        }
+        if !self.core_config.rules.is_enabled(Rule::ShareOnlyUnsentReads) {
+            for pending in self.pending_ops.values_mut() {
+                if let PendingOp::WriteReads(sent) = pending
+                    && (sent.op.host, &sent.key) == (host, &write.key)
+                {
+                    return sent.sharers.push(write);
+                }
+            }
         }
         let reply = self.register_pending_op(PendingOp::WriteReads(Box::new(write)));
         self.schedule_core_event(host, group.into_event(reply));
@@ -94,7 +104,7 @@ impl World {
             Ok(()) => {}
             Err(QuorumError::NoMajority(_)) => {
                 self.check_majority_is_missing(host);
-                let write = ReadingWrite { expectations: Vec::new(), reads_majority: false, ..write };
+                let write = ReadingWrite { expectations: Vec::new(), level: HowMany::ONE, ..write };
                 return self.execute_after_reads(write);
             }
             Err(error) => {
@@ -146,7 +156,7 @@ impl World {
     }
 
     fn execute_after_reads(&mut self, write: ReadingWrite) {
-        let ReadingWrite { op, key, context_token, deadline, expectations, reads_majority, .. } = write;
+        let ReadingWrite { op, key, context_token, deadline, expectations, level, sharers, .. } = write;
         for (key, expectation) in &expectations {
             let member = self.hosts.get(&op.host).and_then(|host| host.member());
             if let Some(Ok(entry)) = member.map(|member| member.store.get(key)) {
@@ -155,8 +165,10 @@ impl World {
         }
         let timeout = deadline.saturating_sub(self.now);
         let options = op.options.map(|options| RequestOptions { timeout, ..options });
-        self.has_read_majority = reads_majority;
+        let status = self.hosts.get(&op.host).and_then(|host| host.member()?.status.as_ref());
+        self.has_read_majority = status.is_some_and(|status| is_majority(level, status.members.len()));
         self.execute_on_key(Op { options, ..op }, key, context_token);
         self.has_read_majority = false;
+        sharers.into_iter().for_each(|sharer| self.execute_after_reads(sharer));
     }
 }

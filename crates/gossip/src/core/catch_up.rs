@@ -315,7 +315,8 @@ impl CatchUp {
             false => member_count.min(2),
         };
         self.verified.retain(|peer| node.meta.membership.contains(*peer));
-        self.is_current = self.verified.len() + 1 >= required;
+        // As in a read, a member that has lost writes does not count itself.
+        self.is_current = self.verified.len() + usize::from(!node.meta.stability.lost_own_writes) >= required;
         // A neighbour may have joined since the start.
         for peer in
             peers.neighbours(node).iter().filter(|peer| !self.is_current && !self.verified.contains(peer))

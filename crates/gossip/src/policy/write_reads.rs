@@ -8,7 +8,7 @@
 //! response can predate a write that was confirmed before this one started.
 
 use model::{Context, HowMany, Key};
-use storage::Store;
+use storage::{Store, UpdateOutcome};
 
 use crate::core::CoreResponse;
 use crate::quorum::QuorumError;
@@ -29,6 +29,12 @@ pub fn read_level(w: HowMany, member_count: usize, rules: Rules) -> HowMany {
 /// Returns whether a read at `level` involves a majority. That of a default write in a large cluster does not.
 pub fn is_majority(level: HowMany, member_count: usize) -> bool {
     level.of(member_count) >= HowMany::Quorum.of(member_count)
+}
+
+/// Returns whether the replicas must store the entry of an applied write. A write that has changed nothing relies on the
+/// entry that it has found, which may have no copies yet. Only the blank entry of an unknown key needs none.
+pub fn must_replicate(updated: &UpdateOutcome, rules: Rules) -> bool {
+    !updated.entry.is_blank() && (updated.changed || rules.is_enabled(Rule::ReplicateUnchangedEntry))
 }
 
 /// Returns the writes to `key` that this node has. If the store has failed, the write itself reports that.

@@ -92,8 +92,8 @@ pub struct StabilityState {
     /// from the peer. Each completed session therefore raises the cap. A cap of zero stands for the time at which
     /// this node was added.
     pub cap_while_unvalidated: Option<Hlc>,
-    /// Whether this unvalidated node is known to lack some of its own writes, because it lost records or runs
-    /// on a backup. Each other member may have a different part of the missing data.
+    /// Whether this unvalidated node is known to lack some of its own writes, because it lost records, runs
+    /// on a backup, or replaces a member that has lost its disk. Each other member may have a different part of the missing data.
     pub lost_own_writes: bool,
     /// The time at which this node started as the only member. Validation resets it to `None`.
     ///

@@ -48,6 +48,7 @@ mod types;
 mod vectors;
 #[cfg(test)]
 mod violations;
+mod write_reads;
 mod writes;
 
 use std::time::Duration;
@@ -87,6 +88,7 @@ pub fn all() -> Vec<Scenario> {
         quotas::SCENARIOS,
         types::SCENARIOS,
         vectors::SCENARIOS,
+        write_reads::SCENARIOS,
         writes::SCENARIOS,
     ];
     let mut scenarios: Vec<Scenario> = groups.into_iter().flatten().copied().collect();

@@ -135,7 +135,7 @@ fn all_members_options() -> Option<RequestOptions> {
 
 impl World {
     /// Runs until every client request that waits for other members has completed.
-    fn wait_for_pending_ops(&mut self) -> Result<(), Violation> {
+    pub(super) fn wait_for_pending_ops(&mut self) -> Result<(), Violation> {
         // Run briefly first, so that any violation that is already recorded gets reported. `run_until` does
         // not report it if no request is pending, because it then returns immediately.
         self.run_for(Duration::from_millis(1))?;

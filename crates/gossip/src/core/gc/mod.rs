@@ -158,7 +158,10 @@ impl GarbageCollector {
         let rules = node.config.rules;
         // `just_founded` means that this process created the cluster, so its disk cannot be a backup.
         let just_founded = std::mem::take(&mut node.meta.stability.just_founded);
-        node.meta.stability.just_joined = false;
+        let just_joined = std::mem::take(&mut node.meta.stability.just_joined);
+        if just_joined && !rules.is_enabled(Rule::ReplacementRecoversLostWrites) {
+            node.meta.stability.lost_own_writes = false;
+        }
         let started_alone = !just_founded && node.meta.membership.len() == 1;
         let stability = &mut node.meta.stability;
         stability.start_incarnation(start_timestamp);

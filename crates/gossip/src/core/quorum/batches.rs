@@ -112,7 +112,7 @@ impl BatchCoordinator {
         let is_group = is_write && bytes_of(&batch.items) <= GROUP_BYTES_MAX;
         let is_read = batch.items.is_read();
         let mut pending = PendingBatch {
-            requirement: QuorumRequirement::new(batch.quorum, is_write, cx.node),
+            requirement: QuorumRequirement::new(batch.quorum, is_write, cx),
             availability: Availability::new(batch.quorum, now),
             unanswered_probes: BTreeMap::new(),
             in_flight: BTreeSet::new(),

@@ -190,7 +190,7 @@ impl QuorumCoordinator {
         }
         let now = cx.env.now.mono;
         let retry_delay = if let RequestKind::Write(_) = kind { WRITE_RETRY_DELAY } else { READ_RETRY_DELAY };
-        let requirement = QuorumRequirement::new(quorum, matches!(kind, RequestKind::Write(_)), cx.node);
+        let requirement = QuorumRequirement::new(quorum, matches!(kind, RequestKind::Write(_)), cx);
         let availability = Availability::new(quorum, now);
         if availability.lacks_majority(&requirement, [].iter(), cx) {
             respond_with_quorum_error(reply, &kind, QuorumError::NoMajority(1), cx.node);

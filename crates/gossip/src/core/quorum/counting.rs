@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use model::{Hlc, HowMany, NodeId};
 
+use super::QuorumContext;
 use crate::core::local::LocalNode;
 use crate::quorum::QuorumError;
 use crate::rules::Rule;
@@ -44,8 +45,14 @@ pub(super) struct QuorumRequirement {
 }
 
 impl QuorumRequirement {
-    pub fn new(quorum: HowMany, is_write: bool, node: &LocalNode) -> Self {
-        let eligible_peers: BTreeSet<NodeId> = node.other_members().collect();
+    pub fn new(quorum: HowMany, is_write: bool, cx: &QuorumContext<'_>) -> Self {
+        let node = &*cx.node;
+        let eligible_peers: BTreeSet<NodeId> = if node.config.rules.is_enabled(Rule::MajorityCountsAllMembers)
+        {
+            node.other_members().collect()
+        } else {
+            cx.peers.live_peers(node).iter().copied().collect()
+        };
         // A node that is still recovering lost records does not count toward a read quorum, so the read needs
         // one more remote response. The exception is a quorum of one, which the node still serves alone.
         let counts_self = is_write || quorum.of(eligible_peers.len() + 1) == 1 || node.has_complete_data();

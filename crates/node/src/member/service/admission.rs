@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt;
-use gossip::policy::write_reads::is_majority;
+use gossip::policy::write_reads::{is_majority, must_replicate};
 use gossip::quorum::QuorumError;
 use history::record::Cause;
 use model::{Entry, HowMany, Key};
@@ -187,7 +187,7 @@ impl AdmittedWrite {
     }
 
     pub fn needs_replicas(&self, updated: &UpdateOutcome) -> bool {
-        !self.quorum.is_local_only() && !updated.entry.is_blank()
+        !self.quorum.is_local_only() && must_replicate(updated, self.serving.member.limits.rules)
     }
 
     /// Queues the rumor of an applied write, unless a quorum request will spread it. The rumor is prepared during the
