@@ -72,9 +72,9 @@ pub struct ServingSnapshot {
     pub node_writer: u64,
     /// The first timestamp of this run of the node.
     pub started_at: Hlc,
-    /// Whether the store has a majority's entries for the keys of the write, and so lacks no confirmed renewal. A member
-    /// with peers sets this after [the read](gossip::policy::write_reads).
-    pub has_read_majority: bool,
+    /// Whether the siblings that seem expired are known to be so. A member with peers sets this after a read that
+    /// [confirms it](gossip::policy::write_reads::confirms_expiry).
+    pub is_expiry_confirmed: bool,
 }
 
 /// Returns the snapshot under which to serve a request, or `None` if the node must reject it.
@@ -96,7 +96,7 @@ pub fn serving_snapshot(status: &Status, access: AccessKind, rules: Rules) -> Op
         watermark: status.gc.watermark,
         node_writer: status.node.0,
         started_at: status.started_at,
-        has_read_majority: status.members.len() == 1,
+        is_expiry_confirmed: status.members.len() == 1,
     })
 }
 

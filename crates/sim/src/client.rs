@@ -424,7 +424,7 @@ impl World {
         else {
             return Err(Box::new(no_member_running()));
         };
-        snapshot.has_read_majority |= self.has_read_majority;
+        snapshot.is_expiry_confirmed |= self.is_expiry_confirmed;
         let (store, clock, incarnation) = (&member.store, &member.clock, member.incarnation);
         let coordinator = WriteCoordinator {
             store,

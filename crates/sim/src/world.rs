@@ -172,7 +172,7 @@ pub struct World {
     /// Set by a scenario while its cluster has no fault.
     pub(crate) expects_majorities: bool,
     /// Whether the request that is being executed has read from a majority.
-    pub(crate) has_read_majority: bool,
+    pub(crate) is_expiry_confirmed: bool,
     /// The quorum writes that the current flush has released.
     pub(crate) durable_writes: Vec<crate::quorum::PendingWrite>,
     pub(crate) link_checks: Option<LinkChecks>,
@@ -225,7 +225,7 @@ impl World {
             pads_values: config.pads_values,
             writes_read_first: config.writes_read_first,
             expects_majorities: false,
-            has_read_majority: false,
+            is_expiry_confirmed: false,
             durable_writes: Vec::new(),
             link_checks: config.link_checks.clone(),
             pending_write_tokens: BTreeMap::new(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use gossip::core::{CoreResponse, Event, QuorumRead};
 use gossip::policy::write_groups::{GroupedRequest, form_groups, needs_single_request, results_of};
-use gossip::policy::write_reads::{is_majority, known_writes, read_level, result_of_single_read};
+use gossip::policy::write_reads::{confirms_expiry, known_writes, read_level, result_of_single_read};
 use gossip::quorum::QuorumError;
 use gossip::rules::{Rule, Rules};
 use model::{HowMany, Key};
@@ -166,9 +166,9 @@ impl World {
         let timeout = deadline.saturating_sub(self.now);
         let options = op.options.map(|options| RequestOptions { timeout, ..options });
         let status = self.hosts.get(&op.host).and_then(|host| host.member()?.status.as_ref());
-        self.has_read_majority = status.is_some_and(|status| is_majority(level, status.members.len()));
+        self.is_expiry_confirmed = status.is_some_and(|status| confirms_expiry(level, status));
         self.execute_on_key(Op { options, ..op }, key, context_token);
-        self.has_read_majority = false;
+        self.is_expiry_confirmed = false;
         sharers.into_iter().for_each(|sharer| self.execute_after_reads(sharer));
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! A member's clock is *wrong* if a majority's clocks are all more than [`SKEW_MS_MAX`] behind it, or all that far ahead
 //! of it. Such a member would hide live values and store wrong TTLs, so it serves no clients. The median clock is never
-//! wrong, so some members always serve.
+//! wrong, so some members always serve. Once a clock is wrong, the majority is that of the members that can still be read,
+//! so that a peer's restart does not hide the fault.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,6 +47,7 @@ pub(super) struct ClockCheck {
     requested_at: BTreeMap<NodeId, Duration>,
     readings: BTreeMap<NodeId, Reading>,
     error_ms: Option<i64>,
+    is_ahead_of_a_peer: bool,
     next_recheck: Option<Duration>,
 }
 
@@ -53,6 +55,11 @@ impl ClockCheck {
     /// See [`super::Status::clock_error_ms`].
     pub(super) fn error_ms(&self) -> Option<i64> {
         self.error_ms
+    }
+
+    /// See [`super::Status::is_clock_ahead_of_a_peer`].
+    pub(super) fn is_ahead_of_a_peer(&self) -> bool {
+        self.is_ahead_of_a_peer
     }
 
     /// Asks for the peer's clock, unless the last request is recent.
@@ -98,7 +105,15 @@ impl ClockCheck {
     pub(super) fn poll(&mut self, node: &mut LocalNode, peers: &Peers, now: Now) {
         let neighbours = peers.neighbours(node);
         let offsets = neighbours.iter().filter_map(|peer| Some(self.readings.get(peer)?.offset_ms(now)));
-        let error_ms = majority_offset_ms(offsets, peers.regular_neighbours(node).len() + 1);
+        let group_size = if self.error_ms.is_some() {
+            offsets.clone().count()
+        } else {
+            peers.regular_neighbours(node).len() + 1
+        };
+        let is_ahead_of_a_peer = offsets.clone().any(|offset| offset > SKEW_MS_MAX.cast_signed());
+        node.status_dirty |= is_ahead_of_a_peer != self.is_ahead_of_a_peer;
+        self.is_ahead_of_a_peer = is_ahead_of_a_peer;
+        let error_ms = majority_offset_ms(offsets, group_size);
         match (self.error_ms, error_ms) {
             (None, Some(ahead_ms)) => {
                 tracing::error!(

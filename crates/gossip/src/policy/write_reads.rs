@@ -10,7 +10,7 @@
 use model::{Context, HowMany, Key};
 use storage::{Store, UpdateOutcome};
 
-use crate::core::CoreResponse;
+use crate::core::{CoreResponse, Status};
 use crate::quorum::QuorumError;
 use crate::rules::{Rule, Rules};
 
@@ -26,9 +26,11 @@ pub fn read_level(w: HowMany, member_count: usize, rules: Rules) -> HowMany {
     }
 }
 
-/// Returns whether a read at `level` involves a majority. That of a default write in a large cluster does not.
-pub fn is_majority(level: HowMany, member_count: usize) -> bool {
-    level.of(member_count) >= HowMany::Quorum.of(member_count)
+/// Returns whether a successful read at `level` shows which values have expired. The read must involve a majority, which that
+/// of a default write in a large cluster does not, and this node's clock must not be in doubt.
+pub fn confirms_expiry(level: HowMany, status: &Status) -> bool {
+    let member_count = status.members.len();
+    level.of(member_count) >= HowMany::Quorum.of(member_count) && !status.is_clock_ahead_of_a_peer
 }
 
 /// Returns whether the replicas must store the entry of an applied write. A write that has changed nothing relies on the

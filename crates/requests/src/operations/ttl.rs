@@ -99,7 +99,7 @@ impl EntryEditor<'_> {
     /// Returns those of the `expired` dots that a write keeps, because another member may have renewed their siblings. The
     /// entry must have its adopted TTLs stored.
     pub(super) fn renewable_dots(&self, entry: &Entry, expired: &BTreeSet<Dot>) -> BTreeSet<Dot> {
-        if self.snapshot.has_read_majority || !self.is_enabled(Rule::KeepExpiredWithoutMajority) {
+        if self.snapshot.is_expiry_confirmed || !self.is_enabled(Rule::KeepExpiredWithoutMajority) {
             return BTreeSet::new();
         }
         // Only a sibling whose own TTL ends before the write stays hidden beside it. This node has every renewal of a TTL

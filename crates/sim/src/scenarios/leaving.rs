@@ -18,7 +18,7 @@ use gossip::meta::Meta;
 use gossip::rules::Rule;
 use model::{Hlc, NodeId};
 
-use super::{Scenario, h, partition, secs, without_rumors};
+use super::{Scenario, h, partition, secs, without_clock_check, without_rumors};
 use crate::checks::Violation;
 use crate::client::{OpResult, ReceivedContextToken, key};
 use crate::disk::SurvivingWrites;
@@ -33,7 +33,10 @@ pub(super) const SCENARIOS: &[Scenario] = &[
                 remaining member has the delete, and the other was partitioned. If their old summary vectors \
                 still counted, the watermark would pass the delete immediately. The tombstone would be \
                 collected, and the value would reappear.",
-        configure: short_purge_grace_without_rumors,
+        configure: |config| {
+            short_purge_grace_without_rumors(config);
+            without_clock_check(config);
+        },
         script: delete_by_removed_member,
     },
     Scenario {

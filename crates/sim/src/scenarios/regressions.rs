@@ -34,6 +34,12 @@ fn retimed(mut plan: Plan, seed: u64) -> Plan {
     plan
 }
 
+/// Lets members with wrong clocks serve, as they do while they reach too few peers to compare.
+fn with_unnoticed_clocks(mut plan: Plan) -> Plan {
+    without_clock_check(&mut plan.config);
+    plan
+}
+
 fn unpadded(mut plan: Plan) -> Plan {
     plan.config.pads_values = false;
     plan
@@ -53,11 +59,11 @@ fn seeds_reach_their_cases_without_violations() {
         (Case::OverwrittenValueHidden, plain(899_014, 5)),
         (Case::PeerNotYetMember, typed(1_006_945, 0)),
         (Case::ReplacedAfterPurge, typed(2_053_660, 0)),
-        (Case::FloorAheadOfClock, retimed(typed(2_077_345, 0), 37)),
+        (Case::FloorAheadOfClock, retimed(with_unnoticed_clocks(typed(2_077_345, 0)), 50)),
         (Case::BackupLacksRemovedMember, typed(3_093_636, 0)),
         (Case::TtlUpdateAndDeleteRemoved, typed(3_099_362, 0)),
         (Case::RelaysSwapped, retimed(unpadded(typed(9_001_535, 5)), 190)),
-        (Case::DotOnlyInToken, retimed(plain(68_000_180, 0), 2)),
+        (Case::DotOnlyInToken, retimed(plain(68_000_180, 0), 4)),
     ];
     let (mut failures, mut exemptions) = (Vec::new(), ExemptionCounts::default());
     for (case, plan) in runs {

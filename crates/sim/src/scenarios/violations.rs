@@ -3,7 +3,7 @@
 use gossip::rules::{Rule, Rules};
 use model::{Entry, Sibling};
 
-use super::{h, partition, secs, without_rumors};
+use super::{h, partition, secs, without_clock_check, without_rumors};
 use crate::client::{OpRequest, OpResult, key};
 use crate::disk::SurvivingWrites;
 use crate::exemption::Exemption;
@@ -177,6 +177,7 @@ fn detects_follower_that_drops_value_of_key_that_removed_member_once_wrote() {
 fn detects_watermark_above_replaced_value_that_removed_member_had_delivered() {
     let run = |rules| {
         let mut config = SimConfig { seed: 1, rules, ..SimConfig::default() };
+        without_clock_check(&mut config);
         without_rumors(&mut config);
         let mut world = World::new(&config);
         world.start_cluster(3)?;

@@ -158,6 +158,8 @@ fn write_in_a_minority(world: &mut World) -> Result<(), Violation> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::OpResult;
+    use crate::typed::TypedOp;
     use crate::world::SimConfig;
 
     fn start_cluster(member_count: u16) -> World {
@@ -181,5 +183,36 @@ mod tests {
             let count = (1..=member_count).filter(|host| world.has_record(h(*host), &key(1))).count();
             assert!(copies.contains(&count), "{count} of {member_count}");
         }
+    }
+
+    #[test]
+    fn fast_clock_of_one_of_two_members_erases_nothing() {
+        let mut world = start_cluster(2);
+        let execute = |world: &mut World, host, op| {
+            world.start_default_write(host, OpKind::Typed(op));
+            world.run_for(secs(2)).unwrap();
+        };
+        execute(&mut world, h(1), TypedOp::SetField('a'));
+        execute(&mut world, h(1), TypedOp::UpdateTtl(Some(secs(1_800))));
+        world.inject(&Fault::ClockJump { host: h(2), delta_ms: 7_200_000 });
+        world.run_for(secs(1)).unwrap();
+        execute(&mut world, h(2), TypedOp::SetField('b'));
+        let result = world.get(h(1), &key(1), /* all_siblings */ false);
+        assert!(matches!(&result, OpResult::Read(values, _) if values.concat().contains(&b'a')), "{result}");
+    }
+
+    #[test]
+    fn wrong_clock_stays_wrong_while_a_peer_restarts() {
+        let mut world = start_cluster(3);
+        world.inject(&Fault::ClockJump { host: h(3), delta_ms: 7_200_000 });
+        world.run_for(secs(1)).unwrap();
+        world.inject(&Fault::Restart { host: h(1), downtime: secs(20), new_address: false });
+        for _ in 0..300 {
+            assert!(world.status(h(3)).clock_error_ms.is_some());
+            world.run_for(millis(100)).unwrap();
+        }
+        world.inject(&Fault::ClockJump { host: h(3), delta_ms: -7_200_000 });
+        world.run_for(secs(2)).unwrap();
+        assert_eq!(world.status(h(3)).clock_error_ms, None);
     }
 }

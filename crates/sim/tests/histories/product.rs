@@ -64,7 +64,7 @@ impl Cluster {
             limits: &WriteLimits { rules: self.rules, ..WriteLimits::default() },
             snapshot: ServingSnapshot {
                 watermark: self.bounds.watermark,
-                has_read_majority: self.removes_expired,
+                is_expiry_confirmed: self.removes_expired,
                 ..ServingSnapshot::default()
             },
             incarnation: WriterId(event.member as u64 + 1),

@@ -192,6 +192,8 @@ pub struct Status {
     /// Set while this node's clock is more than [`crate::clock::SKEW_MS_MAX`] ahead of a majority's, or that far behind if
     /// the value is negative. The node then serves no clients.
     pub clock_error_ms: Option<i64>,
+    /// Whether this node's clock is that far ahead of any neighbour's, so that a value which it takes for expired may be live.
+    pub is_clock_ahead_of_a_peer: bool,
     /// Whether this node, as far as it knows, still has all data that it ever acknowledged. False while the
     /// node is behind or is still recovering lost records.
     pub has_complete_data: bool,

@@ -84,6 +84,7 @@ impl Core {
             serving: self.node.serving_state(),
             catch_up: self.catch_up.status(),
             clock_error_ms: self.clock_check.error_ms(),
+            is_clock_ahead_of_a_peer: self.clock_check.is_ahead_of_a_peer(),
             membership_version: self.node.meta.membership.member_set_hash(),
             repairs: self.session_reports(&members, now.mono),
             members,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt;
-use gossip::policy::write_reads::{is_majority, must_replicate};
+use gossip::policy::write_reads::{confirms_expiry, must_replicate};
 use gossip::quorum::QuorumError;
 use history::record::Cause;
 use model::{Entry, HowMany, Key};
@@ -116,8 +116,8 @@ impl MemberService {
         if !Arc::ptr_eq(&serving.member, &member) {
             return Err(self.not_ready_error());
         }
-        serving.snapshot.has_read_majority =
-            !lacks_read && is_majority(read_quorum.consistency_level, member.status.borrow().members.len());
+        serving.snapshot.is_expiry_confirmed =
+            !lacks_read && confirms_expiry(read_quorum.consistency_level, &member.status.borrow());
         let current_quorum =
             member.resolve_quorum(quorum.consistency_level, options.timeout, options.trace)?;
         Ok(AdmittedWrite {

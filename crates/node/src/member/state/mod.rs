@@ -308,6 +308,7 @@ pub fn initial_status(meta: &Meta) -> Status {
         serving: ServingState::Behind,
         catch_up: None,
         clock_error_ms: None,
+        is_clock_ahead_of_a_peer: false,
         membership_version: meta.membership.member_set_hash(),
         members: Vec::new(),
         last_exchange: gossip::core::LastExchange::default(),
