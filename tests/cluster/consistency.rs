@@ -6,7 +6,7 @@ use std::{fs, thread};
 use hyper::Method;
 use serde_json::json;
 
-use crate::support::{Api, Cluster, Response, WAIT_TIMEOUT, build_fault_shim, wait_until};
+use crate::support::{Api, Cluster, Response, WAIT_TIMEOUT, build_fault_shim, run_cli, wait_until};
 
 /// Writes reach other members only as part of a client's request.
 pub(crate) const FLAGS: &[&str] =
@@ -106,6 +106,8 @@ fn every_kind_of_write_proceeds_in_a_minority_and_says_so() {
     }
     assert_eq!(api.metric(DEGRADED_WRITES), before + 6.0);
     assert_eq!(shortfall(&send(api, Method::PUT, "/v1/kv/local?w=1", "v")), (None, None));
+    let warnings = |arguments| run_cli(api, arguments).expect_code(0).stderr.matches("no majority").count();
+    assert_eq!([warnings(&["put", "k", "v"]), warnings(&["put", "k", "v", "--w", "1"])], [1, 0]);
     wait_for_majority(cluster.api(0));
 
     cluster.heal(2);

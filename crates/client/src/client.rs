@@ -87,6 +87,7 @@ pub struct Client {
     pub(crate) request_timeout: Duration,
     pub(crate) allows_slow_transfers: bool,
     pub(crate) is_import: bool,
+    pub(crate) on_degraded_write: fn(),
     pub(crate) retry_timeout: Duration,
     pub(crate) response_bytes_max: usize,
     pub(crate) connection_limit: ConnectionLimit,
@@ -235,6 +236,12 @@ impl Client {
         Self { is_import: true, ..self }
     }
 
+    /// Calls `notify` for each write that has succeeded although no majority of the members took part.
+    #[must_use]
+    pub fn on_degraded_write(self, notify: fn()) -> Self {
+        Self { on_degraded_write: notify, ..self }
+    }
+
     fn build(connections: Connections, options: ClientOptions) -> Result<Self, Error> {
         Ok(Client {
             connections,
@@ -246,6 +253,7 @@ impl Client {
             // The default timeout is an idle timeout, whereas one that the user chose is a deadline.
             allows_slow_transfers: options.request_time_max == ClientOptions::default().request_time_max,
             is_import: false,
+            on_degraded_write: || {},
             retry_timeout: options.retry_time_max,
             response_bytes_max: options.answer_bytes_max,
             connection_limit: ConnectionLimit::new(DEFAULT_CONNECTIONS_MAX),

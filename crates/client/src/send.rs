@@ -282,6 +282,9 @@ impl Client {
         let endpoint = self.endpoint(index)?;
         let response = check_status(endpoint, request, response).await?;
         let (status, headers) = (response.status, response.headers.clone());
+        if headers.contains_key("mangrove-degraded") {
+            (self.on_degraded_write)();
+        }
         let body = read_body(endpoint, response, self.response_bytes_max).await?;
         Ok(BufferedResponse { endpoint: endpoint.as_str().to_owned(), status, headers, body })
     }

@@ -478,12 +478,21 @@ pub(crate) struct RemoteClient {
     certificate: Option<ClientCertificate>,
 }
 
+fn warn_of_degraded_write() {
+    static WARNING: Once = Once::new();
+    WARNING.call_once(|| {
+        print_stderr(
+            "warning: no majority of the members took part, so this write may have missed a recent one, or be on only one disk",
+        );
+    });
+}
+
 impl RemoteClient {
     fn new(endpoints: &[String], options: ClientOptions) -> Result<Self, CliError> {
         let endpoints =
             endpoints.iter().map(|endpoint| endpoint.trim()).filter(|endpoint| !endpoint.is_empty());
         let client = Client::with(endpoints, options.clone()).map_err(explain_client_setup)?;
-        Ok(Self { client, options, certificate: None })
+        Ok(Self { client: client.on_degraded_write(warn_of_degraded_write), options, certificate: None })
     }
 
     fn with_certificate(mut self, certificate: Option<ClientCertificate>) -> Self {
