@@ -105,9 +105,10 @@ fn build_filter(level: Directive) -> Result<EnvFilter, FatalError> {
         });
     }
     // At the `info` level, fjall logs every file that it opens or compacts, which is too noisy. The
-    // certificate verifier logs every failure as an error, although its caller reports the failure too.
+    // certificate verifier logs every failure as an error, although its caller reports the failure too. Each tree that opens
+    // warns of a small cache, which a follower has on purpose.
     let library_directives = if level == tracing::Level::INFO.into() {
-        "fjall=warn,lsm_tree=warn,rustls_platform_verifier=off"
+        "fjall=warn,lsm_tree=warn,lsm_tree::tree=error,rustls_platform_verifier=off"
     } else {
         ""
     };
