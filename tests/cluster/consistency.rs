@@ -1,12 +1,15 @@
 //! Tests writes with default settings: they wait for a majority while there is one, and proceed without it otherwise.
 
+use std::io::Write;
 use std::time::Duration;
 use std::{fs, thread};
 
 use hyper::Method;
 use serde_json::json;
 
-use crate::support::{Api, Cluster, Response, WAIT_TIMEOUT, build_fault_shim, run_cli, wait_until};
+use crate::support::{
+    Api, Cluster, Response, SmallDisk, WAIT_TIMEOUT, build_fault_shim, run_cli, wait_until,
+};
 
 /// Writes reach other members only as part of a client's request.
 pub(crate) const FLAGS: &[&str] =
@@ -82,6 +85,38 @@ fn stall_of_the_own_disk_delays_a_write_but_keeps_its_copies() {
         other.get_text(&format!("k{round}"))
     });
     assert_eq!(value.as_deref(), Some("v"));
+}
+
+#[test]
+fn member_with_a_full_disk_refuses_only_the_deletes_that_would_miss_a_value() {
+    let Some(disk) = SmallDisk::with_size(100) else {
+        println!("SKIPPED: mounting is not allowed here");
+        return;
+    };
+    let mut cluster = Cluster::new(3, &[]);
+    cluster.nodes[2].data_dir = disk.path().join("n3");
+    cluster.start_all();
+    let (healthy, full) = (cluster.api(0), cluster.api(2));
+    healthy.put("held?w=all", "v");
+    let mut filler = fs::File::create(disk.path().join("filler")).unwrap();
+    while filler.write_all(&[7; 1 << 16]).is_ok() {}
+    // This leaves room for tombstones, but not for the values of other members.
+    filler.set_len(filler.metadata().unwrap().len() - (2 << 20)).unwrap();
+    wait_until("the member has no room", WAIT_TIMEOUT, || {
+        let readiness = send(full, Method::GET, "/readyz", "").text();
+        if readiness.contains("replica-differs") { Ok(()) } else { Err(readiness.to_string()) }
+    });
+    healthy.put("missed?w=quorum", "v");
+    for target in ["/v1/kv/missed", "/v1/kv?prefix=missed", "/v1/kv/missed?w=quorum"] {
+        let response = send(full, Method::DELETE, target, "");
+        assert!(
+            response.status == 503 && response.text().contains("too full"),
+            "{target}: {}",
+            response.text()
+        );
+    }
+    full.delete("held");
+    cluster.wait_everywhere("held", None);
 }
 
 #[test]

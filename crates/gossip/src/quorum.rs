@@ -265,6 +265,12 @@ pub enum QuorumError {
     /// The request needs a member of the previous release, which does not know its kind of batch.
     #[error("a member runs the previous release")]
     Unsupported,
+    /// The read that precedes a write has found values for which this node has no room.
+    #[error(
+        "its disk is too full to read the newer values that this request would change; use another member, or w=1 to \
+         change only what this one has"
+    )]
+    NoSpace,
     /// Enough members responded, but none had all the writes that the client has already seen.
     #[error("no reachable member has all the writes in the client's context")]
     ContextNotReplicated,

@@ -138,12 +138,7 @@ impl World {
     ) -> Result<(), QuorumError> {
         if let Some(key) = write.singles.pop() {
             let member = self.hosts.get(&write.op.host).and_then(|host| host.member());
-            return result_of_single_read(
-                response,
-                write.level,
-                &key,
-                &member.ok_or(QuorumError::Unavailable)?.store,
-            );
+            return result_of_single_read(response, &key, &member.ok_or(QuorumError::Unavailable)?.store);
         }
         for ((key, _), result) in write.expectations.iter().zip(results_of(response)) {
             if needs_single_request(result, write.deadline.saturating_sub(self.now)) {

@@ -45,24 +45,14 @@ pub fn known_writes(key: &Key, store: &Store) -> Context {
 }
 
 /// Returns the result of a read that was repeated as a single request. Such a request also succeeds if the disk has no space
-/// for the replicas' entries, but the write would not see those. One with the default `level` then proceeds, because deletes
-/// must be able to free the disk.
+/// for the replicas' entries, but the write would not see those.
 ///
 /// # Errors
 /// Returns an error unless the store has the entries of enough members.
-pub fn result_of_single_read(
-    response: CoreResponse,
-    level: HowMany,
-    key: &Key,
-    store: &Store,
-) -> Result<(), QuorumError> {
+pub fn result_of_single_read(response: CoreResponse, key: &Key, store: &Store) -> Result<(), QuorumError> {
     match response {
         CoreResponse::Read(Ok(Some(entry))) if !known_writes(key, store).includes(entry.context()) => {
-            Err(if level == HowMany::Default {
-                QuorumError::NoMajority(1)
-            } else {
-                QuorumError::TooFewResponses(1)
-            })
+            Err(QuorumError::NoSpace)
         }
         CoreResponse::Read(result) => result.map(drop),
         CoreResponse::ReadLargeEntry => Ok(()),

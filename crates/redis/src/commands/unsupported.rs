@@ -40,7 +40,10 @@ const DATA_COMMANDS: &[(&str, &str)] = &[
         "sinter sunion sdiff sinterstore sunionstore sdiffstore smove",
         "A command works on one set at a time. Use SMEMBERS or SISMEMBER, and combine the results in the client",
     ),
-    ("wait waitaof", "A write already waits for a majority while there is one. To fail without one, use the HTTP parameter w"),
+    (
+        "wait waitaof",
+        "A write already waits for a majority while there is one. To fail without one, use the HTTP parameter w",
+    ),
     (
         "dump restore migrate",
         "Mangrove does not use the RDB format. To copy data from Redis, follow docs/build/migration.md",

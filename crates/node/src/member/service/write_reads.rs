@@ -28,7 +28,6 @@ impl ActiveMember {
         keys: &[&Key],
         permits: &Semaphore,
     ) -> Result<(), QuorumError> {
-        let mut outcome = Ok(());
         for keys in keys.chunks(STEP_KEYS_MAX) {
             let reads = timeout(quorum.remaining_time() + TIMEOUT_MARGIN, self.read_in_groups(quorum, keys));
             let remaining_keys = reads.await.map_err(|_| QuorumError::Unavailable)??;
@@ -38,14 +37,10 @@ impl ActiveMember {
             let singles = remaining_keys.into_iter().map(|key| self.read_alone(quorum, key, permits));
             let mut results = stream::iter(singles).buffer_unordered(IN_FLIGHT_PER_CALL_MAX).boxed();
             while let Some(result) = results.next().await {
-                match result {
-                    // The disk may have space for the other keys.
-                    Err(QuorumError::NoMajority(_)) => outcome = result,
-                    _ => result?,
-                }
+                result?;
             }
         }
-        outcome
+        Ok(())
     }
 
     /// Like [`Self::read_before_write`], for the keys of `range` that have values on the quorum. It ends early at `deadline`
@@ -121,9 +116,6 @@ impl ActiveMember {
         let request =
             self.pending_requests.request(&self.events, quorum.remaining_time() + TIMEOUT_MARGIN, event);
         let response = request.await.map_err(|_| QuorumError::Unavailable)?;
-        self.replica
-            .blocking_limiter
-            .run(|| result_of_single_read(response, quorum.consistency_level, &key, &self.replica.store))
-            .await
+        self.replica.blocking_limiter.run(|| result_of_single_read(response, &key, &self.replica.store)).await
     }
 }
