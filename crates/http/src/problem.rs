@@ -908,7 +908,7 @@ kinds! {
     TooFewCopies SERVICE_UNAVAILABLE "too-few-copies" "Stored, but not by enough members" STORED
         "No action is needed: the write is not rolled back and will reach the other members. To confirm, \
          read with `r`. With `w=two-zones`, repeat the write.";
-    /// Fewer than `r` members responded to a read before the timeout.
+    /// Too few members responded before the timeout to a read with `r`, or to the read that precedes a write.
     TooFewResponses SERVICE_UNAVAILABLE "too-few-answers" "Too few members responded" NOT_STORED
         "Try again with a longer `timeout`, or a smaller `r` or `w`.";
     /// This node does not yet have all writes that the read's `Mangrove-Context` covers.
