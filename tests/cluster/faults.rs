@@ -361,6 +361,11 @@ fn write_until_merge_is_paused(cluster: &Cluster) -> usize {
                 return Err(response.text());
             }
             stored += 1;
+            // The node keeps no space free, so fast writes could take what a merge leaves before it pauses.
+            let disk = rustix::fs::statvfs(&cluster.nodes[0].data_dir).unwrap();
+            if disk.f_bavail * disk.f_frsize < 24 << 20 {
+                sleep(Duration::from_millis(100));
+            }
         }
         Ok(stored)
     })
