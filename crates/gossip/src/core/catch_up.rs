@@ -106,7 +106,8 @@ impl CatchUp {
             polled_at,
             returned_at: now,
             reaches_majority: true,
-            has_returned: false,
+            // The disk of a sole member may be a backup from before the others joined.
+            has_returned: node.meta.membership.len() == 1 && !node.meta.stability.just_founded,
             epoch: None,
             sources: BTreeSet::new(),
             next_deadline: None,

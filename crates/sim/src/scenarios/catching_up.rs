@@ -476,3 +476,18 @@ fn one_of_two_members_catches_up_if_a_third_has_joined_in_its_absence() {
     assert!(world.run_until(secs(300), |world| !world.is_catching_up(h(2))).unwrap());
     assert_eq!(world.key_count(h(2)), ALL_KEYS);
 }
+
+#[test]
+fn backup_of_a_sole_member_catches_up_once_it_learns_of_the_others() {
+    let mut world = start_cluster(1, &SimConfig::default());
+    world.inject(&Fault::BackUp { host: h(1) });
+    for number in [2, 3] {
+        world.add_and_start_host(h(number), &format!("n{number}"), &[h(1)]);
+    }
+    world.wait_until_serving(&[h(2), h(3)]).unwrap();
+    world.inject(&Fault::Restore { host: h(1), downtime: secs(15) });
+    world.write_missed_keys(h(2));
+    assert!(world.run_until(secs(10), |world| world.accepts_writes(h(1))).unwrap());
+    assert!(world.run_until(secs(120), |world| world.status(h(1)).members.len() == 3).unwrap());
+    assert!(world.is_catching_up(h(1)));
+}
