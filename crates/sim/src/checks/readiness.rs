@@ -22,6 +22,7 @@ impl World {
         let is_source = |member: &&MemberStatus| !member.is_behind && self.has_working_store(member.id);
         let is_ready = status.serving == ServingState::Ready
             && status.catch_up.is_none()
+            && !self.has_missed_a_third_member(status)
             && !status.session_failures.contains_key("disk_full")
             && self.core_config.sessions.enabled
             && status.members.len() <= HowMany::MAJORITY_MEMBERS_MAX
@@ -39,6 +40,13 @@ impl World {
             });
             self.record_check("ready", result);
         }
+    }
+
+    /// One of two members takes itself for a part of every majority, so it is checked once its peer has told it of a third.
+    fn has_missed_a_third_member(&self, status: &Status) -> bool {
+        let mut metas = self.hosts.values().filter_map(|host| Some(host.member()?.core.meta()));
+        status.members.len() == 2
+            && metas.any(|meta| meta.membership.contains(status.node) && meta.membership.len() > 2)
     }
 
     fn has_working_store(&self, id: NodeId) -> bool {
