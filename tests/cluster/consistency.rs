@@ -1,15 +1,14 @@
 //! Tests writes with default settings: they wait for a majority while there is one, and proceed without it otherwise.
 
 use std::io::Write;
+use std::process::Command;
 use std::time::Duration;
 use std::{fs, thread};
 
 use hyper::Method;
 use serde_json::json;
 
-use crate::support::{
-    Api, Cluster, Response, SmallDisk, WAIT_TIMEOUT, build_fault_shim, run_cli, wait_until,
-};
+use crate::support::{Api, Cluster, Response, SmallDisk, WAIT_TIMEOUT, build_fault_shim, run, wait_until};
 
 /// Writes reach other members only as part of a client's request.
 pub(crate) const FLAGS: &[&str] =
@@ -141,13 +140,28 @@ fn every_kind_of_write_proceeds_in_a_minority_and_says_so() {
     }
     assert_eq!(api.metric(DEGRADED_WRITES), before + 6.0);
     assert_eq!(shortfall(&send(api, Method::PUT, "/v1/kv/local?w=1", "v")), (None, None));
-    let warnings = |arguments| run_cli(api, arguments).expect_code(0).stderr.matches("no majority").count();
-    assert_eq!([warnings(&["put", "k", "v"]), warnings(&["put", "k", "v", "--w", "1"])], [1, 0]);
     wait_for_majority(cluster.api(0));
 
     cluster.heal(2);
     cluster.wait_everywhere("batched", Some("v"));
     wait_for_majority(api);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn command_warns_at_a_terminal_if_its_write_has_no_majority() {
+    let mut cluster = Cluster::start(2, &[]);
+    cluster.nodes[1].stop();
+    for (flags, warning_count) in [("", 1), ("--w 1", 0)] {
+        let program = env!("CARGO_BIN_EXE_mangrove");
+        let line = format!("'{program}' put k v {flags} --endpoint {}", cluster.nodes[0].url());
+        let output =
+            run(Command::new("sh").args(["-c", r#"script -qec "$0" /dev/null"#, &line]), WAIT_TIMEOUT);
+        if output.code() == Some(127) {
+            return println!("SKIPPED: script is not installed");
+        }
+        assert_eq!(output.expect_code(0).stdout_text().matches("no majority").count(), warning_count);
+    }
 }
 
 #[test]

@@ -14,7 +14,7 @@ use clap::{Args, ValueHint};
 use client::{Client, ClientCertificate, ClientOptions, ClusterView, MemberView, RemovedView};
 use command::error::CliError;
 use command::explain::explain_client_setup;
-use command::output::{print_stderr, sanitize};
+use command::output::{print_stderr, sanitize, warn_at_terminal};
 use command::test_timeouts::response_timeout;
 use futures_util::future::join_all;
 use service::find_node;
@@ -481,8 +481,8 @@ pub(crate) struct RemoteClient {
 fn warn_of_degraded_write() {
     static WARNING: Once = Once::new();
     WARNING.call_once(|| {
-        print_stderr(
-            "warning: no majority of the members took part, so this write may have missed a recent one, or be on only one disk",
+        warn_at_terminal(
+            "no majority of the members took part, so this write may have missed a recent one, or be on only one disk",
         );
     });
 }
