@@ -41,6 +41,13 @@ fn assert_reads(api: Api, expected: &[(&str, &str)]) {
     assert!(wrong.is_empty(), "these reads have (expected, actual) results: {wrong:?}");
 }
 
+/// An idle cluster's watermark stops at the first step after its last write, so one more write must follow the present.
+fn wait_watermark_passes_now(api: Api) {
+    let now = Timestamp::now();
+    api.put("later", "v");
+    wait_watermark_passes(api, now);
+}
+
 fn wait_watermark_passes(api: Api, written_at: Timestamp) {
     wait_until("the watermark passes the writes", WAIT_TIMEOUT, || {
         let watermark = api.fetch("/v1/cluster")?.json()["forgetting"]["watermark"].clone();
@@ -133,7 +140,7 @@ fn import_applies_every_kind_of_write_once_and_keeps_later_writes() {
     send(api1, &["PATCH hits?incr=100", "PATCH reset?incr=20"]);
     send(api3, BEFORE_THE_PARTITION);
     // The node then knows that the others have these writes.
-    wait_watermark_passes(api3, Timestamp::now());
+    wait_watermark_passes_now(api3);
     api3.isolate("5m");
     send(api3, AT_THE_EVICTED_MEMBER);
     let written_at = Timestamp::now();
@@ -193,7 +200,7 @@ fn bring_back_completes_values_that_expired_despite_an_extension() {
     let mut cluster = Cluster::start_for_faults(3, FLAGS);
     let (api1, api3) = (cluster.api(0), cluster.api(2));
     send(api1, &["PUT hash?field=old 1", "PATCH hits?incr=10"]);
-    wait_watermark_passes(api3, Timestamp::now());
+    wait_watermark_passes_now(api3);
     send(api1, &["PATCH hash?ttl=10s&w=all", "PATCH hits?ttl=10s&w=all"]);
     api3.isolate("5m");
     send(api3, &["PATCH hash?ttl=1h", "PATCH hits?ttl=1h", "PUT hash?field=new 2", "PATCH hits?incr=5"]);
