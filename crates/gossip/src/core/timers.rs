@@ -243,8 +243,8 @@ impl Core {
     }
 
     fn poll_status(&mut self, env: Env<'_>) {
-        let (is_waiting, has_wrong_clock) =
-            (self.catch_up.is_waiting(), self.clock_check.error_ms().is_some());
+        let is_waiting = self.catch_up.is_waiting();
+        let has_wrong_clock = self.clock_check.error_ms().is_some();
         if self.status_timer.poll(env.now.mono, is_waiting, has_wrong_clock, &mut self.node, &self.peers) {
             let convergence =
                 self.gc.build_convergence_report(&mut self.node, &self.repair, &self.verifications, env);

@@ -14,7 +14,8 @@ use crate::world::World;
 impl World {
     /// Checks the status that `host` is about to publish.
     pub(crate) fn check_ready_member(&mut self, host: HostId, status: &Status) {
-        let (majority, now) = (HowMany::Quorum.of(status.members.len()), self.now);
+        let majority = HowMany::Quorum.of(status.members.len());
+        let now = self.now;
         let reachable = status
             .members
             .iter()

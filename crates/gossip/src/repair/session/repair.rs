@@ -73,10 +73,12 @@ impl RepairParams {
     /// Returns whether only the responder sends entries. The request for that is void if a side is behind, because such a side
     /// draws conclusions from what it is not sent. A nearly empty initiator has no need for it.
     fn is_pull(&self) -> bool {
-        let (local_count, remote_count) = (self.local_tree.root.count, self.remote_tree.root.count);
-        let is_bulk_download = match self.is_initiator {
-            true => bulk::is_worthwhile(local_count, remote_count),
-            false => bulk::is_worthwhile(remote_count, local_count),
+        let local_count = self.local_tree.root.count;
+        let remote_count = self.remote_tree.root.count;
+        let is_bulk_download = if self.is_initiator {
+            bulk::is_worthwhile(local_count, remote_count)
+        } else {
+            bulk::is_worthwhile(remote_count, local_count)
         };
         self.options.is_pull && self.merge_filter.mode == MergeMode::UpToDate && !is_bulk_download
     }
