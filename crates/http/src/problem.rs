@@ -185,6 +185,8 @@ impl From<ServiceError> for Problem {
             | ServiceError::TooFewZones { .. }
             | ServiceError::TooFewCopies { .. }
             | ServiceError::TooFewResponses { .. }
+            | ServiceError::Undecided
+            | ServiceError::OutcomeUnknown
             | ServiceError::ContextNotReplicated => quorum_problem(&error),
             ServiceError::NoSuchMember { .. }
             | ServiceError::NotAPeer { .. }
@@ -361,6 +363,17 @@ fn quorum_problem(error: &ServiceError) -> Problem {
                 "The request must read from {required} members, but only {responded} responded in time. Nothing \
                  was stored; try again with a longer 'timeout', or ask for fewer members."
             ),
+        ),
+        ServiceError::Undecided => Problem::retryable(
+            Kind::Undecided,
+            "A majority of the members must decide this request, but none is available to this node. Nothing was \
+             stored. Use another node, or try again. With w=1, this node checks a condition by itself, so that \
+             another node can accept the same condition.",
+        ),
+        ServiceError::OutcomeUnknown => Problem::new(
+            Kind::OutcomeUnknown,
+            "The majority of the members was lost while it decided this write. The write takes effect once, possibly \
+             much later, or never. Read the key with r=linearizable before you write again.",
         ),
         _ => Problem::retryable(
             Kind::ContextNotReplicated,
@@ -911,6 +924,12 @@ kinds! {
     /// Too few members responded before the timeout to a read with `r`, or to the read that precedes a write.
     TooFewResponses SERVICE_UNAVAILABLE "too-few-answers" "Too few members responded" NOT_STORED
         "Try again with a longer `timeout`, or a smaller `r` or `w`.";
+    /// No majority of the members is available to decide a condition, or to confirm a read with `r=linearizable`.
+    Undecided SERVICE_UNAVAILABLE "undecided" "No majority can decide the request" NOT_STORED
+        "Use another node, or try again after `Retry-After`.";
+    /// The majority was lost while it decided a conditional write, which takes effect once, possibly much later, or never.
+    OutcomeUnknown SERVICE_UNAVAILABLE "outcome-unknown" "The outcome of the write is unknown" MAYBE_STORED
+        "Do not repeat the write. Read the key with `r=linearizable` first.";
     /// This node does not yet have all writes that the read's `Mangrove-Context` covers.
     ContextNotReplicated SERVICE_UNAVAILABLE "not-seen-yet" "The context token's writes have not arrived yet" NOT_STORED
         "Try again with a longer `timeout`, or use the node that issued the token.";

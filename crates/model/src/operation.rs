@@ -17,6 +17,9 @@ pub struct Operation {
     pub required_type: Option<ValueType>,
     /// Whether the outcome includes the value from before the operation.
     pub returns_previous: bool,
+    /// Whether a majority of the members decides the outcome, so that the operation takes effect in one order with the
+    /// key's conditional writes. Otherwise, or with local consistency, the coordinator's entry determines it.
+    pub is_decided: bool,
 }
 
 impl From<Action> for Operation {
@@ -28,7 +31,13 @@ impl From<Action> for Operation {
             Action::AddElements(_) | Action::RemoveElements(_) => Some(ValueType::Set),
             Action::Read | Action::Replace { .. } | Action::Delete | Action::UpdateTtl(_) => None,
         };
-        Self { returns_previous: action == Action::Read, action, condition: Condition::Always, required_type }
+        Self {
+            returns_previous: action == Action::Read,
+            action,
+            condition: Condition::Always,
+            required_type,
+            is_decided: false,
+        }
     }
 }
 
@@ -156,7 +165,7 @@ pub enum NewTtl {
     After(Duration),
 }
 
-/// A condition on the key's value at the coordinator. It is no lock: it can hold on two members at once.
+/// A condition on the key's value. It can hold on two members at once, unless [`Operation::is_decided`] is set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
     /// The condition always holds.

@@ -23,6 +23,9 @@ pub enum HowMany {
     All,
     /// Members in two zones. Only writes have this level.
     TwoZones,
+    /// A majority, which also completes any conditional write that is in progress. The read sees every conditional write
+    /// that an earlier request has seen. Only reads of one key have this level.
+    Linearizable,
 }
 
 /// The siblings that a read returns.
@@ -40,7 +43,9 @@ pub enum SiblingSelection {
 
 /// The error returned when a string is not a valid consistency level.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[error("the member count must be a number from 1 to 65535, 'quorum' or 'all', or 'two-zones' for a write")]
+#[error(
+    "the member count must be a number from 1 to 65535, 'quorum' or 'all', 'two-zones' for a write, or 'linearizable' for a read"
+)]
 pub struct HowManyError;
 
 impl HowMany {
@@ -62,7 +67,7 @@ impl HowMany {
         match self {
             Self::Members(count) => usize::from(count.get()),
             Self::Default if cluster_size > Self::MAJORITY_MEMBERS_MAX => 3,
-            Self::Default | Self::Quorum => cluster_size / 2 + 1,
+            Self::Default | Self::Quorum | Self::Linearizable => cluster_size / 2 + 1,
             Self::All => cluster_size.max(1),
             Self::TwoZones => 2,
         }
@@ -77,6 +82,7 @@ impl fmt::Display for HowMany {
             Self::Quorum => f.write_str("quorum"),
             Self::All => f.write_str("all"),
             Self::TwoZones => f.write_str("two-zones"),
+            Self::Linearizable => f.write_str("linearizable"),
         }
     }
 }
@@ -90,6 +96,7 @@ impl FromStr for HowMany {
             "quorum" => Ok(Self::Quorum),
             "all" => Ok(Self::All),
             "two-zones" => Ok(Self::TwoZones),
+            "linearizable" => Ok(Self::Linearizable),
             // `parse` alone would accept a leading `+`.
             _ if !text.bytes().all(|byte| byte.is_ascii_digit()) => Err(HowManyError),
             _ => text.parse().map(Self::Members).map_err(|_| HowManyError),

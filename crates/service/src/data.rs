@@ -226,8 +226,11 @@ pub struct WriteOptions {
     /// The time to wait for those members, from 1 ms to [`TIMEOUT_MAX`]. `None` selects the service's
     /// default.
     pub timeout: Option<Duration>,
-    /// The preconditions, which are checked against the key's live values atomically with the write.
+    /// The preconditions, which are checked against the key's live values atomically with the write. A majority of the
+    /// members decides them, unless `w` is 1.
     pub conditions: Preconditions,
+    /// Whether this node checks the preconditions by itself, whatever `w` is. Only the node's own writes set this.
+    pub checks_locally: bool,
     /// The request's tracing span, if the request is traced.
     pub trace: Option<SpanRef>,
 }
@@ -235,7 +238,7 @@ pub struct WriteOptions {
 impl WriteOptions {
     /// Returns the options of a write that the node makes by itself. It reads what it needs before.
     pub fn internal(w: HowMany) -> Self {
-        Self { w, skips_read: true, ..Self::default() }
+        Self { w, skips_read: true, checks_locally: true, ..Self::default() }
     }
 }
 
@@ -329,6 +332,9 @@ pub struct PutResponse {
     /// The new sibling's expiry time in Unix milliseconds, if it has one.
     pub expires_ms: Option<u64>,
     pub shortfall: Shortfall,
+    /// The *fencing token* of a conditional write that a majority has decided. Each such write to a key has a greater one
+    /// than all before it, also after the key was deleted or has expired.
+    pub fence: Option<u64>,
 }
 
 /// The result of a read.
@@ -386,6 +392,8 @@ pub struct DeleteResponse {
     /// A context token that covers the delete, but none of the remaining siblings.
     pub context: Option<String>,
     pub shortfall: Shortfall,
+    /// See [`PutResponse::fence`].
+    pub fence: Option<u64>,
 }
 
 /// A request for one page of a listing.

@@ -165,6 +165,13 @@ pub enum ServiceError {
         /// A context token for the key. It is set only if the key has no live sibling.
         context: Option<String>,
     },
+    /// No majority of the members was available to decide a condition, or to confirm a linearizable read. Nothing was
+    /// stored.
+    #[error("no majority of the members is available to decide the request")]
+    Undecided,
+    /// The majority was lost while it decided a condition. The write takes effect once, possibly much later, or never.
+    #[error("the outcome of the conditional write is unknown")]
+    OutcomeUnknown,
     /// The memory that the request needs did not become available in time. Nothing was stored.
     #[error("this node has no memory for the request")]
     Overloaded,

@@ -44,6 +44,8 @@ pub struct KeyState {
     pub sibling_count: usize,
     /// A context token. It is set only if the client knows every value: after an increment, or if none remains.
     pub context: Option<String>,
+    /// See [`crate::PutResponse::fence`].
+    pub fence: Option<u64>,
 }
 
 /// Completes once a write is as durable as its options require.

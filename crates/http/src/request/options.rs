@@ -40,6 +40,7 @@ pub(crate) fn parse_write_options(query: &mut Query, headers: &HeaderMap) -> Res
         skips_read: parse_skips_read(query)?,
         timeout: parse_timeout(query)?,
         conditions,
+        checks_locally: false,
         trace,
         ..WriteOptions::default()
     })
@@ -125,8 +126,9 @@ fn parse_replica_count(query: &mut Query, name: &str) -> Result<HowMany, Problem
     let is_too_large =
         |count: &HowMany| matches!(count, HowMany::Members(number) if number.get() > REPLICA_COUNT_MAX);
     let is_write = name == "w";
-    replica_count.filter(|count| !is_too_large(count) && (is_write || *count != HowMany::TwoZones)).ok_or_else(|| {
-        let zones = if is_write { "'two-zones', " } else { "" };
+    let unsuitable = if is_write { HowMany::Linearizable } else { HowMany::TwoZones };
+    replica_count.filter(|count| !is_too_large(count) && *count != unsuitable).ok_or_else(|| {
+        let zones = if is_write { "'two-zones', " } else { "'linearizable', " };
         let detail = format!(
             "'{name}' must be a number of members from 1 to {REPLICA_COUNT_MAX}, {zones}'quorum' or 'all'. Use \
              {name}=quorum, for example, or {name}=1 to involve only this node."

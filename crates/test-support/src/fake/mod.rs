@@ -267,6 +267,7 @@ impl DataService for FakeService {
             dot: None,
             expires_ms,
             shortfall: Default::default(),
+            fence: None,
         })
     }
 
@@ -307,6 +308,7 @@ impl DataService for FakeService {
         self.change_notifier.send_modify(|count| *count += 1);
         Ok(DeleteResponse {
             shortfall: Default::default(),
+            fence: None,
             remaining_sibling_count: sibling_count,
             context: (sibling_count == 0).then(|| state.context_token(&request.key)),
         })

@@ -25,6 +25,7 @@ impl ActiveMember {
         PutResponse {
             created,
             shortfall: Default::default(),
+            fence: None,
             sibling_count: self.replica.visibility_at(time).count(entry),
             etag: written_sibling.map(Sibling::etag).unwrap_or_default(),
             dot: written_sibling.map(Sibling::dot),
@@ -38,6 +39,7 @@ impl ActiveMember {
         let visible_count = self.replica.visibility().count(entry);
         DeleteResponse {
             shortfall: Default::default(),
+            fence: None,
             remaining_sibling_count: visible_count,
             context: self.context_token_after_write(key, entry, &[]),
         }

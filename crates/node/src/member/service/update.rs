@@ -253,6 +253,7 @@ impl ActiveMember {
             dot: self.last_write(entry),
             sibling_count: values.len(),
             context,
+            fence: None,
         }
     }
 
