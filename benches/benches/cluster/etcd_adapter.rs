@@ -13,7 +13,13 @@ use h2::client::SendRequest;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use crate::system::{Acks, Client, Durability, System, Target, request_json};
+use crate::protobuf::{bytes_field, number_field, put_bytes_field, put_number_field};
+use crate::system::{
+    Acks, CasClient, CasOutcome, Client, Durability, Freshness, System, Target, request_json,
+};
+
+/// The length of the compression flag and the size that precede a gRPC message.
+const GRPC_PREFIX_BYTES: usize = 5;
 
 pub struct Etcd {
     version: String,
@@ -31,6 +37,7 @@ impl Etcd {
 
 impl System for Etcd {
     type Client = GrpcClient;
+    type CasClient = GrpcClient;
 
     fn name(&self) -> String {
         format!("etcd {}", self.version)
@@ -115,6 +122,10 @@ impl System for Etcd {
         tokio::task::spawn_local(connection);
         Ok(GrpcClient { sender, service_url: format!("http://{}/etcdserverpb.KV/", slot.client_address) })
     }
+
+    async fn connect_for_cas(&self, slot: &NodeSlot) -> io::Result<GrpcClient> {
+        self.connect(slot, Acks::Majority).await
+    }
 }
 
 pub struct GrpcClient {
@@ -155,18 +166,6 @@ impl GrpcClient {
     }
 }
 
-/// Appends a length-delimited protobuf field to `message`.
-fn put_bytes_field(message: &mut Vec<u8>, number: u8, bytes: &[u8]) {
-    message.push(number << 3 | 2);
-    let mut length = bytes.len();
-    while length > 0x7f {
-        message.push(length as u8 | 0x80);
-        length >>= 7;
-    }
-    message.push(length as u8);
-    message.extend_from_slice(bytes);
-}
-
 impl Client for GrpcClient {
     async fn put(&mut self, key: &str, value: &[u8]) -> io::Result<u64> {
         let mut message = Vec::with_capacity(128);
@@ -188,5 +187,48 @@ impl Client for GrpcClient {
         message.extend([7 << 3, 1]);
         let response = self.call("Range", &message).await?;
         Ok(response.windows(key.len()).any(|window| window == key.as_bytes()))
+    }
+}
+
+/// A version is the revision of the key's last change, which is 0 for a missing key.
+impl CasClient for GrpcClient {
+    type Version = u64;
+
+    async fn read(&mut self, key: &str, freshness: Freshness) -> io::Result<Option<(Vec<u8>, u64)>> {
+        let mut message = Vec::with_capacity(128);
+        put_bytes_field(&mut message, 1, key.as_bytes());
+        put_number_field(&mut message, 7, u64::from(freshness == Freshness::Local));
+        let response = self.call("Range", &message).await?;
+        // Field 2 is the row, which has `mod_revision` in field 3 and `value` in field 5.
+        let Some(row) = bytes_field(&response[GRPC_PREFIX_BYTES..], 2) else { return Ok(None) };
+        Ok(Some((bytes_field(row, 5).unwrap_or_default().to_vec(), number_field(row, 3))))
+    }
+
+    async fn compare_and_set(
+        &mut self,
+        key: &str,
+        expected: Option<&u64>,
+        value: &[u8],
+    ) -> io::Result<CasOutcome<u64>> {
+        const TARGET_MOD_REVISION: u64 = 2;
+        let mut comparison = Vec::with_capacity(64);
+        put_number_field(&mut comparison, 2, TARGET_MOD_REVISION);
+        put_bytes_field(&mut comparison, 3, key.as_bytes());
+        put_number_field(&mut comparison, 6, expected.copied().unwrap_or(0));
+        let mut put = Vec::with_capacity(128);
+        put_bytes_field(&mut put, 1, key.as_bytes());
+        put_bytes_field(&mut put, 2, value);
+        let mut on_success = Vec::with_capacity(128);
+        put_bytes_field(&mut on_success, 2, &put);
+        let mut transaction = Vec::with_capacity(256);
+        put_bytes_field(&mut transaction, 1, &comparison);
+        put_bytes_field(&mut transaction, 2, &on_success);
+        let response = self.call("Txn", &transaction).await?;
+        // Field 2 is `succeeded`. Field 1 is the header, which has `revision` in field 3.
+        let response = &response[GRPC_PREFIX_BYTES..];
+        if number_field(response, 2) == 0 {
+            return Ok(CasOutcome::Conflict);
+        }
+        Ok(CasOutcome::Stored(number_field(bytes_field(response, 1).unwrap_or_default(), 3)))
     }
 }

@@ -10,9 +10,11 @@ mod etcd_adapter;
 mod link;
 mod load;
 mod mangrove_adapter;
+mod mangrove_cas;
 mod nats_adapter;
 mod nodes;
 mod options;
+mod protobuf;
 mod replica_fault;
 mod rows;
 mod samples;
@@ -29,7 +31,9 @@ use mangrove_adapter::Mangrove;
 use nats_adapter::Nats;
 use options::Options;
 use replica_fault::ReplicaFault;
-use steps::durable_writes::{self, Run};
+use steps::Measurement;
+use steps::conditions::{self, Conditions};
+use steps::durable_writes::{self, DurableWrites};
 use system::{Durability, System};
 use table::Table;
 
@@ -70,11 +74,18 @@ fn main() -> ExitCode {
 /// Runs the selected measurements, and returns the output.
 fn report(engines: Vec<Mangrove>, options: &Options) -> io::Result<String> {
     if options.writes_only {
-        let systems = compare_durable_writes(engines, options)?;
+        let systems = take_turns::<DurableWrites>(engines, options)?;
         if options.prints_samples {
             return Ok(durable_writes::to_samples(&systems));
         }
         return Ok(durable_writes::to_text(&systems, options));
+    }
+    if options.conditions_only {
+        let systems = take_turns::<Conditions>(engines, options)?;
+        if options.prints_samples {
+            return Ok(conditions::to_samples(&systems));
+        }
+        return Ok(conditions::to_text(&systems, options));
     }
     let table = compare(engines, options);
     if options.prints_samples {
@@ -84,10 +95,10 @@ fn report(engines: Vec<Mangrove>, options: &Options) -> io::Result<String> {
 }
 
 /// Returns the name and the runs of each selected system.
-fn compare_durable_writes(
+fn take_turns<M: Measurement>(
     mut engines: Vec<Mangrove>,
     options: &Options,
-) -> io::Result<Vec<(String, Vec<Run>)>> {
+) -> io::Result<Vec<(String, Vec<M::Run>)>> {
     let includes_peers = options.round_trip_ms == 0 && options.fault != Some(ReplicaFault::SlowDisk);
     let etcd = Etcd::installed().filter(|etcd| includes_peers && options.is_selected(&etcd.name()));
     let mut nats = Nats::installed().filter(|_| includes_peers).unwrap_or_default();
@@ -98,11 +109,11 @@ fn compare_durable_writes(
         .map(System::name)
         .chain(etcd.iter().map(System::name))
         .chain(nats.iter().map(System::name));
-    let mut systems: Vec<(String, Vec<Run>)> = names.map(|name| (name, Vec::new())).collect();
+    let mut systems: Vec<(String, Vec<M::Run>)> = names.map(|name| (name, Vec::new())).collect();
     for _ in 0..options.repeat {
-        let engine_runs = engines.iter().map(|engine| block_on(durable_writes::run_once(engine, options)));
-        let etcd_runs = etcd.iter().map(|etcd| block_on(durable_writes::run_once(etcd, options)));
-        let nats_runs = nats.iter().map(|nats| block_on(durable_writes::run_once(nats, options)));
+        let engine_runs = engines.iter().map(|engine| block_on(M::run_once(engine, options)));
+        let etcd_runs = etcd.iter().map(|etcd| block_on(M::run_once(etcd, options)));
+        let nats_runs = nats.iter().map(|nats| block_on(M::run_once(nats, options)));
         for ((name, runs), run) in systems.iter_mut().zip(engine_runs.chain(etcd_runs).chain(nats_runs)) {
             runs.push(run.map_err(|error| io::Error::other(format!("{name}: {error}")))?);
         }

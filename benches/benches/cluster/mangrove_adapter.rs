@@ -9,6 +9,7 @@ use bench::bench::connection::Connection;
 use command::cluster::NodeSlot;
 use serde_json::{Value, json};
 
+use crate::mangrove_cas::HttpCasClient;
 use crate::options::Options;
 use crate::replica_fault::{ReplicaFault, with_slow_disk};
 use crate::system::{Acks, Client, Durability, System, Target, request_json};
@@ -56,6 +57,7 @@ fn parse_engines(help: &str) -> Vec<String> {
 
 impl System for Mangrove {
     type Client = HttpClient;
+    type CasClient = HttpCasClient;
 
     fn name(&self) -> String {
         let engine = self.engine.as_ref().map_or(String::new(), |engine| format!(", {engine}"));
@@ -126,6 +128,14 @@ impl System for Mangrove {
         let connection = Connection::to_address(slot.client_address);
         let query = if acks == Acks::Majority { self.majority_query } else { "?w=1" };
         Ok(HttpClient { connection, query })
+    }
+
+    async fn connect_for_cas(&self, slot: &NodeSlot) -> io::Result<HttpCasClient> {
+        HttpCasClient::connect(slot.client_address).await
+    }
+
+    fn has_leader(&self) -> bool {
+        false
     }
 }
 

@@ -6,18 +6,24 @@
 use std::io;
 use std::process::{Command, Stdio};
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use command::cluster::NodeSlot;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-use crate::system::{Acks, Client, Durability, System, Target, request_json};
+use crate::system::{
+    Acks, CasClient, CasOutcome, Client, Durability, Freshness, System, Target, request_json,
+};
 
 /// The monitoring path that reports the state of each stream.
 const STREAMS_PATH: &str = "/jsz?accounts=true&streams=true";
 
 /// The headers of the empty message with which a key-value client deletes a key.
 const DELETE_HEADERS: &str = "NATS/1.0\r\nKV-Operation: DEL\r\n\r\n";
+
+/// The error codes of an update whose key has another sequence number, or another update in progress.
+const CONFLICT_CODES: [u64; 2] = [10_071, 10_164];
 
 pub struct Nats {
     version: String,
@@ -46,6 +52,7 @@ impl Nats {
 
 impl System for Nats {
     type Client = NatsClient;
+    type CasClient = NatsClient;
 
     fn name(&self) -> String {
         let settings = if self.durability == Durability::Fsync { "fsync" } else { "default" };
@@ -138,6 +145,10 @@ impl System for Nats {
         client.stream.write_all(hello.as_bytes()).await?;
         Ok(client)
     }
+
+    async fn connect_for_cas(&self, slot: &NodeSlot) -> io::Result<NatsClient> {
+        self.connect(slot, Acks::Majority).await
+    }
 }
 
 pub struct NatsClient {
@@ -212,5 +223,66 @@ impl Client for NatsClient {
         let report = request_json(self.monitoring_address, STREAMS_PATH, None).await?;
         let last_seq = &report["account_details"][0]["stream_detail"][0]["state"]["last_seq"];
         Ok(last_seq.as_u64().is_some_and(|last_seq| last_seq >= seq))
+    }
+}
+
+impl NatsClient {
+    async fn read_from_any_replica(&mut self, key: &str) -> io::Result<Option<(Vec<u8>, u64)>> {
+        let reply = self.round_trip(&format!("$JS.API.DIRECT.GET.KV_bench.$KV.bench.{key}"), "", b"").await?;
+        if reply.starts_with(b"NATS/1.0 404") {
+            return Ok(None);
+        }
+        let head_bytes = reply.windows(4).position(|window| window == b"\r\n\r\n").unwrap_or(0);
+        let head = String::from_utf8_lossy(&reply[..head_bytes]);
+        let seq = head.lines().find_map(|line| line.strip_prefix("Nats-Sequence: ")?.parse().ok());
+        let seq = seq.ok_or_else(|| io::Error::other(format!("unexpected NATS reply {head:?}")))?;
+        Ok(Some((reply[head_bytes + 4..reply.len() - 2].to_vec(), seq)))
+    }
+
+    async fn read_from_leader(&mut self, key: &str) -> io::Result<Option<(Vec<u8>, u64)>> {
+        let request = json!({ "last_by_subj": format!("$KV.bench.{key}") }).to_string();
+        let reply = self.round_trip("$JS.API.STREAM.MSG.GET.KV_bench", "", request.as_bytes()).await?;
+        let reply: Value = serde_json::from_slice(&reply)?;
+        if reply["error"]["code"] == 404 {
+            return Ok(None);
+        }
+        let seq = reply["message"]["seq"].as_u64();
+        let seq = seq.ok_or_else(|| io::Error::other(format!("NATS returned {reply}")))?;
+        let value = BASE64_STANDARD.decode(reply["message"]["data"].as_str().unwrap_or_default());
+        Ok(Some((value.map_err(io::Error::other)?, seq)))
+    }
+}
+
+/// A version is the sequence number of the key's last message, which is 0 for a missing key.
+impl CasClient for NatsClient {
+    type Version = u64;
+
+    /// NATS has no linearizable read. A read from the leader is the closest to one.
+    async fn read(&mut self, key: &str, freshness: Freshness) -> io::Result<Option<(Vec<u8>, u64)>> {
+        match freshness {
+            Freshness::Local => self.read_from_any_replica(key).await,
+            Freshness::Linearizable => self.read_from_leader(key).await,
+        }
+    }
+
+    async fn compare_and_set(
+        &mut self,
+        key: &str,
+        expected: Option<&u64>,
+        value: &[u8],
+    ) -> io::Result<CasOutcome<u64>> {
+        let expected = expected.copied().unwrap_or(0);
+        let headers = format!("NATS/1.0\r\nNats-Expected-Last-Subject-Sequence: {expected}\r\n\r\n");
+        let reply = self.round_trip(&format!("$KV.bench.{key}"), &headers, value).await?;
+        // This status means that the bucket has no leader to receive the message.
+        if reply.starts_with(b"NATS/1.0 503") {
+            return Ok(CasOutcome::Refused);
+        }
+        let reply: Value = serde_json::from_slice(&reply)?;
+        match (reply["error"]["err_code"].as_u64(), reply["seq"].as_u64()) {
+            (None, Some(seq @ 1..)) => Ok(CasOutcome::Stored(seq)),
+            (Some(code), _) if CONFLICT_CODES.contains(&code) => Ok(CasOutcome::Conflict),
+            _ => Err(io::Error::other(format!("NATS returned {reply}"))),
+        }
     }
 }

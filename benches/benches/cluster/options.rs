@@ -74,6 +74,12 @@ pub struct Options {
     /// With --writes, give one replica this fault after a second
     #[arg(long, requires = "writes_only")]
     pub fault: Option<ReplicaFault>,
+    /// Measure only compare-and-set, with 32 or 256 clients regardless of --clients. The systems take turns
+    #[arg(long = "conditions", conflicts_with_all = ["recovery_only", "steps", "writes_only"])]
+    pub conditions_only: bool,
+    /// With --conditions, measure only these parts [default: all]
+    #[arg(long, value_name = "PART,...", value_delimiter = ',', requires = "conditions_only")]
+    parts: Vec<Part>,
     /// Print each measured value as a line of JSON instead of the table, and fail if a system stops early
     #[arg(long = "samples")]
     pub prints_samples: bool,
@@ -105,6 +111,23 @@ pub enum Step {
     Idle,
     /// The write rate while the node is down
     PutWhileDown,
+}
+
+/// A measurement of compare-and-set.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Part {
+    /// 32 clients each update their own key
+    #[value(name = "distinct-32")]
+    Distinct32,
+    /// 256 clients each update their own key
+    #[value(name = "distinct-256")]
+    Distinct256,
+    /// 32 clients increment one key, which they read from one node
+    OneKey,
+    /// 32 clients increment one key, which they read linearizably
+    OneKeyLinearizable,
+    /// A node is killed while 32 clients each update their own key
+    Kill,
 }
 
 fn parse_seconds(text: &str) -> Result<Duration, String> {
@@ -146,6 +169,10 @@ impl Options {
             return self.steps.contains(&step);
         }
         !self.recovery_only || !matches!(step, Step::Latency | Step::Idle)
+    }
+
+    pub fn parts(&self) -> &[Part] {
+        if self.parts.is_empty() { Part::value_variants() } else { &self.parts }
     }
 
     pub fn row_source(&self) -> &Rows {

@@ -1,5 +1,6 @@
 //! The sequence of measurements that runs against each system.
 
+pub mod conditions;
 pub mod durable_writes;
 mod recovery;
 
@@ -30,6 +31,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const VISIBILITY_POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// The pause after writes, which lets deferred flushes complete.
 const SETTLE_DELAY: Duration = Duration::from_secs(3);
+
+/// A measurement with fsync, in which the systems take turns.
+pub trait Measurement {
+    /// The figures of one turn.
+    type Run;
+
+    async fn run_once<S: System>(system: &S, options: &Options) -> io::Result<Self::Run>;
+}
 
 /// Runs all measurements for one system. On failure, it skips the remaining ones and records the error in the
 /// column.

@@ -43,6 +43,7 @@ pub struct Target {
 /// An adapter for a key-value store that runs as a three-node cluster.
 pub trait System {
     type Client: Client + 'static;
+    type CasClient: CasClient;
 
     /// Returns the heading of the system's column in the results table.
     fn name(&self) -> String;
@@ -87,6 +88,13 @@ pub trait System {
     }
 
     async fn connect(&self, slot: &NodeSlot, acks: Acks) -> io::Result<Self::Client>;
+
+    async fn connect_for_cas(&self, slot: &NodeSlot) -> io::Result<Self::CasClient>;
+
+    /// Returns whether one node orders all writes, so that its failure is the worst case.
+    fn has_leader(&self) -> bool {
+        true
+    }
 }
 
 /// A connection with at most one request in flight.
@@ -112,6 +120,43 @@ pub trait Client {
     async fn has_row(&mut self, key: &str, _seq: u64) -> io::Result<bool> {
         self.get(key).await
     }
+}
+
+/// How current the result of a read must be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Freshness {
+    /// One node answers from its own data.
+    Local,
+    /// The read sees every acknowledged write.
+    Linearizable,
+}
+
+/// The known outcome of a compare-and-set.
+pub enum CasOutcome<Version> {
+    /// The value is durable on two nodes, and has this version.
+    Stored(Version),
+    /// The key has another version.
+    Conflict,
+    /// The node was unable to decide, and has stored nothing.
+    Refused,
+}
+
+/// A connection for compare-and-set (CAS), with at most one request in flight.
+pub trait CasClient {
+    type Version;
+
+    /// Returns the value and the version of a key, if it exists.
+    async fn read(&mut self, key: &str, freshness: Freshness)
+    -> io::Result<Option<(Vec<u8>, Self::Version)>>;
+
+    /// Writes `value` if the key has the version `expected`, or does not exist if that is `None`. After an error, the
+    /// outcome is unknown.
+    async fn compare_and_set(
+        &mut self,
+        key: &str,
+        expected: Option<&Self::Version>,
+        value: &[u8],
+    ) -> io::Result<CasOutcome<Self::Version>>;
 }
 
 /// Sends a POST with a JSON `body`, or a GET if `body` is `None`, and returns the JSON response. Each call

@@ -11,7 +11,7 @@ use bench::bench::stats::Samples;
 use command::usage::CpuSample;
 use tokio::time::sleep;
 
-use super::{Cluster, with_cluster};
+use super::{Cluster, Measurement, with_cluster};
 use crate::load::connect_clients;
 use crate::nodes::{NODES, cpu_time};
 use crate::options::Options;
@@ -47,11 +47,17 @@ const ROWS: [(&str, usize, Figure); 6] = [
     ("CPU time of all nodes, µs/write", 0, |run| run.cpu_us_per_write),
 ];
 
-pub async fn run_once<S: System>(system: &S, options: &Options) -> io::Result<Run> {
-    with_cluster(system, Durability::Fsync, options, async |cluster| {
-        cluster.measure_durable_writes(options).await
-    })
-    .await
+pub struct DurableWrites;
+
+impl Measurement for DurableWrites {
+    type Run = Run;
+
+    async fn run_once<S: System>(system: &S, options: &Options) -> io::Result<Run> {
+        with_cluster(system, Durability::Fsync, options, async |cluster| {
+            cluster.measure_durable_writes(options).await
+        })
+        .await
+    }
 }
 
 impl<S: System> Cluster<'_, S> {
