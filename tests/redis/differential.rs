@@ -23,7 +23,7 @@ const TEMPLATES: &str = "PING ?value; ECHO value; SELECT database; HELLO version
     EXPIRE key seconds ?when ?when; PEXPIRE key millis ?when; EXPIREAT key unix_seconds ?when; PEXPIREAT key unix_millis ?when; \
     TTL key; TTL key; PTTL key; PERSIST key; RENAME key key; KEYS pattern; SCAN 0 COUNT,1000 ?MATCH,pattern ?TYPE,type; DBSIZE; \
     GET key; GET key; SET key value; SET key value ?exists ?GET ?ttl ?exists; SET key value ttl ?ttl; SETEX key seconds value; \
-    PSETEX key millis value; SETNX key value; GETEX key ?ttl ?ttl; GETDEL key; MGET key ?key ?key; MSET key value ?key,value; \
+    PSETEX key millis value; SETNX key value; GETEX key ?ttl ?ttl; GETDEL key; GETSET key value; MGET key ?key ?key; MSET key value ?key,value; \
     STRLEN key; INCR key; INCRBY key value; DECR key; DECRBY key value; HSET key field value ?field,value; \
     HMSET key field value; HSETNX key field value; HGET key field; HMGET key field ?field; HGETALL key; HDEL key field ?field; \
     HEXISTS key field; HKEYS key; HVALS key; HLEN key; HSCAN key 0 ?MATCH,pattern ?COUNT,1000; SADD key field ?field ?field; \

@@ -42,6 +42,12 @@ impl From<Action> for Operation {
 }
 
 impl Operation {
+    /// Returns the operation with [`Self::is_decided`] set.
+    #[must_use]
+    pub fn decided(self) -> Self {
+        Self { is_decided: true, ..self }
+    }
+
     /// Returns whether the operation can change the key.
     pub fn is_write(&self) -> bool {
         self.action != Action::Read

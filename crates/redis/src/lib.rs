@@ -56,6 +56,8 @@ pub struct Options {
     pub allows_flush_all: bool,
     /// The prefix of database 0. If it is empty, that database has all keys outside the other databases and the bundles.
     pub db0_prefix: String,
+    /// Whether the node has local consistency, so that no majority decides its clients' commands.
+    pub has_local_consistency: bool,
     /// A group of pipelined commands needs one permit.
     pub limits: RequestLimits,
     pub metrics: Arc<Metrics>,

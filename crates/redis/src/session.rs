@@ -385,7 +385,7 @@ impl<S: Service> Session<S> {
                 let access = self.access.as_ref().map_err(Clone::clone)?;
                 return Ok(server_info::info(&self.server, access, &self.database, &sections).await);
             }
-            SessionCommand::Multi => self.transaction = Some(Transaction::new(self.database.clone())),
+            SessionCommand::Multi => self.begin_transaction(),
             SessionCommand::Discard => {
                 drop(self.transaction.take().ok_or_else(|| CommandError::new("DISCARD without MULTI"))?)
             }

@@ -90,6 +90,7 @@ pub fn spawn_server<S: Service>(
     let redis_options = redis_api::Options {
         allows_flush_all: settings.redis_flush_all,
         db0_prefix: settings.redis_db0_prefix.clone().unwrap_or_default(),
+        has_local_consistency: settings.consistency == settings::Consistency::Local,
         limits: router_options.limits.clone(),
         metrics: Arc::clone(redis_metrics),
         client_drain: client_drain.clone(),

@@ -62,7 +62,11 @@ pub(super) fn hmset(mut arguments: Arguments) -> Translated {
 pub(super) fn hsetnx(mut arguments: Arguments) -> Translated {
     let (key, name, value) = (arguments.key()?, arguments.bytes()?, arguments.bytes()?);
     let condition = Condition::FieldAbsent(name.clone());
-    on_key(key, Operation { condition, ..set_fields(vec![(name, value)])?.into() }, reply_with_number)
+    on_key(
+        key,
+        Operation { condition, ..set_fields(vec![(name, value)])?.into() }.decided(),
+        reply_with_number,
+    )
 }
 
 pub(super) fn hdel(mut arguments: Arguments) -> Translated {

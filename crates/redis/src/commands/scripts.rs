@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use model::hex::hex;
-use model::{Action, Condition, Contents, Key, NewTtl, Operation};
+use model::{Action, Condition, Key, NewTtl, Operation};
 use parking_lot::Mutex;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::arguments::{Arguments, ExpiryUnit};
+use super::strings::{decided_increment, replace};
 use super::{Command, Translated, on_key, reply_with_number};
 use crate::error::{CommandError, excerpt};
 use crate::reply::Reply;
@@ -33,23 +34,27 @@ const SCRIPTS: [(&str, Script); 6] = [
 fn add_with_ttl(key: Key, mut arguments: Arguments) -> Translated {
     let (value, seconds) = (arguments.bytes()?, arguments.bytes()?);
     let ttl = NewTtl::After(arguments.time_until_positive(&seconds, ExpiryUnit::Seconds)?);
-    let action = Action::Replace { contents: Contents::plain(value), ttl };
-    on_key(key, Operation { condition: Condition::Absent, ..action.into() }, |outcome| {
-        if outcome.number == 1 { Reply::OK } else { Reply::Null }
-    })
+    on_key(
+        key,
+        Operation { condition: Condition::Absent, ..replace(value, ttl).into() }.decided(),
+        |outcome| {
+            if outcome.number == 1 { Reply::OK } else { Reply::Null }
+        },
+    )
 }
 
 fn increment_existing(key: Key, mut arguments: Arguments) -> Translated {
-    let action = Action::Increment { by: arguments.integer()?, initial_ttl: None };
+    let increment = decided_increment(arguments.integer()?);
     // Only the previous value tells a missing key from a counter that has reached 0.
-    let operation = Operation { condition: Condition::Present, returns_previous: true, ..action.into() };
+    let operation = Operation { condition: Condition::Present, returns_previous: true, ..increment };
     on_key(key, operation, |outcome| outcome.previous.map_or(Reply::Null, |_| Reply::Integer(outcome.number)))
 }
 
 fn increment(key: Key, mut arguments: Arguments) -> Translated {
-    on_key(key, Action::Increment { by: arguments.integer()?, initial_ttl: None }, reply_with_number)
+    on_key(key, decided_increment(arguments.integer()?), reply_with_number)
 }
 
+/// A rate limiter needs no unique numbers, but must work in any partition, so these increments merge.
 fn increment_with_ttl(key: Key, mut arguments: Arguments) -> Translated {
     let (seconds, by) = (arguments.bytes()?, arguments.integer()?);
     let initial_ttl = Some(arguments.time_until_positive(&seconds, ExpiryUnit::Seconds)?);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use model::{Action, Condition, Contents, NewTtl, Operation, Outcome, ValueType};
 
 use super::arguments::{Arguments, ExpiryUnit};
-use super::{KeyCommand, Translated, check_existence, on_each_key, on_key, read, reply_with_number};
+use super::{KeyCommand, Translated, on_each_key, on_key, read, reply_with_number};
 use crate::error::CommandError;
 use crate::reply::Reply;
 
@@ -23,7 +23,7 @@ fn reply_with_previous(outcome: Outcome) -> Reply {
     previous_string(outcome).into()
 }
 
-fn replace(value: Bytes, ttl: NewTtl) -> Action {
+pub(super) fn replace(value: Bytes, ttl: NewTtl) -> Action {
     Action::Replace { contents: Contents::plain(value), ttl }
 }
 
@@ -46,9 +46,15 @@ pub(super) fn mget(arguments: Arguments) -> Translated {
 pub(super) fn getdel(mut arguments: Arguments) -> Translated {
     on_key(
         arguments.key()?,
-        Operation { action: Action::Delete, ..read(ValueType::String) },
+        Operation { action: Action::Delete, ..read(ValueType::String) }.decided(),
         reply_with_previous,
     )
+}
+
+pub(super) fn getset(mut arguments: Arguments) -> Translated {
+    let key = arguments.key()?;
+    let action = replace(arguments.bytes()?, NewTtl::None);
+    on_key(key, Operation { action, ..read(ValueType::String) }.decided(), reply_with_previous)
 }
 
 /// An option of `SET` or `GETEX` that concerns the TTL.
@@ -117,25 +123,27 @@ pub(super) fn set(mut arguments: Arguments) -> Translated {
             Condition::Always,
             |must_exist| if must_exist { Condition::Present } else { Condition::Absent },
         );
-    // A value that has already expired only deletes the previous one. The outcome then tells whether one existed.
+    // A value that has already expired only deletes the previous one.
     let has_expired = ttl == NewTtl::After(Duration::ZERO);
-    let operation = match (has_expired, must_exist) {
-        (false, _) => Operation { condition, ..replace(value, ttl).into() },
-        (true, Some(false)) => check_existence(),
-        (true, _) => Action::Delete.into(),
-    };
+    let action = if has_expired { Action::Delete } else { replace(value, ttl) };
+    let operation =
+        Operation { condition, is_decided: must_exist.is_some() || returns_previous, ..action.into() };
     if returns_previous {
         let operation = Operation { returns_previous, required_type: Some(ValueType::String), ..operation };
         return on_key(key, operation, reply_with_previous);
     }
-    on_key(key, operation, move |Outcome { number, .. }| {
-        let is_applied = if has_expired {
-            must_exist.is_none_or(|must_exist| must_exist == (number == 1))
-        } else {
-            number == 1
-        };
-        if is_applied { Reply::OK } else { Reply::Null }
-    })
+    if has_expired && must_exist == Some(false) {
+        // Nothing is deleted in either case, so only the previous value tells whether the condition held.
+        let operation = Operation { returns_previous: true, ..operation };
+        return on_key(key, operation, |outcome| outcome.previous.map_or(Reply::OK, |_| Reply::Null));
+    }
+    on_key(
+        key,
+        operation,
+        move |outcome| {
+            if must_exist.is_none() || outcome.number == 1 { Reply::OK } else { Reply::Null }
+        },
+    )
 }
 
 pub(super) fn setex(mut arguments: Arguments, unit: ExpiryUnit) -> Translated {
@@ -147,7 +155,7 @@ pub(super) fn setnx(mut arguments: Arguments) -> Translated {
     let (key, value) = (arguments.key()?, arguments.bytes()?);
     on_key(
         key,
-        Operation { condition: Condition::Absent, ..replace(value, NewTtl::None).into() },
+        Operation { condition: Condition::Absent, ..replace(value, NewTtl::None).into() }.decided(),
         reply_with_number,
     )
 }
@@ -179,5 +187,10 @@ pub(super) fn increment(mut arguments: Arguments, sign: i64) -> Translated {
     let key = arguments.key()?;
     let amount = if arguments.remaining.len() == 0 { 1 } else { arguments.integer()? };
     let by = amount.checked_mul(sign).ok_or_else(|| CommandError::new("decrement would overflow"))?;
-    on_key(key, Action::Increment { by, initial_ttl: None }, reply_with_number)
+    on_key(key, decided_increment(by), reply_with_number)
+}
+
+/// Returns the operation of `INCRBY`. Programs use its reply as a unique number, so a majority decides it.
+pub(super) fn decided_increment(by: i64) -> Operation {
+    Operation::from(Action::Increment { by, initial_ttl: None }).decided()
 }

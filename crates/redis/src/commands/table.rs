@@ -90,6 +90,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     spec("setnx", 3, &[Write], ONE_KEY, strings::setnx),
     spec("getex", -2, &[Write], ONE_KEY, strings::getex),
     spec("getdel", 2, &[Write], ONE_KEY, strings::getdel),
+    spec("getset", 3, &[Write], ONE_KEY, strings::getset),
     spec("mget", -2, &[ReadOnly], ALL_KEYS, strings::mget),
     spec("mset", -3, &[Write], PAIRS, strings::mset),
     spec("strlen", 2, &[ReadOnly], ONE_KEY, strings::strlen),

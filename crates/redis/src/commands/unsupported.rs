@@ -11,8 +11,8 @@ const DATA_COMMANDS: &[(&str, &str)] = &[
     ),
     (
         "watch",
-        "Members accept writes independently, so none can guarantee that a key is unchanged. Use INCR, HSET or SADD, \
-         whose concurrent writes merge",
+        "Members accept plain writes independently, so none can guarantee that keys are unchanged. Use SET with NX, \
+         INCR, a lock, or If-Match over HTTP",
     ),
     (
         "lpush rpush lpushx rpushx lpop rpop blpop brpop lrange llen lindex lset lrem ltrim linsert lpos lmove blmove \
@@ -48,10 +48,9 @@ const DATA_COMMANDS: &[(&str, &str)] = &[
         "dump restore migrate",
         "Mangrove does not use the RDB format. To copy data from Redis, follow docs/build/migration.md",
     ),
-    ("msetnx", "It could succeed on two members at once. Use SETNX for each key"),
-    ("renamenx", "It could succeed on two members at once. Use RENAME"),
+    ("msetnx", "A majority decides each key separately, so it could set only some. Use SETNX for each key"),
+    ("renamenx", "A majority decides each key separately, so it cannot decide a move. Use RENAME"),
     ("spop", "Two members could pop the same element. Use SMEMBERS and SREM"),
-    ("getset", "Redis has deprecated it. Use SET with the option GET"),
     ("smismember srandmember", "Sets are small, so use SMEMBERS or SISMEMBER"),
     (
         "hexpire hpexpire hexpireat hpexpireat httl hpttl hpersist",

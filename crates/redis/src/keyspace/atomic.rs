@@ -123,7 +123,7 @@ fn can_split(steps: &[Step]) -> bool {
 }
 
 fn is_plain_delete(step: &Step) -> bool {
-    matches!(step, Step::Apply(_, operation) if operation.action == Action::Delete && !operation.returns_previous)
+    matches!(step, Step::Apply(_, operation) if operation.action == Action::Delete && !operation.returns_previous && !operation.is_decided)
 }
 
 fn too_large() -> CommandError {

@@ -1,8 +1,10 @@
 //! Queues the commands between `MULTI` and `EXEC`, and runs those on keys as one atomic step.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use listener::BudgetExhausted;
-use model::{Action, Operation};
+use model::{Action, HowMany, Key, Operation};
 use service::{Service, Step};
 
 use super::{REQUEST_BYTES_MAX, Session, request_bytes, request_too_long};
@@ -33,15 +35,19 @@ struct Contents {
     has_flush: bool,
     returns_value: bool,
     deletes_key: bool,
+    /// Whether a majority decides the operations that ask for it.
+    uses_majority: bool,
+    decided_keys: BTreeSet<Key>,
+    renamed_keys: BTreeSet<Key>,
 }
 
 impl Contents {
     fn add(&mut self, command: &DataCommand) -> Result<(), CommandError> {
         match command {
-            DataCommand::Key(command) => self.add_operation(&command.operation),
+            DataCommand::Key(command) => self.add_operation(&command.key, &command.operation),
             DataCommand::Atomic(command) => command.steps.iter().try_for_each(|(step, _)| match step {
-                Step::Apply(_, operation) => self.add_operation(operation),
-                Step::Rename { .. } => self.add_operation(&Action::Delete.into()),
+                Step::Apply(key, operation) => self.add_operation(key, operation),
+                Step::Rename { .. } => step.keys().try_for_each(|key| self.add_renamed_key(key)),
             }),
             DataCommand::Range(RangeCommand::Flush(_)) => {
                 self.has_flush = true;
@@ -54,7 +60,21 @@ impl Contents {
         }
     }
 
-    fn add_operation(&mut self, operation: &Operation) -> Result<(), CommandError> {
+    fn add_renamed_key(&mut self, key: &Key) -> Result<(), CommandError> {
+        if self.decided_keys.contains(key) {
+            return Err(renames_decided_key());
+        }
+        self.renamed_keys.insert(key.clone());
+        self.add_operation(key, &Action::Delete.into())
+    }
+
+    fn add_operation(&mut self, key: &Key, operation: &Operation) -> Result<(), CommandError> {
+        if operation.is_decided && self.uses_majority {
+            if self.renamed_keys.contains(key) {
+                return Err(renames_decided_key());
+            }
+            self.decided_keys.insert(key.clone());
+        }
         if operation.is_write() && self.has_listing_after_write {
             return Err(not_atomic("KEYS, SCAN or DBSIZE between two writes"));
         }
@@ -81,10 +101,6 @@ enum Pending {
 }
 
 impl Transaction {
-    pub fn new(database: Database) -> Self {
-        Self { requests: Vec::new(), bytes: 0, database, contents: Contents::default(), has_failed: false }
-    }
-
     /// Returns whether a value may be gone once it has been read, so that the client cannot repeat the read.
     pub fn may_return_deleted_value(&self) -> bool {
         self.contents.returns_value && self.contents.deletes_key
@@ -92,9 +108,21 @@ impl Transaction {
 }
 
 impl<S: Service> Session<S> {
+    pub(super) fn begin_transaction(&mut self) {
+        let uses_majority = self.w != HowMany::ONE && !self.server.options.has_local_consistency;
+        self.transaction = Some(Transaction {
+            requests: Vec::new(),
+            bytes: 0,
+            database: self.database.clone(),
+            contents: Contents { uses_majority, ..Contents::default() },
+            has_failed: false,
+        });
+    }
+
     pub(super) fn fail_transaction(&mut self) {
         if let Some(transaction) = &mut self.transaction {
             (transaction.has_failed, transaction.requests, transaction.bytes) = (true, Vec::new(), 0);
+            transaction.contents = Contents::default();
         }
     }
 
@@ -198,6 +226,14 @@ fn not_atomic(what: &str) -> CommandError {
     CommandError::refused(format!(
         "a transaction with {what} cannot be atomic; send that command outside MULTI ({TRANSACTIONS_UPGRADE_STEP})"
     ))
+}
+
+/// A majority decides each key by itself, so it cannot move a value between two keys.
+fn renames_decided_key() -> CommandError {
+    CommandError::refused(
+        "a transaction cannot RENAME a key for which a majority decides a command, such as SET with NX or INCR; send \
+         RENAME outside MULTI, or sign in with the user name 'local'",
+    )
 }
 
 pub(super) fn transaction_aborted(reason: &str) -> CommandError {
