@@ -25,6 +25,9 @@ pub(crate) enum ErrorPrefix {
     Refused,
     /// The node has failed to run a valid command. This is not `ERR` for the same reason.
     Unavailable,
+    /// The command may take effect or not, so the client must not simply repeat it. Libraries retry only prefixes that
+    /// they know.
+    OutcomeUnknown,
 }
 
 impl ErrorPrefix {
@@ -40,10 +43,11 @@ impl ErrorPrefix {
         Self::OutOfSpace,
         Self::Refused,
         Self::Unavailable,
+        Self::OutcomeUnknown,
     ];
 
     /// The prefixes, in the order of the variants.
-    pub const NAMES: [&str; 11] = [
+    pub const NAMES: [&str; 12] = [
         "ERR",
         "WRONGTYPE",
         "NOAUTH",
@@ -55,6 +59,7 @@ impl ErrorPrefix {
         "OOM",
         "REFUSED",
         "UNAVAILABLE",
+        "OUTCOMEUNKNOWN",
     ];
 
     pub fn from_name(name: &str) -> Option<Self> {
@@ -81,8 +86,13 @@ impl CommandError {
     }
 
     pub fn with_prefix(prefix: ErrorPrefix, message: impl Into<Cow<'static, str>>) -> Self {
-        let is_server_failure =
-            matches!(prefix, ErrorPrefix::Loading | ErrorPrefix::OutOfSpace | ErrorPrefix::Unavailable);
+        let is_server_failure = matches!(
+            prefix,
+            ErrorPrefix::Loading
+                | ErrorPrefix::OutOfSpace
+                | ErrorPrefix::Unavailable
+                | ErrorPrefix::OutcomeUnknown
+        );
         Self { prefix, message: message.into(), is_server_failure }
     }
 
@@ -92,6 +102,10 @@ impl CommandError {
 
     pub fn unavailable(message: impl Into<Cow<'static, str>>) -> Self {
         Self::with_prefix(ErrorPrefix::Unavailable, message)
+    }
+
+    pub fn outcome_unknown(message: impl Into<Cow<'static, str>>) -> Self {
+        Self::with_prefix(ErrorPrefix::OutcomeUnknown, message)
     }
 
     /// Names the key that has reached a limit, because the errors of a bulk load appear without their commands.
@@ -181,6 +195,14 @@ impl From<ServiceError> for CommandError {
                     "this node cannot write to its disk, and the command may or may not take effect: {reason}"
                 ))
             }
+            ServiceError::Undecided => Self::unavailable(
+                "a majority of the members must decide this command, but none is available, so nothing was stored; use \
+                 another node, or let each node decide by itself with the user name 'local', as in redis://local:TOKEN@host",
+            ),
+            ServiceError::OutcomeUnknown => Self::outcome_unknown(
+                "the majority of the members was lost while it decided this command, which takes effect once, possibly much \
+                 later, or never; do not simply repeat it",
+            ),
             ServiceError::Internal { reason } => {
                 tracing::warn!(reason, "a Redis command failed");
                 Self::unavailable("internal error; the node's log has the details")

@@ -122,7 +122,8 @@ fn send_error(error: ServiceError, access: &Access) -> CommandError {
         ServiceError::NotReady { .. } => CommandError::unavailable(
             "nothing was stored, because this follower's seeds are unreachable, busy, not ready or older than 0.5.0",
         ),
-        ServiceError::Timeout { .. } if !access.is_admin() => CommandError::unavailable(
+        ServiceError::Timeout { reason } if access.is_admin() => CommandError::outcome_unknown(reason),
+        ServiceError::Timeout { .. } => CommandError::outcome_unknown(
             "this follower forwarded the command, but received no response; a write may have been stored",
         ),
         error => error.into(),
@@ -136,15 +137,19 @@ fn status_error(response: &ForwardedResponse) -> CommandError {
             "The members require a valid access token for writes. Use one as the password.",
         ),
         (403, Ok(problem)) => CommandError::with_prefix(ErrorPrefix::NoPerm, problem.detail),
+        // A relay between this follower and the member has received no response.
+        (_, Ok(problem)) if problem.slug() == "timed-out" => CommandError::outcome_unknown(problem.detail),
         (_, Ok(problem)) => {
             CommandError::unavailable(format!("this follower's seed failed: {}", problem.detail))
         }
-        (status, Err(_)) => CommandError::unavailable(format!(
+        (status, Err(_)) => CommandError::outcome_unknown(format!(
             "this follower's seed or a proxy answered {status}; a write may have been stored"
         )),
     }
 }
 
 pub(crate) fn invalid_response() -> CommandError {
-    CommandError::unavailable("this follower's seed sent an invalid response; a write may have been stored")
+    CommandError::outcome_unknown(
+        "this follower's seed sent an invalid response; a write may have been stored",
+    )
 }
