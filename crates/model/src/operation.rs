@@ -29,7 +29,11 @@ impl From<Action> for Operation {
             Action::Increment { .. } => Some(ValueType::String),
             Action::SetFields(_) | Action::RemoveFields(_) => Some(ValueType::Hash),
             Action::AddElements(_) | Action::RemoveElements(_) => Some(ValueType::Set),
-            Action::Read | Action::Replace { .. } | Action::Delete | Action::UpdateTtl(_) => None,
+            Action::Read
+            | Action::Replace { .. }
+            | Action::Delete
+            | Action::UpdateTtl(_)
+            | Action::ExtendTtl { .. } => None,
         };
         Self {
             returns_previous: action == Action::Read,
@@ -53,9 +57,11 @@ impl Operation {
         self.action != Action::Read
     }
 
-    /// Returns whether the outcome contains the key's value, so that the client needs the permission to read.
+    /// Returns whether the outcome contains the key's value or confirms a guess of it, so that the client needs the permission to read.
     pub fn reveals_value(&self) -> bool {
-        self.returns_previous || matches!(self.action, Action::Increment { .. })
+        self.returns_previous
+            || matches!(self.action, Action::Increment { .. })
+            || self.condition.compares_value()
     }
 }
 
@@ -82,6 +88,13 @@ pub enum Action {
     },
     /// Changes the TTL without rewriting the value. `None` removes the TTL. The number is 1 if the key has a value.
     UpdateTtl(Option<Duration>),
+    /// Adds to the remaining TTL. A value without a TTL stays as it is. The number is 1 if the key has a value.
+    ExtendTtl {
+        /// The milliseconds to add, which may be negative.
+        by_ms: i64,
+        /// Whether the value is deleted if no time would remain. Otherwise it then keeps its TTL.
+        may_delete: bool,
+    },
     /// Sets fields of a hash, given as names and values. The number counts the new fields.
     SetFields(Vec<(Bytes, Bytes)>),
     /// Removes fields from a hash. The number counts those that existed.
@@ -98,7 +111,7 @@ impl Action {
         let field_bytes = |name: &Bytes, value: &Bytes| name.len() + value.len();
         Some(match self {
             Self::Read | Self::Delete | Self::RemoveFields(_) | Self::RemoveElements(_) => return None,
-            Self::Increment { .. } | Self::UpdateTtl(_) => 0,
+            Self::Increment { .. } | Self::UpdateTtl(_) | Self::ExtendTtl { .. } => 0,
             Self::SetFields(fields) => fields.iter().map(|(name, value)| field_bytes(name, value)).sum(),
             Self::AddElements(elements) => elements.iter().map(Bytes::len).sum(),
             Self::Replace { contents, .. } => match contents {
@@ -182,6 +195,8 @@ pub enum Condition {
     Present,
     /// The key's value has this [`Value::hash`].
     Unchanged(Hash),
+    /// The key's value consists of these bytes. A counter is compared as its decimal text.
+    Equals(Bytes),
     /// The key has no field with this name.
     FieldAbsent(Bytes),
     /// The key has a value without a TTL.
@@ -205,12 +220,24 @@ impl Condition {
             Self::Absent => value.is_none(),
             Self::Present => value.is_some(),
             Self::Unchanged(hash) => value.is_some_and(|value| value.hash == *hash),
+            Self::Equals(expected) => match value.map(|value| &value.contents) {
+                Some(Contents::Plain { bytes, .. }) => bytes == expected,
+                Some(Contents::Counter(number)) => number.to_string() == *expected,
+                Some(Contents::Hash(_) | Contents::Set(_)) | None => false,
+            },
             Self::FieldAbsent(name) => value.is_none_or(|value| value.contents.part(name).is_none()),
             Self::WithoutTtl => value.is_some_and(|value| value.ttl.expiry == Expiry::NEVER),
             Self::WithTtl => value.is_some_and(|value| value.ttl.expiry != Expiry::NEVER),
             Self::ExpiresSooner(ttl) => remaining().is_some_and(|remaining| remaining < *ttl),
             Self::ExpiresLater(ttl) => remaining().is_some_and(|remaining| remaining > *ttl),
             Self::All(conditions) => conditions.iter().all(|condition| condition.is_met_by(value, now_ms)),
+        }
+    }
+
+    fn compares_value(&self) -> bool {
+        match self {
+            Self::All(conditions) => conditions.iter().any(Self::compares_value),
+            condition => matches!(condition, Self::Equals(_)),
         }
     }
 }

@@ -1,5 +1,5 @@
 <?php
-// Uses Laravel's rate limiter and cache with phpredis. Usage: laravel.php PORT
+// Uses Laravel's rate limiter, cache and locks with phpredis. Usage: laravel.php PORT
 
 require 'Illuminate/Cache/autoload.php';
 require 'Illuminate/Redis/autoload.php';
@@ -36,7 +36,13 @@ expect(count(array_filter($attempts)), 5);
 expect($redis->ttl('login') > 0 && $limiter->availableIn('login') > 0, true);
 expect([$cache->add('page', 'first', 600), $cache->add('page', 'second', 600), $cache->get('page')], [true, false, 'first']);
 
-expectRefusal('unknown script', fn (): bool => $cache->lock('lock', 600)->get(fn (): bool => true));
+foreach ([600, 0] as $seconds) {
+    [$lock, $rival] = [$cache->lock('lock', $seconds), $cache->lock('lock', $seconds)];
+    expect([$lock->get(), $rival->get(), $rival->release(), $lock->release()], [true, false, false, true]);
+    expect([$rival->get(fn (): string => 'ran'), $redis->exists('lock')], ['ran', 0]);
+}
+
+expectRefusal('unknown script', fn (): mixed => $redis->eval('return 1', 0));
 expectRefusal('all databases', fn (): mixed => $redis->flushall());
 expectRefusal('queues', fn (): mixed => $redis->rpush('jobs', 'job'));
 expectRefusal("(key 'redis/0/tag')", fn (): mixed => $redis->sadd('tag', ...range(1, 1500)));

@@ -33,7 +33,10 @@ function expect($actual, $expected)
 
 if ($phase === 'before') {
     request($east, 'ada', 'login');
+    ini_set('redis.session.locking_enabled', '1');
     request($west, 'bob', 'login');
+    // This request gets the session's lock only if the first has released it.
+    expect(request($west, 'bob'), 'bob');
 } elseif ($phase === 'during') {
     expect(request($west, 'ada'), 'ada');
     request($east, 'bob', 'logout');

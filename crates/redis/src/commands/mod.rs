@@ -4,6 +4,7 @@ mod arguments;
 mod collections;
 mod connection;
 mod keys;
+mod locks;
 mod scripts;
 mod strings;
 mod table;

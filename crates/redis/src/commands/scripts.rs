@@ -10,6 +10,8 @@ use parking_lot::Mutex;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::arguments::{Arguments, ExpiryUnit};
+use super::locks::PastExpiry::{Deletes, IsIgnored};
+use super::locks::{compare_and_set, extend, reacquire, refresh, release};
 use super::strings::{decided_increment, replace};
 use super::{Command, Translated, on_key, reply_with_number};
 use crate::error::{CommandError, excerpt};
@@ -18,7 +20,7 @@ use crate::reply::Reply;
 type Script = fn(Key, Arguments) -> Translated;
 
 /// The tests in `tests/redis/programs` run the libraries that send these scripts.
-const SCRIPTS: [(&str, Script); 6] = [
+const SCRIPTS: [(&str, Script); 16] = [
     // Laravel's `RedisStore::add` sends this one.
     ("a08c9c69b7c07ae2485190873b90d128a23e502d", add_with_ttl),
     // django-redis's `incr` sends these two, depending on `ignore_key_check`.
@@ -29,6 +31,21 @@ const SCRIPTS: [(&str, Script); 6] = [
     ("359043a2c1e6db97d69d4e7d10d305fce10224e2", increment),
     // The fixed window of the Python package limits, which Flask-Limiter uses, sends this one.
     ("628bd136a573a06b346879695681af12ccef300f", increment_with_ttl),
+    // The locks of redis-py and valkey-py, which django-redis and django-valkey use, send these three.
+    ("c3f8721cbb97f72bc19e972846bd7aaf91901658", release),
+    ("a4e8783852e6b949f9ef3a97212805108459a890", |key, arguments| extend(key, arguments, Deletes)),
+    ("1cac51482acf5858da00f6d685d68f886cd6b6b2", |key, arguments| reacquire(key, arguments, Deletes)),
+    // Since 8.2, redis-py has its own versions of the last two.
+    ("f335028e570b0f7f958d558097d9857b8dd9b09b", |key, arguments| extend(key, arguments, IsIgnored)),
+    ("86adac77e1e4eac7090cbbe12386ad98a2b4124c", |key, arguments| reacquire(key, arguments, IsIgnored)),
+    // Laravel's `RedisLock` sends these two.
+    ("647c65a442733a1aa440f99908d249d13b4d6c4a", release),
+    ("d5f94f1848f0c54fff99d99dbc4d54184a157c02", refresh),
+    // aiocache's `RedLock` and `OptimisticLock` send these two.
+    ("ae3671744a5dbb24ea37ef607b8b10ac7856d43e", release),
+    ("782e993d12091daacc7a3164ddf5c4624fe56042", compare_and_set),
+    // The session locking of phpredis sends this one.
+    ("b70c2384248f88e6b75b9f89241a180f856ad852", release),
 ];
 
 fn add_with_ttl(key: Key, mut arguments: Arguments) -> Translated {
@@ -89,8 +106,8 @@ fn find(hash: &[u8]) -> Result<Script, CommandError> {
             );
         }
         CommandError::refused(format!(
-            "unknown script {}. Mangrove runs no scripts except those that docs/build/redis.md lists, because a script \
-             cannot be atomic across members. Use MULTI, which is atomic on one member, and a store with a leader for locks.",
+            "unknown script {}. Mangrove runs no scripts except those that docs/build/redis.md lists, which include the \
+             locks of redis-py, Laravel and aiocache. Use one of those, SET with NX, INCR, or MULTI.",
             excerpt(hash)
         ))
     })

@@ -6,8 +6,7 @@ use crate::error::{CommandError, excerpt};
 const DATA_COMMANDS: &[(&str, &str)] = &[
     (
         "eval_ro evalsha_ro function fcall fcall_ro",
-        "Mangrove has no Lua interpreter, because a script cannot be atomic across members. Use MULTI, which is atomic on one member, \
-         and a store with a leader for locks",
+        "Mangrove has no Lua interpreter. Use SET with NX, INCR, MULTI, or EVAL with a script that docs/build/redis.md lists",
     ),
     (
         "watch",

@@ -187,6 +187,9 @@ impl EntryEditor<'_> {
                 let expiry = self.expiry_after(*ttl)?;
                 current.map_or(Ok(0), |_| self.update_ttl(entry, self.new_ttl(entry, expiry)?).map(|()| 1))
             }
+            Action::ExtendTtl { by_ms, may_delete } => {
+                current.map_or(Ok(0), |value| self.extend_ttl(entry, value, *by_ms, *may_delete).map(|()| 1))
+            }
             Action::SetFields(fields) => {
                 let components = fields.iter().map(|(name, value)| (name, to_field((name, value))));
                 self.add_components(entry, current, ValueType::Hash, components.collect())

@@ -8,7 +8,7 @@ use gossip::rules::Rule;
 use model::{Component, Dot, Entry, Expiry, Hlc, Kind, Sibling, Ttl, TtlMarker, Value, parse_integer};
 
 use super::{EntryEditor, OperationError};
-use crate::coordinator::{self, WriteLimitError};
+use crate::coordinator::{self, TTL_MAX, WriteLimitError};
 
 /// A write keeps the expired siblings with this many distinct expiry times, because each window of a rate limiter adds one.
 /// It prefers the earliest, which the other side of a partition is most likely to have.
@@ -85,6 +85,28 @@ impl EntryEditor<'_> {
         }
         entry.record_write(self.next_dot(entry)?, ttl.expiry);
         Ok(())
+    }
+
+    /// Performs [`model::Action::ExtendTtl`] on `current`, which is the value of `entry`.
+    pub(super) fn extend_ttl(
+        &self,
+        entry: &mut Entry,
+        current: &Value,
+        by_ms: i64,
+        may_delete: bool,
+    ) -> Result<(), OperationError> {
+        let Some(remaining) = current.ttl.expiry.remaining(self.now_ms) else { return Ok(()) };
+        let change = Duration::from_millis(by_ms.unsigned_abs());
+        let ttl = match by_ms {
+            0 => return Ok(()),
+            1.. => remaining.saturating_add(change),
+            ..0 => remaining.saturating_sub(change),
+        };
+        if ttl.is_zero() {
+            return if may_delete { self.overwrite_all(entry, None) } else { Ok(()) };
+        }
+        let expiry = self.expiry_after(Some(ttl.min(TTL_MAX)))?;
+        self.update_ttl(entry, self.new_ttl(entry, expiry)?)
     }
 
     /// Stores the adopted TTLs, and returns the dots of the expired siblings other than reset markers.

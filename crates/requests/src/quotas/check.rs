@@ -44,6 +44,7 @@ impl From<&Action> for WriteKind {
             Action::Read
             | Action::Delete
             | Action::UpdateTtl(_)
+            | Action::ExtendTtl { .. }
             | Action::RemoveFields(_)
             | Action::RemoveElements(_) => Self::Exempt,
         }
