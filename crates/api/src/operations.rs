@@ -297,6 +297,11 @@ pub struct ResultView {
     /// The time at which the value expires (RFC 3339). Omitted if it never expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires: Option<String>,
+    /// The fencing token of a conditional write that a majority has decided. It is a decimal string in JSON, because it
+    /// exceeds 2^53.
+    #[serde(default, with = "text::optional", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
+    pub fence: Option<u64>,
     /// The number of members that stored the write. Present only if this number is below the write quorum
     /// `w`.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -48,6 +48,9 @@ impl Problem {
     /// Returns `true` if the client should fail over to other nodes. The responding node rejected the request
     /// without applying it, so a retry on another node is safe and may succeed.
     pub fn is_for_others(&self) -> bool {
-        matches!(self.slug(), "not-ready" | "overloaded" | "too-few-members" | "disk-nearly-full")
+        matches!(
+            self.slug(),
+            "not-ready" | "overloaded" | "too-few-members" | "undecided" | "disk-nearly-full"
+        )
     }
 }

@@ -85,7 +85,7 @@ Every error response is a problem document (RFC 9457) with the content type `app
 - `type` and `status` are part of the API, so programs can rely on them. The types below omit the prefix `urn:mangrove:problem:`.
 - `title` and `detail` are human-readable. `detail` explains what to do.
 - `instance` is the path and query of the request. It is omitted if it is longer than 2,048 bytes.
-- Every temporary 503 has a `Retry-After` header, in seconds. Only `writes-stopped` has none.
+- Every temporary 503 has a `Retry-After` header, in seconds. Only `writes-stopped` and `outcome-unknown` have none.
 
 ## What to retry
 
@@ -95,7 +95,8 @@ Every error response is a problem document (RFC 9457) with the content type `app
 | 507 | no | send the request to another node |
 | any other error marked \"no\" | no | follow the advice below, which is usually to correct the request |
 | `too-few-copies` | yes, on fewer members than `w` requires | nothing: the write will reach the other members |
-| an error marked \"possibly\" | unknown | read the key, on this or another node, before you retry |
+| `outcome-unknown` | unknown, and it may still be stored later | read the key with `r=linearizable`, as in [Conditions and locks](../build/locks.md#when-the-outcome-is-unknown) |
+| any other error marked \"possibly\" | unknown | read the key, on this or another node, before you retry |
 | no response | unknown | read the key before you retry; after a batch, read each of its keys |
 
 If you send a write twice to the same node without a context token, the key ends up with one value. If you send it twice with the same

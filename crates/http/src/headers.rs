@@ -15,6 +15,9 @@ pub(crate) const COPIES: HeaderName = HeaderName::from_static("mangrove-copies")
 /// `Mangrove-Degraded`: the steps of a successful write that lacked a majority, which are `read`, `write` or both.
 pub(crate) const DEGRADED: HeaderName = HeaderName::from_static("mangrove-degraded");
 
+/// `Mangrove-Fence`: the fencing token of a conditional write that a majority has decided, in decimal.
+pub(crate) const FENCE: HeaderName = HeaderName::from_static("mangrove-fence");
+
 /// `Mangrove-Type`: `counter`, `hash` or `set`. A plain value has no such header.
 pub(crate) const TYPE: HeaderName = HeaderName::from_static("mangrove-type");
 /// `Mangrove-Expires`: the expiry time of the returned value, if it has one.

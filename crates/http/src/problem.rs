@@ -557,7 +557,7 @@ fn write_precondition_failed(etag: Option<String>, sibling_count: usize, context
         _ => format!("The key has {sibling_count} siblings, which do not satisfy the condition"),
     };
     let detail = format!(
-        "{reason}, according to this node. Nothing was stored; GET the key, and write again with the ETag \
+        "{reason}. Nothing was stored; GET the key, and write again with the ETag \
          of the response."
     );
     precondition_problem(detail, etag, sibling_count, context)

@@ -33,7 +33,8 @@ use crate::request::key::KeyRequest;
 use crate::request::options::{self, parse_duration, parse_etags};
 use crate::response::{
     HEADER_CAPACITY, context_header_value, empty_body_without_length, etag_header, json_response,
-    response_with_status, set_context_header, set_expires_header, set_shortfall_headers, set_siblings_header,
+    response_with_status, set_context_header, set_expires_header, set_fence_header, set_shortfall_headers,
+    set_siblings_header,
 };
 use crate::state::app::App;
 
@@ -80,6 +81,7 @@ pub(crate) async fn put<S: Service>(
     headers.insert(header::ETAG, etag_header(&put_response.etag)?);
     set_siblings_header(headers, put_response.sibling_count);
     set_shortfall_headers(headers, put_response.shortfall);
+    set_fence_header(headers, put_response.fence);
     set_expires_header(headers, put_response.expires_ms);
     set_context_header(headers, put_response.context)?;
     crate::handlers::forward::set_dot_header(headers, put_response.dot);
@@ -116,6 +118,7 @@ pub(crate) async fn delete<S: Service>(
     let mut response = empty_response(StatusCode::NO_CONTENT);
     set_siblings_header(response.headers_mut(), delete_response.remaining_sibling_count);
     set_shortfall_headers(response.headers_mut(), delete_response.shortfall);
+    set_fence_header(response.headers_mut(), delete_response.fence);
     set_context_header(response.headers_mut(), delete_response.context)?;
     Ok(response)
 }
@@ -346,7 +349,7 @@ pub(crate) mod spec {
     use utoipa::openapi::Required;
 
     const READ_PROBLEMS: &[ProblemKind] =
-        &[KeyNotFound, ConditionFailed, TooFewResponses, ContextNotReplicated, WrongType];
+        &[KeyNotFound, ConditionFailed, TooFewResponses, Undecided, ContextNotReplicated, WrongType];
     const PUT_PROBLEMS: &[ProblemKind] = &[
         BadTtl,
         BadBody,
@@ -382,7 +385,7 @@ pub(crate) mod spec {
         let description = "Stores the whole body, unchanged, as the value. Without a context token, the \
                            write replaces all siblings that this node has. With a token, it replaces \
                            exactly the siblings that the client has seen.";
-        let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, DEGRADED, DEGRADED_COPIES];
+        let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, FENCE, DEGRADED, DEGRADED_COPIES];
         OperationSpec::new(id, summary, description)
             .tag(tag::KEYS)
             .parameters(params::write_options())
@@ -405,6 +408,7 @@ pub(crate) mod spec {
                 FORWARDING_PROBLEMS,
                 QUORUM_PROBLEMS,
                 WRITE_PROBLEMS,
+                CONDITION_PROBLEMS,
                 PUT_PROBLEMS,
             ])
     }
@@ -480,10 +484,17 @@ pub(crate) mod spec {
             .response(
                 StatusCode::NO_CONTENT,
                 "Deleted, or the key had no value.",
-                &[ETAG, SIBLINGS, CONTEXT, EXPIRES],
+                &[ETAG, SIBLINGS, CONTEXT, EXPIRES, FENCE],
                 [],
             )
-            .problems(&[COMMON_PROBLEMS, KEY_PROBLEMS, FORWARDING_PROBLEMS, QUORUM_PROBLEMS, WRITE_PROBLEMS])
+            .problems(&[
+                COMMON_PROBLEMS,
+                KEY_PROBLEMS,
+                FORWARDING_PROBLEMS,
+                QUORUM_PROBLEMS,
+                WRITE_PROBLEMS,
+                CONDITION_PROBLEMS,
+            ])
     }
 }
 

@@ -18,7 +18,8 @@ use crate::problem::{Problem, ProblemKind, bad_ttl, key_not_found};
 use crate::request::key::KeyRequest;
 use crate::request::options::{self, parse_duration};
 use crate::response::{
-    etag_header, response_with_status, set_context_header, set_expires_header, set_shortfall_headers,
+    etag_header, response_with_status, set_context_header, set_expires_header, set_fence_header,
+    set_shortfall_headers,
 };
 use crate::state::app::App;
 
@@ -170,6 +171,7 @@ pub(crate) async fn respond<S: Service>(
     }
     headers.insert(SIBLINGS, HeaderValue::from(key_state.sibling_count));
     set_shortfall_headers(headers, shortfall);
+    set_fence_header(headers, key_state.fence);
     set_expires_header(headers, key_state.expires_ms);
     set_context_header(headers, key_state.context)?;
     crate::handlers::forward::set_dot_header(headers, key_state.dot);
@@ -214,16 +216,17 @@ pub(crate) mod spec {
             .response(
                 StatusCode::OK,
                 "The counter's new value.",
-                &[ETAG, SIBLINGS, CONTEXT, EXPIRES, TYPE, DEGRADED, DEGRADED_COPIES],
+                &[ETAG, SIBLINGS, CONTEXT, EXPIRES, TYPE, FENCE, DEGRADED, DEGRADED_COPIES],
                 [BodySpec::new(api::COUNTER_CONTENT_TYPE, params::amount_schema())],
             )
-            .response(StatusCode::NO_CONTENT, "The TTL was updated.", &[ETAG, SIBLINGS, EXPIRES], [])
+            .response(StatusCode::NO_CONTENT, "The TTL was updated.", &[ETAG, SIBLINGS, EXPIRES, FENCE], [])
             .problems(&[
                 COMMON_PROBLEMS,
                 KEY_PROBLEMS,
                 FORWARDING_PROBLEMS,
                 QUORUM_PROBLEMS,
                 WRITE_PROBLEMS,
+                CONDITION_PROBLEMS,
                 &problems,
             ])
     }

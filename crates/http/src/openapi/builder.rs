@@ -59,6 +59,8 @@ pub(crate) const WRITE_PROBLEMS: &[ProblemKind] = &[
     TooFewResponses,
     WrongType,
 ];
+/// The problems of a write whose condition a majority decides.
+pub(crate) const CONDITION_PROBLEMS: &[ProblemKind] = &[Undecided, OutcomeUnknown, ValueTooLarge];
 
 pub(crate) const ETAG: HeaderSpec = ("ETag", "The version of the value.");
 pub(crate) const SIBLINGS: HeaderSpec =
@@ -67,6 +69,11 @@ pub(crate) const DEGRADED: HeaderSpec =
     ("Mangrove-Degraded", "The steps of the write that lacked a majority, if any: `read`, `write` or both.");
 pub(crate) const DEGRADED_COPIES: HeaderSpec =
     ("Mangrove-Copies", "The number of members that have stored the write, if those are no majority.");
+pub(crate) const FENCE: HeaderSpec = (
+    "Mangrove-Fence",
+    "The fencing token of a conditional write that a majority has decided: an unsigned 64-bit decimal number, which \
+     exceeds those of the key's earlier writes.",
+);
 pub(crate) const CONTEXT: HeaderSpec = (
     "Mangrove-Context",
     "The context token for the next write. That write replaces only the values that the client has read or written.",

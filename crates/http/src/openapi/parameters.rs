@@ -151,7 +151,7 @@ fn timeout_param() -> Parameter {
 pub(crate) fn write_options() -> [Parameter; 3] {
     let description = "The number of members that must have the write on disk before the response: a \
                        number, `quorum`, `all`, or `two-zones` for members in two zones. By default, the write \
-                       waits for a majority while there is one.";
+                       waits for a majority while there is one. A majority decides a condition, unless `w` is 1.";
     [
         replica_count_param("w", &["quorum", "all", "two-zones"], description),
         skip_read_param(),
@@ -166,9 +166,9 @@ fn skip_read_param() -> Parameter {
 }
 
 pub(crate) fn read_options() -> [Parameter; 2] {
-    let description =
-        "The number of members that must respond to the read: a number, `quorum` or `all`. The default is 1.";
-    [replica_count_param("r", &["quorum", "all"], description), timeout_param()]
+    let description = "The number of members that must respond to the read: a number, `quorum` or `all`. The default is 1. \
+         With `linearizable`, the read takes effect in one order with the key's conditional writes.";
+    [replica_count_param("r", &["quorum", "all", "linearizable"], description), timeout_param()]
 }
 
 /// Describes `field` and `element`. `purpose` completes the phrase "the field of a hash ...".

@@ -61,6 +61,11 @@ pub(crate) fn parse_skips_read(query: &mut Query) -> Result<bool, Problem> {
     match query.take("r").as_deref() {
         None => Ok(false),
         Some(b"1") => Ok(true),
+        Some(b"linearizable") => {
+            let detail = "r=linearizable applies only to a GET or HEAD of one key. Nothing was read or stored; \
+                          read each key in a request of its own, or give the write a condition.";
+            Err(Problem::new(ProblemKind::BadParameter, detail))
+        }
         Some(_) => {
             let detail = "On a write, 'r' can only be 1, which skips the read from other members. Nothing was \
                           stored; use 'w' to involve more members.";

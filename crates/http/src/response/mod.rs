@@ -11,7 +11,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream::empty;
 
-use crate::headers::{CONTEXT, COPIES, DEGRADED, EXPIRES, SIBLINGS, timestamp_header};
+use crate::headers::{CONTEXT, COPIES, DEGRADED, EXPIRES, FENCE, SIBLINGS, timestamp_header};
 use crate::problem::Problem;
 
 /// The approximate number of headers in a response.
@@ -63,6 +63,12 @@ pub(crate) fn set_shortfall_headers(headers: &mut HeaderMap, shortfall: service:
     headers.insert(DEGRADED, HeaderValue::from_static(steps));
     if let Some(copies) = shortfall.copies {
         headers.insert(COPIES, copies.into());
+    }
+}
+
+pub(crate) fn set_fence_header(headers: &mut HeaderMap, fence: Option<u64>) {
+    if let Some(fence) = fence {
+        headers.insert(FENCE, fence.into());
     }
 }
 

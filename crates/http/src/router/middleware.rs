@@ -243,6 +243,8 @@ fn log_server_error(problem: &Problem, request_info: &RequestInfo) {
                 | ProblemKind::TooFewMembers
                 | ProblemKind::TooFewCopies
                 | ProblemKind::TooFewResponses
+                | ProblemKind::Undecided
+                | ProblemKind::OutcomeUnknown
                 | ProblemKind::ContextNotReplicated
         )
     {

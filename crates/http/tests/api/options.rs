@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use model::{HowMany, Tags};
 use service::{ReadOptions, ServiceError, WriteOptions};
-use test_support::fake::InjectedFailure;
+use test_support::fake::{FENCE, InjectedFailure};
 use test_support::router::TestApi;
 
 #[tokio::test]
@@ -80,6 +80,48 @@ async fn failed_precondition_returns_412_with_current_etag() {
     after_delete.assert_problem(412, "condition-failed");
     assert_eq!((after_delete.header("etag"), after_delete.header("mangrove-siblings")), (None, Some("0")));
     assert!(after_delete.header("mangrove-context").is_some(), "a deleted key must have a context token");
+}
+
+#[tokio::test]
+async fn only_decided_writes_have_a_fence() {
+    let api = TestApi::new();
+    let fence = FENCE.to_string();
+    for (method, query) in
+        [("PUT", "ttl=1h"), ("PUT", "field=f"), ("PATCH", "ttl=1h"), ("DELETE", "timeout=1s")]
+    {
+        let target = format!("/v1/kv/k?{query}");
+        let condition = [("if-none-match", "\"other\"")];
+        assert_eq!(api.call(method, &target, &condition, "").await.header("mangrove-fence"), Some(&*fence));
+        assert_eq!(api.call(method, &target, &[], "").await.header("mangrove-fence"), None);
+    }
+    let lines = r#"{"op":"put","key":"b","text":"v","if_none_match":"*"}
+        {"op":"patch","key":"b","ttl":"1h","if_match":"*"}
+        {"op":"delete","key":"b","if_match":"*"}
+        {"op":"put","key":"b","text":"v"}"#;
+    let response = api.call("POST", "/v1/batch", &[("content-type", "application/x-ndjson")], lines).await;
+    let field = format!(r#""fence":"{fence}""#);
+    let has_fence: Vec<bool> = response.text().lines().map(|line| line.contains(&field)).collect();
+    assert_eq!(has_fence, [true, true, true, false], "{}", response.text());
+}
+
+#[tokio::test]
+async fn only_a_read_of_one_key_can_be_linearizable() {
+    let api = TestApi::new();
+    for (method, target) in [
+        ("PUT", "/v1/kv/k?r=linearizable"),
+        ("DELETE", "/v1/kv?prefix=k&r=linearizable"),
+        ("POST", "/v1/batch?r=linearizable"),
+    ] {
+        let document = api.call(method, target, &[], "").await.assert_problem(400, "bad-parameter");
+        assert!(document["detail"].as_str().unwrap().contains("GET or HEAD of one key"), "{document}");
+    }
+    api.put("/v1/kv/k?w=linearizable", "v").await.assert_problem(400, "bad-parameter");
+    api.get("/v1/kv?r=linearizable").await.assert_problem(400, "unknown-parameter");
+    api.put("/v1/kv/k", "v").await;
+    for method in ["GET", "HEAD"] {
+        assert_eq!(api.call(method, "/v1/kv/k?r=linearizable", &[], "").await.status, 200);
+        assert_eq!(api.fake.state.lock().unwrap().last_read_options.r, HowMany::Linearizable);
+    }
 }
 
 #[tokio::test]

@@ -232,6 +232,9 @@ async fn maps_every_service_error_to_problem() {
             Some("1"),
         ),
         (ServiceError::TooFewResponses { responded: 1, required: 2 }, 503, "too-few-answers", Some("1")),
+        (ServiceError::Undecided, 503, "undecided", Some("1")),
+        // A client library or a proxy could take `Retry-After` as a request to repeat the write.
+        (ServiceError::OutcomeUnknown, 503, "outcome-unknown", None),
         (ServiceError::ContextNotReplicated, 503, "not-seen-yet", Some("1")),
         (ServiceError::Timeout { reason: owned("The disk is slow.") }, 503, "timed-out", Some("1")),
         (ServiceError::Internal { reason: owned("secret") }, 500, "internal", None),

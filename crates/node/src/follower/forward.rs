@@ -82,12 +82,7 @@ impl SeedForwarder {
             std::future::ready(verdict)
         };
         let result = self.seeds.chooser.send(plan, |attempt| self.send(attempt, &request), finish).await;
-        result.map_err(|failures| ServiceError::NotReady {
-            reason: format!(
-                "this follower cannot reach a seed to forward the request to ({})",
-                failures.join("; ")
-            ),
-        })?
+        result.unwrap_or_else(combine_refusals)
     }
 
     /// Returns `None`, with nothing stored, if the attempt requires a majority and the seed is cut off.
@@ -132,21 +127,50 @@ impl Forwarder for SeedForwarder {
     }
 }
 
+/// An attempt that has stored nothing, so that the request can go to the next seed.
+enum Refusal {
+    /// The seed cannot serve requests, for this reason.
+    Unavailable(String),
+    /// The seed has found no majority for this request.
+    Undecided(ForwardedResponse),
+}
+
+/// Returns the result of a request that every seed has refused. `undecided` is relayed, because it tells the client more.
+fn combine_refusals(refusals: Vec<Refusal>) -> Result<ForwardedResponse, ServiceError> {
+    let mut reasons = Vec::new();
+    for refusal in refusals {
+        match refusal {
+            Refusal::Unavailable(reason) => reasons.push(reason),
+            Refusal::Undecided(response) => return Ok(response),
+        }
+    }
+    let reason =
+        format!("this follower cannot reach a seed to forward the request to ({})", reasons.join("; "));
+    Err(ServiceError::NotReady { reason })
+}
+
 fn judge(
     request: &ForwardedRequest,
     seed: &str,
     result: Result<Option<ForwardedResponse>, SendError>,
-) -> Verdict<Result<ForwardedResponse, ServiceError>, String> {
+) -> Verdict<Result<ForwardedResponse, ServiceError>, Refusal> {
     let is_read = matches!(request.method.as_str(), "GET" | "HEAD");
     match result {
         Ok(None) => Verdict::CutOff,
-        Ok(Some(response)) => match refusal_detail(&response) {
-            // The seed has stored nothing, so the request can go to the next seed.
-            Some(detail) => Verdict::TryNext(format!("{seed}: {}", detail.trim_end_matches('.'))),
+        // The response to a HEAD request has no problem type, so this may be `undecided`.
+        Ok(Some(response)) if request.method == "HEAD" && response.status == 503 => {
+            Verdict::TryNext(Refusal::Undecided(response))
+        }
+        Ok(Some(response)) => match parse_refusal(&response) {
+            Some(problem) if problem.slug() == "undecided" => Verdict::TryNext(Refusal::Undecided(response)),
+            Some(problem) => Verdict::TryNext(Refusal::Unavailable(format!(
+                "{seed}: {}",
+                problem.detail.trim_end_matches('.')
+            ))),
             None if response.status >= 500 || response.status == 421 => Verdict::Failed(Ok(response)),
             None => Verdict::Answered(Ok(response)),
         },
-        Err(SendError::Unsent(cause)) => Verdict::TryNext(format!("{seed}: {cause}")),
+        Err(SendError::Unsent(cause)) => Verdict::TryNext(Refusal::Unavailable(format!("{seed}: {cause}"))),
         Err(SendError::NoMemory) if is_read => Verdict::Answered(Err(ServiceError::Overloaded)),
         Err(SendError::TooLarge) if is_read => {
             Verdict::Answered(Err(ServiceError::ResponseTooLarge { limit_bytes: RESPONSE_BYTES_MAX }))
@@ -167,14 +191,14 @@ fn judge(
     }
 }
 
-/// Returns the detail of the response if the seed is not ready, has forwarded the request in a loop, or is a follower
-/// with another scope.
-fn refusal_detail(response: &ForwardedResponse) -> Option<String> {
+/// Returns the problem in the response if the seed is not ready, has found no majority to decide the request, has forwarded
+/// the request in a loop, or is a follower with another scope.
+fn parse_refusal(response: &ForwardedResponse) -> Option<Problem> {
     if !matches!(response.status, 403 | 503 | 508) {
         return None;
     }
     let problem: Problem = serde_json::from_slice(&response.body).ok()?;
-    matches!(problem.slug(), "not-ready" | "too-many-hops" | "outside-scope").then_some(problem.detail)
+    matches!(problem.slug(), "not-ready" | "undecided" | "too-many-hops" | "outside-scope").then_some(problem)
 }
 
 async fn is_reached(

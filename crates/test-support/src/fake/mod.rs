@@ -41,6 +41,8 @@ use service::{
 use sessions::{aborted_session, running_session};
 
 pub const VALUE_BYTES_MAX: usize = 64 * 1024;
+/// The fencing token of every decided write. A 64-bit float cannot represent it.
+pub const FENCE: u64 = (1 << 60) + 1;
 /// The fake's fixed reference time, in milliseconds since the Unix epoch.
 const BASE_TIME_MS: u64 = 1_700_000_000_000;
 
@@ -238,6 +240,10 @@ fn access_token_view(name: &str, ttl: Option<Duration>) -> api::AccessToken<Unix
     token
 }
 
+fn fence_for(options: &WriteOptions) -> Option<u64> {
+    (!options.conditions.is_empty() && options.w != HowMany::ONE).then_some(FENCE)
+}
+
 impl DataService for FakeService {
     async fn put(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
         self.start_member_call().await?;
@@ -247,6 +253,7 @@ impl DataService for FakeService {
             return Err(ServiceError::BadTtl { reason: "the TTL must be greater than zero".into() });
         }
         state.check_preconditions(&request.key, &request.options.conditions)?;
+        let fence = fence_for(&request.options);
         state.last_write_options = request.options;
         if !request.add_as_sibling {
             state.remove_covered_siblings(&request.key, request.context)?;
@@ -267,7 +274,7 @@ impl DataService for FakeService {
             dot: None,
             expires_ms,
             shortfall: Default::default(),
-            fence: None,
+            fence,
         })
     }
 
@@ -302,13 +309,14 @@ impl DataService for FakeService {
         self.start_member_call().await?;
         let mut state = self.state.lock().unwrap();
         state.check_preconditions(&request.key, &request.options.conditions)?;
+        let fence = fence_for(&request.options);
         state.last_write_options = request.options;
         state.remove_covered_siblings(&request.key, request.context)?;
         let sibling_count = state.entries.get(request.key.as_bytes()).map_or(0, Vec::len);
         self.change_notifier.send_modify(|count| *count += 1);
         Ok(DeleteResponse {
             shortfall: Default::default(),
-            fence: None,
+            fence,
             remaining_sibling_count: sibling_count,
             context: (sibling_count == 0).then(|| state.context_token(&request.key)),
         })
@@ -318,9 +326,10 @@ impl DataService for FakeService {
     async fn start_update(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
         self.start_member_call().await?;
         let outcome = Ok(model::Outcome { number: 1, ..Default::default() });
+        let key_state = service::KeyState { fence: fence_for(&request.options), ..Default::default() };
         self.state.lock().unwrap().updates.push(request);
         Ok(PendingUpdate {
-            response: UpdateResponse { outcome, key_state: Default::default() },
+            response: UpdateResponse { outcome, key_state },
             acknowledgement: None,
             memory: None,
         })

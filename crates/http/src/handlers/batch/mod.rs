@@ -345,6 +345,7 @@ impl OperationResult {
             context: None,
             dot: None,
             expires: None,
+            fence: None,
             copies: None,
             problem: None,
             hint: None,
@@ -369,12 +370,14 @@ impl OperationResult {
                 context: put.context.clone(),
                 dot: put.dot.filter(|_| put.context.is_none()).map(|dot| dot.to_string()),
                 expires: put.expires_ms.and_then(rfc3339),
+                fence: put.fence,
                 hint: meta.value_may_be_plain_text.then(|| PLAIN_TEXT_VALUE_HINT.to_owned()),
                 ..base_view(if put.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT })
             },
             OperationResult::Delete(delete) => ResultView {
                 siblings: Some(delete.remaining_sibling_count),
                 context: delete.context.clone(),
+                fence: delete.fence,
                 ..base_view(StatusCode::NO_CONTENT)
             },
             OperationResult::Updated(Updated { status, number, key_state }) => ResultView {
@@ -385,6 +388,7 @@ impl OperationResult {
                 context: key_state.context.clone(),
                 dot: key_state.dot.filter(|_| key_state.context.is_none()).map(|dot| dot.to_string()),
                 expires: key_state.expires_ms.and_then(rfc3339),
+                fence: key_state.fence,
                 hint: meta.value_may_be_plain_text.then(|| PLAIN_TEXT_VALUE_HINT.to_owned()),
                 ..base_view(*status)
             },
@@ -460,6 +464,8 @@ pub(crate) mod spec {
                     ClusterTooSmall,
                     TooFewMembers,
                     TooFewResponses,
+                    Undecided,
+                    OutcomeUnknown,
                 ],
             ])
     }
