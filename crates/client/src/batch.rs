@@ -65,7 +65,7 @@ impl Client {
 
     /// Like `batch`, but waits until `options.w` members have the writes. If too few members store a write
     /// before the timeout, the result of that write is a [`Problem`] of type `too-few-copies`. The write is
-    /// not rolled back.
+    /// not rolled back. A conditional write can also have the problem `undecided` or `outcome-unknown`.
     ///
     /// # Errors
     /// See [`Client::batch`]. Returns [`Error::BadRequest`] if an operation sets its own `w` or `timeout`.
@@ -163,7 +163,9 @@ fn decode_outcome(
     operation: &Operation,
     result: ResultView,
 ) -> Result<Result<Outcome, Problem>, Error> {
-    let ResultView { status, content, content_type, etag, siblings, context, expires, problem, .. } = result;
+    let ResultView {
+        status, content, content_type, etag, siblings, context, expires, fence, problem, ..
+    } = result;
     let siblings = siblings.unwrap_or_default();
     if let Some(problem) = problem {
         let is_get_of_missing_key =
@@ -182,8 +184,9 @@ fn decode_outcome(
             etag: require_etag()?,
             context,
             expires,
+            fence,
         }),
-        Operation::Delete { .. } => Outcome::Delete(Deleted { siblings, context }),
+        Operation::Delete { .. } => Outcome::Delete(Deleted { siblings, context, fence }),
         Operation::Get { .. } => {
             let bytes = content.value.ok_or_else(|| response.decode_error("a result has no value"))?;
             let content_type = content_type.unwrap_or_else(|| "application/octet-stream".to_owned());

@@ -26,6 +26,10 @@ pub enum Error {
     /// stored, unless [`Problem::stored_nothing`] returns `true`.
     #[error("{0}")]
     Problem(Box<Problem>),
+    /// The majority of the members was lost while it decided a conditional write, which takes effect once, possibly much
+    /// later, or never. The client does not repeat the write. Read the key with [`crate::HowMany::Linearizable`] first.
+    #[error("{0}")]
+    OutcomeUnknown(Box<Problem>),
     /// The connection could not be established or was interrupted, or the request timed out.
     #[error("{endpoint} cannot be reached: {reason}")]
     Unreachable {
@@ -62,7 +66,21 @@ pub(crate) const INTERRUPTED_PREFIX: &str = "the transfer was interrupted";
 /// The prefix of the `reason` if the endpoint responded earlier, but the failed request was never sent.
 pub(crate) const STOPPED_RESPONDING_PREFIX: &str = "it responded earlier";
 
+impl From<Problem> for Error {
+    fn from(problem: Problem) -> Self {
+        match problem.slug() {
+            "outcome-unknown" => Self::OutcomeUnknown(Box::new(problem)),
+            _ => Self::Problem(Box::new(problem)),
+        }
+    }
+}
+
 impl Error {
+    /// Returns whether the request's condition was not met. The request has then stored nothing.
+    pub fn is_failed_condition(&self) -> bool {
+        matches!(self, Self::Problem(problem) if problem.status == 412)
+    }
+
     /// Returns whether the connection failed after the endpoint had already responded. The endpoint either
     /// sent part of this response or answered an earlier request, so its address, port and protocol are
     /// correct.

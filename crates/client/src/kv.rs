@@ -21,10 +21,12 @@ use crate::send::{BufferedResponse, PreparedRequest};
 
 const CONTEXT_HEADER: &str = "mangrove-context";
 const SIBLINGS_HEADER: &str = "mangrove-siblings";
+const FENCE_HEADER: &str = "mangrove-fence";
 const EXPIRES_HEADER: &str = "mangrove-expires";
 
 /// The result of a put.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Written {
     /// Whether the key had no value before this write.
     pub created: bool,
@@ -36,15 +38,21 @@ pub struct Written {
     pub context: Option<String>,
     /// The time at which the value expires (RFC 3339), or `None` if it never expires.
     pub expires: Option<String>,
+    /// The *fencing token* of a conditional write that a majority has decided. It exceeds those of the key's earlier
+    /// writes, also after a delete or an expiry. A write without a condition, or with local consistency, has none.
+    pub fence: Option<u64>,
 }
 
 /// The result of a delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Deleted {
     /// The number of siblings that remain because the context token did not cover them.
     pub siblings: usize,
     /// The context token for the next write. It covers none of the remaining siblings.
     pub context: Option<String>,
+    /// The fencing token, if a majority has decided the condition. See [`crate::Written::fence`].
+    pub fence: Option<u64>,
 }
 
 /// The result of a get.
@@ -124,7 +132,8 @@ impl Client {
     ///
     /// # Errors
     /// See [`Client::put`]. A [`crate::Problem`] of type `too-few-copies` means that the write was stored,
-    /// but on fewer members than requested.
+    /// but on fewer members than requested. A conditional write can also fail with [`Error::OutcomeUnknown`], or with
+    /// the problem `undecided` if no endpoint reaches a majority, in which case nothing was stored.
     pub async fn put_with(
         &self,
         key: &Key,
@@ -140,6 +149,7 @@ impl Client {
             etag: response.etag()?,
             context: response.context(),
             expires: response.expires(),
+            fence: response.fence(),
         })
     }
 
@@ -217,7 +227,11 @@ impl Client {
     pub async fn delete_with(&self, key: &Key, options: &DeleteOptions) -> Result<Deleted, Error> {
         let response =
             self.send(options.apply_to(PreparedRequest::new(Method::DELETE, key_target(key)))?).await?;
-        Ok(Deleted { siblings: response.sibling_count()?, context: response.context() })
+        Ok(Deleted {
+            siblings: response.sibling_count()?,
+            context: response.context(),
+            fence: response.fence(),
+        })
     }
 }
 
@@ -266,6 +280,10 @@ impl BufferedResponse {
         self.header_str(EXPIRES_HEADER).map(str::to_owned)
     }
 
+    pub(crate) fn fence(&self) -> Option<u64> {
+        self.header_str(FENCE_HEADER)?.parse().ok()
+    }
+
     pub(crate) fn sibling_count(&self) -> Result<usize, Error> {
         let count = self.header_str(SIBLINGS_HEADER).and_then(|count| count.parse().ok());
         count.ok_or_else(|| self.decode_error("the Mangrove-Siblings header is missing"))
@@ -296,7 +314,8 @@ pub struct PutOptions {
     /// Whether to add the value as a new sibling instead of replacing any. This cannot be combined with
     /// `context`.
     pub add: bool,
-    /// The number of members that must have the write on disk before the node responds.
+    /// The number of members that must have the write on disk before the node responds. A majority decides a condition,
+    /// unless this is [`HowMany::ONE`].
     pub w: HowMany,
     /// The maximum time to wait for `w` members, from 1 ms to 20 s. The node's default is 5 s.
     pub timeout: Option<Duration>,
@@ -337,7 +356,8 @@ pub struct BatchOptions {
 /// Options for a read. By default, the node responds from its local data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReadOptions {
-    /// The number of members to read from. The node merges their entries into one result.
+    /// The number of members to read from. The node merges their entries into one result. With
+    /// [`HowMany::Linearizable`], the read takes effect in one order with the key's conditional writes.
     pub r: HowMany,
     /// The maximum time to wait for `r` members, from 1 ms to 20 s. The node's default is 5 s.
     pub timeout: Option<Duration>,

@@ -120,7 +120,9 @@ impl PreparedRequest {
                 _ if matches!(problem.status, 401 | 421) => Verdict::Failed(Err(error)),
                 _ => Verdict::Answered(Err(error)),
             },
-            Error::Unreachable { .. } | Error::Decode { .. } => Verdict::Failed(Err(error)),
+            Error::Unreachable { .. } | Error::Decode { .. } | Error::OutcomeUnknown(_) => {
+                Verdict::Failed(Err(error))
+            }
             _ => Verdict::Answered(Err(error)),
         }
     }
@@ -418,7 +420,7 @@ fn interrupted_error(endpoint: &str, cause: &str, sent: bool) -> Error {
     Error::Unreachable { endpoint: endpoint.to_owned(), reason, sent }
 }
 
-/// Converts an error response to `Error::Problem`, or to `Error::Decode` if it has no problem document.
+/// Converts an error response to the error for its problem, or to `Error::Decode` if it has no problem document.
 fn error_from_response(
     endpoint: &Endpoint,
     request: &PreparedRequest,
@@ -453,7 +455,7 @@ fn error_from_response(
     problem.status = status.as_u16();
     problem.retry_after_s = header_str(RETRY_AFTER.as_str()).and_then(|seconds| seconds.parse().ok());
     problem.context = header_str("mangrove-context").map(str::to_owned);
-    Error::Problem(Box::new(problem))
+    problem.into()
 }
 
 /// Whether a request only reads data, which makes it safe to repeat.

@@ -56,6 +56,8 @@ pub struct Updated {
     pub etag: Option<String>,
     /// The time at which the value expires (RFC 3339), or `None` if it never expires.
     pub expires: Option<String>,
+    /// The fencing token, if a majority has decided the condition. See [`crate::Written::fence`].
+    pub fence: Option<u64>,
 }
 
 /// Options for an [`Update`]. The fields have the same meaning as in [`crate::PutOptions`].
@@ -110,6 +112,7 @@ impl Client {
             created: response.status == 201,
             etag: response.etag().ok(),
             expires: response.expires(),
+            fence: response.fence(),
         })
     }
 
@@ -133,6 +136,7 @@ impl Client {
                     created: result.status == 201,
                     etag: result.etag,
                     expires: result.expires,
+                    fence: result.fence,
                 }),
             });
         }

@@ -164,6 +164,25 @@ async fn write_fails_over_on_too_few_members_but_not_on_too_few_copies() {
 }
 
 #[tokio::test]
+async fn conditional_write_fails_over_if_undecided_but_not_if_its_outcome_is_unknown() {
+    let (node_a, node_b) = (start_node().await, start_node().await);
+    let client = Client::new([node_a.address, node_b.address].map(|address| address.to_string())).unwrap();
+    let create = PutOptions { if_none_match: Some(Tags::Any), ..PutOptions::default() };
+    node_a.fake.inject_failure(InjectedFailure::Error(ServiceError::Undecided));
+    let written = client.put_with(&key("k"), "v", &create).await.unwrap();
+    assert_eq!((written.fence, node_b.fake.values(b"k").len()), (Some(test_support::fake::FENCE), 1));
+    let delete = DeleteOptions { if_match: Some(Tags::Any), ..DeleteOptions::default() };
+    assert_eq!(client.delete_with(&key("k"), &delete).await.unwrap().fence, written.fence);
+
+    node_a.fake.state.lock().unwrap().failure = None;
+    node_b.fake.inject_failure(InjectedFailure::Error(ServiceError::OutcomeUnknown));
+    let error = client.put_with(&key("l"), "v", &create).await.unwrap_err();
+    assert!(matches!(error, Error::OutcomeUnknown(_)), "{error:?}");
+    assert!(node_a.fake.is_empty(), "the write must not be repeated");
+    assert_eq!(client.put(&key("m"), "v").await.unwrap().fence, None);
+}
+
+#[tokio::test]
 async fn get_changed_waits_for_new_value() {
     let node = start_node().await;
     let client = client_without_retries(&[node.address]);

@@ -91,7 +91,9 @@ fn to_cli_error(error: Error, is_write: bool) -> CliError {
 pub fn error_message(error: Error, is_write: bool) -> String {
     let line = match &error {
         // The `detail` of a node's problem document already includes advice.
-        Error::Problem(problem) if !problem.detail.is_empty() => replace_http_advice(&problem.detail),
+        Error::Problem(problem) | Error::OutcomeUnknown(problem) if !problem.detail.is_empty() => {
+            replace_http_advice(&problem.detail)
+        }
         // An interruption means that the endpoint responded at first, and the connection failed later.
         Error::Unreachable { endpoint, reason, sent } if error.is_interruption() => {
             describe_interruption(endpoint, reason, *sent, is_write)
@@ -115,6 +117,14 @@ const HTTP_ADVICE: &[(&str, &str)] = &[
         "Pass the context token from `mangrove get --json` for the same key.",
     ),
     ("GET it with ?siblings=true", "`mangrove get --siblings` shows how to replace them."),
+    (
+        "Read the key with r=linearizable",
+        "Read the key with `mangrove get --r linearizable` before you write again.",
+    ),
+    (
+        "With w=1, this node checks",
+        "With --w 1, this node checks a condition by itself, so that another node can accept the same one.",
+    ),
     ("GET /v1/tokens lists them", "`mangrove token list` lists them."),
     ("GET /v1/quotas lists them", "`mangrove quota list` lists them."),
 ];

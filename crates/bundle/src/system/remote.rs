@@ -28,7 +28,7 @@ pub struct Remote {
 fn request_error(error: Error, is_write: bool) -> RequestError {
     let is_transient = match &error {
         Error::Problem(problem) => matches!(problem.status, 408 | 500 | 502..=504 | 507 | 508),
-        error => matches!(error, Error::Unreachable { .. } | Error::Decode { .. }),
+        error => matches!(error, Error::Unreachable { .. } | Error::Decode { .. } | Error::OutcomeUnknown(_)),
     };
     RequestError { reason: error_message(error, is_write), is_transient }
 }

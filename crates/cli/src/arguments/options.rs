@@ -31,7 +31,7 @@ pub(crate) struct WriteArgs {
     pub(crate) quorum: WriteQuorumArgs,
 
     /// Proceed only if the latest value has this ETag. Siblings remain, unless you add their ETags after
-    /// commas. Use * to match any value
+    /// commas. Use * to match any value. A majority decides conditions, unless --w is 1
     #[arg(long, value_name = "ETAG", value_parser = parse_etags)]
     pub(crate) if_match: Option<Tags>,
 
@@ -43,7 +43,8 @@ pub(crate) struct WriteArgs {
 /// Read quorum options
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct ReadArgs {
-    /// Number of members that must respond to the read: a number, quorum or all
+    /// Number of members that must respond to the read: a number, quorum or all. With linearizable, the read takes
+    /// effect in one order with the key's conditional writes
     #[arg(long, value_name = "MEMBERS", default_value = "1")]
     r: HowMany,
 

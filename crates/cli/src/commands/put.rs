@@ -74,6 +74,9 @@ struct PutView {
     expires: Option<String>,
     /// The context token, or null if the key has other siblings.
     context: Option<String>,
+    /// The fencing token of a decided write. It is a string, because it exceeds 2^53.
+    #[serde(with = "api::text::optional", skip_serializing_if = "Option::is_none")]
+    fence: Option<u64>,
 }
 
 pub(crate) async fn run(arguments: PutArgs) -> Result<(), CliError> {
@@ -110,7 +113,7 @@ pub(crate) async fn run(arguments: PutArgs) -> Result<(), CliError> {
     let options = PutOptions { content_type, context, ttl, add: false, w, timeout, if_match, if_none_match };
     let written = remote.client.put_with(&key, value, &options).await.map_err(explain_write_error)?;
     if arguments.json {
-        let client::Written { etag, siblings, expires, context, .. } = written;
+        let client::Written { etag, siblings, expires, context, fence, .. } = written;
         return output::print_json(&PutView {
             key: key.to_percent(),
             bytes,
@@ -118,6 +121,7 @@ pub(crate) async fn run(arguments: PutArgs) -> Result<(), CliError> {
             siblings,
             expires,
             context,
+            fence,
         });
     }
     if written.siblings > 1 {

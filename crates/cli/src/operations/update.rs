@@ -20,6 +20,9 @@ struct UpdatedView {
     etag: Option<String>,
     /// The expiry time in RFC 3339 format.
     expires: Option<String>,
+    /// The fencing token of a decided write. It is a string, because it exceeds 2^53.
+    #[serde(with = "api::text::optional", skip_serializing_if = "Option::is_none")]
+    fence: Option<u64>,
 }
 
 /// Sends an update and prints its result.
@@ -32,7 +35,7 @@ pub(crate) async fn apply(
 ) -> Result<(), CliError> {
     let WriteArgs { quorum: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = options;
     let options = UpdateOptions { w, timeout, if_match, if_none_match };
-    let Updated { counter, etag, expires, .. } =
+    let Updated { counter, etag, expires, fence, .. } =
         remote.client.update(key, update, &options).await.map_err(|error| match error {
             Error::Problem(problem) if problem.slug() == "key-not-found" => {
                 CliError::Failed(format!("{key} not found"))
@@ -41,7 +44,7 @@ pub(crate) async fn apply(
         })?;
     match counter {
         _ if as_json => {
-            output::print_json(&UpdatedView { key: key.to_percent(), value: counter, etag, expires })
+            output::print_json(&UpdatedView { key: key.to_percent(), value: counter, etag, expires, fence })
         }
         Some(value) => output::print(format!("{value}\n")),
         None => Ok(()),

@@ -63,7 +63,7 @@ impl Holder {
             None => PutOptions { if_none_match: Some(Tags::Any), ..PutOptions::default() },
         };
         let is_alone = match self.put(client, value, condition).await {
-            Err(error) if is_failed_condition(&error) => false,
+            Err(error) if error.is_failed_condition() => false,
             result => !self.stored.insert(result?).has_siblings,
         };
         // A conditional write keeps older siblings, which would outlast the registration.
@@ -129,7 +129,7 @@ impl Holder {
             ..PutOptions::default()
         };
         let marked = match self.put(client, value, mark).await {
-            Err(error) if is_failed_condition(&error) => return Ok(None),
+            Err(error) if error.is_failed_condition() => return Ok(None),
             result => result?,
         };
         sleep(HANDOVER_TIME).await;
@@ -141,7 +141,7 @@ impl Holder {
         let if_match = stored.context.is_none().then_some(stored.etag);
         let options = DeleteOptions { context: stored.context, if_match, ..DeleteOptions::default() };
         match client.send(options.apply_to(self.request(Method::DELETE))?).await {
-            Err(error) if is_failed_condition(&error) => Ok(()),
+            Err(error) if error.is_failed_condition() => Ok(()),
             result => result.map(drop),
         }
     }
@@ -169,10 +169,6 @@ impl Holder {
     fn request(&self, method: Method) -> PreparedRequest {
         PreparedRequest { is_repeatable: true, ..PreparedRequest::new(method, key_target(&self.key)) }
     }
-}
-
-fn is_failed_condition(error: &Error) -> bool {
-    matches!(error, Error::Problem(problem) if problem.status == 412)
 }
 
 /// Notifies `vacated` whenever the key is missing or marked as closing. Returns only if the key cannot be watched.
