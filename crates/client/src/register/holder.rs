@@ -4,6 +4,8 @@
 //! Each write is conditional at first, so a process notices when it replaces the value of another. If it closes within a
 //! TTL after that, it *hands the key over*: it marks its value as closing, and deletes that value only after a pause. Each
 //! process watches its key, and renews it as soon as it is marked or deleted.
+//!
+//! The node checks these conditions by itself, because a registration must also work in a minority.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::Method;
-use model::{Key, Tags};
+use model::{HowMany, Key, Tags};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
@@ -59,8 +61,8 @@ impl Holder {
 
     pub async fn store(&mut self, client: &Client, value: &Bytes) -> Result<(), Error> {
         let condition = match &self.stored {
-            Some(stored) => PutOptions { if_match: Some(stored.etag.clone()), ..PutOptions::default() },
-            None => PutOptions { if_none_match: Some(Tags::Any), ..PutOptions::default() },
+            Some(stored) => PutOptions { if_match: Some(stored.etag.clone()), ..checked_locally() },
+            None => PutOptions { if_none_match: Some(Tags::Any), ..checked_locally() },
         };
         let is_alone = match self.put(client, value, condition).await {
             Err(error) if error.is_failed_condition() => false,
@@ -126,7 +128,7 @@ impl Holder {
         let mark = PutOptions {
             content_type: Some(format!("application/octet-stream{CLOSING_MARK}")),
             if_match: Some(etags),
-            ..PutOptions::default()
+            ..checked_locally()
         };
         let marked = match self.put(client, value, mark).await {
             Err(error) if error.is_failed_condition() => return Ok(None),
@@ -139,7 +141,8 @@ impl Holder {
     async fn delete(&self, client: &Client, stored: Stored) -> Result<(), Error> {
         // The context token covers this write even on a node that has not received it yet, but covers no later write.
         let if_match = stored.context.is_none().then_some(stored.etag);
-        let options = DeleteOptions { context: stored.context, if_match, ..DeleteOptions::default() };
+        let w = if if_match.is_some() { HowMany::ONE } else { HowMany::Default };
+        let options = DeleteOptions { context: stored.context, w, if_match, ..DeleteOptions::default() };
         match client.send(options.apply_to(self.request(Method::DELETE))?).await {
             Err(error) if error.is_failed_condition() => Ok(()),
             result => result.map(drop),
@@ -169,6 +172,10 @@ impl Holder {
     fn request(&self, method: Method) -> PreparedRequest {
         PreparedRequest { is_repeatable: true, ..PreparedRequest::new(method, key_target(&self.key)) }
     }
+}
+
+fn checked_locally() -> PutOptions {
+    PutOptions { w: HowMany::ONE, ..PutOptions::default() }
 }
 
 /// Notifies `vacated` whenever the key is missing or marked as closing. Returns only if the key cannot be watched.

@@ -98,7 +98,10 @@ async function submitWrite(form, button) {
   }
   if (body && form.elements.type.value) headers["Content-Type"] = form.elements.type.value;
   try {
-    const response = await fetch(`/v1/kv?key=${key}${ttl}`, { method: body ? "PUT" : "DELETE", headers, body });
+    const send = (level) => fetch(`/v1/kv?key=${key}${ttl}${level}`, { method: body ? "PUT" : "DELETE", headers, body });
+    let response = await send("");
+    // Without a majority, this node checks the condition by itself. A concurrent write then becomes a sibling.
+    if (response.status === 503 && (await response.clone().json()).type.endsWith(":undecided")) response = await send("&w=1");
     if (response.ok) location.assign(`/dashboard/key?key=${key}`);
     else if (response.status === 412) {
       const link = Object.assign(document.createElement("a"), { href: `/dashboard/key?key=${key}`, textContent: "Look at it" });
