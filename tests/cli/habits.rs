@@ -14,7 +14,7 @@ fn refused_command_line_gets_the_right_tip() {
         ("put a -ttl=1h", "`--ttl`, with two hyphens"),
         ("lease grant 60", "--ttl 60s"),
         ("kv get a", "without `kv`"),
-        ("lock foo", "for locks"),
+        ("elect foo", "mangrove lock KEY"),
         ("ttl k", "mangrove expire"),
         ("drill stop", "--for 1s"),
     ] {

@@ -26,7 +26,7 @@ fn frozen_commands_and_flags_still_exist() {
 }
 
 /// Returns each way in which the process can exit, with its exit code. The labels must match the golden file.
-fn exit_cases() -> [(&'static str, u8); 8] {
+fn exit_cases() -> [(&'static str, u8); 10] {
     let node_exit_code = |fatal: FatalError| CliError::from(fatal).exit_code();
     [
         ("broken pipe", CliError::BrokenPipe.exit_code()),
@@ -37,6 +37,8 @@ fn exit_cases() -> [(&'static str, u8); 8] {
         ("data directory in use", node_exit_code(FatalError::DataDirInUse { path: "data".into() })),
         ("partial success", CliError::Partial(String::new()).exit_code()),
         ("stopped by a second signal", EXIT_INTERRUPTED),
+        ("lock not obtained", command::error::EXIT_LOCK_NOT_OBTAINED),
+        ("lock lost", command::error::EXIT_LOCK_LOST),
     ]
 }
 

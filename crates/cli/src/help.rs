@@ -30,6 +30,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
             ("incr", "Add to a counter"),
             ("expire", "Change a key's time to live"),
             ("batch", "Run many operations from JSON"),
+            ("lock", "Run a command while holding a lock"),
             ("bundle", "Put a directory on every server, in stages, and take it back"),
         ],
     ),
@@ -113,10 +114,7 @@ const SYNONYMS: &[(&[&str], &str)] = &[
         &["ttl"],
         "`mangrove get KEY --siblings` to see when a key expires, and `mangrove expire` to change that",
     ),
-    (
-        &["lock", "elect"],
-        "etcd, Consul or ZooKeeper for locks, because two members can both grant one (docs/start/choosing.md#are-there-locks)",
-    ),
+    (&["elect", "flock"], "`mangrove lock KEY -- COMMAND`"),
 ];
 
 /// A command, arguments that users try with it, and what they should run.

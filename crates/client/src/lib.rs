@@ -47,6 +47,7 @@
 //! | | `usage`, `quotas` | Keys and bytes by folder, and their limits |
 //! | | `watch`, `long_poll` | Streams of changes, and waiting for one key |
 //! | | `mirror`, `register` | A live copy of a prefix, and a key that lasts as long as its program |
+//! | | `lock` | A key that only one program holds |
 //! | | `history` | The history of keys, and undo |
 //! | | `transfer` | Exports and imports |
 //! | | `cluster`, `tokens` | Cluster administration and access tokens |
@@ -87,6 +88,7 @@ mod history;
 pub mod http;
 mod kv;
 mod list;
+mod lock;
 mod long_poll;
 mod mirror;
 mod proxy_timeout;
@@ -133,6 +135,7 @@ pub use kv::{
     Written,
 };
 pub use list::{Listing, Page, RangeDeleteOptions, Row};
+pub use lock::{Lock, LockError, LockOptions};
 pub use long_poll::LongPoll;
 pub use mirror::{DecodedMirror, Mirror, MirrorOptions};
 pub use model::{ClusterId, HowMany, Part, Scope, ScopeError, Tags};

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use client::http::{Http, Response};
-use client::{Client, DecodedMirror, Mirror, Registration};
+use client::{Client, DecodedMirror, Lock, Mirror, Registration};
 
 fn assert_send(_: impl Future + Send) {}
 
@@ -43,6 +43,8 @@ fn futures_are_send() {
     assert_send(Client::leave(any(), any()));
     assert_send(Client::leaving(any()));
     assert_send(Client::list(any(), any(), any(), any()));
+    assert_send(Client::lock(any(), any(), any()));
+    assert_send(Client::lock_with(any(), any(), any()));
     assert_send(Client::long_poll(any(), any(), any(), any()));
     assert_send(Client::make_token(any(), any(), any()));
     assert_send(Client::mirror(any(), any::<Bytes>()));
@@ -81,6 +83,8 @@ fn futures_are_send() {
     assert_send(Http::send(any(), any(), any()));
     assert_send(Http::send_with_idle_timeout(any(), any(), any()));
     assert_send(Http::upgrade(any(), any(), any()));
+    assert_send(Lock::lost(any()));
+    assert_send(Lock::release(any()));
     assert_send(Mirror::changed(any()));
     assert_send(Registration::close(any()));
     assert_send(Registration::update(any(), any::<Bytes>()));

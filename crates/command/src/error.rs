@@ -16,6 +16,8 @@ pub enum CliError {
     CheckFailed,
     /// The process that reads the output has closed the pipe, as in `mangrove list | head`. Exit code 0.
     BrokenPipe,
+    /// The command has exit codes of its own, or passes on that of another program.
+    Exit { code: u8, message: Option<String> },
 }
 
 impl CliError {
@@ -24,6 +26,7 @@ impl CliError {
         match self {
             Self::Refused(text) | Self::Failed(text) | Self::Partial(text) => Some(text.clone()),
             Self::CheckFailed | Self::BrokenPipe => None,
+            Self::Exit { message, .. } => message.clone(),
         }
     }
 
@@ -34,6 +37,7 @@ impl CliError {
             Self::Failed(_) | Self::CheckFailed => EXIT_FAILED,
             Self::Partial(_) => EXIT_PARTIAL,
             Self::BrokenPipe => 0,
+            Self::Exit { code, .. } => *code,
         }
     }
 
@@ -65,14 +69,22 @@ pub const EXIT_REFUSED: u8 = 2;
 /// The exit code when the command finished, but skipped some items and reported them.
 pub const EXIT_PARTIAL: u8 = 3;
 
+/// The exit code when `mangrove lock` has not run its command. This is `EX_TEMPFAIL` of `sysexits.h`.
+pub const EXIT_LOCK_NOT_OBTAINED: u8 = 75;
+
+/// The exit code when `mangrove lock` has lost its lock while its command ran.
+pub const EXIT_LOCK_LOST: u8 = 76;
+
 /// The exit code when a second signal aborted a slow shutdown.
 pub const EXIT_INTERRUPTED: u8 = 130;
 
 /// All exit codes with their descriptions, for the help text and the docs.
-pub const EXIT_CODES: [(u8, &str); 5] = [
+pub const EXIT_CODES: [(u8, &str); 7] = [
     (0, "success"),
     (EXIT_FAILED, "failed, or the result is negative (key not found, node not ready)"),
     (EXIT_REFUSED, "not attempted (bad argument, setting, port or directory), or an inconclusive comparison"),
     (EXIT_PARTIAL, "partial success: files or keys were skipped; the output lists them with reasons"),
+    (EXIT_LOCK_NOT_OBTAINED, "mangrove lock did not obtain the lock"),
+    (EXIT_LOCK_LOST, "mangrove lock lost the lock while its command ran"),
     (EXIT_INTERRUPTED, "stopped immediately by a second signal"),
 ];

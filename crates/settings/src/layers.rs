@@ -21,7 +21,7 @@ use super::values::{absolute_path, closest_match, has_unexpanded_variable};
 use super::{AccessFile, FollowerDefaults, Settings, SettingsError, table};
 
 /// The variables that start with `MANGROVE_` but are not node settings.
-const NON_SETTING_VARIABLES: [&str; 10] = [
+const NON_SETTING_VARIABLES: [&str; 11] = [
     "MANGROVE_ACCESS_CATALOGUE",
     "MANGROVE_CA",
     "MANGROVE_CLIENT_CERT",
@@ -30,6 +30,7 @@ const NON_SETTING_VARIABLES: [&str; 10] = [
     "MANGROVE_COMMIT",
     "MANGROVE_CONFIG",
     "MANGROVE_ENDPOINTS",
+    "MANGROVE_FENCE",
     "MANGROVE_LOG",
     "MANGROVE_TOKEN",
     "MANGROVE_TOKEN_FILE",

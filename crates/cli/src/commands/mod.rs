@@ -21,6 +21,7 @@ mod import;
 mod init;
 mod leave;
 mod list;
+mod lock;
 mod manual;
 mod members;
 pub(crate) mod put;
@@ -87,6 +88,7 @@ enum Command {
     Usage(usage::UsageArgs),
     Watch(watch::WatchArgs),
     Batch(batch::BatchArgs),
+    Lock(lock::LockArgs),
     History(history::HistoryArgs),
     Undo(undo::UndoArgs),
     Bundle(bundle::BundleArgs),
@@ -138,6 +140,9 @@ pub struct NodeCommands {
 /// Runs the command given on the command line. If the arguments are invalid, the process exits.
 pub fn run(node: &NodeCommands) -> Result<(), CliError> {
     let subcommand = std::env::args_os().nth(1);
+    if subcommand.as_ref().is_some_and(|argument| argument == lock::terminal::RECLAIM_ARGUMENT) {
+        return lock::terminal::reclaim();
+    }
     // clap's errors quote the offending argument, which may be a credential or a value to be stored.
     let parsed = parse_command_line().map_err(|error| keys::redact_parse_error(error, subcommand.as_deref()));
     let parsed = parsed.map_err(|error| {
@@ -206,6 +211,7 @@ async fn execute(command: Command, node: &NodeCommands) -> Result<(), CliError> 
         Command::Usage(arguments) => usage::run(arguments).await,
         Command::Watch(arguments) => watch::run(arguments).await,
         Command::Batch(arguments) => batch::run(arguments).await,
+        Command::Lock(arguments) => lock::run(arguments).await,
         Command::Bundle(arguments) => ::bundle::cli::run(arguments).await,
         Command::History(arguments) => history::run(arguments).await,
         Command::Undo(arguments) => undo::run(arguments).await,

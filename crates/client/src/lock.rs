@@ -1,0 +1,113 @@
+//! A *lock* is a key that one program has created with a condition, and renews until it releases it.
+
+mod error;
+mod lease;
+mod options;
+mod renewals;
+
+use std::time::{Duration, Instant};
+
+use model::Key;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
+use tokio::time::sleep_until;
+
+pub use self::error::LockError;
+use self::lease::Lease;
+pub use self::options::LockOptions;
+use self::renewals::Status;
+use crate::client::Client;
+use crate::error::Error;
+
+/// A lock that a background task renews. Dropping it releases the lock in the background.
+///
+/// The holder counts the TTL on its monotonic clock, from when it sent the last confirmed renewal, and gives the lock up
+/// after three quarters of it. The last quarter is the time to stop the work, less any difference between the members'
+/// clocks. A holder that is paused cannot stop in time, so other systems should check [`Lock::fence`].
+#[derive(Debug)]
+#[must_use = "the lock is released when it is dropped"]
+pub struct Lock {
+    fence: u64,
+    status: watch::Receiver<Status>,
+    /// The task releases the lock when this is dropped.
+    in_use: oneshot::Sender<()>,
+    task: JoinHandle<Result<(), LockError>>,
+}
+
+impl Client {
+    /// Waits until the key is free and a majority of the members is available, and takes the lock. If the program dies,
+    /// the lock expires after `ttl`, which must be from 1 s to 24 h. The access token must be able to read and write the key.
+    ///
+    /// # Errors
+    /// Fails if a node rejects a request, or if the cluster does not decide conditions. If this call fails or is
+    /// cancelled, a request that it has sent may still block the key for one TTL.
+    pub async fn lock(&self, key: &Key, ttl: Duration) -> Result<Lock, LockError> {
+        self.lock_with(key, LockOptions::new(ttl)).await
+    }
+
+    /// Like [`Client::lock`], but with [`LockOptions`].
+    ///
+    /// # Errors
+    /// See [`Client::lock`]. If the wait ends, this returns [`LockError::Held`], or the last error of an outage.
+    pub async fn lock_with(&self, key: &Key, options: LockOptions) -> Result<Lock, LockError> {
+        if !(LockOptions::TTL_MIN..=LockOptions::TTL_MAX).contains(&options.ttl) {
+            let reason = "the TTL of a lock must be from 1 s to 24 h".to_owned();
+            return Err(Error::BadRequest { reason }.into());
+        }
+        let mut lease = Lease::new(self, key, &options);
+        let grant = lease.acquire(options.wait_max).await?;
+        let (sender, status) = watch::channel(Status::new(options.ttl, grant.sent_at));
+        let (in_use, released) = oneshot::channel();
+        let task = tokio::spawn(renewals::run(lease, sender, released));
+        Ok(Lock { fence: grant.fence, status, in_use, task })
+    }
+}
+
+impl Lock {
+    /// Returns the fencing token, which exceeds that of every earlier holder of this key. Renewals do not change it.
+    pub fn fence(&self) -> u64 {
+        self.fence
+    }
+
+    /// Returns the earliest time at which the lock can expire, if the members' clocks agree. Each renewal advances it.
+    pub fn expires_at(&self) -> Instant {
+        self.status.borrow().expires_at().into_std()
+    }
+
+    /// Checks that the lock is still held, without a request.
+    ///
+    /// # Errors
+    /// Returns [`LockError::NotRenewed`] or [`LockError::Replaced`] if the lock is lost. A lost lock stays lost.
+    pub fn check(&self) -> Result<(), LockError> {
+        self.status.borrow().check()
+    }
+
+    /// Waits until the lock is lost, and returns the reason. The holder must then stop its work by [`Lock::expires_at`].
+    pub async fn lost(&self) -> LockError {
+        let mut status = self.status.clone();
+        loop {
+            let current = status.borrow_and_update().clone();
+            if let Err(loss) = self.check() {
+                return loss;
+            }
+            tokio::select! {
+                () = sleep_until(current.gives_up_at()) => {}
+                Ok(()) = status.changed() => {}
+            }
+        }
+    }
+
+    /// Stops the renewals, and deletes the key unless another program has it.
+    ///
+    /// # Errors
+    /// Returns the error of [`Lock::check`] if the lock was lost before this call. After any other error, the lock was held
+    /// until this call, and expires by itself.
+    pub async fn release(self) -> Result<(), LockError> {
+        let held = self.check();
+        drop(self.in_use);
+        let released = self.task.await.unwrap_or_else(|_| {
+            Err(Error::BadRequest { reason: "the runtime of the lock has shut down".to_owned() }.into())
+        });
+        held.and(released)
+    }
+}
