@@ -4,6 +4,7 @@
 //! pause and reading of a clock goes through [`Environment`], and the seeded tests poll them one step at a time.
 
 mod census;
+mod claim;
 mod confirmation;
 mod gate;
 
@@ -14,6 +15,7 @@ use api::reports::index_key;
 use bytes::Bytes;
 
 use self::census::Census;
+use self::claim::Claim;
 use self::confirmation::Confirmation;
 use self::gate::Gate;
 pub use self::gate::{AgentProblem, Amount};
@@ -70,6 +72,14 @@ pub trait Store {
         bytes: &[u8],
     ) -> impl Future<Output = Result<(), RequestError>>;
     fn write_record(&self, field: &str, value: &str) -> impl Future<Output = Result<(), RequestError>>;
+    /// Writes a record unless `find_rival` returns a revision for the index, and returns that revision. A majority decides
+    /// that the index has not changed between the test and the write.
+    fn write_record_unless(
+        &self,
+        field: &str,
+        value: &str,
+        find_rival: impl Fn(&Fields) -> Option<RevisionId>,
+    ) -> impl Future<Output = Result<Option<RevisionId>, RequestError>>;
     /// Removes the fields, and then the parts of all revisions below `cutoff` except `spared`.
     fn prune(
         &self,
@@ -141,6 +151,22 @@ pub struct Rollout {
 enum Halt {
     Failed(String, Vec<AgentProblem>),
     Superseded(RevisionId),
+    /// Another revision has come first, so this one has covered no agent.
+    Preempted(RevisionId),
+}
+
+impl Halt {
+    fn describe(self) -> (String, Vec<AgentProblem>) {
+        match self {
+            Self::Failed(reason, agents) => (reason, agents),
+            Self::Superseded(id) => {
+                (format!("another publisher has replaced this revision with {id}"), Vec::new())
+            }
+            Self::Preempted(id) => {
+                (format!("another publisher has come first, with the revision {id}"), Vec::new())
+            }
+        }
+    }
 }
 
 impl From<String> for Halt {
@@ -180,7 +206,8 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
     /// Publishes an archive. After an error, no agent will install it.
     pub async fn publish(&self, archive: &Archive) -> Result<Rollout, String> {
         let (plan, is_staged) = (self.plan, !self.plan.stages.is_empty());
-        let revision = Revision { id: self.choose_id().await?, content: archive.content };
+        let claim = self.choose_id().await?;
+        let revision = Revision { id: claim.id, content: archive.content };
         let fleet = if is_staged || plan.waits { self.read_all_reports().await? } else { Fleet::default() };
         self.upload(revision.id, archive).await?;
         let record = Record {
@@ -195,9 +222,10 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
             fixes: fleet.common_failure().or(plan.fixes).filter(|_| plan.withdraws.is_none()),
             is_signed: plan.key.is_some(),
         };
-        let (mut gate, mut census) = (Gate::new(record, plan.tolerate), Census::default());
+        let mut gate = Gate::new(record, self.store.uses_quorum().then_some(claim), plan.tolerate);
+        let mut census = Census::default();
         if is_staged {
-            census = self.take_census(&mut gate, &census).await?;
+            census = self.take_census(&mut gate, &census).await.map_err(|halt| halt.describe().0)?;
             census.obstacle.take().map_or(Ok(()), Err)?;
             gate.record.fixes = census.common_failure;
         } else {
@@ -212,18 +240,14 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
                 Ok(id) => reverted_to = Some(id),
                 Err(cause) => *reason += &format!("; the rollout was not reverted: {cause}"),
             },
+            Err(Halt::Preempted(id)) => return Err(Halt::Preempted(*id).describe().0),
             Err(_) => {}
         }
         let unreverted_agents =
             if reverted_to.is_some() { self.confirm_revert(&gate).await } else { Vec::new() };
         let is_current = is_finished && !matches!(result, Err(Halt::Superseded(_)));
-        let (error, failed_agents) = match result {
-            Ok(()) => (None, Vec::new()),
-            Err(Halt::Failed(reason, agents)) => (Some(reason), agents),
-            Err(Halt::Superseded(id)) => {
-                (Some(format!("another publisher has replaced this revision with {id}")), Vec::new())
-            }
-        };
+        let (error, failed_agents) = result.err().map(Halt::describe).unzip();
+        let failed_agents = failed_agents.unwrap_or_default();
         let index = if is_current && error.is_some() { self.read_index().await.ok() } else { None };
         let last_good = index.and_then(|index| Some(index.last_good(&gate.record)?.revision.id));
         Ok(Rollout { revision, error, failed_agents, is_current, last_good, reverted_to, unreverted_agents })
@@ -233,7 +257,7 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
         Ok(Index::parse(&self.plan.bundle, &self.store.read_index().await?, &self.plan.trusted))
     }
 
-    async fn choose_id(&self) -> Result<RevisionId, String> {
+    async fn choose_id(&self) -> Result<Claim, String> {
         let (plan, fields) = (self.plan, self.store.read_index().await?);
         let index = Index::parse(&plan.bundle, &fields, &plan.trusted);
         if let Some(record) = index.unfinished().filter(|_| !plan.replaces_unfinished) {
@@ -283,7 +307,7 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
                 index_key(&plan.bundle)
             ));
         }
-        Ok(id)
+        Ok(Claim { id, baseline: index, replaces_unfinished: plan.replaces_unfinished })
     }
 
     async fn check_revert_source(&self, index: &Index) -> Result<(), String> {
@@ -336,6 +360,23 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
         self.retry(record.revision.id, async || self.store.write_record(&field, &value).await).await
     }
 
+    /// Writes the gate's record, under its claim if it still has one (R21).
+    async fn announce_stage(&self, gate: &mut Gate) -> Result<(), Halt> {
+        let Some(claim) = &gate.claim else { return Ok(self.announce(&gate.record).await?) };
+        let field = gate.record.field();
+        let value = gate.record.encode(self.plan.key.as_ref());
+        let find_rival =
+            |fields: &Fields| claim.find_rival(&Index::parse(&self.plan.bundle, fields, &self.plan.trusted));
+        let write = async || self.store.write_record_unless(&field, &value, find_rival).await;
+        if let Some(rival) = self.retry(claim.id, write).await? {
+            return Err(Halt::Preempted(rival));
+        }
+        if gate.record.threshold > 0 {
+            gate.claim = None;
+        }
+        Ok(())
+    }
+
     /// Fails unless every live member answers, because a stage would cover that member's agents without observing them.
     async fn read_all_reports(&self) -> Result<Fleet, RequestError> {
         let transient = |reason| RequestError { reason, is_transient: true };
@@ -349,9 +390,9 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
     }
 
     /// Writes the gate's record, which must cover no further agent, and waits for the answers (R20).
-    async fn take_census(&self, gate: &mut Gate, previous: &Census) -> Result<Census, String> {
+    async fn take_census(&self, gate: &mut Gate, previous: &Census) -> Result<Census, Halt> {
         self.environment.show_progress("waiting for the agents to respond");
-        self.announce(&gate.record).await?;
+        self.announce_stage(gate).await?;
         let (started_at, is_first) = (self.environment.now(), gate.record.threshold == 0);
         loop {
             let elapsed = self.environment.now() - started_at;
@@ -411,12 +452,12 @@ impl<S: Store, E: Environment> Publisher<'_, S, E> {
         }
         gate.advance(EVERYONE);
         gate.admit(&census.answered);
-        Ok(self.announce(&gate.record).await?)
+        self.announce_stage(gate).await
     }
 
     /// Returns `false` if the stage must be repeated with further agents.
     async fn run_stage(&self, gate: &mut Gate, stage: &str, can_replace: bool) -> Result<bool, Halt> {
-        self.announce(&gate.record).await?;
+        self.announce_stage(gate).await?;
         if !self.wait_at_gate(gate, stage, can_replace).await? {
             return Ok(false);
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use api::reports::{AgentReport, AgentState};
 use serde::Serialize;
 
+use super::claim::Claim;
 use crate::fleet::{Fleet, is_ready};
 use crate::record::{Record, position};
 
@@ -76,6 +77,8 @@ fn has_failed(report: &AgentReport, id: &Option<String>) -> bool {
 pub(super) struct Gate {
     /// The last record that the publisher has tried to write.
     pub record: Record,
+    /// The condition of the next record, if it has one.
+    pub claim: Option<Claim>,
     /// The record before the current stage.
     census: Record,
     /// The verdicts outlast the reports, which a member forgets when it restarts.
@@ -84,8 +87,8 @@ pub(super) struct Gate {
 }
 
 impl Gate {
-    pub fn new(record: Record, tolerate: Amount) -> Self {
-        Self { census: record.clone(), record, tolerate, verdicts: BTreeMap::new() }
+    pub fn new(record: Record, claim: Option<Claim>, tolerate: Amount) -> Self {
+        Self { census: record.clone(), record, claim, tolerate, verdicts: BTreeMap::new() }
     }
 
     /// Begins a stage, which needs new evidence from every agent (R15).

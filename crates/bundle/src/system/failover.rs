@@ -109,6 +109,15 @@ impl<F: AsyncFn() -> Option<Vec<Member>>> Store for Failover<F> {
         self.request(async |remote| remote.write_record(field, value).await).await
     }
 
+    async fn write_record_unless(
+        &self,
+        field: &str,
+        value: &str,
+        find_rival: impl Fn(&Fields) -> Option<RevisionId>,
+    ) -> Result<Option<RevisionId>, RequestError> {
+        self.request(async |remote| remote.write_record_unless(field, value, find_rival).await).await
+    }
+
     async fn prune(
         &self,
         fields: &[Bytes],

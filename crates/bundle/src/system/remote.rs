@@ -3,8 +3,8 @@
 use api::reports::{index_key, is_name};
 use bytes::Bytes;
 use client::{
-    BatchOptions, Client, Error, HowMany, KeyRange, Listing, Part, PutOptions, ReadOptions, Show, Update,
-    UpdateOptions, Value,
+    BatchOptions, Client, Error, HowMany, KeyRange, Listing, Part, PutOptions, ReadOptions, Show, Tags,
+    Update, UpdateOptions, Value,
 };
 use command::explain::error_message;
 use futures_util::TryStreamExt;
@@ -26,8 +26,9 @@ pub struct Remote {
 }
 
 fn request_error(error: Error, is_write: bool) -> RequestError {
+    // A condition is computed again before each attempt, so it may then be met.
     let is_transient = match &error {
-        Error::Problem(problem) => matches!(problem.status, 408 | 500 | 502..=504 | 507 | 508),
+        Error::Problem(problem) => matches!(problem.status, 408 | 412 | 500 | 502..=504 | 507 | 508),
         error => matches!(error, Error::Unreachable { .. } | Error::Decode { .. } | Error::OutcomeUnknown(_)),
     };
     RequestError { reason: error_message(error, is_write), is_transient }
@@ -89,6 +90,18 @@ impl Remote {
         };
         Ok(self.client.get_with(key, &ReadOptions { r, ..ReadOptions::default() }).await?.value)
     }
+
+    async fn set_field(
+        &self,
+        field: &str,
+        value: &str,
+        condition: UpdateOptions,
+    ) -> Result<(), RequestError> {
+        let update = Update::SetField { name: field.to_owned().into(), value: value.to_owned().into() };
+        let options = UpdateOptions { w: self.level, ..condition };
+        let result = self.client.update(&self.index_key()?, &update, &options).await;
+        result.map(drop).map_err(|error| request_error(error, true))
+    }
 }
 
 impl Store for Remote {
@@ -115,10 +128,27 @@ impl Store for Remote {
     }
 
     async fn write_record(&self, field: &str, value: &str) -> Result<(), RequestError> {
-        let update = Update::SetField { name: field.to_owned().into(), value: value.to_owned().into() };
-        let options = UpdateOptions { w: self.level, ..UpdateOptions::default() };
-        let result = self.client.update(&self.index_key()?, &update, &options).await;
-        result.map(drop).map_err(|error| request_error(error, true))
+        self.set_field(field, value, UpdateOptions::default()).await
+    }
+
+    async fn write_record_unless(
+        &self,
+        field: &str,
+        value: &str,
+        find_rival: impl Fn(&Fields) -> Option<RevisionId>,
+    ) -> Result<Option<RevisionId>, RequestError> {
+        let index = self.read(&self.index_key()?).await?;
+        if let Some(rival) = find_rival(&self.to_fields(index.as_ref())?) {
+            return Ok(Some(rival));
+        }
+        let condition = match index {
+            Some(index) => {
+                UpdateOptions { if_match: Some(Tags::These(vec![index.etag])), ..UpdateOptions::default() }
+            }
+            None => UpdateOptions { if_none_match: Some(Tags::Any), ..UpdateOptions::default() },
+        };
+        self.set_field(field, value, condition).await?;
+        Ok(None)
     }
 
     async fn prune(

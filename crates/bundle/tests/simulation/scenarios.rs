@@ -102,6 +102,22 @@ fn rollback_holds_during_an_outage_and_after_many_reverts() {
 }
 
 #[test]
+fn one_of_two_simultaneous_publishers_wins() {
+    for seed in 0..12 {
+        let world = World::new(seed, None);
+        let mut run = Run::with_revision(&world);
+        let requests = [Request::Plain, Request::Staged];
+        run.start(requests[seed as usize % 2](Kind::B), true);
+        run.start(requests[seed as usize / 2 % 2](Kind::C), true);
+        run.finish();
+        // The first revision counts too.
+        assert_eq!(world.successes.borrow().len(), 2, "seed {seed}");
+        assert_eq!(world.announced.borrow().len(), 2, "seed {seed}: the loser has reached an agent");
+        assert_eq!(run.count(Kind::B).max(run.count(Kind::C)), 5, "seed {seed}");
+    }
+}
+
+#[test]
 fn gate_sees_a_failure_during_its_command() {
     let world = World::new(1, None);
     let mut run = Run::with_revision(&world);

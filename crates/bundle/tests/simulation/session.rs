@@ -91,6 +91,23 @@ impl Session<'_> {
         }
     }
 
+    fn observe_record(&self, field: &str, value: &str) {
+        let Record { revision, threshold, message, .. } =
+            Record::decode(BUNDLE, field.as_bytes(), value.as_bytes(), &[]).unwrap();
+        if threshold > 0 {
+            let mut announced = self.world.announced.borrow_mut();
+            let (kind, stages) =
+                announced.entry(revision.id.to_string()).or_insert((Kind::of(revision.content), [].into()));
+            stages.insert(threshold);
+            self.world.require(
+                !kind.is_bad() || threshold != EVERYONE || stages.len() == 1,
+                "a bad revision passes a gate",
+            );
+        }
+        let source = message.strip_prefix("revert to ").map(|id| (id.parse().unwrap(), revision.id));
+        self.world.reverts.borrow_mut().extend(source);
+    }
+
     fn peer(&self) -> Result<usize, RequestError> {
         let is_connected = |member: usize| Some(member) != self.world.isolated.get();
         let peers: Vec<usize> = (0..3).filter(|peer| *peer != self.member && is_connected(*peer)).collect();
@@ -108,6 +125,11 @@ impl Session<'_> {
     /// A write that misses its quorum is not rolled back.
     async fn write(&self, key: Key, field: &str, value: &[u8]) -> Result<(), RequestError> {
         next_step().await;
+        self.store(key, field, value).await
+    }
+
+    /// Stores the value at this member within the current step, and then waits for the quorum.
+    async fn store(&self, key: Key, field: &str, value: &[u8]) -> Result<(), RequestError> {
         let (world, number) = (self.world, self.world.writes.borrow().len());
         world.writes.borrow_mut().push((field.to_owned().into(), value.to_vec().into()));
         world.nodes.borrow_mut()[self.member].entry(key).or_default().insert(number, false);
@@ -143,21 +165,30 @@ impl Store for Session<'_> {
     }
 
     async fn write_record(&self, field: &str, value: &str) -> Result<(), RequestError> {
-        let Record { revision, threshold, message, .. } =
-            Record::decode(BUNDLE, field.as_bytes(), value.as_bytes(), &[]).unwrap();
-        if threshold > 0 {
-            let mut announced = self.world.announced.borrow_mut();
-            let (kind, stages) =
-                announced.entry(revision.id.to_string()).or_insert((Kind::of(revision.content), [].into()));
-            stages.insert(threshold);
-            self.world.require(
-                !kind.is_bad() || threshold != EVERYONE || stages.len() == 1,
-                "a bad revision passes a gate",
-            );
-        }
-        let source = message.strip_prefix("revert to ").map(|id| (id.parse().unwrap(), revision.id));
-        self.world.reverts.borrow_mut().extend(source);
+        self.observe_record(field, value);
         self.write(None, field, value.as_bytes()).await
+    }
+
+    async fn write_record_unless(
+        &self,
+        field: &str,
+        value: &str,
+        find_rival: impl Fn(&Fields) -> Option<RevisionId>,
+    ) -> Result<Option<RevisionId>, RequestError> {
+        next_step().await;
+        if self.world.isolated.get() == Some(self.member) {
+            return Err(unavailable());
+        }
+        // A decided write also sees the writes that are still in progress. An incomplete baseline would make every
+        // record look like a rival, which would hide the sabotage.
+        let fields = (0..3).flat_map(|member| self.world.read(member, None)).collect();
+        let is_checked =
+            !self.world.has(Sabotage::ReadsWithoutQuorum) && !self.world.has(Sabotage::HideUnfinished);
+        if is_checked && let Some(rival) = find_rival(&fields) {
+            return Ok(Some(rival));
+        }
+        self.observe_record(field, value);
+        self.store(None, field, value.as_bytes()).await.map(|()| None)
     }
 
     async fn prune(
