@@ -4,6 +4,7 @@ mod bad_input;
 mod going_back;
 mod kills;
 mod nginx;
+mod rivals;
 mod security;
 pub mod setup;
 mod stages;
