@@ -11,6 +11,7 @@ mod faults;
 mod governor;
 mod hints;
 mod leave;
+mod linearizability;
 mod lost_disks;
 mod membership;
 pub mod patches;

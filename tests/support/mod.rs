@@ -28,7 +28,7 @@ pub use cluster::Cluster;
 pub use command::{assert_fails, parse_json, quarantined_keys, run_cli, run_quarantine, wait_status_text};
 pub use directory::copy_dir;
 pub use fault_shim::build_fault_shim;
-pub use http::{Api, Response, percent_encode};
+pub use http::{Api, NOT_SENT_PREFIX, Response, percent_encode};
 pub use inputs::{Input, random_bytes, real_files, test_seed};
 pub use node::{FAST_REPAIR, Node};
 pub use ports::{connect, listen, listen_udp};
