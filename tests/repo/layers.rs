@@ -17,7 +17,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "policy",
             "core",
             "wire",
-            "repair rumor quorum ranges",
+            "repair rumor quorum decisions ranges",
             "meta links neighbours",
             "bootstrap stability promise zones",
             "liveness membership",

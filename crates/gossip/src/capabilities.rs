@@ -30,8 +30,10 @@ impl Capabilities {
     pub const CLOCK_READINGS: Self = Self(1 << 17);
     /// The node accepts [`crate::repair::session::SessionFrame::OpenPull`].
     pub const PULLS: Self = Self(1 << 18);
+    /// The node answers [`crate::wire::Frame::VoteRequest`].
+    pub const VOTES: Self = Self(1 << 19);
     /// Every capability of this version.
-    pub const ALL: Self = Self((1 << 19) - 1);
+    pub const ALL: Self = Self((1 << 20) - 1);
 
     /// Creates a set from its wire encoding, ignoring the bits that this version does not know.
     pub fn from_bits(bits: u64) -> Self {

@@ -25,6 +25,7 @@ use storage::{GcBounds, MemoryEngine, Store};
 use test_support::golden::{GoldenFile, each};
 
 use crate::bootstrap::{ClusterSummary, JoinRejection, JoinRequest, JoinResponse, WireVersions};
+use crate::decisions::{Grant, Prepare, Proposal, Vote, VoteItems, VoteRequest, VoteResponse};
 use crate::links::LinkMessage;
 use crate::membership::{Addition, ContactRecord, Membership, MembershipVersion, Removal};
 use crate::meta::Meta;
@@ -272,6 +273,36 @@ fn request_frames() -> Vec<(&'static str, Frame)> {
     requests.chain(responses).chain(decisions.into_iter().chain(rejections).map(promise_frame)).collect()
 }
 
+fn vote_request(items: VoteItems) -> Frame {
+    Frame::VoteRequest(Box::new(VoteRequest { round: 7, contact_stamp: at(1), items }))
+}
+
+fn vote_response(votes: Vec<(u32, Vote)>) -> Frame {
+    Frame::VoteResponse(Box::new(VoteResponse {
+        round: 7,
+        watermark: at(0),
+        may_have_lost_votes: true,
+        votes,
+    }))
+}
+
+fn vote_frames() -> Vec<(&'static str, Frame)> {
+    let proposal = Proposal { ballot: at(2), entry: tombstone() };
+    let prepare = Prepare { key: key("a"), ballot: Some(at(2)), known: tombstone().context().clone() };
+    let requests = each!(VoteItems {
+        Prepare "VoteItems::Prepare" = VoteItems::Prepare(vec![prepare]),
+        Accept "VoteItems::Accept" = VoteItems::Accept(vec![(key("a"), proposal.clone())]),
+    });
+    let votes = each!(Vote {
+        Granted "Vote::Granted" =
+            Vote::Granted(Box::new(Grant { entry: Some(tombstone()), open: Some(proposal), wants_turn: true })),
+        Outbid "Vote::Outbid" = Vote::Outbid(at(3)),
+        Refused "Vote::Refused" = Vote::Refused,
+    });
+    let requests = requests.into_iter().map(|(name, items)| (name, vote_request(items)));
+    requests.chain(votes.into_iter().map(|(name, vote)| (name, vote_response(vec![(1, vote)])))).collect()
+}
+
 fn batch_frame(items: BatchItems) -> Frame {
     let (informed_members, trace) = (vec![NodeId(1)], Some(TRACE));
     Frame::BatchRequest(Box::new(quorum::BatchRequest { request_id: 7, items, informed_members, trace }))
@@ -351,6 +382,8 @@ fn frame_encoding_is_stable() {
         })),
         ClockRequest "Frame::ClockRequest" = Frame::ClockRequest { sent_at_ms: 7 },
         ClockReading "Frame::ClockReading" = Frame::ClockReading { sent_at_ms: 7, wall_ms: 1_700_000_000_000 },
+        VoteRequest "Frame::VoteRequest" = vote_request(VoteItems::Prepare(Vec::new())),
+        VoteResponse "Frame::VoteResponse" = vote_response(Vec::new()),
         // `request_frames` and `session_frames` add more examples of the following variants.
         Session "Frame::Session" = Frame::Session { id, body: SessionFrame::Opened(OpenResponse::Busy) },
         PromiseResponse "Frame::PromiseResponse" = Frame::PromiseResponse(PromiseResponse {
@@ -375,6 +408,7 @@ fn frame_encoding_is_stable() {
         Unused "LinkMessage::Unused" = LinkMessage::Unused,
     });
     frames.extend(link_messages.into_iter().map(|(name, message)| (name, Frame::Link(message))));
+    frames.extend(vote_frames());
     frames.extend(request_frames());
     frames.extend(session_frames().into_iter().map(|(name, body)| (name, Frame::Session { id, body })));
     let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/frames.txt"));

@@ -14,6 +14,7 @@
 //! | [`repair`] | anti-entropy: the sessions between two members, their scheduling and their rate limits |
 //! | [`rumor`] | pushing new writes to other members (rumor mongering) |
 //! | [`quorum`] | messages for quorum reads and writes |
+//! | [`decisions`] | messages and votes with which a majority decides conditional writes |
 //! | [`ranges`] | summaries of key hash ranges, with which operators compare members |
 //! | [`meta`] | the persistent state of a member, apart from its data |
 //! | [`bootstrap`] | creating or joining a cluster |
@@ -37,6 +38,7 @@ pub mod capabilities;
 pub mod clock;
 pub mod compression;
 pub mod core;
+pub mod decisions;
 // Golden-file tests of the encodings.
 #[cfg(test)]
 mod frozen;

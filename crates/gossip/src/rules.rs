@@ -1,7 +1,7 @@
 //! The protocol's safety rules, which the simulator can disable one at a time.
 //!
 //! Each rule prevents a hazard, such as a lost write or a resurrected value, and has that hazard's ID (`H1`,
-//! `H2`, ..., `T1`, ... for counters, hashes, sets and TTL updates, or `Q1`, ... for quotas). A real node always enforces every
+//! `H2`, ..., `T1`, ... for counters, hashes, sets and TTL updates, `Q1`, ... for quotas, or `C1`, ... for conditions). A real node always enforces every
 //! rule; no setting or message can disable one. The simulator disables a rule to confirm that its checkers detect
 //! the resulting failure. This shows that the checkers would also notice that failure in a normal run. Each rule
 //! has such a scenario in `crates/sim/src/scenarios/`.
@@ -289,6 +289,49 @@ define_rules! {
     RemovalsIgnoreQuotas(Q4) = "quotas never refuse a delete, a removal, a TTL update or a write to a reserved key",
     /// A tally changes only at the commit, so all writes of a batch or a pipeline would otherwise claim the same free space.
     QuotaCheckedPerOperation(Q5) = "each operation is checked under the write lock, against a usage that includes the earlier ones of its transaction",
+    /// Two coordinators could otherwise both have their proposals chosen for the same value.
+    KeepPromises(C1) = "a voter accepts no proposal below a ballot that it has promised",
+    /// That proposal may have been chosen, and its client told so.
+    BuildOnHighestOpenProposal(C2) = "a proposal includes the open proposal with the highest ballot in its quorum",
+    /// A crash would otherwise take a chosen proposal from the majority that has accepted it.
+    VoteOnlyWhenDurable(C3) = "a vote for a proposal counts only once its slot is durable",
+    /// Promises are kept in memory, so a restart would otherwise release them.
+    StartRenewsPromises(C4) = "after a start, a voter has promised every ballot up to its first timestamp",
+    /// The first timestamp after a restart does not cover a ballot that the clock has ignored.
+    DistantPromiseIsDurable(C5) = "the promise of a ballot far ahead of the clock is written into the slot",
+    /// Reads would otherwise show a value that loses, and that value could erase the winner.
+    StoreOnlyChosenProposals(C6) = "a proposal is stored only after a quorum has accepted it",
+    /// The slot may hold a proposal that has lost against the one in the entry.
+    IgnoreSettledProposals(C7) = "a proposal at or below the entry's mark, its floor or the watermark is ignored",
+    /// The mark would otherwise vanish with the expired entry, and an older proposal would be open again.
+    MarkNeverExpires(C8) = "an entry with a mark is removed only by the watermark",
+    /// A later plain write of the same run would otherwise cover the dot of an open proposal, and so erase it unseen.
+    ProposalsHaveOwnWriter(C9) = "proposals use a second writer ID of the incarnation",
+    /// One read could otherwise see a proposal that a later read misses, or miss one that is already chosen.
+    CompleteOpenProposalFirst(C10) = "a read or a failed condition is answered only once the open proposals of its quorum are settled",
+    /// Another coordinator may have completed the earlier attempt, so the request would take effect twice or fail against itself.
+    RetryFindsOwnAttempt(C11) = "a retry that finds the dot of an earlier attempt returns that attempt's result",
+    /// A floor covers the dot whether or not the attempt was chosen.
+    ForgottenAttemptIsUnknown(C12) = "the outcome of an attempt that the watermark has passed is unknown",
+    /// The watermark could otherwise pass a proposal that is chosen later, and the members would discard its value as replaced.
+    PublicationWaitsForSlots(C13) = "a publication waits until the proposals that were open at its start are settled",
+    /// A coordinator sends its proposal before its own slot is durable. After a crash, only the publications of its voters wait for
+    /// that proposal, so no voter may accept it after its first publication that follows the restart.
+    RefuseEarlierRunOfCoordinator(C14) = "a voter refuses a coordinator that it knows to have restarted since the request",
+    /// That publication does not wait for the proposal, so the watermark could pass the ballot and settle it undecided.
+    PublicationVoidsBallots(C15) = "a coordinator proposes no ballot below the start of its last publication",
+    /// A proposal would otherwise bring back a value that a plain write has deleted while it was open.
+    ProposalsPassRumorFilter(C16) = "a proposal passes the filter of rumors when it is used or stored",
+    /// A member that replaces a wiped one could otherwise form a majority with a member that has missed a chosen proposal.
+    QuorumIncludesEstablishedMembers(C17) = "a quorum includes a majority of the members as of the last time when all had synchronized",
+    /// An open slot holds back its member's publications, and with them garbage collection in the whole cluster.
+    SettleAbandonedSlots(C18) = "a member runs a round without a request for a slot that has been open for a second",
+    /// A plain increment would otherwise replace the total of an open proposal with a lower one.
+    DecidedIncrementsHaveOwnContribution(C19) = "decided increments contribute under the second writer ID",
+    /// The read of a later plain write sees no slots, so it would miss the decided write.
+    DecidedWriteWaitsForCopies(C20) = "a decided write is acknowledged only once its entry has the copies of a plain write",
+    /// Repair returns its entries but not its slots, so it could form a majority with a member that has missed a chosen proposal.
+    MemberThatLostDataAbstains(C21) = "until all members have synchronized, the vote of a member that has lost data counts only if all vote",
 }
 
 /// The set of enabled rules. By default all rules are enabled.

@@ -9,6 +9,7 @@ use model::{Entry, Hlc, Key, NodeId, Patch};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::decisions::{VoteRequest, VoteResponse};
 use crate::links::LinkMessage;
 use crate::membership::{Membership, MembershipVersion};
 use crate::promise::{PromiseRequest, PromiseResponse};
@@ -125,6 +126,8 @@ pub enum Frame {
         sent_at_ms: u64,
         wall_ms: u64,
     },
+    VoteRequest(Box<VoteRequest>),
+    VoteResponse(Box<VoteResponse>),
 }
 
 /// Whether a frame may change places with others in the send queue.
@@ -163,6 +166,8 @@ impl Frame {
             | Self::DownloadClaim(_)
             | Self::ClockRequest { .. }
             | Self::ClockReading { .. }
+            | Self::VoteRequest(_)
+            | Self::VoteResponse(_)
             | Self::History(_) => Precedence::Urgent,
             Self::Session { .. }
             | Self::PatchedRumor { .. }
@@ -221,6 +226,8 @@ impl Frame {
                 | Self::Link(_)
                 | Self::ClockRequest { .. }
                 | Self::ClockReading { .. }
+                | Self::VoteRequest(_)
+                | Self::VoteResponse(_)
                 | Self::VerificationRequest(_)
                 | Self::VerificationAges(_)
                 | Self::RelayRequest(_)

@@ -177,7 +177,7 @@ impl Log {
             };
             let entries = page.entries().map(|(key, entry)| (xxh3_64(key), entry));
             for (hash, entry) in entries.filter(|(hash, _)| fingerprints.contains(hash)) {
-                match compact::decode(entry).map(|entry| entry.context().latest_dots().collect()) {
+                match compact::decode(entry).map(|entry| entry.context().latest_writes().collect()) {
                     Ok(seen) => found.insert(hash, (page_us, KeyDelete { seen, last_dot: page.last_dot })),
                     // The page has not deleted the key.
                     Err(_) => found.remove(&hash),
@@ -201,7 +201,7 @@ impl Log {
                 && let Ok(after) = compact::decode(write.after)
                 && !after.is_live()
             {
-                found.insert(xxh3_64(write.key), after.context().latest_dots().collect());
+                found.insert(xxh3_64(write.key), after.context().latest_writes().collect());
             }
         })?;
         Ok(found)

@@ -163,6 +163,13 @@ impl From<ServiceError> for Problem {
             },
             ServiceError::BadTtl { reason } => bad_ttl(&reason),
             ServiceError::ValueTooLarge { limit_bytes } => value_too_large(limit_bytes),
+            ServiceError::TooLargeToDecide { limit_bytes } => Problem::new(
+                Kind::ValueTooLarge,
+                format!(
+                    "A majority can decide a condition only if the key has at most {limit_bytes} bytes afterwards. \
+                     Nothing was stored. With w=1, this node checks the condition by itself."
+                ),
+            ),
             ServiceError::ResponseTooLarge { .. }
             | ServiceError::TooManySiblings { .. }
             | ServiceError::ShortensUnreadSibling

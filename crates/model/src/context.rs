@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::version_vector::VersionVector;
-use crate::{Dot, Hlc};
+use crate::{Dot, Hlc, WriterId};
 
 /// A causal context: a version vector (the greatest timestamp seen from each writer) plus a *floor* (a
 /// timestamp up to which the writes of all writers count as seen).
@@ -44,6 +44,22 @@ impl Context {
     /// Returns the latest dot seen from each writer, sorted by writer. All of them are above the floor.
     pub fn latest_dots(&self) -> impl Iterator<Item = Dot> {
         self.versions.iter().map(|(writer, hlc)| Dot { hlc, writer })
+    }
+
+    /// Like [`Context::latest_dots`], but without the mark, which is no write.
+    pub fn latest_writes(&self) -> impl Iterator<Item = Dot> {
+        self.latest_dots().filter(|dot| dot.writer != WriterId::MARK)
+    }
+
+    /// Returns the latest dot of `writer`, if it is above the floor.
+    pub fn latest_dot_of(&self, writer: WriterId) -> Option<Dot> {
+        self.versions.get(writer).map(|hlc| Dot { hlc, writer })
+    }
+
+    /// Returns the *mark*, which is the ballot of the last conditional write that a majority has chosen and that the entry
+    /// includes. It is [`Hlc::ZERO`] if there is none above the floor.
+    pub fn mark(&self) -> Hlc {
+        self.versions.get(WriterId::MARK).unwrap_or_default()
     }
 
     /// Returns the greatest timestamp of any covered dot, or [`Hlc::ZERO`] if the context is empty.

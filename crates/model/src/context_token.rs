@@ -200,7 +200,8 @@ impl ClientContext {
         if membership_hash == self.membership_hash {
             context.raise_floor(self.context.floor().min(watermark));
         }
-        self.dots().for_each(|dot| context.insert(dot));
+        // A mark claims that the entry has the chosen values, and a token brings no values.
+        self.dots().filter(|dot| dot.writer != WriterId::MARK).for_each(|dot| context.insert(dot));
         context
     }
 }

@@ -62,6 +62,23 @@ id64! {
     WriterId
 }
 
+impl WriterId {
+    /// The ID under which a context stores its [mark](crate::Context::mark). No write has it.
+    pub const MARK: Self = Self(u64::MAX);
+
+    /// Returns the second ID of this run, under which it proposes conditional writes. A proposal may take effect after later
+    /// plain writes of the same run, which must not appear to have replaced it.
+    #[must_use]
+    pub fn for_proposals(self) -> Self {
+        Self(self.0 ^ 1)
+    }
+
+    /// Returns whether both IDs belong to the same run of a node.
+    pub fn is_same_run(self, other: Self) -> bool {
+        self == other || self == other.for_proposals()
+    }
+}
+
 /// The ID of a cluster, generated randomly when the cluster is created. Clusters with different IDs never
 /// merge.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

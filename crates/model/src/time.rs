@@ -84,6 +84,11 @@ pub struct Dot {
 }
 
 impl Dot {
+    /// Returns the dot that stands for the [mark](crate::Context::mark) `ballot`.
+    pub fn mark(ballot: Hlc) -> Self {
+        Self { hlc: ballot, writer: WriterId::MARK }
+    }
+
     /// Parses the text that `Display` writes.
     pub fn parse(text: &str) -> Option<Self> {
         let (time, writer) = text.split_once('@')?;

@@ -80,6 +80,9 @@ impl Default for WriteLimits {
 pub enum WriteLimitError {
     #[error("the value has {bytes} bytes, but the limit is {max}")]
     ValueTooLarge { bytes: usize, max: usize },
+    /// The entry would not fit into a vote.
+    #[error("a majority can decide only entries of up to {} bytes", gossip::decisions::PROPOSAL_BYTES_MAX)]
+    TooLargeToDecide,
     /// The TTL is too short or too long.
     #[error("the TTL must be from 1 ms to 100 years, but it is {}", if *.ttl < TTL_MIN { "shorter" } else { "longer" })]
     InvalidTtl { ttl: Duration },

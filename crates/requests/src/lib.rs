@@ -10,6 +10,7 @@
 //! |---|---|
 //! | [`operations`] | [`EntryEditor`], through which every write of every protocol changes an entry |
 //! | [`transaction`] | applying operations to several keys, either all or none |
+//! | [`decided`] | applying the conditional writes that a majority decides |
 //! | [`coordinator`] | the limits on writes, and the replacement of siblings by context |
 //! | [`quotas`] | the limits on the bytes under key prefixes |
 //! | [`import`] | importing values from an export |
@@ -22,6 +23,7 @@
 
 pub mod context_tokens;
 pub mod coordinator;
+pub mod decided;
 pub mod import;
 pub mod operations;
 pub mod quotas;

@@ -169,6 +169,14 @@ pub enum ServiceError {
     /// stored.
     #[error("no majority of the members is available to decide the request")]
     Undecided,
+    /// The entry after a conditional write would be too large for a vote. Nothing was stored.
+    #[error(
+        "a majority can decide only keys of up to {limit_bytes} bytes; use local consistency for this one"
+    )]
+    TooLargeToDecide {
+        /// The limit on the key's values and metadata.
+        limit_bytes: usize,
+    },
     /// The majority was lost while it decided a condition. The write takes effect once, possibly much later, or never.
     #[error("the outcome of the conditional write is unknown")]
     OutcomeUnknown,

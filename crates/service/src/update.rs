@@ -20,6 +20,11 @@ impl UpdateRequest {
     pub fn is_write(&self) -> bool {
         self.operation.is_write()
     }
+
+    /// Returns whether a majority decides the update, unless its level is local.
+    pub fn is_conditional(&self) -> bool {
+        self.operation.is_decided || !self.options.conditions.is_empty()
+    }
 }
 
 /// The result of an update.

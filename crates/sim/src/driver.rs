@@ -556,6 +556,7 @@ fn event_kind(event: &Event) -> &'static str {
         Event::QuorumWrite(_) => "quorum write",
         Event::QuorumRead(_) => "quorum read",
         Event::QuorumBatch(_) => "quorum batch",
+        Event::Decide(_) => "decide",
         Event::RangeQuery(_) => "range query",
         Event::Cancel { .. } => "cancel",
         Event::WritesClosed => "writes closed",

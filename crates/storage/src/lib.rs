@@ -67,9 +67,9 @@ pub use store::{
     GcProgress, KeyCursor, KeyDigests, LIST_BYTES_MAX, LISTED_DAMAGED_RECORDS_MAX, ListingPage, ListingQuery,
     ListingRow, LossHandler, LossHandlerError, OpenReport, PerKey, PurgeProgress, RangePage, ReadFailure,
     RecordBatch, RecordBatchBuilder, ReplicationLog, SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, ScrubBatch, Seq,
-    SnapshotId, SnapshotPage, SnapshotRow, Store, StoreError, StoreSnapshot, StoreTransaction, StoredEntry,
-    Tally, TombstoneStats, Totals, TransactionWrites, UnverifiedRecord, UpdateError, UpdateOutcome,
-    enclosing_prefixes, read_all,
+    SlotRowChanges, SnapshotId, SnapshotPage, SnapshotRow, Store, StoreError, StoreSnapshot,
+    StoreTransaction, StoredEntry, Tally, TombstoneStats, Totals, TransactionWrites, UnverifiedRecord,
+    UpdateError, UpdateOutcome, enclosing_prefixes, read_all,
 };
 
 // Golden-file tests of the on-disk formats.

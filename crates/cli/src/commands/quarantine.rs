@@ -147,7 +147,7 @@ fn list_items(saved: &QuarantinedEntry) -> Vec<QuarantinedItem> {
     let mut changes: Vec<Change> = values.cloned().map(Change::Value).collect();
     // A write that has left no sibling shows only as the latest dot of its writer.
     let latest_dots =
-        entry.context().latest_dots().filter(|dot| saved.bounds.is_some() && dot.hlc > saved_after);
+        entry.context().latest_writes().filter(|dot| saved.bounds.is_some() && dot.hlc > saved_after);
     match latest_dots.max() {
         Some(dot) if !entry.is_live() => changes.push(Change::Delete(dot)),
         Some(dot) if entry.sibling(dot).filter(is_value).is_none() => changes.push(Change::Update(dot)),

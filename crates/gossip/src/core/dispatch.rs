@@ -147,6 +147,12 @@ impl Core {
             Frame::BatchKeys(response) => {
                 self.with_batch_coordinator(env, |batches, cx| batches.handle_keys(from, *response, cx))
             }
+            Frame::VoteRequest(request) => {
+                self.with_decisions(env, |decisions, _, cx| decisions.handle_vote_request(from, *request, cx))
+            }
+            Frame::VoteResponse(response) => {
+                self.with_decisions(env, |decisions, _, cx| decisions.handle_votes(from, *response, cx))
+            }
             Frame::RangeRequest(request) => ranges::handle_range_request(from, request, &mut self.node, env),
             Frame::RangeResponse { request_id, summary } => {
                 self.range_requests.handle_response(from, request_id, summary, &mut self.node)
@@ -218,6 +224,9 @@ impl Core {
                     batches.handle_response(from, request_id, watermark, confirmed, cx)
                 });
             }
+            Some(PendingOp::Decision(op)) => {
+                self.with_decisions(env, |decisions, batches, cx| decisions.handle_op(op, batches, cx))
+            }
             Some(
                 PendingOp::SessionFlush(..)
                 | PendingOp::PublicationFlush(_)
@@ -245,6 +254,9 @@ impl Core {
             Some(PendingOp::ReplicaBatchFlush { from, request_id, confirmed }) => {
                 let watermark = self.node.meta.stability.watermark;
                 self.node.send(from, Frame::BatchResponse { request_id, watermark, confirmed });
+            }
+            Some(PendingOp::Decision(op)) => {
+                self.with_decisions(env, |decisions, batches, cx| decisions.handle_op(op, batches, cx))
             }
             _ => {}
         }

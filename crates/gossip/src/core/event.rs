@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use merkle::TokenPrefix;
 use model::{ClientContext, Entry, Hlc, HowMany, Key, NodeId, SpanRef, WriterId};
-use storage::{GcBounds, Seq};
+use storage::{GcBounds, Seq, SlotRowChanges};
 
 use crate::capabilities::Capabilities;
 use crate::membership::Membership;
@@ -22,11 +22,28 @@ use crate::repair::governor::ForegroundLoad;
 use crate::repair::session::{FinishedStep, LoadInput, RepairStep, SessionId};
 use crate::wire::Frame;
 
-use super::{EvictError, EvictionResult, LeaveError, Status};
+use super::{
+    Decision, DecisionError, DecisionOp, DecisionRequest, EvictError, EvictionResult, LeaveError, Status,
+};
 
 /// Identifies a pending request from a joining node, an operator or a client. The driver assigns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReplyId(pub u64);
+
+impl ReplyId {
+    /// The core's own requests have this bit, which no ID of the driver reaches.
+    const INTERNAL_BIT: u64 = 1 << 63;
+
+    /// Returns the ID of a request that one state machine of the core makes to another.
+    pub(super) fn internal(number: u64) -> Self {
+        Self(Self::INTERNAL_BIT | number)
+    }
+
+    /// The inverse of [`Self::internal`].
+    pub(super) fn internal_number(self) -> Option<u64> {
+        self.0.checked_sub(Self::INTERNAL_BIT)
+    }
+}
 
 /// An input to the core.
 #[derive(Debug)]
@@ -164,6 +181,8 @@ pub enum Event {
     QuorumRead(Box<QuorumRead>),
     /// A quorum must confirm many keys. The core responds with [`CoreResponse::Batch`].
     QuorumBatch(Box<QuorumBatch>),
+    /// A majority must decide these requests. The core responds to each on success or timeout.
+    Decide(Vec<DecisionRequest>),
     /// An operator requests another member's summary of a range of key hashes. If that member does not
     /// respond, the core never responds either, so the caller needs its own timeout.
     RangeQuery(RangeQuery),
@@ -183,7 +202,7 @@ impl Event {
     /// Quorum reads, range queries and all quorum frames also skip it to reduce their latency.
     pub(super) fn can_skip_poll(&self) -> bool {
         match self {
-            Self::QuorumRead(_) | Self::RangeQuery(_) | Self::Cancel { .. } => true,
+            Self::QuorumRead(_) | Self::Decide(_) | Self::RangeQuery(_) | Self::Cancel { .. } => true,
             Self::Frame { frame, .. } => matches!(
                 frame,
                 Frame::KeyRequest(_)
@@ -192,6 +211,8 @@ impl Event {
                     | Frame::BatchResponse { .. }
                     | Frame::BatchEntries(_)
                     | Frame::BatchKeys(_)
+                    | Frame::VoteRequest(_)
+                    | Frame::VoteResponse(_)
                     | Frame::RangeRequest(_)
                     | Frame::RangeResponse { .. }
             ),
@@ -336,6 +357,13 @@ pub enum Action {
         /// The times that tell which of their writes are unreplicated.
         bounds: storage::QuarantineBounds,
     },
+    /// Writes the votes on conditional writes to the store. No event follows unless `op` is set or the store fails.
+    SaveSlots {
+        /// The ID to return in [`Event::Stored`].
+        op: Option<u64>,
+        /// The rows to write and to remove.
+        changes: SlotRowChanges,
+    },
     /// Runs one step of `Store::advance_gc`, then reports [`Event::GcAdvanced`].
     AdvanceGc {
         /// The ID to return in the event.
@@ -409,6 +437,8 @@ pub enum CoreResponse {
     Batch(Vec<Result<(), QuorumError>>),
     /// The result of [`BatchItems::Listing`]: the keys that have values on any of the members that have responded.
     Listing(Result<KeyPage, QuorumError>),
+    /// The result of a [`DecisionRequest`].
+    Decision(Result<Decision, DecisionError>),
     /// The other member's summary of the range, or `None` if it is unavailable.
     Range(Option<Box<RangeSummary>>),
 }
@@ -481,6 +511,8 @@ pub enum PendingOp {
     },
     /// A flush that must complete before this node responds to a batch. The fields are those of `ReplicaBatch`.
     ReplicaBatchFlush { from: NodeId, request_id: u64, confirmed: Vec<bool> },
+    /// A step of deciding conditional writes.
+    Decision(DecisionOp),
     /// Merging the entries of a rumor, which is a push of recent writes.
     Rumor {
         /// The sender.

@@ -46,6 +46,7 @@ impl Core {
                 | Frame::BatchResponse { .. }
                 | Frame::BatchEntries(_)
                 | Frame::BatchKeys(_)
+                | Frame::VoteResponse(_)
         ) {
             self.peers.links.record_answer(from);
         }

@@ -8,13 +8,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use model::NodeId;
+use model::{Hlc, NodeId};
 use rand::rngs::StdRng;
 use storage::Seq;
 
 use super::status::ServingState;
 use super::timers::{Timer, TimerTable};
-use super::{Action, CoreConfig, Env, PendingOp};
+use super::{Action, CoreConfig, CoreResponse, Env, PendingOp, ReplyId};
+use crate::decisions::Slots;
 use crate::membership::{Membership, MembershipVersion};
 use crate::meta::Meta;
 use crate::rules::Rule;
@@ -29,6 +30,10 @@ pub(super) struct LocalNode {
     /// progress count only if they were made under this version.
     pub(super) membership_version: MembershipVersion,
     pub(super) zones: Zones,
+    /// The votes on conditional writes, for which publications wait.
+    pub(super) slots: Slots,
+    /// The timestamp of the last publication that this run has started.
+    pub(super) last_publication_start: Hlc,
     pub(super) rng: StdRng,
     pub(super) timers: TimerTable,
     pub(super) counters: SiblingCounters,
@@ -42,12 +47,16 @@ pub(super) struct LocalNode {
     pending_ops: BTreeMap<u64, PendingOp>,
     last_op_id: u64,
     actions: Vec<Action>,
+    /// The responses to the core's own requests, by their numbers.
+    internal_responses: Vec<(u64, CoreResponse)>,
 }
 
 impl LocalNode {
     pub(super) fn new(config: CoreConfig, meta: Meta, rng: StdRng) -> Self {
         let mut node = Self {
             zones: Zones::new(config.zone.clone()),
+            slots: Slots::new(meta.node),
+            last_publication_start: Hlc::ZERO,
             config,
             meta,
             membership_version: MembershipVersion::default(),
@@ -61,6 +70,7 @@ impl LocalNode {
             pending_ops: BTreeMap::new(),
             last_op_id: 0,
             actions: Vec::new(),
+            internal_responses: Vec::new(),
         };
         node.membership_version = node.version_of(&node.meta.membership);
         node
@@ -69,6 +79,18 @@ impl LocalNode {
     /// Queues an action for the driver.
     pub(super) fn emit(&mut self, action: Action) {
         self.actions.push(action);
+    }
+
+    /// Responds to a request of the driver, or of another state machine.
+    pub(super) fn respond(&mut self, reply: ReplyId, response: CoreResponse) {
+        match reply.internal_number() {
+            Some(number) => self.internal_responses.push((number, response)),
+            None => self.emit(Action::Respond { reply, response }),
+        }
+    }
+
+    pub(super) fn take_internal_responses(&mut self) -> Vec<(u64, CoreResponse)> {
+        std::mem::take(&mut self.internal_responses)
     }
 
     pub(super) fn take_actions(&mut self) -> Vec<Action> {

@@ -37,6 +37,7 @@
 //! | `rumors` | `Rumors` | sending and receiving rumors |
 //! | `patches` | `PatchSender` | choosing the changes that rumors and quorum writes send in place of entries |
 //! | `quorum` | `QuorumCoordinator`, `BatchCoordinator`, `RangeRequests` | quorum reads and writes, and range queries |
+//! | `decisions` | `Decisions` | conditional writes and linearizable reads |
 //!
 //! The other modules connect them:
 //!
@@ -59,6 +60,7 @@ mod absences;
 mod auto_eviction;
 mod catch_up;
 mod clock_check;
+mod decisions;
 mod dispatch;
 mod event;
 mod eviction;
@@ -82,14 +84,15 @@ mod unreplicated;
 mod verifications;
 mod zones;
 
+pub use decisions::{Attempt, Change, Decision, DecisionError, DecisionOp, DecisionRequest};
 pub use event::{
     Action, CoreResponse, Event, PendingOp, QuorumBatch, QuorumRead, QuorumWrite, RangeQuery, ReplyId,
 };
 pub use eviction::{EvictError, EvictionResult};
 pub use leaving::{LeaveError, LeavingStatus};
 pub use status::{
-    CatchUpStatus, GcStatus, LastExchange, MajorityRepairStatus, MemberStatus, RemovedStatus, ResourceUsage,
-    ServingState, SessionStatus, Status, WaitsWhy,
+    CatchUpStatus, DecisionStatus, GcStatus, LastExchange, MajorityRepairStatus, MemberStatus, RemovedStatus,
+    ResourceUsage, ServingState, SessionStatus, Status, WaitsWhy,
 };
 pub use unreplicated::ReplicatedBound;
 
@@ -105,6 +108,7 @@ use self::absences::Absences;
 use self::auto_eviction::AutoEviction;
 use self::catch_up::CatchUp;
 use self::clock_check::ClockCheck;
+use self::decisions::coordinator::{Decisions, runs_previous_release};
 use self::eviction::Evictions;
 use self::gc::GarbageCollector;
 use self::joining::Joins;
@@ -276,6 +280,7 @@ pub struct Core {
     rumors: Rumors,
     quorums: QuorumCoordinator,
     batches: BatchCoordinator,
+    decisions: Decisions,
     range_requests: RangeRequests,
     status_timer: StatusTimer,
     display_names: OnceLock<DisplayNames>,
@@ -323,6 +328,7 @@ impl Core {
             rumors: Rumors::new(node.meta.node, node.config.fanout),
             quorums: QuorumCoordinator::new(contact.stamp),
             batches: BatchCoordinator::new(contact.stamp),
+            decisions: Decisions::new(contact.stamp, &mut node, env),
             range_requests: RangeRequests::new(contact.stamp.as_u64()),
             status_timer: StatusTimer::new(env.now.mono),
             display_names: OnceLock::new(),
@@ -358,6 +364,7 @@ impl Core {
             Event::PartialFrame { peer, bytes } => self.handle_partial_frame(peer, bytes, env),
             Event::Connected { peer, incarnation, address, capabilities } => {
                 previous_release::handle_connected(peer, &mut self.node);
+                let was_outdated = runs_previous_release(peer, &self.peers);
                 let is_outbound = address.is_none();
                 if is_outbound {
                     self.peers.handle_outbound_connection(peer, &mut self.node, env.now.mono);
@@ -369,6 +376,7 @@ impl Core {
                     self.clock_check.request_if_due(peer, &mut self.node, &self.peers, env.now.mono);
                 }
                 self.peers.record_capabilities(peer, incarnation, capabilities);
+                self.node.status_dirty |= was_outdated != runs_previous_release(peer, &self.peers);
             }
             Event::Disconnected { peer, is_outbound } => self.handle_disconnected(peer, is_outbound, env),
             Event::LocalWrites { keys } => {
@@ -406,6 +414,7 @@ impl Core {
             Event::QuorumBatch(batch) => {
                 self.with_batch_coordinator(env, |batches, cx| batches.start(*batch, cx))
             }
+            Event::Decide(requests) => self.decisions.handle_requests(requests, &mut self.node, env.now.mono),
             Event::RangeQuery(request) => {
                 self.range_requests.handle_query(request, &mut self.node, &mut self.peers)
             }
@@ -420,7 +429,11 @@ impl Core {
         }
         // Polling the timers would delay a client that is waiting for a read. Skipping the poll is safe,
         // because the driver sends `Event::Wake` when a timer is due.
-        if can_skip_poll { self.take_actions(env.now.mono) } else { self.poll(env) }
+        if !can_skip_poll {
+            return self.poll(env);
+        }
+        self.poll_decisions(env);
+        self.take_actions(env.now.mono)
     }
 
     /// Returns the current persistent state of this member.
@@ -458,6 +471,15 @@ impl Core {
         handler(batches, &mut QuorumContext { env, node, peers, repair, rumors });
     }
 
+    fn with_decisions(
+        &mut self,
+        env: Env<'_>,
+        handler: impl FnOnce(&mut Decisions, &mut BatchCoordinator, &mut QuorumContext<'_>),
+    ) {
+        let Self { node, peers, repair, rumors, batches, decisions, .. } = self;
+        handler(decisions, batches, &mut QuorumContext { env, node, peers, repair, rumors });
+    }
+
     fn handle_store_stopped(&mut self, reason: String, env: Env<'_>) {
         if self.node.store_error.is_none() {
             tracing::error!(%reason, "the store stopped; this node no longer accepts writes");
@@ -473,6 +495,7 @@ impl Core {
         self.peers.send_goodbye(&mut self.node, env);
         self.dispatch_liveness_changes(env);
         self.quorums.fail_all(&mut self.node);
+        self.decisions.fail_all(&mut self.node);
         self.batches.finish_all(&mut self.node);
         self.sessions(env).fail_all_sessions();
         self.node.timers.stop(Timer::Maintenance);

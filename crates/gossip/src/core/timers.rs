@@ -50,6 +50,8 @@ pub(super) enum Timer {
     Maintenance,
     /// Quorum requests are retried or time out.
     Quorums,
+    /// Conditional writes continue or time out, and slots are settled. This follows the copies that it waits for.
+    Decisions,
     /// The next round of rumors (gossip about new writes) is sent.
     Rumors,
     /// This node persists deferred metadata changes. Only changes that are safe to lose in a crash are
@@ -67,7 +69,7 @@ struct TimerEntry {
 
 impl Timer {
     /// All timers, in the order in which they are polled.
-    const ALL: [Self; 19] = [
+    const ALL: [Self; 20] = [
         Self::StartupWait,
         Self::Liveness,
         Self::RetryDownMembers,
@@ -84,6 +86,7 @@ impl Timer {
         Self::ClockCheck,
         Self::Maintenance,
         Self::Quorums,
+        Self::Decisions,
         Self::Rumors,
         Self::DeferredPersist,
         Self::Status,
@@ -158,6 +161,9 @@ impl Timer {
                 },
                 poll: Core::poll_quorums,
             },
+            Self::Decisions => {
+                TimerEntry { deadline: |core| core.decisions.next_deadline(), poll: Core::poll_decisions }
+            }
             Self::Rumors => TimerEntry {
                 deadline: |core| core.rumors.next_deadline(&core.node),
                 poll: |core, env| core.rumors.poll(&mut core.node, &core.peers, &mut core.repair, env),
@@ -226,6 +232,10 @@ impl Core {
         self.with_batch_coordinator(env, |batches, cx| batches.poll(cx));
     }
 
+    pub(super) fn poll_decisions(&mut self, env: Env<'_>) {
+        self.with_decisions(env, |decisions, batches, cx| decisions.poll(batches, cx));
+    }
+
     fn poll_gc(&mut self, env: Env<'_>) {
         if !self.node.is_active_member() {
             return;
@@ -233,6 +243,9 @@ impl Core {
         // The GC bounds determine which tombstones and expired values may be garbage-collected. `poll_bounds`
         // returns true if it has recomputed them.
         if self.gc.poll_bounds(&mut self.node, &self.peers, &mut self.repair, env) {
+            if self.gc.have_all_members_synchronized() {
+                self.decisions.handle_synchronized(&mut self.node);
+            }
             // Drop the old records of removed members from the membership.
             let change = self.peers.gc_removal_records(&mut self.node);
             self.handle_optional_membership_change(change, env);

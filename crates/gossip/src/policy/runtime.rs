@@ -97,6 +97,9 @@ pub fn execute(runtime: &mut impl Runtime, action: Action) -> Result<(), Runtime
         Action::Purge { op, watermark, rows_max } => {
             runtime.run_store_step(|store| Some(store::purge(store, op, watermark, rows_max)))
         }
+        Action::SaveSlots { op, changes } => {
+            runtime.run_store_step(|store| store::save_slots(store, op, changes))
+        }
         Action::Maintain => runtime.run_store_step(store::maintain),
         Action::AwaitDurable { op, seq } => runtime.await_durable(op, seq),
         Action::Persist(meta) => runtime.save_meta(meta).map_err(RuntimeError::SaveMeta)?,

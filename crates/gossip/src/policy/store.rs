@@ -2,7 +2,7 @@
 //! results into events. `op` is the action's operation ID, which the event repeats.
 
 use model::{Entry, Hlc, Key};
-use storage::{BatchMergeOutcome, GcBounds, Store, StoreError};
+use storage::{BatchMergeOutcome, GcBounds, SlotRowChanges, Store, StoreError};
 
 use crate::core::Event;
 use crate::repair::session::LoadInput;
@@ -51,6 +51,14 @@ pub fn purge(store: &Store, op: u64, watermark: Hlc, rows_max: usize) -> Event {
     store
         .purge_tombstones(watermark, rows_max)
         .map_or_else(store_stopped_event, |step| Event::Purged { op, done: step.done })
+}
+
+/// Writes the votes on conditional writes. Returns an event only if the core waits for one, or if the write fails.
+pub fn save_slots(store: &Store, op: Option<u64>, changes: SlotRowChanges) -> Option<Event> {
+    match store.change_slot_rows(changes) {
+        Ok(()) => op.map(|op| Event::Stored { op, changed: Vec::new() }),
+        Err(error) => Some(store_stopped_event(error)),
+    }
 }
 
 /// Performs one step of the store's deferred maintenance. Returns an event only if the step fails.

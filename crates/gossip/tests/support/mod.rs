@@ -296,6 +296,9 @@ impl TestCluster {
                     let done = node.store.purge_tombstones(watermark, rows_max).unwrap().done;
                     follow_up_events.push(Event::Purged { op, done });
                 }
+                Action::SaveSlots { op, changes } => {
+                    follow_up_events.extend(gossip::policy::store::save_slots(&node.store, op, changes));
+                }
                 Action::Maintain => drop(node.store.maintain().unwrap()),
                 Action::AwaitDurable { op, seq } => node.durability_waiters.push((op, seq)),
                 Action::Persist(meta) | Action::PersistBestEffort(meta) => node.meta = *meta,

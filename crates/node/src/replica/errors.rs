@@ -19,6 +19,9 @@ pub(crate) fn to_service_error(error: &StoreError) -> ServiceError {
 pub fn write_limit_error(limit_error: WriteLimitError) -> ServiceError {
     match limit_error {
         WriteLimitError::ValueTooLarge { max, .. } => ServiceError::ValueTooLarge { limit_bytes: max },
+        WriteLimitError::TooLargeToDecide => {
+            ServiceError::TooLargeToDecide { limit_bytes: gossip::decisions::PROPOSAL_BYTES_MAX }
+        }
         WriteLimitError::InvalidTtl { .. } => ServiceError::BadTtl { reason: limit_error.to_string() },
         WriteLimitError::TooManySiblings { max, .. } => ServiceError::TooManySiblings { limit: max },
         WriteLimitError::ShortensUnreadSibling => ServiceError::ShortensUnreadSibling,

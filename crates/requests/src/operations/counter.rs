@@ -77,7 +77,8 @@ impl EntryEditor<'_> {
     /// Adds `amount` to this run's contribution for the current day.
     fn contribute(&self, entry: &mut Entry, amount: i128, ttl: Ttl) -> Result<(), OperationError> {
         let writer = match self.is_enabled(Rule::ContributionPerIncarnation) {
-            true => self.incarnation,
+            true if self.is_enabled(Rule::DecidedIncrementsHaveOwnContribution) => self.incarnation,
+            true => self.incarnation.min(self.incarnation.for_proposals()),
             false => WriterId(self.snapshot.node_writer),
         };
         self.contribute_as(writer, entry, amount, ttl)

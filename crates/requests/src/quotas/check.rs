@@ -10,7 +10,7 @@ use gossip::rules::{Rule, Rules};
 use model::{Action, Entry, Key, Kind, Sibling};
 use storage::{Totals, enclosing_prefixes, stored_bytes};
 
-use super::{Quota, QuotaTable};
+use super::{Quota, QuotaCounters, QuotaTable};
 use crate::WriteOp;
 use crate::coordinator::WriteLimitError;
 
@@ -105,6 +105,18 @@ impl QuotaTransaction {
         Ok(())
     }
 
+    /// Ends a transaction whose writes will be stored later.
+    pub(crate) fn into_reservation(self) -> QuotaReservation {
+        let uncommitted_bytes = self.uncommitted_bytes.into_inner();
+        let growth = uncommitted_bytes.into_iter().filter_map(|(index, bytes)| {
+            let counters = Arc::clone(&self.table.quotas.values().nth(index)?.counters);
+            let bytes = u64::try_from(bytes).ok()?;
+            counters.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
+            Some((counters, bytes))
+        });
+        QuotaReservation(growth.collect())
+    }
+
     fn applies_to(&self, kind: WriteKind) -> bool {
         kind == WriteKind::Value || !self.rules.is_enabled(Rule::RemovalsIgnoreQuotas)
     }
@@ -113,8 +125,7 @@ impl QuotaTransaction {
         if totals.keys == 0 && !self.rules.is_enabled(Rule::UsageIncludesTombstones) {
             return 0;
         }
-        totals
-            .bytes
+        (totals.bytes + quota.counters.reserved_bytes.load(Ordering::Relaxed))
             .saturating_add_signed(self.uncommitted_bytes.borrow().get(&quota.index).copied().unwrap_or(0))
     }
 
@@ -154,6 +165,17 @@ impl QuotaTransaction {
                 provisional_bytes.load(Ordering::Relaxed).saturating_add_signed(change.bytes),
                 Ordering::Relaxed,
             );
+        }
+    }
+}
+
+/// Growth that counts toward the usage of its quotas until this value is dropped.
+pub(crate) struct QuotaReservation(Vec<(Arc<QuotaCounters>, u64)>);
+
+impl Drop for QuotaReservation {
+    fn drop(&mut self) {
+        for (counters, bytes) in &self.0 {
+            counters.reserved_bytes.fetch_sub(*bytes, Ordering::Relaxed);
         }
     }
 }

@@ -16,7 +16,7 @@ use parking_lot::{Mutex, RwLock};
 use storage::{LIST_BYTES_MAX, ListingQuery, ListingRow, Seq, Store, StoreError, Tally, Totals};
 
 pub use self::check::QuotaCheck;
-pub(crate) use self::check::{QuotaTransaction, WriteKind};
+pub(crate) use self::check::{QuotaReservation, QuotaTransaction, WriteKind};
 
 const PAGE_ROWS: usize = 256;
 /// A load does this many steps of the recount itself, so that no write finds a small prefix uncounted.
@@ -55,6 +55,8 @@ struct QuotaCounters {
     refused_writes: AtomicU64,
     /// The net growth that was admitted while the tally was incomplete.
     provisional_bytes: AtomicU64,
+    /// The growth of the conditional writes that a majority is deciding.
+    reserved_bytes: AtomicU64,
 }
 
 impl Quota {

@@ -27,6 +27,7 @@
 //! | `scan` | full scans of an engine, including the parallel scan at startup |
 //! | `clean_stop` | the shutdown marker that lets the next start skip verification |
 //! | `saved_sketch`, `seal` | the sketch that a clean stop saves, and the proof that a saved file belongs to the store |
+//! | `slot_rows` | the votes on conditional writes |
 //! | `hints` | the entries that absent members have missed |
 //! | `conflicts` | counting and locating the keys that have more than one value |
 //! | `flush`, `flusher` | flushing, and group commit |
@@ -80,6 +81,7 @@ mod saved_sketch;
 mod scan;
 pub(crate) mod scrub;
 mod seal;
+mod slot_rows;
 mod snapshot;
 mod snapshot_page;
 mod tally;
@@ -120,6 +122,7 @@ pub use record::stored_bytes;
 pub use record_batch::{RecordBatch, RecordBatchBuilder};
 pub use replication_log::ReplicationLog;
 pub use scan::read_all;
+pub use slot_rows::SlotRowChanges;
 pub use snapshot::{SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, SnapshotId, StoreSnapshot};
 pub use snapshot_page::{SnapshotPage, SnapshotRow, UnverifiedRecord};
 pub use tally::{Tally, Totals, enclosing_prefixes};

@@ -113,7 +113,7 @@ fn build_rows(saved: &QuarantinedEntry, report: &RecoveredKey) -> Vec<ImportRow>
     // A later write to the key hides a removal or a TTL update from the listing.
     let has_other_changes = report.removed > 0 || report.ttl.is_some();
     if has_other_changes && items.iter().all(|item| matches!(item.change, Change::Value(_))) {
-        let dot = saved.entry.context().latest_dots().max();
+        let dot = saved.entry.context().latest_writes().max();
         items.extend(dot.map(|dot| QuarantinedItem::new(saved, Change::Update(dot))));
     }
     let build_row = |item: &QuarantinedItem| {

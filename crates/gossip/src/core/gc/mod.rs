@@ -21,6 +21,7 @@
 //! disable.
 
 mod evidence;
+mod open_slots;
 mod publish_timer;
 mod publishing;
 mod purging;
@@ -35,6 +36,7 @@ use rand::RngExt;
 use storage::GcBounds;
 
 use self::evidence::SyncEvidence;
+use self::open_slots::BlockedPublication;
 use self::publish_timer::PublishTimer;
 use super::Env;
 use super::local::LocalNode;
@@ -80,6 +82,10 @@ pub(super) struct GarbageCollector {
     publish_timer: PublishTimer,
     /// Whether a publication is waiting for the writes that it covers to be flushed to disk.
     is_publishing: bool,
+    blocked_publication: Option<BlockedPublication>,
+    /// Whether the last computation of the watermark has found that all members have synchronized since the last
+    /// reconfiguration.
+    have_all_members_synchronized: bool,
     /// When `advance_clock_if_far_ahead` last ran. That function keeps the hybrid logical clock moving while
     /// it is ahead of the wall clock.
     clock_advanced_at: Duration,
@@ -147,6 +153,11 @@ impl GarbageCollector {
         self.publications.get_for_version(node.membership_version, member).is_some()
     }
 
+    /// This is current only after [`Self::poll_bounds`] has returned true.
+    pub(super) fn have_all_members_synchronized(&self) -> bool {
+        self.have_all_members_synchronized
+    }
+
     /// Initializes the GC state when this node starts, which counts as a reconfiguration.
     pub(super) fn init(
         &mut self,
@@ -210,6 +221,9 @@ impl GarbageCollector {
             // A tombstone is *late* if it was collected without a rise of the watermark, so no purge was
             // queued for it.
             self.queue_purge_of_late_tombstones(env);
+        }
+        if let Some(timestamp) = self.take_unblocked_publication(node, env) {
+            self.flush_publication(timestamp, node, peers, repair, env);
         }
         std::mem::take(&mut self.needs_recompute) && self.recompute_gc_bounds(node, peers, repair, env)
     }
@@ -334,6 +348,7 @@ impl GarbageCollector {
             &self.publications,
             local_vector,
         );
+        self.have_all_members_synchronized = watermark_result.watermark.is_some();
         if self.watermark_blocker != watermark_result.blocker {
             self.watermark_blocker = watermark_result.blocker;
             node.status_dirty = true;

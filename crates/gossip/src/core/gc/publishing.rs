@@ -60,6 +60,20 @@ impl GarbageCollector {
             return;
         };
         self.publish_timer.record_publication(env.now);
+        if !self.block_if_slots_are_open(timestamp, node) {
+            self.flush_publication(timestamp, node, peers, repair, env);
+        }
+    }
+
+    /// Continues a publication once the store has all writes up to `timestamp`.
+    pub(super) fn flush_publication(
+        &mut self,
+        timestamp: Hlc,
+        node: &mut LocalNode,
+        peers: &Peers,
+        repair: &mut RepairScheduler,
+        env: Env<'_>,
+    ) {
         if !node.config.rules.is_enabled(Rule::PublishOnlyDurable) {
             return self.finish_publication(timestamp, node, peers, repair, env);
         }
@@ -104,7 +118,7 @@ impl GarbageCollector {
     }
 
     /// Builds this node's publication for `timestamp`.
-    fn publication_at(&self, timestamp: Hlc, node: &LocalNode) -> Publication {
+    pub(super) fn publication_at(&self, timestamp: Hlc, node: &LocalNode) -> Publication {
         let publications = &self.publications;
         let publication = Publication::new(
             node.meta.node,

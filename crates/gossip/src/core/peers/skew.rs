@@ -35,7 +35,9 @@ impl Peers {
         if writer.is_some_and(|writer| self.skews_ms.insert(writer, ahead_ms).is_some()) {
             return true;
         }
-        let member = self.peer_states.iter().find(|(_, peer)| writer.is_some() && peer.incarnation == writer);
+        let member = self.peer_states.iter().find(|(_, peer)| {
+            peer.incarnation.zip(writer).is_some_and(|(run, writer)| run.is_same_run(writer))
+        });
         if let Some((member, _)) = member {
             log_skew_warning(*member, ahead_ms, node);
         } else if !std::mem::replace(&mut self.peer_states.entry(from).or_default().relayed_skew_logged, true)

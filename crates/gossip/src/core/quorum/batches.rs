@@ -20,7 +20,7 @@ use crate::backoff::Backoff;
 use crate::capabilities::Capabilities;
 use crate::core::local::LocalNode;
 use crate::core::rumors::can_exchange_rumors;
-use crate::core::{Action, CoreResponse, PendingOp, QuorumBatch, ReplyId, ingest};
+use crate::core::{CoreResponse, PendingOp, QuorumBatch, ReplyId, ingest};
 use crate::quorum::{
     BatchEntries, BatchItems, BatchKeys, BatchRequest, GROUP_BYTES_MAX, KeyPage, QuorumError, write_bytes,
 };
@@ -454,6 +454,6 @@ impl PendingBatch {
             (BatchItems::Listing(_), [result]) => CoreResponse::Listing(result.map(|()| self.page.clone())),
             _ => CoreResponse::Batch(results),
         };
-        node.emit(Action::Respond { reply: self.batch.reply, response });
+        node.respond(self.batch.reply, response);
     }
 }

@@ -110,7 +110,7 @@ impl QuorumRequirement {
 /// * It is *unvalidated* (its disk may be a restored backup), and the replica has a higher watermark (the time up to
 ///   which every member has every write). The coordinator may then still have deleted values whose tombstones the
 ///   replica has garbage-collected, and a read would return them. An anti-entropy session will soon resolve the difference.
-pub(super) fn should_ignore_response(replica_watermark: Hlc, node: &LocalNode) -> bool {
+pub(in crate::core) fn should_ignore_response(replica_watermark: Hlc, node: &LocalNode) -> bool {
     let stability = &node.meta.stability;
     !node.can_serve_quorum()
         || (stability.cap_while_unvalidated.is_some() && stability.watermark < replica_watermark)

@@ -17,7 +17,7 @@
 mod availability;
 pub(super) mod batches;
 pub(super) mod coordinator;
-mod counting;
+pub(super) mod counting;
 mod delivery;
 pub(super) mod ranges;
 pub(super) mod replica;

@@ -228,6 +228,8 @@ pub struct Status {
     pub totals: RepairTotals,
     /// The progress of garbage collection.
     pub gc: GcStatus,
+    /// How conditional writes are decided.
+    pub decisions: DecisionStatus,
     /// The progress of this node's departure, if it is leaving.
     pub leaving: Option<LeavingStatus>,
     /// The time up to which this node's data is known to exist on at least one other member.
@@ -254,6 +256,18 @@ impl Status {
             _ => self.majority_repair.has_majority_data_as_of.filter(|_| self.has_complete_data),
         }
     }
+}
+
+/// How a member decides conditional writes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DecisionStatus {
+    /// Whether this node is the only member and has no open proposal, so that its own check is the majority's.
+    pub is_sole_voter: bool,
+    /// The names of the live members that are known to run the previous release. They check conditions by themselves.
+    pub outdated_members: Vec<String>,
+    /// The time since which this member's oldest slot has waited, if that is more than a second. An open slot stops garbage
+    /// collection.
+    pub slot_open_since: Option<Duration>,
 }
 
 /// The progress of garbage collection, and the member that holds it back.

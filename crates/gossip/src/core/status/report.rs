@@ -11,9 +11,12 @@ use api::RepairSession;
 use model::NodeId;
 
 use super::{
-    LastExchange, MajorityRepairStatus, MemberStatus, RemovedStatus, ResourceUsage, SessionStatus, Status,
+    DecisionStatus, LastExchange, MajorityRepairStatus, MemberStatus, RemovedStatus, ResourceUsage,
+    SessionStatus, Status,
 };
 use crate::clock::Now;
+use crate::core::decisions::coordinator::{KEYS_MAX, runs_previous_release};
+use crate::core::decisions::voter::PROMISES_MAX;
 use crate::core::joining::{NAME_CONFLICTS_MAX, PENDING_JOINS_MAX};
 use crate::core::peers::connections::ALTERNATE_ADDRESSES_MAX;
 use crate::core::peers::skew::UNKNOWN_WRITER_SKEWS_MAX;
@@ -87,6 +90,7 @@ impl Core {
             is_clock_ahead_of_a_peer: self.clock_check.is_ahead_of_a_peer(),
             membership_version: self.node.meta.membership.member_set_hash(),
             repairs: self.session_reports(&members, now.mono),
+            decisions: self.decision_status(&members),
             members,
             last_exchange: self.last_exchange(),
             majority_repair: self.majority_repair_status(),
@@ -110,6 +114,15 @@ impl Core {
             // A member is *behind* while it may lack data.
             recovered_after_all_members_were_behind: self.gc.has_recovered_from_all_behind(),
             store_error: self.node.store_error.clone(),
+        }
+    }
+
+    fn decision_status(&self, members: &[MemberStatus]) -> DecisionStatus {
+        let outdated = members.iter().filter(|member| runs_previous_release(member.id, &self.peers));
+        DecisionStatus {
+            is_sole_voter: self.decisions.is_sole_voter(&self.node),
+            outdated_members: outdated.map(|member| member.name.clone()).collect(),
+            slot_open_since: self.decisions.stuck_since(),
         }
     }
 
@@ -213,7 +226,7 @@ impl Core {
 
     /// Returns the size and the limit of each collection that can grow because of remote input. Tests and the
     /// simulator use this to check the limits.
-    pub fn resource_usage(&self) -> [ResourceUsage; 14] {
+    pub fn resource_usage(&self) -> [ResourceUsage; 16] {
         let usage = |name, count, limit| ResourceUsage { name, count, limit };
         // At most one session can be requested per node ID. `id_count` includes former members, because a
         // peer may be removed while a session with it is still requested.
@@ -245,6 +258,8 @@ impl Core {
             usage("awaited rumor responses", self.rumors.awaited_response_count(), AWAITED_RESPONSES_MAX),
             usage("pending quorum requests", self.quorums.pending_count(), PENDING_REQUESTS_MAX),
             usage("pending batches", self.batches.pending_count(), PENDING_BATCHES_MAX),
+            usage("keys that are being decided", self.decisions.key_count(), KEYS_MAX),
+            usage("promised ballots", self.decisions.promise_count(), PROMISES_MAX),
             usage("pending range requests", self.range_requests.pending_count(), PENDING_RANGES_MAX),
             usage("reads awaiting late responses", self.quorums.late_read_count(), LATE_READS_MAX),
         ]

@@ -11,7 +11,7 @@ use service::Author;
 use super::ChangeHistory;
 
 /// The default records nothing.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Recorder(Option<(Arc<ChangeHistory>, Author, Cause)>);
 
 /// The entry that a write is about to replace.

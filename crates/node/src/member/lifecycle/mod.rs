@@ -365,6 +365,7 @@ impl Node {
             written_keys: WrittenKeyQueue::default(),
             quorum_writes: Default::default(),
             write_reads: Default::default(),
+            decisions: Default::default(),
             monotonic_clock,
             status: status_rx,
             was_leaving: false.into(),

@@ -128,6 +128,7 @@ impl ProtocolDriver {
                 Some(event) = completion_rx.recv() => event,
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => Event::Wake,
                 Some(event) = events.recv() => event,
+                requests = member.decisions.take() => Event::Decide(requests),
                 keys = next_written_keys(&member, next_key_batch_at) => {
                     next_key_batch_at = Instant::now() + WRITE_BATCH_INTERVAL;
                     Event::LocalWrites { keys }

@@ -134,10 +134,11 @@ impl MemberService {
         options: &WriteOptions,
         cause: Cause,
     ) -> Result<AdmittedWrite, ServiceError> {
-        let serving =
+        let mut serving =
             self.member_for_write(Recorder::new(&self.node_state.changes, &options.author, cause))?;
         let quorum =
             serving.member.resolve_quorum(self.write_level(options), options.timeout, options.trace)?;
+        serving.is_majority = quorum.is_local_only() && quorum.consistency_level != HowMany::ONE;
         let in_flight_guard = serving.member.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
         let local_write = self.start_local_write(in_flight_guard);
         Ok(AdmittedWrite { serving, quorum, shortfall: Shortfall::default(), local_write })
@@ -182,6 +183,17 @@ pub(super) struct AdmittedWrite {
 }
 
 impl AdmittedWrite {
+    /// Keeps a write that mostly waits for other members from counting as latency.
+    pub fn without_timer(mut self) -> Self {
+        self.local_write.timer.discard();
+        self
+    }
+
+    /// Ends the local part of a write that the protocol has stored.
+    pub fn into_parts(self) -> (ServingMember, Quorum) {
+        (self.serving, self.quorum)
+    }
+
     pub fn is_local_only(&self) -> bool {
         self.quorum.is_local_only()
     }
@@ -297,6 +309,11 @@ impl MultiKeyWrite {
         written.is_changed |= updated.changed;
         self.held_bytes -= written.entry.take().map_or(0, |entry| entry.estimated_size());
         self.depend_on(updated.seq);
+    }
+
+    /// Adds the shortfall of the request's other writes.
+    pub fn add_shortfall(&mut self, shortfall: Shortfall) {
+        self.shortfall = self.shortfall.and(shortfall);
     }
 
     /// Makes the acknowledgement wait until the store's writes up to `seq` are durable.

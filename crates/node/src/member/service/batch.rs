@@ -1,7 +1,8 @@
 //! Executes batch requests.
 //!
 //! The operations run in order, and consecutive writes are applied in [groups](super::write_group). The batch then
-//! waits once for the disk and once for replication, rather than after each write.
+//! waits once for the disk and once for replication, rather than after each write. Consecutive conditional writes are
+//! [decided](super::decided_writes) together, before the next operation runs.
 
 use std::sync::Arc;
 
@@ -14,6 +15,7 @@ use service::{
 
 use super::MemberService;
 use super::admission::MultiKeyWrite;
+use super::decided_writes::{DecidedWrites, is_conditional};
 use super::quorum_batches::Replication;
 use super::write::{PlainWrite, to_put_op};
 use super::write_group::{AppliedWrites, GROUP_KEYS_MAX, KeyWrite, apply_group, fills_group};
@@ -56,12 +58,24 @@ async fn run_operations(
         return Ok((progress, None));
     }
     let options = WriteOptions { author, w, skips_read, timeout, trace, ..WriteOptions::default() };
-    let mut write =
-        service.read_and_admit(&options, operations.iter().filter_map(key_to_read)).await?.for_many_keys();
+    let needs_votes = service.needs_votes(&options);
+    let is_decided = |operation: &BatchOperation| needs_votes && is_conditional(operation);
+    let keys_to_read =
+        Vec::from_iter(operations.iter().filter(|operation| !is_decided(operation)).filter_map(key_to_read));
+    let mut write = service.read_and_admit(&options, keys_to_read).await?.for_many_keys();
+    let mut decided = DecidedWrites::new(service, &options);
     let member = Arc::clone(&write.serving.member);
     let mut admitted = Vec::new();
-    for (operation, count) in operations.into_iter().zip(1..) {
+    let mut operations = operations.into_iter().zip(1..).peekable();
+    while let Some((operation, count)) = operations.next() {
         match operation {
+            first if is_decided(&first) => {
+                progress.run_writes(&mut write, &mut admitted).await;
+                let others = std::iter::from_fn(|| operations.next_if(|(next, _)| is_decided(next)));
+                let run =
+                    Vec::from_iter(std::iter::once(first).chain(others.map(|(operation, _)| operation)));
+                progress.outcomes.extend(decided.run(run).await);
+            }
             BatchOperation::Put(request) => {
                 admitted.push(admit_put(service, &member, request).unwrap_or_else(KeyWrite::Refused))
             }
@@ -83,6 +97,7 @@ async fn run_operations(
         }
     }
     progress.run_writes(&mut write, &mut admitted).await;
+    write.add_shortfall(decided.shortfall);
     if let Err(error) = write.wait_durable().await {
         progress.fail_writes(|_| Some(error.clone()));
         return Ok((progress, None));
@@ -105,11 +120,7 @@ fn admit_put(
     member: &ActiveMember,
     mut request: PutRequest,
 ) -> Result<KeyWrite, ServiceError> {
-    service
-        .node_state
-        .supervisor
-        .disk_space
-        .admit_write(request.key.as_bytes().len() + request.value.len())?;
+    service.check_space_for_put(&request)?;
     let key = request.key.clone();
     let context = request.context.take();
     let conditions = std::mem::take(&mut request.options.conditions);

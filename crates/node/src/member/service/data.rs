@@ -8,33 +8,50 @@ use model::{Entry, HowMany, Key};
 use requests::reads::ReadPlan;
 use requests::{AccessKind, ServingSnapshot, WriteOp};
 use service::{
-    BatchRequest, BatchResponse, DeleteRequest, DeleteResponse, GetResponse, PendingUpdate, PutRequest,
-    PutResponse, RangeDeleteRequest, ReadOptions, ServiceError, Shortfall, UpdateRequest,
+    BatchOperation, BatchOutcome, BatchRequest, BatchResponse, DeleteRequest, DeleteResponse, GetResponse,
+    PendingUpdate, PutRequest, PutResponse, RangeDeleteRequest, ReadOptions, ServiceError, Shortfall,
+    UpdateRequest,
 };
 
+use super::decided_writes::unexpected_outcome;
 use super::quorum::ReadResult;
 use super::write::to_put_op;
 use super::{MemberService, ServingMember, batch, range_delete};
-use crate::member::state::ActiveMember;
 use crate::member::state::latency::RequestTimer;
 use crate::replica::{LocalRead, operations};
 
 impl MemberService {
     pub async fn put(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
-        self.node_state
-            .supervisor
-            .disk_space
-            .admit_write(request.key.as_bytes().len() + request.value.len())?;
+        if request.options.conditions.is_empty() || !self.needs_votes(&request.options) {
+            return self.put_locally(request).await;
+        }
+        match self.decide_write(BatchOperation::Put(request)).await? {
+            (BatchOutcome::Put(response), shortfall) => Ok(PutResponse { shortfall, ..response }),
+            _ => Err(unexpected_outcome()),
+        }
+    }
+
+    /// Like [`Self::put`], but this node checks any conditions by itself.
+    pub(super) async fn put_locally(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
+        self.check_space_for_put(&request)?;
         let (key, context) = (request.key.clone(), request.context.clone());
         let options = request.options.clone();
-        let respond =
-            |member: &ActiveMember, created, entry: &Entry| member.build_put_response(&key, created, entry);
+        let respond = |serving: &ServingMember, effect, entry: &Entry| {
+            serving.put_response(&key, !options.conditions.is_empty(), effect, entry)
+        };
         let (response, shortfall) =
             self.write(&key, context.as_deref(), &options, to_put_op(request), respond).await?;
         Ok(PutResponse { shortfall, ..response })
     }
 
-    pub async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
+    pub(super) fn check_space_for_put(&self, request: &PutRequest) -> Result<(), ServiceError> {
+        self.node_state.supervisor.disk_space.admit_write(request.key.as_bytes().len() + request.value.len())
+    }
+
+    pub async fn get(&self, key: Key, mut options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
+        if options.r == HowMany::Linearizable {
+            options.r = Box::pin(self.settle_for_read(&key, options.timeout)).await?;
+        }
         // `member` is this node's state as a cluster member. `watermark` is the time up to which every member
         // has every write.
         let ServingMember { member, snapshot: ServingSnapshot { watermark, .. }, .. } =
@@ -94,8 +111,24 @@ impl MemberService {
     }
 
     pub async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
+        if request.options.conditions.is_empty() || !self.needs_votes(&request.options) {
+            return self.delete_locally(request).await;
+        }
+        match self.decide_write(BatchOperation::Delete(request)).await? {
+            (BatchOutcome::Delete(response), shortfall) => Ok(DeleteResponse { shortfall, ..response }),
+            _ => Err(unexpected_outcome()),
+        }
+    }
+
+    /// Like [`Self::delete`], but this node checks any conditions by itself.
+    pub(super) async fn delete_locally(
+        &self,
+        request: DeleteRequest,
+    ) -> Result<DeleteResponse, ServiceError> {
         let DeleteRequest { key, context, options } = request;
-        let respond = |member: &ActiveMember, _, entry: &Entry| member.build_delete_response(&key, entry);
+        let respond = |serving: &ServingMember, effect, entry: &Entry| {
+            serving.delete_response(&key, !options.conditions.is_empty(), effect, entry)
+        };
         let (response, shortfall) =
             self.write(&key, context.as_deref(), &options, WriteOp::Delete, respond).await?;
         Ok(DeleteResponse { shortfall, ..response })

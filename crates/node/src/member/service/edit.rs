@@ -85,22 +85,27 @@ fn try_edit_group<'a, I, T>(
                 recorder.record(key, replaced, &updated.entry);
                 Ok((effect, updated))
             })),
-            Err(WriteRejection::LimitExceeded(error)) => results.push(Err(write_limit_error(error))),
-            Err(WriteRejection::ConditionFailed(stored)) => {
-                results.push(Err(member.condition_failed_error(key, &stored)));
-            }
-            // This error makes clients and followers repeat the write at another node.
-            Err(WriteRejection::ContextNotReplicated) => {
-                let reason = "it has not received the value that the context token covers yet; use the node that \
-                              issued the token, or read the key again";
-                results.push(Err(ServiceError::NotReady { reason: reason.into() }));
-            }
             Err(WriteRejection::NeedsReservation(required)) => {
                 return Ok(Attempt { results, needed_reservation: Some(required) });
             }
+            Err(rejection) => results.push(Err(rejection_error(member, key, rejection))),
         }
     }
     Ok(Attempt { results, needed_reservation: None })
+}
+
+pub(super) fn rejection_error(member: &ActiveMember, key: &Key, rejection: WriteRejection) -> ServiceError {
+    match rejection {
+        WriteRejection::LimitExceeded(error) => write_limit_error(error),
+        WriteRejection::ConditionFailed(stored) => member.condition_failed_error(key, &stored),
+        // This error makes clients and followers repeat the write at another node.
+        WriteRejection::ContextNotReplicated => {
+            let reason = "it has not received the value that the context token covers yet; use the node that \
+                          issued the token, or read the key again";
+            ServiceError::NotReady { reason: reason.into() }
+        }
+        WriteRejection::NeedsReservation(required) => ServiceError::Internal { reason: required.to_string() },
+    }
 }
 
 /// Lends a write coordinator to `write`.

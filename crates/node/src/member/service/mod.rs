@@ -6,6 +6,9 @@ mod admin;
 mod admission;
 mod batch;
 mod data;
+mod decided_transaction;
+mod decided_writes;
+mod decision;
 mod edit;
 mod followers;
 mod history;
@@ -35,6 +38,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use http_api::ClientDrain;
+use model::Dot;
 use parking_lot::Mutex;
 use requests::{AccessKind, ServingSnapshot};
 use service::ServiceError;
@@ -69,6 +73,15 @@ pub(crate) struct ServingMember {
     pub member: Arc<ActiveMember>,
     pub snapshot: ServingSnapshot,
     pub recorder: Recorder,
+    /// Whether this node's own check of a condition is the majority's, because it is the only member.
+    pub is_majority: bool,
+}
+
+impl ServingMember {
+    /// Returns the fencing token of a conditional write that this node has checked by itself.
+    fn fence(&self, is_conditional: bool, write: Option<Dot>) -> Option<u64> {
+        if is_conditional && self.is_majority { write.map(|dot| dot.hlc.as_u64()) } else { None }
+    }
 }
 
 impl MemberService {
@@ -119,7 +132,12 @@ impl MemberService {
         }
         let snapshot = requests::serving_snapshot(&member.status.borrow(), access, member.limits.rules);
         snapshot
-            .map(|snapshot| ServingMember { member, snapshot, recorder: Recorder::default() })
+            .map(|snapshot| ServingMember {
+                member,
+                snapshot,
+                recorder: Recorder::default(),
+                is_majority: false,
+            })
             .ok_or_else(|| self.not_ready_error())
     }
 

@@ -71,7 +71,7 @@ impl MemberService {
 
     async fn remove_quota(&self, prefix: Vec<u8>) -> Result<(), ServiceError> {
         let conditions = Preconditions { if_match: Some(Tags::Any), ..Preconditions::default() };
-        let options = WriteOptions { conditions, ..WriteOptions::default() };
+        let options = WriteOptions { conditions, checks_locally: true, ..WriteOptions::default() };
         match self.write(&storage_key(&prefix)?, None, &options, WriteOp::Delete, |_, _, _| ()).await {
             Err(ServiceError::ConditionFailed { .. }) => return Err(ServiceError::NoSuchQuota),
             result => result?,

@@ -1,10 +1,38 @@
 //! Builds the responses to writes.
 
 use model::{Dot, Entry, Key, Kind, Sibling};
+use requests::PlainWriteEffect;
 use requests::context_tokens::context_after_write;
 use service::{DeleteResponse, PutResponse, ServiceError};
 
+use super::ServingMember;
 use crate::member::state::ActiveMember;
+
+impl ServingMember {
+    /// Builds the response to a PUT that this node has applied by itself.
+    pub(super) fn put_response(
+        &self,
+        key: &Key,
+        is_conditional: bool,
+        effect: PlainWriteEffect,
+        entry: &Entry,
+    ) -> PutResponse {
+        let fence = self.fence(is_conditional, Some(effect.dot));
+        PutResponse { fence, ..self.member.build_put_response(key, effect.created, entry) }
+    }
+
+    /// Like [`Self::put_response`], for a DELETE. One that has found nothing to remove has not used its dot.
+    pub(super) fn delete_response(
+        &self,
+        key: &Key,
+        is_conditional: bool,
+        effect: PlainWriteEffect,
+        entry: &Entry,
+    ) -> DeleteResponse {
+        let fence = self.fence(is_conditional && entry.context().covers(effect.dot), Some(effect.dot));
+        DeleteResponse { fence, ..self.member.build_delete_response(key, entry) }
+    }
+}
 
 impl ActiveMember {
     /// Returns the hash of the current membership. Each context token includes it.
@@ -20,7 +48,9 @@ impl ActiveMember {
         let written_sibling = entry
             .siblings()
             .iter()
-            .filter(|sibling| sibling.dot().writer == self.incarnation && sibling.kind() == Kind::Plain)
+            .filter(|sibling| {
+                sibling.dot().writer.is_same_run(self.incarnation) && sibling.kind() == Kind::Plain
+            })
             .max_by_key(|sibling| sibling.dot());
         PutResponse {
             created,

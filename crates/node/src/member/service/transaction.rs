@@ -13,6 +13,7 @@ use service::{
 };
 use storage::{Seq, StoreError, UpdateError, UpdateOutcome};
 
+use super::decided_transaction::decided_keys;
 use super::edit::{reserve_clock, with_coordinator};
 use super::update::record_removals;
 use super::{MemberService, ServingMember};
@@ -52,6 +53,27 @@ struct Committed<'k> {
 
 impl MemberService {
     pub async fn start_transaction(
+        &self,
+        request: TransactionRequest<'_>,
+        keys: &BTreeSet<&Key>,
+        collector: &mut dyn OutcomeCollector,
+    ) -> Result<PendingTransaction, TransactionError> {
+        let decided_keys = decided_keys(request.steps);
+        if !decided_keys.is_empty() {
+            let options =
+                WriteOptions { author: request.author.clone(), w: request.w, ..WriteOptions::default() };
+            if self.needs_votes(&options)
+                && let Some(pending) =
+                    Box::pin(self.decide_transaction(&request, &options, &decided_keys, collector)).await?
+            {
+                return Ok(pending);
+            }
+        }
+        self.start_local_transaction(request, keys, collector).await
+    }
+
+    /// Like [`Self::start_transaction`], but this node's entries determine all outcomes.
+    pub(super) async fn start_local_transaction(
         &self,
         request: TransactionRequest<'_>,
         keys: &BTreeSet<&Key>,
@@ -163,7 +185,7 @@ impl MemberService {
         }
         for (key, operation, number) in applied {
             if let Some(updated) = updates.get(key) {
-                record_removals(serving, key, &operation, number, updated);
+                record_removals(serving, key, &operation, number, &updated.entry, updated.changed);
             }
         }
         // A transaction that wrote nothing may still have read writes that are not durable yet.

@@ -2,18 +2,20 @@
 
 use std::time::{Duration, Instant};
 
-use futures_util::FutureExt;
+use futures_util::future::try_join_all;
+use futures_util::{FutureExt, TryFutureExt};
 use history::removals::{Target, fingerprint};
 use model::{Action, Condition, Entry, Key, Operation, ValueType};
 use requests::operations::EntryEditor;
 use service::{
-    BatchOutcome, KeyState, PendingUpdate, PendingUpdates, ServiceError, UpdateRequest, UpdateResponse,
-    UpdatesRequest, WriteOptions,
+    BatchOperation, BatchOutcome, KeyState, PendingUpdate, PendingUpdates, ServiceError, Shortfall,
+    UpdateRequest, UpdateResponse, UpdatesRequest, WriteOptions,
 };
 use storage::{PerKey, Seq, UpdateOutcome};
 use tokio::task::coop::consume_budget;
 
 use super::admission::MultiKeyWrite;
+use super::decided_writes::DecidedWrites;
 use super::edit::{Edit, edit_key};
 use super::write_group::{AppliedWrites, KeyWrite, apply_group};
 use super::{MemberService, ServingMember};
@@ -25,6 +27,19 @@ const LOCK_TIME_MAX: Duration = Duration::from_secs(1);
 
 impl MemberService {
     pub(super) async fn start_write(&self, request: UpdateRequest) -> Result<PendingUpdate, ServiceError> {
+        if !request.is_conditional() || !self.needs_votes(&request.options) {
+            return self.start_local_update(request).await;
+        }
+        let (outcome, shortfall) = self.decide_write(BatchOperation::Update(request)).await?;
+        let acknowledgement = Some(std::future::ready(Ok(shortfall)).boxed());
+        Ok(PendingUpdate { response: to_update_response(outcome)?, acknowledgement, memory: None })
+    }
+
+    /// Like [`Self::start_write`], but this node's entry determines the outcome.
+    pub(super) async fn start_local_update(
+        &self,
+        request: UpdateRequest,
+    ) -> Result<PendingUpdate, ServiceError> {
         let memory = self.reserve_for_replication(&request.key, &request.options).await?;
         let write = self.abort_on_disk_hang(self.read_and_admit(&request.options, [&request.key])).await?;
         let (response, updated) =
@@ -67,8 +82,50 @@ impl MemberService {
     pub async fn start_updates(&self, request: UpdatesRequest) -> Result<PendingUpdates, ServiceError> {
         let UpdatesRequest { author, w, updates } = request;
         let options = WriteOptions { author, w, ..WriteOptions::default() };
+        if updates.iter().any(UpdateRequest::is_conditional) && self.needs_votes(&options) {
+            return self
+                .abort_on_disk_hang(Box::pin(self.start_mixed_updates(&options, updates)).map(Ok))
+                .await;
+        }
+        self.start_local_updates(&options, updates).await
+    }
+
+    /// Runs the consecutive updates that a majority decides together, and likewise the others.
+    async fn start_mixed_updates(
+        &self,
+        options: &WriteOptions,
+        updates: Vec<UpdateRequest>,
+    ) -> PendingUpdates {
+        let mut decided = DecidedWrites::new(self, options);
+        let mut responses = Vec::with_capacity(updates.len());
+        let mut acknowledgements = Vec::new();
+        for run in updates.chunk_by(|a, b| a.is_conditional() == b.is_conditional()) {
+            if run.iter().any(UpdateRequest::is_conditional) {
+                let outcomes = decided.run(run.iter().cloned().map(BatchOperation::Update).collect()).await;
+                responses.extend(outcomes.into_iter().map(|outcome| outcome.and_then(to_update_response)));
+                continue;
+            }
+            match self.start_local_updates(options, run.to_vec()).await {
+                Ok(pending) => {
+                    responses.extend(pending.responses);
+                    acknowledgements.extend(pending.acknowledgement);
+                }
+                Err(error) => responses.extend(run.iter().map(|_| Err(error.clone()))),
+            }
+        }
+        let shortfall = self.record_shortfall(decided.shortfall);
+        let acknowledgement = try_join_all(acknowledgements)
+            .map_ok(move |others| others.into_iter().fold(shortfall, Shortfall::and));
+        PendingUpdates { responses, acknowledgement: Some(acknowledgement.boxed()) }
+    }
+
+    async fn start_local_updates(
+        &self,
+        options: &WriteOptions,
+        updates: Vec<UpdateRequest>,
+    ) -> Result<PendingUpdates, ServiceError> {
         let keys = Vec::from_iter(updates.iter().map(|update| &update.key));
-        let write = self.abort_on_disk_hang(self.read_and_admit(&options, keys)).await?;
+        let write = self.abort_on_disk_hang(self.read_and_admit(options, keys)).await?;
         let writes: Vec<KeyWrite> = updates.into_iter().map(|update| self.admit_update(update)).collect();
         if !write.is_local_only() {
             let mut write = write.for_many_keys();
@@ -196,11 +253,20 @@ pub(super) fn finish_updates(
 ) {
     for (request, response) in requests.iter().zip(&*responses) {
         if let Ok(outcome) = &response.outcome {
-            record_removals(serving, &request.key, &request.operation, outcome.number, updated);
+            record_removals(
+                serving,
+                &request.key,
+                &request.operation,
+                outcome.number,
+                &updated.entry,
+                updated.changed,
+            );
         }
     }
     if let Some((request, response)) = requests.iter().zip(responses).next_back() {
         response.key_state = serving.member.describe_key(request, &updated.entry);
+        response.key_state.fence =
+            serving.fence(request.is_conditional() && updated.changed, response.key_state.dot);
     }
 }
 
@@ -210,12 +276,13 @@ pub(super) fn record_removals(
     key: &Key,
     operation: &Operation,
     number: i64,
-    updated: &UpdateOutcome,
+    entry: &Entry,
+    is_changed: bool,
 ) {
     let record = |target| {
         if number > 0 || operation.condition == Condition::Always {
-            let latest = updated.entry.context().max_timestamp();
-            let stamp = if updated.changed { latest } else { serving.member.removal_stamp(latest) };
+            let latest = entry.context().max_timestamp();
+            let stamp = if is_changed { latest } else { serving.member.removal_stamp(latest) };
             serving.recorder.record_removal(key, target, number > 0, stamp);
         }
     };
@@ -231,7 +298,7 @@ pub(super) fn record_removals(
 }
 
 impl ActiveMember {
-    fn describe_key(&self, request: &UpdateRequest, entry: &Entry) -> KeyState {
+    pub(super) fn describe_key(&self, request: &UpdateRequest, entry: &Entry) -> KeyState {
         if !request.describes_key {
             return KeyState::default();
         }
@@ -259,6 +326,6 @@ impl ActiveMember {
 
     /// Returns the ID of this node's last write to an entry, or else of the entry's last write.
     pub(super) fn last_write(&self, entry: &Entry) -> Option<model::Dot> {
-        entry.context().latest_dots().max_by_key(|dot| (dot.writer == self.incarnation, dot.hlc))
+        entry.context().latest_writes().max_by_key(|dot| (dot.writer.is_same_run(self.incarnation), dot.hlc))
     }
 }

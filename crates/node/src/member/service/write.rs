@@ -22,10 +22,10 @@ use crate::replica::errors::to_service_error;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl MemberService {
-    /// Applies a client's write if its preconditions hold, and waits until it is durable on as many members
+    /// Applies a client's write if its preconditions hold on this node, and waits until it is durable on as many members
     /// as `options` requires.
     ///
-    /// `respond` builds the result from this node's member state, whether the write created the key, and the
+    /// `respond` builds the result from this node's member state, the effect of the write, and the
     /// resulting entry. It runs before the wait, so that waiting writes do not hold their entries.
     pub(crate) async fn write<T>(
         &self,
@@ -33,7 +33,7 @@ impl MemberService {
         context_token: Option<&str>,
         options: &WriteOptions,
         op: WriteOp,
-        respond: impl FnOnce(&ActiveMember, bool, &Entry) -> T,
+        respond: impl FnOnce(&ServingMember, PlainWriteEffect, &Entry) -> T,
     ) -> Result<(T, Shortfall), ServiceError> {
         // Any other write leaves only its own value, which the front end has charged to its budget. It replaces
         // the values of the replicas too, so it must read them.
@@ -51,7 +51,7 @@ impl MemberService {
                 edit_key(&write.serving, key, |stored, editor| plain.apply(stored, editor)).await?;
             plain.record_removal(&write.serving, key, effect);
             write.announce(key, &updated);
-            let response = respond(&write.serving.member, effect.created, &updated.entry);
+            let response = respond(&write.serving, effect, &updated.entry);
             if !write.needs_replicas(&updated) {
                 updated.entry = Entry::default();
             }
@@ -115,9 +115,17 @@ impl PlainWrite {
     /// Records a delete that the store has accepted, even if the key was absent.
     pub fn record_removal(&self, serving: &ServingMember, key: &Key, effect: PlainWriteEffect) {
         if matches!(self.op, WriteOp::Delete) {
-            serving.recorder.record_removal(key, Target::Key, !effect.created, effect.dot.hlc);
+            record_delete(serving, key, effect);
         }
     }
+
+    pub fn is_conditional(&self) -> bool {
+        !self.conditions.is_empty()
+    }
+}
+
+pub(super) fn record_delete(serving: &ServingMember, key: &Key, effect: PlainWriteEffect) {
+    serving.recorder.record_removal(key, Target::Key, !effect.created, effect.dot.hlc);
 }
 
 pub(crate) fn to_put_op(request: PutRequest) -> WriteOp {

@@ -108,12 +108,14 @@ fn plan_group(writes: &[KeyWrite]) -> Vec<(&Key, Step<'_>)> {
     steps
 }
 
-/// A failed precondition rejects a whole edit, so only the first update of a run may have one.
+/// A failed precondition rejects a whole edit, and only the last update of a run gets a fencing token, so an update with a
+/// precondition forms no run.
 fn continues_run(previous: &KeyWrite, next: &KeyWrite) -> bool {
-    previous
-        .as_update()
-        .zip(next.as_update())
-        .is_some_and(|(previous, next)| previous.key == next.key && next.options.conditions.is_empty())
+    previous.as_update().zip(next.as_update()).is_some_and(|(previous, next)| {
+        previous.key == next.key
+            && previous.options.conditions.is_empty()
+            && next.options.conditions.is_empty()
+    })
 }
 
 impl Step<'_> {
@@ -134,14 +136,18 @@ impl Effect<'_> {
             Self::Plain(write, effect) => {
                 write.record_removal(serving, key, effect);
                 PerKey::from([match write.op {
-                    WriteOp::Put { .. } => BatchOutcome::Put(serving.member.build_put_response(
+                    WriteOp::Put { .. } => BatchOutcome::Put(serving.put_response(
                         key,
-                        effect.created,
+                        write.is_conditional(),
+                        effect,
                         &updated.entry,
                     )),
-                    WriteOp::Delete => {
-                        BatchOutcome::Delete(serving.member.build_delete_response(key, &updated.entry))
-                    }
+                    WriteOp::Delete => BatchOutcome::Delete(serving.delete_response(
+                        key,
+                        write.is_conditional(),
+                        effect,
+                        &updated.entry,
+                    )),
                 }])
             }
             Self::Run(requests, mut responses) => {

@@ -4,6 +4,7 @@
 //! and has opened its store.
 
 pub mod damage;
+pub mod decisions;
 pub mod drill;
 pub mod fleet;
 pub mod foreign_seeds;
@@ -36,6 +37,7 @@ use tokio::sync::{Mutex, mpsc, watch};
 use transport::Transport;
 
 use self::damage::DamageTracker;
+use self::decisions::DecisionQueue;
 use self::drill::DrillController;
 use self::fleet::Fleet;
 use self::foreign_seeds::ForeignSeeds;
@@ -74,6 +76,7 @@ pub struct ActiveMember {
     pub written_keys: WrittenKeyQueue,
     pub quorum_writes: QuorumWriteQueue,
     pub write_reads: WriteReadQueue,
+    pub decisions: DecisionQueue,
     /// Supplies the protocol's monotonic time.
     pub monotonic_clock: MonotonicClock,
     /// The latest status published by the protocol thread.
@@ -323,6 +326,7 @@ pub fn initial_status(meta: &Meta) -> Status {
         session_failures: BTreeMap::new(),
         totals: api::RepairTotals::default(),
         gc: GcStatus::default(),
+        decisions: gossip::core::DecisionStatus::default(),
         leaving: None,
         // The time up to which this node's data is known to exist on another member.
         replicated_bound: ReplicatedBound::default(),

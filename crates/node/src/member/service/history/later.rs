@@ -64,7 +64,7 @@ impl Reversal for KeyUndo {
         let had_later_value = self.was_deleted_again
             || self.removed.contains(&Target::Expiry)
             || (self.heeds_tombstone
-                && !stored.context().latest_dots().all(|dot| after.context().covers(dot)));
+                && !stored.context().latest_writes().all(|dot| after.context().covers(dot)));
         let removed = RemovedLater {
             key: self.removed.contains(&Target::Key) || (had_later_value && visibility.count(stored) == 0),
             name: &|name| self.removed.contains(&Target::Name(fingerprint(name))),

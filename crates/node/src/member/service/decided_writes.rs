@@ -1,0 +1,200 @@
+//! Executes the puts, deletes and updates that a majority decides, whether they come alone, in a batch or in a pipeline.
+
+use requests::WriteOp;
+use requests::decided::{DecidedEdit, DecidedEffect};
+use service::{
+    BatchOperation, BatchOutcome, DeleteResponse, KeyState, PutResponse, ServiceError, Shortfall,
+    UpdateResponse, WriteOptions,
+};
+
+use super::MemberService;
+use super::decision::{Decided, PendingDecision};
+use super::edit::rejection_error;
+use super::update::record_removals;
+use super::write::{record_delete, to_put_op};
+use crate::replica::errors::operation_error;
+
+type WriteResult = Result<(BatchOutcome, Shortfall), ServiceError>;
+
+/// Returns whether an operation is one that a majority decides, unless its level is local.
+pub(super) fn is_conditional(operation: &BatchOperation) -> bool {
+    match operation {
+        BatchOperation::Put(request) => !request.options.conditions.is_empty(),
+        BatchOperation::Delete(request) => !request.options.conditions.is_empty(),
+        BatchOperation::Update(request) => request.is_conditional(),
+        BatchOperation::Get(..) => false,
+    }
+}
+
+fn options_of(operation: &mut BatchOperation) -> Option<&mut WriteOptions> {
+    match operation {
+        BatchOperation::Put(request) => Some(&mut request.options),
+        BatchOperation::Delete(request) => Some(&mut request.options),
+        BatchOperation::Update(request) => Some(&mut request.options),
+        BatchOperation::Get(..) => None,
+    }
+}
+
+pub(super) fn unexpected_outcome() -> ServiceError {
+    ServiceError::Internal { reason: "a write has the outcome of another kind".into() }
+}
+
+/// Decides the conditional writes of one batch or pipeline.
+pub(super) struct DecidedWrites<'a> {
+    service: &'a MemberService,
+    /// The options of all writes, apart from their conditions.
+    options: &'a WriteOptions,
+    /// Whether a write has found no majority. The later ones then fail at once, so that their timeouts do not add up.
+    lacks_majority: bool,
+    pub shortfall: Shortfall,
+}
+
+impl<'a> DecidedWrites<'a> {
+    pub fn new(service: &'a MemberService, options: &'a WriteOptions) -> Self {
+        Self { service, options, lacks_majority: false, shortfall: Shortfall::default() }
+    }
+
+    /// Decides consecutive writes together. Those of one key take effect in order.
+    pub async fn run(&mut self, operations: Vec<BatchOperation>) -> Vec<Result<BatchOutcome, ServiceError>> {
+        let mut started = Vec::with_capacity(operations.len());
+        for mut operation in operations {
+            if let Some(options) = options_of(&mut operation) {
+                *options = WriteOptions {
+                    conditions: std::mem::take(&mut options.conditions),
+                    ..self.options.clone()
+                };
+            }
+            let pending = match self.lacks_majority {
+                true => Err(ServiceError::Undecided),
+                false => self.service.start_decided_write(&operation).await,
+            };
+            self.lacks_majority |= matches!(pending, Err(ServiceError::Overloaded));
+            started.push((operation, pending));
+        }
+        let mut outcomes = Vec::with_capacity(started.len());
+        for (operation, pending) in started {
+            let result = match pending {
+                Ok(pending) => self.service.finish_decided_write(operation, pending).await,
+                Err(error) => Err(error),
+            };
+            self.lacks_majority |=
+                matches!(result, Err(ServiceError::Undecided | ServiceError::OutcomeUnknown));
+            outcomes.push(result.map(|(outcome, shortfall)| {
+                self.shortfall = self.shortfall.and(shortfall);
+                outcome
+            }));
+        }
+        outcomes
+    }
+}
+
+impl MemberService {
+    /// Decides a single write.
+    pub(super) async fn decide_write(&self, operation: BatchOperation) -> WriteResult {
+        // This future is large, so boxing it keeps the future of a plain write small.
+        let decision = Box::pin(async {
+            let pending = self.start_decided_write(&operation).await?;
+            self.finish_decided_write(operation, pending).await
+        });
+        let (outcome, shortfall) = self.abort_on_disk_hang(decision).await?;
+        Ok((outcome, self.record_shortfall(shortfall)))
+    }
+
+    async fn start_decided_write(&self, operation: &BatchOperation) -> Result<PendingDecision, ServiceError> {
+        let (key, op, context_token, options) = match operation {
+            BatchOperation::Put(request) => {
+                self.check_space_for_put(request)?;
+                (&request.key, to_put_op(request.clone()), &request.context, &request.options)
+            }
+            BatchOperation::Delete(request) => {
+                (&request.key, WriteOp::Delete, &request.context, &request.options)
+            }
+            BatchOperation::Update(request) => {
+                self.check_space_for_operation(&request.key, &request.operation)?;
+                let edit = DecidedEdit::Operations(vec![request.operation.clone()]);
+                return self.start_decision(&request.key, &request.options, |_| Ok(edit)).await;
+            }
+            BatchOperation::Get(..) => return Err(unexpected_outcome()),
+        };
+        self.start_decision(key, options, |member| {
+            let decode = |text: &String| member.replica.decode_context_token(key, text);
+            Ok(DecidedEdit::Plain(op, context_token.as_ref().map(decode).transpose()?))
+        })
+        .await
+    }
+
+    async fn finish_decided_write(&self, operation: BatchOperation, pending: PendingDecision) -> WriteResult {
+        match self.finish_decision(pending).await? {
+            Some(decided) => to_response(&operation, decided),
+            None => Box::pin(self.check_locally(operation)).await,
+        }
+    }
+
+    /// Its shortfall is counted twice in a batch, which happens only while the members change.
+    async fn check_locally(&self, operation: BatchOperation) -> WriteResult {
+        match operation {
+            BatchOperation::Put(request) => self
+                .put_locally(request)
+                .await
+                .map(|response| (BatchOutcome::Put(response.clone()), response.shortfall)),
+            BatchOperation::Delete(request) => self
+                .delete_locally(request)
+                .await
+                .map(|response| (BatchOutcome::Delete(response.clone()), response.shortfall)),
+            BatchOperation::Update(request) => {
+                let (response, shortfall) = self.start_local_update(request).await?.finish().await?;
+                Ok((BatchOutcome::Update(response), shortfall))
+            }
+            BatchOperation::Get(..) => Err(unexpected_outcome()),
+        }
+    }
+}
+
+fn to_response(operation: &BatchOperation, decided: Decided) -> WriteResult {
+    let fence = decided.fence();
+    let is_changed = decided.result.is_changed();
+    let Decided { serving, result, shortfall } = decided;
+    let member = &serving.member;
+    let entry = &result.after;
+    let outcome = match (operation, result.effect) {
+        (BatchOperation::Put(request), Err(rejection)) => {
+            return Err(rejection_error(member, &request.key, rejection));
+        }
+        (BatchOperation::Delete(request), Err(rejection)) => {
+            return Err(rejection_error(member, &request.key, rejection));
+        }
+        (BatchOperation::Update(request), Err(rejection)) => {
+            return Err(rejection_error(member, &request.key, rejection));
+        }
+        (BatchOperation::Put(request), Ok(DecidedEffect::Plain(effect))) => BatchOutcome::Put(PutResponse {
+            fence,
+            ..member.build_put_response(&request.key, effect.created, entry)
+        }),
+        (BatchOperation::Delete(request), Ok(DecidedEffect::Plain(effect))) => {
+            record_delete(&serving, &request.key, effect);
+            BatchOutcome::Delete(DeleteResponse {
+                fence,
+                ..member.build_delete_response(&request.key, entry)
+            })
+        }
+        (BatchOperation::Update(request), Ok(DecidedEffect::Operations(mut outcomes))) => {
+            let outcome = outcomes.pop().ok_or_else(unexpected_outcome)?.map_err(operation_error);
+            if let Ok(outcome) = &outcome {
+                record_removals(
+                    &serving,
+                    &request.key,
+                    &request.operation,
+                    outcome.number,
+                    entry,
+                    is_changed,
+                );
+            }
+            BatchOutcome::Update(UpdateResponse {
+                outcome,
+                key_state: KeyState { fence, ..member.describe_key(request, entry) },
+            })
+        }
+        _ => return Err(unexpected_outcome()),
+    };
+    Ok((outcome, shortfall))
+}

@@ -1,0 +1,202 @@
+//! Has a majority decide a request on one key, and waits for the result. The protocol thread runs the rounds.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use command::test_timeouts::response_timeout;
+use gossip::core::{CoreResponse, Decision, DecisionError, DecisionRequest};
+use gossip::policy::write_groups::needs_single_request;
+use gossip::quorum::QuorumError;
+use model::{HowMany, Key, Preconditions};
+use requests::decided::{AttemptResult, DecidedEdit, DecidedRequest, needs_votes};
+use requests::{AccessKind, ServingSnapshot};
+use service::{ServiceError, Shortfall, WriteOptions};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+use super::admission::AdmittedWrite;
+use super::quorum::{DEFAULT_TIMEOUT, TIMEOUT_MARGIN};
+use super::{MemberService, ServingMember};
+use crate::member::state::ActiveMember;
+
+/// The attempt that has taken effect, with the result of copying its entry.
+type Outcome = Result<(AttemptResult, Result<(), QuorumError>), DecisionError>;
+
+/// A request that the protocol has received.
+struct SubmittedRequest {
+    outcome: oneshot::Receiver<Outcome>,
+    deadline: Instant,
+}
+
+impl SubmittedRequest {
+    async fn outcome(self) -> Outcome {
+        let outcome = timeout_at(self.deadline + TIMEOUT_MARGIN, self.outcome).await;
+        outcome.ok().and_then(Result::ok).unwrap_or(Err(DecisionError::OutcomeUnknown))
+    }
+}
+
+/// A write that a majority is deciding. It may take effect even if this value is dropped.
+pub(super) struct PendingDecision {
+    key: Key,
+    write: AdmittedWrite,
+    submitted: SubmittedRequest,
+}
+
+/// A write that a majority has decided. It is as durable as its options require.
+pub(super) struct Decided {
+    pub serving: ServingMember,
+    pub result: AttemptResult,
+    pub shortfall: Shortfall,
+}
+
+impl Decided {
+    pub fn fence(&self) -> Option<u64> {
+        if self.result.is_changed() { Some(self.result.attempt.fence) } else { None }
+    }
+}
+
+impl MemberService {
+    /// Returns whether the conditions of a write with these options need the votes of other members.
+    pub(super) fn needs_votes(&self, options: &WriteOptions) -> bool {
+        let needs_votes =
+            |member: Arc<ActiveMember>| needs_votes(self.write_level(options), &member.status.borrow());
+        !options.checks_locally && self.node_state.member().is_some_and(needs_votes)
+    }
+
+    /// Submits a write. The writes to one key are applied in the order in which these calls return.
+    pub(super) async fn start_decision(
+        &self,
+        key: &Key,
+        options: &WriteOptions,
+        build_edit: impl FnOnce(&ActiveMember) -> Result<DecidedEdit, ServiceError>,
+    ) -> Result<PendingDecision, ServiceError> {
+        let write = self.admit_write(options)?.without_timer();
+        let edit = build_edit(&write.serving.member)?;
+        let submitted =
+            submit(&write.serving, key, edit, options.conditions.clone(), options.timeout).await?;
+        Ok(PendingDecision { key: key.clone(), write, submitted })
+    }
+
+    /// Returns `None` if this node must check the conditions by itself.
+    pub(super) async fn finish_decision(
+        &self,
+        pending: PendingDecision,
+    ) -> Result<Option<Decided>, ServiceError> {
+        let PendingDecision { key, write, submitted } = pending;
+        let (result, copies) = match submitted.outcome().await {
+            Ok(outcome) => outcome,
+            Err(DecisionError::NoVoters) => return Ok(None),
+            Err(DecisionError::OutcomeUnknown) => return Err(ServiceError::OutcomeUnknown),
+            Err(DecisionError::NoMajority) => return Err(write.serving.member.undecided_error()),
+        };
+        let (serving, quorum) = write.into_parts();
+        let member = &serving.member;
+        let needs_more_copies = match quorum.consistency_level {
+            HowMany::Default => needs_single_request(copies, quorum.remaining_time()),
+            HowMany::TwoZones => true,
+            _ => {
+                copies.is_err() || quorum.required > HowMany::Default.of(member.status.borrow().members.len())
+            }
+        };
+        let shortfall = match result.is_changed() {
+            true if needs_more_copies => {
+                Box::pin(member.replicate_write(quorum, &key, result.after.clone())).await?
+            }
+            true => quorum.replication_result(copies)?,
+            false => Shortfall::default(),
+        };
+        Ok(Some(Decided { serving, result, shortfall }))
+    }
+
+    /// Waits until the store has every conditional write to `key` that any earlier request has seen. Returns the level of the
+    /// read that must follow.
+    pub(super) async fn settle_for_read(
+        &self,
+        key: &Key,
+        timeout: Option<Duration>,
+    ) -> Result<HowMany, ServiceError> {
+        let serving = self.member_for_access(AccessKind::Read)?;
+        if !needs_votes(HowMany::Linearizable, &serving.member.status.borrow()) {
+            return Ok(HowMany::Quorum);
+        }
+        // The protocol thread blocks if the disk hangs.
+        if let Some(reason) = self.node_state.watchdog.hang_reason() {
+            return Err(ServiceError::NotReady { reason });
+        }
+        match submit(&serving, key, DecidedEdit::read(), Preconditions::default(), timeout)
+            .await?
+            .outcome()
+            .await
+        {
+            Ok(_) => Ok(HowMany::ONE),
+            Err(DecisionError::NoVoters) => Ok(HowMany::Quorum),
+            Err(DecisionError::NoMajority | DecisionError::OutcomeUnknown) => {
+                Err(serving.member.undecided_error())
+            }
+        }
+    }
+}
+
+async fn submit(
+    serving: &ServingMember,
+    key: &Key,
+    edit: DecidedEdit,
+    conditions: Preconditions,
+    timeout: Option<Duration>,
+) -> Result<SubmittedRequest, ServiceError> {
+    let member = &serving.member;
+    let deadline = Instant::now() + timeout.unwrap_or_else(|| response_timeout(DEFAULT_TIMEOUT));
+    let permit = timeout_at(deadline, member.decisions.acquire())
+        .await
+        .ok()
+        .flatten()
+        .ok_or(ServiceError::Overloaded)?;
+    let quotas = member.replica.blocking_limiter.run(|| member.quotas.current(&member.replica.store)).await;
+    let quotas = quotas.map_err(|error| member.handle_write_error(&error))?;
+    let is_expiry_confirmed = !member.status.borrow().is_clock_ahead_of_a_peer;
+    let snapshot = ServingSnapshot { is_expiry_confirmed, ..serving.snapshot };
+    let request =
+        Arc::new(DecidedRequest::new(key.clone(), edit, conditions, member.limits, snapshot, quotas));
+    let (outcome_tx, outcome) = oneshot::channel();
+    // The protocol thread records the change, so the history has it in order, and also if the client has gone.
+    let respond = {
+        let request = Arc::clone(&request);
+        let recorder = serving.recorder.clone();
+        let key = key.clone();
+        move |response| {
+            let outcome = to_outcome(response, &request);
+            if let Ok((result, _)) = &outcome
+                && result.is_changed()
+            {
+                recorder.record(&key, recorder.observe(&key, &result.before), &result.after);
+            }
+            drop((permit, request));
+            let _ = outcome_tx.send(outcome);
+        }
+    };
+    member.decisions.push(DecisionRequest {
+        reply: member.pending_requests.register(respond).ok_or(ServiceError::Overloaded)?,
+        key: key.clone(),
+        change: request,
+        incarnation: member.incarnation,
+        timeout: deadline.saturating_duration_since(Instant::now()),
+    });
+    Ok(SubmittedRequest { outcome, deadline })
+}
+
+fn to_outcome(response: CoreResponse, request: &DecidedRequest) -> Outcome {
+    let CoreResponse::Decision(decision) = response else { return Err(DecisionError::OutcomeUnknown) };
+    let Decision { attempt, copies } = decision?;
+    let result = request.take_results().into_iter().find(|result| result.attempt.number == attempt);
+    Ok((result.ok_or(DecisionError::OutcomeUnknown)?, copies))
+}
+
+impl ActiveMember {
+    /// Returns the error of a request that was not decided and has stored nothing.
+    fn undecided_error(&self) -> ServiceError {
+        match self.replica.store.stop_reason() {
+            Some(reason) => ServiceError::NotReady { reason: format!("its store has stopped: {reason}") },
+            None => ServiceError::Undecided,
+        }
+    }
+}
