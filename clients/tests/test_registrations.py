@@ -12,6 +12,7 @@ import pytest
 import mangrove
 from mangrove import Client
 from servers import Balancer, Cluster, Connect, Mock, problem, text, wait_until
+from test_failover import cut_off_first_node
 from test_responses import STORED
 
 
@@ -167,3 +168,16 @@ def test_client_waits_for_a_registration_that_is_already_closing(connect: Connec
         wait_until(lambda: not (entry := node.clients[0].get(key)) or "closing" in entry.content_type)
         kv.close()
         assert node.clients[0].get(key) is None
+
+
+def test_registration_works_in_a_minority(connect: Connect, cleanup: ExitStack, tmp_path: Path) -> None:
+    cluster = Cluster(cleanup, tmp_path, 3)
+    cut_off_first_node(cluster)
+    kv = connect(endpoints=cluster.urls[0])
+    # The value of an earlier process makes the registration mark its own before the delete.
+    kv.put("shared", "earlier")
+    for key in "single", "shared":
+        with kv.register(key, "starting", ttl=3600) as registration:
+            registration.update("ready")
+            assert text(kv, key) == "ready" and registration.error is None
+        assert kv.get(key) is None and registration.error is None

@@ -4,6 +4,8 @@
 // conditional at first, so a process notices when it replaces the value of another. If it closes within a TTL after
 // that, it hands the key over: it marks its value as closing, and deletes that value only after a pause. Each process
 // watches its key, and renews it as soon as it is marked or deleted.
+//
+// The node checks these conditions by itself, with `w=1`, because a registration must also work in a minority.
 
 /** @import * as api from "../index.js" */
 /** @import { Limits, Transport } from "./transport.js" */
@@ -188,7 +190,7 @@ export class Registration {
     const headers = writeHeaders(written.context ? { context: written.context } : { ifMatch: written.etag });
     const request = {
       method: "DELETE",
-      target: keyTarget(this.#key),
+      target: keyTarget(this.#key, { w: written.context ? undefined : 1 }),
       headers,
       read: readWriteResult,
       repeatable: true,
@@ -202,9 +204,10 @@ export class Registration {
    * @param {Limits} limits
    */
   async #put(condition, mark, limits) {
+    const w = condition.ifMatch || condition.ifNoneMatch ? 1 : undefined;
     const request = {
       method: "PUT",
-      target: keyTarget(this.#key, { ttl: duration(this.#ttl) }),
+      target: keyTarget(this.#key, { ttl: duration(this.#ttl), w }),
       headers: { ...writeHeaders(condition), "Content-Type": this.#value.type + mark },
       body: this.#value.body,
       read: readWriteResult,

@@ -4,6 +4,8 @@ Several processes may register one key, which then has the value of the last one
 at first, so a process notices when it replaces the value of another. If it closes within a TTL after that, it hands the
 key over: it marks its value as closing, and deletes that value only after a pause. Each process watches its key, and
 renews it as soon as it is marked or deleted.
+
+The node checks these conditions by itself, with `w=1`, because a registration must also work in a minority.
 """
 
 import math
@@ -178,14 +180,15 @@ class BaseRegistration:
                 await self._transport.runtime.signal().wait_for(HANDOVER_TIME)
         # The context token covers this write even on a node that has not received it yet, but covers no later write.
         headers = write_headers(written.context, None if written.context else written.etag, None)
+        target = key_target(self._key, w=None if written.context else 1)
         with suppress(ConditionFailedError):
-            await self._transport.send(Request("DELETE", key_target(self._key), read_write_result, headers))
+            await self._transport.send(Request("DELETE", target, read_write_result, headers))
 
     async def _put(
         self, condition: Mapping[str, str | None], mark: str, stop: Signal | None, retry_for: float | None
     ) -> WriteResult:
         body, content_type = self._value
-        target = key_target(self._key, ttl=encode_ttl(self._ttl))
+        target = key_target(self._key, ttl=encode_ttl(self._ttl), w=1 if condition else None)
         request = Request("PUT", target, read_write_result, {**condition, "Content-Type": content_type + mark}, body)
         # A renewal that meets a silent node must have time left for another one.
         request.attempt_timeout = min(ATTEMPT_TIMEOUT, max(self._ttl / 6, 0.25))
