@@ -43,7 +43,8 @@ export interface CallOptions {
 }
 
 export interface ReadOptions extends CallOptions {
-  r?: number | "quorum" | "all";
+  /** With "linearizable", the result reflects every conditional write that an earlier request has seen. */
+  r?: number | "quorum" | "all" | "linearizable";
   /** The result is no older than this context token. */
   context?: string;
 }
@@ -78,6 +79,8 @@ export interface WriteResult {
   context?: string;
   /** The number of values that the key now has. */
   siblings: number;
+  /** The fencing token of a conditional write that a majority has decided. It rises with each write of a key. */
+  fence?: bigint;
 }
 
 /** A method's name and arguments. With `field` or `element`, a get, put or delete applies to a hash or a set. */
@@ -99,6 +102,7 @@ export interface BatchResult {
   count?: bigint;
   etag?: string;
   context?: string;
+  fence?: bigint;
 }
 
 /** `reset` means that changes may have been missed. `staleness` is absent if the node does not know it. */
@@ -152,6 +156,33 @@ export interface Registration {
   close(): Promise<void>;
 }
 
+export interface LockOptions {
+  /** The lock expires this long after its last renewal. It is from 1 s to 24 h, and 15 by default. */
+  ttl?: number;
+  /** Limits the wait for another holder, or for the end of an outage. 0 means a single attempt. */
+  wait?: number;
+  /** Names this program in the key's value. The default is the process ID. */
+  holder?: string;
+  /** Ends the wait, and makes the call throw the signal's reason. It does not affect a lock that is held. */
+  signal?: AbortSignal;
+}
+
+/** A lock keeps the process alive until it is released or lost. */
+export interface Lock {
+  /** The fencing token, which exceeds that of every earlier holder. Renewals do not change it. */
+  readonly fence: bigint;
+  /** Is aborted with a `LockLostError` when the lock is lost or released. Pass it to the work that needs the lock. */
+  readonly signal: AbortSignal;
+  /** Whether the lock is neither released nor lost. It reads the clock, so it is also right after a pause. */
+  readonly held: boolean;
+  /** The reason why the lock was lost. */
+  readonly error?: LockLostError;
+  /** Throws `LockLostError` unless the lock is held. It sends no request. */
+  check(): void;
+  /** Stops the renewals and deletes its value. If the delete fails, a warning is logged, and the value expires. */
+  release(): Promise<void>;
+}
+
 export class Client {
   constructor(options?: ClientOptions);
   /** Returns the latest value, if there is one. */
@@ -197,7 +228,14 @@ export class Client {
    * With `startOffline`, an outage sets the registration's `error`, and the value is stored once a node responds.
    */
   register(key: Key, value: Value, options?: { ttl?: number; startOffline?: boolean }): Promise<Registration>;
-  /** Closes the client's mirrors, watches, registrations and connections. Later requests fail. */
+  /**
+   * Takes a lock, and renews it four times per `ttl` until it is released or lost. After a failure, a request in flight
+   * may still block the key for one TTL.
+   */
+  lock(key: Key, options?: LockOptions): Promise<Lock>;
+  /** Runs `work` with a lock, and releases it afterwards. Throws `LockLostError` if the lock was lost meanwhile. */
+  withLock<T>(key: Key, work: (lock: Lock) => T | Promise<T>, options?: LockOptions): Promise<T>;
+  /** Closes the client's mirrors, watches, registrations and connections, and loses its locks. Later requests fail. */
   close(): Promise<void>;
 }
 
@@ -220,3 +258,7 @@ export class AccessDeniedError extends RejectedError {}
 export class ConditionFailedError extends RejectedError {}
 /** The quota of a prefix has no room for the write. The message has the prefix, its usage and its limit. */
 export class QuotaExceededError extends RejectedError {}
+/** Another program still had the lock at the end of the wait. The message names it. */
+export class LockHeldError extends MangroveError {}
+/** The holder can no longer rely on its lock, and must stop its work. */
+export class LockLostError extends MangroveError {}

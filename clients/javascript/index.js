@@ -2,6 +2,8 @@ export { Client } from "./src/client.js";
 export {
   AccessDeniedError,
   ConditionFailedError,
+  LockHeldError,
+  LockLostError,
   MangroveError,
   OutcomeUnknownError,
   QuotaExceededError,

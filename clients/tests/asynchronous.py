@@ -9,7 +9,7 @@ from typing import Any
 
 import mangrove
 
-WRAPPED = (mangrove.AsyncClient, mangrove.AsyncMirror, mangrove.AsyncRegistration)
+WRAPPED = (mangrove.AsyncClient, mangrove.AsyncLock, mangrove.AsyncMirror, mangrove.AsyncRegistration)
 
 
 class Loop:

@@ -5,7 +5,17 @@ import { Client } from "mangrove-client";
 
 const send = (...message) => console.log(JSON.stringify(encode(message)));
 const logger = { warn: (text) => send("log", "warning", text), info: (text) => send("log", "info", text) };
-const objects = [{ connect: (options) => new Client({ logger, ...options }) }];
+
+/** Offers a lock's signal as the callback that Python has. */
+class TestClient extends Client {
+  async lock(key, { onLost, ...options } = {}) {
+    const lock = await super.lock(key, options);
+    lock.signal.addEventListener("abort", () => lock.error && onLost?.(lock.error));
+    return lock;
+  }
+}
+
+const objects = [{ connect: (options) => new TestClient({ logger, ...options }) }];
 
 function encode(value) {
   if (value instanceof Uint8Array) return { $bytes: Buffer.from(value).toString("hex") };
@@ -16,7 +26,7 @@ function encode(value) {
   if (typeof value === "bigint" || value === Infinity) return { $number: String(value) };
   if (Array.isArray(value)) return value.map(encode);
   if (typeof value !== "object" || value === null) return value ?? null;
-  if (value.close || value.next) return { $object: objects.push(value) - 1 };
+  if (value.close || value.next || value.release) return { $object: objects.push(value) - 1 };
   return Object.fromEntries(Object.entries(value).map(([name, field]) => [name, encode(field)]));
 }
 

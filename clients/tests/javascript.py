@@ -105,7 +105,7 @@ class Remote:
                 arguments = ([{camel_case(key): value for key, value in row.items()} for row in arguments[0]],)
             return self.driver.call(self.id, camel_case(name), [*arguments, options] if options else [*arguments])
 
-        is_property = name in ("age", "stale", "error", "decode_errors")
+        is_property = name in ("age", "stale", "error", "decode_errors", "fence", "held")
         return self.driver.call(self.id, camel_case(name), None) if is_property else method
 
     def __iter__(self) -> Iterator[Any]:

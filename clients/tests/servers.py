@@ -210,6 +210,7 @@ class Mock:
     def __init__(self, cleanup: ExitStack) -> None:
         self.parts: queue.Queue[str | None] = queue.Queue()
         self.requests: list[BaseHTTPRequestHandler] = []
+        self.bodies: list[bytes] = []
         self.readiness = response(200)
         self.probes = 0
         self.refuses_watches = False
@@ -228,7 +229,7 @@ class Mock:
                 if mock.refuses_watches and "/v1/watch" in self.path:
                     self.wfile.write(problem(403, "forbidden").encode())
                     return
-                self.rfile.read(int(self.headers.get("Content-Length", 0)))
+                mock.bodies.append(self.rfile.read(int(self.headers.get("Content-Length", 0))))
                 mock.requests.append(self)
                 while (part := mock.parts.get()) is not None:
                     # Once the last part is sent, the client's next request could take the None.

@@ -58,7 +58,8 @@ def test_typescript_program_runs_and_exits(cleanup: ExitStack, tmp_path: Path, s
     output = subprocess.check_output(
         ["node", HERE / "usage.mjs"], env=os.environ | node.environment, text=True, timeout=WAIT_TIMEOUT
     )
-    assert output.split() == ['[[["usage/a","on"]],["usage/a"],["on"],1,false,2]', "on", "key-empty", "TypeError"]
+    mirror = '[[["usage/a","on"]],["usage/a"],["on"],1,false,2]'
+    assert output.split() == [mirror, "on", "key-empty", "TypeError", "true", "true"]
 
 
 @pytest.mark.parametrize("flags", [[], ["--no-experimental-require-module"]])

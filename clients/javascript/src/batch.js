@@ -2,7 +2,7 @@
 
 /** @import * as api from "../index.js" */
 import { responseError } from "./errors.js";
-import { duration, encodeKey, encodeValue, parseEntry, readText, ttlUpdate } from "./wire.js";
+import { duration, encodeKey, encodeValue, parseEntry, parseFence, readText, ttlUpdate } from "./wire.js";
 
 /**
  * Returns JSON. It passes unknown fields on, so that the node refuses them.
@@ -46,6 +46,7 @@ export async function readResults(operations, response) {
       count: op === "increment" && !error ? BigInt(row.text) : undefined,
       etag: row.etag,
       context: row.context,
+      fence: parseFence(row.fence),
     };
   });
 }

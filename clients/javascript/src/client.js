@@ -5,6 +5,8 @@
 import { encodeOperation, readResults } from "./batch.js";
 import { MangroveError, OutcomeUnknownError, RejectedError, TooFewCopiesError, UnavailableError } from "./errors.js";
 import { ATTEMPT_TIMEOUT } from "./exchange.js";
+import { Lease } from "./lease.js";
+import { Lock } from "./lock.js";
 import { Mirror } from "./mirror.js";
 import { Registration } from "./registration.js";
 import { Transport } from "./transport.js";
@@ -22,7 +24,7 @@ export class Client {
   #transport;
   /** @type {Set<Registration>} */
   #registrations = new Set();
-  #isClosing = false;
+  #closing = new AbortController();
 
   /** @param {api.ClientOptions} options */
   constructor(options = {}) {
@@ -175,7 +177,7 @@ export class Client {
   /** @type {api.Client["register"]} */
   async register(key, value, options = {}) {
     const { ttl = 30, startOffline = false } = checkOptions(options);
-    if (this.#isClosing) throw new MangroveError("the client is closed");
+    this.#closing.signal.throwIfAborted();
     const onClosed = () => void this.#registrations.delete(registration);
     /** @type {Registration} */
     const registration = new Registration(this.#transport, key, value, Number(ttl), onClosed);
@@ -183,8 +185,32 @@ export class Client {
     return registration.start(startOffline, this.#registrations.size <= WATCHED_REGISTRATIONS_MAX);
   }
 
+  /** @type {api.Client["lock"]} */
+  async lock(key, options = {}) {
+    const { ttl = 15, wait = Infinity, holder, signal } = checkOptions(options);
+    if (!(wait >= 0)) throw new TypeError("the wait must not be negative");
+    const lease = new Lease(this.#transport, key, Number(ttl), holder);
+    return Lock.acquire(lease, this.#transport.logger, this.#closing.signal, wait, signal);
+  }
+
+  /** @type {api.Client["withLock"]} */
+  async withLock(key, work, options = {}) {
+    if (typeof work !== "function") throw new TypeError("use withLock(key, async (lock) => { ... }, options)");
+    const lock = await this.lock(key, options);
+    try {
+      const result = await work(lock);
+      if (lock.error) throw lock.error;
+      return result;
+    } catch (error) {
+      // An operation that the lock's signal has aborted may throw an error of its own, with the loss as its cause.
+      throw lock.error && error instanceof Error && error.cause === lock.error ? lock.error : error;
+    } finally {
+      await lock.release();
+    }
+  }
+
   async close() {
-    this.#isClosing = true;
+    this.#closing.abort(new MangroveError("the client is closed"));
     await Promise.all([...this.#registrations].map((registration) => registration.close()));
     this.#transport.close();
   }

@@ -1,6 +1,6 @@
 // Defines the errors. The class of an error tells whether a write was stored.
 
-const NOT_STORED = ["not-ready", "overloaded", "too-few-members", "disk-nearly-full", "too-many-hops"];
+const NOT_STORED = ["not-ready", "overloaded", "too-few-members", "disk-nearly-full", "too-many-hops", "undecided"];
 
 export class MangroveError extends Error {
   /**
@@ -24,6 +24,8 @@ export class RejectedError extends MangroveError {}
 export class AccessDeniedError extends RejectedError {}
 export class ConditionFailedError extends RejectedError {}
 export class QuotaExceededError extends RejectedError {}
+export class LockHeldError extends MangroveError {}
+export class LockLostError extends MangroveError {}
 
 /**
  * Classifies an error response, which may also come from a proxy.
@@ -37,6 +39,7 @@ export function responseError(url, { status, headers }, body, repeatable) {
   let Kind = RejectedError;
   if (status === 503 && headers?.get("Mangrove-Majority") === "unreachable") Kind = CutOffError;
   else if (type === "too-few-copies") Kind = TooFewCopiesError;
+  else if (type === "outcome-unknown") Kind = OutcomeUnknownError;
   else if (type === "condition-failed") Kind = ConditionFailedError;
   else if (type === "quota-exceeded") Kind = QuotaExceededError;
   else if (status === 401 || status === 403) Kind = AccessDeniedError;

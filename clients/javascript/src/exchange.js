@@ -7,10 +7,11 @@ import { readText } from "./wire.js";
 
 /**
  * A repeatable request may be sent again even if a node may have executed it. A stream's body outlasts the exchange.
+ * An urgent request waits for no free connection, and even as a write for no longer than `attemptTimeout`.
  * @template T
  * @typedef {{method: string, target: string, read: (response: Response) => Promise<T>, repeatable: boolean,
  *   headers?: Record<string, string | undefined>, body?: Uint8Array<ArrayBuffer>, attemptTimeout?: number,
- *   isStream?: boolean}} Request
+ *   isStream?: boolean, isUrgent?: boolean}} Request
  */
 /**
  * `wait` is the time that a node has to respond. No wait lasts beyond `deadline`, or beyond an abort of `signal`.
@@ -30,6 +31,8 @@ export class Route {
   wasRefused = false;
   /** A route is suspect after a request was abandoned, or after its node closed a connection, as a draining node does. */
   isSuspect = false;
+  /** Whether the node found no majority for a request. Its readiness shows that only seconds later. */
+  lacksMajority = false;
 
   /** @param {string} url */
   constructor(url) {
@@ -72,7 +75,8 @@ export class Exchanger {
       return await within(deadline - now(), running, signal, this.#closed);
     } catch (error) {
       if (hasEnded && error instanceof MangroveError) {
-        route.hasFailed = error instanceof OutcomeUnknownError;
+        route.lacksMajority = error.type === "undecided" || error.type === "outcome-unknown";
+        route.hasFailed = route.lacksMajority || error instanceof OutcomeUnknownError;
         throw error;
       }
       // A caller that always gives up before `wait` has passed must still leave a silent node.
@@ -106,7 +110,8 @@ export class Exchanger {
     if (this.#settings.token) headers.Authorization = `Bearer ${this.#settings.token}`;
     if (!route.isFallback) headers["Mangrove-Majority"] = "required";
     if (shouldClose) headers.Connection = "close";
-    const timeout = (repeatable ? wait : this.#writeTimeout) + (body?.length ?? 0) / UPLOAD_BYTES_PER_SECOND_MIN;
+    const patience = repeatable || request.isUrgent ? wait : this.#writeTimeout;
+    const timeout = patience + (body?.length ?? 0) / UPLOAD_BYTES_PER_SECOND_MIN;
     /** @type {RequestInit} */
     const init = { method, headers, body, redirect: "manual", signal };
     const response = await within(timeout, this.#settings.fetch(route.url + request.target, init));

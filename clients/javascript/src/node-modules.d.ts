@@ -1,6 +1,8 @@
 // Declares the few parts of Node.js that the source uses, so that checking its types needs no package.
 
-declare var process: { env: Record<string, string | undefined>; versions?: { node?: string } } | undefined;
+declare var process:
+  | { pid?: number; env: Record<string, string | undefined>; versions?: { node?: string } }
+  | undefined;
 
 declare module "node:fs" {
   interface Stats {

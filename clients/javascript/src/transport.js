@@ -163,6 +163,10 @@ export class Transport {
    */
   async #attempt(route, request, attempt, endsAt) {
     if (request.isStream) return this.#exchange(route, request, attempt);
+    if (request.isUrgent) {
+      await this.#check(route, request.repeatable, attempt);
+      return this.#exchange(route, request, attempt);
+    }
     const permit = this.#permits.get(route.url) ?? new Semaphore(this.#connectionsMax);
     this.#permits.set(route.url, permit);
     if (!(await permit.acquire(endsAt - now(), attempt.signal))) {
@@ -221,7 +225,8 @@ export class Transport {
   }
 
   /**
-   * Yields the ready nodes of the majority as they respond, and then the other live nodes as fallbacks.
+   * Yields the ready nodes of the majority as they respond, and then the other live nodes as fallbacks. A node that
+   * has just lacked a majority is yielded among the fallbacks even if it is ready.
    * @param {Attempt} attempt
    * @param {Errors} errors
    * @returns {AsyncGenerator<Route, void>}
@@ -233,12 +238,13 @@ export class Transport {
       this.#settings.reload();
     }
     const pending = new Map(this.#settings.urls.map((url) => [url, this.#probe(url, attempt, this.#route.isFallback)]));
+    const doubtedUrl = this.#route.lacksMajority ? this.#route.url : undefined;
     const fallbacks = [];
     while (pending.size) {
       const { route, error } = await Promise.race(pending.values());
       pending.delete(route.url);
-      if (!error) yield route;
-      else if (route.hasFailed) errors.set(route.url, error);
+      if (!error && route.url !== doubtedUrl) yield route;
+      else if (error && route.hasFailed) errors.set(route.url, error);
       else if (route.url === this.#route.url) fallbacks.unshift(route);
       else fallbacks.push(route);
     }

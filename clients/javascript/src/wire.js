@@ -175,8 +175,17 @@ export function parseVersion({ headers }) {
   };
 }
 
-/** @param {Response} response */
-export const readWriteResult = (response) => readBody(response).then(() => parseVersion(response));
+/**
+ * @param {Response} response
+ * @returns {Promise<api.WriteResult>}
+ */
+export async function readWriteResult(response) {
+  await readBody(response);
+  return { ...parseVersion(response), fence: parseFence(response.headers.get("Mangrove-Fence")) };
+}
+
+/** @param {string | null | undefined} text */
+export const parseFence = (text) => (text ? BigInt(text) : undefined);
 
 /**
  * @param {api.Key} key

@@ -6,6 +6,8 @@ from ._client import Client
 from ._errors import (
     AccessDeniedError,
     ConditionFailedError,
+    LockHeldError,
+    LockLostError,
     MangroveError,
     OutcomeUnknownError,
     QuotaExceededError,
@@ -13,6 +15,7 @@ from ._errors import (
     TooFewCopiesError,
     UnavailableError,
 )
+from ._lock import AsyncLock, Lock
 from ._mirror import AsyncMirror, Mirror
 from ._registration import AsyncRegistration, Registration
 from ._watch import AsyncWatch, Event, Watch
@@ -21,6 +24,7 @@ from ._wire import DeleteResult, Entry, Siblings, WriteResult
 __all__ = [
     "AccessDeniedError",
     "AsyncClient",
+    "AsyncLock",
     "AsyncMirror",
     "AsyncRegistration",
     "AsyncWatch",
@@ -30,6 +34,9 @@ __all__ = [
     "DeleteResult",
     "Entry",
     "Event",
+    "Lock",
+    "LockHeldError",
+    "LockLostError",
     "MangroveError",
     "Mirror",
     "Operation",

@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Mappi
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Literal, TypeVar, overload
 
+from ._lock import AsyncLock, OnLost
 from ._mirror import AsyncMirror, MirrorOptions, OnChange
 from ._operations import Operations, Timeout
 from ._registration import AsyncRegistration
@@ -35,6 +36,7 @@ class Opening(Coroutine[Any, Any, C]):
 
     async def __aenter__(self) -> C:
         self._result = await self._coroutine
+        await self._result.__aenter__()
         return self._result
 
     async def __aexit__(self, *error: Any) -> None:
@@ -113,8 +115,23 @@ class AsyncClient(Operations):
         """See `Client.register`."""
         return Opening(self._register(AsyncRegistration, key, value, ttl, start_offline))
 
+    def lock(
+        self,
+        key: Key,
+        ttl: Duration = 15,
+        *,
+        wait: Duration | None = None,
+        holder: str | None = None,
+        on_lost: OnLost | None = None,
+    ) -> Opening[AsyncLock]:
+        """See `Client.lock`. A loss also cancels the lock's `async with` block."""
+        return Opening(self._lock(AsyncLock, key, ttl, wait, holder, on_lost))
+
     async def close(self) -> None:
-        """Closes the client's mirrors, watches, registrations and connections. Later requests fail."""
+        """Closes the client's mirrors, watches, registrations and connections, and loses its locks.
+
+        Later requests fail.
+        """
         await self._close()
 
     async def __aenter__(self) -> "AsyncClient":

@@ -7,7 +7,19 @@ from dataclasses import dataclass
 from typing import Any, Literal, TypedDict, cast
 
 from ._errors import MangroveError, response_error
-from ._wire import Duration, Entry, Key, Reply, Tags, Value, encode_key, encode_ttl, encode_value, parse_entry
+from ._wire import (
+    Duration,
+    Entry,
+    Key,
+    Reply,
+    Tags,
+    Value,
+    encode_key,
+    encode_ttl,
+    encode_value,
+    parse_entry,
+    parse_fence,
+)
 
 
 class RequiredFields(TypedDict):
@@ -38,6 +50,7 @@ class BatchResult:
     count: int | None = None
     etag: str | None = None
     context: str | None = None
+    fence: int | None = None
 
 
 def encode_operation(operation: Operation) -> dict[str, Any]:
@@ -76,4 +89,5 @@ def parse_result(op: str, row: dict[str, Any]) -> BatchResult:
         count=int(row["text"]) if op == "increment" and not error else None,
         etag=row.get("etag"),
         context=row.get("context"),
+        fence=parse_fence(row.get("fence")),
     )

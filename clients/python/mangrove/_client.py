@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
 from ._blocking_runtime import BlockingRuntime
+from ._lock import Lock, OnLost
 from ._mirror import Mirror, MirrorOptions, OnChange
 from ._operations import BaseClient, Operations, Timeout
 from ._registration import Registration
@@ -120,8 +121,28 @@ class Client(BaseClient):
         """
         return run_blocking(self._register(Registration, key, value, ttl, start_offline))
 
+    def lock(
+        self,
+        key: Key,
+        ttl: Duration = 15,
+        *,
+        wait: Duration | None = None,
+        holder: str | None = None,
+        on_lost: OnLost | None = None,
+    ) -> Lock:
+        """Takes a lock, and renews it four times per `ttl` until it is released or lost.
+
+        `wait` limits the wait for another holder, or for the end of an outage, and 0 means a single attempt.
+        `holder` names this program in the key's value. A background thread calls `on_lost(error)` at most once.
+        After a failure, a request in flight may still block the key for one TTL.
+        """
+        return run_blocking(self._lock(Lock, key, ttl, wait, holder, on_lost))
+
     def close(self) -> None:
-        """Closes the client's mirrors, watches, registrations and connections. Later requests fail."""
+        """Closes the client's mirrors, watches, registrations and connections, and loses its locks.
+
+        Later requests fail.
+        """
         run_blocking(self._close())
 
     def __enter__(self) -> "Client":

@@ -2,7 +2,7 @@
 
 import json
 
-NOT_STORED = {"not-ready", "overloaded", "too-few-members", "disk-nearly-full", "too-many-hops"}
+NOT_STORED = {"not-ready", "overloaded", "too-few-members", "disk-nearly-full", "too-many-hops", "undecided"}
 
 
 class MangroveError(Exception):
@@ -48,6 +48,14 @@ class QuotaExceededError(RejectedError):
     """The quota of a prefix has no room for the write. The message has the prefix, its usage and its limit."""
 
 
+class LockHeldError(MangroveError):
+    """Another program still had the lock at the end of the wait. The message names it."""
+
+
+class LockLostError(MangroveError):
+    """The holder can no longer rely on its lock, and must stop its work."""
+
+
 def response_error(url: str, status: int, body: str | bytes, repeatable: bool) -> MangroveError:
     """Classifies an error response, which may also come from a proxy."""
     try:
@@ -58,6 +66,8 @@ def response_error(url: str, status: int, body: str | bytes, repeatable: bool) -
     kind: type[MangroveError]
     if name == "too-few-copies":
         kind = TooFewCopiesError
+    elif name == "outcome-unknown":
+        kind = OutcomeUnknownError
     elif name == "condition-failed":
         kind = ConditionFailedError
     elif name == "quota-exceeded":

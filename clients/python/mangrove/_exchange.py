@@ -34,6 +34,8 @@ class Route:
     was_refused: bool = False
     # A route is suspect after a request was abandoned, or after its node closed a connection, as a draining node does.
     is_suspect: bool = False
+    # Whether the node found no majority for a request. Its readiness shows that only seconds later.
+    lacks_majority: bool = False
 
 
 @dataclass
@@ -46,6 +48,8 @@ class Request(Generic[T]):
     # A repeatable request may be sent again even if a node may have executed it.
     repeatable: bool = True
     attempt_timeout: float = ATTEMPT_TIMEOUT
+    # An urgent request waits for no free connection, and even as a write for no longer than `attempt_timeout`.
+    is_urgent: bool = False
     # No wait lasts beyond this time.
     deadline: float = math.inf
     # The body of a successful stream stays unread, and `stream` is set to its response.
@@ -67,7 +71,8 @@ class Exchanger:
         try:
             return await self._exchange(route, request, wait, should_close)
         except MangroveError as error:
-            route.has_failed = isinstance(error, OutcomeUnknownError)
+            route.lacks_majority = error.type in ("undecided", "outcome-unknown")
+            route.has_failed = route.lacks_majority or isinstance(error, OutcomeUnknownError)
             raise
         except RESPONSE_FAILURES as cause:
             if time.monotonic() >= request.deadline:
@@ -112,7 +117,7 @@ class Exchanger:
         }
         # urllib3 also applies the connect timeout while it sends the body.
         upload = len(request.body or b"") / UPLOAD_BYTES_PER_SECOND_MIN
-        total = request.limit((wait if request.repeatable else self._write_timeout) + upload)
+        total = request.limit((wait if request.repeatable or request.is_urgent else self._write_timeout) + upload)
         return await self._runtime.request(
             request.method,
             route.url + request.target,

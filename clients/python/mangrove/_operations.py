@@ -13,6 +13,8 @@ from . import _batch as batches
 from . import _wire as wire
 from ._errors import MangroveError, OutcomeUnknownError, RejectedError, TooFewCopiesError, UnavailableError
 from ._exchange import Request
+from ._lease import Lease
+from ._lock import BaseLock, OnLost
 from ._mirror import BaseMirror
 from ._registration import HANDOVER_TIME, BaseRegistration
 from ._runtime import Runtime
@@ -23,6 +25,7 @@ from ._wire import DeleteResult, Duration, Entry, Key, Members, Reply, Siblings,
 
 T = TypeVar("T")
 R = TypeVar("R", bound=BaseRegistration)
+L = TypeVar("L", bound=BaseLock)
 M = TypeVar("M", bound=BaseMirror[Any])
 Timeout = Duration | None
 
@@ -79,6 +82,7 @@ class BaseClient:
         runtime = self._create_runtime(connections_max)
         self._transport = Transport(runtime, settings, wire.to_timeout(timeout), connections_max)
         self._registrations = WeakCollection[BaseRegistration]()
+        self._locks = WeakCollection[BaseLock]()
         self._streams = WeakCollection[EventStream]()
         self._mirrors = WeakCollection[BaseMirror[Any]]()
         self._is_closing = False
@@ -88,6 +92,8 @@ class BaseClient:
 
     async def _close(self) -> None:
         self._is_closing = True
+        for lock in self._locks:
+            lock._abandon()
         try:
             await self._close_registrations()
         finally:
@@ -127,6 +133,19 @@ class BaseClient:
             raise MangroveError("the client is closed")
         await registration._start(start_offline)
         return registration
+
+    async def _lock(
+        self, kind: type[L], key: Key, ttl: Duration, wait: Timeout, holder: str | None, on_lost: OnLost | None
+    ) -> L:
+        seconds = math.inf if wait is None else wire.to_seconds("wait", wait)
+        if not seconds >= 0:
+            raise ValueError("the wait must not be negative")
+        lock = kind(self._transport, Lease(self._transport, key, wire.to_seconds("TTL", ttl), holder), on_lost)
+        self._locks.add(lock)
+        if self._is_closing:
+            raise MangroveError("the client is closed")
+        await lock._acquire(seconds)
+        return lock
 
     async def _entry_page(self, prefix: Key, start: str | None, timeout: Timeout) -> wire.Page[Entry]:
         target = wire.target("/v1/kv", prefix=prefix, start=start, values="text", limit=PAGE_KEYS)
@@ -180,7 +199,10 @@ class Operations(BaseClient):
     async def get(
         self, key: Key, *, r: Members = None, context: str | None = None, timeout: Timeout = None
     ) -> Entry | None:
-        """Returns the latest value, or None. With `context`, the result is no older than that context token."""
+        """Returns the latest value, or None. With `context`, the result is no older than that context token.
+
+        With `r="linearizable"`, it reflects every conditional write that an earlier request has seen.
+        """
         return await self._read(wire.key_target(key, r=r), partial(wire.read_entry, key), r, context, timeout)
 
     async def siblings(

@@ -54,10 +54,21 @@ class Scope:
 
 
 class Search:
-    """Returns the ready nodes of the majority as they respond, and then the other live nodes as fallbacks."""
+    """Returns the ready nodes of the majority as they respond, and then the other live nodes as fallbacks.
 
-    def __init__(self, probes: Iterable[Probe], changed: Signal, wait: float, errors: dict[str, MangroveError]) -> None:
+    The node at `doubted_url` is returned among the fallbacks even if it is ready.
+    """
+
+    def __init__(
+        self,
+        probes: Iterable[Probe],
+        changed: Signal,
+        wait: float,
+        errors: dict[str, MangroveError],
+        doubted_url: str | None = None,
+    ) -> None:
         self._pending, self._changed, self._errors = list(probes), changed, errors
+        self._doubted_url = doubted_url
         self._ends_at = time.monotonic() + wait
         for probe in self._pending:
             probe.waiters.append(changed)
@@ -66,7 +77,8 @@ class Search:
         while True:
             self._changed.clear()
             is_running = not all(probe.is_done for probe in self._pending)
-            if ready := next((probe for probe in self._pending if probe.is_done and not probe.error), None):
+            trusted = (probe for probe in self._pending if probe.route.url != self._doubted_url)
+            if ready := next((probe for probe in trusted if probe.is_done and not probe.error), None):
                 self._pending.remove(ready)
                 return ready.route
             if not is_running or not await self._changed.wait_for(self._ends_at - time.monotonic()):
@@ -171,6 +183,9 @@ class Transport:
     async def _attempt(self, route: Route, request: Request[T], wait: float, ends_at: float) -> T:
         if request.is_stream:
             return await self._exchange(route, request, wait)
+        if request.is_urgent:
+            await self._check(route, request, wait)
+            return await self._exchange(route, request, wait)
         permits = self._current_scope().permits
         permit = permits.get(route.url) or permits.setdefault(route.url, self.runtime.semaphore(self._connections_max))
         if not await permit.acquire_within(ends_at - time.monotonic()):
@@ -222,7 +237,8 @@ class Transport:
             self._settings.reload()
         urls = sorted(self._settings.urls, key=lambda url: url != self._route.url)
         probes = [self._probe(url, wait, self._route.is_fallback) for url in urls]
-        return Search(probes, self.runtime.signal(), patience, errors)
+        doubted_url = self._route.url if self._route.lacks_majority else None
+        return Search(probes, self.runtime.signal(), patience, errors, doubted_url)
 
     def _probe(self, url: str, wait: float, should_close: bool) -> Probe:
         probes, new = self._current_scope().probes, Probe(Route(url))

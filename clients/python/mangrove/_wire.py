@@ -60,11 +60,15 @@ class Siblings:
 
 @dataclass(frozen=True)
 class WriteResult:
-    """The version that was written, and the number of values that the key now has."""
+    """The version that was written, and the number of values that the key now has.
+
+    `fence` is the fencing token of a conditional write that a majority has decided. It rises with each write of a key.
+    """
 
     etag: str | None
     context: str | None
     siblings: int
+    fence: int | None = None
 
 
 @dataclass(frozen=True)
@@ -212,7 +216,16 @@ def read_delete_page(reply: Reply) -> tuple[DeleteResult, str | None]:
 def read_write_result(reply: Reply) -> WriteResult:
     headers = reply.headers
     etag = headers.get("ETag")
-    return WriteResult(etag and parse_etag(etag), headers.get("Mangrove-Context"), int(headers["Mangrove-Siblings"]))
+    return WriteResult(
+        etag=etag and parse_etag(etag),
+        context=headers.get("Mangrove-Context"),
+        siblings=int(headers["Mangrove-Siblings"]),
+        fence=parse_fence(headers.get("Mangrove-Fence")),
+    )
+
+
+def parse_fence(text: str | None) -> int | None:
+    return None if text is None else int(text)
 
 
 def parse_etag(header: str) -> str:

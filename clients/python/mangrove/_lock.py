@@ -1,0 +1,208 @@
+"""Waits for a lock, renews it in the background, and tells its holder of a loss."""
+
+import asyncio
+import copy
+import inspect
+import itertools
+import math
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable
+
+from ._errors import LockHeldError, LockLostError, MangroveError, UnavailableError
+from ._lease import UNCONFIRMED, Grant, Lease
+from ._log import Health, logger
+from ._runtime import run_blocking
+from ._transport import Transport, backoff
+
+OnLost = Callable[[LockLostError], object]
+
+# These shares of the TTL count from when the last confirmed write was sent. The last quarter is the time to stop.
+RENEWAL_SHARE = 0.25
+LEASE_SHARE = 0.75
+# The pause after a failed renewal is a fiftieth of the TTL, but at most this many seconds.
+RETRY_PAUSE_MAX = 1.0
+TRANSIENT = (UnavailableError, *UNCONFIRMED)
+
+
+class BaseLock:
+    def __init__(self, transport: Transport, lease: Lease, on_lost: OnLost | None) -> None:
+        if inspect.iscoroutinefunction(on_lost):
+            raise TypeError("on_lost must not be a coroutine function")
+        self._transport, self._lease, self._on_lost = transport, lease, on_lost
+        self._pid = os.getpid()
+        self._first_grant: Grant | None = None
+        self._sent_at = -math.inf
+        self._error: LockLostError | None = None
+        self._is_released = False
+        self._health = Health(f"The lock {lease.key!r}")
+        self._ended = transport.runtime.signal()
+        # Whoever takes this mutex first ends the lock. Nobody waits for it, so a fork may copy it.
+        self._ending = threading.Lock()
+
+    @property
+    def fence(self) -> int:
+        """The fencing token, which exceeds that of every earlier holder. Renewals do not change it."""
+        assert self._first_grant
+        return self._first_grant.fence
+
+    @property
+    def held(self) -> bool:
+        """Whether the lock is neither released nor lost. It reads the clock, so it is also right after a pause."""
+        return self._is_active() and self._remaining(LEASE_SHARE) > 0
+
+    @property
+    def error(self) -> LockLostError | None:
+        """The reason why the lock was lost."""
+        return self._error or (self._expiry_error() if self._is_active() and not self.held else None)
+
+    def check(self) -> None:
+        """Raises `LockLostError` unless the lock is held. It sends no request."""
+        if not self.held:
+            raise self.error or LockLostError(f"this process does not hold the lock {self._lease.key!r}")
+
+    def _is_active(self) -> bool:
+        # Under gevent, the tasks survive a fork.
+        return self._pid == os.getpid() and not self._ending.locked()
+
+    def _remaining(self, share: float) -> float:
+        return self._sent_at + share * self._lease.ttl - time.monotonic()
+
+    def _expiry_error(self) -> LockLostError:
+        cause = f": {self._health.error}" if self._health.error else ""
+        return LockLostError(f"no renewal of the lock {self._lease.key!r} was confirmed in time{cause}")
+
+    async def _acquire(self, wait: float) -> None:
+        ends_at = time.monotonic() + wait
+        for attempts in itertools.count():
+            try:
+                self._first_grant = await self._lease.acquire()
+                self._sent_at = self._first_grant.sent_at
+                break
+            except (LockHeldError, *TRANSIENT) as error:
+                if time.monotonic() >= ends_at:
+                    raise
+                if not isinstance(error, LockHeldError):
+                    self._health.fail(error)
+            if await self._ended.wait_for(min(backoff(attempts), ends_at - time.monotonic())):
+                break
+        if self._ended.is_set():
+            raise MangroveError("the client is closed")
+        self._health.recover()
+        self._transport.runtime.spawn("lock-expiry", self._watch_lease())
+        self._transport.runtime.spawn("lock", self._keep_renewing())
+
+    async def _keep_renewing(self) -> None:
+        pause = self._remaining(RENEWAL_SHARE)
+        while not await self._ended.wait_for(pause) and self.held:
+            try:
+                grant = await self._lease.renew()
+            except LockLostError as error:
+                return self._lose(error)
+            except MangroveError as error:
+                if self._is_active():
+                    self._health.fail(error)
+                pause = min(self._lease.ttl / 50, RETRY_PAUSE_MAX)
+                continue
+            # The holder may already have seen the loss, so a late confirmation does not count.
+            if self.held:
+                self._sent_at = grant.sent_at
+                self._health.recover()
+            pause = self._remaining(RENEWAL_SHARE)
+
+    async def _watch_lease(self) -> None:
+        """Runs beside the renewals, because one of them may hang."""
+        while self.held:
+            await self._ended.wait_for(self._remaining(LEASE_SHARE))
+        self._lose(self._expiry_error())
+
+    def _end(self, error: LockLostError | None) -> bool:
+        """Stops the renewals, and returns whether this call has done so."""
+        if self._pid != os.getpid() or not self._ending.acquire(blocking=False):
+            return False
+        self._error = error
+        self._ended.set()
+        return True
+
+    def _lose(self, error: LockLostError) -> None:
+        if not self._end(error) or not self._first_grant:
+            return
+        try:
+            self._report_loss(error)
+        except Exception:
+            logger.exception("on_lost of the lock %r has failed.", self._lease.key)
+        logger.warning("A lock is lost: %s", error)
+
+    def _report_loss(self, error: LockLostError) -> None:
+        if self._on_lost:
+            self._on_lost(error)
+
+    def _abandon(self) -> None:
+        """Leaves the key to its TTL, because the holder may still be working."""
+        self._lose(LockLostError(f"the client of the lock {self._lease.key!r} is closed"))
+
+    async def _release(self) -> None:
+        if not self.held:
+            self._lose(self._expiry_error())
+        self._end(None)
+        was_released, self._is_released = self._is_released, True
+        if was_released or self._pid != os.getpid():
+            return
+        try:
+            # A renewal may still use the lease. Its condition fails if it arrives after the delete.
+            await copy.copy(self._lease).release()
+        except MangroveError as error:
+            logger.warning("The lock %r was not released, and will expire: %s", self._lease.key, error)
+
+
+class Lock(BaseLock):
+    """A lock that a thread renews. It belongs to the process that took it, and not to that process's children.
+
+    The end of its `with` block releases it, and raises `LockLostError` if it was lost.
+    """
+
+    def release(self) -> None:
+        """Stops the renewals and deletes its value. If the delete fails, a warning is logged, and the value expires."""
+        run_blocking(self._release())
+
+    def __enter__(self) -> "Lock":
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.release()
+        if self._error and not kind:
+            raise self._error
+
+
+class AsyncLock(BaseLock):
+    """A lock that a task renews. A loss cancels its `async with` block, which then raises `LockLostError`."""
+
+    _block: asyncio.Task[object] | None = None
+    _has_cancelled = False
+
+    async def release(self) -> None:
+        """See `Lock.release`."""
+        await self._release()
+
+    async def __aenter__(self) -> "AsyncLock":
+        self.check()
+        self._block = asyncio.current_task()
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        block, self._block = self._block, None
+        is_interrupted = self._has_cancelled and kind is asyncio.CancelledError
+        # Another cancellation takes precedence. Before Python 3.11, a task does not count them.
+        if sys.version_info >= (3, 11) and block and self._has_cancelled and block.uncancel():
+            is_interrupted = False
+        await self.release()
+        if self._error and (is_interrupted or not kind):
+            raise self._error
+
+    def _report_loss(self, error: LockLostError) -> None:
+        # A block that ends the lock itself is running, and might get the cancellation only after its end.
+        if self._block and self._block is not asyncio.current_task():
+            self._has_cancelled = self._block.cancel()
+        super()._report_loss(error)
