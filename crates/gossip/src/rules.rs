@@ -325,7 +325,7 @@ define_rules! {
     /// A member that replaces a wiped one could otherwise form a majority with a member that has missed a chosen proposal.
     QuorumIncludesEstablishedMembers(C17) = "a quorum includes a majority of the members as of the last time when all had synchronized",
     /// An open slot holds back its member's publications, and with them garbage collection in the whole cluster.
-    SettleAbandonedSlots(C18) = "a member runs a round without a request for a slot that has been open for a second",
+    SettleAbandonedSlots(C18) = "a member runs a round without a request for a slot that has been open for five seconds",
     /// A plain increment would otherwise replace the total of an open proposal with a lower one.
     DecidedIncrementsHaveOwnContribution(C19) = "decided increments contribute under the second writer ID",
     /// The read of a later plain write sees no slots, so it would miss the decided write.

@@ -190,7 +190,9 @@ impl Change for DecidedRequest {
         };
         let result = AttemptResult { attempt, before, after: entry.clone(), effect };
         let is_changed = result.is_changed();
-        self.results.lock().push(result);
+        let mut results = self.results.lock();
+        results.retain(|earlier| earlier.attempt.number >= attempt.oldest_open);
+        results.push(result);
         Ok(is_changed)
     }
 }

@@ -35,9 +35,11 @@ pub(in crate::core) const KEYS_MAX: usize = 4_096;
 const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 /// The interval of the sweep while this member has only slots that it has already tried to settle.
 const IDLE_SWEEP_INTERVAL: Duration = Duration::from_millis(500);
-/// A member settles a slot itself after one to two times this delay, and tries again as often.
-const RECOVERY_DELAY: Duration = Duration::from_secs(1);
-const RECOVERIES_PER_SWEEP_MAX: usize = 256;
+/// A member settles a slot itself after this delay. With a shorter one, it would outbid coordinators that are only overloaded.
+const RECOVERY_DELAY: Duration = Duration::from_secs(5);
+/// It tries again after one to two times this interval.
+const RECOVERY_INTERVAL: Duration = Duration::from_secs(1);
+const RECOVERIES_PER_SWEEP_MAX: usize = 64;
 /// The time for the votes of a round, apart from the network. It doubles with each failure of a key.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a coordinator tries to connect to the live members with which it has no connection.
@@ -87,6 +89,9 @@ pub(in crate::core) struct Decisions {
     pace: Pace,
     /// The members at the last time when all had synchronized.
     synchronized: Option<Vec<NodeId>>,
+    /// The round to which the last response belonged, and when that arrived.
+    last_response: (u64, Duration),
+    swept_at: Duration,
     sweep_at: Option<Duration>,
     recover_at: Duration,
     connect_at: Duration,
@@ -112,6 +117,8 @@ impl Decisions {
             commits: Commits::default(),
             pace: Pace::default(),
             synchronized: None,
+            last_response: (0, Duration::ZERO),
+            swept_at: Duration::ZERO,
             sweep_at: None,
             recover_at: Duration::ZERO,
             connect_at: Duration::ZERO,
@@ -189,6 +196,7 @@ impl Decisions {
     ) {
         let VoteResponse { round: round_id, watermark, may_have_lost_votes, votes } = response;
         let Some(mut round) = self.rounds.remove(&round_id) else { return };
+        self.last_response = (round_id, cx.env.now.mono);
         round.unanswered_votes = round.unanswered_votes.saturating_sub(votes.len());
         let is_ignored = should_ignore_response(watermark, cx.node);
         let mut granted = Vec::new();
@@ -402,7 +410,11 @@ impl Decisions {
         let now = cx.env.now.mono;
         self.sweep_at = None;
         self.keys.values_mut().for_each(|decision| decision.expire(now, cx.node));
-        let timed_out: Vec<_> = self.rounds.extract_if(.., |_, round| round.deadline <= now).collect();
+        // A voter that still answers earlier rounds is slow, and has not lost the later ones.
+        let (answered_round, answered_at) = self.last_response;
+        let last_lost = if now < answered_at + ROUND_TIMEOUT { answered_round } else { u64::MAX };
+        let timed_out: Vec<_> =
+            self.rounds.extract_if(..=last_lost, |_, round| round.deadline <= now).collect();
         for (round_id, round) in timed_out {
             for key in &round.keys {
                 if self.is_in_round(key, round_id) {
@@ -417,8 +429,11 @@ impl Decisions {
 
     fn remove_settled_slots(&mut self, cx: &mut QuorumContext<'_>) {
         let mut settled_keys = Vec::new();
-        for (key, slot, _) in cx.node.slots.iter() {
-            if let Some((_, settled)) = read_entry(key, cx.node, cx.env)
+        let last_swept_at = std::mem::replace(&mut self.swept_at, cx.env.now.mono);
+        for (key, slot, changed_at) in cx.node.slots.iter() {
+            let checks_until = |time: Duration| check_count(time.saturating_sub(changed_at));
+            if checks_until(self.swept_at) > checks_until(last_swept_at)
+                && let Some((_, settled)) = read_entry(key, cx.node, cx.env)
                 && slot.promised <= settled
             {
                 self.promises.forget(key, settled);
@@ -445,7 +460,7 @@ impl Decisions {
             .filter(|(key, _, changed_at)| is_stuck(changed_at) && !self.keys.contains_key(key));
         let limit = RECOVERIES_PER_SWEEP_MAX.min(KEYS_MAX.saturating_sub(self.keys.len()));
         let keys: Vec<Key> = stuck.map(|(key, ..)| key.clone()).take(limit).collect();
-        let delay = if keys.len() == limit { SWEEP_INTERVAL } else { RECOVERY_DELAY };
+        let delay = if keys.len() == limit { SWEEP_INTERVAL } else { RECOVERY_INTERVAL };
         self.recover_at = now + delay.mul_f64(node.rng.random_range(1.0..2.0));
         for key in keys {
             self.keys.insert(key.clone(), KeyDecision::for_recovery());
@@ -582,6 +597,13 @@ impl Decisions {
         }
         self.last_round
     }
+}
+
+/// Returns how often a slot has been compared with its entry at this age. The intervals grow to a second, so that an overloaded
+/// member does not spend its time on its open slots.
+fn check_count(age: Duration) -> u64 {
+    let doublings = (age.min(RECOVERY_INTERVAL).as_millis() / 10 + 1).ilog2();
+    u64::from(doublings) + age.as_secs()
 }
 
 fn own_voter(node: &LocalNode) -> Voter {

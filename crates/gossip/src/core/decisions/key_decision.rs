@@ -200,6 +200,9 @@ impl KeyDecision {
     /// Continues a key that [is waiting](Self::is_waiting). Only a member that is the only one has `takes_requests` unset.
     pub fn poll(&mut self, key: &Key, takes_requests: bool, cx: &mut StepContext<'_>) -> Step {
         let now = cx.env.now.mono;
+        if now < self.turn.backoff_end() {
+            return Step::WaitUntil(self.turn.backoff_end());
+        }
         let Some((entry, settled)) = read_entry(key, cx.node, cx.env) else { return self.retry(None, cx) };
         if let Some(number) = self.resolve_attempts(&entry, settled, cx.node) {
             return self.commit(key, entry, number, /* is_durable */ false, cx);
@@ -229,12 +232,12 @@ impl KeyDecision {
             return Step::Finish;
         }
         let needs_ballot = self.needs_ballot || !self.attempts.is_empty() || self.may_change(&entry, cx.env);
-        let start_time = match needs_ballot {
-            true => self.turn.start_time(self.rival(key, settled, cx), cx.pace, now, &mut cx.node.rng),
-            false => self.turn.backoff_end(),
-        };
-        if now < start_time {
-            return Step::WaitUntil(start_time);
+        if needs_ballot {
+            let start_time =
+                self.turn.start_time(self.rival(key, settled, cx), cx.pace, now, &mut cx.node.rng);
+            if now < start_time {
+                return Step::WaitUntil(start_time);
+            }
         }
         self.prepare(key, &entry, settled, needs_ballot, cx)
     }
@@ -429,12 +432,11 @@ impl KeyDecision {
             cx.env.clock.tick(cx.env.now.wall_ms)?;
         }
         self.last_attempt_number += 1;
+        let number = self.last_attempt_number;
+        let oldest_open = self.attempts.first().map_or(number, |attempt| attempt.number);
         let apply = |(Request { request, .. }, fence): (&Request, u64)| {
             let writer = proposal_writer(request.incarnation, cx.node);
-            request
-                .change
-                .apply(entry, Attempt { number: self.last_attempt_number, writer, fence }, cx.env)
-                .ok()
+            request.change.apply(entry, Attempt { number, oldest_open, writer, fence }, cx.env).ok()
         };
         self.requests.iter().zip(ballot.as_u64()..).map(apply).collect()
     }

@@ -30,6 +30,8 @@ pub trait Change: Debug + Send + Sync {
 pub struct Attempt {
     /// A number that differs from those of the request's other attempts.
     pub number: u64,
+    /// The attempts with lower numbers can no longer count.
+    pub oldest_open: u64,
     /// The writer ID of the change's dots.
     pub writer: WriterId,
     /// The fencing token of a change. It is greater than those of all changes to the key that were decided before.

@@ -265,7 +265,7 @@ pub struct DecisionStatus {
     pub is_sole_voter: bool,
     /// The names of the live members that are known to run the previous release. They check conditions by themselves.
     pub outdated_members: Vec<String>,
-    /// The time since which this member's oldest slot has waited, if that is more than a second. An open slot stops garbage
+    /// The time since which this member's oldest slot has waited, if that is more than five seconds. An open slot stops garbage
     /// collection.
     pub slot_open_since: Option<Duration>,
 }
