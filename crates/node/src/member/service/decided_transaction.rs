@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use futures_util::FutureExt;
+use futures_util::future::join_all;
 use model::{Dot, Key, Operation, Outcome};
 use requests::decided::{DecidedEdit, DecidedEffect};
 use service::{
@@ -145,20 +146,13 @@ impl MemberService {
         operations: BTreeMap<&'k Key, Vec<Operation>>,
         options: &WriteOptions,
     ) -> Result<Option<DecidedPart<'k>>, ServiceError> {
-        let mut started = Vec::with_capacity(operations.len());
-        for (key, operations) in operations {
+        let decide = |(key, operations): (&'k Key, Vec<Operation>)| async move {
             let pending =
                 self.start_decision(key, options, |_| Ok(DecidedEdit::Operations(operations.clone()))).await;
-            started.push((key, operations, pending));
-        }
-        let mut finished = Vec::with_capacity(started.len());
-        for (key, operations, pending) in started {
-            let decided = match pending {
-                Ok(pending) => self.finish_decision(pending).await,
-                Err(error) => Err(error),
-            };
-            finished.push((key, operations, decided));
-        }
+            let decided = async { self.finish_decision(pending?).await }.await;
+            (key, operations, decided)
+        };
+        let finished = join_all(Vec::from_iter(operations.into_iter().map(decide))).await;
         if finished.iter().all(|(.., decided)| matches!(decided, Ok(None))) {
             return Ok(None);
         }

@@ -14,6 +14,9 @@ use super::update::record_removals;
 use super::write::{record_delete, to_put_op};
 use crate::replica::errors::operation_error;
 
+/// One request has at most this many writes in flight.
+const CONCURRENT_WRITES_MAX: usize = 512;
+
 type WriteResult = Result<(BatchOutcome, Shortfall), ServiceError>;
 
 /// Returns whether an operation is one that a majority decides, unless its level is local.
@@ -44,47 +47,71 @@ pub(super) struct DecidedWrites<'a> {
     service: &'a MemberService,
     /// The options of all writes, apart from their conditions.
     options: &'a WriteOptions,
-    /// Whether a write has found no majority. The later ones then fail at once, so that their timeouts do not add up.
-    lacks_majority: bool,
+    /// The error with which the later writes fail at once after one has timed out, so that their timeouts do not add up.
+    failure: Option<ServiceError>,
     pub shortfall: Shortfall,
 }
 
 impl<'a> DecidedWrites<'a> {
     pub fn new(service: &'a MemberService, options: &'a WriteOptions) -> Self {
-        Self { service, options, lacks_majority: false, shortfall: Shortfall::default() }
+        Self { service, options, failure: None, shortfall: Shortfall::default() }
     }
 
     /// Decides consecutive writes together. Those of one key take effect in order.
     pub async fn run(&mut self, operations: Vec<BatchOperation>) -> Vec<Result<BatchOutcome, ServiceError>> {
-        let mut started = Vec::with_capacity(operations.len());
-        for mut operation in operations {
+        let mut outcomes = Vec::with_capacity(operations.len());
+        let mut operations = operations.into_iter().peekable();
+        while operations.peek().is_some() {
+            for (operation, pending) in self.start_some(&mut operations).await {
+                outcomes.push(self.finish(operation, pending).await);
+            }
+        }
+        outcomes
+    }
+
+    /// Starts the next writes, as far as their entries can be held together.
+    async fn start_some(
+        &self,
+        operations: &mut impl Iterator<Item = BatchOperation>,
+    ) -> Vec<(BatchOperation, Result<PendingDecision, ServiceError>)> {
+        let mut started = Vec::new();
+        for mut operation in operations.take(CONCURRENT_WRITES_MAX) {
             if let Some(options) = options_of(&mut operation) {
                 *options = WriteOptions {
                     conditions: std::mem::take(&mut options.conditions),
                     ..self.options.clone()
                 };
             }
-            let pending = match self.lacks_majority {
-                true => Err(ServiceError::Undecided),
-                false => self.service.start_decided_write(&operation).await,
+            let pending = match &self.failure {
+                Some(error) => Err(error.clone()),
+                None => self.service.start_decided_write(&operation).await,
             };
-            self.lacks_majority |= matches!(pending, Err(ServiceError::Overloaded));
+            let is_last = pending
+                .as_ref()
+                .map_or_else(|error| *error == ServiceError::Overloaded, PendingDecision::is_large);
             started.push((operation, pending));
+            if is_last {
+                break;
+            }
         }
-        let mut outcomes = Vec::with_capacity(started.len());
-        for (operation, pending) in started {
-            let result = match pending {
-                Ok(pending) => self.service.finish_decided_write(operation, pending).await,
-                Err(error) => Err(error),
-            };
-            self.lacks_majority |=
-                matches!(result, Err(ServiceError::Undecided | ServiceError::OutcomeUnknown));
-            outcomes.push(result.map(|(outcome, shortfall)| {
-                self.shortfall = self.shortfall.and(shortfall);
-                outcome
-            }));
+        started
+    }
+
+    async fn finish(
+        &mut self,
+        operation: BatchOperation,
+        pending: Result<PendingDecision, ServiceError>,
+    ) -> Result<BatchOutcome, ServiceError> {
+        let result = async { self.service.finish_decided_write(operation, pending?).await }.await;
+        match &result {
+            Ok((_, shortfall)) => self.shortfall = self.shortfall.and(*shortfall),
+            Err(ServiceError::Undecided | ServiceError::OutcomeUnknown) => {
+                self.failure = Some(ServiceError::Undecided)
+            }
+            Err(ServiceError::Overloaded) => self.failure = Some(ServiceError::Overloaded),
+            Err(_) => {}
         }
-        outcomes
+        result.map(|(outcome, _)| outcome)
     }
 }
 

@@ -10,7 +10,7 @@ use gossip::quorum::QuorumError;
 use model::{HowMany, Key, Preconditions};
 use requests::decided::{AttemptResult, DecidedEdit, DecidedRequest, needs_votes};
 use requests::{AccessKind, ServingSnapshot};
-use service::{ServiceError, Shortfall, WriteOptions};
+use service::{MemoryPermit, ServiceError, Shortfall, WriteOptions};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
@@ -40,6 +40,14 @@ pub(super) struct PendingDecision {
     key: Key,
     write: AdmittedWrite,
     submitted: SubmittedRequest,
+    memory: MemoryPermit,
+}
+
+impl PendingDecision {
+    /// Returns whether the write holds memory for a large entry, for which a later one may have to wait.
+    pub fn is_large(&self) -> bool {
+        self.memory.is_some()
+    }
 }
 
 /// A write that a majority has decided. It is as durable as its options require.
@@ -70,11 +78,12 @@ impl MemberService {
         options: &WriteOptions,
         build_edit: impl FnOnce(&ActiveMember) -> Result<DecidedEdit, ServiceError>,
     ) -> Result<PendingDecision, ServiceError> {
+        let memory = self.reserve_for_replication(key, options).await?;
         let write = self.admit_write(options)?.without_timer();
         let edit = build_edit(&write.serving.member)?;
         let submitted =
             submit(&write.serving, key, edit, options.conditions.clone(), options.timeout).await?;
-        Ok(PendingDecision { key: key.clone(), write, submitted })
+        Ok(PendingDecision { key: key.clone(), write, submitted, memory })
     }
 
     /// Returns `None` if this node must check the conditions by itself.
@@ -82,7 +91,7 @@ impl MemberService {
         &self,
         pending: PendingDecision,
     ) -> Result<Option<Decided>, ServiceError> {
-        let PendingDecision { key, write, submitted } = pending;
+        let PendingDecision { key, write, submitted, memory: _memory } = pending;
         let (result, copies) = match submitted.outcome().await {
             Ok(outcome) => outcome,
             Err(DecisionError::NoVoters) => return Ok(None),
