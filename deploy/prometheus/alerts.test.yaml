@@ -238,6 +238,23 @@ tests:
           - labels: ALERTS{alertname="MangroveLinkBroken", alertstate="firing", severity="ticket", job="mangrove", instance="n1", member="n3"}
             value: 1
 
+  - name: a conditional write stays undecided
+    interval: 1m
+    input_series:
+      - series: mangrove_serving{job="mangrove", instance="n1"}
+        values: 1x20
+      - series: mangrove_open_proposal_age_seconds{job="mangrove", instance="n1"}
+        values: 0+60x20
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 10m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 11m
+        exp_samples:
+          - labels: ALERTS{alertname="MangroveConditionUndecided", alertstate="firing", severity="ticket", job="mangrove", instance="n1"}
+            value: 1
+
   - name: a removed node returns and sees all members as down
     interval: 1m
     input_series:

@@ -420,6 +420,15 @@ groups:
           description: Tombstones use space on every node until that member has received them or is removed.
           runbook: docs/operate/runbook.md#mangrovedeleteswait
 
+      - alert: MangroveConditionUndecided
+        expr: mangrove_open_proposal_age_seconds > 600
+        labels:
+          severity: ticket
+        annotations:
+          summary: "A conditional write at {{ $labels.instance }} has been undecided for {{ $value | humanizeDuration }}."
+          description: This member finds no majority for it. Tombstone collection waits on every member.
+          runbook: docs/operate/runbook.md#mangroveconditionundecided
+
       - alert: MangroveValuesAside
         expr: mangrove_quarantine_bytes > 0
         for: 10m

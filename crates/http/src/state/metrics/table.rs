@@ -228,6 +228,8 @@ table! {
         PEER_FRAMES_SENT Counter "mangrove_peer_sent_frames_total" [] "Frames written to other members.";
         DEGRADED_WRITES Counter "mangrove_degraded_writes_total" []
             "Requests whose writes proceeded without reading from a majority, or without being stored by one.";
+        OPEN_PROPOSAL_AGE Gauge "mangrove_open_proposal_age_seconds" []
+            "How long the oldest conditional write that this member has voted for has been undecided, or 0 below five seconds. It stops garbage collection.";
         PROTOCOL_EVENTS Counter "mangrove_protocol_events_total" []
             "Frames, timers and requests that a member's protocol thread has handled.";
         COMPRESSION_SAVED_BYTES Counter "mangrove_compression_saved_bytes_total" []

@@ -28,6 +28,16 @@ impl NodeState {
         let unreached = self.broken_link_members();
         encoder.write_series(&metric::LINK_BROKEN, unreached.iter().map(|name| ([name.as_str()], true)));
         let member = self.member();
+        let open_for = member.as_ref().and_then(|member| {
+            Some(
+                member
+                    .monotonic_clock
+                    .now()
+                    .mono
+                    .saturating_sub(member.status.borrow().decisions.slot_open_since?),
+            )
+        });
+        encoder.write_value(&metric::OPEN_PROPOSAL_AGE, open_for.unwrap_or_default().as_secs_f64());
         let hint_bytes = member.as_ref().map_or(0, |member| member.replica.store.hint_bytes());
         encoder.write_value(&metric::HINT_BYTES, hint_bytes);
         self.metrics
