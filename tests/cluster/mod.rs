@@ -3,6 +3,7 @@
 mod catching_up;
 mod chaos;
 mod clocks;
+pub(crate) mod conditions;
 mod conflicts;
 mod connectivity;
 pub(crate) mod consistency;

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use jiff::Timestamp;
 
 use crate::bundles::setup::{Agent, wait_count, write_source};
+use crate::cluster::conditions::create;
 use crate::cluster::patches;
 use crate::followers::roster::wait_roster;
 use crate::support::{Api, Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, run, run_cli, wait_until};
@@ -58,8 +59,14 @@ fn rolling_upgrade_from_earlier_version() {
             let key = format!("all/{round}/{index}");
             run_cli(api, &["put", &key, "by all", "--w", "all"]).expect_code(0);
             assert_eq!(run_cli(api, &["get", &key, "--r", "all"]).expect_code(0).stdout_text(), "by all");
+            // Only a majority of upgraded members can decide a condition.
+            let is_decided =
+                create(api, &format!("new/{round}/{index}"), "v").header("mangrove-fence").is_some();
+            assert_eq!(is_decided, index < round && round >= 2, "n{} in round {round}", index + 1);
         }
         cluster.wait_in_sync(Timestamp::now());
+        let status = run_cli(cluster.api(0), &["status"]).stdout_text().to_string();
+        assert_eq!(status.contains("can have two winners until"), round < 3, "{status}");
     }
     // A node of either version can join the cluster.
     cluster.add_node("n4", FAST_REPAIR).start_and_wait();
@@ -97,6 +104,8 @@ fn rolling_upgrade_and_downgrade_under_load_lose_no_write() {
                         api.put(&format!("k/{count}?w=quorum"), "v");
                         patch(api, "count?incr=1&w=quorum");
                         api.put("default", count.to_string());
+                        let created = create(api, &format!("new/{count}"), "v");
+                        assert_eq!(created.status, 201, "{}", created.text());
                         count += 1;
                     }
                 });
