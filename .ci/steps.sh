@@ -136,7 +136,7 @@ require_application_tools() {
 
 tools_recipes() {
     tests/cluster/regions/wan sandbox ip link show lo >/dev/null || unavailable "the recipes need Linux, root, network namespaces and ip"
-    require biome curl nginx prometheus promtool redis-cli traefik
+    require biome curl prometheus promtool redis-cli traefik
     require_application_tools
 }
 step_recipes() {

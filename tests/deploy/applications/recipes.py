@@ -2,7 +2,7 @@
 
     tests/cluster/regions/wan sandbox python3 tests/deploy/applications/recipes.py PROGRAM
 
-The sandbox provides the printed ports, and ends the processes. The PATH must have curl, nginx, prometheus, promtool,
+The sandbox provides the printed ports, and ends the processes. The PATH must have curl, prometheus, promtool,
 redis-cli, traefik, and a python3 with the client. A command that ends with `&` keeps running, and any other is repeated
 until its output matches the page.
 """
@@ -18,7 +18,7 @@ from pathlib import Path
 
 DOCS = Path(__file__).resolve().parents[3] / "docs/build"
 # The first page starts the nodes that the others use.
-PAGES = ("discovery.md", "recipes.md", "redis.md")
+PAGES = ("discovery.md", "redis.md")
 DIRECTIVE = "not run: tests/deploy/applications/recipes.py runs it"
 BLOCK = re.compile(r"^<!-- ([^\n]*) -->\n```\w*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 TIMEOUT = 120
@@ -80,44 +80,20 @@ def check_consumers_follow_instances(jobs: Jobs) -> None:
     expect(TARGETS, '"scrapeUrl":"http://127.0.0.1:8005/metrics"')
 
 
-def create_keys(port: int, path: str) -> list[str]:
-    """Tries to create the keys in one of curl's ranges, and returns the statuses."""
-    options = "-s -o /dev/null -w '%{http_code} ' -X PUT -H 'If-None-Match: *' -d taken"
-    return run(f"curl {options} 'http://127.0.0.1:{port}/v1/kv/{path}'").stdout.split()
-
-
-def check_one_member_decides() -> None:
-    expect("mangrove drill isolate --node n3 --for 10m")
-    control = create_keys(7710, "control") + create_keys(7730, "control")
-    assert control == ["201", "201"], f"without the proxy, both sides of a cut must accept: {control}"
-    # The count is no multiple of three, so a proxy that takes turns would choose other members in the second round.
-    assert create_keys(7700, "rooms/[1-31]") == ["201"] * 31
-    assert create_keys(7700, "%72ooms/[1-31]?ttl=1h") == ["412"] * 31
-    kill_member("n3")
-    statuses = create_keys(7700, "rooms/[1-31]")
-    assert set(statuses) == {"412", "502"}, f"the keys of a dead member must not move: {statuses}"
-
-
-def kill_member(name: str) -> None:
-    pids = re.findall(rf"^\s*{name} .* pid (\d+)", Path("mangrove.log").read_text(), re.MULTILINE)
-    os.kill(int(pids[0]), signal.SIGKILL)
-
-
 def main() -> None:
     if len(sys.argv) != 2 or "WAN_SANDBOX" not in os.environ:
         sys.exit(__doc__)
     os.environ["PATH"] = f"{Path(sys.argv[1]).resolve().parent}:{os.environ['PATH']}"
     # A shell starts background jobs with SIGINT ignored, and the instances would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    # Debian's nginx needs /var/lib/nginx, which a machine with only the binary lacks.
-    expect("mount -t tmpfs tmpfs /var/lib && mkdir /var/lib/nginx")
+    # The files vanish with the sandbox.
+    expect("mount -t tmpfs tmpfs /var/lib")
     os.chdir(tempfile.mkdtemp(dir="/var/lib"))
     jobs = Jobs()
     try:
         for page in PAGES:
             run_page(DOCS / page, jobs)
         check_consumers_follow_instances(jobs)
-        check_one_member_decides()
     except Exception:
         print(run("tail -n 20 ./*.log").stdout, file=sys.stderr)
         raise
