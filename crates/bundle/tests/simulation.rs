@@ -201,15 +201,15 @@ fn rollouts_survive_faults_with_many_seeds() {
 #[test]
 fn simulation_detects_each_broken_rule() {
     for (sabotage, first_seed, violation) in [
-        (Sabotage::PartsWithoutQuorum, 72, "the current revision is missing or incomplete"),
-        (Sabotage::PruneUnlistedParts, 600, "the current revision is missing or incomplete"),
+        (Sabotage::PartsWithoutQuorum, 84, "the current revision is missing or incomplete"),
+        (Sabotage::PruneUnlistedParts, 873, "the current revision is missing or incomplete"),
         (Sabotage::ReadsWithoutQuorum, 114, "a publish loses to one that had already finished"),
         (Sabotage::NoClock, 11, "an agent ignores a new revision"),
         (Sabotage::ForgetHighest, 11, "an agent returns to a superseded revision"),
         (Sabotage::HideUnfinished, 97, "a revert undoes a publish that reported success"),
-        (Sabotage::ForgetPending, 7, "an agent vouches for files that are not loaded"),
-        (Sabotage::OverstateHealth, 19, "a bad revision passes a gate"),
-        (Sabotage::AssumeDelivery, 829, "an agent that nobody observes gets an unfinished revision"),
+        (Sabotage::ForgetPending, 9, "an agent vouches for files that are not loaded"),
+        (Sabotage::OverstateHealth, 81, "a bad revision passes a gate"),
+        (Sabotage::AssumeDelivery, 911, "an agent that nobody observes gets an unfinished revision"),
         (Sabotage::IgnoreCheck, 8, "a revision that fails its check is loaded"),
     ] {
         let fails = |seed: &u64| simulate(*seed, Some(sabotage)).violations.take().contains(violation);
