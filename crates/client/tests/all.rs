@@ -5,6 +5,7 @@ mod chooser;
 mod client;
 mod connections;
 mod hanging;
+mod lock;
 mod long_poll;
 mod mirror;
 mod moves;
