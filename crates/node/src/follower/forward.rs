@@ -232,3 +232,28 @@ async fn is_reached(
         }
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn write_goes_to_another_seed_only_if_nothing_was_stored() {
+        let request = ForwardedRequest {
+            method: "PUT".into(),
+            target: "/v1/kv/k".into(),
+            headers: Vec::new(),
+            body: "v".into(),
+        };
+        let is_repeated = |result| matches!(judge(&request, "seed", result), Verdict::TryNext(_));
+        for (slug, expected) in
+            [("undecided", true), ("outcome-unknown", false), ("too-few-copies", false), ("timed-out", false)]
+        {
+            let body =
+                format!(r#"{{"type":"urn:mangrove:problem:{slug}","title":"","status":503,"detail":""}}"#);
+            let response = ForwardedResponse { status: 503, headers: Vec::new(), body: body.into() };
+            assert_eq!(is_repeated(Ok(Some(response))), expected, "{slug}");
+        }
+        assert!(!is_repeated(Err(SendError::OutcomeUnknown("the connection was reset".into()))));
+    }
+}
