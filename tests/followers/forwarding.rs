@@ -109,3 +109,28 @@ fn forwarded_read_above_the_size_limit_names_the_limit() {
     assert_eq!(response.problem_type().as_deref(), Some("answer-too-large"));
     assert!(response.text().contains("Send the request to a member"), "{}", response.text());
 }
+
+#[test]
+fn follower_finds_a_seed_that_can_decide_a_condition() {
+    let cluster = start_cluster();
+    let follower = cluster.api(3);
+    let create = |key: &str| {
+        follower.send(Method::PUT, &format!("/v1/kv/{key}"), &[("if-none-match", "*")], "v").unwrap()
+    };
+    let created = create("before");
+    assert!(created.header("mangrove-fence").unwrap().parse::<u64>().is_ok());
+    assert_eq!(create("before").status, 412);
+    let seed = seed_in_use(&cluster);
+    isolate(&cluster, seed);
+    let created = create("after");
+    assert_eq!(created.status, 201, "{}", created.text());
+    assert_eq!(follower.fetch("/v1/kv/after?r=linearizable").unwrap().text(), "v");
+
+    isolate(&cluster, (seed + 1) % 3);
+    cluster.nodes[(seed + 2) % 3].wait_view("its peers are down", |view| view.all_peers_are("down"));
+    assert_eq!(create("never").problem_type().as_deref(), Some("undecided"));
+    assert_eq!(
+        follower.fetch("/v1/kv/after?r=linearizable").unwrap().problem_type().as_deref(),
+        Some("undecided")
+    );
+}
