@@ -16,7 +16,7 @@ use crate::support::{
 /// The commands to run, in order. The text before `|` is also the command's label in the golden file. `$HOME`
 /// is replaced with the test's temporary directory. `drill isolate` simulates a network partition.
 const CLUSTER_COMMANDS: &[&str] = &[
-    "put | new/a value --ttl 1h --json",
+    "put | new/a value --ttl 1h --if-none-match * --json",
     "edit | new/a --json",
     "get | new/a --json",
     "get --siblings | a/siblings --json",
@@ -116,7 +116,7 @@ pub fn collect_field_paths(mut cluster: Cluster) -> BTreeSet<String> {
     lines
 }
 
-const BATCH: &str = r#"{"op":"put","key":"new/b","text":"value"}
+const BATCH: &str = r#"{"op":"put","key":"new/b","text":"value","if_none_match":"*"}
 {"op":"get","key":"new/b"}
 {"op":"get","key":"a/none"}
 {"op":"delete","key":"new/b"}
