@@ -24,7 +24,7 @@ fn invalid_commands_change_nothing() {
         ("SET a 1", "QUEUED"),
         ("EVALSHA 00 0", "REFUSED unknown script*"),
         ("EXEC", "EXECABORT*"),
-        ("WATCH max", "REFUSED unknown command 'WATCH'. Members accept writes independently*"),
+        ("WATCH max", "REFUSED unknown command 'WATCH'. Members accept plain writes independently*"),
         ("GET", "ERR wrong number of arguments for 'get' command"),
         ("INCR hash", "WRONGTYPE*"),
         ("INCR max", "ERR increment or decrement would overflow"),

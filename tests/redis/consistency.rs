@@ -53,7 +53,8 @@ fn write_at_a_member_that_has_missed_a_renewal_erases_nothing() {
     assert_eq!(run(&mut cut_off, &[&expire("cart"), &expire("count")]), "1 1");
     assert_eq!(run(&mut majority, &["AUTH local any", "EXPIRE cart 3600", "EXPIRE count 3600"]), "OK 1 1");
     thread::sleep(TTL);
-    assert_eq!(run(&mut cut_off, &["HSET cart seen now", "HLEN cart", "INCR count"]), "1 1 1");
+    let commands = ["HSET cart seen now", "HLEN cart", "AUTH local any", "INCR count"];
+    assert_eq!(run(&mut cut_off, &commands), "1 1 OK 1");
 
     cluster.heal(2);
     for client in [&mut majority, &mut cut_off] {

@@ -4,16 +4,15 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::{start_member_and_follower, start_node};
+use super::{start_cluster, start_member_and_follower, start_node, start_valkey};
 use crate::support::RedisReply::{Aggregate, Scalar};
-use crate::support::{ChildGuard, Cluster, RedisClient, RedisReply, test_seed};
+use crate::support::{Cluster, RedisClient, RedisReply, test_seed};
 
 const ROUNDS: u64 = 8;
 
@@ -141,6 +140,22 @@ fn is_intended_difference(command: &[String], ours: &RedisReply, theirs: &RedisR
         && is_unchecked
 }
 
+/// A transaction cannot have a flush beside other commands, a listing between two writes, or a `RENAME` of a decided key.
+fn may_be_refused_after(queued: &[Vec<String>], command: &[String]) -> bool {
+    let renames_decided_key = |rename: &[String], other: &[String]| {
+        let may_be_decided =
+            ["SET", "GET", "HSETNX", "INCR", "DECR"].iter().any(|start| other[0].starts_with(start));
+        rename[0] == "RENAME" && may_be_decided && other.get(1).is_some_and(|key| rename.contains(key))
+    };
+    match command[0].as_str() {
+        "HELLO" | "FLUSHDB" | "FLUSHALL" => true,
+        "KEYS" | "SCAN" | "DBSIZE" => !queued.is_empty(),
+        _ => queued
+            .iter()
+            .any(|other| renames_decided_key(command, other) || renames_decided_key(other, command)),
+    }
+}
+
 #[track_caller]
 fn compare(command: &[String], ours: RedisReply, theirs: RedisReply, history: &[Vec<String>]) {
     let (ours, theirs) = (normalize(command, ours), normalize(command, theirs));
@@ -165,11 +180,15 @@ fn replies_of_a_follower_equal_those_of_valkey() {
     compare_with_valkey(cluster, follower, 1_000);
 }
 
+#[test]
+#[ignore = "needs valkey-server: .ci/run redis"]
+fn replies_of_one_of_three_members_equal_those_of_valkey() {
+    let (cluster, addresses) = start_cluster(3, &["--redis-flush-all"]);
+    compare_with_valkey(cluster, addresses[0], 1_000);
+}
+
 fn compare_with_valkey(mut cluster: Cluster, address: SocketAddr, commands_per_round: usize) {
-    let valkey_address = cluster.ports.next_address();
-    let mut valkey = Command::new("valkey-server");
-    valkey.args(["--bind", "127.0.0.1", "--save", "", "--port", &valkey_address.port().to_string()]);
-    let _valkey = ChildGuard(valkey.current_dir(cluster.temp_dir()).stdout(Stdio::null()).spawn().unwrap());
+    let (_valkey, valkey_address) = start_valkey(&mut cluster);
     let mut succeeded = BTreeSet::new();
     for seed in (0..ROUNDS).map(|round| test_seed().wrapping_add(round)) {
         println!("seed {seed}");
@@ -181,13 +200,7 @@ fn compare_with_valkey(mut cluster: Cluster, address: SocketAddr, commands_per_r
         cluster.wait_equal_roots();
         let (mut history, mut queued, mut is_in_transaction) = (Vec::new(), Vec::new(), false);
         for command in std::iter::repeat_with(|| generator.command()).take(commands_per_round) {
-            // A transaction cannot have a flush beside other commands, or a listing between two writes.
-            let may_be_refused = match command[0].as_str() {
-                "HELLO" | "FLUSHDB" | "FLUSHALL" => true,
-                "KEYS" | "SCAN" | "DBSIZE" => !queued.is_empty(),
-                _ => false,
-            };
-            if is_in_transaction && may_be_refused {
+            if is_in_transaction && may_be_refused_after(&queued, &command) {
                 continue;
             }
             let started_at = Instant::now();

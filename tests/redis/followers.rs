@@ -102,6 +102,29 @@ fn follower_whose_member_is_silent_refuses_writes_without_trying_them() {
 }
 
 #[test]
+fn follower_does_not_repeat_a_command_whose_response_is_lost() {
+    let (mut cluster, member, _) = start_node(MEMBER_FLAGS);
+    let [proxy, relay_address] = [(); 2].map(|()| cluster.ports.next_address());
+    let link = start_proxy(proxy, cluster.nodes[0].http, /* limits_responses */ true);
+    let relay = cluster.add_relay("relay", &[0], &["--redis", &relay_address.to_string()]);
+    let seed = cluster.nodes[0].url();
+    *cluster.nodes[relay].flags.iter_mut().find(|flag| **flag == seed).unwrap() = format!("http://{proxy}");
+    let follower_address = add_follower(&mut cluster, &[relay], &[]);
+    cluster.nodes[1..].iter_mut().for_each(|node| node.start_and_wait());
+    let large = "v".repeat(500_000);
+    RedisClient::connect(member).expect(&[(&format!("MSET a {large} b {large}"), "OK")]);
+    cluster.wait_equal_roots();
+    // Only the reply with the large value breaks its connection, so a repeated command would succeed.
+    link.break_after_bytes.store(2 * large.len() / 3, Ordering::SeqCst);
+    cluster.api(0).put("reconnect", "now");
+    cluster.wait_equal_roots();
+    for (address, key) in [(relay_address, "a"), (follower_address, "b")] {
+        RedisClient::connect(address).expect(&[(&format!("GETSET {key} small"), "OUTCOMEUNKNOWN*")]);
+        cluster.wait_everywhere(key, Some("small"));
+    }
+}
+
+#[test]
 fn connection_never_reads_a_value_from_before_its_own_write() {
     // The member has one slot, so the follower replicates through the proxy but forwards directly.
     let mut cluster = Cluster::start(1, MEMBER_FLAGS);

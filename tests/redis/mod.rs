@@ -3,6 +3,7 @@
 mod bad_input;
 mod consistency;
 mod database_zero;
+mod decided;
 mod differential;
 mod followers;
 mod monitoring;
@@ -12,8 +13,9 @@ mod tools;
 mod transactions;
 
 use std::net::SocketAddr;
+use std::process::{Command, Stdio};
 
-use crate::support::{Cluster, FAST_REPAIR, RedisClient, WAIT_TIMEOUT, run_cli, wait_until};
+use crate::support::{ChildGuard, Cluster, FAST_REPAIR, RedisClient, WAIT_TIMEOUT, run_cli, wait_until};
 
 /// Gives each node a Redis port, and returns the addresses. The nodes must not be running.
 pub fn add_redis_ports(cluster: &mut Cluster) -> Vec<SocketAddr> {
@@ -54,6 +56,16 @@ fn start_member_and_follower(flags: &[&str]) -> (Cluster, [SocketAddr; 2]) {
 fn start_node(flags: &[&str]) -> (Cluster, SocketAddr, RedisClient) {
     let (cluster, addresses) = start_cluster(1, flags);
     (cluster, addresses[0], RedisClient::connect(addresses[0]))
+}
+
+/// Starts a Valkey server, whose replies are the expected ones.
+fn start_valkey(cluster: &mut Cluster) -> (ChildGuard, SocketAddr) {
+    let address = cluster.ports.next_address();
+    let mut valkey = Command::new("valkey-server");
+    valkey.args(["--bind", "127.0.0.1", "--save", "", "--port", &address.port().to_string()]);
+    let process = ChildGuard(valkey.current_dir(cluster.temp_dir()).stdout(Stdio::null()).spawn().unwrap());
+    wait_for_reply(&mut RedisClient::connect(address), "PING", "PONG");
+    (process, address)
 }
 
 #[track_caller]
@@ -105,6 +117,7 @@ fn concurrent_writes_merge_after_a_partition() {
     cluster.wait_equal_roots();
     cluster.api(0).isolate("10m");
     first.expect(&[
+        ("AUTH local any", "OK"),
         ("DEL session reset", "2"),
         ("HDEL user a", "1"),
         ("SREM tags x y", "2"),
@@ -112,6 +125,7 @@ fn concurrent_writes_merge_after_a_partition() {
         ("SETNX lock 1", "1"),
     ]);
     second.expect(&[
+        ("AUTH local any", "OK"),
         ("EXPIRE session 900", "1"),
         ("HSET user c 1", "1"),
         ("SADD tags y", "0"),

@@ -3,11 +3,17 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::{start_cluster, start_member_and_follower};
+use super::{start_cluster, start_member_and_follower, start_valkey};
 use crate::support::{RedisClient, WAIT_TIMEOUT, run};
 
 fn script_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/redis/programs").join(name)
+}
+
+fn run_on_port(interpreter: &str, script: &str, port: u16) {
+    let output =
+        run(Command::new(interpreter).arg(script_path(script)).arg(port.to_string()), 3 * WAIT_TIMEOUT);
+    assert_eq!(output.stdout_text(), "passed\n", "{}", output.stderr);
 }
 
 /// Runs a script that takes one port, and uses database 0.
@@ -17,11 +23,7 @@ fn run_on_member_and_follower(interpreter: &str, script: &str) {
     for address in addresses {
         RedisClient::connect(address).expect(&[("FLUSHDB", "OK")]);
         cluster.wait_equal_roots();
-        let output = run(
-            Command::new(interpreter).arg(script_path(script)).arg(address.port().to_string()),
-            3 * WAIT_TIMEOUT,
-        );
-        assert_eq!(output.stdout_text(), "passed\n", "{}", output.stderr);
+        run_on_port(interpreter, script, address.port());
     }
     cluster.assert_everywhere("other", Some("kept"));
 }
@@ -89,7 +91,7 @@ fn php_sessions() {
 
 #[test]
 #[ignore = "needs Laravel: .ci/run redis"]
-fn laravel_rate_limiter_and_cache() {
+fn laravel_rate_limiter_cache_and_locks() {
     run_on_member_and_follower("php", "laravel.php");
 }
 
@@ -97,6 +99,17 @@ fn laravel_rate_limiter_and_cache() {
 #[ignore = "needs django-redis: .ci/run redis"]
 fn django_redis_counters_and_rate_limits() {
     run_on_member_and_follower("python3", "django_redis_limiter.py");
+}
+
+#[test]
+#[ignore = "needs valkey-server and the lock libraries: .ci/run redis"]
+fn python_locks_behave_as_with_valkey() {
+    let (mut cluster, addresses) = start_cluster(3, &[]);
+    let (_valkey, valkey_address) = start_valkey(&mut cluster);
+    for address in [valkey_address, addresses[0]] {
+        run_on_port("python3", "locks.py", address.port());
+    }
+    run_on_member_and_follower("python3", "locks.py");
 }
 
 #[test]

@@ -10,6 +10,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 use super::add_redis_ports;
+use super::decided::RELEASE;
 use crate::support::{
     Cluster, RedisClient, connect, operator_token, run_cli_with_token, start_with_access_tokens,
 };
@@ -41,6 +42,8 @@ fn tokens_limit_commands_to_their_prefixes() {
         "GET log/a",
         "INCR log/a",
         "SET log/a 2 GET",
+        "GETSET log/a 2",
+        &format!("{RELEASE} log/a 1"),
         "RENAME log/a log/b",
         "MSET log/b 1 a 1",
         "KEYS *",

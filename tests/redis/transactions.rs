@@ -14,7 +14,7 @@ const ROUNDS: usize = 100;
 const OVER_QUOTA: &str = "EXECABORT Transaction discarded because of: REFUSED quota exceeded";
 
 /// Runs commands in a transaction, and returns the reply to `EXEC`.
-fn exec(client: &mut RedisClient, commands: &[&str]) -> String {
+pub fn exec(client: &mut RedisClient, commands: &[&str]) -> String {
     client.send(&["MULTI"]);
     commands.iter().for_each(|command| client.send(&Vec::from_iter(command.split(' '))));
     client.send(&["EXEC"]);
@@ -26,7 +26,7 @@ fn assert_starts_with(reply: &str, start: &str) {
     assert!(reply.starts_with(start), "{reply:.300}");
 }
 
-fn items(reply: &str) -> Vec<&str> {
+pub fn items(reply: &str) -> Vec<&str> {
     reply.trim_matches(['[', ']']).split(", ").collect()
 }
 
@@ -128,7 +128,7 @@ fn commands_see_earlier_ones_and_fail_separately_as_in_redis() {
         "SADD a x",
         "RENAME missing b",
         "RENAME a b",
-        "INCR b",
+        "GET b",
         "SELECT 1",
         "MSET a 3 c 4",
         "KEYS *",
@@ -136,7 +136,7 @@ fn commands_see_earlier_ones_and_fail_separately_as_in_redis() {
     ];
     assert_eq!(
         exec(&mut client, &commands),
-        "[0, OK, WRONGTYPE Operation against a key holding the wrong kind of value, ERR no such key, OK, 2, OK, OK, \
+        "[0, OK, WRONGTYPE Operation against a key holding the wrong kind of value, ERR no such key, OK, 1, OK, OK, \
          [a, c], [3, nil, 4]]"
     );
     for commands in [&["FLUSHDB", "SET a 5"][..], &["DEL a", "KEYS *", "DEL c"]] {

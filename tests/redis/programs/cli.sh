@@ -18,8 +18,8 @@ before)
     ;;
 during)
     expect hello "$west" get greeting
-    expect 1 "$east" incr visits
-    expect 1 "$west" incr visits
+    expect 1 "$east" --user local --pass any --no-auth-warning incr visits
+    expect 1 "$west" --user local --pass any --no-auth-warning incr visits
     expect 1 "$east" hset user:1 name Ada
     expect 1 "$west" hdel user:1 city
     ;;

@@ -8,7 +8,7 @@ from django.conf import settings
 
 phase, *ports = sys.argv[1:]
 backend = "django.core.cache.backends.redis.RedisCache"
-sites = {name: {"BACKEND": backend, "LOCATION": f"redis://127.0.0.1:{port}/1"} for name, port in zip(["east", "west"], ports)}
+sites = {name: {"BACKEND": backend, "LOCATION": f"redis://local:any@127.0.0.1:{port}/1"} for name, port in zip(["east", "west"], ports)}
 settings.configure(SECRET_KEY="test", CACHES={"default": sites["east"], **sites})
 django.setup()
 

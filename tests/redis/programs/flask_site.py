@@ -10,7 +10,7 @@ from redis import Redis
 
 
 def create_site(port):
-    app, url = Flask(__name__), f"redis://127.0.0.1:{port}/1"
+    app, url = Flask(__name__), f"redis://local:any@127.0.0.1:{port}/1"
     app.config.update(TESTING=True, SESSION_TYPE="redis", SESSION_REDIS=Redis.from_url(url))
     Session(app)
     cache = Cache(app, config={"CACHE_TYPE": "RedisCache", "CACHE_REDIS_URL": url})

@@ -1,6 +1,7 @@
 """Uses redis-py at two sites. Usage: redis_py.py PHASE PORT PORT PROTOCOL"""
 
 import sys
+from unittest import TestCase
 
 import redis
 
@@ -23,14 +24,13 @@ if phase == "before":
         message = subscriber.get_message(timeout=30)
         assert (message["channel"], message["data"]) == ("__keyspace@1__:flag:dark", "set")
 
-    try:
-        with east.lock("lock", timeout=600):
-            pass
-        raise AssertionError("a lock appeared to work")
-    except redis.ResponseError as error:
-        assert "runs no scripts" in str(error)
+    with east.lock("lock", timeout=600):
+        assert not west.lock("lock").acquire(blocking=False)
 elif phase == "during":
     for site in (east, west):
+        with TestCase().assertRaisesRegex(redis.ResponseError, "nothing was stored"):
+            site.lock("lock").acquire()
+        site.auth("any", username="local")
         assert site.pipeline().incrby("hits", 5).expire("hits", 600, nx=True).execute() == [5, True]
     assert east.delete("session") and west.getex("session", ex=3600) == "ada"
     assert east.hdel("user", "city") and west.hset("user", "language", "en") and east.expire("user", 3600)
@@ -41,5 +41,5 @@ else:
         assert site.get("session") is None
         assert site.hgetall("user") == {"name": "Ada", "language": "en"} and site.ttl("user") > 600
         assert site.smembers("tags") == set(site.sscan_iter("tags")) == {"b", "c"}
-        assert sorted(site.scan_iter(_type="string")) == ["flag:dark", "hits", "lock"]
+        assert sorted(site.scan_iter(_type="string")) == ["flag:dark", "hits"]
 print(phase, "passed")
