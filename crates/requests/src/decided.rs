@@ -130,7 +130,13 @@ impl DecidedRequest {
             DecidedEdit::Operations(operations) => {
                 let context_before = entry.context().clone();
                 let outcomes = operations.iter().map(|operation| match operation.is_write() {
-                    true => editor.try_apply(&mut entry, operation),
+                    true => match editor.try_apply(&mut entry, operation)? {
+                        // As in a local transaction, a limit refuses all operations, so that no earlier one loses data.
+                        Err(OperationError::LimitExceeded(error)) if operations.len() > 1 => {
+                            Err(WriteRejection::LimitExceeded(error))
+                        }
+                        outcome => Ok(outcome),
+                    },
                     false => Ok(operations::read(&entry, operation, editor.visibility())),
                 });
                 let effect = DecidedEffect::Operations(outcomes.collect::<Result<_, _>>()?);
