@@ -6,7 +6,7 @@ use std::thread;
 
 use super::transactions::{exec, items};
 use super::{add_follower, start_cluster, start_member_and_follower, wait_for_reply};
-use crate::support::{Cluster, RedisClient};
+use crate::support::{Cluster, RedisClient, run_cli};
 
 const ROUNDS: usize = 20;
 const UNDECIDED: &str = "UNAVAILABLE a majority of the members must decide this command*";
@@ -25,8 +25,6 @@ fn start_members_and_follower() -> (Cluster, Vec<SocketAddr>) {
     let (mut cluster, mut addresses) = start_cluster(3, &["--followers-max", "1"]);
     addresses.push(add_follower(&mut cluster, &[2], &[]));
     cluster.nodes[3].start_and_wait();
-    // A member that has just started may not know yet that the others can vote.
-    cluster.wait_in_sync(jiff::Timestamp::now());
     (cluster, addresses)
 }
 
@@ -187,6 +185,22 @@ fn minority_refuses_unless_the_user_is_local_or_the_command_merges() {
         RedisClient::connect(address)
             .expect(&[("MGET lock new n requests visits session/2", "[ada, nil, 2, 3, 3, bob]")]);
     }
+}
+
+#[test]
+fn refused_part_of_a_transaction_reports_its_own_error() {
+    let (cluster, addresses) = start_members_and_follower();
+    run_cli(cluster.api(0), &["quota", "set", "app/", "2000"]).expect_code(0);
+    let mut client = RedisClient::connect(addresses[0]);
+    let reply = exec(&mut client, &["INCR n", &format!("MSET other 1 app/large {}", "v".repeat(3_000))]);
+    assert!(reply.starts_with("[1, REFUSED quota exceeded"), "{reply}");
+    client.expect(&[("MGET n other app/large", "[1, nil, nil]"), ("HSET cart a 1", "1")]);
+
+    // The commands on one key still take effect together or not at all.
+    let fields = String::from_iter((0..1_025).map(|number| format!(" {number} v")));
+    let reply = exec(&mut client, &["DEL cart", "HSETNX cart b 1", &format!("HSET cart{fields}")]);
+    assert!(reply.contains("REFUSED a key may have at most"), "{reply}");
+    client.expect(&[("HGETALL cart", "[a, 1]")]);
 }
 
 #[test]

@@ -203,12 +203,16 @@ impl From<ServiceError> for CommandError {
                 "the majority of the members was lost while it decided this command, which takes effect once, possibly much \
                  later, or never; do not simply repeat it",
             ),
+            ServiceError::TooFewCopies { .. } => Self::outcome_unknown(format!(
+                "the command has run, but too few members have confirmed it in time ({error}); do not simply repeat it"
+            )),
             ServiceError::Internal { reason } => {
                 tracing::warn!(reason, "a Redis command failed");
                 Self::unavailable("internal error; the node's log has the details")
             }
             ServiceError::TooManyWatches { .. }
             | ServiceError::ShareReached(_)
+            | ServiceError::TooFewResponses { .. }
             | ServiceError::Timeout { .. } => Self::unavailable(error.to_string()),
             error => Self::refused(error.to_string()),
         }

@@ -4,7 +4,7 @@ use model::{Action, Outcome};
 use service::{OutcomeCollector, Service, ServiceError, Step, TransactionError};
 
 use super::Keyspace;
-use crate::commands::{AtomicCommand, ToReply};
+use crate::commands::{AtomicCommand, Combine, ToReply};
 use crate::error::{CommandError, TRANSACTIONS_UPGRADE_STEP};
 use crate::output::Output;
 use crate::reply::Reply;
@@ -68,7 +68,9 @@ impl<S: Service> Keyspace<'_, S> {
         let mut replies = replies.into_iter().map(|(reply, _)| reply);
         Ok(shapes
             .into_iter()
-            .map(|(step_count, combine)| combine(replies.by_ref().take(step_count).collect()))
+            .map(|(step_count, combine)| {
+                to_command_reply(replies.by_ref().take(step_count).collect(), combine)
+            })
             .collect())
     }
 
@@ -115,6 +117,14 @@ impl<S: Service> Keyspace<'_, S> {
             remaining = rest;
         }
         Ok(collector.replies)
+    }
+}
+
+/// The steps of `MSET` or `DEL` can fail separately if their transaction has a decided key. The reply must not hide that.
+fn to_command_reply(replies: Vec<Reply>, combine: Combine) -> Reply {
+    match replies.iter().find(|reply| matches!(reply, Reply::Error(_))) {
+        Some(error) => error.clone(),
+        None => combine(replies),
     }
 }
 
