@@ -68,7 +68,7 @@ pub struct SimulateArgs {
     /// Print a round-by-round walkthrough of how a write spreads
     #[arg(long, value_name = "SCENE", value_enum, conflicts_with_all = ["seeds", "scenario", "nodes", "json", "writes", "loss", "partition",
           "fanout", "simulated", "rumors_only", "spread_only", "node_hours", "epidemics", "plot", "rules_off", "jobs",
-          "time", "keep_deletes", "plain_clients", "types", "hints", "links", "bursts", "majorities", "quotas", "words", "followers"])]
+          "time", "keep_deletes", "plain_clients", "types", "hints", "links", "bursts", "majorities", "conditions", "quotas", "words", "followers"])]
     story: Option<StoryKind>,
 
     #[command(flatten)]
@@ -127,6 +127,10 @@ pub struct SimulateArgs {
     #[arg(long, conflicts_with_all = ["plain_clients", "links", "quotas", "nodes", "scenario"])]
     majorities: bool,
 
+    /// Add races of conditional writes, and aim faults at their rounds
+    #[arg(long, conflicts_with_all = ["plain_clients", "links", "quotas", "nodes", "scenario"])]
+    conditions: bool,
+
     /// Let most followers replicate only some prefixes
     #[arg(long, requires = "followers", conflicts_with_all = ["nodes", "scenario", "story"])]
     scopes: bool,
@@ -179,6 +183,7 @@ impl SimulateArgs {
             || self.links
             || self.bursts
             || self.majorities
+            || self.conditions
             || self.scopes
             || self.quotas
     }
@@ -198,6 +203,7 @@ impl SimulateArgs {
             use_links: self.links,
             use_bursts: self.bursts,
             use_majorities: self.majorities,
+            use_conditions: self.conditions,
             use_quotas: self.quotas,
         }
     }
@@ -213,12 +219,13 @@ impl SimulateArgs {
         let links_flag = if self.links { " --links" } else { "" };
         let bursts_flag = if self.bursts { " --bursts" } else { "" };
         let majorities_flag = if self.majorities { " --majorities" } else { "" };
+        let conditions_flag = if self.conditions { " --conditions" } else { "" };
         let quotas_flag = if self.quotas { " --quotas" } else { "" };
         let scopes_flag = if self.scopes { " --scopes" } else { "" };
         let followers = self.checked_followers().filter(|count| *count > 0);
         let followers_flag = followers.map(|count| format!(" --followers {count}")).unwrap_or_default();
         format!(
-            "{followers_flag}{scopes_flag}{rule_flags}{keep_deletes_flag}{plain_clients_flag}{types_flag}{zones_flag}{hints_flag}{links_flag}{bursts_flag}{majorities_flag}{quotas_flag}"
+            "{followers_flag}{scopes_flag}{rule_flags}{keep_deletes_flag}{plain_clients_flag}{types_flag}{zones_flag}{hints_flag}{links_flag}{bursts_flag}{majorities_flag}{conditions_flag}{quotas_flag}"
         )
     }
 }

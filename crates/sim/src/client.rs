@@ -24,9 +24,10 @@ use requests::context_tokens::context_after_write;
 use requests::{AccessKind, WriteCoordinator, WriteOp, WriteOutcome, WriteRejection, serving_snapshot};
 use storage::{UpdateError, UpdateOutcome};
 
+use crate::decisions::DecidedOp;
 use crate::exemption::Exemption;
 use crate::host::{HostId, Waiter};
-use crate::ledger::{ClientDelete, LedgerWrite};
+use crate::ledger::{Author, ClientDelete, LedgerWrite, sibling_fields};
 use crate::quorum::ReplicationRequirement;
 use crate::reads::{membership_hash, mint_context_token};
 use crate::typed::TypedOp;
@@ -72,6 +73,8 @@ pub enum OpKind {
     GetAll,
     /// Writes to a counter, hash or set, or updates a TTL.
     Typed(TypedOp),
+    /// A request that a majority decides.
+    Decided(DecidedOp),
     /// Sets the quota of a prefix in bytes, or removes it. The request's key and options are ignored.
     ChangeQuota(&'static str, Option<u64>),
 }
@@ -115,7 +118,7 @@ pub enum OpResult {
     Written(Option<Dot>),
     /// Too few members are available (HTTP 503), or a precondition failed (HTTP 412). Nothing was stored.
     RequirementUnmet(String),
-    /// The read is waiting for other members.
+    /// The request is waiting for other members.
     Pending,
 }
 
@@ -190,6 +193,9 @@ impl World {
             OpKind::PutBatch(first_value, count) => self.put_batch(request, first_value, count),
             OpKind::Delete => self.delete_with_options(request),
             OpKind::Typed(typed_op) => self.execute_typed_op(request, typed_op),
+            OpKind::Decided(op) => {
+                self.decide(request, op).map_or_else(|refusal| *refusal, |_| OpResult::Pending)
+            }
             OpKind::ChangeQuota(prefix, limit_bytes) => self.change_quota(op.host, prefix, limit_bytes),
             OpKind::Get | OpKind::GetAll if op.options.is_some() => {
                 self.get_with_options(request, all_siblings)
@@ -335,10 +341,12 @@ impl World {
         let client_seen_dots =
             context_token.map_or(previous_dots, |context_token| context_token.returned_dots.clone());
         let mut replaced_dots = client_seen_dots.clone();
-        replaced_dots.extend(self.unreadable_dots_in_context(cluster, key, client_context.as_ref()));
-        if client_context.as_ref().is_some_and(ClientContext::is_partial) {
-            replaced_dots.extend(self.expired_dots_of_full_key(host, &previous));
-        }
+        replaced_dots.extend(self.unread_dots_replaced_by_context(
+            host,
+            (cluster, key),
+            &previous,
+            client_context.as_ref(),
+        ));
         // Keep the dot only if the entry recorded it. A delete records none if it has nothing to write, or
         // if a safety rule (`Rule::DeleteMakesDot`) is disabled.
         let dot = Some(dot).filter(|dot| updated.changed && updated.entry.context().covers(*dot));
@@ -358,6 +366,21 @@ impl World {
         self.replicate_write(request, required_members, updated, dot)
     }
 
+    /// Returns the dots that a write with a client's context replaces in `entry`, although no read has returned them.
+    pub(crate) fn unread_dots_replaced_by_context(
+        &self,
+        host: HostId,
+        (cluster, key): (ClusterId, &Key),
+        entry: &Entry,
+        client_context: Option<&ClientContext>,
+    ) -> Vec<Dot> {
+        let mut dots = self.unreadable_dots_in_context(cluster, key, client_context);
+        if client_context.is_some_and(ClientContext::is_partial) {
+            dots.extend(self.expired_dots_of_full_key(host, entry));
+        }
+        dots
+    }
+
     /// Returns the dots of the expired siblings if `entry` is at the limit on siblings. No token covers those, so a write
     /// with a partial one removes them to make room.
     fn expired_dots_of_full_key(&self, host: HostId, entry: &Entry) -> Vec<Dot> {
@@ -370,7 +393,7 @@ impl World {
     }
 
     /// Returns the dots of all siblings of `entry`, except those of the visible values that `If-Match` does not name.
-    fn dots_replaced_without_token(
+    pub(crate) fn dots_replaced_without_token(
         &self,
         host: HostId,
         entry: &Entry,
@@ -513,28 +536,33 @@ impl World {
         entry: &Entry,
         replaced_dots: &BTreeSet<Dot>,
     ) {
-        let new_sibling = entry.sibling(dot);
-        let (hash, expiry) =
-            (new_sibling.map(|sibling| *sibling.hash()), new_sibling.map_or(Expiry::NEVER, Sibling::expiry));
-        self.record_dot(host, (cluster, key), dot, (hash, expiry), replaced_dots);
+        let Some(author) = self.author_at(host) else { return };
+        let (hash, expiry) = sibling_fields(entry, dot);
+        self.add_write(Author { cluster, ..author }, key, dot, (hash, expiry), replaced_dots);
         self.check_not_expired(host, dot, expiry);
         self.check_key(host, key);
     }
 
+    /// Returns the author of a plain write at `host`.
+    pub(crate) fn author_at(&self, host: HostId) -> Option<Author> {
+        let member = self.hosts.get(&host)?.member()?;
+        Some(Author { host, node: member.node, cluster: member.cluster, is_decided: false })
+    }
+
     /// Adds a dot to the ledger, with the hash and the expiry of its sibling.
-    pub(crate) fn record_dot(
+    pub(crate) fn add_write(
         &mut self,
-        host: HostId,
-        (cluster, key): (ClusterId, &Key),
+        Author { host, node, cluster, is_decided }: Author,
+        key: &Key,
         dot: Dot,
         (hash, expiry): (Option<Hash>, Expiry),
         replaced_dots: &BTreeSet<Dot>,
     ) {
         self.trace.hash_event(self.now, host, "wrote", dot.hlc.as_u64() ^ dot.writer.0);
-        self.check_new_dot(host, dot);
-        let Some(node) = self.hosts.get(&host).and_then(|h| h.member()).map(|member| member.node) else {
-            return;
-        };
+        // The dot of a decided write was checked when it was issued.
+        if !is_decided {
+            self.check_new_dot(host, dot);
+        }
         // The *watermark* is the time up to which every member has every write. Peers treat a new write at
         // or below the watermark as already replaced. If the node had no way to learn that watermark, the
         // write is expected to be lost.
@@ -545,6 +573,7 @@ impl World {
             key: key.clone(),
             host,
             node,
+            is_decided,
             value_hash: hash,
             expiry,
             extended_expiry: expiry,

@@ -25,6 +25,7 @@ use rand::RngExt;
 use storage::{FLUSH_DELAY_MAX, Seq, Store};
 
 use crate::disk::MetaFile;
+use crate::fault::RoundStep;
 use crate::host::{HostId, HostState, Member, OutboundPeer, ScheduledCrash, Waiter};
 use crate::world::{SimEvent, World};
 
@@ -112,6 +113,9 @@ impl Runtime for HostRuntime<'_> {
     }
 
     fn send(&mut self, to: NodeId, frame: &Frame, out_frame: OutFrame) -> Result<(), QueueFull> {
+        if let Some(step) = RoundStep::of_frame(frame) {
+            self.world.trigger_step_faults(self.id, step);
+        }
         self.world.send(self.id, to, frame, out_frame)
     }
 
@@ -188,6 +192,7 @@ impl World {
         #[cfg(test)]
         crate::cases::observe_actions(member, is_session_progress, &actions);
         self.check_core_resource_usage(id);
+        self.collect_attempts(id);
         self.execute_actions(id, actions);
         self.schedule_timer(id);
     }

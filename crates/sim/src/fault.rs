@@ -2,6 +2,7 @@
 //! applies them.
 
 mod disk;
+mod steps;
 
 use std::fmt;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use gossip::bootstrap::WireVersions;
 use gossip::core::{Event, ReplyId};
 use gossip::wire::WIRE_VERSION;
 
+pub use self::steps::{RoundStep, StepFault};
 use crate::disk::SurvivingWrites;
 use crate::fleet::{FollowerFault, FollowerId};
 use crate::hints::HintFault;
@@ -284,6 +286,8 @@ pub enum Fault {
         /// What happens to its hints.
         fault: HintFault,
     },
+    /// A fault that waits for a step of a conditional write.
+    AtStep(Box<StepFault>),
     /// A fault of a follower.
     Follower {
         /// The affected follower.
@@ -380,6 +384,7 @@ impl World {
             Fault::Leave { host, force } => self.request_removal(*host, *host, *force),
             Fault::Evict { host, target, force } => self.request_removal(*host, *target, *force),
             Fault::Hints { host, fault } => self.inject_hint_fault(*host, *fault),
+            Fault::AtStep(fault) => self.step_faults.push((**fault).clone()),
             Fault::Follower { follower, fault } => self.inject_follower_fault(*follower, fault),
             Fault::ResetFollowers { host } => self.reset_followers(*host, None),
             _ => self.inject_network_fault(fault),
@@ -555,6 +560,7 @@ impl World {
     /// because the cluster must converge despite clock skew.
     pub(crate) fn end_all_faults(&mut self) {
         self.trace.log(self.now, || "no more faults".to_owned());
+        self.step_faults.clear();
         self.end_all_slowdowns();
         self.remove_throttles(|_| true);
         self.net.clear_faults();

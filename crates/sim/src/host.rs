@@ -20,6 +20,7 @@ use rand::rngs::StdRng;
 use storage::{DurabilityWaiters, MemoryEngine, Seq, Store};
 
 use crate::clock::{NodeClock, WallClock};
+use crate::decisions::MemberDecisions;
 use crate::digest_reads::DigestRpc;
 use crate::disk::{Disk, MetaFile, SurvivingWrites};
 use crate::ledger::Receipt;
@@ -146,6 +147,7 @@ pub(crate) struct Member {
     /// The number of seeds in the current polling round, and their responses so far.
     pub(crate) polled_seed_count: usize,
     pub(crate) seed_results: Vec<(String, SeedResult)>,
+    pub(crate) decisions: MemberDecisions,
     pub(crate) observed_store: ObservedState,
     /// The records that [`crate::hints::HintFault::Copy`] has saved.
     pub(crate) earlier_records: storage::Batch,

@@ -9,10 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use gossip::core::ReplyId;
 use gossip::membership::MembershipVersion;
-use model::{ClusterId, Context, Dot, Expiry, Hash, Hlc, Key, NodeId, Sibling, Ttl, WriterId};
+use model::{ClusterId, Context, Dot, Entry, Expiry, Hash, Hlc, Key, NodeId, Sibling, Ttl, WriterId};
 
-use crate::checks::{HorizonLimits, MemberHistories, TypedHistory};
+use crate::checks::{DecidedHistory, Disruptions, HorizonLimits, MemberHistories, TypedHistory};
+use crate::decisions::Response;
 use crate::exemption::{Exemption, ExemptionLog};
 use crate::host::HostId;
 
@@ -24,6 +26,8 @@ pub(crate) struct LedgerWrite {
     pub(crate) host: HostId,
     /// The member that coordinated the write.
     pub(crate) node: NodeId,
+    /// Whether a majority has decided the write. The ledger has it from the moment when it took effect.
+    pub(crate) is_decided: bool,
     /// The hash of the sibling that the write created, or `None` for a delete or a TTL update. If the sibling's
     /// TTL may be updated, this is its [`hash_without_ttl`].
     pub(crate) value_hash: Option<Hash>,
@@ -50,6 +54,21 @@ pub(crate) struct LedgerWrite {
     pub(crate) members_at_majority_ack: BTreeSet<NodeId>,
     /// The time of that acknowledgement.
     pub(crate) majority_ack_at: Option<Duration>,
+}
+
+/// The fields of a [`LedgerWrite`] that tell where and how it was coordinated.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Author {
+    pub(crate) host: HostId,
+    pub(crate) node: NodeId,
+    pub(crate) cluster: ClusterId,
+    pub(crate) is_decided: bool,
+}
+
+/// Returns the hash and the expiry with which the ledger records the put or the delete that has left `entry`.
+pub(crate) fn sibling_fields(entry: &Entry, dot: Dot) -> (Option<Hash>, Expiry) {
+    let sibling = entry.sibling(dot);
+    (sibling.map(|sibling| *sibling.hash()), sibling.map_or(Expiry::NEVER, Sibling::expiry))
 }
 
 /// Returns a hash of the sibling that no TTL update changes.
@@ -151,6 +170,10 @@ pub(crate) struct Ledger {
     pub(crate) successful_if_match_writes: BTreeMap<(HostId, Dot), Dot>,
     /// The operations on each key that is used as a counter, hash or set, or has TTL updates.
     pub(crate) typed_histories: BTreeMap<(ClusterId, Key), TypedHistory>,
+    /// The conditional writes of each key that has had a decided request.
+    pub(crate) decided_histories: BTreeMap<(ClusterId, Key), DecidedHistory>,
+    pub(crate) decided_responses: BTreeMap<ReplyId, Response>,
+    pub(crate) disruptions: Disruptions,
     /// For the last dot of a write that has several, the other dots.
     pub(crate) companion_dots: BTreeMap<Dot, Vec<Dot>>,
     /// The removals that an operator forced, as `(remover, target)`. For a forced leave, the remover is the

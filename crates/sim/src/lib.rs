@@ -14,6 +14,7 @@
 //! | `network`, `throttle` | connections, datagrams and low-bandwidth links |
 //! | `client`, `reads`, `digest_reads`, `quorum`, `ledger` | client writes and reads, and a record of the outcome of every write |
 //! | `write_reads` | the reads that precede quorum writes |
+//! | `decisions` | conditional writes and linearizable reads |
 //! | `typed` | client writes to counters, hashes and sets, and TTL updates |
 //! | `checks`, `exemption` | the invariant checks, and the situations in which they accept a violation |
 //! | `zones` | the placement of hosts in zones, and the loss of a zone |
@@ -37,7 +38,7 @@
 //! | `lifecycle`, `seeds` | `crates/node/src/member/lifecycle/`: `mod.rs` starts and stops a member, `bootstrap.rs` contacts the seeds |
 //! | `driver` | `crates/node/src/member/runtime/protocol.rs`, which implements [`gossip::policy::runtime::Runtime`] for real nodes |
 //! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `inbound/` receives |
-//! | `client`, `reads`, `digest_reads`, `quorum`, `write_reads` | `crates/node/src/member/service/`, which serves writes and reads |
+//! | `client`, `reads`, `digest_reads`, `quorum`, `write_reads`, `decisions` | `crates/node/src/member/service/`, which serves writes and reads |
 //! | `fleet` | the code in `crates/node/src/` that drives [`follow::Upstream`] and [`follow::Follower`] |
 //!
 //! Change the simulator and the production code together. Where they differ, the simulator does not test the
@@ -49,6 +50,7 @@ mod cases;
 pub mod checks;
 pub mod client;
 mod clock;
+pub mod decisions;
 mod digest_reads;
 mod disk;
 mod driver;

@@ -125,6 +125,7 @@ impl World {
             seed_rotation: SeedRotation::new(node),
             polled_seed_count: 0,
             seed_results: Vec::new(),
+            decisions: Default::default(),
             observed_store: ObservedState::default(),
             earlier_records: Batch::new(),
         };

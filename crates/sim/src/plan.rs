@@ -6,6 +6,7 @@
 //! A *context token* records which writes to a key a client has seen. A write that carries the token replaces
 //! those writes.
 
+mod conditions;
 mod options;
 mod types;
 
@@ -54,6 +55,8 @@ pub struct PlanOptions {
     pub use_bursts: bool,
     /// Whether most writes need a majority, and read from it first.
     pub use_majorities: bool,
+    /// Whether a majority decides some requests, which race while faults hit their rounds.
+    pub use_conditions: bool,
     /// Whether admins set and remove quotas that the workload reaches.
     pub use_quotas: bool,
     /// The number of followers.
@@ -76,6 +79,7 @@ impl Default for PlanOptions {
             use_links: false,
             use_bursts: false,
             use_majorities: false,
+            use_conditions: false,
             use_quotas: false,
             followers: 0,
             use_scopes: false,
@@ -207,6 +211,9 @@ impl Plan {
         }
         if options.use_majorities {
             options::use_majorities(&mut plan, &mut rng_source.derive("majorities", [0, 0]));
+        }
+        if options.use_conditions {
+            conditions::add_conditions(&mut plan, &mut rng_source.derive("conditions", [0, 0]));
         }
         if options.use_quotas {
             crate::quotas::add_quotas(&mut plan, &mut rng_source.derive("quotas", [0, 0]));

@@ -190,6 +190,7 @@ impl World {
                     self.complete_quorum_read(host, *pending, stored_entry.as_ref());
                 }
             }
+            (None, CoreResponse::Decision(result)) => self.handle_decision(host, reply, result),
             (Some(PendingOp::WriteReads(write)), response) => self.handle_write_reads(*write, response),
             _ => {}
         }

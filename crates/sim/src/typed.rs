@@ -16,7 +16,7 @@ use storage::{UpdateError, UpdateOutcome};
 use crate::client::{OpRequest, OpResult, no_member_running};
 use crate::exemption::Exemption;
 use crate::host::HostId;
-use crate::ledger::hash_without_ttl;
+use crate::ledger::{Author, hash_without_ttl};
 use crate::world::World;
 
 /// A TTL that outlasts every run, whatever its clocks show.
@@ -44,18 +44,62 @@ pub enum TypedOp {
 
 type WriteResult = Result<UpdateOutcome, UpdateError<WriteRejection>>;
 
+/// The call with which a node executes a [`TypedOp`].
+pub(crate) enum TypedEdit {
+    Plain(WriteOp),
+    Action(Action),
+}
+
+/// A typed write that has changed an entry.
+pub(crate) struct TypedWrite<'a> {
+    /// This is `None` for an import.
+    pub(crate) op: Option<TypedOp>,
+    /// The position of an increment in its key's history, if that was reserved.
+    pub(crate) increment: Option<usize>,
+    /// The last dot.
+    pub(crate) dot: Dot,
+    /// The time by which the coordinator judged expiry.
+    pub(crate) now: Hlc,
+    pub(crate) before: &'a Entry,
+    pub(crate) after: &'a Entry,
+}
+
 impl World {
     /// Executes a write to a counter, hash or set.
     pub fn execute_typed_op(&mut self, request: OpRequest<'_>, op: TypedOp) -> OpResult {
-        let (key, unconditional) = (request.key, Preconditions::default());
+        let key = request.key;
         let Some(cluster) = self.cluster_of(request.host) else { return no_member_running() };
+        match self.typed_edit(cluster, key, op) {
+            Ok(TypedEdit::Plain(write_op)) => self.coordinate_typed_write(request, Some(op), |coordinator| {
+                Ok(coordinator.write(key, &write_op, None, &Preconditions::default())?.updated)
+            }),
+            Ok(TypedEdit::Action(action)) => {
+                let operation = action.into();
+                self.coordinate_typed_write(request, Some(op), |coordinator| {
+                    coordinator.run_operation(key, &operation)
+                })
+            }
+            Err(refusal) => *refusal,
+        }
+    }
+
+    pub(crate) fn typed_edit(
+        &mut self,
+        cluster: ClusterId,
+        key: &Key,
+        op: TypedOp,
+    ) -> Result<TypedEdit, Box<OpResult>> {
         let history = self.ledger.typed_histories.entry((cluster, key.clone())).or_default();
         let name = |letter: char| Bytes::from(letter.to_string());
         let padding = self.pads_values.then(|| "x".repeat(Patch::ENTRY_BYTES_MIN));
         let action = match op {
             TypedOp::Increment(initial_ttl) => match history.next_increment() {
                 Some(by) => Action::Increment { by, initial_ttl },
-                None => return OpResult::Refused("the counter cannot identify more increments".into()),
+                None => {
+                    return Err(Box::new(OpResult::Refused(
+                        "the counter cannot identify more increments".into(),
+                    )));
+                }
             },
             TypedOp::UpdateTtl(ttl) => Action::UpdateTtl(ttl),
             TypedOp::SetField(letter) => {
@@ -71,22 +115,13 @@ impl World {
                 ttl: ttl.map_or(NewTtl::None, NewTtl::After),
             },
             TypedOp::Delete => Action::Delete,
-            TypedOp::HttpPut(_) | TypedOp::HttpDelete => {
-                let write_op = match op {
-                    TypedOp::HttpPut(ttl) => {
-                        WriteOp::Put { value: "0".into(), content_type: None, ttl, add_as_sibling: false }
-                    }
-                    _ => WriteOp::Delete,
-                };
-                return self.coordinate_typed_write(request, Some(op), |coordinator| {
-                    Ok(coordinator.write(key, &write_op, None, &unconditional)?.updated)
-                });
+            TypedOp::HttpPut(ttl) => {
+                let put = WriteOp::Put { value: "0".into(), content_type: None, ttl, add_as_sibling: false };
+                return Ok(TypedEdit::Plain(put));
             }
+            TypedOp::HttpDelete => return Ok(TypedEdit::Plain(WriteOp::Delete)),
         };
-        let operation = action.into();
-        self.coordinate_typed_write(request, Some(op), |coordinator| {
-            coordinator.run_operation(key, &operation)
-        })
+        Ok(TypedEdit::Action(action))
     }
 
     /// Imports an entry from another cluster's export.
@@ -145,9 +180,23 @@ impl World {
         before: &Entry,
         after: &Entry,
     ) -> Option<Dot> {
-        let member = self.hosts.get(&host)?.member()?;
-        let (cluster, writer) = (member.cluster, member.incarnation);
-        let last_dot = after.context().latest_dots().find(|dot| dot.writer == writer)?;
+        let writer = self.hosts.get(&host)?.member()?.incarnation;
+        let dot = after.context().latest_dot_of(writer)?;
+        let now = Hlc::end_of_millisecond(self.expiry_now_ms(host));
+        self.add_typed_write(
+            self.author_at(host)?,
+            key,
+            &TypedWrite { op, increment: None, dot, now, before, after },
+        );
+        self.check_key(host, key);
+        self.check_root(host);
+        Some(dot)
+    }
+
+    /// Adds each dot of a write to the ledger.
+    pub(crate) fn add_typed_write(&mut self, author: Author, key: &Key, write: &TypedWrite<'_>) {
+        let TypedWrite { dot: last_dot, now, before, after, .. } = *write;
+        let cluster = author.cluster;
         let only_in = |entry: &Entry, other: &Entry| -> BTreeSet<Dot> {
             entry.siblings().iter().map(Sibling::dot).filter(|dot| other.sibling(*dot).is_none()).collect()
         };
@@ -155,30 +204,28 @@ impl World {
         companions.remove(&last_dot);
 
         let history = self.ledger.typed_histories.entry((cluster, key.clone())).or_default();
-        history.record(op, last_dot, before, after);
+        history.record(write);
         for dot in companions.iter().copied().chain([last_dot]) {
             let sibling = after.sibling(dot);
             // A TTL update has no sibling, and leaves no trace once its entry is dropped.
             let fields = (sibling.map(hash_without_ttl), sibling.map_or(after.max_expiry(), Sibling::expiry));
-            self.record_dot(
-                host,
-                (cluster, key),
+            self.add_write(
+                author,
+                key,
                 dot,
                 fields,
                 &if dot == last_dot { removed.clone() } else { BTreeSet::new() },
             );
         }
-        let now = Hlc::end_of_millisecond(self.expiry_now_ms(host));
         self.ledger.update_expiries(cluster, key, now, before, after);
         // A replaced value can reappear if another member extends it while the entry that replaced it is dropped.
         let may_be_dropped =
             after.max_expiry().remaining(last_dot.hlc.millis()).is_some_and(|ttl| ttl < LONG_TTL / 2);
         for dot in removed.iter().filter(|_| may_be_dropped) {
-            self.ledger.writes.get_mut(dot)?.resurrection.get_or_insert(Exemption::ReplacementExpired);
+            if let Some(write) = self.ledger.writes.get_mut(dot) {
+                write.resurrection.get_or_insert(Exemption::ReplacementExpired);
+            }
         }
         self.ledger.companion_dots.insert(last_dot, companions.into_iter().collect());
-        self.check_key(host, key);
-        self.check_root(host);
-        Some(last_dot)
     }
 }

@@ -24,7 +24,7 @@ use crate::clock::WallClock;
 use crate::digest_reads::DigestRpc;
 use crate::disk::Disk;
 use crate::exemption::ExemptionCounts;
-use crate::fault::Fault;
+use crate::fault::{Fault, StepFault};
 use crate::fleet::{Fleet, FleetConfig, FleetEvent};
 use crate::host::{Host, HostId, HostSettings, HostState};
 use crate::ledger::{Ledger, LedgerWrite};
@@ -74,6 +74,8 @@ pub struct RunStats {
     pub requests: u64,
     /// Writes acknowledged.
     pub acknowledged_writes: u64,
+    /// Conditional writes that took effect while their key had the guarantee.
+    pub decided_writes: u64,
     /// Frames (messages on connections) delivered.
     pub frames: u64,
     /// The bytes of the frames and datagrams that members sent to other zones.
@@ -99,6 +101,7 @@ impl RunStats {
             faults: self.faults + other.faults,
             requests: self.requests + other.requests,
             acknowledged_writes: self.acknowledged_writes + other.acknowledged_writes,
+            decided_writes: self.decided_writes + other.decided_writes,
             frames: self.frames + other.frames,
             bytes_between_zones: self.bytes_between_zones + other.bytes_between_zones,
             checks: self.checks + other.checks,
@@ -130,6 +133,7 @@ pub(crate) enum SimEvent {
     MergeCompleted { host: HostId, epoch: u64, merge_id: u64 },
     RepairStep { host: HostId, epoch: u64, step: Box<gossip::repair::session::RepairStep> },
     WriteNotification { host: HostId, epoch: u64 },
+    DecisionsQueued { host: HostId, epoch: u64 },
     Dial { host: HostId, epoch: u64, peer: NodeId },
     DialFailed { host: HostId, epoch: u64, peer: NodeId, refused: bool },
     Hello { conn: ConnectionId },
@@ -192,6 +196,8 @@ pub struct World {
     /// The client requests that are waiting for other members.
     pub(crate) pending_ops: BTreeMap<ReplyId, PendingOp>,
     pub(crate) last_reply_id: u64,
+    /// The faults that wait for a step of a conditional write.
+    pub(crate) step_faults: Vec<StepFault>,
     /// Set when any host's store stops after a failure, and cleared by `recover_damaged_stores`.
     pub(crate) store_stopped: Arc<AtomicBool>,
     /// Collects measurements during experiments.
@@ -232,6 +238,7 @@ impl World {
             last_write_id: 0,
             pending_ops: BTreeMap::new(),
             last_reply_id: 0,
+            step_faults: Vec::new(),
             store_stopped: Arc::default(),
             monitor: None,
             fleet: Fleet::new(&config.fleet, rng_source),
@@ -356,6 +363,7 @@ impl World {
             | SimEvent::MergeCompleted { host, .. }
             | SimEvent::RepairStep { host, .. }
             | SimEvent::WriteNotification { host, .. }
+            | SimEvent::DecisionsQueued { host, .. }
             | SimEvent::Dial { host, .. }
             | SimEvent::DialFailed { host, .. }
             | SimEvent::SeedPoll { host, .. }
@@ -401,6 +409,9 @@ impl World {
             }
             SimEvent::WriteNotification { host, epoch } if epoch == self.epoch_of(host) => {
                 self.deliver_written_keys(host, WrittenKeys::take_oldest)
+            }
+            SimEvent::DecisionsQueued { host, epoch } if epoch == self.epoch_of(host) => {
+                self.submit_queued_decisions(host)
             }
             SimEvent::Dial { host, epoch, peer } if epoch == self.epoch_of(host) => self.dial(host, peer),
             SimEvent::DialFailed { host, epoch, peer, refused } if epoch == self.epoch_of(host) => {

@@ -36,7 +36,7 @@ pub(crate) struct ReadingWrite {
 /// Returns the keys that a request reads if it needs other members.
 fn keys_to_read(kind: OpKind, request: OpRequest<'_>) -> Vec<Key> {
     match kind {
-        OpKind::Get | OpKind::GetAll | OpKind::ChangeQuota(..) => Vec::new(),
+        OpKind::Get | OpKind::GetAll | OpKind::Decided(_) | OpKind::ChangeQuota(..) => Vec::new(),
         OpKind::PutBatch(_, count) => (0..count).map(client::key).collect(),
         OpKind::Typed(_) => vec![request.key.clone()],
         _ if request.sent_context_token().is_some() => Vec::new(),

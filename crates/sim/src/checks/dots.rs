@@ -129,6 +129,7 @@ impl World {
             self.ledger.unvalidated_restored_nodes.insert(node);
             self.ledger.restored_with_stale_watermark.insert(node);
             self.ledger.ever_restored_nodes.insert(node);
+            self.exempt_decided_keys();
         }
     }
 }
@@ -173,6 +174,9 @@ impl World {
         member.observed_store.tombstone_count += tombstone_count(new_tree_entry);
         member.observed_store.tombstone_count -= tombstone_count(old_tree_entry);
         let cluster = member.cluster;
+        if let Some(entry) = current.as_ref().filter(|_| !self.ledger.decided_histories.is_empty()) {
+            self.record_stored_attempts(host, &(cluster, key.clone()), entry);
+        }
         // A context may shrink only when garbage collection removes the entry. Either the entry is a
         // collected tombstone, or all of its values expired by the *horizon* (the time up to which expired
         // values can be removed).

@@ -175,7 +175,9 @@ impl World {
     /// allowed to advance past these writes, although no member has them.
     pub(crate) fn record_loss_of_unflushed_writes(&mut self, host: HostId) {
         let Ok(disks) = self.entries_on_disks(None) else { return };
-        for (dot, write) in self.ledger.writes.iter_mut().filter(|(_, w)| w.host == host && !w.acknowledged) {
+        // The slots of a majority still have a decided write.
+        let is_at_risk = |write: &LedgerWrite| write.host == host && !write.acknowledged && !write.is_decided;
+        for (dot, write) in self.ledger.writes.iter_mut().filter(|(_, write)| is_at_risk(write)) {
             write.record_loss_if(
                 !any_disk_covers(&disks, write.cluster, &write.key, *dot),
                 Exemption::NeverAcknowledged,
@@ -187,6 +189,7 @@ impl World {
     /// copy as lost.
     pub(crate) fn record_entry_loss(&mut self, host: HostId, key: &Key) {
         self.ledger.data_loss_count += 1;
+        self.record_data_disruption(host);
         self.forget_applied_writes(host, Some(key));
         let (Some(sim_host), Ok(other_disks)) = (self.hosts.get(&host), self.entries_on_disks(Some(host)))
         else {
@@ -317,6 +320,7 @@ impl World {
     /// Records that the host is about to lose its disk, and marks the writes that have no other copy as lost.
     pub(crate) fn record_disk_loss(&mut self, host: HostId) {
         self.ledger.data_loss_count += 1;
+        self.record_data_disruption(host);
         self.forget_applied_writes(host, None);
         let Ok(other_disks) = self.entries_on_disks(Some(host)) else { return };
         let meta = self.hosts.get(&host).and_then(Host::stored_meta);

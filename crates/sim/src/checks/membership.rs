@@ -30,6 +30,7 @@ impl World {
         if previous.is_none_or(|previous| previous.membership.id_count() != current.membership.id_count()) {
             self.ledger.known_member_pairs.extend(current.membership.members().map(|id| (current.node, id)));
         }
+        self.record_membership_disruptions(previous, current);
         let previously_removed = self.ledger.removed_nodes.clone();
         self.ledger.removed_nodes.extend(current.membership.removals().map(|(id, _)| id));
         // After a start, a node's disk could be a restored backup. The node is *unvalidated* until an

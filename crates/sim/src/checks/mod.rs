@@ -33,12 +33,15 @@
 //! | | `conditions` | Only one of several writes with the same precondition succeeds at a node. | 11 |
 //! | `readiness` | `ready` | A member that is ready after its start or return has all that a majority confirmed before. | 14 |
 //! | `types` | `types` | An increment counts exactly once until it is reset, and a timely TTL extension holds. | 12, 13 |
+//! | `decisions` | `decided` | The conditional writes of a key take effect in one order, as their responses say. | 15 |
 //! | `quotas` | `quota` | A member stores no write that its quotas forbid, and they refuse no removal. | |
 //! | `quiescence` | `quiet` | After faults, members converge, purge tombstones and resurrect nothing. | 5 |
 //!
 //! The checks of followers are in the module `fleet`. The module `removed` decides which writes only removed members
-//! had, and `ttls` decides when a value may expire.
+//! had, `ttls` decides when a value may expire, and `disruptions` decides when conditions have no guarantee.
 
+mod decisions;
+mod disruptions;
 mod dots;
 mod durability;
 mod membership;
@@ -55,7 +58,9 @@ mod types;
 use std::fmt;
 use std::time::Duration;
 
-pub(crate) use self::durability::{ReplicationExpectation, durable_entry};
+pub(crate) use self::decisions::{DecidedAttempt, DecidedHistory};
+pub(crate) use self::disruptions::Disruptions;
+pub(crate) use self::durability::{MembersAndLosses, ReplicationExpectation, durable_entry};
 pub use self::quiescence::CONVERGENCE_TIMEOUT;
 pub(crate) use self::responses::ReadExpectation;
 pub(crate) use self::stability::{HorizonLimits, MemberHistories};

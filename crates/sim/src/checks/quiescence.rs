@@ -14,12 +14,15 @@ use std::time::Duration;
 use gossip::core::ServingState;
 use gossip::meta::Meta;
 use gossip::stability::{STEP_MS, floor_to_step};
-use model::{ClusterId, Dot, Entry, Hlc, NodeId, Sibling};
+use model::{ClusterId, Dot, Entry, Hlc, HowMany, NodeId, Sibling};
 
 use super::Violation;
+use crate::client::{Condition, OpRequest, RequestOptions};
+use crate::decisions::{DecidedOp, Response};
 use crate::exemption::Exemption;
 use crate::host::{Host, HostId, HostState, Member};
 use crate::ledger::{ClientDelete, LedgerWrite};
+use crate::typed::TypedOp;
 use crate::world::World;
 
 // Convergence: within a bounded time, all members serve clients and have equal memberships and Merkle roots.
@@ -29,6 +32,8 @@ use crate::world::World;
 /// failed anti-entropy sessions.
 pub const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(420);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The time within which a cluster without faults must decide a condition.
+const DECISION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to keep waiting if a node appears to be blocked permanently. It may still recover, because two
 /// nodes that do not know each other can meet through their seed nodes.
 const BLOCKED_NODE_WAIT: Duration = Duration::from_secs(90);
@@ -41,6 +46,57 @@ impl World {
     /// fails.
     pub fn run_until_quiescent(&mut self) -> Result<(), Violation> {
         self.end_all_faults();
+        self.run_until_converged()?;
+        if self.decide_on_all_keys()? {
+            self.run_until_converged()?;
+        }
+        Ok(())
+    }
+
+    /// Requires a condition to succeed on every key that has had one, and deletes those keys, so that garbage collection must
+    /// remove their marks. Returns whether there were any.
+    fn decide_on_all_keys(&mut self) -> Result<bool, Violation> {
+        let blocked = self.gc_blocked_clusters();
+        let mut creations = Vec::new();
+        for (index, id) in self.ledger.decided_histories.keys().cloned().enumerate().collect::<Vec<_>>() {
+            let (cluster, key) = &id;
+            let members = self.serving_members().filter(|(_, _, member)| member.cluster == *cluster);
+            let hosts: Vec<HostId> = members.map(|(host, ..)| host).collect();
+            let Some(&host) = hosts.iter().cycle().nth(index).filter(|_| !blocked.contains(cluster)) else {
+                continue;
+            };
+            let (create, delete) = match self.ledger.typed_histories.contains_key(&id) {
+                true => (DecidedOp::Typed(TypedOp::Set(None)), DecidedOp::Typed(TypedOp::Delete)),
+                false => (DecidedOp::Put(u64::MAX, None), DecidedOp::Delete),
+            };
+            let mut decide = |op, condition| {
+                let options =
+                    RequestOptions { quorum: HowMany::Default, timeout: DECISION_TIMEOUT, condition };
+                self.decide(OpRequest { host, key, context_token: None, options: Some(options) }, op).ok()
+            };
+            decide(delete, None);
+            creations
+                .extend(decide(create, Some(Condition::IfNoneMatch)).map(|reply| (host, key.clone(), reply)));
+            decide(delete, None);
+        }
+        let deadline = self.now + DECISION_TIMEOUT + POLL_INTERVAL;
+        for (host, key, reply) in &creations {
+            let epoch = self.epoch_of(*host);
+            while !self.ledger.decided_responses.contains_key(reply) && self.now < deadline {
+                self.run_for(POLL_INTERVAL)?;
+            }
+            let response = self.ledger.decided_responses.get(reply);
+            // A fault of the plan may still restart the host when it ends.
+            if !matches!(response, Some(Response::Written(_))) && epoch == self.epoch_of(*host) {
+                let reason =
+                    format!("after the last fault, a condition on {key} at {host} gets {response:?}");
+                self.record_check("quiet", Err(reason));
+            }
+        }
+        Ok(!creations.is_empty())
+    }
+
+    fn run_until_converged(&mut self) -> Result<(), Violation> {
         let (started_at, deadline) = (self.now, self.now + CONVERGENCE_TIMEOUT);
         let mut gc_targets = None;
         loop {
@@ -58,7 +114,7 @@ impl World {
                 let targets = targets.insert(reusable.unwrap_or_else(|| world.gc_targets()));
                 if world.core_config.gc_enabled { world.verify_gc_complete(targets) } else { Ok(Vec::new()) }
             };
-            let convergence = self.convergence();
+            let convergence = self.verify_decisions_settled().and_then(|()| self.convergence());
             let seems_blocked = convergence
                 .iter()
                 .flatten()
@@ -81,6 +137,7 @@ impl World {
                 Err(_) => {}
             }
         }
+        self.acknowledge_all_decided_writes();
         self.check_final_values();
         self.check_all()
     }

@@ -69,6 +69,7 @@ fn keys_of_values(kind: OpKind, op_key: &Key) -> Vec<Key> {
         OpKind::Delete
         | OpKind::Get
         | OpKind::GetAll
+        | OpKind::Decided(_)
         | OpKind::ChangeQuota(..)
         | OpKind::Typed(
             TypedOp::Delete

@@ -312,10 +312,12 @@ impl World {
     /// that is being checked.
     fn live_value_written_at(&self, host: HostId, key: &Key, new_dot: Dot) -> Option<Dot> {
         let cluster = self.hosts.get(&host)?.member()?.cluster;
+        // Another member may have stored a decided write before its coordinator.
+        let is_local = |write: &LedgerWrite| write.host == host && !write.is_decided;
         let mut local_writes = self
             .ledger
             .writes_for_key(cluster, key)
-            .filter(|(dot, write)| write.host == host && *dot != new_dot);
+            .filter(|(dot, write)| is_local(write) && *dot != new_dot);
         local_writes.find(|(dot, _)| !self.value_may_be_gone(host, *dot, new_dot)).map(|(dot, _)| dot)
     }
 

@@ -45,6 +45,10 @@ impl World {
     /// Initializes the observed state from a newly opened store, and runs the full checks on it. `is_behind`
     /// is set if the node may lack data and must catch up before it serves.
     pub(crate) fn check_opened_store(&mut self, host: HostId, is_behind: bool) {
+        let meta = self.hosts.get(&host).and_then(|host| host.stored_meta());
+        if meta.is_some_and(|meta| meta.stability.lost_own_writes) {
+            self.record_data_disruption(host);
+        }
         // A node that is behind must acquire every write that all other members have before it serves clients
         // again. A *dot* is the ID of a write.
         let required_dots = if is_behind { self.dots_on_all_other_members(host) } else { Default::default() };

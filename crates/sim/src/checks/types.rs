@@ -9,7 +9,7 @@ use super::ttls::TtlHistory;
 use crate::exemption::Exemption;
 use crate::host::{HostId, Member};
 use crate::ledger::LedgerWrite;
-use crate::typed::TypedOp;
+use crate::typed::{TypedOp, TypedWrite};
 use crate::world::World;
 
 /// The number of increments that the digits of a 64-bit counter can identify.
@@ -20,8 +20,8 @@ const DIGIT_ONES: i128 = (u128::MAX / 3) as i128;
 /// The operations on one key. A *mask* is the sum of some of its increments.
 #[derive(Debug, Default)]
 pub(crate) struct TypedHistory {
-    /// The dot of each increment's contribution.
-    increments: Vec<Dot>,
+    /// The dot of each increment's contribution. A decided increment has none until it takes effect.
+    increments: Vec<Option<Dot>>,
     /// The increments that any write has removed.
     removed_mask: i128,
     resets: Vec<Reset>,
@@ -49,8 +49,14 @@ impl TypedHistory {
         (self.increments.len() < INCREMENTS_MAX).then(|| 1 << (2 * self.increments.len()))
     }
 
-    /// Records a write whose last dot is `dot`. `op` is `None` for an import.
-    pub(crate) fn record(&mut self, op: Option<TypedOp>, dot: Dot, before: &Entry, after: &Entry) {
+    /// Uses up the amount of the next increment, and returns its position.
+    pub(crate) fn reserve_increment(&mut self) -> usize {
+        self.increments.push(None);
+        self.increments.len() - 1
+    }
+
+    pub(crate) fn record(&mut self, write: &TypedWrite<'_>) {
+        let TypedWrite { op, increment, dot, before, after, .. } = *write;
         let values = || after.siblings().iter().filter(|sibling| sibling.kind() != Kind::ResetMarker);
         let new_siblings = || values().filter(|sibling| before.sibling(sibling.dot()).is_none());
         self.ttls.record(op, dot, before, after);
@@ -62,7 +68,10 @@ impl TypedHistory {
         }
         match op {
             Some(TypedOp::Increment(_)) => {
-                self.increments.push(new_siblings().next().map_or(dot, Sibling::dot))
+                let index = increment.unwrap_or_else(|| self.reserve_increment());
+                if let Some(reserved) = self.increments.get_mut(index) {
+                    *reserved = Some(new_siblings().next().map_or(dot, Sibling::dot));
+                }
             }
             Some(TypedOp::Set(_) | TypedOp::Delete | TypedOp::HttpPut(_) | TypedOp::HttpDelete) => {
                 self.resets.push(Reset { dot, mask, context: after.context().clone() });
@@ -123,6 +132,12 @@ impl World {
         let sum = counted_increments(entry);
         for (index, dot) in history.increments.iter().enumerate() {
             let digit = 1 << (2 * index);
+            let Some(dot) = dot else {
+                if sum & digit != 0 {
+                    return Err("counts an increment that has not taken effect".into());
+                }
+                continue;
+            };
             let Some(write) = self.ledger.writes.get(dot) else { continue };
             if sum & digit == 0 {
                 if history.removed_mask & digit == 0 && !self.excuse_missing_increment(member, *dot, write) {
