@@ -73,6 +73,7 @@ fn format_stats(stats: RunStats) -> String {
         faults,
         requests,
         acknowledged_writes: acknowledged,
+        decided_writes,
         frames,
         bytes_between_zones,
         checks,
@@ -85,6 +86,9 @@ fn format_stats(stats: RunStats) -> String {
          ({lost} lost as the guarantees permit, {quarantined} in quarantine files), {frames} frames, \
          {checks} checks"
     );
+    if decided_writes > 0 {
+        let _ = write!(text, ", {decided_writes} conditional writes in order");
+    }
     if bytes_between_zones > 0 {
         let _ = write!(text, ", {bytes_between_zones} bytes between zones");
     }
@@ -105,7 +109,7 @@ fn stats_json(stats: RunStats) -> Value {
         "steps": stats.steps, "faults": stats.faults, "requests": stats.requests,
         "acknowledged": stats.acknowledged_writes, "frames": stats.frames, "checks": stats.checks,
         "lost": stats.lost_writes, "quarantined": stats.quarantined_writes, "exemptions": exemptions,
-        "bytes_between_zones": stats.bytes_between_zones,
+        "bytes_between_zones": stats.bytes_between_zones, "decided": stats.decided_writes,
     })
 }
 
