@@ -145,6 +145,8 @@ impl Slots {
     }
 
     pub fn set(&mut self, key: &Key, slot: Slot, now: Duration) {
+        // The row is in use again, even if all its earlier slots were removed before it was saved.
+        self.changes.removed.retain(|number| *number != self.next_row);
         self.unsaved.push((key.clone(), slot.clone()));
         self.hold(key.clone(), HeldSlot { slot, row: self.next_row, changed_at: now });
     }
