@@ -6,6 +6,8 @@
 
 mod electorate;
 mod slots;
+#[cfg(test)]
+mod tests;
 
 pub use electorate::{Electorate, Voter};
 use model::{Context, Entry, Hlc, Key};
