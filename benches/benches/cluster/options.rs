@@ -80,6 +80,15 @@ pub struct Options {
     /// With --conditions, measure only these parts [default: all]
     #[arg(long, value_name = "PART,...", value_delimiter = ',', requires = "conditions_only")]
     parts: Vec<Part>,
+    /// In the part `kill`, a client moves to the next node after this time without a response. It must exceed the usual latency
+    #[arg(
+        long = "failover-after",
+        value_name = "MILLISECONDS",
+        default_value_t = 250,
+        requires = "conditions_only"
+    )]
+    #[arg(value_parser = number_in::<u64>(1..=30_000))]
+    pub failover_ms: u64,
     /// Print each measured value as a line of JSON instead of the table, and fail if a system stops early
     #[arg(long = "samples")]
     pub prints_samples: bool,

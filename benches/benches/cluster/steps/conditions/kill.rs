@@ -18,9 +18,6 @@ const KILL_DELAY: Duration = Duration::from_secs(1);
 /// The clients continue for at most this long after the kill, unless they still wait for a success. It covers the time
 /// in which Mangrove's members declare the node down.
 const OBSERVATION_MAX: Duration = Duration::from_secs(10);
-/// etcd lets a request that it has forwarded to a dead leader wait for 7 s. A patient client would measure that time
-/// instead of the election.
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(250);
 /// The time limit for all clients to succeed again.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -58,7 +55,8 @@ async fn kill_under_load<S: System>(
     let pid = cluster.nodes.pid(victim).ok_or(io::ErrorKind::NotFound)?;
     let ends_at = Instant::now() + KILL_DELAY + options.duration.min(OBSERVATION_MAX);
     let clients = (0..CLIENTS).map(|number| {
-        let client = FailoverClient::new(cluster.system, slots, number, REQUEST_TIMEOUT);
+        let client =
+            FailoverClient::new(cluster.system, slots, number, Duration::from_millis(options.failover_ms));
         write_until(client, options.row_source().get(number as u64), ends_at)
     });
     let kill = async {
