@@ -85,6 +85,8 @@ pub struct Slots {
     next_row: u64,
     unsaved: Vec<(Key, Slot)>,
     changes: SlotRowChanges,
+    /// The rows whose removal [`Self::take_writes`] has held back.
+    obsolete_rows: Vec<u64>,
     lost_votes_at: Option<Hlc>,
 }
 
@@ -99,6 +101,7 @@ impl Slots {
             next_row: LOSS_ROW + 1,
             unsaved: Vec::new(),
             changes: SlotRowChanges::default(),
+            obsolete_rows: Vec::new(),
             lost_votes_at: None,
         }
     }
@@ -210,5 +213,22 @@ impl Slots {
             self.next_row += 1;
         }
         std::mem::take(&mut self.changes)
+    }
+
+    /// Like [`Self::take_changes`], but holds back the removals of slots. A disk that reorders its writes could otherwise keep
+    /// a removal, and lose the entry or the later slot that has made the row obsolete.
+    pub fn take_writes(&mut self) -> SlotRowChanges {
+        let mut changes = self.take_changes();
+        self.obsolete_rows.extend(changes.removed.extract_if(.., |number| *number != LOSS_ROW));
+        changes
+    }
+
+    pub fn has_obsolete_rows(&self) -> bool {
+        !self.obsolete_rows.is_empty()
+    }
+
+    /// Returns the rows that the store may remove once all of its writes so far are durable.
+    pub fn take_obsolete_rows(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.obsolete_rows)
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use model::{Hlc, Key, NodeId};
 use rand::RngExt;
-use storage::Seq;
+use storage::{Seq, SlotRowChanges};
 
 use super::commits::{Chosen, Commits};
 use super::key_decision::{KeyDecision, Step, StepContext};
@@ -23,7 +23,7 @@ use crate::core::peers::Peers;
 use crate::core::quorum::QuorumContext;
 use crate::core::quorum::batches::BatchCoordinator;
 use crate::core::quorum::counting::should_ignore_response;
-use crate::core::{CoreResponse, Env, PendingOp, ingest, sessions};
+use crate::core::{Action, CoreResponse, Env, PendingOp, ingest, sessions};
 use crate::decisions::{Electorate, Prepare, Proposal, Vote, VoteItems, VoteRequest, VoteResponse, Voter};
 use crate::quorum::{GROUP_BYTES_MAX, write_bytes};
 use crate::rules::Rule;
@@ -338,6 +338,14 @@ impl Decisions {
                 }
             }
             DecisionOp::CommitFlushed(id) => self.commits.handle_flushed(id, batches, cx),
+            DecisionOp::FlushForRemoval => {
+                let rows = cx.node.slots.take_obsolete_rows();
+                await_durable(DecisionOp::RemoveRows(rows), cx.env.store.last_seq(), cx.node);
+            }
+            DecisionOp::RemoveRows(removed) => {
+                let changes = SlotRowChanges { written: Vec::new(), removed };
+                cx.node.emit(Action::SaveSlots { op: None, changes });
+            }
         }
     }
 
@@ -398,7 +406,7 @@ impl Decisions {
 
     fn schedule_sweep(&mut self, node: &LocalNode, now: Duration) {
         let is_idle = self.keys.is_empty() && self.rounds.is_empty() && self.commits.is_empty();
-        if (is_idle && node.slots.is_empty()) || !node.can_serve_quorum() {
+        if (is_idle && node.slots.is_empty() && !node.slots.has_obsolete_rows()) || !node.can_serve_quorum() {
             return;
         }
         let interval =
@@ -441,6 +449,9 @@ impl Decisions {
             }
         }
         settled_keys.iter().for_each(|key| cx.node.slots.remove(key));
+        if !settled_keys.is_empty() || cx.node.slots.has_obsolete_rows() {
+            save_slots(Some(DecisionOp::FlushForRemoval), cx.node);
+        }
     }
 
     /// Starts a round for the slots that have not changed for a while. An open slot would stop garbage collection everywhere.

@@ -58,6 +58,9 @@ pub enum DecisionOp {
     /// The proposals of this commit are in the store.
     CommitStored(u64),
     CommitFlushed(u64),
+    /// The store has all that has made some rows of slots obsolete, and must flush it.
+    FlushForRemoval,
+    RemoveRows(Vec<u64>),
 }
 
 /// Returns the stored entry of a key with the ballot up to which it is settled, or `None` if the store has failed. The store
@@ -80,7 +83,7 @@ fn filter_proposal(key: &Key, entry: Entry, node: &LocalNode, env: Env<'_>) -> O
 /// Writes the changed slots to the store, and then continues with `next`.
 fn save_slots(next: Option<DecisionOp>, node: &mut LocalNode) {
     let op = next.map(|next| node.register_op(PendingOp::Decision(next)));
-    let changes = node.slots.take_changes();
+    let changes = node.slots.take_writes();
     node.emit(Action::SaveSlots { op, changes });
 }
 
