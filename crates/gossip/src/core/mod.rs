@@ -373,12 +373,16 @@ impl Core {
                 self.handle_connected(peer, incarnation, address, env);
                 if is_outbound {
                     self.announce_zones(peer);
+                    self.decisions.handle_connection_change(peer, /* is_open */ true, env.now.mono);
                     self.clock_check.request_if_due(peer, &mut self.node, &self.peers, env.now.mono);
                 }
                 self.peers.record_capabilities(peer, incarnation, capabilities);
                 self.node.status_dirty |= was_outdated != runs_previous_release(peer, &self.peers);
             }
-            Event::Disconnected { peer, is_outbound } => self.handle_disconnected(peer, is_outbound, env),
+            Event::Disconnected { peer, is_outbound } => {
+                self.decisions.handle_connection_change(peer, /* is_open */ false, env.now.mono);
+                self.handle_disconnected(peer, is_outbound, env);
+            }
             Event::LocalWrites { keys } => {
                 self.rumors.enqueue_all(env.now.mono, keys, &[], &[], &self.peers.neighbours(&self.node));
             }

@@ -48,6 +48,8 @@ const CONNECT_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 struct Round {
     keys: Vec<Key>,
+    /// The members to which the round was sent.
+    peers: Vec<NodeId>,
     unanswered_votes: usize,
     deadline: Duration,
 }
@@ -152,6 +154,14 @@ impl Decisions {
         self.synchronized = Some(node.meta.membership.members().collect());
         if node.slots.lost_votes_at().is_some() && !node.meta.stability.lost_own_writes {
             node.slots.record_loss(None);
+        }
+    }
+
+    /// Shortens the rounds that cannot get the vote of `peer`, because they have started without it or their frames may be lost.
+    /// Their timeout could otherwise block a key for half a minute after a majority has returned.
+    pub(in crate::core) fn handle_connection_change(&mut self, peer: NodeId, is_open: bool, now: Duration) {
+        for round in self.rounds.values_mut().filter(|round| round.peers.contains(&peer) != is_open) {
+            round.deadline = round.deadline.min(now + self.pace.patience());
         }
     }
 
@@ -595,6 +605,7 @@ impl Decisions {
         let timeout = (ROUND_TIMEOUT + 4 * self.pace.round_trip) * (1 << failures.min(5));
         let round = Round {
             keys: keys.to_vec(),
+            peers: peers.to_vec(),
             unanswered_votes: keys.len() * peers.len(),
             deadline: cx.env.now.mono + timeout,
         };
