@@ -190,7 +190,13 @@ impl World {
         let seen = history.order.get(..seen_count).unwrap_or_default();
         let state = seen.last().map(|(_, last)| last.after.clone()).unwrap_or_default();
         let time = attempt.now.max(self.ledger.horizon(attempt.cluster));
-        let (expected, found) = (values_at(&state, time), values_at(&attempt.before, time));
+        // The hash of a counter also changes when a reset marker expires.
+        let describe = |entry| {
+            Vec::from_iter(
+                values_at(entry, time).into_iter().map(|value| (value.dot, value.contents, value.ttl)),
+            )
+        };
+        let (expected, found) = (describe(&state), describe(&attempt.before));
         if expected != found {
             let is_late_extension = |(dot, write): &&(Dot, Rc<DecidedAttempt>)| {
                 let is_revived = |old: &Sibling| {
