@@ -13,6 +13,7 @@
 //! | `hints` | the writes that a member keeps for an absent peer |
 //! | `leaving` | members that leave or are evicted |
 //! | `quorum` | reads and writes that wait for several members |
+//! | `conditions` | writes that a majority decides |
 //! | `quotas` | the limits on the bytes under a prefix |
 //! | `membership` | joining, replacing members and failure detection |
 //! | [`followers`] | the rules of followers |
@@ -26,6 +27,7 @@
 mod behind;
 #[cfg(test)]
 mod catching_up;
+mod conditions;
 mod deletes;
 mod expiry;
 pub mod followers;
@@ -79,6 +81,9 @@ pub struct Scenario<R = Rule> {
 pub fn all() -> Vec<Scenario> {
     let groups = [
         behind::SCENARIOS,
+        conditions::ballots::SCENARIOS,
+        conditions::members::SCENARIOS,
+        conditions::watermark::SCENARIOS,
         deletes::SCENARIOS,
         expiry::SCENARIOS,
         hints::SCENARIOS,

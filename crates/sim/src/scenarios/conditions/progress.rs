@@ -1,0 +1,98 @@
+//! Tests that conditions are decided whenever a majority is available.
+
+use super::super::{h, secs};
+use super::{INDEFINITELY, ROUND_TIME, crash, hold};
+use crate::decisions::{DecidedOp, Response};
+use crate::fault::{Fault, RoundStep};
+use crate::world::{SimConfig, World};
+
+fn cluster(member_count: u16, seed: u64) -> World {
+    let mut world = World::new(&SimConfig { seed, ..SimConfig::default() });
+    world.disable_trace_hash();
+    world.add_preformed_cluster(member_count).unwrap();
+    world.run_for(secs(8)).unwrap();
+    world
+}
+
+#[test]
+fn race_has_one_winner_and_no_error() {
+    for (member_count, seeds) in [(3, 0..20), (5, 0..20), (25, 0..2)] {
+        for seed in seeds {
+            let mut world = cluster(member_count, seed);
+            let replies = Vec::from_iter((1..=member_count).map(|host| world.create(host).unwrap()));
+            world.run_for(secs(2)).unwrap();
+            let responses = Vec::from_iter(replies.iter().map(|reply| world.response(*reply)));
+            let winners = responses.iter().filter(|response| matches!(response, Some(Response::Written(_))));
+            let losers = responses.iter().filter(|response| **response == Some(Response::Unchanged));
+            assert_eq!(
+                (winners.count(), losers.count()),
+                (1, replies.len() - 1),
+                "seed {seed}: {responses:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn conditions_work_with_one_member_down_and_another_restarted() {
+    for (seed, coordinator) in (0..10).zip([1, 2].into_iter().cycle()) {
+        let mut world = cluster(3, seed);
+        world.inject(&crash(3, INDEFINITELY, /* power_loss */ true));
+        world.inject(&crash(2, secs(1), /* power_loss */ seed > 4));
+        world.run_for(secs(1)).unwrap();
+        world.wait_until_serving(&[h(2)]).unwrap();
+        let reply = world.create(coordinator).unwrap();
+        // This is less than the timeout of a round, which the coordinator may start before it has a connection.
+        world.run_for(secs(1) * 3 / 4).unwrap();
+        let response = world.response(reply);
+        assert!(matches!(response, Some(Response::Written(_))), "seed {seed}: {response:?}");
+    }
+}
+
+/// Each client sends its next write as soon as it has a response.
+#[test]
+fn hot_key_starves_no_client() {
+    const WRITES_PER_CLIENT: u64 = 20;
+    for seed in 0..3 {
+        let mut world = cluster(3, seed);
+        let mut clients = [1, 1, 1, 1, 2, 2, 3].map(|host| (host, None, 0));
+        while clients.iter().all(|(.., write_count)| *write_count < WRITES_PER_CLIENT) {
+            for (host, pending, write_count) in &mut clients {
+                if let Some(response) = pending.and_then(|reply| world.response(reply)) {
+                    assert!(matches!(response, Response::Written(_)), "seed {seed}: {response:?}");
+                    *write_count += 1;
+                    *pending = None;
+                }
+                pending.get_or_insert_with(|| {
+                    world.send_decided(*host, DecidedOp::Put(*write_count, None), None).unwrap()
+                });
+            }
+            world.run_for(ROUND_TIME / 100).unwrap();
+        }
+        let is_served = clients.iter().all(|(.., write_count)| *write_count >= WRITES_PER_CLIENT / 4);
+        assert!(is_served, "seed {seed}: {clients:?}");
+    }
+}
+
+/// The slot holds back the publications that the other member needs, and it needs that member's vote.
+#[test]
+fn member_catches_up_while_its_only_peer_has_an_open_slot() {
+    for seed in 0..5 {
+        let mut world = cluster(2, seed);
+        world.run_for(secs(30)).unwrap();
+        let reply = world.create(1).unwrap();
+        let faults = [hold(1, 2), Fault::LoseEngine { host: h(2), downtime: secs(15) }];
+        world.at_step(1, RoundStep::Propose, &faults).unwrap();
+        world.discard(1, 2);
+        // A restart also drops the last publication.
+        let restarts = seed % 2 == 1;
+        if restarts {
+            world.inject(&Fault::Restart { host: h(1), downtime: secs(1), new_address: false });
+        }
+        world.run_for(secs(15)).unwrap();
+        world.wait_until_serving(&[h(1), h(2)]).unwrap();
+        world.run_until_quiescent().unwrap();
+        let response = world.response(reply);
+        assert!(restarts || matches!(response, Some(Response::Written(_))), "seed {seed}: {response:?}");
+    }
+}
