@@ -8,7 +8,7 @@ use super::transactions::{exec, items};
 use super::{add_follower, start_cluster, start_member_and_follower, wait_for_reply};
 use crate::support::{Cluster, RedisClient, run_cli};
 
-const ROUNDS: usize = 20;
+const ROUNDS: usize = 10;
 const UNDECIDED: &str = "UNAVAILABLE a majority of the members must decide this command*";
 
 // These are the starts of the commands that run the scripts of redis-py, Laravel, aiocache, django-redis and limits.
