@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use model::{Entry, HowMany, Key};
 
-use super::{Decision, DecisionError, DecisionOp, await_durable, split_by_size};
+use super::{Decision, DecisionError, DecisionOp, await_durable, filter_proposal, split_by_size};
 use crate::core::local::LocalNode;
 use crate::core::quorum::QuorumContext;
 use crate::core::quorum::batches::BatchCoordinator;
@@ -94,7 +94,12 @@ impl Commits {
                 commit.copy(self.last_id, batches, cx);
             }
             let op = cx.node.register_op(PendingOp::Decision(DecisionOp::CommitStored(self.last_id)));
-            cx.node.emit(Action::Merge { op, entries: commit.entries(), is_awaited: true });
+            // If a read fails, the store has stopped, so the commit gets no flush and fails.
+            let filter = |Chosen { key, entry, .. }: &Chosen| {
+                Some((key.clone(), filter_proposal(key, entry.clone(), cx.node, cx.env)?))
+            };
+            let entries = commit.chosen.iter().filter_map(filter).collect();
+            cx.node.emit(Action::Merge { op, entries, is_awaited: true });
             self.pending.insert(self.last_id, commit);
         }
     }

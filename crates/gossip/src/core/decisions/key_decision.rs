@@ -330,10 +330,7 @@ impl KeyDecision {
                 Step::WaitUntil(now)
             }
             Phase::Accepting(proposal, number, _) => {
-                match filter_proposal(key, proposal.entry, cx.node, cx.env) {
-                    Some(entry) => self.commit(key, entry, number, /* is_durable */ true, cx),
-                    None => self.retry(None, cx),
-                }
+                self.commit(key, proposal.entry, number, /* is_durable */ true, cx)
             }
             Phase::Waiting | Phase::Reading(_) | Phase::Storing => Step::WaitUntil(now),
         }
@@ -357,12 +354,11 @@ impl KeyDecision {
             voter::is_open(open.ballot, settled, cx.node)
                 && rules.is_enabled(Rule::BuildOnHighestOpenProposal)
         });
-        let open = match open.map(|open| filter_proposal(key, open.entry, cx.node, cx.env)) {
-            Some(None) => return self.retry(None, cx),
-            open => open.flatten(),
-        };
         if let Some(open) = &open {
-            entry.merge(open);
+            let Some(filtered) = filter_proposal(key, open.entry.clone(), cx.node, cx.env) else {
+                return self.retry(None, cx);
+            };
+            entry.merge(&filtered);
         }
         let found = self.find_attempt(&entry, cx.node);
         let mut changed = Vec::new();
@@ -386,7 +382,7 @@ impl KeyDecision {
         }
         // The stored entry may have grown beyond the limit since the open proposal was made.
         if let Some(open) = open.filter(|_| !is_changed) {
-            entry = open;
+            entry = open.entry;
         }
         self.accept(key, Proposal { ballot, entry }, settled, number, &changed, cx)
     }

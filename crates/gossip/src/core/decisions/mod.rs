@@ -73,6 +73,9 @@ pub(super) fn read_entry(key: &Key, node: &LocalNode, env: Env<'_>) -> Option<(E
 
 /// Removes the values from a proposal that were deleted and garbage-collected while it was open. Unlike a rumor, a proposal
 /// cannot be left to a session, because it may be in no store.
+///
+/// The result is valid only together with the stored entry, and must not be sent by itself. It also lacks the values that a
+/// plain write of this node has replaced, without having that write.
 fn filter_proposal(key: &Key, entry: Entry, node: &LocalNode, env: Env<'_>) -> Option<Entry> {
     if !node.config.rules.is_enabled(Rule::ProposalsPassRumorFilter) {
         return Some(entry);
