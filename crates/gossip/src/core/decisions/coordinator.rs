@@ -37,11 +37,13 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 const IDLE_SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// A member settles a slot itself after this delay. With a shorter one, it would outbid coordinators that are only overloaded.
 const RECOVERY_DELAY: Duration = Duration::from_secs(5);
-/// It tries again after one to two times this interval.
+/// It tries again after one to two times this interval, which doubles with each failure.
 const RECOVERY_INTERVAL: Duration = Duration::from_secs(1);
 const RECOVERIES_PER_SWEEP_MAX: usize = 64;
 /// The time for the votes of a round, apart from the network. It doubles with each failure of a key.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of failures after which a timeout or an interval no longer doubles.
+const DOUBLINGS_MAX: u32 = 5;
 /// How often a coordinator tries to connect to the live members with which it has no connection.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -96,6 +98,10 @@ pub(in crate::core) struct Decisions {
     swept_at: Duration,
     sweep_at: Option<Duration>,
     recover_at: Duration,
+    /// How many passes over the stuck slots have failed since there were none. The votes on a large entry may take longer than
+    /// the first timeout, and frequent retries would then fill the link.
+    recovery_failures: u32,
+    has_recovery_failed: bool,
     connect_at: Duration,
     /// The time since which the oldest slot has been unchanged, if that is longer than `RECOVERY_DELAY`.
     stuck_since: Option<Duration>,
@@ -123,6 +129,8 @@ impl Decisions {
             swept_at: Duration::ZERO,
             sweep_at: None,
             recover_at: Duration::ZERO,
+            recovery_failures: 0,
+            has_recovery_failed: false,
             connect_at: Duration::ZERO,
             stuck_since: None,
         }
@@ -296,6 +304,7 @@ impl Decisions {
             let mut step_cx =
                 StepContext { env: cx.env, node: cx.node, promises: &mut self.promises, pace: self.pace };
             decision.fail_round(outbid_by, &mut step_cx);
+            self.has_recovery_failed |= !decision.has_requests();
             self.waiting.insert(key.clone(), cx.env.now.mono);
         }
     }
@@ -469,11 +478,15 @@ impl Decisions {
         let is_stuck = |changed_at: &Duration| *changed_at + RECOVERY_DELAY <= now;
         let stuck_since = node.slots.iter().map(|(_, _, changed_at)| changed_at).filter(is_stuck).min();
         node.status_dirty |= std::mem::replace(&mut self.stuck_since, stuck_since) != stuck_since;
-        if stuck_since.is_none()
-            || now < self.recover_at
-            || !node.config.rules.is_enabled(Rule::SettleAbandonedSlots)
-        {
+        if stuck_since.is_none() {
+            (self.recover_at, self.recovery_failures, self.has_recovery_failed) = (now, 0, false);
             return;
+        }
+        if now < self.recover_at || !node.config.rules.is_enabled(Rule::SettleAbandonedSlots) {
+            return;
+        }
+        if std::mem::take(&mut self.has_recovery_failed) {
+            self.recovery_failures = DOUBLINGS_MAX.min(self.recovery_failures + 1);
         }
         let stuck = node
             .slots
@@ -481,7 +494,11 @@ impl Decisions {
             .filter(|(key, _, changed_at)| is_stuck(changed_at) && !self.keys.contains_key(key));
         let limit = RECOVERIES_PER_SWEEP_MAX.min(KEYS_MAX.saturating_sub(self.keys.len()));
         let keys: Vec<Key> = stuck.map(|(key, ..)| key.clone()).take(limit).collect();
-        let delay = if keys.len() == limit { SWEEP_INTERVAL } else { RECOVERY_INTERVAL };
+        let delay = if keys.len() == limit {
+            SWEEP_INTERVAL
+        } else {
+            RECOVERY_INTERVAL * (1 << self.recovery_failures)
+        };
         self.recover_at = now + delay.mul_f64(node.rng.random_range(1.0..2.0));
         for key in keys {
             self.keys.insert(key.clone(), KeyDecision::for_recovery());
@@ -596,13 +613,14 @@ impl Decisions {
         let mut failures = 0;
         for key in keys {
             let Some(decision) = self.keys.get_mut(key) else { continue };
-            failures = failures.max(decision.turn.failures());
+            let earlier_failures = if decision.has_requests() { 0 } else { self.recovery_failures };
+            failures = failures.max(earlier_failures + decision.turn.failures());
             if let Some(tally) = decision.tally() {
                 tally.round = self.last_round;
                 tally.unanswered = peers.len();
             }
         }
-        let timeout = (ROUND_TIMEOUT + 4 * self.pace.round_trip) * (1 << failures.min(5));
+        let timeout = (ROUND_TIMEOUT + 4 * self.pace.round_trip) * (1 << failures.min(DOUBLINGS_MAX));
         let round = Round {
             keys: keys.to_vec(),
             peers: peers.to_vec(),
