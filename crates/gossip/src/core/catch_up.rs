@@ -75,6 +75,8 @@ pub(super) struct CatchUp {
     reaches_majority: bool,
     /// Whether this member has returned, and has neither discarded its evidence nor got new evidence since.
     has_returned: bool,
+    /// Whether there has been a third member since this one last discarded its evidence.
+    has_had_third_member: bool,
     /// This node's epoch in the failure detector, which changes when it learns that it was declared down.
     epoch: Option<u64>,
     /// The pending peers for which this member waits.
@@ -108,6 +110,7 @@ impl CatchUp {
             reaches_majority: true,
             // The disk of a sole member may be a backup from before the others joined.
             has_returned: node.meta.membership.len() == 1 && !node.meta.stability.just_founded,
+            has_had_third_member: false,
             epoch: None,
             sources: BTreeSet::new(),
             next_deadline: None,
@@ -283,8 +286,10 @@ impl CatchUp {
         if now.mono >= self.reach_deadline && (gap >= PAUSE_MIN || (reaches_majority && !had_majority)) {
             self.has_returned = true;
         }
-        // One of two members is part of every majority, unless it learns that others have joined meanwhile.
-        if member_count > 2 && std::mem::take(&mut self.has_returned) {
+        // One of two members is part of every majority, unless others have joined meanwhile or have since left.
+        self.has_had_third_member |= member_count > 2;
+        if member_count > 1 && self.has_had_third_member && std::mem::take(&mut self.has_returned) {
+            self.has_had_third_member = member_count > 2;
             self.discard_evidence(node, now.mono);
         }
         // A peer that has declared this member down has sent it no writes. That peer may have been the one that was cut off.
