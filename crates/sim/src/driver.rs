@@ -404,6 +404,8 @@ impl World {
 
     pub(crate) fn notify_store_stopped(&mut self, id: HostId, reason: &str) {
         let (now, epoch) = (self.now, self.epoch_of(id));
+        let member = self.hosts.get(&id).and_then(|host| host.member());
+        self.ledger.nodes_with_store_failure.extend(member.map(|member| member.node));
         let event = Box::new(Event::StoreStopped { reason: reason.to_owned() });
         self.event_queue.push(now, SimEvent::CoreEvent { host: id, epoch, event });
     }

@@ -161,6 +161,8 @@ pub(crate) struct Ledger {
     pub(crate) ever_restored_nodes: BTreeSet<NodeId>,
     /// The nodes that were restored from a backup and have not learned the current watermark yet.
     pub(crate) restored_with_stale_watermark: BTreeSet<NodeId>,
+    /// The nodes whose store has ever stopped.
+    pub(crate) nodes_with_store_failure: BTreeSet<NodeId>,
     /// The number of times that a disk or a record was lost.
     pub(crate) data_loss_count: u64,
     /// The values of writes whose response said that nothing was stored.

@@ -20,7 +20,7 @@ impl World {
             .members
             .iter()
             .filter(|member| member.state != LivenessState::Down && member.link_broken_since.is_none());
-        let is_source = |member: &&MemberStatus| !member.is_behind && self.has_working_store(member.id);
+        let is_source = |member: &&MemberStatus| !member.is_behind && self.has_working_store(host, member.id);
         let is_ready = status.serving == ServingState::Ready
             && status.catch_up.is_none()
             && !self.has_missed_a_third_member(status)
@@ -50,9 +50,14 @@ impl World {
             && metas.any(|meta| meta.membership.contains(status.node) && meta.membership.len() > 2)
     }
 
-    fn has_working_store(&self, id: NodeId) -> bool {
+    /// `host` learns that a failed store works again only when it connects to that member.
+    fn has_working_store(&self, host: HostId, id: NodeId) -> bool {
+        let is_connected = self.hosts.get(&host).and_then(|host| host.member()).is_some_and(|local| {
+            local.node == id || local.outbound.get(&id).is_some_and(|outbound| outbound.is_open)
+        });
         let mut members = self.hosts.values().filter_map(|host| host.member());
         members.any(|member| member.core.meta().node == id && member.store.stop_reason().is_none())
+            && (is_connected || !self.ledger.nodes_with_store_failure.contains(&id))
     }
 
     fn find_missing_write(
