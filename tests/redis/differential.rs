@@ -183,8 +183,7 @@ fn replies_of_a_follower_equal_those_of_valkey() {
 #[test]
 #[ignore = "needs valkey-server: .ci/run redis"]
 fn replies_of_one_of_three_members_equal_those_of_valkey() {
-    // A write that changes nothing can time out if the other members have just collected its key's tombstone.
-    let (cluster, addresses) = start_cluster(3, &["--redis-flush-all", "--forget-deletes=off"]);
+    let (cluster, addresses) = start_cluster(3, &["--redis-flush-all"]);
     compare_with_valkey(cluster, addresses[0], 500);
 }
 

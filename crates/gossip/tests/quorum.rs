@@ -125,6 +125,21 @@ fn timed_out_write_reports_replica_count_and_stays_stored() {
 
 /// A leaving member may hand over to a member that already has the write, which would leave one copy too few.
 #[test]
+fn copy_of_an_expired_value_is_confirmed_by_members_that_have_collected_it() {
+    let mut cluster = TestCluster::new(3, 3, CoreConfig::default());
+    cluster.run_for(4 * SECOND);
+    let k = key("k");
+    cluster.put_with_ttl(id(1), &k, "v", None, Some(SECOND));
+    let entry = cluster.get(id(1), &k).unwrap();
+    cluster.run_for(120 * SECOND);
+    assert_eq!(cluster.get(id(2), &k), None);
+    replicate_entry(&mut cluster, id(1), &k, entry, 3);
+    cluster.run_for(SECOND / 100);
+    assert_eq!(take_response(&mut cluster, id(1)), Some(CoreResponse::Write(Ok(()))));
+    assert_eq!(cluster.get(id(2), &k), None);
+}
+
+#[test]
 fn leaving_member_does_not_count_toward_write_quorum() {
     let mut cluster = started_cluster(4);
     let k = key("k");

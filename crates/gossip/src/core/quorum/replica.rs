@@ -2,7 +2,7 @@
 //!
 //! A *rumor* spreads a new write by gossip. A `Rule` is a safety rule that only the simulator can disable.
 
-use model::{Context, Entry, Hlc, Key, NodeId, Sibling};
+use model::{Context, Entry, Hlc, Key, Kind, NodeId, Sibling};
 use storage::{ListingPage, ListingQuery, ListingRow, Seq};
 
 use super::QuorumContext;
@@ -91,7 +91,12 @@ fn admit_write(from: NodeId, key: &Key, entry: Entry, cx: &mut QuorumContext<'_>
     // to have been replaced or deleted. If the filter drops the new sibling, the write must not be
     // acknowledged.
     let newest_timestamp = entry.context().max_timestamp();
-    let written_dot = entry.winner().map(Sibling::dot).filter(|dot| dot.hlc == newest_timestamp);
+    // A write that changes nothing copies its key's entry, whose marker or expired value may be collected here already.
+    let horizon = cx.env.store.gc_bounds().horizon;
+    let is_value =
+        |sibling: &&Sibling| sibling.kind() != Kind::ResetMarker && !sibling.expiry().is_expired_at(horizon);
+    let written_dot =
+        entry.winner().filter(is_value).map(Sibling::dot).filter(|dot| dot.hlc == newest_timestamp);
     let Some(entry) = ingest::filter_rumor_entry(key, entry, cx.node, cx.env) else {
         sessions::request_repair(from, cx.node, cx.repair, cx.env);
         return None;
