@@ -288,7 +288,12 @@ fn vote_response(votes: Vec<(u32, Vote)>) -> Frame {
 
 fn vote_frames() -> Vec<(&'static str, Frame)> {
     let proposal = Proposal { ballot: at(2), entry: tombstone() };
-    let prepare = Prepare { key: key("a"), ballot: Some(at(2)), known: tombstone().context().clone() };
+    let prepare = Prepare {
+        key: key("a"),
+        ballot: Some(at(2)),
+        known: tombstone().context().clone(),
+        needs_space: true,
+    };
     let requests = each!(VoteItems {
         Prepare "VoteItems::Prepare" = VoteItems::Prepare(vec![prepare]),
         Accept "VoteItems::Accept" = VoteItems::Accept(vec![(key("a"), proposal.clone())]),

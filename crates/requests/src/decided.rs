@@ -167,6 +167,15 @@ impl Change for DecidedRequest {
             }
     }
 
+    fn needs_space(&self) -> bool {
+        match &self.edit {
+            DecidedEdit::Plain(op, _) => !matches!(op, WriteOp::Delete),
+            DecidedEdit::Operations(operations) => {
+                operations.iter().any(|operation| !matches!(operation.action, Action::Read | Action::Delete))
+            }
+        }
+    }
+
     fn apply(&self, entry: &mut Entry, attempt: Attempt, env: Env<'_>) -> Result<bool, ReservationRequired> {
         let mut reservation = self.reservation.lock();
         *reservation = None;

@@ -65,6 +65,9 @@ pub struct Prepare {
     pub ballot: Option<Hlc>,
     /// The context of the coordinator's entry.
     pub known: Context,
+    /// Whether the proposal may have a value. A voter with a full disk then refuses at once, because its refusal of the
+    /// proposal would leave the outcome unknown.
+    pub needs_space: bool,
 }
 
 /// Some of a member's votes in one round. Large votes take several responses.

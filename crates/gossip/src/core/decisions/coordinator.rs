@@ -236,6 +236,10 @@ impl Decisions {
                         Some(None) => refused.push(key.clone()),
                     }
                 }
+                Vote::Outbid(ballot) if tally.is_distant(ballot) => {
+                    tally.distant_outbid = tally.distant_outbid.max(Some(ballot));
+                    refused.push(key.clone());
+                }
                 Vote::Outbid(ballot) => self.fail_round(key, Some(ballot), cx),
                 Vote::Granted(_) | Vote::Refused => refused.push(key.clone()),
             }
@@ -289,7 +293,8 @@ impl Decisions {
                 }
                 self.take_step(key, step);
             } else if tally.unanswered == 0 && tally.has_own_vote(cx.node) {
-                self.fail_round(&key, None, cx);
+                let outbid_by = tally.distant_outbid;
+                self.fail_round(&key, outbid_by, cx);
             }
         }
     }
@@ -530,7 +535,7 @@ impl Decisions {
         };
         let refusal = match is_quorum(&current) {
             true => None,
-            false if current.len() < live.len() => Some(DecisionError::NoVoters),
+            false if is_quorum(&live) => Some(DecisionError::NoVoters),
             false => Some(DecisionError::NoMajority),
         };
         Reachable { is_quorum: is_quorum(&peers), peers, refusal }

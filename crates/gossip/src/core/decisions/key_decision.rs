@@ -9,6 +9,7 @@ use super::commits::Chosen;
 use super::turns::{Pace, Rival, Turn};
 use super::voter::{self, Promise, Promises};
 use super::{Attempt, Decision, DecisionError, DecisionRequest, filter_proposal, read_entry};
+use crate::clock::SKEW_MS_MAX;
 use crate::core::local::LocalNode;
 use crate::core::{CoreResponse, Env};
 use crate::decisions::{Electorate, Prepare, Proposal, REQUESTS_PER_PROPOSAL_MAX, Voter, ballot_after};
@@ -63,11 +64,20 @@ pub(super) struct Tally {
     granted: Vec<Voter>,
     /// The open proposal with the highest ballot.
     open: Option<Proposal>,
+    ballot: Hlc,
+    /// The highest [distant](Self::is_distant) ballot for which a voter has refused.
+    pub distant_outbid: Option<Hlc>,
 }
 
 impl Tally {
-    fn new(open: Option<Proposal>) -> Self {
-        Self { round: 0, unanswered: 0, granted: Vec::new(), open }
+    fn new(ballot: Hlc, open: Option<Proposal>) -> Self {
+        Self { round: 0, unanswered: 0, granted: Vec::new(), open, ballot, distant_outbid: None }
+    }
+
+    /// Returns whether a voter's promise is so far ahead that it may come from a wrong clock. A mark that high would keep
+    /// the key's tombstone until then, so the coordinator outbids it only if the other voters are no quorum.
+    pub fn is_distant(&self, promised: Hlc) -> bool {
+        promised.millis() > self.ballot.millis() + SKEW_MS_MAX
     }
 
     pub fn record_open(&mut self, proposal: Proposal) {
@@ -311,9 +321,11 @@ impl KeyDecision {
             ballot = Some(promise.ballot);
         }
         self.prepared_at = cx.env.now.mono;
-        self.phase =
-            Phase::Preparing(ballot, Tally::new(voter::open_proposal(key, settled, cx.node).cloned()));
-        Step::Prepare(Prepare { key: key.clone(), ballot, known: entry.context().clone() })
+        let open = voter::open_proposal(key, settled, cx.node).cloned();
+        self.phase = Phase::Preparing(ballot, Tally::new(ballot.unwrap_or_default(), open));
+        let needs_space =
+            needs_ballot && self.requests.iter().any(|request| request.request.change.needs_space());
+        Step::Prepare(Prepare { key: key.clone(), ballot, known: entry.context().clone(), needs_space })
     }
 
     /// Continues after a quorum has voted in the current round.
@@ -416,7 +428,7 @@ impl KeyDecision {
                 .zip(changed)
                 .for_each(|(request, changed)| request.is_proposed |= changed);
         }
-        self.phase = Phase::Accepting(proposal.clone(), number, Tally::new(None));
+        self.phase = Phase::Accepting(proposal.clone(), number, Tally::new(proposal.ballot, None));
         Step::Accept(proposal, has_own_plain_write)
     }
 

@@ -17,6 +17,9 @@ pub trait Change: Debug + Send + Sync {
     /// Returns whether [`Self::apply`] is likely to change `entry`. A wrong answer only costs a round.
     fn may_change(&self, entry: &Entry, env: Env<'_>) -> bool;
 
+    /// Returns whether the request may leave a value, unlike a read or a delete.
+    fn needs_space(&self) -> bool;
+
     /// Applies the request to `entry`, and keeps its result under the attempt's number. Returns whether `entry` has changed. A
     /// change must have a dot of the attempt's writer, and must leave at most [`crate::decisions::PROPOSAL_BYTES_MAX`] bytes.
     ///

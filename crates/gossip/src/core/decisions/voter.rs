@@ -249,7 +249,10 @@ impl Voting<'_> {
     }
 
     fn prepare(&mut self, item: &Prepare, cx: &mut QuorumContext<'_>) -> Result<Grant, Vote> {
-        let Prepare { key, ballot, known } = item;
+        let Prepare { key, ballot, known, needs_space } = item;
+        if *needs_space && cx.env.store.peer_budget() < PROPOSAL_BYTES_MAX as u64 {
+            return Err(Vote::Refused);
+        }
         let (entry, settled) = self.read(key, cx)?;
         let is_known = known.includes(entry.context());
         if !is_known && entry.estimated_size() > PROPOSAL_BYTES_MAX {

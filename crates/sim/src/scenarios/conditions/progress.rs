@@ -1,7 +1,10 @@
 //! Tests that conditions are decided whenever a majority is available.
 
+use gossip::core::DecisionError;
+
 use super::super::{h, secs};
-use super::{INDEFINITELY, ROUND_TIME, crash, hold};
+use super::{INDEFINITELY, KEY, ROUND_TIME, crash, hold};
+use crate::client::key;
 use crate::decisions::{DecidedOp, Response};
 use crate::fault::{Fault, RoundStep};
 use crate::world::{SimConfig, World};
@@ -95,4 +98,39 @@ fn member_catches_up_while_its_only_peer_has_an_open_slot() {
         let response = world.response(reply);
         assert!(restarts || matches!(response, Some(Response::Written(_))), "seed {seed}: {response:?}");
     }
+}
+
+/// A ballot from the wrong clock would become the key's mark, which keeps its tombstone until that time.
+#[test]
+fn ballots_follow_a_wrong_clock_only_if_its_vote_is_needed() {
+    const YEAR_MS: u64 = 365 * 86_400_000;
+    for seed in 0..5 {
+        let mut world = cluster(3, seed);
+        let put = |world: &mut World, value| {
+            let reply = world.send_decided(1, DecidedOp::Put(value, None), None).unwrap();
+            world.await_response(reply).unwrap();
+            assert!(matches!(world.response(reply), Some(Response::Written(_))), "seed {seed}");
+            let entry = world.hosts[&h(1)].member().unwrap().store.get(&key(KEY)).unwrap().unwrap();
+            entry.context().mark().millis()
+        };
+        let start_ms = put(&mut world, 0);
+        world.inject(&Fault::ClockJump { host: h(2), delta_ms: YEAR_MS.cast_signed() });
+        world.inject(&Fault::Restart { host: h(2), downtime: secs(1), new_address: false });
+        world.run_for(secs(10)).unwrap();
+        for value in 1..10 {
+            assert!(put(&mut world, value) < start_ms + YEAR_MS / 2, "seed {seed}");
+        }
+        world.inject(&crash(3, INDEFINITELY, /* power_loss */ false));
+        assert!(put(&mut world, 10) > start_ms + YEAR_MS / 2, "seed {seed}");
+    }
+}
+
+/// A proposal that the majority cannot accept would have an unknown outcome, and its slot would stop garbage collection.
+#[test]
+fn voter_with_a_full_disk_refuses_a_value_before_it_is_proposed() {
+    let mut world = cluster(2, 0);
+    world.inject(&Fault::NoSpaceForPeers { host: h(2), duration: INDEFINITELY });
+    let reply = world.create(1).unwrap();
+    world.run_for(secs(121)).unwrap();
+    assert_eq!(world.response(reply), Some(Response::Failed(DecisionError::NoMajority)));
 }
