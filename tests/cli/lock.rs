@@ -92,7 +92,10 @@ fn command_does_not_run_without_the_lock_and_receives_signals() {
     let attempt = |cluster: &Cluster, flags| run(&mut lock(cluster, &[0], flags, "echo ran"), WAIT_TIMEOUT);
     assert_fails(attempt(&cluster, &["--wait=0s"]), 75, "held by first");
     assert_eq!(attempt(&cluster, &["--wait=1s"]).expect_code(75).stdout_text(), "");
-    send_signal(holder.process.0.id(), "USR1");
+    // A suspended holder would neither forward the last signal, nor stop its command in time.
+    for signal in ["TSTP", "TTIN", "TTOU", "USR1"] {
+        send_signal(holder.process.0.id(), signal);
+    }
     wait_line(&cluster, "noticed");
     send_signal(holder.process.0.id(), "TERM");
     assert_eq!(holder.process.wait_exit().code(), Some(9));

@@ -50,12 +50,25 @@ impl Client {
     /// # Errors
     /// See [`Client::lock`]. If the wait ends, this returns [`LockError::Held`], or the last error of an outage.
     pub async fn lock_with(&self, key: &Key, options: LockOptions) -> Result<Lock, LockError> {
+        self.lock_while(key, options, |_| true).await
+    }
+
+    /// Like [`Client::lock_with`], but passes the reason for each wait to `should_wait`.
+    ///
+    /// # Errors
+    /// Also returns the reason for which `should_wait` has returned `false`.
+    pub async fn lock_while(
+        &self,
+        key: &Key,
+        options: LockOptions,
+        should_wait: impl FnMut(&LockError) -> bool,
+    ) -> Result<Lock, LockError> {
         if !(LockOptions::TTL_MIN..=LockOptions::TTL_MAX).contains(&options.ttl) {
             let reason = "the TTL of a lock must be from 1 s to 24 h".to_owned();
             return Err(Error::BadRequest { reason }.into());
         }
         let mut lease = Lease::new(self, key, &options);
-        let grant = lease.acquire(options.wait_max).await?;
+        let grant = lease.acquire(options.wait_max, should_wait).await?;
         let (sender, status) = watch::channel(Status::new(options.ttl, grant.sent_at));
         let (in_use, released) = oneshot::channel();
         let task = tokio::spawn(renewals::run(lease, sender, released));

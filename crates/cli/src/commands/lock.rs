@@ -91,30 +91,22 @@ fn default_holder() -> String {
     format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), std::process::id())
 }
 
-/// Tries once before it waits, so that the user learns the reason for the wait, or that the endpoints are wrong.
+/// Prints the reason for a wait once. If no node accepts the first connection, the endpoints are probably wrong.
 async fn acquire(
     client: &Client,
     key: &Key,
     options: LockOptions,
     wait_max: Option<Duration>,
 ) -> Result<Lock, LockError> {
-    let started_at = Instant::now();
-    let error = match client.lock_with(key, options.clone().wait(Duration::ZERO)).await {
-        Ok(lock) => return Ok(lock),
-        Err(error) => error,
+    let mut is_waiting = false;
+    let should_wait = |reason: &LockError| {
+        if !is_waiting && !matches!(reason, LockError::Request(Error::Unreachable { sent: false, .. })) {
+            is_waiting = true;
+            print_stderr(&format!("waiting for {key}: {}", describe(reason.clone())));
+        }
+        is_waiting
     };
-    let is_temporary = match &error {
-        LockError::Held { .. } | LockError::Request(Error::OutcomeUnknown(_)) => true,
-        LockError::Request(Error::Problem(problem)) => problem.status == 503,
-        LockError::Request(Error::Unreachable { sent, .. }) => *sent,
-        _ => false,
-    };
-    let remaining = wait_max.unwrap_or(Duration::MAX).saturating_sub(started_at.elapsed());
-    if !is_temporary || remaining.is_zero() {
-        return Err(error);
-    }
-    print_stderr(&format!("waiting for {key}: {}", describe(error)));
-    client.lock_with(key, options.wait(remaining)).await
+    client.lock_while(key, options.wait(wait_max.unwrap_or(Duration::MAX)), should_wait).await
 }
 
 /// Runs the command, and stops it if the lock is lost. Nothing is printed meanwhile, because a write could block.

@@ -73,7 +73,11 @@ impl Lease {
         Self { client, key: key.clone(), ttl: options.ttl, value, state: KeyState::Free }
     }
 
-    pub async fn acquire(&mut self, wait_max: Option<Duration>) -> Result<Grant, LockError> {
+    pub async fn acquire(
+        &mut self,
+        wait_max: Option<Duration>,
+        mut should_wait: impl FnMut(&LockError) -> bool,
+    ) -> Result<Grant, LockError> {
         let first_started_at = Instant::now();
         let mut health = Health::new(format!("the wait for the lock {}", self.key));
         loop {
@@ -88,7 +92,7 @@ impl Lease {
                 _ => return Err(error),
             };
             let remaining = wait_max.unwrap_or(Duration::MAX).saturating_sub(first_started_at.elapsed());
-            if remaining.is_zero() {
+            if remaining.is_zero() || !should_wait(&error) {
                 return Err(error);
             }
             health.record(outage);

@@ -64,8 +64,10 @@ impl Job {
         let group = group.ok_or_else(|| setup_error(io::Error::other("it has no process ID")))?;
         io::Write::write_all(&mut guard_input, format!("{}\n", group.as_raw_nonzero()).as_bytes())
             .map_err(setup_error)?;
-        // This handler comes last, so that the command inherits an ignored SIGHUP from nohup.
-        signals.push(listen(Signal::HUP).map_err(setup_error)?);
+        // These handlers come last, so that the command inherits ignored signals, such as SIGHUP from nohup.
+        for kind in [Signal::HUP, Signal::TTIN, Signal::TTOU] {
+            signals.push(listen(kind).map_err(setup_error)?);
+        }
         let job = Self { child, group, guard, guard_input, signals, foreground: Foreground::give_to(group) };
         // The command was stopped if it has read from the terminal too early.
         job.resume_at_terminal();
@@ -84,15 +86,15 @@ impl Job {
         }
     }
 
-    /// Forwards signals until the command has exited. Ctrl-Z has no effect, because a suspended holder would block the
-    /// others or lose its lock.
+    /// Forwards signals until the command has exited. The terminal cannot suspend this process, because the command
+    /// would then outlive its lock.
     pub async fn wait(&mut self) -> io::Result<ExitStatus> {
         loop {
             tokio::select! {
                 biased;
                 status = self.child.wait() => return status,
                 Some(kind) = self.signals.next() => match kind {
-                    Signal::TSTP => {}
+                    Signal::TSTP | Signal::TTIN | Signal::TTOU => {}
                     Signal::CHILD => self.resume_at_terminal(),
                     kind => self.signal(kind),
                 },
