@@ -311,8 +311,9 @@ impl MultiKeyWrite {
         self.depend_on(updated.seq);
     }
 
-    /// Adds the shortfall of the request's other writes.
-    pub fn add_shortfall(&mut self, shortfall: Shortfall) {
+    /// Records that the request's decided writes have ended with `shortfall`. Their time does not count toward the timeout.
+    pub fn resume_after_decisions(&mut self, shortfall: Shortfall) {
+        self.quorum = self.quorum.restarted();
         self.shortfall = self.shortfall.and(shortfall);
     }
 

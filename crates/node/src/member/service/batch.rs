@@ -75,6 +75,7 @@ async fn run_operations(
                 let run =
                     Vec::from_iter(std::iter::once(first).chain(others.map(|(operation, _)| operation)));
                 progress.outcomes.extend(decided.run(run).await);
+                write.resume_after_decisions(decided.shortfall);
             }
             BatchOperation::Put(request) => {
                 admitted.push(admit_put(service, &member, request).unwrap_or_else(KeyWrite::Refused))
@@ -97,7 +98,6 @@ async fn run_operations(
         }
     }
     progress.run_writes(&mut write, &mut admitted).await;
-    write.add_shortfall(decided.shortfall);
     if let Err(error) = write.wait_durable().await {
         progress.fail_writes(|_| Some(error.clone()));
         return Ok((progress, None));

@@ -100,7 +100,7 @@ impl MemberService {
         if request.steps.len() - local_steps.len() > DECIDED_STEPS_MAX {
             return Err(TransactionError::TooLarge);
         }
-        let decision = self.abort_on_disk_hang(self.decide_keys(operations, options));
+        let decision = self.await_decision(self.decide_keys(operations, options));
         let Some(DecidedPart { mut results, writes, shortfall }) = decision.await? else { return Ok(None) };
         let decided =
             request.steps.iter().map(|step| step.keys().find_map(|key| results.get_mut(key)?.pop_front()));

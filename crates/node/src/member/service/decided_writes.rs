@@ -3,8 +3,8 @@
 use requests::WriteOp;
 use requests::decided::{DecidedEdit, DecidedEffect};
 use service::{
-    BatchOperation, BatchOutcome, DeleteResponse, KeyState, PutResponse, ServiceError, Shortfall,
-    UpdateResponse, WriteOptions,
+    BatchOperation, BatchOutcome, DeleteRequest, DeleteResponse, KeyState, PutRequest, PutResponse,
+    ServiceError, Shortfall, UpdateRequest, UpdateResponse, WriteOptions,
 };
 
 use super::MemberService;
@@ -123,7 +123,7 @@ impl MemberService {
             let pending = self.start_decided_write(&operation).await?;
             self.finish_decided_write(operation, pending).await
         });
-        let (outcome, shortfall) = self.abort_on_disk_hang(decision).await?;
+        let (outcome, shortfall) = self.await_decision(decision).await?;
         Ok((outcome, self.record_shortfall(shortfall)))
     }
 
@@ -184,15 +184,12 @@ fn to_response(operation: &BatchOperation, decided: Decided) -> WriteResult {
     let member = &serving.member;
     let entry = &result.after;
     let outcome = match (operation, result.effect) {
-        (BatchOperation::Put(request), Err(rejection)) => {
-            return Err(rejection_error(member, &request.key, rejection));
-        }
-        (BatchOperation::Delete(request), Err(rejection)) => {
-            return Err(rejection_error(member, &request.key, rejection));
-        }
-        (BatchOperation::Update(request), Err(rejection)) => {
-            return Err(rejection_error(member, &request.key, rejection));
-        }
+        (
+            BatchOperation::Put(PutRequest { key, .. })
+            | BatchOperation::Delete(DeleteRequest { key, .. })
+            | BatchOperation::Update(UpdateRequest { key, .. }),
+            Err(rejection),
+        ) => return Err(rejection_error(member, key, rejection)),
         (BatchOperation::Put(request), Ok(DecidedEffect::Plain(effect))) => BatchOutcome::Put(PutResponse {
             fence,
             ..member.build_put_response(&request.key, effect.created, entry)

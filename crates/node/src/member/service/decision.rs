@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use command::test_timeouts::response_timeout;
+use futures_util::FutureExt;
 use gossip::core::{CoreResponse, Decision, DecisionError, DecisionRequest};
 use gossip::policy::write_groups::needs_single_request;
 use gossip::quorum::QuorumError;
@@ -40,7 +41,7 @@ pub(super) struct PendingDecision {
     key: Key,
     write: AdmittedWrite,
     submitted: SubmittedRequest,
-    memory: MemoryPermit,
+    memory: Arc<MemoryPermit>,
 }
 
 impl PendingDecision {
@@ -71,6 +72,14 @@ impl MemberService {
         !options.checks_locally && self.node_state.member().is_some_and(needs_votes)
     }
 
+    /// Runs `decision`, unless the disk begins to hang. The other members may then complete its proposals.
+    pub(super) async fn await_decision<T>(
+        &self,
+        decision: impl Future<Output = Result<T, ServiceError>>,
+    ) -> Result<T, ServiceError> {
+        self.abort_on_disk_hang(decision.map(Ok)).await.unwrap_or(Err(ServiceError::OutcomeUnknown))
+    }
+
     /// Submits a write. The writes to one key are applied in the order in which these calls return.
     pub(super) async fn start_decision(
         &self,
@@ -78,11 +87,18 @@ impl MemberService {
         options: &WriteOptions,
         build_edit: impl FnOnce(&ActiveMember) -> Result<DecidedEdit, ServiceError>,
     ) -> Result<PendingDecision, ServiceError> {
-        let memory = self.reserve_for_replication(key, options).await?;
+        let memory = Arc::new(self.reserve_for_replication(key, options).await?);
         let write = self.admit_write(options)?.without_timer();
         let edit = build_edit(&write.serving.member)?;
-        let submitted =
-            submit(&write.serving, key, edit, options.conditions.clone(), options.timeout).await?;
+        let submitted = submit(
+            &write.serving,
+            key,
+            edit,
+            options.conditions.clone(),
+            options.timeout,
+            Arc::clone(&memory),
+        )
+        .await?;
         Ok(PendingDecision { key: key.clone(), write, submitted, memory })
     }
 
@@ -132,7 +148,7 @@ impl MemberService {
         if let Some(reason) = self.node_state.watchdog.hang_reason() {
             return Err(ServiceError::NotReady { reason });
         }
-        match submit(&serving, key, DecidedEdit::read(), Preconditions::default(), timeout)
+        match submit(&serving, key, DecidedEdit::read(), Preconditions::default(), timeout, Arc::default())
             .await?
             .outcome()
             .await
@@ -146,12 +162,14 @@ impl MemberService {
     }
 }
 
+/// The protocol holds `memory` until it has finished, even if the client has gone.
 async fn submit(
     serving: &ServingMember,
     key: &Key,
     edit: DecidedEdit,
     conditions: Preconditions,
     timeout: Option<Duration>,
+    memory: Arc<MemoryPermit>,
 ) -> Result<SubmittedRequest, ServiceError> {
     let member = &serving.member;
     let deadline = Instant::now() + timeout.unwrap_or_else(|| response_timeout(DEFAULT_TIMEOUT));
@@ -179,7 +197,7 @@ async fn submit(
             {
                 recorder.record(&key, recorder.observe(&key, &result.before), &result.after);
             }
-            drop((permit, request));
+            drop((permit, memory, request));
             let _ = outcome_tx.send(outcome);
         }
     };

@@ -83,9 +83,7 @@ impl MemberService {
         let UpdatesRequest { author, w, updates } = request;
         let options = WriteOptions { author, w, ..WriteOptions::default() };
         if updates.iter().any(UpdateRequest::is_conditional) && self.needs_votes(&options) {
-            return self
-                .abort_on_disk_hang(Box::pin(self.start_mixed_updates(&options, updates)).map(Ok))
-                .await;
+            return self.await_decision(Box::pin(self.start_mixed_updates(&options, updates)).map(Ok)).await;
         }
         self.start_local_updates(&options, updates).await
     }
