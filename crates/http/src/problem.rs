@@ -163,13 +163,7 @@ impl From<ServiceError> for Problem {
             },
             ServiceError::BadTtl { reason } => bad_ttl(&reason),
             ServiceError::ValueTooLarge { limit_bytes } => value_too_large(limit_bytes),
-            ServiceError::TooLargeToDecide { limit_bytes } => Problem::new(
-                Kind::ValueTooLarge,
-                format!(
-                    "A majority can decide a condition only if the key has at most {limit_bytes} bytes afterwards. \
-                     Nothing was stored. With w=1, this node checks the condition by itself."
-                ),
-            ),
+            ServiceError::TooLargeToDecide { limit_bytes } => too_large_to_decide(limit_bytes),
             ServiceError::ResponseTooLarge { .. }
             | ServiceError::TooManySiblings { .. }
             | ServiceError::ShortensUnreadSibling
@@ -228,6 +222,16 @@ impl From<ServiceError> for Problem {
             ServiceError::Internal { reason } => Problem::internal(reason),
         }
     }
+}
+
+fn too_large_to_decide(limit_bytes: usize) -> Problem {
+    Problem::new(
+        ProblemKind::ValueTooLarge,
+        format!(
+            "A majority can decide a condition only if the key has at most {limit_bytes} bytes afterwards. \
+             Nothing was stored. With w=1, this node checks the condition by itself."
+        ),
+    )
 }
 
 /// Converts the errors of operations on counters, hashes, sets and TTLs.
