@@ -80,9 +80,8 @@ impl World {
     pub(crate) fn decide(&mut self, request: OpRequest<'_>, op: DecidedOp) -> Result<ReplyId, Box<OpResult>> {
         let OpRequest { host, key, .. } = request;
         let mut options = request.options.unwrap_or(RequestOptions::new(HowMany::Default));
-        let mut context_token = None;
+        let mut context_token = request.context_token.cloned();
         if let Some(Condition::IfMatch { .. }) = options.condition {
-            context_token = request.context_token.cloned();
             if context_token.is_none()
                 && let OpResult::Read(_, token) = self.get(host, key, /* all_siblings */ true)
             {

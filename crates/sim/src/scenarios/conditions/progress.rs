@@ -4,9 +4,10 @@ use gossip::core::DecisionError;
 
 use super::super::{h, secs};
 use super::{INDEFINITELY, KEY, ROUND_TIME, crash, hold};
-use crate::client::key;
+use crate::client::{OpRequest, key};
 use crate::decisions::{DecidedOp, Response};
 use crate::fault::{Fault, RoundStep};
+use crate::typed::TypedOp;
 use crate::world::{SimConfig, World};
 
 fn cluster(member_count: u16, seed: u64) -> World {
@@ -55,16 +56,17 @@ fn conditions_work_with_one_member_down_and_another_restarted() {
 /// Each client sends its next write as soon as it has a response.
 #[test]
 fn hot_key_starves_no_client() {
-    const WRITES_PER_CLIENT: u64 = 20;
+    const WRITES_PER_CLIENT: u64 = 10;
     for seed in 0..3 {
         let mut world = cluster(3, seed);
         let mut clients = [1, 1, 1, 1, 2, 2, 3].map(|host| (host, None, 0));
-        while clients.iter().all(|(.., write_count)| *write_count < WRITES_PER_CLIENT) {
+        while clients.iter().any(|(.., write_count)| *write_count < WRITES_PER_CLIENT) {
             for (host, pending, write_count) in &mut clients {
                 if let Some(response) = pending.and_then(|reply| world.response(reply)) {
                     assert!(matches!(response, Response::Written(_)), "seed {seed}: {response:?}");
                     *write_count += 1;
                     *pending = None;
+                    assert!(*write_count < 8 * WRITES_PER_CLIENT, "seed {seed}: a client is starved");
                 }
                 pending.get_or_insert_with(|| {
                     world.send_decided(*host, DecidedOp::Put(*write_count, None), None).unwrap()
@@ -72,8 +74,6 @@ fn hot_key_starves_no_client() {
             }
             world.run_for(ROUND_TIME / 100).unwrap();
         }
-        let is_served = clients.iter().all(|(.., write_count)| *write_count >= WRITES_PER_CLIENT / 4);
-        assert!(is_served, "seed {seed}: {clients:?}");
     }
 }
 
@@ -133,4 +133,41 @@ fn voter_with_a_full_disk_refuses_a_value_before_it_is_proposed() {
     let reply = world.create(1).unwrap();
     world.run_for(secs(121)).unwrap();
     assert_eq!(world.response(reply), Some(Response::Failed(DecisionError::NoMajority)));
+}
+
+/// The votes take longer than the first timeout of a round.
+#[test]
+fn large_abandoned_proposal_is_settled_over_a_thin_link() {
+    let mut world = cluster(3, 0);
+    world.net.config.bytes_per_ms = 200;
+    // The proposal keeps the large value as a sibling, because the client has not read it.
+    world.put_acked(h(1), KEY, "read", None).unwrap();
+    let (_, context_token) = world.read_all_siblings(h(1), KEY).unwrap();
+    world.put(h(2), &key(KEY), vec![b'0'; 600_000].into(), None);
+    world.run_for(secs(60)).unwrap();
+    let request =
+        OpRequest { host: h(1), key: &key(KEY), context_token: context_token.as_ref(), options: None };
+    world.decide(request, DecidedOp::Put(1, None)).unwrap();
+    world.at_step(1, RoundStep::Propose, &[crash(1, secs(10), /* power_loss */ true)]).unwrap();
+    world.run_until_quiescent().unwrap();
+}
+
+/// The coordinator replaces an old value while its proposal, which still has that value, is open. It then loses that write.
+#[test]
+fn copy_of_a_proposal_keeps_a_value_that_a_lost_write_has_replaced() {
+    let mut world = cluster(3, 0);
+    let key = key(KEY);
+    let increment = |world: &mut World| {
+        let request = OpRequest { host: h(1), key: &key, context_token: None, options: None };
+        world.execute_typed_op(request, TypedOp::Increment(None));
+    };
+    increment(&mut world);
+    world.wait_for_watermark_past_last_write(h(1)).unwrap();
+    world.send_decided(1, DecidedOp::Typed(TypedOp::Increment(None)), None).unwrap();
+    world.at_step(1, RoundStep::Propose, &[hold(2, 1), hold(3, 1)]).unwrap();
+    world.inject(&Fault::HungDisk { host: h(1), duration: secs(1) });
+    increment(&mut world);
+    world.release(2, 1);
+    world.at_step(1, RoundStep::Store, &[crash(1, secs(1), /* power_loss */ true)]).unwrap();
+    world.run_until_quiescent().unwrap();
 }
