@@ -55,7 +55,7 @@ exemptions! {
         "more than one member joined or left in between, or a disk with the write was lost, damaged or restored";
     /// A node accepted a second conditional write after it had lost the first.
     ConditionAfterDataLoss, "condition_after_data_loss",
-        "A node that has lost a conditional write with its disk can accept a second one";
+        "A node that has lost a conditional write with the only disk can accept a second one";
 
     /// A node may have the data of an old backup, and no session has validated it yet.
     UnvalidatedBackup, "unvalidated_backup", "serves the backup's contents until its first contact with another member";
