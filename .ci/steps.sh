@@ -258,6 +258,8 @@ fixed_seeds='0 260 2000
 0 60 1000 --bursts
 0 40 1000 --majorities
 1000 1020 1500 --majorities --types
+0 40 1000 --conditions
+1000 1020 1500 --conditions --majorities --types
 0 40 1000 --quotas
 1000 1020 1500 --quotas --types
 0 45 300 --types --followers 5
@@ -269,7 +271,7 @@ step_simulate() {
     local row
     build_program debug
     simulate --scenario all >"$scratch/scenarios.log" || { cat "$scratch/scenarios.log"; return 1; }
-    echo "scenarios: $(grep -c '^[HFTQ][0-9]' "$scratch/scenarios.log"), no violation"
+    echo "scenarios: $(grep -c '^[HFTQC][0-9]' "$scratch/scenarios.log"), no violation"
     while read -ra row; do simulate --seeds "${row[0]}..${row[1]}" "${row[@]:3}"; done <<<"$fixed_seeds"
 }
 
@@ -447,7 +449,7 @@ step_search() {
     local mode flags seed=${SEARCH_SEED:-$(($(date +%s) * 1000000))}
     echo "SEARCH_SEED=$seed"
     build_program release
-    for mode in "" --plain-clients --keep-deletes --followers=5 '--followers=5 --scopes' --types --zones --hints --links --bursts --majorities --quotas; do
+    for mode in "" --plain-clients --keep-deletes --followers=5 '--followers=5 --scopes' --types --zones --hints --links --bursts --majorities --conditions --quotas; do
         read -ra flags <<<"$mode"
         echo "starting at seed $seed${mode:+, with $mode}:"
         simulate --seeds "$seed..$((seed + 1000000))" --for "$((${SIMULATE_SECONDS:-120} / 8))s" "${flags[@]}"

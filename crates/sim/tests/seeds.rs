@@ -64,6 +64,31 @@ fn writes_that_read_first_cause_no_violations() {
     assert!(is_detected, "no seed notices a write that misses a confirmed one");
 }
 
+fn plan_with_conditions(seed: u64, rules: Rules) -> Plan {
+    let options = PlanOptions {
+        rules,
+        use_conditions: true,
+        use_types: seed % 4 == 1,
+        use_majorities: seed % 4 == 2,
+        ..PlanOptions::default()
+    };
+    Plan::random(seed, options)
+}
+
+#[test]
+fn conditions_cause_no_violations() {
+    let runs = (0..30).map(|seed| run_passing(&plan_with_conditions(seed, Rules::default()), "conditions"));
+    let total = runs.fold(RunStats::default(), RunStats::plus);
+    assert!(total.decided_writes > 500, "too few writes had the guarantee: {total:?}");
+    assert_exemptions("conditions", [total]);
+    for rule in [Rule::BuildOnHighestOpenProposal, Rule::StoreOnlyChosenProposals, Rule::RetryFindsOwnAttempt]
+    {
+        let rules = Rules::default().without(rule);
+        let violation = (0..30).find_map(|seed| run_untraced(&plan_with_conditions(seed, rules)).0);
+        assert_eq!(violation.map(|violation| violation.check), Some("decided"), "{rule}");
+    }
+}
+
 fn plan_with_quotas(seed: u64, rules: Rules) -> Plan {
     Plan::random(
         seed,

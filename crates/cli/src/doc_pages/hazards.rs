@@ -14,10 +14,11 @@ This page is generated from `crates/gossip/src/rules.rs` and `crates/follow/src/
 ";
 
 /// The heading for each first letter of a hazard's ID.
-const SECTIONS: [(char, &str); 4] = [
+const SECTIONS: [(char, &str); 5] = [
     ('H', "Replication, membership and expiry"),
     ('T', "Counters, hashes, sets and TTL updates"),
     ('Q', "Quotas"),
+    ('C', "Conditional writes"),
     ('F', "Followers"),
 ];
 

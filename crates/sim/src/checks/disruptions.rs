@@ -1,8 +1,9 @@
 //! Decides for which keys the guarantee of conditional writes no longer applies.
 //!
-//! A *disruption* is the addition of a member, or a loss, in which a member is removed or loses data. The guarantee assumes that
-//! the watermark passes each addition before the next, and one member's losses before those of another. It also assumes that
-//! no disk is restored from a backup. Members are identified by their names.
+//! A *loss* is the removal of a member, or the loss of some of its data. The guarantee assumes that the watermark passes one
+//! member's losses before another has any, and that no disk is restored from a backup. Any number of members may join at once,
+//! but only after the watermark has first advanced, because no member is established until then. Losses and additions are
+//! *disruptions*. Members are identified by their names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -112,7 +113,8 @@ impl World {
     fn has_overlapping_disruptions(&self) -> bool {
         let watermark = self.member_metas().map(|meta| meta.stability.watermark).min().unwrap_or_default();
         let Disruptions { additions, losses, .. } = &self.ledger.disruptions;
-        [additions, losses].iter().any(|times| times.values().filter(|time| **time > watermark).count() > 1)
+        losses.values().filter(|time| **time > watermark).count() > 1
+            || (additions.len() > 1 && additions.values().all(|time| *time > watermark))
     }
 
     /// Returns whether two quorums may have no common member even without a further disruption.
