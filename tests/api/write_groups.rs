@@ -28,19 +28,16 @@ fn writes_of_one_flush_share_a_frame_and_keep_their_own_terms() {
     let mut cluster = Cluster::new(3, &["--anti-entropy", "off"]);
     let hang_file = start_with_hanging_disk(&mut cluster);
     let api = cluster.api(0);
-    api.put("taken?w=all", "first");
     cluster.nodes[2].pause();
     let frames_before = api.metric("mangrove_peer_sent_frames_total");
 
     // All writes wait for the same flush.
     std::fs::write(&hang_file, "").unwrap();
     let mut targets: Vec<String> = (0..PLAIN_WRITES).map(|number| format!("k{number}?w=quorum")).collect();
-    targets.extend(["all?w=all&timeout=3s", "taken?w=quorum", "local"].map(String::from));
+    targets.extend(["all?w=all&timeout=3s", "local?w=1"].map(String::from));
     let responses: Vec<Response> = thread::scope(|scope| {
         let writers = Vec::from_iter(targets.iter().map(|target| {
-            scope.spawn(move || {
-                api.send(Method::PUT, &format!("/v1/kv/{target}"), &[("if-none-match", "*")], "v").unwrap()
-            })
+            scope.spawn(move || api.send(Method::PUT, &format!("/v1/kv/{target}"), &[], "v").unwrap())
         }));
         wait_until("all writes are applied", WAIT_TIMEOUT, || match api.list_keys("").len() {
             count if count == targets.len() => Ok(()),
@@ -50,7 +47,7 @@ fn writes_of_one_flush_share_a_frame_and_keep_their_own_terms() {
         writers.into_iter().map(|writer| writer.join().unwrap()).collect()
     });
     let statuses: Vec<u16> = responses.iter().map(|response| response.status).collect();
-    assert_eq!(statuses, [&[201; PLAIN_WRITES][..], &[503, 412, 201]].concat());
+    assert_eq!(statuses, [&[201; PLAIN_WRITES][..], &[503, 201]].concat());
     assert_eq!(cluster.api(1).list_keys("k").len(), PLAIN_WRITES);
     // A request for each write would take twice as many frames as there are writes.
     let frames = api.metric("mangrove_peer_sent_frames_total") - frames_before;

@@ -179,5 +179,5 @@ fn exit_codes_match_documentation() {
     let help = run(mangrove().arg("--help"), WAIT_TIMEOUT).expect_code(0).stdout_text();
     let codes =
         help.split("Exit codes:").nth(1).unwrap().lines().filter_map(|line| line.split_whitespace().next());
-    assert_eq!(codes.collect::<Vec<_>>(), ["0", "1", "2", "3", "130"]);
+    assert_eq!(codes.collect::<Vec<_>>(), ["0", "1", "2", "3", "75", "76", "130"]);
 }

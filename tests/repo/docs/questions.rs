@@ -4,7 +4,7 @@ use super::{links, read_page};
 
 /// Each question has the words that its answer must contain.
 const QUESTIONS: [(&str, &[&str]); 10] = [
-    ("Are there locks?", &["No.", "etcd"]),
+    ("Are there locks?", &["Yes.", "majority", "etcd"]),
     ("How do I set up a secure installation?", &["mangrove init --hosts", "mangrove status"]),
     ("Which ports must be open?", &["7710", "7711", "UDP"]),
     ("How much memory does a node need?", &["MiB", "keys"]),
