@@ -66,7 +66,7 @@ impl World {
                 continue;
             };
             let (create, delete) = match self.ledger.typed_histories.contains_key(&id) {
-                true => (DecidedOp::Typed(TypedOp::Set(None)), DecidedOp::Typed(TypedOp::Delete)),
+                true => (DecidedOp::Typed(TypedOp::HttpPut(None)), DecidedOp::Typed(TypedOp::Delete)),
                 false => (DecidedOp::Put(u64::MAX, None), DecidedOp::Delete),
             };
             let mut decide = |op, condition| {
