@@ -89,6 +89,14 @@ fn conditions_cause_no_violations() {
     }
 }
 
+/// Seed 608 recovers large slots over a thin link. In 398 and 1135, a member is ready early, and 1196 filters a proposal.
+#[test]
+fn regression_seeds_with_conditions_pass() {
+    for seed in [398, 608, 1135, 1196] {
+        run_passing(&plan_with_conditions(seed, Rules::default()), "conditions");
+    }
+}
+
 fn plan_with_quotas(seed: u64, rules: Rules) -> Plan {
     Plan::random(
         seed,

@@ -135,27 +135,13 @@ fn voter_with_a_full_disk_refuses_a_value_before_it_is_proposed() {
     assert_eq!(world.response(reply), Some(Response::Failed(DecisionError::NoMajority)));
 }
 
-/// The votes take longer than the first timeout of a round.
+/// The coordinator replaces an old value while its proposal, which still has that value, is open. No rumor spreads that write.
 #[test]
-fn large_abandoned_proposal_is_settled_over_a_thin_link() {
-    let mut world = cluster(3, 0);
-    world.net.config.bytes_per_ms = 200;
-    // The proposal keeps the large value as a sibling, because the client has not read it.
-    world.put_acked(h(1), KEY, "read", None).unwrap();
-    let (_, context_token) = world.read_all_siblings(h(1), KEY).unwrap();
-    world.put(h(2), &key(KEY), vec![b'0'; 600_000].into(), None);
-    world.run_for(secs(60)).unwrap();
-    let request =
-        OpRequest { host: h(1), key: &key(KEY), context_token: context_token.as_ref(), options: None };
-    world.decide(request, DecidedOp::Put(1, None)).unwrap();
-    world.at_step(1, RoundStep::Propose, &[crash(1, secs(10), /* power_loss */ true)]).unwrap();
-    world.run_until_quiescent().unwrap();
-}
-
-/// The coordinator replaces an old value while its proposal, which still has that value, is open. It then loses that write.
-#[test]
-fn copy_of_a_proposal_keeps_a_value_that_a_lost_write_has_replaced() {
-    let mut world = cluster(3, 0);
+fn copy_of_a_proposal_keeps_a_value_that_only_its_coordinator_has_replaced() {
+    let mut config = SimConfig::default();
+    config.core.fanout = 0;
+    let mut world = World::new(&config);
+    world.start_voters(3).unwrap();
     let key = key(KEY);
     let increment = |world: &mut World| {
         let request = OpRequest { host: h(1), key: &key, context_token: None, options: None };
@@ -165,9 +151,8 @@ fn copy_of_a_proposal_keeps_a_value_that_a_lost_write_has_replaced() {
     world.wait_for_watermark_past_last_write(h(1)).unwrap();
     world.send_decided(1, DecidedOp::Typed(TypedOp::Increment(None)), None).unwrap();
     world.at_step(1, RoundStep::Propose, &[hold(2, 1), hold(3, 1)]).unwrap();
-    world.inject(&Fault::HungDisk { host: h(1), duration: secs(1) });
     increment(&mut world);
     world.release(2, 1);
-    world.at_step(1, RoundStep::Store, &[crash(1, secs(1), /* power_loss */ true)]).unwrap();
+    world.run_for(ROUND_TIME).unwrap();
     world.run_until_quiescent().unwrap();
 }
