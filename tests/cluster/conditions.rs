@@ -87,7 +87,7 @@ fn race_through_members_and_a_follower_has_one_winner() {
             let clients: Vec<_> = apis.iter().enumerate().map(race).collect();
             Vec::from_iter(clients.into_iter().map(|client| client.join().unwrap()))
         });
-        let mut codes: Vec<u16> = responses.iter().map(|response| response.status.into()).collect();
+        let mut codes: Vec<u16> = responses.iter().map(|response| response.status).collect();
         let winner = codes.iter().position(|code| *code == 201).map(|index| index.to_string());
         codes.sort_unstable();
         assert_eq!(codes, [201, 412, 412, 412], "{key}");
@@ -111,7 +111,7 @@ fn minority_refuses_conditions_unless_they_are_local() {
     ]);
     assert_eq!(statuses(&batch(minority, operations)), [503, 201]);
     let local = create(minority, "local?w=1", "v");
-    assert_eq!((u16::from(local.status), local.header("mangrove-fence")), (201, None));
+    assert_eq!((local.status, local.header("mangrove-fence")), (201, None));
     fence(&create(cluster.api(0), "k", "majority"));
 
     cluster.heal(2);

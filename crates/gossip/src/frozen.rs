@@ -273,6 +273,16 @@ fn request_frames() -> Vec<(&'static str, Frame)> {
     requests.chain(responses).chain(decisions.into_iter().chain(rejections).map(promise_frame)).collect()
 }
 
+fn link_frames() -> Vec<(&'static str, Frame)> {
+    let link_messages = each!(LinkMessage {
+        Probe "LinkMessage::Probe" = LinkMessage::Probe { sent_at_ms: 300 },
+        Receipt "LinkMessage::Receipt" = LinkMessage::Receipt { sent_at_ms: 300 },
+        Progress "LinkMessage::Progress" = LinkMessage::Progress,
+        Unused "LinkMessage::Unused" = LinkMessage::Unused,
+    });
+    link_messages.into_iter().map(|(name, message)| (name, Frame::Link(message))).collect()
+}
+
 fn vote_request(items: VoteItems) -> Frame {
     Frame::VoteRequest(Box::new(VoteRequest { round: 7, contact_stamp: at(1), items }))
 }
@@ -406,13 +416,7 @@ fn frame_encoding_is_stable() {
             BatchItems::Listing(quorum::KeyBounds { prefix: b"a".into(), start: Some(b"ab".into()), end: None }),
     });
     frames.extend(batches.into_iter().map(|(name, items)| (name, batch_frame(items))));
-    let link_messages = each!(LinkMessage {
-        Probe "LinkMessage::Probe" = LinkMessage::Probe { sent_at_ms: 300 },
-        Receipt "LinkMessage::Receipt" = LinkMessage::Receipt { sent_at_ms: 300 },
-        Progress "LinkMessage::Progress" = LinkMessage::Progress,
-        Unused "LinkMessage::Unused" = LinkMessage::Unused,
-    });
-    frames.extend(link_messages.into_iter().map(|(name, message)| (name, Frame::Link(message))));
+    frames.extend(link_frames());
     frames.extend(vote_frames());
     frames.extend(request_frames());
     frames.extend(session_frames().into_iter().map(|(name, body)| (name, Frame::Session { id, body })));
