@@ -65,6 +65,17 @@ async fn refuses_a_grant_without_a_fence() {
     assert!(matches!(result, Err(LockError::Unsupported)), "{result:?}");
 }
 
+/// A paused node would take the lock again when it resumes, even after the release.
+#[tokio::test]
+async fn is_not_requested_from_a_silent_node() {
+    let silent = ManualServer::start().await;
+    let node = start_node().await;
+    let client = Client::new([silent.address(), node.address.to_string()]).unwrap();
+    let key = key("k");
+    let (lock, _probe) = join!(client.lock(&key, HOUR), expect(&silent, &["GET "]));
+    lock.unwrap().release().await.unwrap();
+}
+
 #[tokio::test]
 async fn is_exclusive_until_it_is_dropped() {
     let node = start_node().await;

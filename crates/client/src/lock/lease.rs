@@ -1,6 +1,6 @@
 //! The requests that take, renew and release a lock.
 //!
-//! Every write has a condition, and the value is unique to the holder. A write may therefore go to several nodes, because
+//! Every write has a condition, and the value is unique to the holder. A renewal or a release may go to several nodes, because
 //! it succeeds only once. After a write without a confirmation, a linearizable read shows whose value the key has.
 
 use std::time::Duration;
@@ -180,6 +180,8 @@ impl Lease {
     /// Renews this holder's value, or creates it.
     async fn write(&mut self) -> Result<Grant, LockError> {
         let if_match = self.take_own_tag();
+        // A creation that waits at a paused node would succeed again after the release.
+        let is_repeatable = if_match.is_some();
         let options = PutOptions {
             content_type: Some("text/plain; charset=utf-8".to_owned()),
             ttl: Some(self.ttl),
@@ -188,8 +190,11 @@ impl Lease {
             if_match,
             ..PutOptions::default()
         };
-        let request =
-            PreparedRequest { body: self.value.clone(), ..options.apply_to(self.request(Method::PUT))? };
+        let request = PreparedRequest {
+            body: self.value.clone(),
+            is_repeatable,
+            ..options.apply_to(self.request(Method::PUT))?
+        };
         let sent_at = Instant::now();
         let response = self.within_timeout(self.client.send(request)).await?;
         self.state = KeyState::Own { etag: response.etag()? };
