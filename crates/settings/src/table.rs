@@ -227,8 +227,8 @@ define_settings! {
         consistency: Consistency {
             summary: "The members that a write of this node's clients involves, unless it names `w`",
             details: "`majority`: the write reads from a majority and waits for it, while there is one. `local`: it \
-                involves one member, which saves two round trips. It can then miss a write that another member has \
-                just acknowledged, and is lost if that one disk is.",
+                involves one member, which saves two round trips. It can then miss a recent write or be lost with \
+                one disk, and a condition can have two winners.",
             syntax: CONSISTENCY,
             default: Consistency::Majority,
         }
