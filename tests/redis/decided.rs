@@ -108,6 +108,21 @@ fn increments_return_distinct_numbers() {
 }
 
 #[test]
+fn pipelined_counters_with_ttls_share_their_rounds() {
+    const COUNTERS: usize = 200;
+    let (cluster, addresses) = start_cluster(3, &["--anti-entropy", "off"]);
+    let mut client = RedisClient::connect(addresses[0]);
+    client.expect(&[("INCR first", "1")]);
+    let frames_before = cluster.api(0).metric("mangrove_peer_sent_frames_total");
+    client.send_bytes(String::from_iter((0..COUNTERS).map(|key| format!("INCR {key}\nEXPIRE {key} 600\n"))));
+    assert!((0..2 * COUNTERS).all(|_| client.read_text() == "1"));
+    // A decision for each counter would take at least six frames.
+    let frames = cluster.api(0).metric("mangrove_peer_sent_frames_total") - frames_before;
+    assert!(frames < 4.0 * COUNTERS as f64, "{frames}");
+    client.expect(&[("PERSIST 7", "1")]);
+}
+
+#[test]
 fn lock_is_extended_and_released_at_any_node() {
     let (_cluster, addresses) = start_members_and_follower();
     let mut clients = Vec::from_iter(addresses.into_iter().map(RedisClient::connect));

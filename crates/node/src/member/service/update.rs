@@ -97,18 +97,19 @@ impl MemberService {
         let mut decided = DecidedWrites::new(self, options);
         let mut responses = Vec::with_capacity(updates.len());
         let mut acknowledgements = Vec::new();
-        for run in updates.chunk_by(|a, b| a.is_conditional() == b.is_conditional()) {
-            if run.iter().any(UpdateRequest::is_conditional) {
-                let outcomes = decided.run(run.iter().cloned().map(BatchOperation::Update).collect()).await;
+        for (is_decided, run) in split_into_runs(updates) {
+            let update_count = run.len();
+            if is_decided {
+                let outcomes = decided.run(run.into_iter().map(BatchOperation::Update).collect()).await;
                 responses.extend(outcomes.into_iter().map(|outcome| outcome.and_then(to_update_response)));
                 continue;
             }
-            match self.start_local_updates(options, run.to_vec()).await {
+            match self.start_local_updates(options, run).await {
                 Ok(pending) => {
                     responses.extend(pending.responses);
                     acknowledgements.extend(pending.acknowledgement);
                 }
-                Err(error) => responses.extend(run.iter().map(|_| Err(error.clone()))),
+                Err(error) => responses.extend(vec![Err(error); update_count]),
             }
         }
         let shortfall = self.record_shortfall(decided.shortfall);
@@ -155,6 +156,23 @@ impl MemberService {
         let Some(bytes) = operation.action.added_bytes() else { return Ok(()) };
         self.node_state.supervisor.disk_space.admit_write(key.as_bytes().len() + bytes)
     }
+}
+
+/// Splits a pipeline into consecutive runs, and tells for each whether a majority decides it. A TTL update joins a decided
+/// update of its key that directly precedes it, so that many pairs of `INCR` and `EXPIRE` share their rounds.
+fn split_into_runs(updates: Vec<UpdateRequest>) -> Vec<(bool, Vec<UpdateRequest>)> {
+    let mut runs: Vec<(bool, Vec<UpdateRequest>)> = Vec::new();
+    for update in updates {
+        let follows_decision =
+            matches!(runs.last(), Some((true, run)) if run.last().is_some_and(|last| last.key == update.key));
+        let is_decided = update.is_conditional()
+            || (follows_decision && matches!(update.operation.action, Action::UpdateTtl(_)));
+        match runs.last_mut() {
+            Some((is_run_decided, run)) if *is_run_decided == is_decided => run.push(update),
+            _ => runs.push((is_decided, vec![update])),
+        }
+    }
+    runs
 }
 
 /// Applies updates, and queues their rumors. Returns their results, and the sequence number that covers them.
