@@ -123,7 +123,7 @@ const HTTP_ADVICE: &[(&str, &str)] = &[
     ),
     (
         "With w=1, this node checks",
-        "With --w 1, this node checks a condition by itself, so that another node can accept the same one.",
+        "With --w 1, this node checks a write's condition by itself, so that two clients can win.",
     ),
     ("GET /v1/tokens lists them", "`mangrove token list` lists them."),
     ("GET /v1/quotas lists them", "`mangrove quota list` lists them."),

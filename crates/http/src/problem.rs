@@ -228,8 +228,8 @@ fn too_large_to_decide(limit_bytes: usize) -> Problem {
     Problem::new(
         ProblemKind::ValueTooLarge,
         format!(
-            "A majority can decide a condition only if the key has at most {limit_bytes} bytes afterwards. \
-             Nothing was stored. With w=1, this node checks the condition by itself."
+            "A majority can decide a condition only if the key has at most {limit_bytes} bytes afterwards, \
+             including its metadata. Nothing was stored. With w=1, this node checks the condition by itself."
         ),
     )
 }
@@ -377,13 +377,14 @@ fn quorum_problem(error: &ServiceError) -> Problem {
         ),
         ServiceError::Undecided => Problem::retryable(
             Kind::Undecided,
-            "A majority of the members must decide this request, but none is available to this node. Nothing was \
-             stored. Use another node, or try again. With w=1, this node checks a condition by itself, so that \
-             another node can accept the same condition.",
+            "A majority of the members must decide this request, but too few have voted. Nothing was stored. The others \
+             may be down, cut off or out of disk space. A member that has just joined or lost data counts only once all \
+             have synchronized. Use another node, or try again. With w=1, this node checks a write's condition by itself, \
+             so that two clients can win.",
         ),
         ServiceError::OutcomeUnknown => Problem::new(
             Kind::OutcomeUnknown,
-            "The majority of the members was lost while it decided this write. The write takes effect once, possibly \
+            "No majority of the members has confirmed this write in time. The write takes effect once, possibly \
              much later, or never. Read the key with r=linearizable before you write again.",
         ),
         _ => Problem::retryable(
@@ -568,7 +569,7 @@ fn write_precondition_failed(etag: Option<String>, sibling_count: usize, context
         _ => format!("The key has {sibling_count} siblings, which do not satisfy the condition"),
     };
     let detail = format!(
-        "{reason}. Nothing was stored; GET the key, and write again with the ETag \
+        "{reason}. Nothing was stored. To replace what the key holds now, GET it, and write again with the ETag \
          of the response."
     );
     precondition_problem(detail, etag, sibling_count, context)

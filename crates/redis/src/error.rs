@@ -196,11 +196,12 @@ impl From<ServiceError> for CommandError {
                 ))
             }
             ServiceError::Undecided => Self::unavailable(
-                "a majority of the members must decide this command, but none is available, so nothing was stored; use \
-                 another node, or let each node decide by itself with the user name 'local', as in redis://local:TOKEN@host",
+                "a majority of the members must decide this command, but too few have voted, so nothing was stored; see \
+                 mangrove status, use another node, or accept two winners with the user name 'local', as in \
+                 redis://local:TOKEN@host",
             ),
             ServiceError::OutcomeUnknown => Self::outcome_unknown(
-                "the majority of the members was lost while it decided this command, which takes effect once, possibly much \
+                "no majority of the members has confirmed this command in time; it takes effect once, possibly much \
                  later, or never; do not simply repeat it",
             ),
             ServiceError::TooFewCopies { .. } => Self::outcome_unknown(format!(

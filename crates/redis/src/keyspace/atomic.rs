@@ -138,7 +138,7 @@ fn is_plain_delete(step: &Step) -> bool {
 
 fn too_large() -> CommandError {
     CommandError::refused(format!(
-        "these keys are too many or too large for one atomic step, and nothing was stored; send fewer at a time, or use a \
+        "these commands or their keys are too many or too large for one atomic step, and nothing was stored; send fewer at a time, or use a \
          pipeline without MULTI ({TRANSACTIONS_UPGRADE_STEP})"
     ))
 }
