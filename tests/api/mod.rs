@@ -20,5 +20,5 @@ mod types;
 mod unread_siblings;
 mod watch;
 mod watch_snapshots;
-mod write_groups;
+pub(crate) mod write_groups;
 mod write_reads;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::support::{Cluster, Response, WAIT_TIMEOUT, build_fault_shim, wait_until};
 
 /// Starts all nodes, and returns a path. The syncs of the first node hang while that file exists.
-fn start_with_hanging_disk(cluster: &mut Cluster) -> PathBuf {
+pub(crate) fn start_with_hanging_disk(cluster: &mut Cluster) -> PathBuf {
     let hang_file = cluster.temp_dir().join("hang");
     let mut command = cluster.nodes[0].command();
     command.env("LD_PRELOAD", build_fault_shim(cluster.temp_dir())).env("HANG", &hang_file);

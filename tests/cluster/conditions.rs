@@ -8,6 +8,7 @@ use hyper::Method;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+use crate::api::write_groups::start_with_hanging_disk;
 use crate::support::{Api, Cluster, FAST_REPAIR, Response, WAIT_TIMEOUT, run_cli, wait_until};
 
 const UNDECIDED: &str = "undecided";
@@ -152,6 +153,19 @@ fn wiped_member_cannot_grant_a_condition_again() {
             if response.status == 412 { Ok(()) } else { Err(response.text()) }
         });
     }
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+fn outcome_is_unknown_if_the_disk_of_the_coordinator_hangs() {
+    let mut cluster = Cluster::new(3, &[]);
+    let hang_file = start_with_hanging_disk(&mut cluster);
+    cluster.apis().into_iter().for_each(wait_for_decisions);
+    fence(&create(cluster.api(0), "first", "v"));
+    std::fs::write(&hang_file, "").unwrap();
+    let response = create(cluster.api(0), "k?timeout=50s", "v");
+    std::fs::remove_file(&hang_file).unwrap();
+    assert!(response.problem_type().unwrap().ends_with("outcome-unknown"), "{}", response.text());
 }
 
 #[test]

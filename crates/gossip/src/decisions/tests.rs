@@ -71,6 +71,16 @@ fn any_damaged_byte_counts_as_a_loss_of_votes_that_outlasts_the_row() {
     }
 }
 
+/// A disk may keep a removal and lose the write before it.
+#[test]
+fn row_is_not_removed_with_the_write_that_replaces_it() {
+    let mut slots = load(VOTER, &one_row());
+    slots.set(&key(1), slot(2_000), Duration::ZERO);
+    let changes = slots.take_writes();
+    assert_eq!((changes.written.len(), changes.removed), (1, vec![]));
+    assert_eq!(slots.take_obsolete_rows(), [1]);
+}
+
 #[test]
 fn new_identity_inherits_no_votes() {
     let mut rows = one_row();
