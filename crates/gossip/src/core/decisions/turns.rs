@@ -37,9 +37,10 @@ impl Pace {
         self.proposal_time = (self.proposal_time * (SMOOTHING - 1) + elapsed) / SMOOTHING;
     }
 
-    /// Returns how long a rival may take.
+    /// Returns how long a rival may take. The time of disks varies more than that of the network.
     pub fn patience(self) -> Duration {
-        4 * (self.proposal_time.max(2 * self.round_trip) + 2 * REACTION_TIME)
+        let network_time = 2 * self.round_trip;
+        2 * network_time + 4 * (self.proposal_time.saturating_sub(network_time) + 2 * REACTION_TIME)
     }
 
     /// Returns the time after which this node has seen the prepare with which another member reacts to its commit.
