@@ -22,8 +22,10 @@ const STREAMS_PATH: &str = "/jsz?accounts=true&streams=true";
 /// The headers of the empty message with which a key-value client deletes a key.
 const DELETE_HEADERS: &str = "NATS/1.0\r\nKV-Operation: DEL\r\n\r\n";
 
-/// The error codes of an update whose key has another sequence number, or another update in progress.
-const CONFLICT_CODES: [u64; 2] = [10_071, 10_164];
+/// The error code of an update whose key has another sequence number.
+const CONFLICT_CODE: u64 = 10_071;
+/// The error code while another update of the key is in progress, which can last until after its acknowledgement.
+const IN_PROGRESS_CODE: u64 = 10_164;
 
 pub struct Nats {
     version: String,
@@ -273,16 +275,19 @@ impl CasClient for NatsClient {
     ) -> io::Result<CasOutcome<u64>> {
         let expected = expected.copied().unwrap_or(0);
         let headers = format!("NATS/1.0\r\nNats-Expected-Last-Subject-Sequence: {expected}\r\n\r\n");
-        let reply = self.round_trip(&format!("$KV.bench.{key}"), &headers, value).await?;
-        // This status means that the bucket has no leader to receive the message.
-        if reply.starts_with(b"NATS/1.0 503") {
-            return Ok(CasOutcome::Refused);
-        }
-        let reply: Value = serde_json::from_slice(&reply)?;
-        match (reply["error"]["err_code"].as_u64(), reply["seq"].as_u64()) {
-            (None, Some(seq @ 1..)) => Ok(CasOutcome::Stored(seq)),
-            (Some(code), _) if CONFLICT_CODES.contains(&code) => Ok(CasOutcome::Conflict),
-            _ => Err(io::Error::other(format!("NATS returned {reply}"))),
+        loop {
+            let reply = self.round_trip(&format!("$KV.bench.{key}"), &headers, value).await?;
+            // This status means that the bucket has no leader to receive the message.
+            if reply.starts_with(b"NATS/1.0 503") {
+                return Ok(CasOutcome::Refused);
+            }
+            let reply: Value = serde_json::from_slice(&reply)?;
+            match (reply["error"]["err_code"].as_u64(), reply["seq"].as_u64()) {
+                (None, Some(seq @ 1..)) => return Ok(CasOutcome::Stored(seq)),
+                (Some(CONFLICT_CODE), _) => return Ok(CasOutcome::Conflict),
+                (Some(IN_PROGRESS_CODE), _) => {}
+                _ => return Err(io::Error::other(format!("NATS returned {reply}"))),
+            }
         }
     }
 }
