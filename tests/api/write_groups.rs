@@ -28,6 +28,7 @@ fn writes_of_one_flush_share_a_frame_and_keep_their_own_terms() {
     let mut cluster = Cluster::new(3, &["--anti-entropy", "off"]);
     let hang_file = start_with_hanging_disk(&mut cluster);
     let api = cluster.api(0);
+    api.put("first?w=all", "v");
     cluster.nodes[2].pause();
     let frames_before = api.metric("mangrove_peer_sent_frames_total");
 
@@ -40,7 +41,7 @@ fn writes_of_one_flush_share_a_frame_and_keep_their_own_terms() {
             scope.spawn(move || api.send(Method::PUT, &format!("/v1/kv/{target}"), &[], "v").unwrap())
         }));
         wait_until("all writes are applied", WAIT_TIMEOUT, || match api.list_keys("").len() {
-            count if count == targets.len() => Ok(()),
+            count if count == 1 + targets.len() => Ok(()),
             count => Err(count.to_string()),
         });
         std::fs::remove_file(&hang_file).unwrap();

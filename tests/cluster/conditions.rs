@@ -163,7 +163,7 @@ fn outcome_is_unknown_if_the_disk_of_the_coordinator_hangs() {
     cluster.apis().into_iter().for_each(wait_for_decisions);
     fence(&create(cluster.api(0), "first", "v"));
     std::fs::write(&hang_file, "").unwrap();
-    let response = create(cluster.api(0), "k?timeout=50s", "v");
+    let response = create(cluster.api(0), "k?timeout=20s", "v");
     std::fs::remove_file(&hang_file).unwrap();
     assert!(response.problem_type().unwrap().ends_with("outcome-unknown"), "{}", response.text());
 }

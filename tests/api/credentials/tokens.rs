@@ -153,8 +153,7 @@ fn revoked_admin_gets_no_token_from_a_member_that_has_missed_the_revocation() {
 
 #[test]
 fn unconfirmed_revocation_is_repeated_at_the_other_endpoints() {
-    const UNCONFIRMED: &str =
-        "HTTP/1.1 204 No Content\r\nMangrove-Warning: No majority has confirmed it.\r\n\r\n";
+    const UNCONFIRMED: &str = "HTTP/1.1 204 No Content\r\nConnection: close\r\nMangrove-Warning: No majority has confirmed it.\r\n\r\n";
     let (cluster, secret) = start_with_access_tokens(1);
     let operator = operator_token(&secret);
     let api = cluster.api(0);
