@@ -302,6 +302,7 @@ fn vote_frames() -> Vec<(&'static str, Frame)> {
         key: key("a"),
         ballot: Some(at(2)),
         known: tombstone().context().clone(),
+        known_proposal: Hlc::ZERO,
         needs_space: true,
     };
     let requests = each!(VoteItems {

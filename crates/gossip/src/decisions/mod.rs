@@ -65,6 +65,8 @@ pub struct Prepare {
     pub ballot: Option<Hlc>,
     /// The context of the coordinator's entry.
     pub known: Context,
+    /// The ballot of the last open proposal that the coordinator has, or zero. Voters return only later ones.
+    pub known_proposal: Hlc,
     /// Whether the proposal may have a value. A voter with a full disk then refuses at once, because its refusal of the
     /// proposal would leave the outcome unknown.
     pub needs_space: bool,

@@ -98,7 +98,7 @@ pub(in crate::core) struct Decisions {
     swept_at: Duration,
     sweep_at: Option<Duration>,
     recover_at: Duration,
-    /// How many passes over the stuck slots have failed since there were none. The votes on a large entry may take longer than
+    /// How many passes over the stuck slots have failed lately. The votes on a large entry may take longer than
     /// the first timeout, and frequent retries would then fill the link.
     recovery_failures: u32,
     has_recovery_failed: bool,
@@ -484,7 +484,10 @@ impl Decisions {
         let stuck_since = node.slots.iter().map(|(_, _, changed_at)| changed_at).filter(is_stuck).min();
         node.status_dirty |= std::mem::replace(&mut self.stuck_since, stuck_since) != stuck_since;
         if stuck_since.is_none() {
-            (self.recover_at, self.recovery_failures, self.has_recovery_failed) = (now, 0, false);
+            // A recovery that gets as far as its proposal renews the slots, and may still fail.
+            if now >= self.recover_at + self.recovery_patience() {
+                (self.recovery_failures, self.has_recovery_failed) = (0, false);
+            }
             return;
         }
         if now < self.recover_at || !node.config.rules.is_enabled(Rule::SettleAbandonedSlots) {
@@ -506,9 +509,14 @@ impl Decisions {
         };
         self.recover_at = now + delay.mul_f64(node.rng.random_range(1.0..2.0));
         for key in keys {
-            self.keys.insert(key.clone(), KeyDecision::for_recovery());
+            self.keys.insert(key.clone(), KeyDecision::for_recovery(self.recovery_patience()));
             self.waiting.insert(key, now);
         }
+    }
+
+    /// Returns how long a recovery leaves a key to the last member that has prepared it.
+    fn recovery_patience(&self) -> Duration {
+        RECOVERY_DELAY * (1 << self.recovery_failures)
     }
 
     fn reachable(&mut self, cx: &mut QuorumContext<'_>) -> Reachable {

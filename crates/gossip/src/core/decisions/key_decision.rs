@@ -129,6 +129,11 @@ pub(super) struct KeyDecision {
     /// The highest ballot for which a voter has refused.
     outbid_by: Option<Rival>,
     prepared_at: Duration,
+    /// The open proposal that the last prepare has returned too late. On a thin link, each new transfer would take until the
+    /// next publication has voided the ballot.
+    fetched_proposal: Option<Proposal>,
+    /// All voters have the same abandoned slot, and on a thin link their recoveries would outbid each other for ever.
+    recovery_patience: Duration,
     pub turn: Turn,
 }
 
@@ -143,13 +148,15 @@ impl KeyDecision {
             needs_ballot: false,
             outbid_by: None,
             prepared_at: Duration::ZERO,
+            fetched_proposal: None,
+            recovery_patience: Duration::ZERO,
             turn: Turn::default(),
         }
     }
 
-    /// Creates the state that settles an abandoned slot. It makes one attempt.
-    pub fn for_recovery() -> Self {
-        Self { needs_ballot: true, ..Self::new() }
+    /// Creates the state that settles an abandoned slot. It makes one attempt, unless a rival has started within `patience`.
+    pub fn for_recovery(patience: Duration) -> Self {
+        Self { needs_ballot: true, recovery_patience: patience, ..Self::new() }
     }
 
     pub fn push(&mut self, request: DecisionRequest, now: Duration) {
@@ -238,7 +245,9 @@ impl KeyDecision {
             let count = self.queue.len().min(REQUESTS_PER_PROPOSAL_MAX as usize - self.requests.len());
             self.requests.extend(self.queue.drain(..count));
         }
-        if self.requests.is_empty() && !self.needs_ballot {
+        let is_left_to_rival = promised_rival(key, cx)
+            .is_some_and(|rival| rival.ballot > settled && now < rival.seen_at + self.recovery_patience);
+        if self.requests.is_empty() && (!self.needs_ballot || (takes_requests && is_left_to_rival)) {
             return Step::Finish;
         }
         let needs_ballot = self.needs_ballot || !self.attempts.is_empty() || self.may_change(&entry, cx.env);
@@ -257,9 +266,7 @@ impl KeyDecision {
     }
 
     fn rival(&self, key: &Key, settled: Hlc, cx: &StepContext<'_>) -> Option<Rival> {
-        let promise = cx.promises.latest(key).filter(|promise| promise.coordinator != cx.node.meta.node);
-        let promised = promise.map(|promise| Rival { ballot: promise.ballot, seen_at: promise.made_at });
-        promised.max(self.outbid_by).filter(|rival| rival.ballot > settled)
+        promised_rival(key, cx).max(self.outbid_by).filter(|rival| rival.ballot > settled)
     }
 
     /// Returns the number of the attempt that `entry` contains.
@@ -321,11 +328,19 @@ impl KeyDecision {
             ballot = Some(promise.ballot);
         }
         self.prepared_at = cx.env.now.mono;
-        let open = voter::open_proposal(key, settled, cx.node).cloned();
+        let own = voter::open_proposal(key, settled, cx.node).cloned();
+        let open = own.into_iter().chain(self.fetched_proposal.take()).max_by_key(|open| open.ballot);
+        let known_proposal = open.as_ref().map_or(Hlc::ZERO, |open| open.ballot);
         self.phase = Phase::Preparing(ballot, Tally::new(ballot.unwrap_or_default(), open));
         let needs_space =
             needs_ballot && self.requests.iter().any(|request| request.request.change.needs_space());
-        Step::Prepare(Prepare { key: key.clone(), ballot, known: entry.context().clone(), needs_space })
+        Step::Prepare(Prepare {
+            key: key.clone(),
+            ballot,
+            known: entry.context().clone(),
+            known_proposal,
+            needs_space,
+        })
     }
 
     /// Continues after a quorum has voted in the current round.
@@ -360,7 +375,10 @@ impl KeyDecision {
         let is_void =
             ballot <= cx.node.last_publication_start && rules.is_enabled(Rule::PublicationVoidsBallots);
         if is_void || ballot < cx.promises.promised(key, settled, cx.node) {
-            return self.retry(None, cx);
+            let step = self.retry(None, cx);
+            self.needs_ballot |= is_void && open.is_some();
+            self.fetched_proposal = open;
+            return step;
         }
         let open = open.filter(|open| {
             voter::is_open(open.ballot, settled, cx.node)
@@ -486,6 +504,12 @@ impl KeyDecision {
 
 /// The growth of an entry by its mark.
 const MARK_BYTES_MAX: usize = 64;
+
+/// Returns the last promise for `key`, if this member has made it to another.
+fn promised_rival(key: &Key, cx: &StepContext<'_>) -> Option<Rival> {
+    let promise = cx.promises.latest(key).filter(|promise| promise.coordinator != cx.node.meta.node)?;
+    Some(Rival { ballot: promise.ballot, seen_at: promise.made_at })
+}
 
 fn proposal_writer(incarnation: WriterId, node: &LocalNode) -> WriterId {
     if node.config.rules.is_enabled(Rule::ProposalsHaveOwnWriter) {

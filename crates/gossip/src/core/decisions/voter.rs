@@ -249,7 +249,7 @@ impl Voting<'_> {
     }
 
     fn prepare(&mut self, item: &Prepare, cx: &mut QuorumContext<'_>) -> Result<Grant, Vote> {
-        let Prepare { key, ballot, known, needs_space } = item;
+        let Prepare { key, ballot, known, known_proposal, needs_space } = item;
         if *needs_space && cx.env.store.peer_budget() < PROPOSAL_BYTES_MAX as u64 {
             return Err(Vote::Refused);
         }
@@ -263,7 +263,8 @@ impl Voting<'_> {
             let promise = Promise { ballot, coordinator: self.from, made_at: cx.env.now.mono };
             self.promises.promise(key, promise, settled, cx.node, cx.env)?;
         }
-        let open = open_proposal(key, settled.max(known.mark()), cx.node).map(|open| match ballot {
+        let open = open_proposal(key, settled.max(known.mark()), cx.node);
+        let open = open.filter(|open| open.ballot > *known_proposal).map(|open| match ballot {
             Some(_) => open.clone(),
             None => Proposal { ballot: open.ballot, entry: model::Entry::default() },
         });
