@@ -286,13 +286,16 @@ impl Membership {
 
     /// Returns each member's ID and addition, sorted by ID.
     pub fn member_additions(&self) -> impl Iterator<Item = (NodeId, &Addition)> {
-        let adds = self.adds.iter().filter(|(id, _)| !self.removes.contains_key(id));
+        // The removed IDs are a subset in the same order, so none needs a lookup.
+        let mut removed = self.removes.keys().peekable();
+        let adds = self.adds.iter().filter(move |(id, _)| removed.next_if_eq(id).is_none());
         adds.map(|(id, addition)| (*id, addition))
     }
 
     /// Returns the number of members.
     pub fn len(&self) -> usize {
-        self.members().count()
+        // Every removed ID was added.
+        self.adds.len() - self.removes.len()
     }
 
     /// Returns the number of IDs, including removed ones.

@@ -29,6 +29,8 @@ pub(super) struct LocalNode {
     /// The version of `meta.membership`. Anti-entropy results and the members' reports of replication
     /// progress count only if they were made under this version.
     pub(super) membership_version: MembershipVersion,
+    /// The [`Membership::member_set_hash`] of `meta.membership`, which every status report has.
+    pub(super) member_set_hash: MembershipVersion,
     pub(super) zones: Zones,
     /// The votes on conditional writes, for which publications wait.
     pub(super) slots: Slots,
@@ -60,6 +62,7 @@ impl LocalNode {
             config,
             meta,
             membership_version: MembershipVersion::default(),
+            member_set_hash: MembershipVersion::default(),
             rng,
             timers: TimerTable::default(),
             counters: SiblingCounters::default(),
@@ -73,6 +76,7 @@ impl LocalNode {
             internal_responses: Vec::new(),
         };
         node.membership_version = node.version_of(&node.meta.membership);
+        node.member_set_hash = node.meta.membership.member_set_hash();
         node
     }
 

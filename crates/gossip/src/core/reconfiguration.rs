@@ -66,6 +66,7 @@ impl Core {
         let previous = &change.previous;
         let local_id = self.node.meta.node;
         self.peers.clear_caches();
+        self.node.member_set_hash = self.node.meta.membership.member_set_hash();
         // Clear the cached display names.
         self.display_names.take();
         self.node.meta.promises.release_for_former_members(&self.node.meta.membership);

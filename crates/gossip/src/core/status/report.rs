@@ -88,7 +88,7 @@ impl Core {
             catch_up: self.catch_up.status(),
             clock_error_ms: self.clock_check.error_ms(),
             is_clock_ahead_of_a_peer: self.clock_check.is_ahead_of_a_peer(),
-            membership_version: self.node.meta.membership.member_set_hash(),
+            membership_version: self.node.member_set_hash,
             repairs: self.session_reports(&members, now.mono),
             decisions: self.decision_status(&members),
             members,
