@@ -32,7 +32,9 @@ impl World {
             let acknowledged = self.stats.acknowledged_writes + u64::from(WRITES_PER_ROUND);
             for number in 0..WRITES_PER_ROUND {
                 let options = Some(RequestOptions::new(HowMany::Quorum));
-                let request = OpRequest { host: h(1), key: &key(number), context_token: None, options };
+                // The checks of a key cost more with each of its writes.
+                let key = key(round / 10 * WRITES_PER_ROUND + number);
+                let request = OpRequest { host: h(1), key: &key, context_token: None, options };
                 self.put_with_options(request, round.to_string().into(), None);
             }
             while self.stats.acknowledged_writes < acknowledged || !self.pending_ops.is_empty() {
