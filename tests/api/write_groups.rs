@@ -32,10 +32,11 @@ fn writes_of_one_flush_share_a_frame_and_keep_their_own_terms() {
     cluster.nodes[2].pause();
     let frames_before = api.metric("mangrove_peer_sent_frames_total");
 
-    // All writes wait for the same flush.
+    // All writes wait for the same flush. They skip their reads, which could wait for it too.
     std::fs::write(&hang_file, "").unwrap();
-    let mut targets: Vec<String> = (0..PLAIN_WRITES).map(|number| format!("k{number}?w=quorum")).collect();
-    targets.extend(["all?w=all&timeout=3s", "local?w=1"].map(String::from));
+    let mut targets: Vec<String> =
+        (0..PLAIN_WRITES).map(|number| format!("k{number}?w=quorum&r=1")).collect();
+    targets.extend(["all?w=all&r=1&timeout=3s", "local?w=1"].map(String::from));
     let responses: Vec<Response> = thread::scope(|scope| {
         let writers = Vec::from_iter(targets.iter().map(|target| {
             scope.spawn(move || api.send(Method::PUT, &format!("/v1/kv/{target}"), &[], "v").unwrap())
