@@ -156,3 +156,17 @@ fn copy_of_a_proposal_keeps_a_value_that_only_its_coordinator_has_replaced() {
     world.run_for(ROUND_TIME).unwrap();
     world.run_until_quiescent().unwrap();
 }
+
+/// After 17 s without votes, the timeout of a round has grown to 16 s.
+#[test]
+fn round_is_repeated_soon_after_a_voter_has_reconnected() {
+    let mut world = cluster(2, 0);
+    world.run_for(secs(30)).unwrap();
+    world.inject(&hold(1, 2));
+    let reply = world.create(1).unwrap();
+    world.run_for(secs(17)).unwrap();
+    world.discard(1, 2);
+    world.run_for(secs(4)).unwrap();
+    let response = world.response(reply);
+    assert!(matches!(response, Some(Response::Written(_))), "{response:?}");
+}
