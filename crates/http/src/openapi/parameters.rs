@@ -328,7 +328,8 @@ pub(crate) fn list_params() -> [Parameter; 6] {
 
 /// Describes the parameters of a range delete, apart from its range.
 pub(crate) fn range_delete_params() -> [Parameter; 4] {
-    let integer_schema = ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1));
+    let integer_schema =
+        ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1)).maximum(Some(u64::MAX));
     [
         query("limit", integer_schema, "The maximum number of keys to delete."),
         query("dry_run", boolean(), "Count the keys that would be deleted, without deleting them."),
