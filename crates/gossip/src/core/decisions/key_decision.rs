@@ -245,9 +245,9 @@ impl KeyDecision {
             let count = self.queue.len().min(REQUESTS_PER_PROPOSAL_MAX as usize - self.requests.len());
             self.requests.extend(self.queue.drain(..count));
         }
-        let is_left_to_rival = promised_rival(key, cx)
-            .is_some_and(|rival| rival.ballot > settled && now < rival.seen_at + self.recovery_patience);
-        if self.requests.is_empty() && (!self.needs_ballot || (takes_requests && is_left_to_rival)) {
+        if self.requests.is_empty()
+            && (!self.needs_ballot || (takes_requests && self.is_left_to_rival(key, settled, cx)))
+        {
             return Step::Finish;
         }
         let needs_ballot = self.needs_ballot || !self.attempts.is_empty() || self.may_change(&entry, cx.env);
@@ -259,6 +259,11 @@ impl KeyDecision {
             }
         }
         self.prepare(key, &entry, settled, needs_ballot, cx)
+    }
+
+    fn is_left_to_rival(&self, key: &Key, settled: Hlc, cx: &StepContext<'_>) -> bool {
+        let Some(rival) = promised_rival(key, cx) else { return false };
+        rival.ballot > settled && cx.env.now.mono < rival.seen_at + self.recovery_patience
     }
 
     fn may_change(&self, entry: &Entry, env: Env<'_>) -> bool {
