@@ -326,6 +326,11 @@ impl Membership {
         self.adds.get(&id)
     }
 
+    /// Returns the additions that have not been garbage collected, including those of removed nodes, sorted by ID.
+    pub fn additions(&self) -> impl Iterator<Item = (NodeId, &Addition)> {
+        self.adds.iter().filter(|(id, _)| **id != GC_SENTINEL).map(|(id, addition)| (*id, addition))
+    }
+
     /// Returns the removals that have not been garbage collected, sorted by ID.
     pub fn removals(&self) -> impl Iterator<Item = (NodeId, Removal)> {
         self.removes.iter().filter(|(id, _)| **id != GC_SENTINEL).map(|(id, removal)| (*id, *removal))

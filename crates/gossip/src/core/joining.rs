@@ -406,6 +406,9 @@ pub(super) fn admit_node(
     node: &mut LocalNode,
     env: Env<'_>,
 ) -> (JoinResponse, Option<MembershipChange>) {
+    // An electorate orders the admissions by their times.
+    let latest_admission = node.meta.membership.additions().map(|(_, addition)| addition.added_at).max();
+    env.clock.observe(latest_admission.unwrap_or_default(), env.now.wall_ms);
     let Some(timestamp) = env.clock.tick(env.now.wall_ms) else {
         return (JoinResponse::Rejected(JoinRejection::NotReady), None);
     };

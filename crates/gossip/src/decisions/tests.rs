@@ -1,4 +1,4 @@
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -95,7 +95,7 @@ fn add(membership: &mut Membership, id: u64, added_at: Hlc) {
 }
 
 fn quorums(membership: &Membership, watermark: Hlc) -> Vec<Vec<NodeId>> {
-    let electorate = Electorate::new(membership, None, watermark, Rules::default());
+    let electorate = Electorate::new(membership, &Membership::default(), watermark, Rules::default());
     let members: Vec<NodeId> = membership.members().collect();
     let subset = |bits: usize| {
         Vec::from_iter(
@@ -134,7 +134,51 @@ fn quorums_overlap_while_each_side_of_a_partition_changes_its_members() {
     }
 }
 
+/// Returns the membership of a node that knows of the first `synchronized_count` additions, of those in `known`, and of all that
+/// their introducers knew. Node `n` was added at time `n + 1` by `introducers[n]`.
+fn view(introducers: &[usize], synchronized_count: usize, known: u8) -> Membership {
+    let mut ids = BTreeSet::from_iter(
+        (0..introducers.len()).filter(|id| *id < synchronized_count || known >> id & 1 == 1),
+    );
+    for id in (0..introducers.len()).rev() {
+        if ids.contains(&id) {
+            ids.extend(
+                (0..id).filter(|earlier| [*earlier, introducers[*earlier]].contains(&introducers[id])),
+            );
+        }
+    }
+    let mut membership = Membership::default();
+    for id in ids {
+        let (introducer, added_at) = (NodeId(introducers[id] as u64), Hlc::new(id as u64 + 1, 0));
+        membership.add(NodeId(id as u64), Addition { name: format!("n{id}"), introducer, added_at }).unwrap();
+    }
+    membership
+}
+
+#[test]
+fn any_two_of_the_first_three_members_are_a_quorum_before_they_have_synchronized() {
+    assert_eq!(quorums(&view(&[0, 0, 0], 3, 0), Hlc::ZERO).len(), 4);
+}
+
 proptest! {
+    /// Each side has its own watermark, which may still be zero, and knows of different later members.
+    #[test]
+    fn quorums_overlap_while_members_join_faster_than_they_synchronize(
+        choices in any::<[u8; 8]>(),
+        sides in [(0..6_usize, any::<u8>()), (0..6_usize, any::<u8>())],
+    ) {
+        let introducers = Vec::from_iter(choices.iter().enumerate().map(|(id, choice)| *choice as usize % id.max(1)));
+        let synchronized_count = sides[0].0.max(sides[1].0).max(1);
+        let [left, right] = sides.map(|(watermark, known)| {
+            quorums(&view(&introducers, synchronized_count, known), Hlc::new(watermark as u64, 0))
+        });
+        // A founder that is alone does not vote.
+        prop_assume!(left.iter().chain(&right).all(|quorum| quorum.len() > 1));
+        for (left, right) in left.iter().flat_map(|left| right.iter().map(move |right| (left, right))) {
+            prop_assert!(left.iter().any(|id| right.contains(id)), "{left:?} and {right:?}");
+        }
+    }
+
     /// A step with the flag sets a slot, and any other removes one.
     #[test]
     fn restart_finds_the_last_version_of_every_slot(steps in prop::collection::vec((0..4_u8, any::<bool>(), any::<bool>()), 0..40)) {

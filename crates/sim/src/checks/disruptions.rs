@@ -1,9 +1,8 @@
 //! Decides for which keys the guarantee of conditional writes no longer applies.
 //!
 //! A *loss* is the removal of a member, or the loss of some of its data. The guarantee assumes that the watermark passes one
-//! member's losses before another has any, and that no disk is restored from a backup. Any number of members may join at once,
-//! but only after the watermark has first advanced, because no member is established until then. Losses and additions are
-//! *disruptions*. Members are identified by their names.
+//! member's losses before another has any, and that no disk is restored from a backup. Any number of members may join at once.
+//! Losses and additions are *disruptions*. Members are identified by their names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,8 +16,6 @@ use crate::world::World;
 
 #[derive(Debug, Default)]
 pub(crate) struct Disruptions {
-    /// The time at which each member was last added.
-    additions: BTreeMap<String, Hlc>,
     /// The time of each member's last loss.
     losses: BTreeMap<String, Hlc>,
     added_nodes: BTreeSet<NodeId>,
@@ -67,9 +64,8 @@ impl World {
             return;
         }
         let is_new = |id| previous.map_or(id == current.node, |previous| !previous.membership.contains(id));
-        for (id, addition) in membership.member_additions() {
+        for id in membership.members() {
             if is_new(id) && self.ledger.disruptions.added_nodes.insert(id) {
-                self.ledger.disruptions.additions.insert(addition.name.clone(), addition.added_at);
                 self.handle_disruption();
             }
         }
@@ -112,9 +108,7 @@ impl World {
 
     fn has_overlapping_disruptions(&self) -> bool {
         let watermark = self.member_metas().map(|meta| meta.stability.watermark).min().unwrap_or_default();
-        let Disruptions { additions, losses, .. } = &self.ledger.disruptions;
-        losses.values().filter(|time| **time > watermark).count() > 1
-            || (additions.len() > 1 && additions.values().all(|time| *time > watermark))
+        self.ledger.disruptions.losses.values().filter(|time| **time > watermark).count() > 1
     }
 
     /// Returns whether two quorums may have no common member even without a further disruption.

@@ -25,6 +25,7 @@ use crate::core::quorum::batches::BatchCoordinator;
 use crate::core::quorum::counting::should_ignore_response;
 use crate::core::{Action, CoreResponse, Env, PendingOp, ingest, sessions};
 use crate::decisions::{Electorate, Prepare, Proposal, Vote, VoteItems, VoteRequest, VoteResponse, Voter};
+use crate::membership::Membership;
 use crate::quorum::{GROUP_BYTES_MAX, write_bytes};
 use crate::rules::Rule;
 use crate::wire::Frame;
@@ -91,8 +92,8 @@ pub(in crate::core) struct Decisions {
     outbox: Outbox,
     commits: Commits,
     pace: Pace,
-    /// The members at the last time when all had synchronized.
-    synchronized: Option<Vec<NodeId>>,
+    /// The membership at the last time when all had synchronized. It is empty until then.
+    synchronized: Membership,
     /// The round to which the last response belonged, and when that arrived.
     last_response: (u64, Duration),
     swept_at: Duration,
@@ -124,7 +125,7 @@ impl Decisions {
             outbox: Outbox::default(),
             commits: Commits::default(),
             pace: Pace::default(),
-            synchronized: None,
+            synchronized: Membership::default(),
             last_response: (0, Duration::ZERO),
             swept_at: Duration::ZERO,
             sweep_at: None,
@@ -159,7 +160,9 @@ impl Decisions {
 
     /// Records that every member has all that any member had when it learned of the current membership.
     pub(in crate::core) fn handle_synchronized(&mut self, node: &mut LocalNode) {
-        self.synchronized = Some(node.meta.membership.members().collect());
+        if self.synchronized != node.meta.membership {
+            self.synchronized = node.meta.membership.clone();
+        }
         if node.slots.lost_votes_at().is_some() && !node.meta.stability.lost_own_writes {
             node.slots.record_loss(None);
         }
@@ -301,7 +304,7 @@ impl Decisions {
 
     fn electorate(&self, node: &LocalNode) -> Electorate {
         let watermark = node.meta.stability.watermark;
-        Electorate::new(&node.meta.membership, self.synchronized.as_deref(), watermark, node.config.rules)
+        Electorate::new(&node.meta.membership, &self.synchronized, watermark, node.config.rules)
     }
 
     fn fail_round(&mut self, key: &Key, outbid_by: Option<Hlc>, cx: &mut QuorumContext<'_>) {

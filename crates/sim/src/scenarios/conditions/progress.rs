@@ -2,8 +2,8 @@
 
 use gossip::core::DecisionError;
 
-use super::super::{h, secs};
-use super::{INDEFINITELY, KEY, ROUND_TIME, crash, hold};
+use super::super::{h, partition, secs};
+use super::{INDEFINITELY, KEY, ROUND_TIME, crash, hold, scripted};
 use crate::client::{OpRequest, key};
 use crate::decisions::{DecidedOp, Response};
 use crate::fault::{Fault, RoundStep};
@@ -51,6 +51,23 @@ fn conditions_work_with_one_member_down_and_another_restarted() {
         let response = world.response(reply);
         assert!(matches!(response, Some(Response::Written(_))), "seed {seed}: {response:?}");
     }
+}
+
+#[test]
+fn members_that_join_a_new_cluster_in_a_partition_do_not_outvote_the_first_ones() {
+    let mut config = SimConfig::default();
+    scripted(&mut config);
+    let mut world = World::new(&config);
+    world.start_cluster(3).unwrap();
+    world.inject(&partition(&[1, 2], INDEFINITELY));
+    for host in [4, 5] {
+        world.add_and_start_host(h(host), &format!("n{host}"), &[h(3)]);
+        world.wait_until_serving(&[h(host)]).unwrap();
+    }
+    let replies = [1, 3].map(|host| world.create(host).unwrap());
+    world.run_for(secs(3)).unwrap();
+    let has_won = replies.map(|reply| matches!(world.response(reply), Some(Response::Written(_))));
+    assert_eq!(has_won, [true, false]);
 }
 
 /// Each client sends its next write as soon as it has a response.
