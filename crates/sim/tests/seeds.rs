@@ -90,11 +90,14 @@ fn conditions_cause_no_violations() {
 }
 
 /// Seed 608 recovers large slots over a thin link. In 398 and 1135, a member is ready early, and 1196 filters a proposal.
+/// In 111005329, heartbeats resume only at the end. In 111008123, a floor covers a write that only a removed member had.
 #[test]
 fn regression_seeds_with_conditions_pass() {
-    for seed in [398, 608, 1135, 1196] {
+    for seed in [398, 608, 1135, 1196, 111_005_329] {
         run_passing(&plan_with_conditions(seed, Rules::default()), "conditions");
     }
+    let options = PlanOptions { use_conditions: true, use_majorities: true, ..PlanOptions::default() };
+    run_passing(&Plan::random(111_008_123, options), "conditions");
 }
 
 fn plan_with_quotas(seed: u64, rules: Rules) -> Plan {
@@ -163,7 +166,10 @@ fn lost_and_replayed_hints_cause_no_violations() {
     let runs = (0..30).map(|seed| run_passing(&plan_with_hints(seed, Rules::default()), "hints"));
     assert_exemptions("hints", runs);
     for rule in [Rule::FilterHints, Rule::HandoffProvesNothing] {
-        let mut plans = (0..300).map(|seed| plan_with_hints(seed, Rules::default().without(rule)));
+        let options =
+            PlanOptions { rules: Rules::default().without(rule), use_hints: true, ..PlanOptions::default() };
+        // About one seed in a hundred needs the first rule, so the search starts at such a seed.
+        let mut plans = (101..400).map(|seed| Plan::random(seed, options));
         assert!(plans.any(|plan| run_untraced(&plan).0.is_some()), "no seed needs {rule}");
     }
 }

@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use gossip::core::ServingState;
+use gossip::liveness::LivenessState;
 use gossip::meta::Meta;
 use gossip::stability::{STEP_MS, floor_to_step};
 use model::{ClusterId, Dot, Entry, Hlc, HowMany, NodeId, Sibling};
@@ -56,6 +57,13 @@ impl World {
     /// Requires a condition to succeed on every key that has had one, and deletes those keys, so that garbage collection must
     /// remove their marks. Returns whether there were any.
     fn decide_on_all_keys(&mut self) -> Result<bool, Violation> {
+        let deadline = self.now + DECISION_TIMEOUT;
+        while !self.ledger.decided_histories.is_empty()
+            && self.is_serving_member_seen_as_down()
+            && self.now < deadline
+        {
+            self.run_for(POLL_INTERVAL)?;
+        }
         let blocked = self.gc_blocked_clusters();
         let mut creations = Vec::new();
         for (index, id) in self.ledger.decided_histories.keys().cloned().enumerate().collect::<Vec<_>>() {
@@ -94,6 +102,17 @@ impl World {
             }
         }
         Ok(!creations.is_empty())
+    }
+
+    /// The members can converge before their failure detectors have noticed that the faults have ended.
+    fn is_serving_member_seen_as_down(&self) -> bool {
+        let serving_nodes = self.serving_nodes();
+        self.serving_members().any(|(_, _, member)| {
+            let mut peers = member.status.iter().flat_map(|status| &status.members);
+            peers.any(|peer| {
+                peer.state == LivenessState::Down && serving_nodes.contains(&(member.cluster, peer.id))
+            })
+        })
     }
 
     fn run_until_converged(&mut self) -> Result<(), Violation> {

@@ -143,7 +143,10 @@ impl World {
         let member_count = start_state.membership.len();
         let entries = self.durable_entries_on_members(host, &start_state.membership, key);
         let is_in_every_read_quorum = |dot: Dot| {
-            let copies = entries.iter().filter(|entry| self.counts_as_copy(entry, dot)).count();
+            // A floor also covers a write that no other member received before its writer was removed.
+            let is_known = |entry: &&Entry| entry.sibling(dot).is_some() || dot.hlc > entry.context().floor();
+            let copies =
+                entries.iter().filter(is_known).filter(|entry| self.counts_as_copy(entry, dot)).count();
             copies + read_quorum > member_count
         };
         // This is the guarantee as a client sees it: a majority stored the write, and no copy was lost. Two
