@@ -128,6 +128,22 @@ fn rolling_upgrade_and_downgrade_under_load_lose_no_write() {
     }
 }
 
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn minority_with_an_earlier_member_refuses_conditions() {
+    let mut cluster = Cluster::new_for_faults(4, FAST_REPAIR);
+    let command = command_with_binary(&old_binary(), &cluster.nodes[0]);
+    cluster.nodes[0].start_with(command);
+    cluster.nodes[0].wait_ready();
+    cluster.start_all();
+    cluster.wait_in_sync(Timestamp::now());
+    cluster.nodes[2].stop();
+    cluster.nodes[3].stop();
+    let refused = create(cluster.api(1), "name", "v");
+    assert_eq!(refused.status, 503, "{}", refused.text());
+    assert!(cluster.api(1).list_keys("name").is_empty());
+}
+
 /// While a member is down, a joining node of the previous release enables its types and its expiry rules only if a peer
 /// tells it to.
 #[test]
