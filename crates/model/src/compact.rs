@@ -72,6 +72,11 @@ impl Header {
         self.has_siblings() && !self.has(HAS_ONLY_MARKERS)
     }
 
+    /// Returns whether the entry or any sibling has an expiry.
+    pub fn has_expiry(self) -> bool {
+        self.has(HAS_EXPIRY)
+    }
+
     fn has(self, flag: u8) -> bool {
         self.flags & flag != 0
     }

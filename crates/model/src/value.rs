@@ -4,6 +4,7 @@
 //! sibling. Any other plain sibling is a value by itself. The value with the greatest dot is the *winner*.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -42,7 +43,7 @@ impl Kind {
     }
 }
 
-/// The data of a value.
+/// The data of a value. Its clones share their memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Contents {
     /// Bytes that Mangrove does not interpret.
@@ -55,9 +56,9 @@ pub enum Contents {
     /// A counter. Concurrent increments can take it beyond 64 bits.
     Counter(i128),
     /// The fields of a hash, by name.
-    Hash(BTreeMap<Bytes, Bytes>),
+    Hash(Arc<BTreeMap<Bytes, Bytes>>),
     /// The elements of a set.
-    Set(BTreeSet<Bytes>),
+    Set(Arc<BTreeSet<Bytes>>),
 }
 
 impl Contents {
@@ -163,8 +164,12 @@ impl Entry {
                 component => elements.extend(component.and_then(Component::into_name)),
             }
         }
-        values.extend(Value::from_parts(Contents::Hash(fields), &hash));
-        values.extend(Value::from_parts(Contents::Set(elements), &set));
+        if !hash.is_empty() {
+            values.extend(Value::from_parts(Contents::Hash(fields.into()), &hash));
+        }
+        if !set.is_empty() {
+            values.extend(Value::from_parts(Contents::Set(elements.into()), &set));
+        }
         values.sort_by_key(|value| value.dot);
         values
     }

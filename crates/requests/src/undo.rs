@@ -211,7 +211,7 @@ fn merge_components(values: Sides<Option<&Value>>, is_removed: &dyn Fn(&[u8]) ->
     for value in values.before.into_iter().chain(values.after) {
         match &value.contents {
             Contents::Hash(fields) => names.extend(fields.keys()),
-            Contents::Set(elements) => names.extend(elements),
+            Contents::Set(elements) => names.extend(elements.iter()),
             Contents::Plain { .. } | Contents::Counter(_) => return None,
         }
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use api::history::RangeDeleteOutcome;
 use api::{KeyRange, Show};
 use bytes::Bytes;
-use model::{Dot, HowMany, Key, Part, Preconditions, SiblingSelection, SpanRef, ValueType};
+use model::{Dot, HowMany, Key, Part, Preconditions, SiblingSelection, SpanRef};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{
@@ -427,7 +427,7 @@ pub struct ListPage {
 /// One page of a scan. It may be empty even if more pages follow.
 #[derive(Debug, Default)]
 pub struct ScanPage {
-    pub keys: Vec<(Key, ValueType)>,
+    pub keys: Vec<Key>,
     /// The cursor for the next page, or 0 after the last page. It has at most 52 bits.
     pub next_cursor: u64,
     /// The memory that is reserved for this response.

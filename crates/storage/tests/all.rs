@@ -14,6 +14,7 @@ mod damage;
 mod digest_key;
 mod disk;
 mod durability;
+mod entry_cache;
 mod fail_stop;
 mod flusher;
 mod gaps;

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use model::{Context, Entry, Expiry, Hlc, RESERVED_PREFIX, Sibling};
 use proptest::prelude::*;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use storage::{
     Batch, Engine, GcBounds, LIST_BYTES_MAX, ListingQuery, ListingRow, MemoryEngine, Space, Store,
 };
@@ -78,6 +80,28 @@ fn list_paged(store: &Store, query: &ListingQuery, rows_max: usize) -> Vec<(Vec<
     }
 }
 
+fn count(store: &Store, query: &ListingQuery) -> u64 {
+    let (mut query, mut count) = (query.clone(), 0);
+    loop {
+        let step = store.count_keys(&query).unwrap();
+        count += step.count;
+        let Some(next) = step.next else { return count };
+        query.start = Some(next);
+    }
+}
+
+/// Returns the keys of a whole scan, in the form of the rows of a listing.
+fn scan(store: &Store, query: &ListingQuery, records_max: usize) -> Vec<(Vec<u8>, bool)> {
+    let (mut rows, mut next_token) = (Vec::new(), Some(0));
+    while let Some(token) = next_token {
+        let page = store.scan_keys(query, token, records_max).unwrap();
+        rows.extend(page.keys.iter().map(|key| (key.as_bytes().to_vec(), false)));
+        next_token = page.last_token.map(|token| token + 1);
+    }
+    rows.sort();
+    rows
+}
+
 /// Uses a small alphabet so that keys often match prefixes, delimiters and bounds. It includes 0xff, which
 /// has no successor.
 fn any_key_bytes(len_max: usize) -> impl Strategy<Value = Vec<u8>> {
@@ -119,6 +143,9 @@ proptest! {
         for (query, rows_max) in queries {
             let rows = list_paged(&store, &query, rows_max);
             prop_assert_eq!(rows, list_model(&model, &query), "{:?} with page size {}", query, rows_max);
+            let keys = list_model(&model, &ListingQuery { reverse: false, delimiter: Vec::new(), ..query.clone() });
+            prop_assert_eq!(count(&store, &query), keys.len() as u64);
+            prop_assert_eq!(scan(&store, &query, 5 * rows_max), keys);
         }
     }
 }
@@ -170,18 +197,82 @@ fn reserved_keys_are_listed_only_on_request() {
     }
 }
 
+/// With many expired keys, a listing reads the headers of the other records instead.
 #[test]
-fn keys_only_listing_reads_no_records_until_a_value_expires() {
+fn listings_of_keys_read_no_other_values_while_keys_expire() {
+    for expired_count in [1, 20_000] {
+        let engine = Arc::new(MemoryEngine::new());
+        let store = open_store(engine.clone());
+        for i in 0..expired_count {
+            put_with_expiry(&store, format!("expired{i}").as_bytes(), Some(50), 1);
+        }
+        for key in (0..3_000).map(|i| key(format!("k{i}"))) {
+            put(&store, &key, dot(1, 1), b"value");
+            let engine_key = [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat();
+            let record = engine.get(Space::Entries, &engine_key).unwrap().unwrap();
+            engine.corrupt(Space::Entries, &engine_key, Some(record.slice(..record.len() - 1)));
+        }
+        let query = ListingQuery { now: Hlc::new(50, 0), ..ListingQuery::default() };
+        assert_eq!(list_paged(&store, &query, 700).len(), 3_000);
+        assert_eq!((count(&store, &query), scan(&store, &query, 512).len()), (3_000, 3_000));
+        assert_eq!(store.stop_reason(), None);
+        assert!(store.get(&key("k0")).is_err(), "the values are not damaged");
+    }
+}
+
+#[test]
+fn repeated_count_reads_only_the_expiry_index() {
     let engine = Arc::new(MemoryEngine::new());
     let store = open_store(engine.clone());
-    put_with_expiry(&store, b"until", Some(50), 1);
-    add_corrupt_records(&store, &engine, &["k"], 5_000);
-    let mut query = ListingQuery { now: Hlc::new(49, 0), ..ListingQuery::default() };
-    assert_eq!(list_paged(&store, &query, 700).len(), 5_001);
-    assert_eq!(store.stop_reason(), None);
-    query.now = Hlc::new(50, 0);
-    assert!(store.list(&query, 700, LIST_BYTES_MAX).is_err());
-    assert!(store.stop_reason().is_some());
+    (0..20_000).for_each(|i| put_with_expiry(&store, format!("k{i:05}").as_bytes(), None, 1));
+    let query = ListingQuery::default();
+    assert_eq!(count(&store, &query), 20_000);
+    put(&store, &key("k1"), dot(2, 1), b"");
+    put(&store, &key([RESERVED_PREFIX, b"x"].concat()), dot(2, 1), b"");
+    (0..2).for_each(|i| drop(delete(&store, &key(format!("k{i:05}")), dot(2, 1))));
+    let reads_before = engine.range_read_count();
+    assert_eq!((count(&store, &query), engine.range_read_count() - reads_before), (19_999, 2));
+}
+
+#[test]
+fn count_is_right_after_a_write_during_an_earlier_count() {
+    for reads_to_skip in 0..4 {
+        let (engine, store) = slow_store(Duration::ZERO);
+        (0..300).for_each(|i| put_with_expiry(&store, format!("k{i}").as_bytes(), None, 1));
+        let writer = store.clone();
+        engine.set_read_hook(reads_to_skip, move || put_with_expiry(&writer, b"new", None, 2));
+        assert!((300..=301).contains(&count(&store, &ListingQuery::default())));
+        assert_eq!(count(&store, &ListingQuery::default()), 301, "after {reads_to_skip} reads");
+    }
+}
+
+#[test]
+fn counts_of_overlapping_ranges_follow_writes_expiry_and_garbage_collection() {
+    let mut rng = StdRng::seed_from_u64(1);
+    let (store, mut model) = (open_store(Arc::new(MemoryEngine::new())), ExpiryByKey::new());
+    let name = |number: u32| format!("{number:05}").into_bytes();
+    let mut time = 1_000;
+    for round in 0..150 {
+        for _ in 0..if round == 0 { 15_000 } else { 20 } {
+            time += 1;
+            let key_bytes = name(rng.random_range(0..12_000));
+            if rng.random_ratio(1, 5) {
+                delete(&store, &key(&key_bytes), dot(time, 1));
+                model.remove(&key_bytes);
+            } else {
+                let expires_ms = rng.random_ratio(1, 200).then(|| rng.random_range(1..150));
+                put_with_expiry(&store, &key_bytes, expires_ms, time);
+                model.insert(key_bytes, expires_ms);
+            }
+        }
+        let now = Hlc::new(round, 0);
+        if round % 3 == 0 {
+            store.advance_gc(GcBounds::new(now, now), 1_000).unwrap();
+        }
+        let mut bound = || rng.random_bool(0.5).then(|| name(rng.random_range(0..12_000)));
+        let query = ListingQuery { start: bound(), end: bound(), now, ..ListingQuery::default() };
+        assert_eq!(count(&store, &query), list_model(&model, &query).len() as u64, "round {round}");
+    }
 }
 
 #[test]

@@ -11,6 +11,7 @@ mod recovery;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
@@ -328,8 +329,8 @@ fn render_sibling(sibling: &Sibling) -> (Bytes, Option<String>) {
             render(Contents::Counter(part.total))
         }
         Some(Component::CompactedTotal { total, .. }) => render(Contents::Counter(total)),
-        Some(Component::Field { name, value }) => render(Contents::Hash([(name, value)].into())),
-        Some(Component::Element(name)) => render(Contents::Set([name].into())),
+        Some(Component::Field { name, value }) => render(Contents::Hash(Arc::new([(name, value)].into()))),
+        Some(Component::Element(name)) => render(Contents::Set(Arc::new([name].into()))),
     }
 }
 

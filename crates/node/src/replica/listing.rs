@@ -1,12 +1,10 @@
 //! Lists, scans and counts ranges of keys.
 
-use std::collections::BTreeSet;
-use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
 use api::{KeyRange, Show};
 use gossip::clock::ExpiryClockReading;
-use model::{Entry, Hlc, Key, Value};
+use model::{Hlc, KEY_BYTES_MAX, Key, Value};
 use service::{ConflictPage, ListItem, ListPage, ListRequest, ListRow, MemoryPermit, ScanPage, ServiceError};
 use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow, StoreError};
 
@@ -14,11 +12,8 @@ use super::Replica;
 use super::errors::to_service_error;
 use super::responses::to_sibling_data;
 
-/// The number of keys counted per page. If the request is cancelled, counting stops after the current page.
-const COUNT_PAGE_KEYS: usize = 16 * 1024;
-/// The limits on the entries that one page of a scan reads.
+/// The number of records that one page of a scan examines.
 const SCAN_PAGE_ROWS: usize = 512;
-const SCAN_PAGE_BYTES: usize = 4 << 20;
 /// A scan's cursor is a key's hash position without this many low bits, so that every client can parse it as a number.
 const SCAN_CURSOR_SHIFT: u32 = 12;
 /// A page of conflicts ends once it has read this many entries, or this many bytes of them.
@@ -65,38 +60,16 @@ pub(crate) async fn scan(
     let Some(first_token) = cursor.checked_mul(1 << SCAN_CURSOR_SHIFT) else {
         return Ok(ScanPage::default());
     };
-    // The values are decoded but not encoded, so they need half as much memory as in other reads.
     let mut memory = None;
-    replica.read_memory.reserve_read(&mut memory, SCAN_PAGE_BYTES / 2).await?;
+    replica.read_memory.reserve_read(&mut memory, SCAN_PAGE_ROWS * KEY_BYTES_MAX).await?;
     let page = run_blocking(&replica, move |replica| {
-        let now = replica.now_for_expiry();
-        let retained_keys = || replica.store.retained_keys((Unbounded, Unbounded), false, usize::MAX);
-        let (page, retained) = replica.store.read_with_retained(|| {
-            let mut retained = BTreeSet::from_iter(retained_keys());
-            let page =
-                replica.store.read_range(None, first_token, u64::MAX, SCAN_PAGE_BYTES, SCAN_PAGE_ROWS)?;
-            retained.extend(retained_keys());
-            Ok((page, retained))
-        })?;
-        let cursor_of = |key: &Key| key.token().0 >> SCAN_CURSOR_SHIFT;
+        let now = Hlc::end_of_millisecond(replica.now_for_expiry().now_ms);
+        let query = ListingQuery { prefix, now, ..ListingQuery::default() };
+        let page = replica.store.scan_keys(&query, first_token, SCAN_PAGE_ROWS)?;
         // More keys may share the last key's cursor, so the next page starts with it, unless that makes no progress.
-        let next_cursor =
-            page.rows.last().filter(|_| page.has_more).map(|(key, _)| cursor_of(key).max(cursor + 1));
-        let is_listed = |key: &Key| {
-            key.as_bytes().starts_with(&prefix)
-                && !key.is_reserved()
-                && next_cursor.is_none_or(|next| cursor_of(key) < next)
-        };
-        let describe = |key: Key, entry: &Entry| {
-            let winner = replica.visibility_at(replica.read_time(&key, now)).values(entry).pop()?;
-            Some((key, winner.contents.value_type()))
-        };
-        let rows = page.rows.into_iter().filter(|(key, _)| is_listed(key) && !retained.contains(key));
-        let mut keys: Vec<_> = rows.filter_map(|(key, stored)| describe(key, &stored.entry)).collect();
-        for key in retained.into_iter().filter(|key| cursor_of(key) >= cursor && is_listed(key)) {
-            let entry = replica.store.get_reserving(&key, &mut |_| true)?;
-            keys.extend(entry.and_then(|entry| describe(key, &entry)));
-        }
+        let next_cursor = page.last_token.map(|token| (token >> SCAN_CURSOR_SHIFT).max(cursor + 1));
+        let is_on_page = |key: &Key| next_cursor.is_none_or(|next| key.token().0 >> SCAN_CURSOR_SHIFT < next);
+        let keys = page.keys.into_iter().filter(is_on_page).collect();
         Ok(ScanPage { keys, next_cursor: next_cursor.unwrap_or(0), memory })
     });
     page.await?.map_err(|error| to_service_error(&error))
@@ -155,7 +128,7 @@ fn read_conflicts(
     Ok(ConflictPage { keys, next_cursor: None })
 }
 
-/// Counts the keys in a range. `replica_for_read` is called for each page, and fails if the node stops serving.
+/// Counts the keys in a range. `replica_for_read` is called for each step, and fails if the node stops serving.
 pub(crate) async fn count(
     replica_for_read: impl Fn() -> Result<Arc<Replica>, ServiceError>,
     range: KeyRange,
@@ -164,13 +137,13 @@ pub(crate) async fn count(
     let mut query = ListingQuery { now, ..to_listing_query(range) };
     let mut count = 0;
     loop {
-        let count_page = |page: ListingPage, _| (page.rows.len() as u64, page.next);
-        let (page_key_count, next) =
-            read_page(replica_for_read()?, query.clone(), COUNT_PAGE_KEYS, LIST_BYTES_MAX, count_page)
-                .await?;
-        count += page_key_count;
-        let Some(next) = next else { return Ok(count) };
-        query.start = Some(next.as_bytes().to_vec());
+        let step_query = query.clone();
+        let step =
+            run_blocking(&replica_for_read()?, move |replica| replica.store.count_keys(&step_query)).await?;
+        let step = step.map_err(|error| to_service_error(&error))?;
+        count += step.count;
+        let Some(next) = step.next else { return Ok(count) };
+        query.start = Some(next);
     }
 }
 

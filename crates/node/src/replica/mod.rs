@@ -291,7 +291,11 @@ impl Replica {
         key: &Key,
         mut reserve: impl FnMut(usize) -> bool,
     ) -> Result<Option<Entry>, StoreError> {
-        match self.store.get_reserving(key, &mut reserve) {
+        self.distrust_absence(self.store.get_reserving(key, &mut reserve))
+    }
+
+    fn distrust_absence<T>(&self, result: Result<Option<T>, StoreError>) -> Result<Option<T>, StoreError> {
+        match result {
             // The damage may have changed the key of a record.
             Ok(None) if self.store.has_found_damage() => {
                 Err(StoreError::Stopped(self.store.stop_reason().unwrap_or_default().into()))

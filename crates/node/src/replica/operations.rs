@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use gossip::clock::ExpiryClockReading;
-use model::{Entry, Key, Operation, Outcome};
+use model::{Entry, Hlc, Key, Operation, Outcome};
 use requests::coordinator::Visibility;
 use requests::operations;
 use service::{KeyState, PendingUpdate, ReadGroup, ServiceError, UpdateRequest, UpdateResponse};
@@ -44,12 +44,12 @@ impl<F: FnOnce(u64)> GroupReader<F> {
         Self { started_at: replica.now_for_expiry(), replica, read_count: 0, on_end: Some(on_end) }
     }
 
-    /// Only an entry with a TTL needs a new reading of the clock.
+    /// Only an entry with a TTL needs a new reading of the clock, but that is cheaper than a search of many siblings.
     fn time_for(&self, key: &Key, entry: &Entry) -> ExpiryClockReading {
-        match entry.next_expiry().time() {
-            Some(_) => self.replica.read_time(key, self.replica.now_for_expiry()),
-            None => self.started_at,
+        if entry.siblings().len() > 1 || entry.next_expiry().time().is_some() {
+            return self.replica.read_time(key, self.replica.now_for_expiry());
         }
+        self.started_at
     }
 }
 
@@ -61,7 +61,8 @@ impl<F: FnOnce(u64) + Send + Sync> ReadGroup for GroupReader<F> {
             return None;
         }
         let result = replica.blocking_limiter.try_run(|| {
-            replica.read_from_store(key, |bytes| replica.read_memory.needs_no_reservation(bytes))
+            let mut is_small = |bytes| replica.read_memory.needs_no_reservation(bytes);
+            replica.distrust_absence(replica.store.get_shared(key, &mut is_small))
         });
         let entry = match result? {
             Ok(entry) => entry.unwrap_or_default(),
@@ -69,7 +70,9 @@ impl<F: FnOnce(u64) + Send + Sync> ReadGroup for GroupReader<F> {
             Err(error) => return Some(Err(to_service_error(&error))),
         };
         self.read_count += 1;
-        Some(evaluate(&entry, operation, replica.visibility_at(self.time_for(key, &entry))))
+        let Visibility { now_ms, adoption } = replica.visibility_at(self.time_for(key, &entry));
+        let winner = entry.winner_at(Hlc::end_of_millisecond(now_ms), adoption);
+        Some(operations::read_winner(winner, operation, now_ms).map_err(operation_error))
     }
 }
 

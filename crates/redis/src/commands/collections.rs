@@ -13,18 +13,18 @@ use crate::reply::Reply;
 type Fields = BTreeMap<Bytes, Bytes>;
 
 /// Reads a hash. A missing key is an empty hash.
-fn read_hash(key: Key, to_reply: impl Fn(Fields) -> Reply + Send + Sync + 'static) -> Translated {
+fn read_hash(key: Key, to_reply: impl Fn(&Fields) -> Reply + Send + Sync + 'static) -> Translated {
     on_key(key, read(ValueType::Hash), move |outcome| match contents(outcome) {
-        Some(Contents::Hash(fields)) => to_reply(fields),
-        _ => to_reply(Fields::new()),
+        Some(Contents::Hash(fields)) => to_reply(&fields),
+        _ => to_reply(&Fields::new()),
     })
 }
 
 /// Reads a set. A missing key is an empty set.
-fn read_set(key: Key, to_reply: impl Fn(BTreeSet<Bytes>) -> Reply + Send + Sync + 'static) -> Translated {
+fn read_set(key: Key, to_reply: impl Fn(&BTreeSet<Bytes>) -> Reply + Send + Sync + 'static) -> Translated {
     on_key(key, read(ValueType::Set), move |outcome| match contents(outcome) {
-        Some(Contents::Set(elements)) => to_reply(elements),
-        _ => to_reply(BTreeSet::new()),
+        Some(Contents::Set(elements)) => to_reply(&elements),
+        _ => to_reply(&BTreeSet::new()),
     })
 }
 
@@ -32,8 +32,8 @@ fn contents(outcome: Outcome) -> Option<Contents> {
     outcome.previous.map(|value| value.contents)
 }
 
-fn to_bulks(items: impl IntoIterator<Item = Bytes>) -> Vec<Reply> {
-    items.into_iter().map(Reply::Bulk).collect()
+fn to_bulks<'a>(items: impl IntoIterator<Item = &'a Bytes>) -> Vec<Reply> {
+    items.into_iter().cloned().map(Reply::Bulk).collect()
 }
 
 /// Names have the same limit as over HTTP. It also bounds the time to match them against a pattern.
@@ -75,7 +75,7 @@ pub(super) fn hdel(mut arguments: Arguments) -> Translated {
 
 pub(super) fn hget(mut arguments: Arguments) -> Translated {
     let (key, name) = (arguments.key()?, arguments.bytes()?);
-    read_hash(key, move |mut fields| fields.remove(&name).into())
+    read_hash(key, move |fields| fields.get(&name).cloned().into())
 }
 
 pub(super) fn hmget(mut arguments: Arguments) -> Translated {
@@ -91,17 +91,15 @@ pub(super) fn hexists(mut arguments: Arguments) -> Translated {
 }
 
 pub(super) fn hgetall(mut arguments: Arguments) -> Translated {
-    read_hash(arguments.key()?, |fields| {
-        Reply::Map(to_bulks(fields.into_iter().flat_map(<[Bytes; 2]>::from)))
-    })
+    read_hash(arguments.key()?, |fields| Reply::Map(to_bulks(fields.iter().flat_map(<[&Bytes; 2]>::from))))
 }
 
 pub(super) fn hkeys(mut arguments: Arguments) -> Translated {
-    read_hash(arguments.key()?, |fields| Reply::Array(to_bulks(fields.into_keys())))
+    read_hash(arguments.key()?, |fields| Reply::Array(to_bulks(fields.keys())))
 }
 
 pub(super) fn hvals(mut arguments: Arguments) -> Translated {
-    read_hash(arguments.key()?, |fields| Reply::Array(to_bulks(fields.into_values())))
+    read_hash(arguments.key()?, |fields| Reply::Array(to_bulks(fields.values())))
 }
 
 pub(super) fn hlen(mut arguments: Arguments) -> Translated {
@@ -140,15 +138,15 @@ fn parse_scan(mut arguments: Arguments) -> Result<(Key, ScanOptions), CommandErr
 pub(super) fn hscan(arguments: Arguments) -> Translated {
     let (key, ScanOptions { pattern, .. }) = parse_scan(arguments)?;
     read_hash(key, move |fields| {
-        let matches = fields.into_iter().filter(|(name, _)| pattern.matches(name));
-        scan_reply(0, to_bulks(matches.flat_map(<[Bytes; 2]>::from)))
+        let matches = fields.iter().filter(|(name, _)| pattern.matches(name));
+        scan_reply(0, to_bulks(matches.flat_map(<[&Bytes; 2]>::from)))
     })
 }
 
 pub(super) fn sscan(arguments: Arguments) -> Translated {
     let (key, ScanOptions { pattern, .. }) = parse_scan(arguments)?;
     read_set(key, move |elements| {
-        scan_reply(0, to_bulks(elements.into_iter().filter(|name| pattern.matches(name))))
+        scan_reply(0, to_bulks(elements.iter().filter(|name| pattern.matches(name))))
     })
 }
 

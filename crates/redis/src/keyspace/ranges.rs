@@ -3,7 +3,7 @@
 use api::history::UndoMode;
 use api::{KeyRange, Show};
 use bytes::Bytes;
-use model::{Action, Key, ValueType};
+use model::{Action, Key};
 use service::{
     Access, ListRequest, ListRow, MemoryPermit, RangeDeleteRequest, Service, ServiceError, ServiceHandle,
 };
@@ -142,27 +142,19 @@ impl<S: Service> Keyspace<'_, S> {
         type_name: Option<Bytes>,
         count: usize,
     ) -> Result<Reply, CommandError> {
-        let is_wanted = |found: ValueType| {
-            type_name.as_ref().is_none_or(|name| name.eq_ignore_ascii_case(found.name().as_bytes()))
-        };
         let (mut remaining, mut names) = (count.clamp(1, SCAN_COUNT_MAX), Vec::new());
         if cursor == 0
             && let Some((keys, _memory)) = self.list_few(filter, remaining.max(LIST_PAGE_KEYS)).await?
         {
-            let mut wanted = Vec::new();
-            for key in keys {
-                if type_name.is_none() || self.value_type(key.clone()).await?.is_some_and(is_wanted) {
-                    wanted.push(key);
-                }
-            }
-            self.collect_names(wanted, filter, &mut names).await?;
+            let keys = self.keep_type(keys, type_name.as_ref()).await?;
+            self.collect_names(keys, filter, &mut names).await?;
             return Ok(scan_reply(0, names));
         }
         for _ in 0..SCAN_PAGES_MAX {
             let page = self.server.service.scan(self.access, filter.prefix(), cursor).await?;
             (cursor, remaining) = (page.next_cursor, remaining.saturating_sub(page.keys.len()));
-            let keys = page.keys.into_iter().filter_map(|(key, found)| is_wanted(found).then_some(key));
-            self.collect_names(keys.collect(), filter, &mut names).await?;
+            let keys = self.keep_type(page.keys, type_name.as_ref()).await?;
+            self.collect_names(keys, filter, &mut names).await?;
             if cursor == 0 || remaining == 0 {
                 break;
             }
@@ -170,8 +162,23 @@ impl<S: Service> Keyspace<'_, S> {
         Ok(scan_reply(cursor, names))
     }
 
-    async fn value_type(&mut self, key: Key) -> Result<Option<ValueType>, CommandError> {
-        Ok(self.apply(key, Action::Read.into()).await?.previous.map(|value| value.contents.value_type()))
+    /// Returns the keys whose values have the named type, or all keys without a name.
+    async fn keep_type(
+        &mut self,
+        keys: Vec<Key>,
+        type_name: Option<&Bytes>,
+    ) -> Result<Vec<Key>, CommandError> {
+        let Some(type_name) = type_name else { return Ok(keys) };
+        let mut kept = Vec::new();
+        for key in keys {
+            let value = self.apply(key.clone(), Action::Read.into()).await?.previous;
+            if value.is_some_and(|value| {
+                type_name.eq_ignore_ascii_case(value.contents.value_type().name().as_bytes())
+            }) {
+                kept.push(key);
+            }
+        }
+        Ok(kept)
     }
 
     async fn collect_names(

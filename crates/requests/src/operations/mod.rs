@@ -77,17 +77,23 @@ pub struct EntryEditor<'a> {
 /// # Errors
 /// Returns an error if the key has another type than the operation requires.
 pub fn read(entry: &Entry, operation: &Operation, visibility: Visibility) -> Result<Outcome, OperationError> {
-    let current = current_value(entry, operation, visibility)?;
-    Ok(to_outcome(current.is_some().into(), current, operation, visibility.now_ms))
+    read_winner(visibility.values(entry).pop(), operation, visibility.now_ms)
 }
 
-/// Returns the key's winning value, after checking its type.
-fn current_value(
-    entry: &Entry,
+/// Like [`read`], for a key whose winning value at `now_ms` is known.
+///
+/// # Errors
+/// Same as [`read`].
+pub fn read_winner(
+    winner: Option<Value>,
     operation: &Operation,
-    visibility: Visibility,
-) -> Result<Option<Value>, OperationError> {
-    let current = visibility.values(entry).pop();
+    now_ms: u64,
+) -> Result<Outcome, OperationError> {
+    let current = check_type(winner, operation)?;
+    Ok(to_outcome(current.is_some().into(), current, operation, now_ms))
+}
+
+fn check_type(current: Option<Value>, operation: &Operation) -> Result<Option<Value>, OperationError> {
     match (current.as_ref().map(|value| value.contents.value_type()), operation.required_type) {
         (Some(found), Some(required)) if found != required => Err(OperationError::WrongType { found }),
         _ => Ok(current),
@@ -110,7 +116,7 @@ impl EntryEditor<'_> {
     /// # Errors
     /// Returns an error, and leaves `entry` unchanged, if the operation fails.
     pub fn apply(&self, entry: &mut Entry, operation: &Operation) -> Result<Outcome, OperationError> {
-        let current = current_value(entry, operation, self.visibility())?;
+        let current = check_type(self.visibility().values(entry).pop(), operation)?;
         if !operation.condition.is_met_by(current.as_ref(), self.now_ms) {
             return Ok(to_outcome(0, current, operation, self.now_ms));
         }

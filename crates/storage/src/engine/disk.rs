@@ -59,6 +59,16 @@ impl EngineOptions {
             EngineProfile::Follower => 0,
         }
     }
+
+    /// Returns the part of the cache that remains for the engine.
+    pub(crate) fn engine_cache_bytes(&self) -> u64 {
+        self.total_cache_bytes() - self.record_cache_bytes() - entry_cache_bytes(self.cache_bytes)
+    }
+}
+
+/// Returns the part of a cache in which the store holds large entries.
+pub(crate) fn entry_cache_bytes(cache_bytes: u64) -> u64 {
+    cache_bytes.saturating_sub(CACHE_BYTES_MIN) / 16
 }
 
 /// The reason that an engine directory could not be opened.

@@ -358,7 +358,7 @@ impl DiskEngine for SledEngine {
         const OPERATION: &str = "open the engine";
         let to_error = |e: io::Error| OpenError::External(EngineError::io(OPERATION, &e));
         create_dir_durably(dir).and_then(|()| crash_cleanup::clean_sled_dir(dir)).map_err(to_error)?;
-        let cache_bytes = options.total_cache_bytes() - options.record_cache_bytes();
+        let cache_bytes = options.engine_cache_bytes();
         let cache_accounting = CacheAccounting::for_cache(cache_bytes);
         let config = ::sled::Config::new()
             .path(dir)

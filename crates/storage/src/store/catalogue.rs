@@ -117,7 +117,7 @@ impl Store {
     }
 
     /// Returns the first or last `limit` retained keys within `range`. A key can move between them and the engine at any
-    /// time, so a reader calls this both before and after it reads the engine, within [`Store::read_with_retained`].
+    /// time, so a reader calls this both before and after it reads the engine, within `read_with_retained`.
     #[must_use]
     pub fn retained_keys(
         &self,
@@ -141,10 +141,7 @@ impl Store {
 
     /// Runs a read of both the engine and the retained entries, and repeats it if one of those was dropped meanwhile. A key
     /// that is collected and then renewed during the read can be missing from both.
-    ///
-    /// # Errors
-    /// Returns the error of `read`.
-    pub fn read_with_retained<T>(
+    pub(super) fn read_with_retained<T>(
         &self,
         mut read: impl FnMut() -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
@@ -163,14 +160,20 @@ impl Store {
     }
 
     /// Returns the retained entry of `key`, or else the result of `read`.
-    pub(super) fn retained_or(
+    pub(super) fn retained_or<T: From<Entry>>(
         &self,
         key: &Key,
-        mut read: impl FnMut() -> Result<Option<Entry>, StoreError>,
-    ) -> Result<Option<Entry>, StoreError> {
+        mut read: impl FnMut() -> Result<Option<T>, StoreError>,
+    ) -> Result<Option<T>, StoreError> {
         let Some(catalogue) = self.catalogue_of(key) else { return read() };
-        let retained =
-            || catalogue.retained.lock().entries.get(key.as_bytes()).map(|retained| retained.entry.clone());
+        let retained = || {
+            catalogue
+                .retained
+                .lock()
+                .entries
+                .get(key.as_bytes())
+                .map(|retained| retained.entry.clone().into())
+        };
         self.read_with_retained(|| match retained() {
             Some(entry) => Ok(Some(entry)),
             None => read().map(|stored| retained().or(stored)),

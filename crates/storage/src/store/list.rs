@@ -5,12 +5,13 @@
 //!
 //! While the store is open, the index and the deferred keys together contain exactly the live keys. Every
 //! transaction updates them, and opening the store repairs the index after a crash. A keys-only listing
-//! therefore reads no records, unless the store contains expired values.
+//! therefore reads only the records of keys that may have expired (see `expired_keys`).
 
 use std::ops::{Bound, ControlFlow};
 
 use model::{Entry, Hlc, Key, TtlAdoption};
 
+use super::expired_keys::{ExpiredKeys, FIRST_READ_KEYS_MAX};
 use super::record;
 use crate::engine::{Batch, Space, ValuePart};
 use crate::store::{Store, StoreError};
@@ -50,6 +51,18 @@ pub struct ListingQuery {
     pub list_reserved_keys: bool,
     /// Whether to ignore the retained entries of the catalogue, which are not part of the root.
     pub skip_retained: bool,
+}
+
+impl ListingQuery {
+    /// Returns the inclusive lower bound and the exclusive upper bound of the listed keys.
+    pub(super) fn bounds(&self) -> (Vec<u8>, Option<Vec<u8>>) {
+        let start = self.start.as_ref().map_or(&self.prefix, |start| start.max(&self.prefix));
+        let end = match (&self.end, prefix_successor(&self.prefix)) {
+            (Some(end), Some(prefix_end)) => Some(prefix_end.min(end.clone())),
+            (end, prefix_end) => prefix_end.or_else(|| end.clone()),
+        };
+        (start.clone(), end)
+    }
 }
 
 /// One row of a listing.
@@ -119,21 +132,17 @@ impl Store {
             let page_bytes = row_bytes.saturating_mul(rows_max).min(bytes_max.saturating_add(row_bytes));
             StoreError::MemoryRefused { bytes: page_bytes.max(needed_bytes) }
         };
-        let keys_per_read =
-            if query.delimiter.is_empty() { KEYS_PER_READ_MAX } else { KEYS_PER_DELIMITED_READ_MAX };
+        let mut keys_per_read = FIRST_READ_KEYS_MAX;
         let mut page = ListingPage { rows: Vec::new(), next: None };
         let mut cursor = ListCursor::new(query);
         let (mut bytes, mut held_bytes, mut scanned_keys) = (0, 0, 0);
-        // An expired value may be removed or may arrive during a read of the index, so this is checked both before
-        // and after each read.
-        let mut needs_entries = query.include_entries || self.key_index_may_need_filtering(query.now)?;
         loop {
             // One extra key shows whether there is a next page.
             let keys_needed = rows_max.saturating_sub(page.rows.len()).saturating_add(1);
             let keys_max = keys_needed.clamp(KEYS_PER_READ_MIN, keys_per_read);
-            let keys = self.read_with_retained(|| self.read_key_index(&cursor, keys_max))?;
+            let (keys, expired) = self.read_key_index(&cursor, keys_max)?;
             let Some(last_key) = keys.last().cloned() else { return Ok(page) };
-            needs_entries = needs_entries || self.key_index_may_need_filtering(query.now)?;
+            let is_last_read = keys.len() < keys_max;
             for key in keys {
                 if cursor.is_under_last_common_prefix(&key) || key.is_reserved() != query.list_reserved_keys {
                     continue;
@@ -142,14 +151,20 @@ impl Store {
                 let scan_limit_reached = scanned_keys > KEYS_SCANNED_PER_PAGE_MAX;
                 let mut reserve_record =
                     |record_bytes: usize| reserve(record_bytes.saturating_add(held_bytes));
-                let entry =
-                    match needs_entries.then(|| self.unexpired_entry(&key, query, &mut reserve_record)) {
-                        Some(Err(StoreError::MemoryRefused { bytes })) => {
-                            return Err(refusal(&page, bytes.saturating_add(held_bytes)));
-                        }
-                        entry => entry.transpose()?.flatten(),
-                    };
-                if needs_entries && entry.is_none() && !scan_limit_reached {
+                let found = if query.include_entries {
+                    self.unexpired_entry(&key, query, &mut reserve_record)
+                        .map(|entry| (entry.is_some(), entry))
+                } else {
+                    self.has_unexpired_value(&key, &expired, query, &mut reserve_record)
+                        .map(|has_value| (has_value, None))
+                };
+                let (has_value, entry) = match found {
+                    Err(StoreError::MemoryRefused { bytes }) => {
+                        return Err(refusal(&page, bytes.saturating_add(held_bytes)));
+                    }
+                    found => found?,
+                };
+                if !has_value && !scan_limit_reached {
                     cursor.mark_visited(&key);
                     continue;
                 }
@@ -158,7 +173,6 @@ impl Store {
                     return Ok(page);
                 }
                 bytes += entry.as_ref().map_or(0, |entry| entry.estimated_size() + key.as_bytes().len());
-                let entry = entry.filter(|_| query.include_entries);
                 held_bytes += size_of::<ListingRow>()
                     + key.as_bytes().len()
                     + entry.as_ref().map_or(0, Entry::estimated_size);
@@ -167,34 +181,24 @@ impl Store {
                 }
                 page.rows.push(cursor.emit_row(key, entry));
             }
-            if !cursor.advance_past(&last_key) {
+            if is_last_read || !cursor.advance_past(&last_key) {
                 return Ok(page);
             }
+            keys_per_read =
+                if query.delimiter.is_empty() { KEYS_PER_READ_MAX } else { KEYS_PER_DELIMITED_READ_MAX };
         }
-    }
-
-    /// Returns whether the key index may contain keys that a listing must omit, because their values have
-    /// expired or their records are missing.
-    fn key_index_may_need_filtering(&self, now: Hlc) -> Result<bool, StoreError> {
-        // If the store stopped in the middle of a write, an index row may exist without its record.
-        if self.stop_reason().is_some() || self.has_retained_entries() {
-            return Ok(true);
-        }
-        // A key stays in the key index until its expired values are removed. The expiry index shows whether
-        // any such values exist.
-        self.has_expired_values(now)
     }
 
     /// Returns the key's entry if it has an unexpired sibling.
-    fn unexpired_entry(
+    pub(super) fn unexpired_entry(
         &self,
         key: &Key,
         query: &ListingQuery,
         reserve: &mut dyn FnMut(usize) -> bool,
     ) -> Result<Option<Entry>, StoreError> {
         let engine_key = record::engine_key(key.token().0, key.as_bytes());
-        let (time, mut read) =
-            (self.read_time(key, query.now), || self.get_unfiltered(key, &engine_key, reserve));
+        let time = self.read_time(key, query.now);
+        let mut read = || self.read_reserving(key, &engine_key, reserve).map(|loaded| Some(loaded.entry));
         let entry = if query.skip_retained { read()? } else { self.retained_or(key, read)? };
         let Some(entry) = entry.filter(Entry::is_live) else {
             self.remove_stale_index_key(key);
@@ -203,11 +207,22 @@ impl Store {
         Ok((entry.value_count_at(time, TtlAdoption::default()) > 0).then_some(entry))
     }
 
-    /// Reads the next `limit` keys in listing order, from the stored index, the deferred keys and the retained keys.
-    fn read_key_index(&self, cursor: &ListCursor<'_>, limit: usize) -> Result<Vec<Key>, StoreError> {
-        let (from, to) = (cursor.from.as_ref().map(Vec::as_slice), cursor.to.as_ref().map(Vec::as_slice));
+    /// Reads the next `limit` keys in listing order, from the stored index, the deferred keys and the retained keys. Unless the
+    /// listing includes their entries, also returns which of them may have expired.
+    fn read_key_index(
+        &self,
+        cursor: &ListCursor<'_>,
+        limit: usize,
+    ) -> Result<(Vec<Key>, ExpiredKeys), StoreError> {
+        let range = (cursor.from.as_ref().map(Vec::as_slice), cursor.to.as_ref().map(Vec::as_slice));
         let retained_limit = if cursor.query.skip_retained { 0 } else { limit };
-        self.read_index_keys((from, to), cursor.query.reverse, limit, retained_limit)
+        let read = || self.read_index_keys(range, cursor.query.reverse, limit, retained_limit);
+        if cursor.query.include_entries {
+            return Ok((self.read_with_retained(read)?, ExpiredKeys::default()));
+        }
+        // A listing with a delimiter may examine only the first key.
+        let examined_count = if cursor.query.delimiter.is_empty() { limit } else { 1 };
+        self.read_with_expired_keys(range, cursor.query.now, examined_count, read)
     }
 
     /// Reads the first `limit` live keys between the bounds, or the last if `reverse` is set. At most `retained_limit` of
@@ -264,25 +279,24 @@ impl Store {
             return;
         }
         let engine_key = record::engine_key(key.token().0, key.as_bytes());
-        if self.read_record(key, &engine_key).is_ok_and(|loaded| !loaded.entry.is_live()) {
+        // Usually the key was deleted after the listing had read the index.
+        if self.engine.get(Space::KeyIndex, key.as_bytes()).is_ok_and(|row| row.is_some())
+            && self.read_record(key, &engine_key).is_ok_and(|loaded| !loaded.entry.is_live())
+        {
             let mut batch = Batch::new();
             batch.remove(Space::KeyIndex, key.as_bytes());
             let _result = self.apply(&batch);
+            self.key_counts.clear();
         }
     }
 }
 
 impl<'a> ListCursor<'a> {
     fn new(query: &'a ListingQuery) -> ListCursor<'a> {
-        let start = query.start.as_ref().map_or(&query.prefix, |start| start.max(&query.prefix));
-        let prefix_end = prefix_successor(&query.prefix);
-        let end = match (&query.end, prefix_end) {
-            (Some(end), Some(prefix_end)) => Some(prefix_end.min(end.clone())),
-            (end, prefix_end) => prefix_end.or_else(|| end.clone()),
-        };
+        let (start, end) = query.bounds();
         ListCursor {
             query,
-            from: Bound::Included(start.clone()),
+            from: Bound::Included(start),
             to: end.map_or(Bound::Unbounded, Bound::Excluded),
             last_common_prefix: None,
             last_visited: None,

@@ -21,6 +21,7 @@
 //! | `load`, `record_batch` | bulk loads, and their encoded input |
 //! | `write_counters` | detecting whether a record has changed since a writer read it outside the lock |
 //! | `token_filter` | ruling out absent keys without a read of the engine |
+//! | `entry_cache` | the large entries that clients have read |
 //! | `record` | the encoding of entries in the engine |
 //! | `damage` | stopping the store, removing damaged records, and scrubbing |
 //! | `open`, `open_report` | opening a store, and the report of what was found |
@@ -39,6 +40,8 @@
 //! | `error` | the error types |
 //! | `snapshot`, `snapshot_page` | point-in-time snapshots, and reading all of their entries |
 //! | `bulk`, `list` | bulk reads of entries, and listings of live keys |
+//! | `key_counts`, `key_scan` | counts of live keys, and listings in the order of their tokens |
+//! | `expired_keys` | the live keys that listings and counts must omit |
 //! | `key_index`, `key_buffer` | deferred writes to the key index, and its repair after a crash |
 //! | `key_order`, `deleted_keys` | reading the sizes and digests of a prefix, and the further index that this needs |
 //! | `tally` | the totals of tracked prefixes |
@@ -57,7 +60,9 @@ mod conflicts;
 mod damage;
 mod deleted_keys;
 mod edit_log;
+mod entry_cache;
 mod error;
+mod expired_keys;
 mod expiry_log;
 mod flush;
 pub(crate) mod flusher;
@@ -65,8 +70,10 @@ mod gc;
 mod gc_bounds;
 pub(crate) mod hints;
 mod key_buffer;
+mod key_counts;
 mod key_index;
 mod key_order;
+mod key_scan;
 mod list;
 mod load;
 mod maintenance;
@@ -100,15 +107,18 @@ use bytes::Bytes;
 pub use damage::ScrubBatch;
 use edit_log::EditLog;
 pub use edit_log::EditedEntry;
+pub use entry_cache::SharedEntry;
 pub use error::{LossHandlerError, StoreError, UpdateError};
 pub use flush::{FlushCallback, FlushEvent};
 use flush::{FlushObserver, IdleSignal};
 pub use gc::{GcProgress, PurgeProgress, TombstoneStats};
 pub use gc_bounds::GcBounds;
 use gc_bounds::{AtomicGcBounds, GcCursor};
+pub use key_counts::CountStep;
 pub use key_index::DEFERRED_INDEX_BYTES_MAX;
 use key_index::DeferredIndexKeys;
 pub use key_order::{KeyCursor, KeyDigests};
+pub use key_scan::ScannedKeys;
 pub use list::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow};
 use maintenance::RESIZE_ENTRIES_PER_STEP;
 pub use merge::BatchMergeOutcome;
@@ -234,6 +244,8 @@ pub struct Store {
     expiry_notifier: ExpiryNotifier,
     catalogue: OnceLock<catalogue::Catalogue>,
     deferred_index_keys: DeferredIndexKeys,
+    key_counts: key_counts::KeyCounts,
+    entry_cache: entry_cache::EntryCache,
     /// Changes only under the write lock. It has its own lock, so that readers do not wait for the disk.
     conflicts: Mutex<conflicts::ConflictCounts>,
     open_report: OpenReport,
@@ -286,20 +298,16 @@ impl Store {
         key: &Key,
         reserve: &mut dyn FnMut(usize) -> bool,
     ) -> Result<Option<Entry>, StoreError> {
-        let engine_key = record::engine_key(key.token().0, key.as_bytes());
-        self.retained_or(key, || match self.is_known_absent(&engine_key) {
-            true => Ok(None),
-            false => self.get_unfiltered(key, &engine_key, reserve),
-        })
+        self.get_shared(key, reserve)?.map(|entry| entry.into_entry(reserve)).transpose()
     }
 
-    /// Like [`Store::get_reserving`], for a key that is expected to exist. It avoids the lock of the token filter.
-    fn get_unfiltered(
+    /// Like `read_record`, but with the `reserve` of [`Store::get_reserving`]. It avoids the lock of the token filter.
+    fn read_reserving(
         &self,
         key: &Key,
         engine_key: &[u8],
         reserve: &mut dyn FnMut(usize) -> bool,
-    ) -> Result<Option<Entry>, StoreError> {
+    ) -> Result<LoadedRecord, StoreError> {
         let mut refused_bytes = None;
         let mut should_read = |bytes| {
             refused_bytes = (!reserve(bytes)).then_some(bytes);
@@ -313,8 +321,7 @@ impl Store {
         if let Some(bytes) = refused_bytes {
             return Err(StoreError::MemoryRefused { bytes });
         }
-        let loaded = self.verify_record(key, record)?;
-        Ok(loaded.digest.map(|_| loaded.entry))
+        self.verify_record(key, record)
     }
 
     /// Returns the numbers of live keys and tombstones in the tree.

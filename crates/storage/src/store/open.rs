@@ -13,6 +13,7 @@ use super::clean_stop::{CLEAN_STOP_KEY, CleanStopMarker};
 use super::conflicts::ConflictCounts;
 use super::damage::{DataLoss, LossHandler, clear_damaged_pages, remove_damaged_records};
 use super::deleted_keys::IndexProgress;
+use super::entry_cache::EntryCache;
 use super::hints::SharedHints;
 use super::scan::{ScanMode, StartupScanResult, scan_all};
 use super::seal::Sealer;
@@ -23,6 +24,7 @@ use super::{
 };
 use crate::engine::checksum;
 use crate::engine::checksum::Checksum;
+use crate::engine::disk::entry_cache_bytes;
 use crate::engine::{Batch, DAMAGED_RECORDS_MAX, Engine, EngineError, Space, ValuePart};
 
 /// The number of entries is estimated from the keys whose token (hash position) is at most this value. The
@@ -133,6 +135,7 @@ impl Store {
         let sealer = Sealer { root: tree.root(), digest_key: &digest_key };
         let hints = SharedHints::open(&*engine, (!report.fully_verified).then_some(sealer));
         let store = Store {
+            entry_cache: EntryCache::new(entry_cache_bytes(engine.properties().cache_bytes)),
             engine,
             digest_key,
             write_counters: StripedWriteCounters::new(),
@@ -158,6 +161,7 @@ impl Store {
             stop_state: Default::default(),
             gc_bounds: AtomicGcBounds::new(gc_bounds),
             deferred_index_keys: Default::default(),
+            key_counts: Default::default(),
             expiry_notifier: Default::default(),
             catalogue: Default::default(),
             change_log: Default::default(),

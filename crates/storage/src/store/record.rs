@@ -119,6 +119,12 @@ pub(crate) fn decode_header(record: &[u8]) -> Option<RecordHeader> {
     Some(RecordHeader { digest: u128::from_be_bytes(*digest), gc_time, is_live })
 }
 
+/// Returns whether the header of a record shows that it has a value, and that nothing in it expires.
+pub(super) fn has_value_without_expiry(record: &[u8]) -> bool {
+    let header = record.get(DIGEST_BYTES..).and_then(compact::decode_header);
+    header.is_some_and(|header| header.is_live() && !header.has_expiry())
+}
+
 /// Decodes and verifies a record. Returns its digest and entry, or a description of the damage.
 pub(crate) fn decode(key: &Key, record: &[u8], digest_key: &DigestKey) -> Result<(u128, Entry), String> {
     let header = decode_header(record).ok_or("it is truncated")?;

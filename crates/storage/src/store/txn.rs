@@ -371,6 +371,11 @@ impl Store {
             txn.add_deleted_key_rows();
         }
         let batch = txn.build_batch(state.checksum.as_mut());
+        let changes_key_index =
+            txn.changes.iter().any(|change| change.old_state.is_live() != change.new_state.is_live());
+        if changes_key_index {
+            self.key_counts.begin_change(txn.keys_whose_live_state_becomes(false));
+        }
         if batch.is_load() {
             self.deferred_index_keys.add(txn.keys_whose_live_state_becomes(true));
         }
@@ -380,6 +385,9 @@ impl Store {
             self.apply(&batch)?;
         }
         self.deferred_index_keys.remove(txn.keys_whose_live_state_becomes(false));
+        if changes_key_index {
+            self.key_counts.end_change(txn.keys_whose_live_state_becomes(true));
+        }
         // The churn counters determine when the engine is compacted.
         self.churn.add(txn.written_bytes as u64, txn.replaced_bytes as u64);
         let to_update = |change: &KeyChange<'_>| {

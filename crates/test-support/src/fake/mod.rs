@@ -362,7 +362,7 @@ impl DataService for FakeService {
     async fn scan(&self, prefix: Vec<u8>, _: u64) -> Result<ScanPage, ServiceError> {
         self.start_call().await?;
         let keys = self.live_keys_in(&KeyRange::prefix(prefix)).into_iter();
-        let keys = keys.map(|key| (Key::new(key).unwrap(), model::ValueType::String)).collect();
+        let keys = keys.map(|key| Key::new(key).unwrap()).collect();
         Ok(ScanPage { keys, next_cursor: 0, memory: None })
     }
 

@@ -226,7 +226,7 @@ pub(super) fn open(
         (WorkerThreads::Enabled, EngineProfile::Member) => WORKER_THREADS,
     };
     let db = database_builder(dir)
-        .cache_size(cache_bytes - memtable_share - options.record_cache_bytes())
+        .cache_size(options.engine_cache_bytes() - memtable_share)
         .max_cached_files(Some(OPEN_TABLES_MAX))
         .max_journaling_size(JOURNAL_BYTES_MAX)
         .worker_threads_unchecked(worker_threads)
