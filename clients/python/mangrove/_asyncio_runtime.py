@@ -28,6 +28,10 @@ class AsyncioResponse:
         self.headers: Mapping[str, str] = response.headers
         self._response = response
 
+    @property
+    def is_complete(self) -> bool:
+        return self._response.content.at_eof()
+
     async def read(self, timeout: float) -> bytes:
         return await within(timeout, self._response.content.readany())
 
@@ -64,7 +68,14 @@ class AsyncioRuntime:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def request(
-        self, method: str, url: str, headers: dict[str, str], body: bytes | None, tls: SSLContext, timeouts: Timeouts
+        self,
+        method: str,
+        url: str,
+        target: str,
+        headers: dict[str, str],
+        body: bytes | None,
+        tls: SSLContext,
+        timeouts: Timeouts,
     ) -> AsyncioResponse:
         if not self._session or self._loop is not self.scope():
             # The transport limits the connections, so that a wait for one does not count as the node's silence.
@@ -80,7 +91,7 @@ class AsyncioRuntime:
             raise ConnectError("the client is closed")
         request = self._session.request(
             method,
-            URL(url, encoded=True),
+            URL(url + target, encoded=True),
             headers=headers,
             data=body,
             ssl=tls,

@@ -1,40 +1,80 @@
-"""Implements the runtime with threads and urllib3."""
+"""Implements the runtime with threads and `http.client`."""
 
 import os
 import socket
-import sys
 import threading
+import time
+from collections import deque
 from collections.abc import Coroutine, Mapping
 from contextlib import suppress
-from ssl import SSLContext
+from http.client import HTTP_PORT, HTTPS_PORT, HTTPConnection, HTTPException, HTTPResponse
+from ssl import SSLContext, SSLEOFError, SSLWantReadError
 from typing import Any
+from urllib.parse import quote, unquote, urlsplit
 
-import urllib3
-from urllib3.exceptions import ConnectTimeoutError, HTTPError, NewConnectionError, ReadTimeoutError
-
-from ._runtime import ConnectError, Timeouts, run_blocking
+from ._network import connect
+from ._runtime import ConnectError, Timeouts, spawn_thread
 
 CHUNK_BYTES = 1 << 16
-ENDPOINT_POOLS_MAX = 256
+
+
+class Connection(HTTPConnection):
+    """An established connection to an endpoint, which closes when it is dropped."""
+
+    auto_open = False
+
+    def __init__(self, url: str, tls: SSLContext, deadline: float) -> None:
+        endpoint = urlsplit(url)
+        is_secure, host = endpoint.scheme == "https", unquote(endpoint.hostname or "")
+        self.default_port = HTTPS_PORT if is_secure else HTTP_PORT
+        # A certificate lists a name without its final dot.
+        super().__init__(host.rstrip("."), endpoint.port or self.default_port)
+        self.path = quote(endpoint.path, safe="/%:@!$&'()*+,;=")
+        self.sock = connect(host, self.port, deadline)
+        self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
+        if is_secure:
+            limit_wait(self.sock, deadline)
+            self.sock = tls.wrap_socket(self.sock, server_hostname=self.host)
+
+    def __del__(self) -> None:
+        self.close()
+
+    def is_reusable(self) -> bool:
+        """Returns whether the server has neither closed this idle connection nor sent anything on it."""
+        try:
+            self.sock.settimeout(0)
+            self.sock.recv(1)
+        except OSError as error:
+            return isinstance(error, BlockingIOError | SSLWantReadError)
+        return False
 
 
 class BlockingResponse:
-    def __init__(self, response: urllib3.BaseHTTPResponse) -> None:
+    def __init__(
+        self, response: HTTPResponse, connection: Connection, sock: socket.socket, pool: deque[Connection]
+    ) -> None:
         self.status = response.status
-        self.headers: Mapping[str, str] = response.headers
-        self._response = response
+        self.headers: Mapping[str, str] = {name.lower(): value for name, value in response.headers.raw_items()}
+        self.is_complete = response.length == 0
+        self._response, self._connection, self._pool = response, connection, pool
+        self._socket: socket.socket | None = sock
         self._pid = os.getpid()
 
     async def read(self, timeout: float) -> bytes:
-        if sock := self._socket():
-            sock.settimeout(timeout)
+        if self.is_complete or not (sock := self._socket):
+            return b""
+        sock.settimeout(timeout)
         try:
-            return self._response.read1(CHUNK_BYTES)
-        except HTTPError as error:
-            raise to_os_error(error) from error
+            chunk = self._response.read1(CHUNK_BYTES)
+        except HTTPException as error:
+            raise OSError(repr(error)) from error
+        if not chunk and self._response.length:
+            raise OSError("the response is truncated")
+        self.is_complete = not chunk or self._response.length == 0
+        return chunk
 
     def interrupt(self) -> None:
-        if not (sock := self._socket()):
+        if self.is_complete or not (sock := self._socket):
             return
         with suppress(OSError):
             if self._pid == os.getpid():
@@ -46,13 +86,13 @@ class BlockingResponse:
                     os.dup2(unconnected.fileno(), sock.fileno(), inheritable=False)
 
     def close(self) -> None:
-        # urllib3 has already released the connection of a complete response.
         self.interrupt()
+        sock, self._socket = self._socket, None
         self._response.close()
-        self._response.release_conn()
-
-    def _socket(self) -> socket.socket | None:
-        return getattr(self._response.connection, "sock", None)
+        if not self.is_complete:
+            self._connection.close()
+        elif sock and self._connection.sock:
+            self._pool.append(self._connection)
 
 
 class BlockingSignal(threading.Event):
@@ -68,41 +108,43 @@ class BlockingSemaphore(threading.Semaphore):
 class BlockingRuntime:
     def __init__(self, connections_max: int) -> None:
         self._connections_max = connections_max
-        self._pool = urllib3.PoolManager()
-        self._pool_key: tuple[int, SSLContext] | None = None
+        # The idle connections, by process, certificates and URL. They have no lock, which a fork could copy.
+        self._pools: dict[tuple[int, SSLContext, str], deque[Connection]] = {}
 
     async def request(
-        self, method: str, url: str, headers: dict[str, str], body: bytes | None, tls: SSLContext, timeouts: Timeouts
+        self,
+        method: str,
+        url: str,
+        target: str,
+        headers: dict[str, str],
+        body: bytes | None,
+        tls: SSLContext,
+        timeouts: Timeouts,
     ) -> BlockingResponse:
-        if self._pool_key != (os.getpid(), tls):
-            self._pool = urllib3.PoolManager(
-                ENDPOINT_POOLS_MAX, maxsize=self._connections_max, ssl_context=tls, retries=False
-            )
-            self._pool_key = os.getpid(), tls
-        timeout = urllib3.Timeout(connect=timeouts[0], total=timeouts[1])
+        started_at, pool = time.monotonic(), self._pool(url, tls)
         try:
-            response = self._pool.urlopen(
-                method, url, body=body, headers=headers, timeout=timeout, redirect=False, preload_content=False
-            )
-        except HTTPError as error:
-            raise to_os_error(error) from error
-        return BlockingResponse(response)
+            connection = take_reusable(pool) or Connection(url, tls, started_at + timeouts[0])
+        except OSError as error:
+            raise ConnectError(str(error)) from error
+        sock, deadline = connection.sock, started_at + timeouts[1]
+        try:
+            limit_wait(sock, deadline)
+            # A server that refuses a body may respond and close the connection before it has read all of it.
+            with suppress(ConnectionError, SSLEOFError):
+                connection.request(method, connection.path + target, body, headers)
+            limit_wait(sock, deadline)
+            return BlockingResponse(connection.getresponse(), connection, sock, pool)
+        except BaseException as error:
+            connection.close()
+            if isinstance(error, HTTPException):
+                raise OSError(repr(error)) from error
+            raise
 
     def scope(self) -> int:
         return os.getpid()
 
     def spawn(self, name: str, task: Coroutine[Any, Any, None], is_short: bool = False) -> None:
-        if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
-            # In a fork hook, starting a patched thread would run gevent's event loop before gevent has reset it.
-            sys.modules["gevent"].spawn(run_blocking, task)
-            return
-        try:
-            threading.Thread(target=run_blocking, args=(task,), name=f"mangrove-{name}", daemon=True).start()
-        except RuntimeError:
-            if not is_short:
-                raise
-            # Python may refuse new threads in an `atexit` handler, where programs close their registrations.
-            run_blocking(task)
+        spawn_thread(name, task, is_short)
 
     def signal(self) -> BlockingSignal:
         return BlockingSignal()
@@ -111,11 +153,27 @@ class BlockingRuntime:
         return BlockingSemaphore(permits)
 
     async def close(self) -> None:
-        # urllib3 closes the connections of a dropped pool. Clearing it would take a lock, which a fork may have copied.
-        self._pool, self._pool_key = urllib3.PoolManager(), None
+        pools, self._pools = self._pools, {}
+        for pool in list(pools.values()):
+            pool.clear()
+
+    def _pool(self, url: str, tls: SSLContext) -> deque[Connection]:
+        key = os.getpid(), tls, url
+        if (pool := self._pools.get(key)) is None:
+            self._pools = {other: kept for other, kept in self._pools.copy().items() if other[:2] == key[:2]}
+            pool = self._pools.setdefault(key, deque(maxlen=self._connections_max))
+        return pool
 
 
-def to_os_error(error: HTTPError) -> OSError:
-    if isinstance(error, ConnectTimeoutError | NewConnectionError):
-        return ConnectError(str(error))
-    return TimeoutError(str(error)) if isinstance(error, ReadTimeoutError) else OSError(str(error))
+def take_reusable(pool: deque[Connection]) -> Connection | None:
+    try:
+        while not (connection := pool.pop()).is_reusable():
+            connection.close()
+    except IndexError:
+        return None
+    return connection
+
+
+def limit_wait(sock: socket.socket, deadline: float) -> None:
+    # A timeout of zero would make the socket non-blocking.
+    sock.settimeout(max(0.001, deadline - time.monotonic()))

@@ -89,7 +89,7 @@ class Exchanger:
     async def _exchange(self, route: Route, request: Request[T], wait: float, should_close: bool) -> T:
         response = await self._start(route, request, wait, should_close)
         route.responded_at, route.has_failed, route.was_refused = time.monotonic(), False, False
-        route.is_suspect |= not should_close and response.headers.get("Connection", "").lower() == "close"
+        route.is_suspect |= not should_close and response.headers.get("connection", "").lower() == "close"
         try:
             if response.status < 300 and request.is_stream:
                 result = request.read(Reply(response.headers, b""))
@@ -101,39 +101,41 @@ class Exchanger:
                 response.close()
         if response.status < 300:
             return request.read(Reply(response.headers, body))
-        if response.status == 503 and response.headers.get("Mangrove-Majority") == "unreachable":
+        if response.status == 503 and response.headers.get("mangrove-majority") == "unreachable":
             raise CutOffError(f"{route.url} is cut off from the majority", "not-ready", 503)
         error = response_error(route.url, response.status, body, request.repeatable)
-        error._context = response.headers.get("Mangrove-Context")
+        error._context = response.headers.get("mangrove-context")
         raise error
 
     async def _start(self, route: Route, request: Request[T], wait: float, should_close: bool) -> Response:
         headers = {
             **request.headers,
+            # Some firewalls refuse a request without it.
+            "User-Agent": "mangrove-client",
             "Authorization": f"Bearer {self._settings.token}" if self._settings.token else None,
             "Mangrove-Majority": None if route.is_fallback else "required",
             # A TCP balancer chooses another node only for a new connection.
             "Connection": "close" if should_close else None,
         }
-        # urllib3 also applies the connect timeout while it sends the body.
         upload = len(request.body or b"") / UPLOAD_BYTES_PER_SECOND_MIN
         total = request.limit((wait if request.repeatable or request.is_urgent else self._write_timeout) + upload)
         return await self._runtime.request(
             request.method,
-            route.url + request.target,
+            route.url,
+            request.target,
             {name: value for name, value in headers.items() if value is not None},
             request.body,
             self._settings.tls,
-            (min(wait + upload, total), total),
+            (min(wait, total), total),
         )
 
 
 async def read_body(response: Response, request: Request[T]) -> bytes:
     body = bytearray()
-    while chunk := await response.read(request.limit(SILENCE_TIMEOUT)):
-        body += chunk
+    while not response.is_complete:
+        body += await response.read(request.limit(SILENCE_TIMEOUT))
         if len(body) > MESSAGE_BYTES_MAX:
             raise ValueError("the response is too long")
-        if time.monotonic() >= request.deadline:
+        if not response.is_complete and time.monotonic() >= request.deadline:
             raise TimeoutError("the response did not end in time")
     return bytes(body)

@@ -4,6 +4,8 @@ Their logic is written once, as coroutines. On the runtime of `AsyncClient`, the
 every wait blocks the thread instead, so a coroutine runs to its end without an event loop.
 """
 
+import sys
+import threading
 from collections.abc import Coroutine, Mapping
 from ssl import SSLContext
 from typing import Any, Protocol, TypeVar
@@ -21,7 +23,12 @@ class Response(Protocol):
     """An HTTP response whose body is still unread. Failures raise `OSError`, and silence raises `TimeoutError`."""
 
     status: int
+    # The names are looked up in lower case.
     headers: Mapping[str, str]
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the body was read to its end."""
 
     async def read(self, timeout: float) -> bytes:
         """Returns the next part of the body, which is empty at its end."""
@@ -47,9 +54,16 @@ class Semaphore(Protocol):
 
 class Runtime(Protocol):
     async def request(
-        self, method: str, url: str, headers: dict[str, str], body: bytes | None, tls: SSLContext, timeouts: Timeouts
+        self,
+        method: str,
+        url: str,
+        target: str,
+        headers: dict[str, str],
+        body: bytes | None,
+        tls: SSLContext,
+        timeouts: Timeouts,
     ) -> Response:
-        """Sends a request once, and follows no redirect."""
+        """Sends a request once to the endpoint `url`, and follows no redirect."""
 
     def scope(self) -> object:
         """Identifies the process or the event loop, outside which connections, signals and tasks are unusable."""
@@ -60,6 +74,21 @@ class Runtime(Protocol):
     def signal(self) -> Signal: ...
     def semaphore(self, permits: int) -> Semaphore: ...
     async def close(self) -> None: ...
+
+
+def spawn_thread(name: str, task: Coroutine[Any, Any, None], is_short: bool) -> None:
+    """Implements `Runtime.spawn` for a coroutine that blocks."""
+    if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
+        # In a fork hook, starting a patched thread would run gevent's event loop before gevent has reset it.
+        sys.modules["gevent"].spawn(run_blocking, task)
+        return
+    try:
+        threading.Thread(target=run_blocking, args=(task,), name=f"mangrove-{name}", daemon=True).start()
+    except RuntimeError:
+        if not is_short:
+            raise
+        # Python may refuse new threads in an `atexit` handler, where programs close their registrations.
+        run_blocking(task)
 
 
 def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:

@@ -249,7 +249,7 @@ class AsyncWatch(AsyncIterator[Event]):
 
 
 def check_event_stream(reply: Reply) -> None:
-    if not reply.headers.get("Content-Type", "").startswith("text/event-stream"):
+    if not reply.headers.get("content-type", "").startswith("text/event-stream"):
         raise ValueError("the response is not an event stream")
 
 

@@ -169,18 +169,18 @@ def read_entry(key: Key, reply: Reply) -> Entry:
     return Entry(
         key=decode_key(encode_key(key)),
         value=reply.body,
-        etag=parse_etag(reply.headers["ETag"]),
-        content_type=reply.headers["Content-Type"],
-        expires=parse_time(reply.headers.get("Mangrove-Expires")),
-        siblings=int(reply.headers["Mangrove-Siblings"]),
-        context=reply.headers.get("Mangrove-Context"),
+        etag=parse_etag(reply.headers["etag"]),
+        content_type=reply.headers["content-type"],
+        expires=parse_time(reply.headers.get("mangrove-expires")),
+        siblings=int(reply.headers["mangrove-siblings"]),
+        context=reply.headers.get("mangrove-context"),
     )
 
 
 def read_siblings(reply: Reply) -> Siblings:
     body = json.loads(reply.body)
     shared = {"key": body["key"], "siblings": len(body["siblings"])}
-    return Siblings([parse_entry(row | shared) for row in body["siblings"]], reply.headers.get("Mangrove-Context"))
+    return Siblings([parse_entry(row | shared) for row in body["siblings"]], reply.headers.get("mangrove-context"))
 
 
 def read_fields(reply: Reply) -> dict[str, bytes]:
@@ -192,7 +192,7 @@ def read_elements(reply: Reply) -> set[str]:
 
 
 def read_collection(reply: Reply, type: str) -> Any:
-    if reply.headers["Content-Type"] != f"application/vnd.mangrove.{type}+json":
+    if reply.headers["content-type"] != f"application/vnd.mangrove.{type}+json":
         raise RejectedError(f"the key is not a {type}", "wrong-type", 409)
     return json.loads(reply.body)
 
@@ -215,12 +215,12 @@ def read_delete_page(reply: Reply) -> tuple[DeleteResult, str | None]:
 
 def read_write_result(reply: Reply) -> WriteResult:
     headers = reply.headers
-    etag = headers.get("ETag")
+    etag = headers.get("etag")
     return WriteResult(
         etag=etag and parse_etag(etag),
-        context=headers.get("Mangrove-Context"),
-        siblings=int(headers["Mangrove-Siblings"]),
-        fence=parse_fence(headers.get("Mangrove-Fence")),
+        context=headers.get("mangrove-context"),
+        siblings=int(headers["mangrove-siblings"]),
+        fence=parse_fence(headers.get("mangrove-fence")),
     )
 
 
