@@ -44,7 +44,7 @@ class Opening(Coroutine[Any, Any, C]):
 
 
 class AsyncClient(Operations):
-    """A client with the methods of `Client`, for one event loop. A write that is cancelled may have been stored."""
+    """A client with the methods of `Client`, which event loops can share. A cancelled write may have been stored."""
 
     def list(self, prefix: Key = "", *, timeout: Timeout = None) -> AsyncIterator[Entry]:
         """See `Client.list`."""

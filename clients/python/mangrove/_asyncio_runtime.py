@@ -2,15 +2,18 @@
 
 import asyncio
 import math
+import socket
 import sys
-from collections.abc import Awaitable, Coroutine, Mapping
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from ssl import SSLContext
 from typing import Any, TypeVar
 
 import aiohttp
+from aiohttp.abc import AbstractResolver, ResolveResult
 from yarl import URL
 
+from ._asyncio_sync import AsyncioSemaphore, AsyncioSignal, call_in
+from ._network import NEXT_ADDRESS_DELAY, look_up
 from ._runtime import ConnectError, Timeouts
 
 # Before Python 3.12, `asyncio.wait_for` drops a cancellation that arrives together with the result.
@@ -21,51 +24,105 @@ else:
 
 T = TypeVar("T")
 
+# Closing waits this many seconds for the cancelled tasks and the connections.
+CLEANUP_TIMEOUT = 0.1
+# A program may abandon event loops without closing them. Only this many keep their connections.
+STOPPED_LOOPS_MAX = 16
+
 
 class AsyncioResponse:
     def __init__(self, response: aiohttp.ClientResponse) -> None:
         self.status = response.status
         self.headers: Mapping[str, str] = response.headers
-        self._response = response
+        self._response, self._loop = response, asyncio.get_running_loop()
 
     @property
     def is_complete(self) -> bool:
         return self._response.content.at_eof()
 
     async def read(self, timeout: float) -> bytes:
+        if self._loop is not asyncio.get_running_loop():
+            raise OSError("the connection belongs to another event loop")
         return await within(timeout, self._response.content.readany())
 
     def interrupt(self) -> None:
-        self._response.close()
+        self.close()
 
     def close(self) -> None:
         # aiohttp has already released the connection of a complete response.
-        self._response.close()
+        call_in(self._loop, self._response.close)
 
 
-class AsyncioSignal(asyncio.Event):
-    async def wait_for(self, timeout: float) -> bool:
-        with suppress(asyncio.TimeoutError):
-            async with time_limit(timeout):
-                await self.wait()
-        return self.is_set()
+class Resolver(AbstractResolver):
+    """Replaces aiohttp's resolver, whose abandoned lookups fill the loop's executor and delay the loop's end."""
+
+    async def resolve(
+        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
+    ) -> list[ResolveResult]:
+        results = []
+        for found, address in await asyncio.wrap_future(look_up(host, port)):
+            # The fourth field is the zone of a link-local IPv6 address.
+            ip = f"{address[0]}%{address[3]}" if any(address[3:]) else address[0]
+            results.append(ResolveResult(hostname=host, host=ip, port=port, family=found, proto=0, flags=0))
+        return results
+
+    async def close(self) -> None:
+        pass
 
 
-class AsyncioSemaphore(asyncio.Semaphore):
-    async def acquire_within(self, timeout: float) -> bool:
-        try:
-            async with time_limit(timeout):
-                return await self.acquire()
-        except asyncio.TimeoutError:
-            return False
+class LoopState:
+    """The connections, tasks and other state of one event loop."""
+
+    def __init__(self) -> None:
+        self.session: aiohttp.ClientSession | None = None
+        self.locals: dict[object, Any] = {}
+        # The event loop has only weak references to its tasks.
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._keeper: AsyncGenerator[aiohttp.ClientSession, None] | None = None
+
+    async def open_session(self) -> aiohttp.ClientSession:
+        self._keeper = self._keep_session()
+        return await anext(self._keeper)
+
+    async def close_session(self) -> None:
+        keeper, self._keeper = self._keeper, None
+        if keeper:
+            await keeper.aclose()
+
+    def spawn(self, name: str, task: Coroutine[Any, Any, None]) -> None:
+        running = asyncio.create_task(task, name=f"mangrove-{name}")
+        self._tasks.add(running)
+        running.add_done_callback(self._tasks.discard)
+
+    def start_closing(self) -> set[asyncio.Task[None]]:
+        """Returns the tasks that have yet to end."""
+        for task in self._tasks - {asyncio.current_task()}:
+            task.cancel()
+        self.spawn("close", self.close_session())
+        return self._tasks - {asyncio.current_task()}
+
+    async def _keep_session(self) -> AsyncGenerator[aiohttp.ClientSession, None]:
+        """This is a generator because an event loop closes its generators before it ends."""
+        # The transport limits the connections, so that a wait for one does not count as the node's silence.
+        connector = aiohttp.TCPConnector(
+            limit=0, use_dns_cache=False, resolver=Resolver(), happy_eyeballs_delay=NEXT_ADDRESS_DELAY
+        )
+        async with aiohttp.ClientSession(
+            connector=connector,
+            cookie_jar=aiohttp.DummyCookieJar(),
+            skip_auto_headers=("Accept-Encoding", "Content-Type"),
+            middlewares=(send_once,),
+        ) as self.session:
+            try:
+                yield self.session
+            finally:
+                self.session = None
 
 
 class AsyncioRuntime:
     def __init__(self) -> None:
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._session: aiohttp.ClientSession | None = None
-        # The event loop has only weak references to its tasks.
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._states: dict[asyncio.AbstractEventLoop, LoopState] = {}
+        self._is_closed = False
 
     async def request(
         self,
@@ -77,19 +134,12 @@ class AsyncioRuntime:
         tls: SSLContext,
         timeouts: Timeouts,
     ) -> AsyncioResponse:
-        if not self._session or self._loop is not self.scope():
-            # The transport limits the connections, so that a wait for one does not count as the node's silence.
-            connector = aiohttp.TCPConnector(limit=0, use_dns_cache=False)
-            self._loop = self.scope()
-            self._session = aiohttp.ClientSession(
-                connector=connector,
-                cookie_jar=aiohttp.DummyCookieJar(),
-                skip_auto_headers=("Accept-Encoding", "Content-Type"),
-                middlewares=(send_once,),
-            )
-        if self._session.closed:
+        if self._is_closed:
             raise ConnectError("the client is closed")
-        request = self._session.request(
+        state = self._state()
+        if not state.session:
+            await self._forget_stopped_loops()
+        request = (state.session or await state.open_session()).request(
             method,
             URL(url + target, encoded=True),
             headers=headers,
@@ -100,13 +150,13 @@ class AsyncioRuntime:
         )
         return AsyncioResponse(await within(timeouts[1], request))
 
-    def scope(self) -> asyncio.AbstractEventLoop:
-        return asyncio.get_running_loop()
+    def local(self, create: Callable[[], T]) -> T:
+        values = self._state().locals
+        value: T = values.get(create) or values.setdefault(create, create())
+        return value
 
     def spawn(self, name: str, task: Coroutine[Any, Any, None], is_short: bool = False) -> None:
-        running = asyncio.create_task(task, name=f"mangrove-{name}")
-        self._tasks.add(running)
-        running.add_done_callback(self._tasks.discard)
+        self._state().spawn(name, task)
 
     def signal(self) -> AsyncioSignal:
         return AsyncioSignal()
@@ -115,12 +165,25 @@ class AsyncioRuntime:
         return AsyncioSemaphore(permits)
 
     async def close(self) -> None:
-        tasks = self._tasks - {asyncio.current_task()}
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-        if self._session:
-            await self._session.close()
+        self._is_closed = True
+        await self._forget_stopped_loops()
+        own = self._state()
+        for loop, state in self._states.copy().items():
+            if state is not own:
+                call_in(loop, state.start_closing)
+        await asyncio.wait(own.start_closing(), timeout=CLEANUP_TIMEOUT)
+
+    def _state(self) -> LoopState:
+        loop = asyncio.get_running_loop()
+        return self._states.get(loop) or self._states.setdefault(loop, LoopState())
+
+    async def _forget_stopped_loops(self) -> None:
+        for loop in self._states.copy():
+            if loop.is_closed() and (state := self._states.pop(loop, None)):
+                await state.close_session()
+        stopped = [loop for loop in self._states.copy() if not loop.is_running()]
+        for loop in stopped[:-STOPPED_LOOPS_MAX]:
+            self._states.pop(loop, None)
 
 
 async def send_once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
@@ -137,9 +200,21 @@ class HiddenError(Exception):
 
 
 async def within(timeout: float, awaitable: Awaitable[T]) -> T:
+    """Waits for the network. A late timer shows that the loop was blocked, so the wait then makes up for that time."""
+    loop = asyncio.get_running_loop()
+    ends_at = loop.time() + timeout
+
+    def expire() -> None:
+        # Even a punctual timer lets the loop read its sockets once more.
+        limit.reschedule(loop.time() + max(0.001, min(loop.time() - ends_at, timeout)))
+
     try:
-        async with time_limit(timeout):
-            return await awaitable
+        async with time_limit(None) as limit:
+            timer = loop.call_at(ends_at, expire)
+            try:
+                return await awaitable
+            finally:
+                timer.cancel()
     except HiddenError as error:
         raise error.args[0] from error.__cause__
     except asyncio.TimeoutError:

@@ -5,15 +5,17 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from http.client import HTTP_PORT, HTTPS_PORT, HTTPConnection, HTTPException, HTTPResponse
 from ssl import SSLContext, SSLEOFError, SSLWantReadError
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import quote, unquote, urlsplit
 
 from ._network import connect
 from ._runtime import ConnectError, Timeouts, spawn_thread
+
+T = TypeVar("T")
 
 CHUNK_BYTES = 1 << 16
 
@@ -110,6 +112,7 @@ class BlockingRuntime:
         self._connections_max = connections_max
         # The idle connections, by process, certificates and URL. They have no lock, which a fork could copy.
         self._pools: dict[tuple[int, SSLContext, str], deque[Connection]] = {}
+        self._locals: dict[tuple[int, object], Any] = {}
 
     async def request(
         self,
@@ -140,8 +143,10 @@ class BlockingRuntime:
                 raise OSError(repr(error)) from error
             raise
 
-    def scope(self) -> int:
-        return os.getpid()
+    def local(self, create: Callable[[], T]) -> T:
+        key = os.getpid(), create
+        value: T = self._locals.get(key) or self._locals.setdefault(key, create())
+        return value
 
     def spawn(self, name: str, task: Coroutine[Any, Any, None], is_short: bool = False) -> None:
         spawn_thread(name, task, is_short)

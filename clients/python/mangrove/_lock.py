@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 
+from ._asyncio_sync import call_in
 from ._errors import LockHeldError, LockLostError, MangroveError, UnavailableError
 from ._lease import UNCONFIRMED, Grant, Lease
 from ._log import Health, logger
@@ -202,7 +203,11 @@ class AsyncLock(BaseLock):
             raise self._error
 
     def _report_loss(self, error: LockLostError) -> None:
+        if block := self._block:
+            call_in(block.get_loop(), self._cancel_block)
+        super()._report_loss(error)
+
+    def _cancel_block(self) -> None:
         # A block that ends the lock itself is running, and might get the cancellation only after its end.
         if self._block and self._block is not asyncio.current_task():
             self._has_cancelled = self._block.cancel()
-        super()._report_loss(error)

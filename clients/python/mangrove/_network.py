@@ -59,11 +59,11 @@ def connect(host: str, port: int, deadline: float) -> socket.socket:
                         sock.connect(address)
                     attempts.register(sock, selectors.EVENT_WRITE, sock)
                 for attempt, _ in attempts.select(min(remaining, NEXT_ADDRESS_DELAY) if waiting else remaining):
-                    sock = attempts.unregister(attempt.fileobj).data
-                    if code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                    ended: socket.socket = attempts.unregister(attempt.fileobj).data
+                    if code := ended.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
                         raise OSError(code, os.strerror(code))
                     # All the original sockets are closed.
-                    return sock.dup()
+                    return ended.dup()
             except OSError as error:
                 errors.append(str(error))
     raise OSError(", ".join(errors))

@@ -6,7 +6,7 @@ every wait blocks the thread instead, so a coroutine runs to its end without an 
 
 import sys
 import threading
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from ssl import SSLContext
 from typing import Any, Protocol, TypeVar
 
@@ -65,8 +65,8 @@ class Runtime(Protocol):
     ) -> Response:
         """Sends a request once to the endpoint `url`, and follows no redirect."""
 
-    def scope(self) -> object:
-        """Identifies the process or the event loop, outside which connections, signals and tasks are unusable."""
+    def local(self, create: Callable[[], T]) -> T:
+        """Returns the value that `create` has made for this process or event loop, and calls it if there is none."""
 
     def spawn(self, name: str, task: Coroutine[Any, Any, None], is_short: bool = False) -> None:
         """Runs a task in the background. A short one runs at once if that is impossible."""

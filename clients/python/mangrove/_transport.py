@@ -48,7 +48,6 @@ class Probe:
 class Scope:
     """The state that belongs to one process or event loop, by URL."""
 
-    id: object = None
     probes: dict[str, Probe] = field(default_factory=dict)
     permits: dict[str, Semaphore] = field(default_factory=dict)
 
@@ -99,7 +98,6 @@ class Transport:
         self._settings, self._connections_max = settings, connections_max
         self._exchanger = Exchanger(runtime, settings, timeout)
         self._route = Route(settings.urls[0])
-        self._scope = Scope()
         self._searched_at = self._reloaded_at = -math.inf
 
     async def send(
@@ -186,7 +184,7 @@ class Transport:
         if request.is_urgent:
             await self._check(route, request, wait)
             return await self._exchange(route, request, wait)
-        permits = self._current_scope().permits
+        permits = self.runtime.local(Scope).permits
         permit = permits.get(route.url) or permits.setdefault(route.url, self.runtime.semaphore(self._connections_max))
         if not await permit.acquire_within(ends_at - time.monotonic()):
             raise UnavailableError(f"all {self._connections_max} connections to {route.url} are busy")
@@ -241,7 +239,7 @@ class Transport:
         return Search(probes, self.runtime.signal(), patience, errors, doubted_url)
 
     def _probe(self, url: str, wait: float, should_close: bool) -> Probe:
-        probes, new = self._current_scope().probes, Probe(Route(url))
+        probes, new = self.runtime.local(Scope).probes, Probe(Route(url))
 
         async def run() -> None:
             try:
@@ -263,10 +261,3 @@ class Transport:
         if probe is new:
             self.runtime.spawn("probe", run(), is_short=True)
         return probe
-
-    def _current_scope(self) -> Scope:
-        # The first threads must all get the same scope.
-        self._scope.id = self._scope.id or self.runtime.scope()
-        if self._scope.id != self.runtime.scope():
-            self._scope = Scope(self.runtime.scope())
-        return self._scope
