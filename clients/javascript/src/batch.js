@@ -1,6 +1,7 @@
 // Converts the operations of a batch and their results.
 
 /** @import * as api from "../index.js" */
+/** @import { Reply } from "./fetch.js" */
 import { responseError } from "./errors.js";
 import { duration, encodeKey, encodeValue, parseEntry, parseFence, readText, ttlUpdate } from "./wire.js";
 
@@ -30,7 +31,7 @@ export function encodeOperation(operation) {
 
 /**
  * @param {api.Operation[]} operations
- * @param {Response} response
+ * @param {Reply} response
  * @returns {Promise<api.BatchResult[]>}
  */
 export async function readResults(operations, response) {

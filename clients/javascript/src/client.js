@@ -2,6 +2,7 @@
 
 /** @import * as api from "../index.js" */
 /** @import { Request } from "./exchange.js" */
+/** @import { Reply } from "./fetch.js" */
 import { encodeOperation, readResults } from "./batch.js";
 import { MangroveError, OutcomeUnknownError, RejectedError, TooFewCopiesError, UnavailableError } from "./errors.js";
 import { ATTEMPT_TIMEOUT } from "./exchange.js";
@@ -247,7 +248,7 @@ export class Client {
    * @param {api.Key} key
    * @param {wire.Query} query
    * @param {api.ReadOptions} options
-   * @param {(response: Response) => Promise<T>} read
+   * @param {(response: Reply) => Promise<T>} read
    */
   #read(key, query, options, read) {
     return this.#readExisting(key, query, options, read).catch(ignoreMissingKey);
@@ -258,7 +259,7 @@ export class Client {
    * @param {api.Key} key
    * @param {wire.Query} query
    * @param {api.ReadOptions} options
-   * @param {(response: Response) => Promise<T>} read
+   * @param {(response: Reply) => Promise<T>} read
    */
   #readExisting(key, query, options, read) {
     const { r, context } = options;
@@ -285,7 +286,7 @@ export class Client {
    * @template T
    * @param {wire.Query} query
    * @param {api.CallOptions} options
-   * @param {(response: Response) => Promise<{items: T[], next?: string}>} read
+   * @param {(response: Reply) => Promise<{items: T[], next?: string}>} read
    */
   async *#pages(query, options, read) {
     /** @type {string | undefined} */

@@ -30,7 +30,7 @@ export class LockLostError extends MangroveError {}
 /**
  * Classifies an error response, which may also come from a proxy.
  * @param {string} url
- * @param {{status: number, headers?: Headers}} response
+ * @param {{status: number, headers?: Pick<Headers, "get">}} response
  * @param {string} body
  * @param {boolean} repeatable
  */

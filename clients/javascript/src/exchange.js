@@ -1,5 +1,6 @@
 // Sends one request to one node, and records on its route what the outcome says about that node.
 
+/** @import { Reply } from "./fetch.js" */
 /** @import { Settings } from "./settings.js" */
 import { connectionError, MangroveError, OutcomeUnknownError, responseError } from "./errors.js";
 import { now, TimeoutError, within } from "./time.js";
@@ -9,7 +10,7 @@ import { readText } from "./wire.js";
  * A repeatable request may be sent again even if a node may have executed it. A stream's body outlasts the exchange.
  * An urgent request waits for no free connection, and even as a write for no longer than `attemptTimeout`.
  * @template T
- * @typedef {{method: string, target: string, read: (response: Response) => Promise<T>, repeatable: boolean,
+ * @typedef {{method: string, target: string, read: (response: Reply) => Promise<T>, repeatable: boolean,
  *   headers?: Record<string, string | undefined>, body?: Uint8Array<ArrayBuffer>, attemptTimeout?: number,
  *   isStream?: boolean, isUrgent?: boolean}} Request
  */
@@ -66,10 +67,11 @@ export class Exchanger {
   async exchange(route, request, { wait, deadline, signal }, shouldClose) {
     signal?.throwIfAborted();
     this.#closed.throwIfAborted();
-    const controller = new AbortController();
+    const { reply, abort } = this.#send(route, request, shouldClose);
     let hasEnded = false;
-    const running = this.#run(route, request, wait, shouldClose, controller.signal).finally(() => {
+    const running = this.#receive(route, request, reply, wait, shouldClose).catch((error) => {
       hasEnded = true;
+      throw error;
     });
     try {
       return await within(deadline - now(), running, signal, this.#closed);
@@ -86,22 +88,18 @@ export class Exchanger {
       } else {
         route.isSuspect = true;
       }
-      controller.abort();
+      abort();
       signal?.throwIfAborted();
       throw connectionError(route.url, error, request.repeatable);
     }
   }
 
   /**
-   * @template T
    * @param {Route} route
-   * @param {Request<T>} request
-   * @param {number} wait
+   * @param {Request<unknown>} request
    * @param {boolean} shouldClose
-   * @param {AbortSignal} signal
    */
-  async #run(route, request, wait, shouldClose, signal) {
-    const { method, body, repeatable } = request;
+  #send(route, request, shouldClose) {
     /** @type {Record<string, string>} */
     const headers = {};
     for (const [name, value] of Object.entries(request.headers ?? {})) {
@@ -110,16 +108,26 @@ export class Exchanger {
     if (this.#settings.token) headers.Authorization = `Bearer ${this.#settings.token}`;
     if (!route.isFallback) headers["Mangrove-Majority"] = "required";
     if (shouldClose) headers.Connection = "close";
+    return this.#settings.send(route.url, request.target, { method: request.method, headers, body: request.body });
+  }
+
+  /**
+   * @template T
+   * @param {Route} route
+   * @param {Request<T>} request
+   * @param {Promise<Reply>} reply
+   * @param {number} wait
+   * @param {boolean} shouldClose
+   */
+  async #receive(route, request, reply, wait, shouldClose) {
+    const { body, repeatable } = request;
     const patience = repeatable || request.isUrgent ? wait : this.#writeTimeout;
-    const timeout = patience + (body?.length ?? 0) / UPLOAD_BYTES_PER_SECOND_MIN;
-    /** @type {RequestInit} */
-    const init = { method, headers, body, redirect: "manual", signal };
-    const response = await within(timeout, this.#settings.fetch(route.url + request.target, init));
+    const response = await within(patience + (body?.length ?? 0) / UPLOAD_BYTES_PER_SECOND_MIN, reply);
     route.respondedAt = now();
     route.hasFailed = false;
     route.wasRefused = false;
     route.isSuspect ||= !shouldClose && response.headers.get("Connection")?.toLowerCase() === "close";
-    if (response.ok) return request.read(response);
+    if (response.status >= 200 && response.status < 300) return request.read(response);
     throw responseError(route.url, response, await readText(response), repeatable);
   }
 }

@@ -5,6 +5,7 @@
 
 /** @import * as api from "../index.js" */
 /** @import { Request } from "./exchange.js" */
+/** @import { Reply } from "./fetch.js" */
 /** @import { Transport } from "./transport.js" */
 import {
   ConditionFailedError,
@@ -137,7 +138,7 @@ export class Lease {
     this.#known = undefined;
     if (known) return known;
     const target = this.#target({ r: "linearizable" });
-    /** @param {Response} response */
+    /** @param {Reply} response */
     const read = (response) => wire.readEntry(this.#key, response);
     try {
       return (await this.#send({ method: "GET", target, read, repeatable: true }, signal)).result;

@@ -30,18 +30,27 @@ declare module "node:http" {
   }
   export interface IncomingMessage extends AsyncIterable<Uint8Array> {
     statusCode: number;
-    headers: Record<string, string>;
+    headers: Record<string, string | undefined>;
+    complete: boolean;
+    destroyed: boolean;
+    on(event: "data", listener: (chunk: Uint8Array) => void): this;
+    on(event: "end" | "error", listener: (error?: Error) => void): this;
     destroy(): void;
   }
   interface ClientRequest {
+    on(event: "response", listener: (message: IncomingMessage) => void): this;
     on(event: "error", listener: (error: Error) => void): this;
     end(body: unknown): void;
+    destroy(): void;
   }
-  export function request(
-    url: string,
-    options: Pick<RequestInit, "method" | "headers" | "signal"> & { agent: Agent },
-    listener: (message: IncomingMessage) => void,
-  ): ClientRequest;
+  export function request(options: {
+    host: string;
+    port: string;
+    path: string;
+    method: string;
+    headers: Record<string, string>;
+    agent: Agent;
+  }): ClientRequest;
 }
 
 declare module "node:https" {

@@ -1,13 +1,15 @@
-// Provides what only Node.js has: files, and the part of `fetch` that the client needs on top of `node:http`.
+// Provides what only Node.js has: files, and requests with `node:http`.
 //
 // Node's own `fetch` can trust a private CA only for the whole process. It also continues a connection attempt after an
 // abort, which keeps a finished program alive.
 
+/** @import { Reply, Send } from "./fetch.js" */
 import { readFileSync, statSync } from "node:fs";
 import * as http from "node:http";
 import * as https from "node:https";
 import { resolve } from "node:path";
 import { createSecureContext } from "node:tls";
+import { concatenate } from "./wire.js";
 
 const IDLE_TIMEOUT_MS = 30_000;
 const FILE_BYTES_MAX = 4 << 20;
@@ -45,13 +47,23 @@ export function createConnections(certificates) {
   const options = { keepAlive: true, timeout: IDLE_TIMEOUT_MS };
   const plain = new http.Agent(options);
   const secure = new https.Agent({ ...options, secureContext: createSecureContext(certificates) });
+  /** @type {Map<string, ReturnType<typeof parseEndpoint>>} */
+  const endpoints = new Map();
   return {
-    /** @type {(url: string, init: RequestInit) => Promise<Response>} */
-    fetch(url, { method, headers, signal, body }) {
-      const [request, agent] = url.startsWith("https:") ? [https.request, secure] : [http.request, plain];
-      return new Promise((resolve, reject) => {
-        request(url, { method, headers, signal, agent }, resolve).on("error", reject).end(body);
-      }).then(toResponse);
+    /** @type {Send} */
+    send(url, target, { method, headers, body }) {
+      const endpoint = endpoints.get(url) ?? parseEndpoint(url);
+      endpoints.set(url, endpoint);
+      const { isSecure, host, port, prefix } = endpoint;
+      const options = { host, port, path: prefix + target, method, headers, agent: isSecure ? secure : plain };
+      const request = (isSecure ? https : http).request(options);
+      return {
+        reply: new Promise((resolve, reject) => {
+          request.on("response", (message) => resolve(new NodeReply(message)));
+          request.on("error", reject).end(body);
+        }),
+        abort: () => request.destroy(),
+      };
     },
     close() {
       plain.destroy();
@@ -60,22 +72,46 @@ export function createConnections(certificates) {
   };
 }
 
-/** @param {http.IncomingMessage} message */
-async function toResponse(message) {
-  const init = { status: message.statusCode, headers: message.headers };
-  const chunks = message[Symbol.asyncIterator]();
-  if (init.status === 204) {
-    // The connection is free for the next request only after this.
-    await chunks.next();
-    return new Response(null, init);
+/** @param {string} url */
+function parseEndpoint(url) {
+  const { protocol, hostname, port, pathname } = new URL(url);
+  const host = hostname.replace(/^\[|\]$/g, "");
+  return { isSecure: protocol === "https:", host, port, prefix: pathname.replace(/\/$/, "") };
+}
+
+/** @implements {Reply} */
+class NodeReply {
+  #message;
+  /** @type {AsyncIterator<Uint8Array, undefined> | undefined} */
+  #chunks;
+
+  /** @param {http.IncomingMessage} message */
+  constructor(message) {
+    this.#message = message;
+    this.status = message.statusCode;
+    this.headers = { get: (/** @type {string} */ name) => message.headers[name.toLowerCase()] ?? null };
   }
-  const body = new ReadableStream({
-    async pull(controller) {
-      const { done, value } = await chunks.next();
-      if (done) controller.close();
-      else controller.enqueue(value);
-    },
-    cancel: () => void message.destroy(),
-  });
-  return new Response(body, init);
+
+  async read() {
+    this.#chunks ??= this.#message[Symbol.asyncIterator]();
+    return (await this.#chunks.next()).value;
+  }
+
+  /** @returns {Promise<Uint8Array> | undefined} */
+  readIfComplete() {
+    const message = this.#message;
+    if (!message.complete || message.destroyed) return;
+    return new Promise((resolve, reject) => {
+      /** @type {Uint8Array[]} */
+      const chunks = [];
+      message.on("data", (chunk) => chunks.push(chunk));
+      // The connection is free for the next request only after this event.
+      message.on("end", () => resolve(concatenate(chunks)));
+      message.on("error", reject);
+    });
+  }
+
+  close() {
+    this.#message.destroy();
+  }
 }

@@ -1,6 +1,8 @@
 // Finds the endpoints and credentials in the options, the environment and files, in that order of precedence.
 
 /** @import * as api from "../index.js" */
+/** @import { Send } from "./fetch.js" */
+import { sendWith } from "./fetch.js";
 import { operatorToken, SECRET_PREFIX } from "./operator-token.js";
 
 const ACCESS_FILE_HEADER = "# Mangrove access file, format 1.";
@@ -69,9 +71,11 @@ export class Settings {
     }
   }
 
-  /** @type {NonNullable<api.ClientOptions["fetch"]>} */
-  fetch(url, init) {
-    return (this.#options.fetch ?? this.#connections?.fetch ?? fetch)(url, init);
+  /** @type {Send} */
+  send(url, target, message) {
+    const custom = this.#options.fetch;
+    const send = (!custom && this.#connections?.send) || sendWith(custom ?? fetch);
+    return send(url, target, message);
   }
 
   close() {

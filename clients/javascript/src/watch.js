@@ -2,6 +2,7 @@
 
 /** @import * as api from "../index.js" */
 /** @import { Route } from "./exchange.js" */
+/** @import { Reply } from "./fetch.js" */
 /** @import { Transport } from "./transport.js" */
 import { connectionError, UnavailableError } from "./errors.js";
 import { backoff, now, onAbort, sleep, TimeoutError } from "./time.js";
@@ -54,7 +55,7 @@ export class Watch {
   #initial;
   #lastId = "";
   #closed = new AbortController();
-  /** @type {{response: Response, route: Route, clock: StreamClock} | undefined} */
+  /** @type {{response: Reply, route: Route, clock: StreamClock} | undefined} */
   #connection;
   #detach;
 
@@ -102,7 +103,7 @@ export class Watch {
     this.#closed.abort();
     this.#detach();
     // The signal does not reach a body that has no reader yet.
-    this.#connection?.response.body?.cancel().catch(() => {});
+    this.#connection?.response.close();
   }
 
   [Symbol.asyncIterator]() {
@@ -138,7 +139,7 @@ export class Watch {
   }
 
   /**
-   * @param {Response} response
+   * @param {Reply} response
    * @param {Route} route
    * @param {StreamClock} clock
    */
@@ -172,7 +173,7 @@ export class Watch {
   }
 }
 
-/** @param {Response} response */
+/** @param {Reply} response */
 async function checkEventStream(response) {
   if (response.headers.get("Content-Type")?.startsWith("text/event-stream")) return response;
   throw new Error("the response is not an event stream");

@@ -1,8 +1,9 @@
 // Converts keys, values and results to and from their form in the HTTP API.
 
 /** @import * as api from "../index.js" */
+/** @import { Reply } from "./fetch.js" */
 import { RejectedError } from "./errors.js";
-import { within } from "./time.js";
+import { onAbort, within } from "./time.js";
 
 // This allows for the largest value, 16 MiB, even if JSON escapes each of its bytes.
 export const MESSAGE_BYTES_MAX = 128 << 20;
@@ -124,49 +125,58 @@ function parseValue({ text, value }) {
 
 /**
  * Yields the body until it ends or the signal is aborted.
- * @param {Response} response
+ * @param {Reply} response
  * @param {AbortSignal} [signal]
  */
 export async function* readChunks(response, signal) {
-  const reader = response.body?.getReader();
-  if (!reader) return;
-  const cancel = () => reader.cancel().catch(() => {});
-  signal?.addEventListener("abort", cancel);
+  const removeListener = onAbort(signal, () => response.close());
   try {
     while (!signal?.aborted) {
-      const { done, value } = await within(SILENCE_TIMEOUT, reader.read());
-      if (done) return;
-      yield value;
+      const chunk = await within(SILENCE_TIMEOUT, response.read());
+      if (!chunk) return;
+      yield chunk;
     }
   } finally {
-    signal?.removeEventListener("abort", cancel);
-    cancel();
+    removeListener();
+    response.close();
   }
 }
 
-/** @param {Response} response */
-export async function readBody(response) {
+/** @param {Reply} response */
+export const readBody = (response) => response.readIfComplete?.() ?? readArrivingBody(response);
+
+/** @param {Reply} response */
+async function readArrivingBody(response) {
   const chunks = [];
   let length = 0;
   for await (const chunk of readChunks(response)) {
-    chunks.push({ chunk, offset: length });
+    chunks.push(chunk);
     length += chunk.length;
     if (length > MESSAGE_BYTES_MAX) throw new Error("the response is too long");
   }
-  const body = new Uint8Array(length);
-  for (const { chunk, offset } of chunks) body.set(chunk, offset);
-  return body;
+  return concatenate(chunks);
 }
 
-/** @param {Response} response */
+/** @param {Uint8Array[]} chunks */
+export function concatenate(chunks) {
+  const whole = new Uint8Array(chunks.reduce((length, chunk) => length + chunk.length, 0));
+  let offset = 0;
+  for (const chunk of chunks) {
+    whole.set(chunk, offset);
+    offset += chunk.length;
+  }
+  return whole;
+}
+
+/** @param {Reply} response */
 export const readText = async (response) => decoder.decode(await readBody(response));
 
 /**
- * @param {Response} response
+ * @param {Reply} response
  * @returns {api.WriteResult}
  */
 export function parseVersion({ headers }) {
-  if (!headers.has("Mangrove-Siblings")) throw new Error("the response is not from a Mangrove node");
+  if (!headers.get("Mangrove-Siblings")) throw new Error("the response is not from a Mangrove node");
   return {
     // A proxy that compresses a response marks its tag as weak.
     etag: headers.get("ETag")?.replace(/^W\/|"/g, ""),
@@ -176,7 +186,7 @@ export function parseVersion({ headers }) {
 }
 
 /**
- * @param {Response} response
+ * @param {Reply} response
  * @returns {Promise<api.WriteResult>}
  */
 export async function readWriteResult(response) {
@@ -189,7 +199,7 @@ export const parseFence = (text) => (text ? BigInt(text) : undefined);
 
 /**
  * @param {api.Key} key
- * @param {Response} response
+ * @param {Reply} response
  */
 export async function readEntry(key, response) {
   const { etag = "", ...version } = parseVersion(response);
@@ -198,7 +208,7 @@ export async function readEntry(key, response) {
   return parseEntry({ key: encodeKey(key), etag, content_type, expires, ...version }, await readBody(response));
 }
 
-/** @param {Response} response */
+/** @param {Reply} response */
 export async function readSiblings(response) {
   const { siblings, context } = parseVersion(response);
   /** @type {{key: string, siblings: Row[]}} */
@@ -206,28 +216,28 @@ export async function readSiblings(response) {
   return { entries: body.siblings.map((row) => parseEntry({ ...row, key: body.key, siblings })), context };
 }
 
-/** @param {Response} response */
+/** @param {Reply} response */
 export async function readCounter(response) {
   const text = await readText(response);
   if (!text.trim()) throw new Error("the response has no number");
   return BigInt(text);
 }
 
-/** @param {Response} response */
+/** @param {Reply} response */
 export async function readFields(response) {
   const { fields } = await readCollection(response, "hash");
   return new Map(Object.entries(fields).map(([name, row]) => [decodeKey(name), parseValue(row)]));
 }
 
 /**
- * @param {Response} response
+ * @param {Reply} response
  * @returns {Promise<Set<string>>}
  */
 export const readElements = async (response) =>
   new Set((await readCollection(response, "set")).elements.map(decodeKey));
 
 /**
- * @param {Response} response
+ * @param {Reply} response
  * @param {string} type
  */
 async function readCollection(response, type) {
@@ -237,14 +247,14 @@ async function readCollection(response, type) {
   throw new RejectedError(`the key is not a ${type}`, { type: "wrong-type", status: 409 });
 }
 
-/** @param {Response} response */
+/** @param {Reply} response */
 export async function readEntryPage(response) {
   /** @type {{items: Row[], next: string | null}} */
   const { items, next } = JSON.parse(await readText(response));
   return { items: items.map((row) => parseEntry(row)), next: next ? decodeKey(next) : undefined };
 }
 
-/** @param {Response} response */
+/** @param {Reply} response */
 export async function readKeyPage(response) {
   /** @type {{items: {key: string}[], prefixes?: string[], next: string | null}} */
   const { items, prefixes = [], next } = JSON.parse(await readText(response));
@@ -254,7 +264,7 @@ export async function readKeyPage(response) {
   return { items: names.map(decodeKey), next: next ? decodeKey(next) : undefined };
 }
 
-/** @param {Response} response */
+/** @param {Reply} response */
 export async function readDeletePage(response) {
   /** @type {{keys: number, undo?: {id: string | null}, next: string | null}} */
   const { keys, undo, next } = JSON.parse(await readText(response));
