@@ -20,12 +20,45 @@ declare module "node:path" {
 }
 
 declare module "node:tls" {
-  export function createSecureContext(options: { ca?: string; cert?: string; key?: string }): object;
+  export function createSecureContext(options: {
+    ca?: string;
+    cert?: string;
+    key?: string;
+    allowPartialTrustChain: boolean;
+  }): object;
+}
+
+declare module "node:dns" {
+  namespace dns {
+    interface LookupAddress {
+      address: string;
+      family: number;
+    }
+    function lookup(
+      host: string,
+      options: { all: true },
+      callback: (error: Error | null, addresses: LookupAddress[]) => void,
+    ): void;
+  }
+  export default dns;
+}
+
+declare module "node:net" {
+  export interface Socket {
+    on(event: "connect" | "error", listener: (error: Error) => void): this;
+    destroy(): void;
+  }
+  export function connect(options: { host: string; port: number; noDelay: boolean }): Socket;
 }
 
 declare module "node:http" {
+  import type { Socket } from "node:net";
   export class Agent {
     constructor(options: { secureContext?: object; keepAlive: boolean; timeout: number });
+    createConnection(
+      options: RequestOptions,
+      callback?: (error: Error | null, socket?: Socket) => void,
+    ): Socket | undefined;
     destroy(): void;
   }
   export interface IncomingMessage extends AsyncIterable<Uint8Array> {
@@ -43,14 +76,21 @@ declare module "node:http" {
     end(body: unknown): void;
     destroy(): void;
   }
-  export function request(options: {
+  /** The client's own option, which an agent passes on to `createConnection`. */
+  export interface Connecting {
+    controller?: AbortController;
+  }
+  export interface RequestOptions {
     host: string;
     port: string;
     path: string;
     method: string;
     headers: Record<string, string>;
     agent: Agent;
-  }): ClientRequest;
+    connecting: Connecting;
+    socket?: Socket;
+  }
+  export function request(options: RequestOptions): ClientRequest;
 }
 
 declare module "node:https" {

@@ -3,12 +3,14 @@
 // Node's own `fetch` can trust a private CA only for the whole process. It also continues a connection attempt after an
 // abort, which keeps a finished program alive.
 
+/** @import { Socket } from "node:net" */
 /** @import { Reply, Send } from "./fetch.js" */
 import { readFileSync, statSync } from "node:fs";
 import * as http from "node:http";
 import * as https from "node:https";
 import { resolve } from "node:path";
 import { createSecureContext } from "node:tls";
+import { connect } from "./node-connect.js";
 import { concatenate } from "./wire.js";
 
 const IDLE_TIMEOUT_MS = 30_000;
@@ -46,7 +48,12 @@ export function readText(path) {
 export function createConnections(certificates) {
   const options = { keepAlive: true, timeout: IDLE_TIMEOUT_MS };
   const plain = new http.Agent(options);
-  const secure = new https.Agent({ ...options, secureContext: createSecureContext(certificates) });
+  // Without this option, OpenSSL does not trust an intermediate CA.
+  const secureContext = createSecureContext({ ...certificates, allowPartialTrustChain: true });
+  const secure = new https.Agent({ ...options, secureContext });
+  const startTls = secure.createConnection.bind(secure);
+  plain.createConnection = connector((socket) => socket);
+  secure.createConnection = connector((socket, options) => startTls({ ...options, socket }));
   /** @type {Map<string, ReturnType<typeof parseEndpoint>>} */
   const endpoints = new Map();
   return {
@@ -55,20 +62,41 @@ export function createConnections(certificates) {
       const endpoint = endpoints.get(url) ?? parseEndpoint(url);
       endpoints.set(url, endpoint);
       const { isSecure, host, port, prefix } = endpoint;
-      const options = { host, port, path: prefix + target, method, headers, agent: isSecure ? secure : plain };
-      const request = (isSecure ? https : http).request(options);
+      const [protocol, agent] = isSecure ? [https, secure] : [http, plain];
+      /** @type {http.Connecting} */
+      const connecting = {};
+      const request = protocol.request({ host, port, path: prefix + target, method, headers, agent, connecting });
       return {
         reply: new Promise((resolve, reject) => {
           request.on("response", (message) => resolve(new NodeReply(message)));
           request.on("error", reject).end(body);
         }),
-        abort: () => request.destroy(),
+        abort() {
+          request.destroy();
+          connecting.controller?.abort();
+        },
       };
     },
     close() {
       plain.destroy();
       secure.destroy();
     },
+  };
+}
+
+/**
+ * Returns the function with which an agent opens a connection.
+ * @param {(socket: Socket, options: http.RequestOptions) => Socket | undefined} wrap
+ * @returns {http.Agent["createConnection"]}
+ */
+function connector(wrap) {
+  return (options, callback) => {
+    // Only the few requests that open a connection pay for a controller.
+    options.connecting.controller = new AbortController();
+    connect(options.host, Number(options.port), options.connecting.controller.signal)
+      .then((socket) => wrap(socket, options))
+      .then((socket) => callback?.(null, socket), callback);
+    return undefined;
   };
 }
 

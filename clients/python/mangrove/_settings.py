@@ -78,6 +78,8 @@ class Settings:
                 ca = ca or (self._token_file if "-----BEGIN" in text else None)
         urls = parse_endpoints("127.0.0.1:7710" if endpoints is None else endpoints)
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        # Without this flag, OpenSSL does not trust an intermediate CA.
+        tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         if any(url.startswith("https:") for url in urls):
             if ca:
                 tls.load_verify_locations(cadata=find_certificates(ca, read(ca)))
