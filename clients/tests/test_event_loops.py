@@ -3,10 +3,12 @@
 import asyncio
 import gc
 import os
+import subprocess
 import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -90,3 +92,22 @@ def test_blocked_loop_of_asyncio_is_not_a_silent_node(node: Cluster, key: str) -
             assert (await outcome).type == "put"
 
     asyncio.run(run())
+
+
+def test_blocked_loop_of_javascript_is_not_a_silent_node(node: Cluster, key: str) -> None:
+    code = """
+        import { Client } from "mangrove-client";
+        const [kv, key] = [new Client(), process.argv[1]];
+        const watch = await kv.watch(key);
+        const outcome = (async () => {
+          for await (const event of watch) if (event.key || event.error) return event.type;
+        })();
+        await kv.put(`other-${key}`, "");
+        // The limits of the watch's silence and of the write both pass while the loop is blocked.
+        setImmediate(() => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 11_000));
+        await kv.put(key, "");
+        console.log(await outcome);
+        await kv.close();
+    """
+    command = ["node", "--input-type=module", "-e", code, key]
+    assert subprocess.check_output(command, cwd=Path(__file__).parent, env=os.environ | node.environment) == b"put\n"

@@ -11,6 +11,7 @@ export const backoff = (failures) => Math.min(1, 0.1 * 2 ** failures) * (0.5 + M
  * @param {() => void} callback
  */
 function startTimer(seconds, callback) {
+  if (seconds === Infinity) return () => {};
   const endsAt = now() + seconds;
   const delay = () => Math.max(0, Math.min((endsAt - now()) * 1000, 2 ** 31 - 1));
   const check = () => {
@@ -46,7 +47,10 @@ export function onAbort(signal, listener) {
 export class TimeoutError extends Error {}
 
 /**
- * Rejects after this time, or with the reason of a signal that is aborted.
+ * Waits for the network. It rejects after this time, or with the reason of a signal that is aborted.
+ *
+ * A late timer shows that the event loop was blocked, so the wait then makes up for that time. Even a punctual timer
+ * lets the loop read its sockets once more.
  * @template T
  * @param {number} seconds
  * @param {Promise<T>} promise
@@ -54,14 +58,26 @@ export class TimeoutError extends Error {}
  * @returns {Promise<T>}
  */
 export function within(seconds, promise, ...signals) {
-  /** @type {(() => void)[]} */
-  const cleanups = [];
   return new Promise((resolve, reject) => {
-    const stop = startTimer(seconds, () => reject(new TimeoutError(`nothing arrived for ${seconds.toFixed(1)} s`)));
-    cleanups.push(stop, ...signals.map((signal) => onAbort(signal, () => reject(signal?.reason))));
-    promise.then(resolve, reject);
-  }).finally(() => {
-    for (const cleanup of cleanups) cleanup();
+    const endsAt = now() + seconds;
+    let stopTimer = startTimer(seconds, () => {
+      const expire = () => fail(new TimeoutError(`nothing arrived for ${seconds.toFixed(1)} s`));
+      stopTimer = startTimer(Math.min(now() - endsAt, seconds), expire);
+    });
+    const removers = signals.map((signal) => onAbort(signal, () => fail(signal?.reason)));
+    const cleanUp = () => {
+      stopTimer();
+      for (const remove of removers) remove();
+    };
+    /** @param {unknown} error */
+    const fail = (error) => {
+      cleanUp();
+      reject(error);
+    };
+    promise.then((value) => {
+      cleanUp();
+      resolve(value);
+    }, fail);
   });
 }
 
@@ -70,7 +86,13 @@ export function within(seconds, promise, ...signals) {
  * @param {number} seconds
  * @param {(AbortSignal | undefined)[]} signals
  */
-export const sleep = (seconds, ...signals) => within(seconds, new Promise(() => {}), ...signals).catch(() => {});
+export function sleep(seconds, ...signals) {
+  let stopTimer = () => {};
+  const elapsed = new Promise((resolve) => {
+    stopTimer = startTimer(seconds, () => resolve(undefined));
+  });
+  return within(Infinity, elapsed, ...signals).catch(stopTimer);
+}
 
 /** Grants its permits in the order in which they were requested. */
 export class Semaphore {
