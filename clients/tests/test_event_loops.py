@@ -24,7 +24,6 @@ def test_short_lived_loops_share_a_client(node: Cluster, key: str, caplog: pytes
     with ThreadPoolExecutor(8) as pool:
         assert sorted(pool.map(lambda _: asyncio.run(kv.increment(key)), range(80))) == list(range(1, 81))
     asyncio.run(kv.close())
-    del kv
     gc.collect()
     assert "Unclosed" not in caplog.text
 

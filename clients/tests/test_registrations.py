@@ -1,5 +1,7 @@
 """Tests updates of registrations, starts during an outage, and processes that register the same key."""
 
+import os
+import signal
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -105,16 +107,27 @@ def test_uwsgi_without_threads_is_reported(
     assert "--enable-threads" in caplog.text
 
 
-def test_client_closes_many_registrations_during_an_outage(
-    connect: Connect, cleanup: ExitStack, tmp_path: Path
-) -> None:
-    node = Cluster(cleanup, tmp_path, 1)
-    # A client that closed one after another would exceed the test's time limit.
-    with connect(endpoints=node.urls, timeout=3) as kv:
+@pytest.mark.parametrize("outage", [signal.SIGKILL, signal.SIGSTOP])
+def test_client_closes_during_an_outage(connect: Connect, cleanup: ExitStack, tmp_path: Path, outage: int) -> None:
+    node = Cluster(cleanup, tmp_path, 1, secure=True)
+    token, ca = node.environment["MANGROVE_TOKEN"], node.environment["MANGROVE_CA"]
+    # A client that waited for this timeout would exceed the test's time limit.
+    with connect(endpoints=node.urls, token=token, ca=ca, timeout=1000) as kv:
         registrations = [kv.register(str(number), "", ttl=3600) for number in range(50)]
-        node.nodes[0].kill()
-        node.nodes[0].wait()
+        kv.mirror("")
+        node.nodes[0].send_signal(outage)
+        os.waitid(os.P_PID, node.nodes[0].pid, os.WEXITED | os.WSTOPPED | os.WNOWAIT)
     assert all(isinstance(registration.error, mangrove.UnavailableError) for registration in registrations)
+
+
+def test_closing_client_deletes_its_registration_at_another_node(
+    connect: Connect, node: Cluster, cleanup: ExitStack, key: str
+) -> None:
+    machine = Balancer(cleanup, *node.ports)
+    with connect(endpoints=[machine.url, *node.urls]) as kv:
+        kv.register(key, "", ttl=3600)
+        machine.turn_off()
+    assert node.clients[0].get(key) is None
 
 
 def test_rejected_update_does_not_undo_a_later_one(connect: Connect, mock: Mock) -> None:

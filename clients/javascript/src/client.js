@@ -10,6 +10,7 @@ import { Lease } from "./lease.js";
 import { Lock } from "./lock.js";
 import { Mirror } from "./mirror.js";
 import { Registration } from "./registration.js";
+import { now, within } from "./time.js";
 import { Transport } from "./transport.js";
 import { Watch } from "./watch.js";
 import * as wire from "./wire.js";
@@ -19,6 +20,11 @@ const MEMBERS_TIMEOUT = 5;
 const PAGE_KEYS = 1000;
 // Each of these registrations has a connection of its own.
 const WATCHED_REGISTRATIONS_MAX = 16;
+// Closing a client probes the nodes if its registrations take longer than this many seconds to close.
+const CLOSE_PROBE_DELAY = 0.1;
+// It gives them up after the first of these times if no node responds, and otherwise after the second.
+const CLOSE_TIME_OFFLINE = 0.8;
+const CLOSE_TIME_MAX = 5;
 
 /** @implements {api.Client} */
 export class Client {
@@ -212,8 +218,22 @@ export class Client {
 
   async close() {
     this.#closing.abort(new MangroveError("the client is closed"));
-    await Promise.all([...this.#registrations].map((registration) => registration.close()));
+    await this.#closeRegistrations();
     this.#transport.close();
+  }
+
+  /** Closes them all at once, within the time that a program has to stop. */
+  async #closeRegistrations() {
+    const startedAt = now();
+    const ended = Promise.all([...this.#registrations].map((registration) => registration.close()));
+    /** @param {number} seconds */
+    const haveEndedAfter = (seconds) => within(startedAt + seconds - now(), ended).then(Boolean, () => false);
+    if (await haveEndedAfter(CLOSE_PROBE_DELAY)) return;
+    this.#transport.probeAll();
+    if (!(await haveEndedAfter(CLOSE_TIME_OFFLINE)) && this.#transport.answeredAt >= startedAt) {
+      await haveEndedAfter(CLOSE_TIME_MAX);
+    }
+    for (const registration of this.#registrations) registration.abandon();
   }
 
   /**

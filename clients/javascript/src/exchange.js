@@ -45,6 +45,7 @@ export class Exchanger {
   #settings;
   #writeTimeout;
   #closed;
+  answeredAt = -Infinity;
 
   /**
    * @param {Settings} settings
@@ -74,9 +75,13 @@ export class Exchanger {
       throw error;
     });
     try {
-      return await within(deadline - now(), running, signal, this.#closed);
+      const result = await within(deadline - now(), running, signal, this.#closed);
+      this.answeredAt = now();
+      return result;
     } catch (error) {
       if (hasEnded && error instanceof MangroveError) {
+        // An error without a type comes from a proxy.
+        if (error.type) this.answeredAt = now();
         route.lacksMajority = error.type === "undecided" || error.type === "outcome-unknown";
         route.hasFailed = route.lacksMajority || error instanceof OutcomeUnknownError;
         throw error;

@@ -40,6 +40,7 @@ export class Registration {
   #writing = new Semaphore(1);
   /** @type {Promise<void> | undefined} */
   #removal;
+  #isAbandoned = false;
   #onClosed;
 
   /**
@@ -110,10 +111,18 @@ export class Registration {
     this.#closed.abort();
     this.#watch?.close();
     this.#removal ??= this.#remove()
-      .catch((error) => this.#health.fail(error))
+      .catch((error) => {
+        if (!this.#isAbandoned) this.#health.fail(error);
+      })
       .finally(this.#onClosed);
     return this.#removal;
   };
+
+  /** Leaves the key of a closing registration to its TTL. */
+  abandon() {
+    this.#isAbandoned = true;
+    this.#health.fail(new UnavailableError("no node confirmed the delete before the client closed"));
+  }
 
   async #keepRenewing() {
     const { signal } = this.#closed;
@@ -176,6 +185,7 @@ export class Registration {
   async #remove() {
     // A renewal in flight could otherwise arrive after the delete.
     await this.#writing.acquire(2 * this.#transport.timeout);
+    if (this.#isAbandoned) return;
     this.#health.error = undefined;
     let written = this.#written;
     if (!written) return;

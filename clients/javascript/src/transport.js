@@ -122,6 +122,15 @@ export class Transport {
     return this.#route;
   }
 
+  /** The time at which any node last responded, even with an error. */
+  get answeredAt() {
+    return this.#exchanger.answeredAt;
+  }
+
+  probeAll() {
+    for (const url of this.#settings.urls) this.#probe(url, { wait: ATTEMPT_TIMEOUT, deadline: Infinity }, false);
+  }
+
   async #leaveFallback() {
     const previous = this.#route;
     const { value: best } = await this.#search({ wait: ATTEMPT_TIMEOUT, deadline: Infinity }, new Map()).next();

@@ -65,12 +65,18 @@ class Request(Generic[T]):
 class Exchanger:
     def __init__(self, runtime: Runtime, settings: Settings, write_timeout: float) -> None:
         self._runtime, self._settings, self._write_timeout = runtime, settings, write_timeout
+        self.answered_at = -math.inf
 
     async def exchange(self, route: Route, request: Request[T], wait: float, should_close: bool) -> T:
         request.sent_at = time.monotonic()
         try:
-            return await self._exchange(route, request, wait, should_close)
+            result = await self._exchange(route, request, wait, should_close)
+            self.answered_at = time.monotonic()
+            return result
         except MangroveError as error:
+            # An error without a type comes from a proxy.
+            if error.type:
+                self.answered_at = time.monotonic()
             route.lacks_majority = error.type in ("undecided", "outcome-unknown")
             route.has_failed = route.lacks_majority or isinstance(error, OutcomeUnknownError)
             raise

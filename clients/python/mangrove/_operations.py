@@ -16,7 +16,7 @@ from ._exchange import Request
 from ._lease import Lease
 from ._lock import BaseLock, OnLost
 from ._mirror import BaseMirror
-from ._registration import HANDOVER_TIME, BaseRegistration
+from ._registration import BaseRegistration
 from ._runtime import Runtime
 from ._settings import Path, Settings
 from ._transport import Transport
@@ -34,8 +34,11 @@ MEMBERS_TIMEOUT = 5.0
 PAGE_KEYS = 1000
 # Each of these registrations has a connection of its own.
 WATCHED_REGISTRATIONS_MAX = 16
-# Closing a registration waits for up to three requests, each of which can take twice the client's timeout.
-CLOSE_TIMEOUTS_MAX = 6
+# Closing a client probes the nodes if its registrations take longer than this many seconds to close.
+CLOSE_PROBE_DELAY = 0.1
+# It gives them up after the first of these times if no node responds, and otherwise after the second.
+CLOSE_TIME_OFFLINE = 0.8
+CLOSE_TIME_MAX = 5.0
 
 
 class WeakCollection(Generic[T]):
@@ -105,13 +108,26 @@ class BaseClient:
             await self._transport.runtime.close()
 
     async def _close_registrations(self) -> None:
-        """Closes them all at once, because during an outage each waits for the timeout."""
+        """Closes them all at once, within the time that a program has to stop."""
         registrations = [registration for registration in self._registrations if registration._pid == os.getpid()]
+        started_at = time.monotonic()
         for registration in registrations:
             self._transport.runtime.spawn("close", registration._close(), is_short=True)
-        # The program may have begun to close some of them itself.
+
+        async def have_ended_after(seconds: float) -> bool:
+            # The program may have begun to close some of them itself.
+            for registration in registrations:
+                if not await registration._ended.wait_for(started_at + seconds - time.monotonic()):
+                    return False
+            return True
+
+        if await have_ended_after(CLOSE_PROBE_DELAY):
+            return
+        self._transport.probe_all()
+        if not await have_ended_after(CLOSE_TIME_OFFLINE) and self._transport.answered_at >= started_at:
+            await have_ended_after(CLOSE_TIME_MAX)
         for registration in registrations:
-            await registration._ended.wait_for(CLOSE_TIMEOUTS_MAX * self._transport.timeout + HANDOVER_TIME)
+            registration._abandon()
 
     async def _watch(self, prefix: Key, initial: bool, timeout: Timeout) -> EventStream:
         stream = EventStream(self._transport, prefix, initial)

@@ -112,9 +112,16 @@ class BaseRegistration:
             await self._remove()
             self._health.error = None
         except MangroveError as error:
-            self._health.fail(error)
+            if not self._ended.is_set():
+                self._health.fail(error)
         finally:
             self._ended.set()
+
+    def _abandon(self) -> None:
+        """Leaves the key to its TTL, unless the registration has ended."""
+        if not self._ended.is_set():
+            self._ended.set()
+            self._health.fail(UnavailableError("no node confirmed the delete before the client closed"))
 
     async def _keep_renewing(self) -> None:
         while True:

@@ -130,6 +130,15 @@ class Transport:
             self.runtime.spawn("search", self._leave_fallback(), is_short=True)
         return self._route
 
+    @property
+    def answered_at(self) -> float:
+        """The time at which any node last responded, even with an error."""
+        return self._exchanger.answered_at
+
+    def probe_all(self) -> None:
+        for url in self._settings.urls:
+            self._probe(url, ATTEMPT_TIMEOUT, should_close=False)
+
     async def _leave_fallback(self) -> None:
         previous = self._route
         best = await self._search(ATTEMPT_TIMEOUT, ATTEMPT_TIMEOUT, {}).next()
