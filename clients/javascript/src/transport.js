@@ -83,7 +83,10 @@ export class Transport {
       const wait = Math.min(this.timeout, Math.max(request.attemptTimeout ?? ATTEMPT_TIMEOUT, (now() - startedAt) / 2));
       const attempt = { wait, deadline, signal };
       const current = this.currentRoute();
-      for await (const route of this.#candidates(current, attempt, errors, request.isStream && !rounds)) {
+      // Most requests end at the current route, and never start this generator.
+      const others = this.#alternatives(current, attempt, errors, request.isStream && !rounds);
+      const next = async () => (await others.next()).value;
+      for (let route = current.hasFailed ? await next() : current; route; route = await next()) {
         try {
           const sentAt = now();
           const result = await this.#attempt(route, request, attempt, endsAt);
@@ -154,8 +157,7 @@ export class Transport {
    * @param {Errors} errors
    * @param {boolean} isEager After a refusal, also of another request, it tries the next endpoint before any probe.
    */
-  async *#candidates(current, attempt, errors, isEager = false) {
-    if (!current.hasFailed) yield current;
+  async *#alternatives(current, attempt, errors, isEager = false) {
     const { urls } = this.#settings;
     if (isEager && current.wasRefused && !current.isFallback) {
       yield new Route(urls[(urls.indexOf(current.url) + 1) % urls.length]);

@@ -9,6 +9,7 @@ import { onAbort, within } from "./time.js";
 export const MESSAGE_BYTES_MAX = 128 << 20;
 export const SILENCE_TIMEOUT = 5;
 const ESCAPED_CHARACTER = /%[CD].%[89AB].|%E.(?:%[89AB].){2}|%F.(?:%[89AB].){3}|%../gi;
+const EMPTY_OR_DOT_SEGMENT = /(?:^|\/)\.{0,2}(?:\/|$)/;
 const encoder = new TextEncoder();
 const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
 
@@ -25,7 +26,7 @@ function encodeByte(byte) {
 export function encodeKey(key) {
   if (key instanceof Uint8Array) return Array.from(key, encodeByte).join("");
   if (typeof key !== "string") throw new TypeError("a key, prefix, field or element must be a string or a Uint8Array");
-  return key.replace(/./gsu, (character) => {
+  return key.replace(/[^\w.~/-]/gu, (character) => {
     const code = character.charCodeAt(0);
     return code < 0x80 || (code >= 0xdc80 && code <= 0xdcff) ? encodeByte(code & 0xff) : encodeURIComponent(character);
   });
@@ -49,10 +50,11 @@ export function decodeKey(encoded) {
  * @param {Query} parameters
  */
 export function target(path, parameters) {
-  const pairs = Object.entries(parameters).flatMap(([name, value]) =>
-    value === undefined ? [] : `${name}=${typeof value === "number" ? value : encodeKey(value)}`,
-  );
-  return pairs.length ? `${path}?${pairs.join("&")}` : path;
+  let query = "";
+  for (const [name, value] of Object.entries(parameters)) {
+    if (value !== undefined) query += `&${name}=${typeof value === "number" ? value : encodeKey(value)}`;
+  }
+  return query ? `${path}?${query.slice(1)}` : path;
 }
 
 /**
@@ -62,7 +64,7 @@ export function target(path, parameters) {
  */
 export function keyTarget(key, parameters = {}) {
   const encoded = encodeKey(key);
-  const wouldBeNormalized = encoded.split("/").some((segment) => ["", ".", ".."].includes(segment));
+  const wouldBeNormalized = EMPTY_OR_DOT_SEGMENT.test(encoded);
   return wouldBeNormalized ? target("/v1/kv", { key, ...parameters }) : target(`/v1/kv/${encoded}`, parameters);
 }
 
