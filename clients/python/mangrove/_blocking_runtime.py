@@ -127,7 +127,7 @@ class BlockingRuntime:
         started_at, pool = time.monotonic(), self._pool(url, tls)
         try:
             connection = take_reusable(pool) or Connection(url, tls, started_at + timeouts[0])
-        except OSError as error:
+        except (OSError, HTTPException) as error:
             raise ConnectError(str(error)) from error
         sock, deadline = connection.sock, started_at + timeouts[1]
         try:
