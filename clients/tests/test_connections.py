@@ -123,3 +123,16 @@ def test_cancellation_that_arrives_with_an_event_ends_the_task(node: Cluster, ke
                 assert task.cancelled()
 
     asyncio.run(run())
+
+
+def test_write_avoids_an_idle_connection_that_the_server_has_closed(mock: Mock) -> None:
+    kv = mangrove.Client(mock.url)
+    for count in 1, 2:
+        mock.send(response(200, str(count)).replace("Connection: close\r\n", ""), None)
+        assert kv.increment("a") == count
+        wait_until(lambda: mock.requests[-1].connection.fileno() < 0)
+
+
+def test_refusal_that_interrupts_an_upload_is_reported(node: Cluster, key: str) -> None:
+    with pytest.raises(mangrove.RejectedError, match="value-too-large"):
+        node.clients[0].put(key, bytes(32 << 20))
