@@ -16,12 +16,6 @@ from ._asyncio_sync import AsyncioSemaphore, AsyncioSignal, call_in
 from ._network import NEXT_ADDRESS_DELAY, look_up
 from ._runtime import ConnectError, Timeouts
 
-# Before Python 3.12, `asyncio.wait_for` drops a cancellation that arrives together with the result.
-if sys.version_info >= (3, 11):
-    from asyncio import timeout as time_limit
-else:
-    from async_timeout import timeout as time_limit
-
 T = TypeVar("T")
 
 # Closing waits this many seconds for the cancelled tasks and the connections.
@@ -199,22 +193,45 @@ class HiddenError(Exception):
     """Carries an `OSError` through aiohttp, which would wrap it."""
 
 
+class TimeLimit:
+    """Limits a wait for the network, as `asyncio.timeout` does.
+
+    A late timer shows that the loop was blocked, so the wait then makes up for that time. Even a punctual timer lets
+    the loop read its sockets once more.
+    """
+
+    def __init__(self, timeout: float) -> None:
+        task = asyncio.current_task()
+        assert task
+        self._task, self._loop, self._timeout, self._has_expired = task, task.get_loop(), timeout, False
+        self._earlier_cancellations = task.cancelling() if sys.version_info >= (3, 11) else 0
+
+    def __enter__(self) -> None:
+        self._ends_at = self._loop.time() + self._timeout
+        self._timer = self._loop.call_at(self._ends_at, self._extend)
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._timer.cancel()
+        if not self._has_expired:
+            return
+        # Another cancellation takes precedence. Before Python 3.11, a task does not count them.
+        if sys.version_info >= (3, 11) and self._task.uncancel() > self._earlier_cancellations:
+            return
+        if kind is asyncio.CancelledError:
+            raise asyncio.TimeoutError
+
+    def _extend(self) -> None:
+        delay = self._loop.time() - self._ends_at
+        self._timer = self._loop.call_later(max(0.001, min(delay, self._timeout)), self._expire)
+
+    def _expire(self) -> None:
+        self._has_expired = self._task.cancel()
+
+
 async def within(timeout: float, awaitable: Awaitable[T]) -> T:
-    """Waits for the network. A late timer shows that the loop was blocked, so the wait then makes up for that time."""
-    loop = asyncio.get_running_loop()
-    ends_at = loop.time() + timeout
-
-    def expire() -> None:
-        # Even a punctual timer lets the loop read its sockets once more.
-        limit.reschedule(loop.time() + max(0.001, min(loop.time() - ends_at, timeout)))
-
     try:
-        async with time_limit(None) as limit:
-            timer = loop.call_at(ends_at, expire)
-            try:
-                return await awaitable
-            finally:
-                timer.cancel()
+        with TimeLimit(timeout):
+            return await awaitable
     except HiddenError as error:
         raise error.args[0] from error.__cause__
     except asyncio.TimeoutError:
