@@ -91,13 +91,16 @@ fn conditions_cause_no_violations() {
 
 /// Seed 608 recovers large slots over a thin link. In 398 and 1135, a member is ready early, and 1196 filters a proposal.
 /// In 111005329, heartbeats resume only at the end. In 111008123, a floor covers a write that only a removed member had.
+/// In 111106644, the peer of one of two members is replaced while that member is away.
 #[test]
 fn regression_seeds_with_conditions_pass() {
     for seed in [398, 608, 1135, 1196, 111_005_329] {
         run_passing(&plan_with_conditions(seed, Rules::default()), "conditions");
     }
     let options = PlanOptions { use_conditions: true, use_majorities: true, ..PlanOptions::default() };
-    run_passing(&Plan::random(111_008_123, options), "conditions");
+    for seed in [111_008_123, 111_106_644] {
+        run_passing(&Plan::random(seed, options), "conditions");
+    }
 }
 
 fn plan_with_quotas(seed: u64, rules: Rules) -> Plan {

@@ -77,6 +77,8 @@ pub(super) struct CatchUp {
     has_returned: bool,
     /// Whether there has been a third member since this one last discarded its evidence.
     has_had_third_member: bool,
+    /// A peer at the last time when there was one. Another peer of two members shows that a third has replaced it.
+    last_peer: Option<NodeId>,
     /// This node's epoch in the failure detector, which changes when it learns that it was declared down.
     epoch: Option<u64>,
     /// The pending peers for which this member waits.
@@ -111,6 +113,7 @@ impl CatchUp {
             // The disk of a sole member may be a backup from before the others joined.
             has_returned: node.meta.membership.len() == 1 && !node.meta.stability.just_founded,
             has_had_third_member: false,
+            last_peer: node.other_members().next(),
             epoch: None,
             sources: BTreeSet::new(),
             next_deadline: None,
@@ -287,7 +290,10 @@ impl CatchUp {
             self.has_returned = true;
         }
         // One of two members is part of every majority, unless others have joined meanwhile or have since left.
-        self.has_had_third_member |= member_count > 2;
+        let peer = node.other_members().next().or(self.last_peer);
+        let is_peer_replaced = self.last_peer.is_some() && peer != self.last_peer;
+        self.last_peer = peer;
+        self.has_had_third_member |= member_count > 2 || is_peer_replaced;
         if member_count > 1 && self.has_had_third_member && std::mem::take(&mut self.has_returned) {
             self.has_had_third_member = member_count > 2;
             self.discard_evidence(node, now.mono);
