@@ -502,7 +502,9 @@ mod tests {
         let pacer = Pacer::new(Duration::from_millis(1));
         std::thread::scope(|scope| {
             scope.spawn(|| pacer.run());
-            std::thread::sleep(Duration::from_millis(50));
+            while pacer.due_permits.available_permits() < 50 {
+                std::thread::sleep(Duration::from_millis(1));
+            }
             runtime.block_on(async {
                 // The first request was due at least 49 ms ago, and the second one 1 ms after the first.
                 let first = pacer.next_due().await.unwrap();
