@@ -6,6 +6,7 @@
 //! All times are Unix microseconds. A record's time also identifies it within its member.
 
 mod id;
+mod index;
 mod log;
 pub mod record;
 pub mod removals;

@@ -258,7 +258,7 @@ impl Log {
             let loaded = segments.insert(loaded);
             if frames.is_empty() { loaded.trim(bytes_max) } else { loaded.append(&frames, tail.0, bytes_max) }
         });
-        let list: Vec<Segment> = segments.iter().flat_map(|loaded| &loaded.list).copied().collect();
+        let list: Vec<Segment> = segments.iter().flat_map(|loaded| &loaded.list).cloned().collect();
 
         let state = &mut *self.state.lock();
         if let Some(oldest) = list.first() {

@@ -8,6 +8,7 @@
 
 use std::io::{self, BufRead, Read};
 use std::net::SocketAddr;
+use std::ops::Range;
 
 use model::{Dot, Entry, compact};
 use serde::{Deserialize, Serialize, Serializer};
@@ -170,6 +171,11 @@ pub(crate) fn read_frame<'a>(
     input: &mut impl Read,
     buffer: &'a mut Vec<u8>,
 ) -> io::Result<Option<Record<'a>>> {
+    Ok(if read_contents(input, buffer)? { decode(buffer) } else { None })
+}
+
+/// Reads the contents of a frame into `buffer`, and returns whether they match their checksum.
+fn read_contents(input: &mut impl Read, buffer: &mut Vec<u8>) -> io::Result<bool> {
     let mut header = [0; HEADER_BYTES];
     input.read_exact(&mut header)?;
     let fields = u128::from_le_bytes(header);
@@ -179,24 +185,39 @@ pub(crate) fn read_frame<'a>(
     }
     buffer.resize(length as usize, 0);
     input.read_exact(buffer)?;
-    if frame_header(buffer) != header {
-        return Ok(None);
-    }
-    Ok(bincode::serde::borrow_decode_from_slice(buffer, bincode::config::standard())
-        .ok()
-        .map(|(record, _)| record))
+    Ok(frame_header(buffer) == header)
+}
+
+fn decode(contents: &[u8]) -> Option<Record<'_>> {
+    let (record, _) = bincode::serde::borrow_decode_from_slice(contents, bincode::config::standard()).ok()?;
+    Some(record)
 }
 
 /// Calls `visit` with each record and its offset, and with `None` for each part that cannot be read.
-pub fn read_segment(mut input: impl BufRead, mut visit: impl FnMut(Option<(u64, Record<'_>)>)) {
-    let (mut magic, mut buffer, mut offset) = ([0; MAGIC.len()], Vec::new(), MAGIC.len());
-    if input.read_exact(&mut magic).is_err() || magic != MAGIC {
-        return visit(None);
+pub fn read_segment(input: impl BufRead, mut visit: impl FnMut(Option<(u64, Record<'_>)>)) {
+    read_frames(input, 0, |item| visit(item.map(|(offsets, record)| (offsets.start, record))));
+}
+
+/// Like [`read_segment`], but `input` begins at `offset`, which is 0 or the start of a frame.
+pub(crate) fn read_frames(
+    mut input: impl BufRead,
+    mut offset: u64,
+    mut visit: impl FnMut(Option<(Range<u64>, Record<'_>)>),
+) {
+    if offset == 0 {
+        let mut magic = [0; MAGIC.len()];
+        if input.read_exact(&mut magic).is_err() || magic != MAGIC {
+            return visit(None);
+        }
+        offset = MAGIC.len() as u64;
     }
+    let mut buffer = Vec::new();
     while !input.fill_buf().is_ok_and(<[u8]>::is_empty) {
-        let Ok(record) = read_frame(&mut input, &mut buffer) else { return visit(None) };
-        visit(record.map(|record| (offset as u64, record)));
-        offset += HEADER_BYTES + buffer.len();
+        let Ok(is_intact) = read_contents(&mut input, &mut buffer) else { return visit(None) };
+        let end = offset + (HEADER_BYTES + buffer.len()) as u64;
+        let record = if is_intact { decode(&buffer) } else { None };
+        visit(record.map(|record| (offset..end, record)));
+        offset = end;
     }
 }
 

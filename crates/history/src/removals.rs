@@ -157,7 +157,7 @@ impl Log {
                 found.has_gap |= found.ranges.len() > RANGES_MAX;
                 found.ranges.truncate(RANGES_MAX);
             }
-            Item::Record(..) => {}
+            Item::Record(..) | Item::Skipped { .. } => {}
         })?;
         found.keys = named.into_values().chain(unnamed.into_values().filter(|_| !found.has_more)).collect();
         let index = slots.filter(|_| found.has_more).map(|mut slots| {

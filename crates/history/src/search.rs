@@ -76,9 +76,10 @@ impl<'a> GapCollector<'a> {
     pub fn visit(&mut self, item: &Item<'_>) {
         let (time_us, body) = match item {
             Item::Gap(gap) => return self.add(*gap),
-            Item::Record(position, body) => (position.time_us, body),
+            Item::Record(position, body) => (position.time_us, Some(body)),
+            Item::Skipped { latest_us } => (*latest_us, None),
         };
-        if let Body::Checkpoint { prefixes, .. } = body {
+        if let Some(Body::Checkpoint { prefixes, .. }) = body {
             self.was_covered = self.prefixes.is_none_or(|current| current == *prefixes)
                 || self.filter.is_covered_by(prefixes);
         }
@@ -86,7 +87,7 @@ impl<'a> GapCollector<'a> {
         if !self.was_covered {
             self.add(Gap { from_us: 0, until_us: time_us, cause: GapCause::OtherPrefixes });
         }
-        if matches!(body, Body::Purged { prefix } if self.filter.overlaps(prefix)) {
+        if matches!(body, Some(Body::Purged { prefix }) if self.filter.overlaps(prefix)) {
             self.add(Gap { from_us: time_us, until_us: time_us, cause: GapCause::Purged });
         }
     }
@@ -210,7 +211,7 @@ impl Log {
     /// Finds the writes to the selected keys, and the range deletes whose prefixes overlap them.
     pub fn find_changes(&self, filter: &Filter) -> io::Result<Matches> {
         let (mut found, mut collector) = (Matches::default(), GapCollector::new(self, filter));
-        self.scan(|item| {
+        self.scan_for(filter.is_key.then_some(&filter.prefix), |item| {
             collector.visit(&item);
             let Item::Record(position, body) = item else { return };
             let (time_us, keys, unsaved_keys) = match body {
@@ -249,6 +250,7 @@ impl Log {
                     return found.has_gap |= !has_ended && (found.is_found || gap.until_us >= id.time_us);
                 }
                 Item::Record(position, body) => (position, body),
+                Item::Skipped { .. } => return,
             };
             match body {
                 Body::Write(_) if position.time_us == id.time_us && member == id.member => {

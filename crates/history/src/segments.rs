@@ -6,6 +6,7 @@ use std::io::{self, BufReader, ErrorKind, Write};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use crate::LogConfig;
+use crate::index::{SegmentIndex, SharedIndex};
 use crate::record::{MAGIC, read_segment};
 
 /// A segment receives records for this fraction of the retention time, which bounds how long they outlive it.
@@ -14,7 +15,7 @@ const SEGMENTS_PER_RETENTION: u32 = 24;
 const CLOCK_GRACE: Duration = Duration::from_secs(600);
 const REWRITE_FILE: &str = "rewrite";
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Segment {
     pub number: u64,
     pub bytes: u64,
@@ -22,6 +23,7 @@ pub(crate) struct Segment {
     /// This time is monotonic, so a jump of the wall clock removes nothing.
     pub expires_at: Instant,
     is_from_earlier_run: bool,
+    pub index: SharedIndex,
 }
 
 pub(crate) struct Segments {
@@ -56,6 +58,7 @@ impl Segments {
                         as u64,
                     expires_at: Instant::now() + CLOCK_GRACE.min(config.retention),
                     is_from_earlier_run: true,
+                    index: SharedIndex::default(),
                 });
             }
         }
@@ -74,8 +77,8 @@ impl Segments {
             (segment.expires_at, segment.is_from_earlier_run) = (now + retention.saturating_sub(age), false);
         }
         let mut bytes: u64 = self.list.iter().map(|segment| segment.bytes).sum();
-        while let Some(&oldest) =
-            self.list.front().filter(|oldest| bytes > bytes_max || oldest.expires_at <= now)
+        while let Some(oldest) =
+            self.list.front().filter(|oldest| bytes > bytes_max || oldest.expires_at <= now).cloned()
         {
             self.open.take_if(|_| self.list.len() == 1);
             if_found(fs::remove_file(self.config.segment_path(oldest.number)))?;
@@ -116,6 +119,7 @@ impl Segments {
                 newest_us: 0,
                 expires_at,
                 is_from_earlier_run: false,
+                index: SharedIndex::default(),
             });
         }
     }
@@ -139,11 +143,15 @@ impl Segments {
             Some(open) if has_room && now - open.1 < retention / SEGMENTS_PER_RETENTION => open,
             _ => (self.create()?, now),
         };
+        let before = file.metadata();
         let result = file.write_all(frames).and_then(|()| file.sync_data());
         let Some(segment) = self.list.back_mut() else { return result };
         if result.is_ok() {
             segment.bytes += frames.len() as u64;
             (segment.newest_us, segment.expires_at) = (newest_us, now + retention);
+            if let (Ok(before), Ok(after)) = (before, file.metadata()) {
+                segment.index.extend(frames, &before, &after);
+            }
         }
         // The file stays in use after a failure if possible, so that a failing disk does not collect empty files.
         if result.is_ok() || file.set_len(segment.bytes).is_ok() {
@@ -164,7 +172,18 @@ impl Segments {
             .and_then(|()| dirs.try_for_each(files::sync))
             .inspect_err(|_| drop(fs::remove_file(&path)))?;
         let (bytes, expires_at) = (MAGIC.len() as u64, Instant::now() + self.config.retention);
-        self.list.push_back(Segment { number, bytes, newest_us: 0, expires_at, is_from_earlier_run: false });
+        let index = SharedIndex::default();
+        if let Ok(metadata) = file.metadata() {
+            index.set(SegmentIndex::new(&metadata));
+        }
+        self.list.push_back(Segment {
+            number,
+            bytes,
+            newest_us: 0,
+            expires_at,
+            is_from_earlier_run: false,
+            index,
+        });
         Ok(file)
     }
 
@@ -193,6 +212,7 @@ impl Segments {
         let name = files::replace(&path, &new_path, 0o666, write)
             .inspect_err(|_| drop(fs::remove_file(&new_path)))?;
         segment.bytes = contents.len() as u64;
+        segment.index = SharedIndex::default();
         name.sync().map(|()| count)
     }
 }

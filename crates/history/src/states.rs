@@ -87,7 +87,7 @@ impl Log {
     /// Finds the record in which a change has a key. `member` is the name of the log's owner.
     pub fn find_entry(&self, id: &ChangeId, member: &str, key: &[u8]) -> io::Result<Option<Position>> {
         let mut found = None;
-        self.scan(|item| match item {
+        self.scan_for(Some(key), |item| match item {
             Item::Record(position, Body::Write(write))
                 if position.time_us == id.time_us && member == id.member && write.key == key =>
             {

@@ -142,6 +142,116 @@ proptest! {
     }
 }
 
+fn key_filter(key: &str, is_key: bool) -> Filter {
+    Filter { prefix: key.into(), is_key, times_us: 0..u64::MAX, limit: 1_000 }
+}
+
+/// Returns the bytes that the search for a key reads, which must have one change.
+#[cfg(target_os = "linux")]
+fn bytes_read_for(log: &Log, key: &str) -> u64 {
+    let total = || -> u64 {
+        let counters = fs::read_to_string("/proc/thread-self/io").unwrap();
+        counters.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap()
+    };
+    let before = total();
+    assert_eq!(log.find_changes(&key_filter(key, true)).unwrap().changes.len(), 1);
+    total() - before
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn search_for_a_key_does_not_read_the_records_of_other_keys() {
+    let dir = tempdir().unwrap();
+    let config = LogConfig { bytes_max: 16 << 20, ..config(dir.path()) };
+    let log = start(config.clone());
+    for time_us in 10..30_000 {
+        log.append(&write(time_us, &format!("a/{}/{time_us}", time_us % 10), &[0; 100]));
+        if time_us % 3_000 == 0 {
+            log.flush();
+        }
+    }
+    let assert_reads_little = |log: &Log| {
+        for key in ["a/0/10", "a/5/12345", "a/9/29999"] {
+            let bytes = bytes_read_for(log, key);
+            assert!(bytes < 100_000 && log.stats().bytes > 3_000_000, "{key}: {bytes}");
+        }
+    };
+    assert_reads_little(&log);
+
+    // Only the first search after a purge or a restart reads everything.
+    assert_eq!(log.purge(b"a/1/").unwrap(), 2_999);
+    bytes_read_for(&log, "a/0/10");
+    assert_reads_little(&log);
+    log.close();
+    let log = start(config);
+    bytes_read_for(&log, "a/0/10");
+    assert_reads_little(&log);
+}
+
+/// Flips a bit in one of the files, or truncates it there.
+fn damage(dir: &Path, choice: usize, truncates: bool) {
+    let mut paths = Vec::from_iter(fs::read_dir(dir).into_iter().flatten().map(|file| file.unwrap().path()));
+    paths.retain(|path| path.metadata().unwrap().len() > 0);
+    paths.sort();
+    let Some(path) = paths.get(choice % paths.len().max(1)) else { return };
+    let mut bytes = fs::read(path).unwrap();
+    let offset = choice % bytes.len();
+    bytes[offset] ^= 1;
+    fs::write(path, if truncates { &bytes[..offset] } else { &bytes }).unwrap();
+    // A coarse clock could give this write the time of the previous one.
+    let file = fs::File::open(path).unwrap();
+    file.set_modified(UNIX_EPOCH + Duration::from_secs(choice as u64)).unwrap();
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 48,
+        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
+
+    /// No key is a prefix of another, so a full scan for it as a prefix must find the same.
+    #[test]
+    fn search_for_a_key_finds_the_changes_and_gaps_of_a_full_scan(steps in prop::collection::vec((0..14, 0..1_000_000_usize), 1..24)) {
+        let dir = tempdir().unwrap();
+        let config = LogConfig { bytes_max: 2 << 20, ..config(dir.path()) };
+        let (mut log, mut time_us) = (start(config.clone()), 1_000_000);
+        let key = |number: usize| format!("a/{}/{:03}", number % 3, number % 500);
+        for (action, choice) in steps {
+            time_us += 1;
+            let prefix = format!("a/{}/", choice % 3);
+            match action {
+                0 => log.skip(time_us),
+                1 => drop(log.purge(prefix.as_bytes()).unwrap()),
+                2 | 3 => damage(&config.dir, choice, action == 2),
+                4 => time_us -= 5_000,
+                5 => log.append(&Record { time_us, body: Body::RolledBack { from_us: 5, until_us: time_us } }),
+                6 => {
+                    let Body::Page(page) = page(0, Stage::Saved { keys: 1 }, b"").body else { unreachable!() };
+                    let body = Body::Page(Page { prefix: prefix.as_bytes(), started_us: time_us, ..page });
+                    log.append(&Record { time_us, body });
+                }
+                7 | 8 => {
+                    log.append(&Record { time_us, body: Body::Stop { seal: choice as u64 % 2 } });
+                    log.close();
+                    let prefixes = if action == 7 { prefix + "," } else { config.prefixes.clone() };
+                    log = Log::start(LogConfig { prefixes, ..config.clone() }, time_us, Link::Seal(0)).unwrap();
+                }
+                _ => for number in choice..choice + choice % 200 {
+                    time_us += 1;
+                    log.append(&write(time_us, &key(number), &[0; 2_000]));
+                },
+            }
+            for key in [0, 1, choice].map(key) {
+                let [indexed, scanned] = [true, false].map(|is_key| format!("{:?}", log.find_changes(&key_filter(&key, is_key))));
+                prop_assert_eq!(indexed, scanned);
+            }
+        }
+        log.close();
+    }
+}
+
 #[test]
 fn restart_is_a_gap_unless_the_seal_and_the_prefixes_match() {
     for (seal, prefixes, gap) in
