@@ -297,6 +297,37 @@ fn undo_works_beside_an_earlier_member_with_history() {
 
 #[test]
 #[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
+fn earlier_version_refuses_an_amended_store_until_it_is_converted() {
+    let mut cluster = Cluster::start(1, &[]);
+    let (old_binary, node) = (old_binary(), &mut cluster.nodes[0]);
+    node.api().put("session?ttl=1h", "v".repeat(50_000));
+    patch(node.api(), "session?ttl=100h");
+    let etag = |node: &Node| node.api().get("session").header("etag").map(str::to_owned);
+    let renewed = etag(node);
+    for is_killed in [true, false] {
+        if is_killed {
+            node.kill9()
+        } else {
+            node.stop()
+        }
+        let refusal = command_with_binary(&old_binary, node).output().unwrap();
+        assert!(!refusal.status.success(), "{refusal:?}");
+        node.start_and_wait();
+        assert_eq!(etag(node), renewed);
+    }
+    node.stop();
+    let mut convert = Command::new(env!("CARGO_BIN_EXE_mangrove"));
+    assert!(
+        convert.args(["convert", "--compact"]).arg(&node.data_dir).arg("sled").status().unwrap().success()
+    );
+    node.start_with(command_with_binary(&old_binary, node));
+    node.wait_ready();
+    assert_eq!(etag(node), renewed);
+    assert_no_damage(node);
+}
+
+#[test]
+#[ignore = "needs a binary of an earlier version: MANGROVE_OLD_PROGRAM=PATH"]
 fn earlier_version_never_ignores_the_commit_log_of_a_killed_node() {
     let mut cluster = Cluster::start(1, &[]);
     let (old_binary, node) = (old_binary(), &mut cluster.nodes[0]);

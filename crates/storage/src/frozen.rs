@@ -201,6 +201,23 @@ fn checksum_format_is_stable() {
     assert_eq!(engine.get(Space::Metadata, key).unwrap(), None, "a clean stop must remove the checksum");
 }
 
+#[test]
+fn amendment_format_is_stable() {
+    let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/amendment.txt"));
+    let engine = Arc::new(MemoryEngine::new());
+    let store = Store::open(engine.clone(), DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap();
+    store.allow_amendments(Box::new(|| true));
+    let (dot, mut entry) = (Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) }, Entry::default());
+    entry.insert(Sibling::new(dot, vec![7; 20_000].into(), None, Expiry::NEVER));
+    store.merge(&[(key("large"), entry.clone())]).unwrap();
+    entry.set_ttls(&[model::Ttl { updated: Hlc::new(2, 0), expiry: Expiry::at(Hlc::new(9, 0)) }]);
+    store.merge(&[(key("large"), entry)]).unwrap();
+    let (key, value) = read_rows(&*engine, Space::Metadata).remove(0);
+    golden.check_encoding("key", &key);
+    golden.check_encoding("value", &value);
+    golden.finish();
+}
+
 fn read_rows(engine: &dyn Engine, space: Space) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut rows = Vec::new();
     let mut visit = |key: &[u8], value: &[u8]| {

@@ -62,14 +62,15 @@ pub use store::hints::{HINT_BYTES_MAX, HintPage, HintReader, Hints};
 pub use store::scrub::{SCRUB_INTERVAL, ScrubAction, ScrubCounts, ScrubProgress, ScrubScheduler};
 pub use store::stored_bytes;
 pub use store::{
-    BatchMergeOutcome, CompactionScheduler, CountStep, DEFERRED_INDEX_BYTES_MAX, DamagedRecord,
-    DamagedRecordInfo, DataLoss, DiskState, EditedEntry, EntryCounts, FlushCallback, FlushEvent, GapStatus,
-    GcBounds, GcProgress, KeyCursor, KeyDigests, LIST_BYTES_MAX, LISTED_DAMAGED_RECORDS_MAX, ListingPage,
-    ListingQuery, ListingRow, LossHandler, LossHandlerError, OpenReport, PerKey, PurgeProgress, RangePage,
-    ReadFailure, RecordBatch, RecordBatchBuilder, ReplicationLog, SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX,
-    ScannedKeys, ScrubBatch, Seq, SharedEntry, SlotRowChanges, SnapshotId, SnapshotPage, SnapshotRow, Store,
-    StoreError, StoreSnapshot, StoreTransaction, StoredEntry, Tally, TombstoneStats, Totals,
-    TransactionWrites, UnverifiedRecord, UpdateError, UpdateOutcome, enclosing_prefixes, read_all,
+    AmendmentPermission, BatchMergeOutcome, CompactionScheduler, CountStep, DEFERRED_INDEX_BYTES_MAX,
+    DamagedRecord, DamagedRecordInfo, DataLoss, DiskState, EditedEntry, EntryCounts, FlushCallback,
+    FlushEvent, GapStatus, GcBounds, GcProgress, KeyCursor, KeyDigests, LIST_BYTES_MAX,
+    LISTED_DAMAGED_RECORDS_MAX, ListingPage, ListingQuery, ListingRow, LossHandler, LossHandlerError,
+    OpenReport, PerKey, PurgeProgress, RangePage, ReadFailure, RecordBatch, RecordBatchBuilder,
+    ReplicationLog, SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, ScannedKeys, ScrubBatch, Seq, SharedEntry,
+    SlotRowChanges, SnapshotId, SnapshotPage, SnapshotRow, Store, StoreError, StoreSnapshot,
+    StoreTransaction, StoredEntry, Tally, TombstoneStats, Totals, TransactionWrites, UnverifiedRecord,
+    UpdateError, UpdateOutcome, enclosing_prefixes, read_all,
 };
 
 // Golden-file tests of the on-disk formats.

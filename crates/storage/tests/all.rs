@@ -1,6 +1,7 @@
 //! All integration tests of this crate, in one binary. Building one binary per file would take minutes.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
+mod amendments;
 mod bulk_reads;
 mod change_log;
 mod clean_stop;

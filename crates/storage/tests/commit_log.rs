@@ -36,12 +36,17 @@ fn nth_write(n: u64) -> (model::Key, Option<Vec<u8>>) {
     (key(format!("key {}", n * 7 % 13)), (!n.is_multiple_of(11)).then(|| random_bytes(len, n)))
 }
 
+/// Applies write number `n`. After the first few, every fourth updates the TTL instead, which amends a large value.
+fn with_nth_write(entry: model::Entry, n: u64) -> model::Entry {
+    if n > 20 && n % 4 == 1 {
+        return with_ttl_update(entry, dot(n, 1));
+    }
+    with_write(entry, dot(n, 1), nth_write(n).1.as_deref())
+}
+
 fn write(store: &Store, numbers: RangeInclusive<u64>) {
     for n in numbers {
-        match nth_write(n) {
-            (key, Some(value)) => put(store, &key, dot(n, 1), &value),
-            (key, None) => delete(store, &key, dot(n, 1)),
-        };
+        store.update(&nth_write(n).0, |entry| Ok::<_, ()>(Some(with_nth_write(entry, n)))).unwrap();
         if n % 2 == 0 {
             store.flush().unwrap();
             println!("durable {n}");
@@ -63,8 +68,8 @@ fn open_prefix_in(engine: Arc<dyn Engine>, last_durable: u64, context: &str) -> 
     while expected != stored {
         n += 1;
         assert!(n <= 3 * WRITES_PER_RUN, "{context}: the records are no prefix of the writes");
-        let (key, value) = nth_write(n);
-        let entry = with_write(expected.remove(&key).unwrap_or_default(), dot(n, 1), value.as_deref());
+        let key = nth_write(n).0;
+        let entry = with_nth_write(expected.remove(&key).unwrap_or_default(), n);
         expected.insert(key, entry);
     }
     assert!(n >= last_durable, "{context}: {n} writes are left of {last_durable}");

@@ -14,6 +14,9 @@ use crate::common::*;
 #[derive(Debug, Clone)]
 enum Step {
     Put(u16),
+    /// A put of a value that is large enough for an amendment.
+    PutLarge(u16),
+    UpdateTtl(u16),
     Delete(u16),
     /// A batch of entries from another replica, including concurrent values and entries that the store
     /// already has.
@@ -38,6 +41,8 @@ fn any_steps() -> impl Strategy<Value = Vec<Step>> {
     let key = 0..40_u16;
     let any_step = prop_oneof![
         8 => key.clone().prop_map(Step::Put),
+        4 => (0..4_u16).prop_map(Step::PutLarge),
+        6 => (0..4_u16).prop_map(Step::UpdateTtl),
         4 => key.clone().prop_map(Step::Delete),
         4 => prop::collection::vec((key.clone(), 0..5_u8), 0..12).prop_map(Step::Merge),
         1 => key.clone().prop_map(Step::NoOpUpdate),
@@ -202,6 +207,13 @@ impl World {
     fn apply(&mut self, step: Step) {
         match step {
             Step::Put(i) => self.write(nth_key(i), Some(i.to_be_bytes().to_vec())),
+            Step::PutLarge(i) => self.write(nth_key(i), Some(random_bytes(17_000, self.time))),
+            Step::UpdateTtl(i) => {
+                let (key, dot) = (nth_key(i), dot(self.tick(), 1));
+                let expected = with_ttl_update(self.expected.get(&key).cloned().unwrap_or_default(), dot);
+                assert_eq!(update_ttl(&self.store, &key, dot).entry, expected);
+                self.record_write(key, expected, true);
+            }
             Step::Delete(i) => self.write(nth_key(i), None),
             Step::Merge(specs) => self.merge(specs),
             Step::NoOpUpdate(i) => self.check_no_op_update(&nth_key(i)),

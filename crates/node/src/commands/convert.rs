@@ -94,7 +94,7 @@ pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
             CliError::Failed(format!("{display_path} is intact and uses {current_engine}: {reason}"))
         }
     })?;
-    update_member_file(&dir, StoreUse::Closed).map_err(CliError::Failed)?;
+    update_member_file(&dir, StoreUse::Converted).map_err(CliError::Failed)?;
     let outcome = match target_engine.name() {
         name if source_engine == target_engine => format!("was compacted and still uses {name}"),
         name => format!("now uses {name}"),

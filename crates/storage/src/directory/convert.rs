@@ -11,6 +11,7 @@ use crate::directory::recovery::{
 use crate::engine::copy::{copy_space, read_rows};
 use crate::engine::disk::{EngineKind, EngineOptions};
 use crate::engine::{Engine, EngineError, Space};
+use crate::store::amended_engine::AmendedEngine;
 
 const OPERATION: &str = "convert the engine directory";
 
@@ -45,18 +46,19 @@ pub fn convert(
     }
     // Opening an unreadable source must fail. Otherwise the source would be replaced by an empty engine.
     let options = EngineOptions { allow_empty_replacement: false, ..options.clone() };
-    let source = source_kind.open(dir, &options)?.engine;
+    // The copy has whole records in place of amendments.
+    let source = AmendedEngine::new(source_kind.open(dir, &options)?.engine);
     let staging = prepare_staging_dir(dir).map_err(to_error)?;
     let result = (|| {
         let target = target_kind.open(&staging, &options)?.engine;
-        let totals = copy_rows(&*source, &*target, progress)?;
+        let totals = copy_rows(&source, &*target, progress)?;
         target.flush()?;
-        verify_copy(&*source, &*target)?;
+        verify_copy(&source, &*target)?;
         drop::<Arc<dyn Engine>>(target);
         copy_attributes(dir, &staging).map_err(to_error)?;
         Ok(totals)
     })();
-    drop::<Arc<dyn Engine>>(source);
+    drop(source);
     match result {
         Ok(_) => install_staging_dir(dir, &staging).map_err(to_error)?,
         // After a failure, this call removes the incomplete staging directory.

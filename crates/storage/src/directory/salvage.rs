@@ -7,7 +7,8 @@ use std::collections::HashMap;
 use std::io;
 use std::path::Path;
 
-use model::{DigestKey, Hlc, Key};
+use bytes::Bytes;
+use model::{DigestKey, Entry, Hlc, Key};
 
 use crate::buffer::commit_log::salvage as log_salvage;
 use crate::engine::disk::{DiskEngine, EngineKind, EngineOptions, EngineProfile, FoundRow, FoundRowVisitor};
@@ -15,6 +16,7 @@ use crate::engine::fjall::FjallEngine;
 use crate::engine::read_retry::copy_readable_dir;
 use crate::engine::sled::SledEngine;
 use crate::engine::{EngineError, Space};
+use crate::store::amendment::{self, Amendment};
 use crate::store::{GcBounds, Store, StoredEntry, record};
 
 const PAGE_BYTES: usize = 1 << 20;
@@ -74,7 +76,11 @@ pub fn salvage(
         }
         log_salvage::scavenge(dir, &scratch.join("log"), visit)
     };
-    let mut selection = Selection { digest_key, keys: HashMap::new() };
+    let mut selection = Selection { digest_key, keys: HashMap::new(), amendments: HashMap::new() };
+    scavenge(&mut |row| {
+        selection.collect_amendment(&row);
+        Ok(())
+    })?;
     scavenge(&mut |row| {
         selection.consider(&row);
         Ok(())
@@ -129,22 +135,43 @@ struct Newest {
     index_row: (u64, bool),
 }
 
-/// Chooses among the candidates in one pass, and visits the chosen ones in a second pass.
+/// Collects the amendments in one pass, chooses among the candidates in a second, and visits the chosen ones in a third.
 struct Selection<'a> {
     digest_key: &'a DigestKey,
     /// The keys by their tokens, which take less memory.
     keys: HashMap<u64, Newest>,
+    /// The newest amendment of each engine key, with its timestamp.
+    amendments: HashMap<Vec<u8>, (Hlc, Amendment)>,
 }
 
 impl Selection<'_> {
+    fn collect_amendment(&mut self, row: &FoundRow<'_>) -> Option<()> {
+        let engine_key = row.key.strip_prefix(amendment::ROW_PREFIX)?;
+        let amendment = Amendment(Bytes::copy_from_slice(row.value?));
+        let timestamp = record::newest_timestamp(amendment.record_prefix())?;
+        if self.amendments.get(engine_key).is_none_or(|(newest, _)| *newest < timestamp) {
+            self.amendments.insert(engine_key.to_vec(), (timestamp, amendment));
+        }
+        Some(())
+    }
+
+    /// Verifies the record in `row`, with its amendment if that is intact.
+    fn decode(&self, key: &Key, row: &FoundRow<'_>) -> Option<(u128, Entry)> {
+        let stored = row.value?;
+        let decode = |record: &[u8]| record::decode(key, record, self.digest_key).ok();
+        let amendment = self.amendments.get(row.key).filter(|(_, amendment)| amendment.applies_to(stored));
+        amendment.and_then(|(_, amendment)| decode(&amendment.apply(stored))).or_else(|| decode(stored))
+    }
+
     fn consider(&mut self, row: &FoundRow<'_>) -> Option<()> {
         let key = key_of(row)?;
+        let decoded = self.decode(&key, row);
         let newest = self.keys.entry(key.token().0).or_default();
         match (row.space, row.value) {
             (Space::KeyIndex, value) => newest.index_row = newest.index_row.max((row.order, value.is_some())),
             (_, None) => newest.removal_order = newest.removal_order.max(row.order),
-            (_, Some(value)) => {
-                let (_, entry) = record::decode(&key, value, self.digest_key).ok()?;
+            (_, Some(_)) => {
+                let (_, entry) = decoded?;
                 newest.record =
                     newest.record.max(Some((entry.context().max_timestamp(), row.order, entry.is_live())));
             }
@@ -168,8 +195,10 @@ impl Selection<'_> {
             is_indexed.then(|| damage.missing.add(key));
             return None;
         };
-        let (digest, entry) =
-            record::decode(&key, row.value.filter(|_| row.order == order)?, self.digest_key).ok()?;
+        if row.order != order {
+            return None;
+        }
+        let (digest, entry) = self.decode(&key, row)?;
         (entry.context().max_timestamp() == timestamp).then(|| {
             self.keys.remove(&token);
             if !is_indexed {

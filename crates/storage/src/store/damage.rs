@@ -118,7 +118,8 @@ impl Store {
         self.stop_state.reason.get()?;
         let _flush_lock = self.flush_lock.lock();
         let _write_lock = self.lock();
-        (!self.stop_state.engine_failed.load(Ordering::SeqCst)).then(|| Arc::clone(&self.engine))
+        (!self.stop_state.engine_failed.load(Ordering::SeqCst))
+            .then(|| Arc::clone(&self.amended_engine.inner))
     }
 
     /// Permanently stops all writes, marks the engine as failed, and returns the error for the caller. If the

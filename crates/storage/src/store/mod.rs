@@ -23,6 +23,7 @@
 //! | `token_filter` | ruling out absent keys without a read of the engine |
 //! | `entry_cache` | the large entries that clients have read |
 //! | `record` | the encoding of entries in the engine |
+//! | `amendment`, `amended_engine` | the rows that spare a TTL update the write of a large value |
 //! | `damage` | stopping the store, removing damaged records, and scrubbing |
 //! | `open`, `open_report` | opening a store, and the report of what was found |
 //! | `scan` | full scans of an engine, including the parallel scan at startup |
@@ -50,6 +51,8 @@
 //! | `budget` | the limit on data accepted from other members when the disk is nearly full |
 //! | `reclaim` | the scheduling of compactions |
 
+pub(crate) mod amended_engine;
+pub(crate) mod amendment;
 mod budget;
 mod bulk;
 mod catalogue;
@@ -102,6 +105,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard, OnceLock};
 
+use amended_engine::AmendedEngine;
+pub use amended_engine::AmendmentPermission;
 pub use bulk::{RangePage, StoredEntry};
 use bytes::Bytes;
 pub use damage::ScrubBatch;
@@ -220,6 +225,8 @@ pub struct UpdateOutcome {
 /// ```
 pub struct Store {
     engine: Arc<dyn Engine>,
+    /// The same object as `engine`.
+    amended_engine: Arc<AmendedEngine>,
     digest_key: DigestKey,
     state: std::sync::Mutex<StoreState>,
     write_counters: StripedWriteCounters,
@@ -383,6 +390,12 @@ impl Store {
     /// Blocks the calling thread until the disk has caught up with writes.
     pub fn wait_for_write_capacity(&self) {
         self.engine.wait_for_write_capacity();
+    }
+
+    /// Lets TTL updates of large values write amendments whenever `is_permitted` returns true. Releases before 0.14 would ignore
+    /// them. Only the first call has an effect.
+    pub fn allow_amendments(&self, is_permitted: AmendmentPermission) {
+        self.amended_engine.permission.get_or_init(|| is_permitted);
     }
 
     /// Returns the report of the scan that opened the store.

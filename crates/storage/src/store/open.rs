@@ -9,6 +9,7 @@ use merkle::TreeBuilder;
 use model::DigestKey;
 use parking_lot::Mutex;
 
+use super::amended_engine::AmendedEngine;
 use super::clean_stop::{CLEAN_STOP_KEY, CleanStopMarker};
 use super::conflicts::ConflictCounts;
 use super::damage::{DataLoss, LossHandler, clear_damaged_pages, remove_damaged_records};
@@ -103,6 +104,8 @@ impl Store {
         if let Some(buffer) = engine.as_buffer() {
             buffer.clear_record_cache();
         }
+        let amended_engine = Arc::new(AmendedEngine::new(engine));
+        let engine: Arc<dyn Engine> = amended_engine.clone();
         let (mut scan_result, mut gc_cursor) = scan_records(&*engine, &digest_key, gc_bounds, progress);
         if scan_result.report.read_failure.as_ref().is_some_and(|failure| failure.is_damage)
             && let Some(on_loss) = &mut on_loss
@@ -137,6 +140,7 @@ impl Store {
         let store = Store {
             entry_cache: EntryCache::new(entry_cache_bytes(engine.properties().cache_bytes)),
             engine,
+            amended_engine,
             digest_key,
             write_counters: StripedWriteCounters::new(),
             token_filter: TokenFilter::new(tokens),

@@ -19,7 +19,7 @@ use model::{DigestKey, Entry, Hlc, Key, compact, stored};
 use super::GcCursor;
 use crate::engine::RowKey;
 
-const DIGEST_BYTES: usize = 16;
+pub(super) const DIGEST_BYTES: usize = 16;
 /// The number of leading bytes that [`decode_header`] needs.
 pub(crate) const HEADER_BYTES: usize = DIGEST_BYTES + compact::HEADER_BYTES;
 /// The position of the entry in a record of format 1.
@@ -117,6 +117,11 @@ pub(crate) fn decode_header(record: &[u8]) -> Option<RecordHeader> {
     };
     let is_live = compact_header.map_or(gc_time.is_none(), compact::Header::is_live);
     Some(RecordHeader { digest: u128::from_be_bytes(*digest), gc_time, is_live })
+}
+
+/// Returns the newest timestamp in the header of a record of format 2.
+pub(crate) fn newest_timestamp(record: &[u8]) -> Option<Hlc> {
+    Some(compact::decode_header(record.get(DIGEST_BYTES..)?)?.newest)
 }
 
 /// Returns whether the header of a record shows that it has a value, and that nothing in it expires.

@@ -14,6 +14,7 @@ use std::thread;
 use merkle::{SketchPart, Tree, TreeBuilder};
 use model::{DigestKey, Entry, Key};
 
+use super::amended_engine::Amendments;
 use super::conflicts::{ConflictCounts, has_conflict};
 use super::token_filter::BloomFilter;
 use super::txn::{EntryState, IndexTimes};
@@ -391,6 +392,7 @@ impl Fingerprint {
 /// # Errors
 /// Returns an error if the engine cannot be read or a record is damaged.
 pub fn read_all(engine: &dyn Engine, digest_key: &DigestKey) -> Result<Vec<(Key, Entry)>, StoreError> {
+    let amendments = Amendments::read(engine)?;
     let mut rows = Vec::new();
     let mut first_error = None;
     engine.range(
@@ -400,7 +402,9 @@ pub fn read_all(engine: &dyn Engine, digest_key: &DigestKey) -> Result<Vec<(Key,
         ValuePart::Full,
         &mut |engine_key, value| {
             let row = record::decode_engine_key(engine_key).and_then(|(_, key)| {
-                let (_, entry) = record::decode(&key, value, digest_key)?;
+                let amendment = amendments.get(engine_key).filter(|amendment| amendment.applies_to(value));
+                let amended = amendment.map(|amendment| amendment.apply(value));
+                let (_, entry) = record::decode(&key, amended.as_deref().unwrap_or(value), digest_key)?;
                 Ok((key, entry))
             });
             match row {

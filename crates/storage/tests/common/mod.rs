@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use merkle::RangeDigest;
-use model::{Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId};
+use model::{Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling, Ttl, WriterId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use storage::{
@@ -33,7 +33,9 @@ pub fn key(text: impl AsRef<[u8]>) -> Key {
 }
 
 pub fn open_store(engine: Arc<dyn Engine>) -> Store {
-    Store::open(engine, DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap()
+    let store = Store::open(engine, DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap();
+    store.allow_amendments(Box::new(|| true));
+    store
 }
 
 /// Opens a store in recovery mode, accepting any data loss.
@@ -108,6 +110,18 @@ pub fn with_write(mut entry: Entry, dot: Dot, value: Option<&[u8]>) -> Entry {
     let context = entry.context().clone();
     entry.write(&context, dot, sibling);
     entry
+}
+
+/// Returns `entry` after a TTL update of all its siblings.
+pub fn with_ttl_update(mut entry: Entry, dot: Dot) -> Entry {
+    let ttl = Ttl { updated: dot.hlc, expiry: Expiry::at(Hlc::new(dot.hlc.millis() + (1 << 30), 0)) };
+    entry.set_ttls(&vec![ttl; entry.siblings().len()]);
+    entry.record_write(dot, Expiry::NEVER);
+    entry
+}
+
+pub fn update_ttl(store: &Store, key: &Key, dot: Dot) -> storage::UpdateOutcome {
+    store.update(key, |entry| Ok::<_, ()>(Some(with_ttl_update(entry, dot)))).unwrap()
 }
 
 /// Returns an entry with a single sibling, like one that another replica would send.

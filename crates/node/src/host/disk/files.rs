@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use command::exit::FatalError;
@@ -27,6 +28,8 @@ const MEMBER_FILE: &str = "member";
 /// This byte precedes the metadata in the `member` file from a start until a clean stop. A binary that would ignore the
 /// commit log takes it for an unknown format version, and refuses the directory.
 const OPEN_STORE_PREFIX: &[u8] = &[10];
+/// This byte takes its place from the store's first amendment until a conversion, for the binaries that would ignore amendments.
+const AMENDED_STORE_PREFIX: &[u8] = &[11];
 const RETIRED_MEMBER_FILE: &str = "member.retired";
 const DAMAGED_FILE: &str = "damaged";
 
@@ -44,11 +47,15 @@ pub(crate) fn create_only_private_files() {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
 
-/// Whether a store may have writes that are only in its commit log.
+/// Whether a store may have writes that are only in its commit log or in amendments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StoreUse {
     Open,
     Closed,
+    /// The store is about to get amendments. Only `Converted` ends this.
+    Amended,
+    /// The store is closed, and has only whole records.
+    Converted,
     /// Whatever the `member` file already states.
     Unchanged,
 }
@@ -61,13 +68,20 @@ pub(crate) enum StoreUse {
 pub(crate) fn update_member_file(dir: &DataDir, store_use: StoreUse) -> Result<(), String> {
     let path = dir.file_path(MEMBER_FILE);
     let Some(saved) = small_file::load(&path).map_err(|error| error.to_string())? else { return Ok(()) };
-    let (saved_meta, was_open) = (encoded_meta(&saved.bytes), saved.bytes.starts_with(OPEN_STORE_PREFIX));
-    let is_open = store_use == StoreUse::Open || (store_use == StoreUse::Unchanged && was_open);
-    if is_open == was_open && Meta::has_current_version(saved_meta) {
+    let (saved_prefix, saved_meta) = split_member_file(&saved.bytes);
+    let prefix = match store_use {
+        StoreUse::Amended => AMENDED_STORE_PREFIX,
+        StoreUse::Converted => &[],
+        _ if saved_prefix == AMENDED_STORE_PREFIX => saved_prefix,
+        StoreUse::Open => OPEN_STORE_PREFIX,
+        StoreUse::Closed => &[],
+        StoreUse::Unchanged => saved_prefix,
+    };
+    if prefix == saved_prefix && Meta::has_current_version(saved_meta) {
         return Ok(());
     }
     let meta = decode_meta(dir, &saved.bytes).map_err(|error| error.to_string())?.encode();
-    let bytes = [if is_open { OPEN_STORE_PREFIX } else { &[] }, &meta].concat();
+    let bytes = [prefix, &meta].concat();
     small_file::save_with_spare(&path, FILE_VERSION, &bytes).map_err(|error| error.to_string())?;
     log_format_change(saved_meta.first().copied(), meta.first().copied());
     Ok(())
@@ -80,7 +94,13 @@ pub(crate) fn read_member_meta(dir: &Path) -> Result<Option<Meta>, String> {
 }
 
 fn encoded_meta(member_file: &[u8]) -> &[u8] {
-    member_file.strip_prefix(OPEN_STORE_PREFIX).unwrap_or(member_file)
+    split_member_file(member_file).1
+}
+
+/// Returns the prefix of a `member` file, which may be empty, and the encoded metadata.
+fn split_member_file(bytes: &[u8]) -> (&[u8], &[u8]) {
+    let has_prefix = bytes.starts_with(OPEN_STORE_PREFIX) || bytes.starts_with(AMENDED_STORE_PREFIX);
+    bytes.split_at(has_prefix.into())
 }
 
 /// Logs that the format version, which is the first byte of the encoded metadata, has risen.
@@ -129,6 +149,8 @@ pub struct NodeFiles {
     is_new: bool,
     /// Serializes writes to the `member` file, and holds the format version of the last one.
     save_lock: Mutex<Option<u8>>,
+    /// Whether the `member` file has `AMENDED_STORE_PREFIX`. The metadata is loaded before it is saved.
+    is_store_amended: AtomicBool,
     /// The writer of the quarantine file, which is opened on first use.
     quarantine: Mutex<Option<QuarantineWriter>>,
     /// Unset if the operator has disabled the reserve.
@@ -156,6 +178,7 @@ impl NodeFiles {
             is_new: !dir.file_path(MEMBER_FILE).exists(),
             dir,
             save_lock: Mutex::new(None),
+            is_store_amended: AtomicBool::new(false),
             quarantine: Mutex::new(None),
             reserve: OnceLock::new(),
             retries_saves_until: None,
@@ -265,6 +288,9 @@ impl NodeFiles {
     pub fn load_meta(&self) -> Result<Option<Meta>, FatalError> {
         let path = self.dir.file_path(MEMBER_FILE);
         let saved = small_file::load(&path).map_err(|error| self.convert_read_error(error))?;
+        if saved.as_ref().is_some_and(|saved| saved.bytes.starts_with(AMENDED_STORE_PREFIX)) {
+            self.is_store_amended.store(true, Ordering::SeqCst);
+        }
         saved.map(|saved| decode_meta(&self.dir, &saved.bytes)).transpose()
     }
 
@@ -315,7 +341,12 @@ impl NodeFiles {
         if let Some(reserve) = self.reserve.get() {
             reserve.make_space_for(bytes.len() as u64);
         }
-        small_file::save_with_spare(&path, FILE_VERSION, &[OPEN_STORE_PREFIX, &bytes].concat())?;
+        let prefix = if self.is_store_amended.load(Ordering::SeqCst) {
+            AMENDED_STORE_PREFIX
+        } else {
+            OPEN_STORE_PREFIX
+        };
+        small_file::save_with_spare(&path, FILE_VERSION, &[prefix, &bytes].concat())?;
         *saved_version = bytes.first().copied();
         if !self.is_new {
             log_format_change(previous_version, *saved_version);
@@ -327,6 +358,21 @@ impl NodeFiles {
     pub(crate) fn set_store_use(&self, store_use: StoreUse) -> Result<(), String> {
         let _save_lock = self.save_lock.lock();
         update_member_file(&self.dir, store_use)
+    }
+
+    /// Shuts out the binaries that would ignore amendments, unless the `member` file is busy or cannot be written. Returns
+    /// whether they are shut out.
+    pub(crate) fn prepare_for_amendments(&self) -> bool {
+        if !self.is_store_amended.load(Ordering::SeqCst)
+            && let Some(_save_lock) = self.save_lock.try_lock()
+            && update_member_file(&self.dir, StoreUse::Amended).is_ok()
+        {
+            tracing::info!(
+                "the store now amends large values, so versions before 0.14 refuse it until it is converted"
+            );
+            self.is_store_amended.store(true, Ordering::SeqCst);
+        }
+        self.is_store_amended.load(Ordering::SeqCst)
     }
 
     /// Durably appends unreplicated values to the quarantine file, where an operator can inspect them. `bounds`

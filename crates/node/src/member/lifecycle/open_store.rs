@@ -92,6 +92,8 @@ impl Node {
                 result = opener.open();
             };
             opener.node_state.supervisor.add_store(opener.files.engine_dir(), &store);
+            let files = Arc::clone(&opener.files);
+            store.allow_amendments(Box::new(move || files.prepare_for_amendments()));
             disk_monitor::measure_and_limit_hints(&opener.node_state.supervisor);
             Ok(OpenedStore { store, meta: opener.meta, open_started_ms })
         });
