@@ -173,6 +173,10 @@ impl DataService for NodeService {
         listing::count(|| self.replica_for_read(), range).await
     }
 
+    async fn count_with_ttl(&self, range: KeyRange) -> Result<u64, ServiceError> {
+        listing::count_with_ttl(|| self.replica_for_read(), range).await
+    }
+
     async fn usage(&self, request: service::UsageRequest) -> Result<api::UsagePage, ServiceError> {
         usage::measure(self.replica_for_read()?, request).await
     }

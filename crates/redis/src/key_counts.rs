@@ -1,15 +1,13 @@
 //! Counts the keys of each database for `INFO`.
 //!
-//! The store has no counts by prefix, so counting reads through the keys. Monitors send `INFO` every second, and some
-//! clients send it on every connection. One task at a time therefore counts, and a result is reused for a time that
-//! grows with the work that it took.
+//! A count can read an index row for each key. Monitors send `INFO` every second, and some clients send it on every
+//! connection. One task at a time therefore counts, and a result is reused for a time that grows with the number of keys.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::{KeyRange, Show};
 use parking_lot::Mutex;
-use service::{Access, ListRequest, ListRow, Permission, Service, ServiceError, ServiceHandle};
+use service::{Access, Permission, Service, ServiceError, ServiceHandle};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -19,11 +17,9 @@ use crate::keyspace::count_keys;
 /// How long `INFO` waits for new counts before it reports the previous ones.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 const LIFETIME_MIN: Duration = Duration::from_millis(500);
-/// The lifetime that a count gains for each row of the key index, each record and each byte that it has read.
+/// The lifetime that a count gains for each key, and for each key with a TTL, whose header it has read.
 const MICROS_PER_KEY: u64 = 20;
-const MICROS_PER_RECORD: u64 = 1_000;
-const MICROS_PER_BYTE: u64 = 1;
-const PAGE_KEYS: usize = 256;
+const MICROS_PER_KEY_WITH_TTL: u64 = 200;
 
 #[derive(Clone, Copy)]
 struct Count {
@@ -115,25 +111,12 @@ async fn count_keys_with_ttl<S: Service>(
     access: &Access,
     database: &Database,
 ) -> Result<Count, ServiceError> {
-    let mut ranges: Vec<KeyRange> = database.sections(b"").into_iter().map(|section| section.range).collect();
-    let (mut count, mut lifetime_micros) = (0, 0);
-    while let Some(range) = ranges.pop() {
-        let request = ListRequest {
-            range: range.clone(),
-            reverse: false,
-            delimiter: Vec::new(),
-            show: Show::Heads,
-            limit: PAGE_KEYS,
-        };
-        let page = service.list(access, request).await?;
-        for row in page.rows {
-            let ListRow::Key(key, Some(item)) = row else { continue };
-            count += u64::from(item.expires_ms.is_some() && database.name(key.as_bytes()).is_some());
-            lifetime_micros += MICROS_PER_RECORD + item.size * MICROS_PER_BYTE;
+    let mut count = 0;
+    for section in database.sections(b"") {
+        // Most sections are empty, and need no pass through the expiry index.
+        if service.count(access, section.range.clone()).await? > 0 {
+            count += service.count_with_ttl(access, section.range).await?;
         }
-        ranges.extend(
-            page.next_page_key.map(|next| KeyRange { start: Some(next.as_bytes().to_vec()), ..range }),
-        );
     }
-    Ok(Count::new(count, lifetime_micros))
+    Ok(Count::new(count, count * MICROS_PER_KEY_WITH_TTL))
 }

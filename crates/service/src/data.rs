@@ -148,6 +148,12 @@ pub trait DataService {
     /// Same as [`Self::get`].
     fn count(&self, range: KeyRange) -> impl Future<Output = Result<u64, ServiceError>> + Send;
 
+    /// Estimates how many of those keys have a TTL. It reads the index rows of all keys that have one.
+    ///
+    /// # Errors
+    /// Same as [`Self::get`].
+    fn count_with_ttl(&self, range: KeyRange) -> impl Future<Output = Result<u64, ServiceError>> + Send;
+
     /// Returns one page of the keys and bytes under a prefix, without reserved keys.
     ///
     /// # Errors

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use storage::{
-    Batch, Engine, GcBounds, LIST_BYTES_MAX, ListingQuery, ListingRow, MemoryEngine, Space, Store,
+    Batch, CountStep, Engine, GcBounds, LIST_BYTES_MAX, ListingQuery, ListingRow, MemoryEngine, Space, Store,
 };
 
 use crate::common::slow_engine::slow_store;
@@ -145,6 +145,8 @@ proptest! {
             prop_assert_eq!(rows, list_model(&model, &query), "{:?} with page size {}", query, rows_max);
             let keys = list_model(&model, &ListingQuery { reverse: false, delimiter: Vec::new(), ..query.clone() });
             prop_assert_eq!(count(&store, &query), keys.len() as u64);
+            let ttl_count = keys.iter().filter(|(key_bytes, _)| model[key_bytes].is_some()).count() as u64;
+            prop_assert_eq!(store.count_keys_with_ttl(&query, None).unwrap(), CountStep { count: ttl_count, next: None });
             prop_assert_eq!(scan(&store, &query, 5 * rows_max), keys);
         }
     }

@@ -147,6 +147,27 @@ pub(crate) async fn count(
     }
 }
 
+/// Like [`count`], for the keys that have a TTL.
+pub(crate) async fn count_with_ttl(
+    replica_for_read: impl Fn() -> Result<Arc<Replica>, ServiceError>,
+    range: KeyRange,
+) -> Result<u64, ServiceError> {
+    let now = Hlc::end_of_millisecond(replica_for_read()?.now_for_expiry().now_ms);
+    let query = ListingQuery { now, ..to_listing_query(range) };
+    let (mut count, mut after) = (0, None::<Vec<u8>>);
+    loop {
+        let query = query.clone();
+        let read = move |replica: &Replica| replica.store.count_keys_with_ttl(&query, after.as_deref());
+        let step =
+            run_blocking(&replica_for_read()?, read).await?.map_err(|error| to_service_error(&error))?;
+        count += step.count;
+        after = step.next;
+        if after.is_none() {
+            return Ok(count);
+        }
+    }
+}
+
 pub(crate) fn to_listing_query(range: KeyRange) -> ListingQuery {
     let KeyRange { prefix, start, end } = range;
     ListingQuery { prefix, start, end, ..ListingQuery::default() }

@@ -230,6 +230,11 @@ impl<S: Service> ServiceHandle<S> {
         self.service.count(range).await.map_err(|error| access.redact_error(error))
     }
 
+    pub async fn count_with_ttl(&self, access: &Access, range: KeyRange) -> Result<u64, ServiceError> {
+        access.check_prefix(Read, &range.prefix)?;
+        self.service.count_with_ttl(range).await.map_err(|error| access.redact_error(error))
+    }
+
     pub async fn usage(
         &self,
         access: &Access,

@@ -25,7 +25,7 @@ const SEGMENTS_MAX: usize = 4_096;
 pub struct CountStep {
     /// The number of keys in the first part of the range.
     pub count: u64,
-    /// The [`ListingQuery::start`] of the next step, or `None` after the last one.
+    /// Where the next step continues, or `None` after the last one.
     pub next: Option<Vec<u8>>,
 }
 
@@ -159,6 +159,7 @@ fn bounds<'a>(start: &'a [u8], end: &'a [u8]) -> KeyRange<'a> {
 
 impl Store {
     /// Does one bounded step of counting the user keys that a listing would return. Only the bounds and the time of `query` apply.
+    /// [`CountStep::next`] is the [`ListingQuery::start`] of the next step.
     ///
     /// # Errors
     /// See [`Store::list`].

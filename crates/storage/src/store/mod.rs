@@ -41,7 +41,7 @@
 //! | `error` | the error types |
 //! | `snapshot`, `snapshot_page` | point-in-time snapshots, and reading all of their entries |
 //! | `bulk`, `list` | bulk reads of entries, and listings of live keys |
-//! | `key_counts`, `key_scan` | counts of live keys, and listings in the order of their tokens |
+//! | `key_counts`, `ttl_counts`, `key_scan` | counts of live keys, and listings in the order of their tokens |
 //! | `expired_keys` | the live keys that listings and counts must omit |
 //! | `key_index`, `key_buffer` | deferred writes to the key index, and its repair after a crash |
 //! | `key_order`, `deleted_keys` | reading the sizes and digests of a prefix, and the further index that this needs |
@@ -97,6 +97,7 @@ mod snapshot_page;
 mod tally;
 mod token_filter;
 mod transaction;
+mod ttl_counts;
 mod txn;
 mod update;
 mod write_counters;

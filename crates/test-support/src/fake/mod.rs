@@ -393,6 +393,10 @@ impl DataService for FakeService {
         Ok(self.live_keys_in(&range).len() as u64)
     }
 
+    async fn count_with_ttl(&self, _: KeyRange) -> Result<u64, ServiceError> {
+        Err(ServiceError::Internal { reason: "the fake service does not count TTLs".into() })
+    }
+
     async fn usage(&self, request: service::UsageRequest) -> Result<api::UsagePage, ServiceError> {
         self.start_call().await?;
         let mut page = api::UsagePage::default();
