@@ -110,7 +110,8 @@ impl Component {
                 out.put_slice(name);
                 out.put_slice(value);
             }
-            Self::Element(name) => return name.clone(),
+            // The name may be a slice of a much larger request.
+            Self::Element(name) => out.put_slice(name),
         }
         out.into()
     }
@@ -126,14 +127,19 @@ impl Component {
                 Self::CompactedTotal { cutoff: read_time(&mut rest)?, total: rest.try_get_i128().ok()? }
             }
             Kind::Field => {
-                let name_len = rest.try_get_u32().ok()? as usize;
-                let (name, value) = rest.split_at_checked(name_len)?;
+                let (name, value) = split_field(payload)?;
                 return Some(Self::Field { name: payload.slice_ref(name), value: payload.slice_ref(value) });
             }
             Kind::Element => return Some(Self::Element(payload.clone())),
         };
         rest.is_empty().then_some(component)
     }
+}
+
+/// Splits the payload of a field into its name and its value.
+pub(crate) fn split_field(mut payload: &[u8]) -> Option<(&[u8], &[u8])> {
+    let name_len = payload.try_get_u32().ok()? as usize;
+    payload.split_at_checked(name_len)
 }
 
 fn read_time(bytes: &mut &[u8]) -> Option<Hlc> {

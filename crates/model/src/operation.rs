@@ -1,5 +1,6 @@
 //! The operations that clients apply to counters, hashes, sets and TTLs, and their outcomes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -55,6 +56,25 @@ impl Operation {
     /// Returns whether the operation can change the key.
     pub fn is_write(&self) -> bool {
         self.action != Action::Read
+    }
+
+    /// Returns the names of the only fields or elements on which the outcome depends, or `None` if it depends on all.
+    pub fn inspected_names(&self) -> Option<BTreeSet<&[u8]>> {
+        if self.returns_previous || self.condition.inspects_name() {
+            return None;
+        }
+        Some(match &self.action {
+            Action::SetFields(fields) => fields.iter().map(|(name, _)| &name[..]).collect(),
+            Action::RemoveFields(names) | Action::AddElements(names) | Action::RemoveElements(names) => {
+                names.iter().map(|name| &name[..]).collect()
+            }
+            Action::Read
+            | Action::Replace { .. }
+            | Action::Delete
+            | Action::Increment { .. }
+            | Action::UpdateTtl(_)
+            | Action::ExtendTtl { .. } => BTreeSet::new(),
+        })
     }
 
     /// Returns whether the outcome contains the key's value or confirms a guess of it, so that the client needs the permission to read.
@@ -231,6 +251,13 @@ impl Condition {
             Self::ExpiresSooner(ttl) => remaining().is_some_and(|remaining| remaining < *ttl),
             Self::ExpiresLater(ttl) => remaining().is_some_and(|remaining| remaining > *ttl),
             Self::All(conditions) => conditions.iter().all(|condition| condition.is_met_by(value, now_ms)),
+        }
+    }
+
+    fn inspects_name(&self) -> bool {
+        match self {
+            Self::All(conditions) => conditions.iter().any(Self::inspects_name),
+            condition => matches!(condition, Self::FieldAbsent(_)),
         }
     }
 

@@ -9,6 +9,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, Serializer};
 
+use crate::component::split_field;
 use crate::{Component, Contribution, Dot, EntryError, Expiry, Hash, Hlc, Ttl, canonical};
 
 /// The meaning of a sibling's bytes. The numbers are part of every encoding.
@@ -200,14 +201,29 @@ impl Sibling {
         Component::decode(self.kind(), &self.value)
     }
 
+    /// Returns the name of a field or an element, without decoding the payload.
+    pub fn name(&self) -> Option<&[u8]> {
+        match self.kind() {
+            Kind::Field => Some(split_field(&self.value)?.0),
+            Kind::Element => Some(&self.value),
+            _ => None,
+        }
+    }
+
     /// Decodes the payload of a contribution, or returns `None` for any other kind.
     pub fn contribution(&self) -> Option<Contribution> {
+        if self.kind() != Kind::Contribution {
+            return None;
+        }
         let Component::Contribution(contribution) = self.component()? else { return None };
         Some(contribution)
     }
 
     /// Decodes the payload of a reset marker, or returns `None` for any other kind.
     pub fn reset_marker(&self) -> Option<Contribution> {
+        if self.kind() != Kind::ResetMarker {
+            return None;
+        }
         let Component::ResetMarker(marker) = self.component()? else { return None };
         Some(marker)
     }

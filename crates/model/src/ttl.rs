@@ -115,7 +115,18 @@ impl Entry {
     /// expires no later than a newer value whose TTL was updated after both were written. A reset marker lasts at
     /// least as long as the contributions that it affects.
     pub fn ttls(&self, adoption: TtlAdoption) -> Vec<Ttl> {
+        if let Some(ttl) = self.shared_ttl() {
+            return vec![ttl; self.siblings().len()];
+        }
         self.effective_ttls(self.adopted_ttls(adoption), adoption)
+    }
+
+    /// Returns the TTL of all siblings if they form one hash or set and agree on it, so that none adopts another.
+    fn shared_ttl(&self) -> Option<Ttl> {
+        let first =
+            self.siblings().first().filter(|first| matches!(first.kind(), Kind::Field | Kind::Element))?;
+        let is_alike = |sibling: &Sibling| (sibling.kind(), sibling.ttl()) == (first.kind(), first.ttl());
+        self.siblings().iter().all(is_alike).then_some(first.ttl())
     }
 
     fn effective_ttls(&self, mut ttls: Vec<Ttl>, adoption: TtlAdoption) -> Vec<Ttl> {
@@ -253,6 +264,9 @@ impl Entry {
     ///
     /// The cap on an older value is not stored, because it must end if the newer value is deleted.
     pub fn store_adopted_ttls(&mut self, adoption: TtlAdoption) -> (Vec<Ttl>, bool) {
+        if self.shared_ttl().is_some() {
+            return (self.ttls(adoption), false);
+        }
         let adopted = self.adopted_ttls(adoption);
         let is_changed = !self.siblings().iter().map(Sibling::ttl).eq(adopted.iter().copied());
         let effective = self.effective_ttls(adopted.clone(), adoption);

@@ -139,6 +139,16 @@ impl Value {
 impl Entry {
     /// Returns the values that have not expired at `time`, in ascending order of their dots.
     pub fn values_at(&self, time: Hlc, adoption: TtlAdoption) -> Vec<Value> {
+        self.partial_values_at(time, adoption, &|_| true)
+    }
+
+    /// Like [`Entry::values_at`], but the contents of a hash or set have only the wanted names. All else describes the whole value.
+    pub fn partial_values_at(
+        &self,
+        time: Hlc,
+        adoption: TtlAdoption,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Vec<Value> {
         if !self.has_components() && !self.may_adopt_ttls() {
             let unexpired = self.siblings().iter().filter(|sibling| !sibling.expiry().is_expired_at(time));
             return unexpired.map(|sibling| Value::from_plain((sibling, sibling.ttl()))).collect();
@@ -158,7 +168,9 @@ impl Entry {
         values.extend(assemble_string(base, counter));
         // The parts are in the order of their dots, so the newest value of a field is inserted last.
         let (mut fields, mut elements) = (BTreeMap::new(), BTreeSet::new());
-        for (sibling, _) in hash.iter().chain(&set) {
+        for (sibling, _) in
+            hash.iter().chain(&set).filter(|(sibling, _)| sibling.name().is_some_and(is_wanted))
+        {
             match sibling.component() {
                 Some(Component::Field { name, value }) => drop(fields.insert(name, value)),
                 component => elements.extend(component.and_then(Component::into_name)),
@@ -177,7 +189,7 @@ impl Entry {
     /// Returns the number of values that [`Entry::values_at`] returns. For plain siblings, it copies nothing.
     pub fn value_count_at(&self, time: Hlc, adoption: TtlAdoption) -> usize {
         match self.has_components() || self.may_adopt_ttls() {
-            true => self.values_at(time, adoption).len(),
+            true => self.partial_values_at(time, adoption, &|_| false).len(),
             false => self.siblings().iter().filter(|sibling| !sibling.expiry().is_expired_at(time)).count(),
         }
     }

@@ -179,6 +179,11 @@ impl Visibility {
         entry.values_at(Hlc::end_of_millisecond(self.now_ms), self.adoption)
     }
 
+    /// Like [`Self::values`], but a hash or set contains only the wanted names.
+    pub fn partial_values(self, entry: &Entry, is_wanted: &dyn Fn(&[u8]) -> bool) -> Vec<Value> {
+        entry.partial_values_at(Hlc::end_of_millisecond(self.now_ms), self.adoption, is_wanted)
+    }
+
     /// Returns the dots of the siblings that form `values`, in ascending order. These must be some of the
     /// [values](Self::values) of `entry`.
     pub fn dots_of(self, entry: &Entry, values: &[Value]) -> Vec<Dot> {

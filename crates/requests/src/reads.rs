@@ -97,6 +97,12 @@ impl ReadCoordinator {
         };
         ReadOutcome { siblings, sibling_count, client_context }
     }
+
+    /// Selects the winner for a read of one field or element, which gets no context token. A hash or set contains only that name.
+    pub fn select_part(&self, entry: &Entry, name: &[u8]) -> Option<ReadOutcome> {
+        let mut values = self.visibility.partial_values(entry, &|other| other == name);
+        Some(ReadOutcome { sibling_count: values.len(), siblings: vec![values.pop()?], client_context: None })
+    }
 }
 
 #[cfg(test)]

@@ -58,11 +58,16 @@ impl Replica {
         membership_hash: u64,
     ) -> Result<GetResponse, ServiceError> {
         let time = self.read_time(key, self.now_for_expiry());
-        let mut outcome = self.read_coordinator(time).select(entry, selection, membership_hash);
-        if let Some((part, winner)) = part.and_then(|part| Some((part, outcome.siblings.drain(..).next()?))) {
+        let coordinator = self.read_coordinator(time);
+        let outcome = if let Some(part) = part
+            && let Some(mut outcome) = coordinator.select_part(entry, part.name())
+            && let Some(winner) = outcome.siblings.pop()
+        {
             outcome.siblings.extend(narrow_to_part(winner, part)?);
-            outcome.client_context = None;
-        }
+            outcome
+        } else {
+            coordinator.select(entry, selection, membership_hash)
+        };
         Ok(GetResponse {
             siblings: outcome.siblings.into_iter().map(|value| to_sibling_data(value, time)).collect(),
             sibling_count: outcome.sibling_count,

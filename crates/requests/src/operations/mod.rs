@@ -77,7 +77,7 @@ pub struct EntryEditor<'a> {
 /// # Errors
 /// Returns an error if the key has another type than the operation requires.
 pub fn read(entry: &Entry, operation: &Operation, visibility: Visibility) -> Result<Outcome, OperationError> {
-    read_winner(visibility.values(entry).pop(), operation, visibility.now_ms)
+    read_winner(inspected_winner(entry, operation, visibility), operation, visibility.now_ms)
 }
 
 /// Like [`read`], for a key whose winning value at `now_ms` is known.
@@ -91,6 +91,12 @@ pub fn read_winner(
 ) -> Result<Outcome, OperationError> {
     let current = check_type(winner, operation)?;
     Ok(to_outcome(current.is_some().into(), current, operation, now_ms))
+}
+
+/// Returns the key's winning value. A hash or set has only the names that `operation` inspects.
+fn inspected_winner(entry: &Entry, operation: &Operation, visibility: Visibility) -> Option<Value> {
+    let names = operation.inspected_names();
+    visibility.partial_values(entry, &|name| names.as_ref().is_none_or(|names| names.contains(name))).pop()
 }
 
 fn check_type(current: Option<Value>, operation: &Operation) -> Result<Option<Value>, OperationError> {
@@ -116,7 +122,7 @@ impl EntryEditor<'_> {
     /// # Errors
     /// Returns an error, and leaves `entry` unchanged, if the operation fails.
     pub fn apply(&self, entry: &mut Entry, operation: &Operation) -> Result<Outcome, OperationError> {
-        let current = check_type(self.visibility().values(entry).pop(), operation)?;
+        let current = check_type(inspected_winner(entry, operation, self.visibility()), operation)?;
         if !operation.condition.is_met_by(current.as_ref(), self.now_ms) {
             return Ok(to_outcome(0, current, operation, self.now_ms));
         }
@@ -138,7 +144,17 @@ impl EntryEditor<'_> {
     /// Completes a write that is not a removal, and checks it against the limits. A merge can exceed the limits on
     /// components, so the result may be as large as any of the `sources` from which it was built.
     pub(crate) fn finish_addition(&self, entry: Entry, sources: &[&Entry]) -> Result<Entry, OperationError> {
-        let (count, bytes) = self.component_size(&entry);
+        let payload_bytes: usize = entry.siblings().iter().map(|sibling| sibling.value().len()).sum();
+        if entry.siblings().len() > COMPONENTS_MAX || payload_bytes > self.limits.value_bytes_max {
+            self.check_component_limits(&entry, sources)?;
+        }
+        let entry = coordinator::compact_context(entry, self.snapshot.watermark, self.limits);
+        coordinator::check_writer_limit(&entry, self.limits)?;
+        Ok(entry)
+    }
+
+    fn check_component_limits(&self, entry: &Entry, sources: &[&Entry]) -> Result<(), OperationError> {
+        let (count, bytes) = self.component_size(entry);
         let source_sizes = || sources.iter().map(|source| self.component_size(source));
         if count > COMPONENTS_MAX && source_sizes().all(|(source_count, _)| count > source_count) {
             return Err(WriteLimitError::TooManyComponents.into());
@@ -147,9 +163,7 @@ impl EntryEditor<'_> {
         {
             return Err(WriteLimitError::ValueTooLarge { bytes, max: self.limits.value_bytes_max }.into());
         }
-        let entry = coordinator::compact_context(entry, self.snapshot.watermark, self.limits);
-        coordinator::check_writer_limit(&entry, self.limits)?;
-        Ok(entry)
+        Ok(())
     }
 
     /// Returns the number of components, and the total size of the names and values among them. Concurrent writes of one
@@ -197,11 +211,11 @@ impl EntryEditor<'_> {
                 current.map_or(Ok(0), |value| self.extend_ttl(entry, value, *by_ms, *may_delete).map(|()| 1))
             }
             Action::SetFields(fields) => {
-                let components = fields.iter().map(|(name, value)| (name, to_field((name, value))));
+                let components = fields.iter().map(|(name, value)| (&name[..], to_field((name, value))));
                 self.add_components(entry, current, ValueType::Hash, components.collect())
             }
             Action::AddElements(names) => {
-                let components = names.iter().map(|name| (name, Component::Element(name.clone())));
+                let components = names.iter().map(|name| (&name[..], Component::Element(name.clone())));
                 self.add_components(entry, current, ValueType::Set, components.collect())
             }
             Action::RemoveFields(names) => self.remove_components(entry, current, ValueType::Hash, names),
@@ -336,7 +350,7 @@ impl EntryEditor<'_> {
         entry: &mut Entry,
         current: Option<&Value>,
         value_type: ValueType,
-        components: BTreeMap<&Bytes, Component>,
+        components: BTreeMap<&[u8], Component>,
     ) -> Result<i64, OperationError> {
         if components.len() > COMPONENTS_MAX {
             return Err(WriteLimitError::TooManyComponents.into());
@@ -344,7 +358,7 @@ impl EntryEditor<'_> {
         let ttl = self.inherited_ttl(entry, current)?;
         self.prepare(entry, value_type)?;
         entry.remove_siblings(|sibling| {
-            name_of(sibling, value_type).is_some_and(|name| components.contains_key(&name))
+            name_of(sibling, value_type).is_some_and(|name| components.contains_key(name))
         });
         if !self.is_enabled(Rule::SiblingPerField) {
             self.rewrite(entry, |sibling| name_of(sibling, value_type).is_some(), Sibling::ttl)?;
@@ -361,11 +375,12 @@ impl EntryEditor<'_> {
         value_type: ValueType,
         names: &[Bytes],
     ) -> Result<i64, OperationError> {
-        let names: BTreeSet<&Bytes> = names.iter().filter(|name| has_name(current, name)).collect();
+        let names: BTreeSet<&[u8]> =
+            names.iter().map(|name| &name[..]).filter(|name| has_name(current, name)).collect();
         if !names.is_empty() {
             self.prepare(entry, value_type)?;
             entry.remove_siblings(|sibling| {
-                name_of(sibling, value_type).is_some_and(|name| names.contains(&name))
+                name_of(sibling, value_type).is_some_and(|name| names.contains(name))
             });
             self.record_removal(entry)?;
         }
@@ -378,8 +393,8 @@ fn to_field((name, value): (&Bytes, &Bytes)) -> Component {
 }
 
 /// Returns the name of a sibling if it is a field or an element of a value with the given type.
-fn name_of(sibling: &Sibling, value_type: ValueType) -> Option<Bytes> {
-    sibling.component().filter(|component| component.kind().value_type() == value_type)?.into_name()
+fn name_of(sibling: &Sibling, value_type: ValueType) -> Option<&[u8]> {
+    sibling.name().filter(|_| sibling.kind().value_type() == value_type)
 }
 
 fn has_name(value: Option<&Value>, name: &[u8]) -> bool {

@@ -320,7 +320,7 @@ impl ActiveMember {
         }
         let time = self.replica.now_for_expiry();
         let visibility = self.replica.visibility_at(time);
-        let values = visibility.values(entry);
+        let values = visibility.partial_values(entry, &|_| false);
         // Only an increment returns its value.
         let context = match values.last() {
             Some(counter) if matches!(request.operation.action, Action::Increment { .. }) => {
