@@ -10,6 +10,7 @@ use axum::http::Request;
 use bytes::Bytes;
 use command::cluster::NodeSlot;
 use h2::client::SendRequest;
+use h2::{RecvStream, SendStream};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
@@ -19,7 +20,9 @@ use crate::system::{
 };
 
 /// The length of the compression flag and the size that precede a gRPC message.
-const GRPC_PREFIX_BYTES: usize = 5;
+pub const GRPC_PREFIX_BYTES: usize = 5;
+/// The flow-control window. gRPC libraries enlarge theirs to this size, so that a large response does not stall.
+const WINDOW_BYTES: u32 = 16 << 20;
 
 pub struct Etcd {
     version: String,
@@ -116,11 +119,7 @@ impl System for Etcd {
     }
 
     async fn connect(&self, slot: &NodeSlot, _: Acks) -> io::Result<GrpcClient> {
-        let stream = TcpStream::connect(slot.client_address).await?;
-        stream.set_nodelay(true)?;
-        let (sender, connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
-        tokio::task::spawn_local(connection);
-        Ok(GrpcClient { sender, service_url: format!("http://{}/etcdserverpb.KV/", slot.client_address) })
+        GrpcClient::connect(slot).await
     }
 
     async fn connect_for_cas(&self, slot: &NodeSlot) -> io::Result<GrpcClient> {
@@ -130,33 +129,65 @@ impl System for Etcd {
 
 pub struct GrpcClient {
     sender: SendRequest<Bytes>,
-    service_url: String,
+    url: String,
+}
+
+/// Returns a gRPC message, which starts with a compression flag and a 4-byte length.
+pub fn grpc_frame(message: &[u8]) -> Bytes {
+    [&[0], &(message.len() as u32).to_be_bytes()[..], message].concat().into()
+}
+
+/// Returns the next part of a response, or `None` at its end.
+pub async fn receive_data(body: &mut RecvStream) -> Result<Option<Bytes>, h2::Error> {
+    let Some(data) = body.data().await.transpose()? else { return Ok(None) };
+    body.flow_control().release_capacity(data.len())?;
+    Ok(Some(data))
 }
 
 impl GrpcClient {
-    /// Makes a unary gRPC call and returns the response body.
-    async fn call(&mut self, method: &str, message: &[u8]) -> io::Result<Vec<u8>> {
-        self.round_trip(method, message)
-            .await
-            .map_err(io::Error::other)?
-            .ok_or_else(|| io::Error::other(format!("etcd refused a {method}")))
+    pub async fn connect(slot: &NodeSlot) -> io::Result<Self> {
+        let stream = TcpStream::connect(slot.client_address).await?;
+        stream.set_nodelay(true)?;
+        let mut builder = h2::client::Builder::new();
+        builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
+        let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
+        tokio::task::spawn_local(connection);
+        Ok(Self { sender, url: slot.url() })
     }
 
-    async fn round_trip(&mut self, method: &str, message: &[u8]) -> Result<Option<Vec<u8>>, h2::Error> {
-        let request = Request::post(format!("{}{method}", self.service_url))
+    /// Calls a method of the key-value service and returns the response body.
+    async fn call(&mut self, method: &str, message: &[u8]) -> io::Result<Vec<u8>> {
+        self.call_path(&format!("etcdserverpb.KV/{method}"), message).await
+    }
+
+    /// Makes a unary gRPC call and returns the response body.
+    pub async fn call_path(&mut self, path: &str, message: &[u8]) -> io::Result<Vec<u8>> {
+        self.round_trip(path, message)
+            .await
+            .map_err(io::Error::other)?
+            .ok_or_else(|| io::Error::other(format!("etcd refused {path}")))
+    }
+
+    /// Starts a call with its first message, and waits for the start of the response.
+    pub async fn open(
+        &self,
+        path: &str,
+        message: &[u8],
+        is_unary: bool,
+    ) -> Result<(SendStream<Bytes>, RecvStream), h2::Error> {
+        let request = Request::post(format!("{}/{path}", self.url))
             .header("content-type", "application/grpc")
             .header("te", "trailers");
         let mut sender = self.sender.clone().ready().await?;
         let (response, mut body) = sender.send_request(request.body(()).unwrap(), false)?;
-        // A gRPC message starts with a compression flag and a 4-byte length.
-        let mut frame = vec![0];
-        frame.extend_from_slice(&(message.len() as u32).to_be_bytes());
-        frame.extend_from_slice(message);
-        body.send_data(frame.into(), true)?;
-        let (mut response_body, mut buffer) = (response.await?.into_body(), Vec::new());
-        while let Some(data) = response_body.data().await {
-            let data = data?;
-            response_body.flow_control().release_capacity(data.len())?;
+        body.send_data(grpc_frame(message), is_unary)?;
+        Ok((body, response.await?.into_body()))
+    }
+
+    async fn round_trip(&mut self, path: &str, message: &[u8]) -> Result<Option<Vec<u8>>, h2::Error> {
+        let (_, mut response_body) = self.open(path, message, true).await?;
+        let mut buffer = Vec::new();
+        while let Some(data) = receive_data(&mut response_body).await? {
             buffer.extend_from_slice(&data);
         }
         let trailers = response_body.trailers().await?;

@@ -27,14 +27,14 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use etcd_adapter::Etcd;
-use mangrove_adapter::Mangrove;
+use mangrove_adapter::{Mangrove, Settings};
 use nats_adapter::Nats;
 use options::Options;
 use replica_fault::ReplicaFault;
 use steps::Measurement;
 use steps::conditions::{self, Conditions};
 use steps::durable_writes::{self, DurableWrites};
-use system::{Durability, System};
+use system::{Durability, System, block_on};
 use table::Table;
 
 fn main() -> ExitCode {
@@ -53,7 +53,12 @@ fn main() -> ExitCode {
     let binary = options.binary.clone().unwrap_or_else(|| std::env::current_exe().unwrap());
     let mut engines = Vec::new();
     for binary in [&binary].into_iter().chain(&options.baseline) {
-        match Mangrove::for_each_engine(binary, &options) {
+        let settings = Settings {
+            round_trip_ms: options.round_trip_ms,
+            has_slow_disk: options.fault == Some(ReplicaFault::SlowDisk),
+            is_baseline: options.baseline.as_ref() == Some(binary),
+        };
+        match Mangrove::for_each_engine(binary, settings) {
             Ok(found) => engines.extend(found),
             Err(error) => {
                 eprintln!("cluster: cannot run {}: {error}", binary.display());
@@ -119,11 +124,6 @@ fn take_turns<M: Measurement>(
         }
     }
     Ok(systems)
-}
-
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(tokio::task::LocalSet::new().run_until(future))
 }
 
 fn compare(engines: Vec<Mangrove>, options: &Options) -> Table {

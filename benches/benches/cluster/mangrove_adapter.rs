@@ -10,9 +10,16 @@ use command::cluster::NodeSlot;
 use serde_json::{Value, json};
 
 use crate::mangrove_cas::HttpCasClient;
-use crate::options::Options;
-use crate::replica_fault::{ReplicaFault, with_slow_disk};
+use crate::replica_fault::with_slow_disk;
 use crate::system::{Acks, Client, Durability, System, Target, request_json};
+
+#[derive(Clone, Copy, Default)]
+pub struct Settings {
+    pub round_trip_ms: u64,
+    pub has_slow_disk: bool,
+    /// Whether the binary is another version, against which the first is compared.
+    pub is_baseline: bool,
+}
 
 pub struct Mangrove {
     binary: PathBuf,
@@ -27,7 +34,7 @@ pub struct Mangrove {
 
 impl Mangrove {
     /// Returns one adapter for each engine listed in `mangrove serve --help`.
-    pub fn for_each_engine(binary: &Path, options: &Options) -> io::Result<Vec<Mangrove>> {
+    pub fn for_each_engine(binary: &Path, settings: Settings) -> io::Result<Vec<Mangrove>> {
         let version = Command::new(binary).arg("--version").output()?;
         let version = String::from_utf8_lossy(&version.stdout);
         let version = version.split_whitespace().nth(1).unwrap_or_default();
@@ -40,10 +47,10 @@ impl Mangrove {
                 binary: binary.to_owned(),
                 version: version.to_owned(),
                 engine,
-                round_trip_ms: options.round_trip_ms,
-                has_slow_disk: options.fault == Some(ReplicaFault::SlowDisk),
+                round_trip_ms: settings.round_trip_ms,
+                has_slow_disk: settings.has_slow_disk,
                 // A baseline may have another default.
-                majority_query: if options.baseline.as_deref() == Some(binary) { "?w=quorum" } else { "" },
+                majority_query: if settings.is_baseline { "?w=quorum" } else { "" },
             })
             .collect())
     }

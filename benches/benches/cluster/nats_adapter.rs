@@ -75,10 +75,14 @@ impl System for Nats {
         let routes: Vec<String> = slots.iter().map(|slot| format!("nats://{}", slot.peer_address)).collect();
         let routes = routes.join(", ");
         let sync_setting = if durability == Durability::Fsync { "sync_interval: always" } else { "" };
+        // JetStream does not start in a cluster of one node.
+        let cluster = match slots.len() {
+            1 => String::new(),
+            _ => format!("cluster {{\n  name: bench\n  listen: {peers}\n  routes: [{routes}]\n}}\n"),
+        };
         let config = format!(
             "server_name: {name}\nlisten: {clients}\nhttp: {monitoring_address}\n\
-             jetstream {{\n  store_dir: \"{}\"\n  {sync_setting}\n}}\n\
-             cluster {{\n  name: bench\n  listen: {peers}\n  routes: [{routes}]\n}}\n",
+             jetstream {{\n  store_dir: \"{}\"\n  {sync_setting}\n}}\n{cluster}",
             dir.display()
         );
         let file = dir.with_extension("conf");
@@ -131,6 +135,23 @@ impl System for Nats {
     }
 
     async fn connect(&self, slot: &NodeSlot, _: Acks) -> io::Result<NatsClient> {
+        NatsClient::connect(slot).await
+    }
+
+    async fn connect_for_cas(&self, slot: &NodeSlot) -> io::Result<NatsClient> {
+        self.connect(slot, Acks::Majority).await
+    }
+}
+
+pub struct NatsClient {
+    pub stream: BufReader<TcpStream>,
+    pub inbox: String,
+    monitoring_address: std::net::SocketAddr,
+    line: String,
+}
+
+impl NatsClient {
+    pub async fn connect(slot: &NodeSlot) -> io::Result<Self> {
         let stream = TcpStream::connect(slot.client_address).await?;
         stream.set_nodelay(true)?;
         let inbox = format!("_INBOX.{}", stream.local_addr()?.port());
@@ -148,19 +169,6 @@ impl System for Nats {
         Ok(client)
     }
 
-    async fn connect_for_cas(&self, slot: &NodeSlot) -> io::Result<NatsClient> {
-        self.connect(slot, Acks::Majority).await
-    }
-}
-
-pub struct NatsClient {
-    stream: BufReader<TcpStream>,
-    inbox: String,
-    monitoring_address: std::net::SocketAddr,
-    line: String,
-}
-
-impl NatsClient {
     /// Publishes a message and returns the reply, including its headers. `headers` may be empty.
     async fn round_trip(&mut self, subject: &str, headers: &str, message: &[u8]) -> io::Result<Vec<u8>> {
         let total_bytes = headers.len() + message.len();
@@ -192,7 +200,7 @@ impl NatsClient {
     }
 
     /// Publishes a message and parses the reply as JSON.
-    async fn request(&mut self, subject: &str, headers: &str, message: &[u8]) -> io::Result<Value> {
+    pub async fn request(&mut self, subject: &str, headers: &str, message: &[u8]) -> io::Result<Value> {
         let payload = self.round_trip(subject, headers, message).await?;
         let response: Value = serde_json::from_slice(&payload).map_err(|_| {
             io::Error::other(format!("unexpected NATS reply {:?}", String::from_utf8_lossy(&payload)))

@@ -1,4 +1,4 @@
-//! Creates the three-node cluster of the system under test, and measures its CPU, memory and disk usage.
+//! Creates the cluster of the system under test, and measures its CPU, memory and disk usage.
 
 use std::fs::File;
 use std::io;
@@ -10,12 +10,29 @@ use command::cluster::{ClusterError, LocalCluster};
 use command::usage::{self, CpuSample};
 use rustix::fs::SeekFrom;
 use tempfile::TempDir;
+use tokio::time::timeout;
 
 pub const NODES: usize = 3;
+/// The time limit for one bootstrap attempt. A request may hang until the nodes have discovered each other.
+pub const BOOTSTRAP_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub fn create_cluster() -> io::Result<LocalCluster> {
+pub fn create_cluster(node_count: usize) -> io::Result<LocalCluster> {
     let temp_dir = tempfile::Builder::new().prefix("mangrove-cluster-").tempdir()?;
-    LocalCluster::temporary(NODES, temp_dir).map_err(to_io_error)
+    LocalCluster::temporary(node_count, temp_dir).map_err(to_io_error)
+}
+
+/// Repeats `attempt` until it succeeds. Fails if a node exits, or after three minutes.
+pub async fn wait_until_ready(
+    nodes: &mut LocalCluster,
+    attempt: impl AsyncFn() -> io::Result<()>,
+) -> io::Result<()> {
+    const READY_TIMEOUT: Duration = Duration::from_secs(180);
+    const POLL_INTERVAL: Duration = Duration::from_millis(10);
+    let is_ready = async || matches!(timeout(BOOTSTRAP_REQUEST_TIMEOUT, attempt()).await, Ok(Ok(())));
+    if !nodes.wait_until(READY_TIMEOUT, POLL_INTERVAL, is_ready).await.map_err(to_io_error)? {
+        return Err(io::Error::other(format!("timeout after {READY_TIMEOUT:?}: the cluster is not ready")));
+    }
+    Ok(())
 }
 
 /// Converts a cluster error. An exit is described by the node's whole last log line, because the logs of etcd

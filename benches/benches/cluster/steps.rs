@@ -11,18 +11,16 @@ use std::time::{Duration, Instant};
 use bench::bench::stats::Samples;
 use command::cluster::{LocalCluster, NodeCommand};
 use command::usage::loopback_bytes;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::load::write_rows;
-use crate::nodes::{NODES, create_cluster, resident_bytes, to_io_error};
+use crate::nodes::{NODES, create_cluster, resident_bytes, to_io_error, wait_until_ready};
 use crate::options::{Options, Step};
 use crate::system::{Acks, Client, Durability, System, Target};
 use crate::table::{Column, Metric};
 
 /// The time limit for every wait in this module. A wait for data gets another millisecond for each row.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
-/// The time limit for one bootstrap attempt.
-const BOOTSTRAP_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The spacing of row numbers between write rate runs, which keeps their keys distinct from all other rows.
 const RATE_ROWS_OFFSET: u64 = 1 << 32;
 /// The interval between polls of a starting or recovering node.
@@ -95,7 +93,7 @@ async fn with_cluster<'a, S: System, T>(
     work: impl AsyncFnOnce(&mut Cluster<'a, S>) -> io::Result<T>,
 ) -> io::Result<T> {
     let data_timeout = WAIT_TIMEOUT + Duration::from_millis(options.rows + options.missed_rows());
-    let mut cluster = Cluster { system, nodes: create_cluster()?, durability, leader: 0, data_timeout };
+    let mut cluster = Cluster { system, nodes: create_cluster(NODES)?, durability, leader: 0, data_timeout };
     let result = match cluster.bootstrap().await {
         Ok(()) => work(&mut cluster).await,
         Err(error) => Err(error),
@@ -120,14 +118,7 @@ impl<S: System> Cluster<'_, S> {
             self.start_node(node)?;
         }
         let (system, slots) = (self.system, self.nodes.slots().to_vec());
-        // A request may hang until the nodes have discovered each other.
-        let is_ready =
-            async || matches!(timeout(BOOTSTRAP_REQUEST_TIMEOUT, system.bootstrap(&slots)).await, Ok(Ok(())));
-        if !self.nodes.wait_until(WAIT_TIMEOUT, POLL_INTERVAL, is_ready).await.map_err(to_io_error)? {
-            return Err(io::Error::other(format!(
-                "timeout after {WAIT_TIMEOUT:?}: the cluster is not ready"
-            )));
-        }
+        wait_until_ready(&mut self.nodes, async || system.bootstrap(&slots).await).await?;
         self.leader = system.find_leader(&slots).await?;
         Ok(())
     }

@@ -159,6 +159,12 @@ pub trait CasClient {
     ) -> io::Result<CasOutcome<Self::Version>>;
 }
 
+/// Runs a future on this thread, in a runtime that allows the local tasks of the adapters.
+pub fn block_on<T>(future: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(tokio::task::LocalSet::new().run_until(future))
+}
+
 /// Sends a POST with a JSON `body`, or a GET if `body` is `None`, and returns the JSON response. Each call
 /// opens a new connection, so this is not suitable for measuring throughput.
 pub async fn request_json(address: SocketAddr, path: &str, body: Option<Value>) -> io::Result<Value> {

@@ -13,7 +13,8 @@ use bench::bench::stats::Samples;
 use clap::ValueEnum;
 use tokio::time::timeout;
 
-use super::{BOOTSTRAP_REQUEST_TIMEOUT, Cluster, Measurement};
+use super::{Cluster, Measurement};
+use crate::nodes::BOOTSTRAP_REQUEST_TIMEOUT;
 use crate::options::{Options, Part};
 use crate::samples::sample_line;
 use crate::system::{CasClient, Freshness, System};
