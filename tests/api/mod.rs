@@ -19,6 +19,7 @@ mod shares;
 mod types;
 mod unread_siblings;
 mod watch;
+mod watch_renewals;
 mod watch_snapshots;
 pub(crate) mod write_groups;
 mod write_reads;

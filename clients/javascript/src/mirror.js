@@ -48,7 +48,7 @@ export class Mirror {
     const defaults = options.defaults ?? {};
     this.#defaults = new Map(Symbol.iterator in defaults ? defaults : Object.entries(defaults));
     this.#values = new Map(this.#defaults);
-    this.#watch = new Watch(transport, prefix, true, false);
+    this.#watch = new Watch(transport, prefix, true, true);
     this.#options = options;
     this.#name = `mirror of "${encodeKey(prefix)}"`;
     this.#logger = transport.logger;

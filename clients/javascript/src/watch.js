@@ -4,7 +4,7 @@
 /** @import { Route } from "./exchange.js" */
 /** @import { Reply } from "./fetch.js" */
 /** @import { Transport } from "./transport.js" */
-import { connectionError, UnavailableError } from "./errors.js";
+import { connectionError, RejectedError, UnavailableError } from "./errors.js";
 import { backoff, now, onAbort, sleep, TimeoutError } from "./time.js";
 import { decodeKey, MESSAGE_BYTES_MAX, parseEntry, readChunks, target } from "./wire.js";
 
@@ -53,6 +53,7 @@ export class Watch {
   #transport;
   #target;
   #initial;
+  #isMirror;
   #lastId = "";
   #closed = new AbortController();
   /** @type {{response: Reply, route: Route, clock: StreamClock} | undefined} */
@@ -63,17 +64,18 @@ export class Watch {
    * @param {Transport} transport
    * @param {api.Key} prefix
    * @param {boolean} initial
-   * @param {boolean} metadata A mirror asks for none, so that it loads in fewer round trips.
+   * @param {boolean} isMirror A mirror asks for no renewals, and for no metadata so that it loads in fewer round trips.
    */
-  constructor(transport, prefix, initial, metadata = true) {
+  constructor(transport, prefix, initial, isMirror = false) {
     this.#transport = transport;
     this.#initial = initial;
+    this.#isMirror = isMirror;
     this.#target = target("/v1/watch", {
       prefix,
       values: "text",
       heartbeat: "1s",
       initial: initial ? "true" : undefined,
-      metadata: metadata ? undefined : "false",
+      metadata: isMirror ? "false" : undefined,
     });
     this.#detach = onAbort(transport.closed, () => this.close());
   }
@@ -84,8 +86,22 @@ export class Watch {
 
   /** @param {import("./transport.js").Limits} limits */
   async connect(limits = {}) {
+    try {
+      return await this.#open(this.#target + (this.#isMirror ? "&renewals=false" : ""), limits);
+    } catch (error) {
+      // A node of an older release cannot omit renewals.
+      if (!(this.#isMirror && error instanceof RejectedError && error.type === "unknown-parameter")) throw error;
+      return this.#open(this.#target, limits);
+    }
+  }
+
+  /**
+   * @param {string} path
+   * @param {import("./transport.js").Limits} limits
+   */
+  async #open(path, limits) {
     const headers = { "Last-Event-ID": this.#lastId || undefined };
-    const request = { method: "GET", target: this.#target, headers, read: checkEventStream, repeatable: true };
+    const request = { method: "GET", target: path, headers, read: checkEventStream, repeatable: true };
     const stop = this.#closed.signal;
     const { result, route, sentAt } = await this.#transport.send({ ...request, isStream: true }, { ...limits, stop });
     this.#connection = { response: result, route, clock: new StreamClock(sentAt) };

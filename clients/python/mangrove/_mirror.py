@@ -102,7 +102,7 @@ class BaseMirror(Mapping[str, V]):
         pass
 
     def _create_stream(self) -> EventStream:
-        return EventStream(self._transport, self._prefix, initial=True, metadata=False)
+        return EventStream(self._transport, self._prefix, initial=True, is_mirror=True)
 
     async def _load(self, timeout: float) -> None:
         has_defaults = self._options.defaults is not None

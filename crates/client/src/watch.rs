@@ -137,7 +137,7 @@ pub(crate) struct Watcher {
     /// The start of the last connection, until the next attempt.
     connected_at: Option<Instant>,
     idle_timeout: Duration,
-    has_metadata: bool,
+    is_mirror: bool,
     has_snapshots: bool,
     is_in_snapshot: bool,
 }
@@ -236,16 +236,17 @@ impl Watcher {
             backoff: Duration::ZERO,
             connected_at: None,
             idle_timeout: heartbeat.saturating_mul(3).max(IDLE_TIMEOUT_MIN),
-            has_metadata: true,
+            is_mirror: false,
             has_snapshots: options.initial,
             is_in_snapshot: false,
         }
     }
 
-    /// Asks only for keys and values, which load in fewer round trips. The other fields of each [`Listed`] are then empty.
-    pub fn without_metadata(mut self) -> Self {
+    /// Asks only for keys and values, which load in fewer round trips, and for no renewals. The other fields of each
+    /// [`Listed`] are then empty.
+    pub fn for_mirror(mut self) -> Self {
         self.path_and_query.push_str("&metadata=false");
-        self.has_metadata = false;
+        self.is_mirror = true;
         self
     }
 
@@ -293,12 +294,22 @@ impl Watcher {
 
     /// Opens the event stream on the first endpoint that responds, resuming after `last_event_id`.
     async fn connect(&mut self) -> Result<(), Error> {
-        let mut request = PreparedRequest::new(Method::GET, self.path_and_query.clone());
-        if let Some(last_event_id) = &self.last_event_id {
-            request = request.header("last-event-id", last_event_id)?;
-        }
+        let open = async |parameters: &str| {
+            let mut request =
+                PreparedRequest::new(Method::GET, format!("{}{parameters}", self.path_and_query));
+            if let Some(last_event_id) = &self.last_event_id {
+                request = request.header("last-event-id", last_event_id)?;
+            }
+            self.client.open_stream(&request, self.idle_timeout, REQUEST_TIMEOUT).await
+        };
         let (client, attempt, response) =
-            self.client.open_stream(&request, self.idle_timeout, REQUEST_TIMEOUT).await?;
+            match open(if self.is_mirror { "&renewals=false" } else { "" }).await {
+                // A node of an older release cannot omit renewals.
+                Err(Error::Problem(problem)) if self.is_mirror && problem.slug() == "unknown-parameter" => {
+                    open("").await?
+                }
+                result => result?,
+            };
         self.client = client;
         self.clock = StreamClock::new(response.requested_at);
         let (client, was_refused) = (self.client.clone(), !self.client.connections.chooser.is_falling_back());
@@ -372,7 +383,7 @@ impl Watcher {
         }
         let Some(data) = event.data else { return Ok(()) };
         let change = match event.name.as_str() {
-            "put" if !self.has_metadata => {
+            "put" if self.is_mirror => {
                 let KeyContent { key, content } = parse_json(&data)?;
                 Change::Put { listed: listed_without_metadata(key), value: content.value }
             }

@@ -24,6 +24,9 @@ pub struct WatchRequest {
     pub resume_after: Option<EventId>,
     /// Whether the watch sends a *snapshot*, the current value of every key, whenever it cannot continue from an event.
     pub sends_snapshots: bool,
+    /// Whether the watch may omit a change after which an expiring key has the value and the content type that it has last
+    /// sent. This needs snapshots, because a client that lists the keys itself may have seen another value.
+    pub omits_renewals: bool,
     /// The time between heartbeats, if the client has chosen one.
     pub heartbeat_interval: Option<Duration>,
 }

@@ -41,7 +41,7 @@ pub(super) async fn start<V: Clone + Send + Sync + 'static>(
 ) -> Result<watch::Receiver<View<V>>, Error> {
     let subscription =
         WatchOptions { values: true, after: None, initial: true, heartbeat: Some(HEARTBEAT_INTERVAL) };
-    let watcher = Watcher::new(client, prefix, subscription).without_metadata();
+    let watcher = Watcher::new(client, prefix, subscription).for_mirror();
     let state = State::default();
     let view = watch::Sender::new(View {
         values: Arc::new(options.defaults.clone().unwrap_or_default()),

@@ -54,7 +54,7 @@ pub(crate) async fn watch<S: Service>(
     let (parts, _) = request.into_parts();
     let mut query = Query::parse(
         parts.uri.query(),
-        &["prefix", "values", "metadata", "initial", "heartbeat", "timeout", "last_event_id"],
+        &["prefix", "values", "metadata", "initial", "renewals", "heartbeat", "timeout", "last_event_id"],
     )?;
     let prefix = check_key_length("prefix", query.take("prefix"))?.unwrap_or_default();
     access.check_prefix(Permission::Read, &prefix)?;
@@ -66,8 +66,14 @@ pub(crate) async fn watch<S: Service>(
         include_values,
         resume_after: parse_last_event_id(&parts, query.take("last_event_id"))?,
         sends_snapshots: query.take_bool("initial")?,
+        omits_renewals: query.take_optional_bool("renewals")? == Some(false),
         heartbeat_interval: parse_heartbeat_interval(query.take("heartbeat"))?,
     };
+    if request.omits_renewals && !request.sends_snapshots {
+        let detail = "'renewals=false' omits the values that this watch has already sent, so the watch must send the \
+                      current values first. Add initial=true.";
+        return Err(Problem::new(ProblemKind::BadParameter, detail));
+    }
     let timeout = parse_watch_timeout(query.take("timeout"))?;
     let limits = ContactLimits::new(&app, &access, &parts.headers);
     let events = app.service.watch(&access, request, encoder).await?;

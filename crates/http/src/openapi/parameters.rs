@@ -348,7 +348,7 @@ fn values_schema() -> AnyOfBuilder {
     AnyOfBuilder::new().item(boolean()).item(string().enum_values(Some(["text"])))
 }
 
-pub(crate) fn watch_params() -> [Parameter; 7] {
+pub(crate) fn watch_params() -> [Parameter; 8] {
     let event_id_schema = || string().pattern(Some("^[0-9a-f]{16}-[0-9]{1,19}$"));
     [
         query(
@@ -362,6 +362,12 @@ pub(crate) fn watch_params() -> [Parameter; 7] {
             "With `false`, a `put` has only the key and the value. The default is `true`.",
         ),
         query("initial", boolean(), "Send the current values first, and again after every `reset`."),
+        query(
+            "renewals",
+            boolean(),
+            "With `false`, which needs `initial`, the node may omit a `put` that repeats the value and the content \
+             type of a key with a TTL. The default is `true`.",
+        ),
         query(
             "heartbeat",
             duration_schema(),

@@ -51,6 +51,7 @@ async fn rejects_invalid_watch_and_wait_requests() {
         ("/v1/watch?last_event_id=12", "bad-parameter"),
         ("/v1/watch?last_event_id=%ff", "bad-parameter"),
         ("/v1/watch?values=1", "bad-parameter"),
+        ("/v1/watch?renewals=false", "bad-parameter"),
         ("/v1/watch?timeout=0s", "bad-parameter"),
         ("/v1/watch?timeout=25h", "bad-parameter"),
         ("/v1/watch?limit=1", "unknown-parameter"),

@@ -105,7 +105,7 @@ async fn dispatch_batch(replica: &Replica) -> Result<Option<usize>, StoreError> 
         sleep(FLUSH_DELAY).await;
     }
     let (mut events, mut value_event_bytes) = (Vec::with_capacity(changes.len()), 0);
-    for (index, WatchedChange { seq, key, formats }) in changes.into_iter().enumerate() {
+    for (index, WatchedChange { seq, key, formats, needs_fingerprint }) in changes.into_iter().enumerate() {
         if index % READS_PER_YIELD == READS_PER_YIELD - 1 {
             tokio::task::yield_now().await;
         }
@@ -121,7 +121,8 @@ async fn dispatch_batch(replica: &Replica) -> Result<Option<usize>, StoreError> 
             value_event_bytes += if format.with_values { event.len() } else { 0 };
             rendered.push((format, replica.watches.memory.try_keep(event)));
         }
-        events.push(RenderedChange { seq, key, events: rendered });
+        let fingerprint = if needs_fingerprint { state.fingerprint(&key) } else { None };
+        events.push(RenderedChange { seq, key, events: rendered, fingerprint });
         if value_event_bytes > DISPATCH_BYTES_MAX {
             deliver_when_durable(replica, &std::mem::take(&mut events), seq).await?;
             value_event_bytes = 0;

@@ -6,6 +6,7 @@
 //! | `reader` | each client's event stream |
 //! | `dispatcher` | the task that feeds all streams |
 //! | `render` | the events for the current state of keys |
+//! | `renewals` | the values that a watch need not send again |
 //! | `freshness` | how current a stream's events are |
 //! | `queue` | the bounded event queue of one subscriber |
 //! | `expiry` | the task that adds expired keys to the change log, because an expiry involves no write |
@@ -25,6 +26,7 @@ mod freshness;
 mod queue;
 mod reader;
 mod render;
+mod renewals;
 mod wakeup;
 
 use std::collections::{BTreeMap, HashSet};
@@ -37,6 +39,7 @@ use model::{Key, RESERVED_PREFIX, WriterId};
 use parking_lot::{Mutex, MutexGuard};
 use queue::{EventQueue, WatchMemory};
 pub use reader::{watch, watch_key};
+use renewals::{Fingerprint, KeyBudget, SentValues};
 use service::{DisconnectReason, EventEncoder, EventId, ResetReason, WatchEvent};
 use storage::{Seq, Store};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -61,6 +64,7 @@ pub struct Watches {
     /// Wakes the dispatcher when there may be changes to deliver.
     dispatcher_wakeup: Arc<Notify>,
     memory: Arc<WatchMemory>,
+    renewal_budget: KeyBudget,
 }
 
 /// The subscribers, and the dispatcher's position in the change log.
@@ -80,6 +84,8 @@ struct Subscriber {
     /// The subscriber receives only changes after this sequence number.
     start_seq: Seq,
     interest: Interest,
+    /// Present if the subscriber omits renewals.
+    sent_values: Option<Arc<SentValues>>,
     queue: Arc<EventQueue>,
 }
 
@@ -115,6 +121,20 @@ impl Subscriber {
             Interest::KeyChange { .. } => Bytes::new(),
         }
     }
+
+    /// Queues the event for `change`, unless it is a renewal that this subscriber omits.
+    fn deliver(&self, change: &RenderedChange, format: EventFormat) {
+        if let Some(sent_values) = &self.sent_values
+            && sent_values.record(&change.key, change.fingerprint)
+        {
+            return;
+        }
+        match change.events.iter().find(|(event_format, _)| *event_format == format) {
+            Some((_, Some(event))) => self.queue.push(change.seq, event),
+            Some((_, None)) => self.queue.overflow(change.seq),
+            None => {}
+        }
+    }
 }
 
 /// A changed key that has at least one subscriber.
@@ -123,6 +143,8 @@ pub(crate) struct WatchedChange {
     key: Key,
     /// The distinct formats of its subscribers.
     formats: Vec<EventFormat>,
+    /// Whether any of its subscribers omits renewals.
+    needs_fingerprint: bool,
 }
 
 /// The event for a changed key, encoded in each format that a subscriber needs.
@@ -131,6 +153,7 @@ struct RenderedChange {
     key: Key,
     /// An event is `None` if there was no memory to keep it.
     events: Vec<(EventFormat, Option<Bytes>)>,
+    fingerprint: Option<Fingerprint>,
 }
 
 /// A subscriber's registration, which is removed on drop.
@@ -176,6 +199,7 @@ impl Watches {
             registry: Mutex::default(),
             dispatcher_wakeup: Arc::default(),
             memory: Arc::new(WatchMemory::new(response_memory_max)),
+            renewal_budget: KeyBudget::new(response_memory_max / 4),
         })
     }
 
@@ -202,12 +226,13 @@ impl Watches {
         registry: &mut Registry,
         prefix: &[u8],
         interest: Interest,
+        sent_values: Option<Arc<SentValues>>,
     ) -> Subscription {
         let queue = Arc::new(EventQueue::new(&self.memory));
         let start_seq = registry.scanned_seq;
         let handle = registry
             .subscribers
-            .insert(prefix, Subscriber { start_seq, interest, queue: Arc::clone(&queue) });
+            .insert(prefix, Subscriber { start_seq, interest, sent_values, queue: Arc::clone(&queue) });
         self.dispatcher_wakeup.notify_one();
         Subscription { watches: Arc::clone(self), handle, queue, start_seq }
     }
@@ -257,8 +282,9 @@ impl Watches {
         for (seq, key_bytes) in
             changes.iter().rev().filter(|(_, key_bytes)| !key_bytes.starts_with(RESERVED_PREFIX))
         {
-            let (mut formats, mut needs_wakeup) = (Vec::new(), false);
+            let (mut formats, mut needs_wakeup, mut needs_fingerprint) = (Vec::new(), false, false);
             for subscriber in registry.subscribers.matching(key_bytes) {
+                needs_fingerprint |= subscriber.sent_values.is_some();
                 match subscriber.interest {
                     Interest::Events { format, .. } if formats.contains(&format) => {}
                     Interest::Events { format, .. } => formats.push(format),
@@ -269,7 +295,7 @@ impl Watches {
                 && seen_keys.insert(key_bytes)
                 && let Ok(key) = Key::new(key_bytes.to_vec())
             {
-                watched.push(WatchedChange { seq, key, formats });
+                watched.push(WatchedChange { seq, key, formats, needs_fingerprint });
             }
         }
         watched.reverse();
@@ -296,13 +322,7 @@ impl Watches {
                 match subscriber.interest {
                     Interest::KeyChange { key_len } if key_len == key.len() => subscriber.queue.wake_reader(),
                     Interest::KeyChange { .. } => {}
-                    Interest::Events { format, .. } => {
-                        match change.events.iter().find(|(event_format, _)| *event_format == format) {
-                            Some((_, Some(event))) => subscriber.queue.push(change.seq, event),
-                            Some((_, None)) => subscriber.queue.overflow(change.seq),
-                            None => {}
-                        }
-                    }
+                    Interest::Events { format, .. } => subscriber.deliver(change, format),
                 }
             }
         }

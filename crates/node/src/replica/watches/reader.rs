@@ -28,6 +28,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::freshness::FreshnessTracker;
 use super::queue::QueueItem;
 use super::render::{UnsentKey, render_backlog};
+use super::renewals::SentValues;
 use super::{EventFormat, Interest, Registry, Subscription, Watches};
 use crate::replica::{Replica, listing};
 
@@ -70,6 +71,8 @@ struct WatchReader {
     backlog: VecDeque<UnsentKey>,
     sends_snapshots: bool,
     snapshot: Option<Snapshot>,
+    /// Present if the watch omits renewals.
+    sent_values: Option<Arc<SentValues>>,
     /// Whether the client has yet to get its first `Synced` event.
     owes_synced: bool,
     heartbeat_interval: Option<Duration>,
@@ -102,6 +105,8 @@ pub fn watch(
         backlog: VecDeque::new(),
         sends_snapshots: request.sends_snapshots,
         snapshot: None,
+        sent_values: (request.sends_snapshots && request.omits_renewals)
+            .then(|| Arc::new(SentValues::new(&replica.watches.renewal_budget))),
         owes_synced: request.sends_snapshots,
         heartbeat_interval: request.heartbeat_interval,
         heartbeat_at: Instant::now() + request.heartbeat_interval.unwrap_or(HEARTBEAT_INTERVAL),
@@ -176,7 +181,7 @@ pub fn watch_key(replica: &Arc<Replica>, key: &Key) -> Result<ChangeStream, Serv
     let key = key.as_bytes();
     let mut registry = replica.watches.lock_for_subscribing(&replica.store);
     let subscription =
-        replica.watches.subscribe(&mut registry, key, Interest::KeyChange { key_len: key.len() });
+        replica.watches.subscribe(&mut registry, key, Interest::KeyChange { key_len: key.len() }, None);
     let closed = registry.closed;
     drop(registry);
     // Checking after subscribing avoids a race with `disconnect_all`: either that call sees this subscriber,
@@ -264,6 +269,9 @@ impl WatchReader {
     }
 
     fn start_snapshot(&mut self, replica: &Replica, reason: ResetReason) {
+        if let Some(sent_values) = &self.sent_values {
+            sent_values.clear();
+        }
         self.position = replica.store.last_change_seq();
         self.snapshot = Some(Snapshot {
             page: VecDeque::new(),
@@ -331,7 +339,8 @@ impl WatchReader {
 
     fn subscribe(&mut self, replica: &Replica, mut registry: MutexGuard<'_, Registry>) {
         let interest = Interest::Events { format: self.format, sends_snapshots: self.sends_snapshots };
-        let subscription = self.watches.subscribe(&mut registry, &self.prefix, interest);
+        let subscription =
+            self.watches.subscribe(&mut registry, &self.prefix, interest, self.sent_values.clone());
         let closed = registry.closed;
         drop(registry);
         (self.subscription, self.was_subscribed) = (Some(subscription), true);
@@ -414,7 +423,8 @@ impl WatchReader {
         };
         let mut memory = None;
         loop {
-            match render_backlog(replica, keys.make_contiguous(), self.format, bytes_max, pool, memory.take())
+            let (unsent, sent_values) = (keys.make_contiguous(), self.sent_values.as_deref());
+            match render_backlog(replica, unsent, self.format, sent_values, bytes_max, pool, memory.take())
                 .await
             {
                 Ok((chunk, count)) => {

@@ -6,6 +6,7 @@ use service::{EventId, ListItem, MemoryPermit, SiblingData, WatchEvent};
 use storage::{Seq, StoreError};
 
 use super::EventFormat;
+use super::renewals::{Fingerprint, SentValues};
 use crate::host::memory_pool::{MemoryPool, attach_permit};
 use crate::replica::Replica;
 use crate::replica::responses::visible_sibling_data;
@@ -33,6 +34,10 @@ impl ChangedKey {
         Ok(Self { siblings, has_expired })
     }
 
+    pub fn fingerprint(&self, key: &Key) -> Option<Fingerprint> {
+        Fingerprint::of(key, self.siblings.first()?)
+    }
+
     fn encode_for_snapshot(&self, key: &Key, format: EventFormat) -> Bytes {
         let to_item = |winner| ListItem::from_winner(winner, self.siblings.len(), format.with_values);
         format.encode(&WatchEvent::SnapshotItem { key, item: self.siblings.first().map(to_item) })
@@ -52,12 +57,18 @@ pub(super) async fn render_backlog(
     replica: &Replica,
     changed: &[UnsentKey],
     format: EventFormat,
+    sent_values: Option<&SentValues>,
     bytes_max: usize,
     pool: &MemoryPool,
     mut memory: MemoryPermit,
 ) -> Result<(Bytes, usize), StoreError> {
     let (mut chunk, mut count) = (Vec::new(), 0);
     for (seq, key) in changed {
+        // The dispatcher may already be queueing events that follow this one, so only a snapshot knows what the client has
+        // last. Forgetting the key before the read ensures that the dispatcher omits no change that the read misses.
+        if let Some(sent_values) = sent_values {
+            sent_values.forget(key);
+        }
         let reserve = |bytes| pool.try_reserve_read(&mut memory, chunk.len() + bytes);
         let state = match ChangedKey::read(replica, key, reserve).await {
             Err(StoreError::MemoryRefused { .. }) if count > 0 => break,
@@ -67,6 +78,9 @@ pub(super) async fn render_backlog(
             Some(seq) => state.encode(replica.watches.event_id(*seq), key, format),
             None => state.encode_for_snapshot(key, format),
         });
+        if let (Some(sent_values), None) = (sent_values, seq) {
+            sent_values.record(key, state.fingerprint(key));
+        }
         count += 1;
         if chunk.len() >= bytes_max {
             break;
