@@ -153,6 +153,68 @@ fn many_files_take_few_flushes() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn update_does_not_read_the_old_archive_and_opens_each_file_three_times() {
+    let tracer = ["strace", "-f", "--seccomp-bpf", "-e", "trace=open,openat"];
+    if !run(Command::new("env").args(tracer).arg("true"), WAIT_TIMEOUT).status.success() {
+        return println!("SKIPPED: strace does not work here");
+    }
+    let ((cluster, mut agent), source) = (start(), write_source("one"));
+    let publish_source = || run_bundle(cluster.api(0), "publish", &[source.path().to_str().unwrap()]);
+    (0..50).for_each(|number| write(&source.path().join(format!("pages/{number}.html")), "text"));
+    agent.flags.push("--timeout=10m".into());
+    publish_source().expect_code(0);
+    agent.run_once().expect_code(0);
+    let old_archive = fs::read_dir(agent.path("web/archives")).unwrap().next().unwrap().unwrap().file_name();
+    write(&source.path().join("version"), "two\n");
+    publish_source().expect_code(0);
+    let trace = run_once_under(&tracer, &agent).expect_code(0).stderr;
+    assert!(!trace.contains(&format!("archives/{}", old_archive.display())), "{trace}");
+    // The agent verifies the old copy, and writes and verifies the new one.
+    assert_eq!(trace.matches(".html\"").count(), 3 * 50, "{trace}");
+}
+
+#[test]
+fn edit_of_an_unchanged_file_does_not_reach_the_next_revision() {
+    let ((cluster, agent), source) = (start(), write_source("one"));
+    let install = || {
+        run_bundle(cluster.api(0), "publish", &[source.path().to_str().unwrap()]).expect_code(0);
+        agent.run_once().expect_code(0);
+    };
+    install();
+    let path = agent.path("web/current/one.conf");
+    let old_file = fs::File::options().write(true).open(&path).unwrap();
+    write(&source.path().join("version"), "two\n");
+    install();
+    old_file.set_len(1).unwrap();
+    assert_eq!(fs::read_to_string(path).unwrap(), "one\n");
+}
+
+#[test]
+fn link_or_pipe_in_place_of_a_file_is_repaired_but_a_damaged_path_list_needs_no_reload() {
+    let (cluster, agent) = start();
+    publish(cluster.api(0), "one", &[]).expect_code(0);
+    agent.run_once().expect_code(0);
+    for list in fs::read_dir(agent.path("web/paths")).unwrap() {
+        write(&list.unwrap().path(), "version");
+    }
+    agent.run_once().expect_code(0);
+    agent.assert_files("one");
+    assert_eq!(agent.loads(), ["one"]);
+    let path = agent.path("web/current/..data/one.conf");
+    let replacements: [fn(&Path); 2] = [
+        |path| symlink("version", path).unwrap(),
+        |path| assert!(Command::new("mkfifo").arg(path).status().unwrap().success()),
+    ];
+    for replace in replacements {
+        fs::remove_file(&path).unwrap();
+        replace(&path);
+        assert!(agent.run_once().expect_code(0).stderr.contains("\"one.conf\" was changed"));
+        assert!(path.symlink_metadata().unwrap().is_file());
+    }
+}
+
+#[test]
 fn diff_hides_a_removed_key_that_was_published_as_readable() {
     let ((cluster, _agent), source) = (start(), write_source("one"));
     let (dir, key) = (source.path().to_str().unwrap(), source.path().join("tls.key"));

@@ -4,7 +4,7 @@
 //! the files and not the archive, so it does not depend on a library, and it also verifies an unpacked directory.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read, Write};
+use std::io::{self, BufWriter, Read, Write};
 
 use blake3::{Hash, Hasher};
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,11 @@ const PATH_BYTES_MAX: usize = 512;
 /// This file of a revision lists its *private* files, which only the agent's user may read, with one path on each line.
 /// As an ordinary file, it is covered by the hash and the signature, and agents of every version accept it.
 pub const PRIVATE_LIST: &str = ".bundleprivate";
-const COMPRESSION_LEVEL: i32 = 9;
+const FAST_LEVEL: i32 = 3;
+/// This level is several times slower, so it is used only if the archive does not fit otherwise.
+const STRONG_LEVEL: i32 = 9;
+/// BLAKE3 hashes several chunks in parallel only if it gets them at once.
+const HASH_BUFFER_BYTES: usize = 256 << 10;
 /// The decoder needs a buffer of two to the power of this.
 const WINDOW_LOG: u32 = 21;
 
@@ -50,17 +54,23 @@ pub struct Archive {
 }
 
 /// Checks the paths and the limits of a series of files, and hashes them.
-#[derive(Default)]
 pub struct FileChecker {
-    hasher: Hasher,
+    hasher: BufWriter<Hasher>,
     files: BTreeSet<String>,
     directories: BTreeSet<String>,
     bytes: u64,
 }
 
+impl Default for FileChecker {
+    fn default() -> Self {
+        let hasher = BufWriter::with_capacity(HASH_BUFFER_BYTES, Hasher::new());
+        Self { hasher, files: BTreeSet::new(), directories: BTreeSet::new(), bytes: 0 }
+    }
+}
+
 impl FileChecker {
     /// Checks the next file, and returns the hasher to which the caller must write its bytes.
-    pub fn add(&mut self, path: &str, is_executable: bool, size: u64) -> io::Result<&mut Hasher> {
+    pub fn add(&mut self, path: &str, is_executable: bool, size: u64) -> io::Result<&mut BufWriter<Hasher>> {
         let require = |condition: bool, problem: &str| match condition {
             true => Ok(()),
             false => Err(io::Error::other(format!("{path:?} {problem}"))),
@@ -83,14 +93,18 @@ impl FileChecker {
         require(self.files.len() <= FILES_MAX, "exceeds the limit of 10,000 files")?;
         require(self.directories.len() <= FILES_MAX, "exceeds the limit of 10,000 directories")?;
         require(self.bytes <= UNPACKED_BYTES_MAX, "exceeds the limit of 256 MiB for all files")?;
-        Ok(self.hasher.update(path.as_bytes()).update(&[0, is_executable.into()]).update(&size.to_be_bytes()))
+        for field in [path.as_bytes(), &[0, is_executable.into()], &size.to_be_bytes()] {
+            self.hasher.write_all(field)?;
+        }
+        Ok(&mut self.hasher)
     }
 
-    pub fn finish(&self) -> io::Result<Hash> {
+    pub fn finish(&mut self) -> io::Result<Hash> {
         if self.files.is_empty() {
             return Err(io::Error::other("it has no files"));
         }
-        Ok(self.hasher.finalize())
+        self.hasher.flush()?;
+        Ok(self.hasher.get_ref().finalize())
     }
 }
 
@@ -121,12 +135,12 @@ impl Write for BoundedBuffer {
     }
 }
 
-struct HashingReader<'a, R>(R, &'a mut Hasher);
+struct HashingReader<'a, R>(R, &'a mut BufWriter<Hasher>);
 
 impl<R: Read> Read for HashingReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.0.read(buffer)?;
-        self.1.update(buffer.split_at(count).0);
+        self.1.write_all(buffer.split_at(count).0)?;
         Ok(count)
     }
 }
@@ -138,8 +152,8 @@ pub struct Packer {
 }
 
 impl Packer {
-    pub fn new() -> io::Result<Self> {
-        let mut encoder = zstd::Encoder::new(BoundedBuffer(Vec::new()), COMPRESSION_LEVEL)?;
+    fn new(level: i32) -> io::Result<Self> {
+        let mut encoder = zstd::Encoder::new(BoundedBuffer(Vec::new()), level)?;
         encoder.window_log(WINDOW_LOG)?;
         Ok(Self { checker: FileChecker::default(), builder: tar::Builder::new(encoder) })
     }
@@ -153,7 +167,7 @@ impl Packer {
         self.builder.append_data(&mut header, path, reader)
     }
 
-    pub fn finish(self) -> io::Result<Archive> {
+    fn finish(mut self) -> io::Result<Archive> {
         let BoundedBuffer(bytes) = self.builder.into_inner()?.finish()?;
         let (hash, parts) = (self.checker.finish()?, bytes.len().div_ceil(PART_BYTES));
         Ok(Archive { content: Content { hash, bytes: self.checker.bytes, parts }, bytes })
@@ -161,27 +175,46 @@ impl Packer {
 }
 
 impl Archive {
-    pub fn pack(files: &Files) -> io::Result<Self> {
-        let mut packer = Packer::new()?;
-        for (path, File { bytes, is_executable }) in files {
-            packer.add(path, *is_executable, bytes.len() as u64, bytes.as_slice())?;
+    /// Packs the files that `add_files` provides. It is called a second time if they need stronger compression.
+    pub fn build(add_files: impl Fn(&mut Packer) -> io::Result<()>) -> io::Result<Self> {
+        let build_at = |level| {
+            let mut packer = Packer::new(level)?;
+            add_files(&mut packer)?;
+            packer.finish()
+        };
+        match build_at(FAST_LEVEL) {
+            Err(error) if error.kind() == io::ErrorKind::FileTooLarge => build_at(STRONG_LEVEL),
+            result => result,
         }
-        packer.finish()
+    }
+
+    pub fn pack(files: &Files) -> io::Result<Self> {
+        Self::build(|packer| {
+            files.iter().try_for_each(|(path, File { bytes, is_executable })| {
+                packer.add(path, *is_executable, bytes.len() as u64, bytes.as_slice())
+            })
+        })
     }
 
     /// Checks the whole archive against its `content`, without holding a file in memory.
     pub fn verify(self) -> io::Result<VerifiedArchive> {
         let mut checker = FileChecker::default();
+        let mut private = BTreeSet::new();
         self.for_each_file(|path, is_executable, size, reader| {
             if size > self.content.bytes.saturating_sub(checker.bytes) {
                 return Err(io::Error::other("it is larger than its published size"));
             }
-            io::copy(reader, checker.add(path, is_executable, size)?).map(drop)
+            let hasher = checker.add(path, is_executable, size)?;
+            if path == PRIVATE_LIST {
+                private = read_path_list(HashingReader(&mut *reader, hasher))?;
+            }
+            // Without the limit, the copy would zero the whole buffer for each small file.
+            io::copy(&mut reader.take(size), hasher).map(drop)
         })?;
         if checker.finish()? != self.content.hash {
             return Err(io::Error::other("its hash differs from the published one"));
         }
-        Ok(VerifiedArchive(self))
+        Ok(VerifiedArchive { archive: self, paths: checker.files, private })
     }
 
     fn for_each_file(
@@ -214,11 +247,24 @@ impl Archive {
 
 /// An archive that has passed all checks. No other can be unpacked.
 #[derive(Debug)]
-pub struct VerifiedArchive(Archive);
+pub struct VerifiedArchive {
+    archive: Archive,
+    paths: BTreeSet<String>,
+    private: BTreeSet<String>,
+}
 
 impl VerifiedArchive {
     pub fn archive(&self) -> &Archive {
-        &self.0
+        &self.archive
+    }
+
+    pub fn paths(&self) -> &BTreeSet<String> {
+        &self.paths
+    }
+
+    /// Returns the paths in the [`PRIVATE_LIST`].
+    pub fn private_paths(&self) -> &BTreeSet<String> {
+        &self.private
     }
 
     /// Calls `visit` with the path, the executable bit and the bytes of each file.
@@ -226,7 +272,7 @@ impl VerifiedArchive {
         &self,
         mut visit: impl FnMut(&str, bool, &mut dyn Read) -> io::Result<()>,
     ) -> io::Result<()> {
-        self.0.for_each_file(|path, is_executable, _, reader| visit(path, is_executable, reader))
+        self.archive.for_each_file(|path, is_executable, _, reader| visit(path, is_executable, reader))
     }
 
     pub fn to_files(&self) -> io::Result<Files> {

@@ -1,11 +1,14 @@
 //! Tests the readers of archives and records.
 
+use std::cell::Cell;
 use std::fs;
 use std::path::Path;
 
-use bundle::archive::{Archive, File, Files};
+use bundle::archive::{Archive, File, Files, PARTS_MAX};
 use bundle::record::{EVERYONE, FORMAT, Record, Revision, RevisionId, position};
 use bundle::signature::SigningKey;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use test_support::fuzz::bundle::{forge_archive, fuzz_archive, fuzz_record, raw_tar};
 use test_support::golden::GoldenFile;
 
@@ -56,6 +59,28 @@ fn formats_are_frozen() {
 #[test]
 fn archive_keeps_long_paths_empty_files_and_modes() {
     assert_eq!(Archive::pack(&files()).unwrap().verify().unwrap().to_files().unwrap(), files());
+}
+
+#[test]
+fn only_files_that_do_not_fit_otherwise_get_the_strong_compression() {
+    // The fast level misses many of these short, distant repetitions.
+    let mut random = StdRng::seed_from_u64(1);
+    let mut bytes = vec![0; 24];
+    while bytes.len() < 16 << 20 {
+        bytes.extend_from_slice(&random.random::<u64>().to_le_bytes());
+        let end = random.random_range(bytes.len().saturating_sub(1_900_000).max(24)..bytes.len());
+        bytes.extend_from_within(end - 24..end);
+    }
+    for (bytes, expected_passes) in [(&bytes[..1 << 20], 1), (&bytes[..], 2)] {
+        let passes = Cell::new(0);
+        let archive = Archive::build(|packer| {
+            passes.update(|count| count + 1);
+            packer.add("data", false, bytes.len() as u64, bytes)
+        })
+        .unwrap();
+        assert_eq!(passes.get(), expected_passes);
+        assert!(archive.content.parts <= PARTS_MAX && archive.verify().is_ok());
+    }
 }
 
 #[test]

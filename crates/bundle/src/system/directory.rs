@@ -6,7 +6,7 @@
 //! endpoints                                  the addresses of some members, and the stand-ins
 //! reserve                                    space for going back on a full disk
 //! archives/HASH                              allows a repair without the cluster
-//! paths/HASH                                 one path on each line; tells additions apart if the archive is missing
+//! paths/HASH                                 one path on each line; allows a verification without the archive
 //! versions/HASH.RANDOM/                      complete and flushed before it gets this name
 //! current/..data -> ../versions/HASH.RANDOM  the switch is one rename
 //! current/NAME -> ..data/NAME                one link for each top-level name
@@ -30,7 +30,6 @@ use std::sync::{Mutex, PoisonError};
 use files::sync;
 use serde::{Deserialize, Serialize};
 
-use self::version::Manifest;
 use crate::agent::SavedState;
 use crate::archive::{Archive, Content, VerifiedArchive, read_path_list};
 
@@ -194,14 +193,18 @@ impl Directory {
 
     /// Returns the top-level names of the content if the version is intact.
     fn verify_version(&self, path: &Path, content: Content) -> io::Result<BTreeSet<OsString>> {
-        let manifest = match self.read_archive(content) {
-            Some(archive) => Manifest::new(&archive)?,
-            None => File::open(self.root.join("paths").join(stem(content)))
-                .and_then(read_path_list)
-                .and_then(|paths| Manifest::from_files(path, paths, content))
-                .or_else(|_| Manifest::from_files(path, version::list_files(path)?, content))?,
-        };
-        manifest.verify(path).map(|()| manifest.top_level_names())
+        let saved_paths = File::open(self.root.join("paths").join(stem(content))).and_then(read_path_list);
+        if let Ok(names) = saved_paths.and_then(|paths| version::verify(path, &paths, content)) {
+            return Ok(names);
+        }
+        // Either the list or the version is damaged, and the archive tells which.
+        match self.read_archive(content) {
+            Some(archive) => {
+                version::compare(path, &archive)?;
+                version::verify(path, archive.paths(), content)
+            }
+            None => version::verify(path, &version::list_files(path)?, content),
+        }
     }
 
     /// Removes something that is not in the way. It may hold files of another user.
@@ -219,14 +222,13 @@ impl Directory {
         self.remove_old_versions(*content, good)?;
         create_directory(&versions)?;
         // A partial version must not keep a disk full.
-        let paths = version::write(archive, &temporary).inspect_err(|_| drop(remove(&temporary)))?;
+        version::write(archive, &temporary).inspect_err(|_| drop(remove(&temporary)))?;
         let path = versions.join(format!("{}.{:08x}", stem(*content), rand::random::<u32>()));
         fs::rename(temporary, &path)?;
         sync(&versions)?;
         // These files are optional and are verified before use, so they need no flush.
-        for (name, bytes) in
-            [("paths", Vec::from_iter(paths).join("\n").as_bytes()), ("archives", bytes.as_slice())]
-        {
+        let paths = Vec::from_iter(archive.paths().iter().map(String::as_str)).join("\n");
+        for (name, bytes) in [("paths", paths.as_bytes()), ("archives", bytes.as_slice())] {
             let copy = self.root.join(name).join(stem(*content));
             remove(&copy)?;
             let file = create_directory(&self.root.join(name)).and_then(|()| files::create_new(&copy, 0o600));

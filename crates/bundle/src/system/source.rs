@@ -16,7 +16,7 @@ use walkdir::WalkDir;
 use walkdir::os::unix::MetadataExt as _;
 
 use super::directory::{DATA_LINK, is_version_of};
-use crate::archive::{Archive, FILES_MAX, File, FileChecker, Files, PRIVATE_LIST, Packer, read_path_list};
+use crate::archive::{Archive, FILES_MAX, File, FileChecker, Files, PRIVATE_LIST, read_path_list};
 use crate::signature::SigningKey;
 
 const IGNORE_FILE: &str = ".bundleignore";
@@ -279,11 +279,13 @@ impl Source {
     }
 
     pub fn pack(&self) -> io::Result<Archive> {
-        let mut packer = Packer::new()?;
-        let result = self
-            .for_each_file(|path, is_executable, size, reader| packer.add(path, is_executable, size, reader));
+        let result = Archive::build(|packer| {
+            self.for_each_file(|path, is_executable, size, reader| {
+                packer.add(path, is_executable, size, reader)
+            })
+        });
         let largest = self.files.iter().max_by_key(|(_, (_, size))| size);
-        result.and_then(|()| packer.finish()).map_err(|error| match (error.kind(), largest) {
+        result.map_err(|error| match (error.kind(), largest) {
             (io::ErrorKind::FileTooLarge, Some((path, _))) => {
                 io::Error::other(format!("{error}, and its largest file is {path:?}"))
             }

@@ -1,151 +1,148 @@
 //! Writes and verifies a *version*, which is a directory with the unpacked files of a revision.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::fs::{self, File, Permissions};
-use std::io::{self, Read};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::fs::{self, File, FileTimes, Permissions};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::Path;
 use std::time::SystemTime;
 
 use blake3::{Hash, Hasher};
+use rustix::fs::OFlags;
 use walkdir::WalkDir;
 
 use super::{create_directory, naming, note_progress, remove};
 use crate::archive::{Content, FILES_MAX, FileChecker, PRIVATE_LIST, VerifiedArchive, read_path_list};
 
-/// The files that a version must have.
-#[derive(Default)]
-pub struct Manifest {
-    /// The executable bit and the hash of each file.
-    files: BTreeMap<String, (bool, Hash)>,
-    private: BTreeSet<String>,
-}
+const WRITE_BYTES: usize = 256 << 10;
 
 fn hash(reader: impl Read) -> io::Result<Hash> {
     note_progress();
     Ok(Hasher::new().update_reader(reader)?.finalize())
 }
 
-impl Manifest {
-    pub fn new(archive: &VerifiedArchive) -> io::Result<Self> {
-        let mut manifest = Self::default();
-        archive.unpack(|path, is_executable, reader| {
-            manifest.files.insert(path.to_owned(), (is_executable, hash(reader)?));
-            Ok(())
-        })?;
-        if manifest.files.contains_key(PRIVATE_LIST) {
-            archive.unpack(|path, _, reader| {
-                if path == PRIVATE_LIST {
-                    manifest.private = read_path_list(reader)?;
-                }
-                Ok(())
-            })?;
-        }
-        Ok(manifest)
-    }
+fn published_mode(path: &str, is_executable: bool, private: &BTreeSet<String>) -> u32 {
+    let mode = if is_executable { 0o755 } else { 0o644 };
+    if private.contains(path) { mode & 0o700 } else { mode }
+}
 
-    /// Reads the manifest from a version. Fails unless the files with these paths are the content.
-    pub fn from_files(root: &Path, paths: BTreeSet<String>, content: Content) -> io::Result<Self> {
-        verify_hash(root, &paths, content)?;
-        let mut manifest = Self::default();
-        if paths.contains(PRIVATE_LIST) {
-            manifest.private = read_path_list(File::open(root.join(PRIVATE_LIST))?)?;
-        }
-        for path in paths {
-            let file = File::open(root.join(&path))?;
-            manifest.files.insert(path, (file.metadata()?.mode() & 0o100 != 0, hash(file)?));
-        }
-        Ok(manifest)
-    }
+/// Returns the directories of these files, including the root as an empty path. Parents come first.
+fn directories(paths: &BTreeSet<String>) -> BTreeSet<&Path> {
+    let mut parents = Vec::from_iter(paths.iter().map(|path| path.rsplit_once('/').unwrap_or_default().0));
+    parents.dedup();
+    parents.into_iter().flat_map(|parent| Path::new(parent).ancestors()).collect()
+}
 
-    pub fn top_level_names(&self) -> BTreeSet<OsString> {
-        self.files.keys().filter_map(|path| path.split('/').next()).map(OsString::from).collect()
+fn check_directories(root: &Path, directories: &BTreeSet<&Path>) -> io::Result<()> {
+    for path in directories {
+        if !root.join(path).symlink_metadata().map_err(naming(path))?.is_dir() {
+            return Err(io::Error::other(format!("{path:?} was replaced")));
+        }
     }
+    Ok(())
+}
 
-    fn mode(&self, path: &str, is_executable: bool) -> u32 {
-        let mode = if is_executable { 0o755 } else { 0o644 };
-        if self.private.contains(path) { mode & 0o700 } else { mode }
-    }
-
-    /// Fails unless the files are intact. It also tries to undo additions and unsafe modes, which need no reload.
-    pub fn verify(&self, root: &Path) -> io::Result<()> {
-        let directories =
-            BTreeSet::from_iter(self.files.keys().flat_map(|path| Path::new(path).ancestors().skip(1)));
-        for path in &directories {
-            if !root.join(path).symlink_metadata().map_err(naming(path))?.is_dir() {
-                return Err(io::Error::other(format!("{path:?} was replaced")));
-            }
-        }
-        // The directory was created with the same umask as the files.
-        let allowed = root.metadata()?.mode();
-        for (path, &(is_executable, expected)) in &self.files {
-            let mode = self.mode(path, is_executable);
-            if !is_intact(&root.join(path), mode, allowed, expected).map_err(naming(path.as_ref()))? {
-                return Err(io::Error::other(format!("{path:?} was changed or damaged")));
-            }
-        }
-        for directory in &directories {
-            for entry in fs::read_dir(root.join(directory)).map_err(naming(directory))?.map_while(Result::ok)
-            {
-                let path = directory.join(entry.file_name());
-                if !directories.contains(path.as_path())
-                    && path.to_str().is_none_or(|path| !self.files.contains_key(path))
-                {
-                    let _ = remove(&entry.path());
-                }
-            }
-        }
-        Ok(())
+/// Corrects a mode that is unsafe. A check may restrict a file, or share it with a group.
+fn restore_mode(root: &Path, path: &str, found: u32, published: u32) {
+    // The directory was created with the same umask as the files.
+    if (found & 0o400 == 0 || found & !published & 0o007 != 0)
+        && let Ok(directory) = root.metadata()
+    {
+        let _ = fs::set_permissions(root.join(path), Permissions::from_mode(published & directory.mode()));
     }
 }
 
-fn is_intact(path: &Path, mode: u32, allowed: u32, expected: Hash) -> io::Result<bool> {
-    let metadata = path.symlink_metadata()?;
+/// Fails unless the files with these paths are the content, and returns the top-level names. It also tries to undo
+/// additions and unsafe modes, which need no reload.
+pub fn verify(root: &Path, paths: &BTreeSet<String>, content: Content) -> io::Result<BTreeSet<OsString>> {
+    let directories = directories(paths);
+    check_directories(root, &directories)?;
+    let modes = verify_hash(root, paths, content)?;
+    let mut private = BTreeSet::new();
+    if paths.contains(PRIVATE_LIST) {
+        private = read_path_list(File::open(root.join(PRIVATE_LIST))?)?;
+    }
+    for (path, mode) in paths.iter().zip(modes) {
+        restore_mode(root, path, mode, published_mode(path, mode & 0o100 != 0, &private));
+    }
+    for directory in &directories {
+        for entry in fs::read_dir(root.join(directory)).map_err(naming(directory))?.map_while(Result::ok) {
+            let path = directory.join(entry.file_name());
+            if path.to_str().is_none_or(|path| !paths.contains(path)) && !directories.contains(path.as_path())
+            {
+                let _ = remove(&entry.path());
+            }
+        }
+    }
+    Ok(paths.iter().filter_map(|path| path.split('/').next()).map(OsString::from).collect())
+}
+
+/// Fails with the name of the first file that differs from the archive. It makes unreadable files readable again.
+pub fn compare(root: &Path, archive: &VerifiedArchive) -> io::Result<()> {
+    check_directories(root, &directories(archive.paths()))?;
+    archive.unpack(|path, is_executable, reader| {
+        let mode = published_mode(path, is_executable, archive.private_paths());
+        if is_intact(root, path, mode, hash(reader)?).map_err(naming(path.as_ref()))? {
+            Ok(())
+        } else {
+            Err(io::Error::other(format!("{path:?} was changed or damaged")))
+        }
+    })
+}
+
+fn is_intact(root: &Path, path: &str, mode: u32, expected: Hash) -> io::Result<bool> {
+    let metadata = root.join(path).symlink_metadata()?;
     if !metadata.is_file() || (metadata.mode() ^ mode) & 0o100 != 0 {
         return Ok(false);
     }
-    // A check may restrict a file, or share it with a group.
-    if metadata.mode() & 0o400 == 0 || metadata.mode() & !mode & 0o007 != 0 {
-        let _ = fs::set_permissions(path, Permissions::from_mode(mode & allowed));
-    }
-    Ok(hash(File::open(path)?)? == expected)
+    restore_mode(root, path, metadata.mode(), mode);
+    Ok(hash(File::open(root.join(path))?)? == expected)
 }
 
-/// Returns the paths of the files.
-pub fn write(archive: &VerifiedArchive, root: &Path) -> io::Result<BTreeSet<String>> {
-    let manifest = Manifest::new(archive)?;
+/// Writes every file anew. A hard link to an unchanged file would let a program change two versions at once.
+pub fn write(archive: &VerifiedArchive, root: &Path) -> io::Result<()> {
+    let directories = directories(archive.paths());
+    for path in &directories {
+        note_progress();
+        create_directory(&root.join(path)).map_err(naming(path))?;
+    }
+    let mut buffer = Vec::with_capacity(WRITE_BYTES);
     archive.unpack(|name, is_executable, reader| {
         note_progress();
-        let path = root.join(name);
-        create_directory(path.parent().unwrap_or(root))
-            .and_then(|()| files::create_new(&path, manifest.mode(name, is_executable)))
-            .and_then(|mut file| io::copy(reader, &mut file).map(drop))
+        files::create_new(&root.join(name), published_mode(name, is_executable, archive.private_paths()))
+            .and_then(|file| copy(reader, file, &mut buffer))
             .map_err(naming(name.as_ref()))
     })?;
-    flush(root)?;
+    flush(root, &Vec::from_iter(archive.paths().iter().map(Path::new).chain(directories)))?;
     // A file system that changes names or modes would otherwise cause a repair at every verification.
-    let paths = list_files(root)?;
-    verify_hash(root, &paths, archive.archive().content).map(|()| paths)
+    verify_hash(root, &list_files(root)?, archive.archive().content).map(drop)
 }
 
-fn flush(root: &Path) -> io::Result<()> {
-    let entries = WalkDir::new(root).contents_first(true).into_iter();
-    let paths = entries.map(|entry| Ok(entry?.into_path())).collect::<io::Result<Vec<PathBuf>>>()?;
+/// Copies in large, aligned writes, which cost the kernel much less than those of `io::copy`.
+fn copy(reader: &mut dyn Read, mut file: File, buffer: &mut Vec<u8>) -> io::Result<()> {
+    while reader.take(WRITE_BYTES as u64).read_to_end(buffer)? > 0 {
+        file.write_all(buffer)?;
+        buffer.clear();
+    }
+    Ok(())
+}
+
+fn flush(root: &Path, paths: &[&Path]) -> io::Result<()> {
     // A flush of the whole file system also waits for the writes of other programs, so a few files do without it.
     #[cfg(target_os = "linux")]
     if paths.len() > 32 {
         return Ok(rustix::fs::syncfs(File::open(root)?)?);
     }
-    paths.iter().try_for_each(|path| files::sync(path).map(|()| note_progress()))
+    paths.iter().try_for_each(|path| files::sync(&root.join(path)).map(|()| note_progress()))
 }
 
 /// Gives the files the current time, so that caches notice a return to an older version. No error may prevent that return.
 pub fn touch(root: &Path) {
-    let now = SystemTime::now();
+    let times = FileTimes::new().set_modified(SystemTime::now());
     for entry in WalkDir::new(root).into_iter().flatten().filter(|entry| entry.file_type().is_file()) {
         note_progress();
-        let _ = File::open(entry.path()).and_then(|file| file.set_modified(now));
+        let _ = fs::set_times_nofollow(entry.path(), times);
     }
 }
 
@@ -168,14 +165,23 @@ pub fn list_files(root: &Path) -> io::Result<BTreeSet<String>> {
     Ok(paths)
 }
 
-fn verify_hash(root: &Path, paths: &BTreeSet<String>, content: Content) -> io::Result<()> {
+/// Returns the mode of each file.
+fn verify_hash(root: &Path, paths: &BTreeSet<String>, content: Content) -> io::Result<Vec<u32>> {
+    // A file may have been replaced with a link, a named pipe or a terminal.
+    let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY;
     let mut checker = FileChecker::default();
+    let mut modes = Vec::new();
     for path in paths {
         note_progress();
-        let metadata =
-            Some(root.join(path).symlink_metadata()?).filter(fs::Metadata::is_file).ok_or_else(changed)?;
+        let file =
+            File::options().read(true).custom_flags(flags.bits().cast_signed()).open(root.join(path))?;
+        let metadata = file.metadata()?;
+        if !metadata.is_file() {
+            return Err(changed());
+        }
         let hasher = checker.add(path, metadata.mode() & 0o100 != 0, metadata.len())?;
-        io::copy(&mut File::open(root.join(path))?, hasher)?;
+        io::copy(&mut file.take(metadata.len()), hasher)?;
+        modes.push(metadata.mode());
     }
-    if checker.finish()? == content.hash { Ok(()) } else { Err(changed()) }
+    if checker.finish()? == content.hash { Ok(modes) } else { Err(changed()) }
 }
