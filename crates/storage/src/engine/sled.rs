@@ -181,14 +181,21 @@ impl SledEngine {
         to_engine_error(operation, error)
     }
 
-    /// Appends the encoding of a value for its row. A large value is first stored in chunks, to which the result refers.
-    fn encode_value(&self, space: Space, key: &[u8], value: &[u8], out: &mut Vec<u8>) -> ::sled::Result<()> {
-        if value.len() <= INLINE_BYTES_MAX {
-            append_inline(value, out);
-            return Ok(());
-        }
+    /// Inserts the owner of a large value and an empty placeholder for each of its chunks, and returns its new ID.
+    ///
+    /// sled rewrites a leaf when it splits it. If the keys of all chunks exist first, it splits the leaves while they are
+    /// small, and then writes each chunk once instead of about four times.
+    fn reserve_chunks(&self, space: Space, key: &[u8], value: &[u8]) -> ::sled::Result<LargeValueId> {
         let id = LargeValueId::MIN.saturating_add(self.last_large_value_id.fetch_add(1, Ordering::Relaxed));
         self.chunks.insert(chunk_key(id.get(), 0), encode_owner(space, key))?;
+        for (_, index) in value.chunks(self.chunk_bytes).zip(1..) {
+            self.chunks.insert(chunk_key(id.get(), index), &[])?;
+            self.log.record_write()?;
+        }
+        Ok(id)
+    }
+
+    fn write_chunks(&self, id: LargeValueId, value: &[u8]) -> ::sled::Result<()> {
         let mut cache_tracker = self.cache_accounting.start_scan();
         for (chunk, index) in value.chunks(self.chunk_bytes).zip(1..) {
             let key = chunk_key(id.get(), index);
@@ -196,7 +203,6 @@ impl SledEngine {
             cache_tracker.record_load(&self.chunks, &key, chunk.len())?;
             self.log.record_write()?;
         }
-        out.extend(encode_header(id, value));
         Ok(())
     }
 
@@ -209,13 +215,24 @@ impl SledEngine {
             values.map(|value| INLINE_TAG_BYTES + value.len().min(INLINE_BYTES_MAX)).sum(),
         );
         let mut positions = Vec::with_capacity(run.len());
+        let mut large_values = Vec::new();
         for (_, key, value) in run.iter().map(WriteOp::as_parts) {
             let start = encoded_values.len();
-            if let Some(value) = value {
-                self.encode_value(space, key, value, &mut encoded_values).map_err(write_error)?;
+            match value {
+                Some(value) if value.len() > INLINE_BYTES_MAX => {
+                    let id = self.reserve_chunks(space, key, value).map_err(write_error)?;
+                    encoded_values.extend(encode_header(id, value));
+                    large_values.push((id, value));
+                }
+                Some(value) => append_inline(value, &mut encoded_values),
+                None => {}
             }
             positions.push((key, value.map(|_| start..encoded_values.len())));
         }
+        large_values
+            .into_iter()
+            .try_for_each(|(id, value)| self.write_chunks(id, value))
+            .map_err(write_error)?;
         let writes: Vec<RowWrite<'_>> = positions
             .into_iter()
             .map(|(key, position)| RowWrite {
@@ -717,6 +734,27 @@ mod tests {
         batch.remove(Space::Entries, &b"k"[..]);
         engine.apply(&batch).unwrap();
         assert_eq!(engine.chunks.len(), 0);
+    }
+
+    #[test]
+    fn batch_of_large_values_is_written_about_once() {
+        const VALUE_COUNT: u8 = 64;
+        const VALUE_BYTES: usize = 64_000;
+        let (_temp_dir, dir) = temp_engine_dir();
+        let engine = open(&dir);
+        let log_end = || {
+            engine.log.wait_for_required_syncs().unwrap();
+            engine.log.end_offset.load(Ordering::Relaxed) as usize
+        };
+        let mut batch = Batch::new();
+        for index in 0..VALUE_COUNT {
+            batch.put(Space::Entries, vec![index], vec![index; VALUE_BYTES]);
+        }
+        let start = log_end();
+        engine.apply(&batch).unwrap();
+        let bytes_per_value = (log_end() - start) / usize::from(VALUE_COUNT);
+        assert!((VALUE_BYTES..VALUE_BYTES * 5 / 4).contains(&bytes_per_value), "{bytes_per_value}");
+        assert_eq!(engine.get(Space::Entries, &[7]).unwrap().unwrap(), vec![7; VALUE_BYTES]);
     }
 
     #[test]

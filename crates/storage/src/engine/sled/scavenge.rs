@@ -106,8 +106,11 @@ pub(super) fn scavenge(dir: &Path, visit: FoundRowVisitor<'_>) -> io::Result<()>
             leaf.values.iter().map(|(key, value)| ([&leaf.prefix[..], key].concat(), *value))
         })
     };
-    let chunks: HashMap<_, _> =
-        rows().filter_map(|(key, value)| Some((decode_chunk_key(&key)?, value))).collect();
+    // An older version of a leaf can still have the empty placeholder of a chunk that has moved to another leaf.
+    let chunks: HashMap<_, _> = rows()
+        .filter(|(_, value)| value.len > 0)
+        .filter_map(|(key, value)| Some((decode_chunk_key(&key)?, value)))
+        .collect();
     let assemble = |header: LargeValueHeader<'_>| -> Vec<u8> {
         (1..)
             .map_while(|index| chunks.get(&(header.id.get(), index)))
