@@ -175,7 +175,7 @@ impl Store {
         Ok(Some(entry))
     }
 
-    /// Logs a change if it is an edit. `offset` is the write's position in its transaction. The caller must hold the write
+    /// Logs a change and caches its result if it is an edit. `offset` is the write's position in its transaction. The caller must hold the write
     /// lock, and must commit the transaction after this call. The edit is then in the log before a reader can see the new entry.
     pub(super) fn log_edit(
         &self,
@@ -190,8 +190,10 @@ impl Store {
             return;
         };
         if kept.iter().all(|sibling| entry.sibling(sibling.dot()).is_none()) {
+            self.entry_cache.remove(key.token().0);
             return;
         }
+        self.entry_cache.insert(key.token().0, new_digest, entry);
         let mut replaced: Vec<Sibling> =
             kept.extract_if(.., |sibling| entry.sibling(sibling.dot()).is_none()).collect();
         // Both lists are sorted by dot.

@@ -1,6 +1,6 @@
-//! A cache of the large entries that clients have read, so that the next read need not copy and verify them again.
+//! A cache of the large entries that clients have read or edited, so that the next access need not copy and verify them again.
 //!
-//! Writes do not touch the cache. A read uses a cached entry only if the header of the stored record still has its digest.
+//! The cache can be out of date. A read uses a cached entry only if the header of the stored record still has its digest.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -23,10 +23,9 @@ const TYPICAL_WEIGHT: u64 = 16 << 10;
 pub(super) struct EntryCache(Option<Cache<u64, Arc<CachedEntry>, EntryWeighter>>);
 
 #[derive(Debug)]
-struct CachedEntry {
+pub(super) struct CachedEntry {
     entry: Entry,
     digest: u128,
-    record_len: usize,
     winner: Mutex<Option<Winner>>,
 }
 
@@ -72,19 +71,74 @@ impl EntryCache {
         self.0.as_ref()?.get(&token)
     }
 
-    fn share(
-        &self,
-        token: u64,
-        LoadedRecord { digest, entry, record_len }: LoadedRecord,
-    ) -> Option<SharedEntry> {
+    /// Returns the cached version of a record that has just been read.
+    pub(super) fn load(&self, key: &Key, record: &[u8]) -> Option<LoadedRecord> {
+        if record.len() < RECORD_BYTES_MIN {
+            return None;
+        }
+        let cached = self.0.as_ref()?.get(&key.token().0).filter(|cached| cached.matches(record))?;
+        Some(Found::Cached(cached, record.len()).into_loaded())
+    }
+
+    /// Keeps a verified entry if it is large.
+    pub(super) fn insert(&self, token: u64, digest: u128, entry: &Entry) {
+        if let Some(cache) = &self.0
+            && entry.estimated_size() >= RECORD_BYTES_MIN
+        {
+            cache.insert(token, CachedEntry::new(entry.clone(), digest));
+        }
+    }
+
+    pub(super) fn remove(&self, token: u64) {
+        if let Some(cache) = &self.0 {
+            cache.remove(&token);
+        }
+    }
+
+    fn share(&self, token: u64, found: Found) -> Option<SharedEntry> {
+        let LoadedRecord { digest, entry, record_len } = match found {
+            Found::Cached(cached, record_len) => {
+                return Some(SharedEntry(Holder::Cached(cached, record_len)));
+            }
+            Found::Loaded(loaded) => loaded,
+        };
         let digest = digest?;
         match &self.0 {
             Some(cache) if record_len >= RECORD_BYTES_MIN => {
-                let cached = Arc::new(CachedEntry { entry, digest, record_len, winner: Mutex::new(None) });
+                let cached = CachedEntry::new(entry, digest);
                 cache.insert(token, Arc::clone(&cached));
-                Some(SharedEntry(Holder::Cached(cached)))
+                Some(SharedEntry(Holder::Cached(cached, record_len)))
             }
             _ => Some(entry.into()),
+        }
+    }
+}
+
+impl CachedEntry {
+    fn new(entry: Entry, digest: u128) -> Arc<Self> {
+        Arc::new(Self { entry, digest, winner: Mutex::new(None) })
+    }
+
+    /// Returns whether this is the entry of a record, of which the header suffices.
+    fn matches(&self, record: &[u8]) -> bool {
+        record::decode_header(record).is_some_and(|header| header.digest == self.digest)
+    }
+}
+
+/// The result of a read through the cache.
+pub(super) enum Found {
+    /// The entry, and the size of its record.
+    Cached(Arc<CachedEntry>, usize),
+    Loaded(LoadedRecord),
+}
+
+impl Found {
+    pub(super) fn into_loaded(self) -> LoadedRecord {
+        match self {
+            Self::Cached(cached, record_len) => {
+                LoadedRecord { digest: Some(cached.digest), entry: cached.entry.clone(), record_len }
+            }
+            Self::Loaded(loaded) => loaded,
         }
     }
 }
@@ -96,7 +150,8 @@ pub struct SharedEntry(Holder);
 #[derive(Debug)]
 enum Holder {
     Owned(Entry),
-    Cached(Arc<CachedEntry>),
+    /// The entry, and the size of its record.
+    Cached(Arc<CachedEntry>, usize),
 }
 
 impl From<Entry> for SharedEntry {
@@ -117,7 +172,7 @@ impl Deref for SharedEntry {
     fn deref(&self) -> &Entry {
         match &self.0 {
             Holder::Owned(entry) => entry,
-            Holder::Cached(cached) => &cached.entry,
+            Holder::Cached(cached, _) => &cached.entry,
         }
     }
 }
@@ -126,7 +181,7 @@ impl SharedEntry {
     /// Returns the last of [`Entry::values_at`]. A cached hash or set is assembled only once.
     #[must_use]
     pub fn winner_at(&self, time: Hlc, adoption: TtlAdoption) -> Option<Value> {
-        let Holder::Cached(cached) = &self.0 else { return self.values_at(time, adoption).pop() };
+        let Holder::Cached(cached, _) = &self.0 else { return self.values_at(time, adoption).pop() };
         let mut winner = cached.winner.lock();
         winner.take_if(|winner| {
             winner.adoption != adoption || time < winner.since || winner.until.is_expired_at(time)
@@ -144,8 +199,8 @@ impl SharedEntry {
     pub(super) fn into_entry(self, reserve: &mut dyn FnMut(usize) -> bool) -> Result<Entry, StoreError> {
         match self.0 {
             Holder::Owned(entry) => Ok(entry),
-            Holder::Cached(cached) if reserve(cached.record_len) => Ok(cached.entry.clone()),
-            Holder::Cached(cached) => Err(StoreError::MemoryRefused { bytes: cached.record_len }),
+            Holder::Cached(cached, record_len) if reserve(record_len) => Ok(cached.entry.clone()),
+            Holder::Cached(_, bytes) => Err(StoreError::MemoryRefused { bytes }),
         }
     }
 }
@@ -167,23 +222,28 @@ impl Store {
             if self.is_known_absent(&engine_key) {
                 return Ok(None);
             }
-            let mut cached = None;
-            let mut loaded = self.read_reserving(key, &engine_key, &mut |bytes| {
-                cached = self.entry_cache.get(token, bytes);
-                cached.is_none() && reserve(bytes)
-            });
-            if let Some(cached) = cached {
-                let head =
-                    self.read_record_head(&engine_key).map_err(|error| self.fail_record_read(key, error))?;
-                if head
-                    .and_then(|head| record::decode_header(&head))
-                    .is_some_and(|header| header.digest == cached.digest)
-                {
-                    return Ok(Some(SharedEntry(Holder::Cached(cached))));
-                }
-                loaded = self.read_reserving(key, &engine_key, reserve);
-            }
-            Ok(self.entry_cache.share(token, loaded?))
+            Ok(self.entry_cache.share(token, self.read_cached(key, &engine_key, reserve)?))
         })
+    }
+
+    /// Like `read_reserving`, but reads only the header of a record whose entry is cached.
+    pub(super) fn read_cached(
+        &self,
+        key: &Key,
+        engine_key: &[u8],
+        reserve: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<Found, StoreError> {
+        let token = record::split_engine_key(engine_key).map_or(0, |(token, _)| token);
+        let mut hit = None;
+        let loaded = self.read_reserving(key, engine_key, &mut |bytes| {
+            hit = self.entry_cache.get(token, bytes).map(|cached| (cached, bytes));
+            hit.is_none() && reserve(bytes)
+        });
+        let Some((cached, record_len)) = hit else { return loaded.map(Found::Loaded) };
+        let head = self.read_record_head(engine_key).map_err(|error| self.fail_record_read(key, error))?;
+        if head.is_some_and(|head| cached.matches(&head)) {
+            return Ok(Found::Cached(cached, record_len));
+        }
+        self.read_reserving(key, engine_key, reserve).map(Found::Loaded)
     }
 }

@@ -44,6 +44,8 @@ pub struct ListingQuery {
     pub delimiter: Vec<u8>,
     /// Whether to return the entries with the keys. Listing only keys is much cheaper.
     pub include_entries: bool,
+    /// Whether to keep the large entries in memory, for a caller that is about to change them.
+    pub caches_entries: bool,
     /// The current time. Keys whose values have all expired at their [`Store::read_time`] are omitted.
     pub now: Hlc,
     /// Whether to list the cluster's reserved keys instead of user keys. Reserved keys store internal data,
@@ -198,7 +200,15 @@ impl Store {
     ) -> Result<Option<Entry>, StoreError> {
         let engine_key = record::engine_key(key.token().0, key.as_bytes());
         let time = self.read_time(key, query.now);
-        let mut read = || self.read_reserving(key, &engine_key, reserve).map(|loaded| Some(loaded.entry));
+        let mut read = || {
+            let loaded = self.read_reserving(key, &engine_key, reserve)?;
+            if query.caches_entries
+                && let Some(digest) = loaded.digest
+            {
+                self.entry_cache.insert(key.token().0, digest, &loaded.entry);
+            }
+            Ok(Some(loaded.entry))
+        };
         let entry = if query.skip_retained { read()? } else { self.retained_or(key, read)? };
         let Some(entry) = entry.filter(Entry::is_live) else {
             self.remove_stale_index_key(key);

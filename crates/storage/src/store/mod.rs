@@ -438,7 +438,7 @@ impl Store {
         if self.is_known_absent(engine_key) {
             return Ok(LoadedRecord::absent());
         }
-        self.verify_record(key, self.engine.get(Space::Entries, engine_key))
+        Ok(self.read_cached(key, engine_key, &mut |_| true)?.into_loaded())
     }
 
     /// Like `read_record`, but returns `None` for a large record. Writers call this before they take the
@@ -466,6 +466,9 @@ impl Store {
     ) -> Result<LoadedRecord, StoreError> {
         let record = record.map_err(|error| self.fail_record_read(key, error))?;
         let Some(record) = record else { return Ok(LoadedRecord::absent()) };
+        if let Some(loaded) = self.entry_cache.load(key, &record) {
+            return Ok(loaded);
+        }
         let (digest, entry) = record::decode(key, &record, &self.digest_key).map_err(|reason| {
             self.stop_for_damage(&format!("the record of {key} is damaged: {reason}"));
             StoreError::Corrupt { key: key.clone(), reason }

@@ -322,7 +322,13 @@ impl RangeDelete {
         // With `now` at zero, the listing includes expired values. They are deleted too, because they may still
         // be visible on other nodes.
         let (include_entries, range) = (self.undo_id.is_some(), self.request.range.clone());
-        let query = ListingQuery { now: Hlc::ZERO, start, include_entries, ..to_listing_query(range) };
+        let query = ListingQuery {
+            now: Hlc::ZERO,
+            start,
+            include_entries,
+            caches_entries: true,
+            ..to_listing_query(range)
+        };
         let (ListedPage { keys, next }, entries, memory) = list_page(&self.service, query, keys_max).await?;
         let mut page = OpenPage {
             delete: Arc::clone(self),
