@@ -2,13 +2,19 @@
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
+use std::time::Duration;
 
-use model::{Entry, Key};
-use storage::{Engine, EngineKind, EngineOptions, GcBounds, MemoryEngine, Space, Store, ValuePart};
+use model::{Entry, Hlc, Key};
+use storage::{DataLoss, Engine, EngineKind, EngineOptions, GcBounds, MemoryEngine, Space, Store, ValuePart};
 
+use crate::common::slow_engine::slow_store;
 use crate::common::*;
 
-on_each_engine!(restart_and_conversion_keep_the_update, salvage_of_a_damaged_store_finds_the_update);
+on_each_engine!(
+    restart_and_conversion_keep_the_update,
+    conversion_refuses_a_damaged_amendment,
+    salvage_of_a_damaged_store_finds_the_update
+);
 
 fn engine_key(key: &Key) -> Vec<u8> {
     [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat()
@@ -49,7 +55,9 @@ fn ttl_update_writes_a_small_row_until_the_value_is_replaced() {
     assert!(row.len() < 256, "{}", row.len());
     assert_contents(&store, &expected);
     let size = storage::stored_bytes(&key, &expected[&key]);
-    assert_eq!(store.live_sizes(b"", None, 9).unwrap(), [(key.clone(), size)]);
+    assert_eq!(store.live_sizes(b"", None, 9, Hlc::ZERO).unwrap(), [(key.clone(), Some(size))]);
+    let live_until = Hlc::new(storage::live_until_ms(&expected[&key]), 0);
+    assert_eq!(store.live_sizes(b"", None, 9, live_until).unwrap(), [(key.clone(), None)]);
     assert_eq!(store.scrub(None, u64::MAX).unwrap().entries, 1);
 
     put(&store, &key, dot(4, 1), &random_bytes(1_000_000, 2));
@@ -80,9 +88,48 @@ fn damaged_or_lost_amendment_is_reported() {
         let engine = Arc::new(engine.durable_copy());
         engine.corrupt(Space::Metadata, &row_key, damaged.clone().map(Into::into));
         assert!(open_store(engine.clone()).stop_reason().is_some(), "{damaged:?}");
-        let recovered = open_store_with_recovery(engine);
-        assert_eq!(recovered.stop_reason(), None, "{damaged:?}");
+        let mut on_loss = |loss: DataLoss<'_>| {
+            if let DataLoss::Damaged(records) = loss {
+                assert!(records[0].bytes.len() > 100_000, "the value is not saved: {damaged:?}");
+            }
+            Ok(())
+        };
+        let recovered =
+            Store::open_with_recovery(engine, DIGEST_KEY, GcBounds::default(), &mut |_| {}, &mut on_loss);
+        assert_eq!(recovered.unwrap().stop_reason(), None, "{damaged:?}");
     }
+}
+
+#[test]
+fn scrub_finds_unreadable_amendments() {
+    let (engine, store) = slow_store(Duration::ZERO);
+    put_and_renew(&store);
+    *engine.damaged_range_start.lock().unwrap() = Some(b"amendment ");
+    assert!(store.scrub(None, u64::MAX).is_err() && store.stop_reason().is_some());
+}
+
+#[test]
+fn unamended_store_does_not_need_the_place_of_the_amendments() {
+    let (engine, store) = slow_store(Duration::ZERO);
+    let entry = put(&store, &key("k"), dot(1, 1), b"value").entry;
+    store.flush().unwrap();
+    drop(store);
+    *engine.damaged_range_start.lock().unwrap() = Some(b"amendment ");
+    let store = Store::open_unamended(engine, DIGEST_KEY, GcBounds::default()).unwrap();
+    assert_eq!(store.get(&key("k")).unwrap(), Some(entry));
+}
+
+fn conversion_refuses_a_damaged_amendment(kind: EngineKind) {
+    let dir = tempfile::tempdir().unwrap();
+    let engine_dir = dir.path().join("engine");
+    let engine = open_engine(kind, &engine_dir);
+    put_and_renew(&open_store(engine.clone()));
+    let (row_key, row) = amendment_rows(&*engine).remove(0);
+    engine.apply(storage::Batch::new().put(Space::Metadata, row_key, row[..20].to_vec())).unwrap();
+    engine.flush().unwrap();
+    drop(engine);
+    let result = storage::convert(&engine_dir, kind, &EngineOptions::default(), &mut |_| {});
+    assert!(result.unwrap_err().to_string().contains("does not fit its record"));
 }
 
 #[test]

@@ -170,11 +170,12 @@ impl FollowerDisk {
         }
         let opened =
             kind.open(&dir, &self.options).map_err(|error| RecoveryError::from_engine(files, error))?;
-        let store = Store::open(opened.engine, meta.digest_key.clone(), meta.gc_bounds(), &mut |_| {})
-            .map_err(|error| match error {
+        let store = Store::open_unamended(opened.engine, meta.digest_key.clone(), meta.gc_bounds()).map_err(
+            |error| match error {
                 StoreError::Engine(error) => RecoveryError::from_engine(files, error),
                 error => fatal(&error),
-            })?;
+            },
+        )?;
         // A read fails by itself if its record is damaged or unreadable, so the other records can still be served.
         let report = store.open_report();
         let has_lost_records =

@@ -50,6 +50,7 @@ pub fn convert(
     let source = AmendedEngine::new(source_kind.open(dir, &options)?.engine);
     let staging = prepare_staging_dir(dir).map_err(to_error)?;
     let result = (|| {
+        source.check_amendments()?;
         let target = target_kind.open(&staging, &options)?.engine;
         let totals = copy_rows(&source, &*target, progress)?;
         target.flush()?;

@@ -17,7 +17,7 @@ use super::record::DIGEST_BYTES;
 use crate::engine::cache_files::CacheFiles;
 use crate::engine::{
     Batch, BatchKind, BufferControl, DamagedPage, DiskUsage, Engine, EngineError, EngineProperties,
-    INLINE_PREFIX_BYTES, KeyVisitor, MaintenanceContext, Space, ValuePart, Visitor, WriteOp,
+    INLINE_PREFIX_BYTES, KeyVisitor, MaintenanceContext, Space, ValuePart, Visitor, WriteOp, damaged_error,
 };
 
 /// Beyond this much memory for amendments, TTL updates write whole records.
@@ -25,7 +25,7 @@ const BYTES_MAX: usize = 16 << 20;
 /// The approximate memory that an amendment needs beside its key and its row.
 const OVERHEAD_BYTES: usize = 160;
 
-/// Returns whether amendments may be written. It runs under the store's write lock.
+/// Returns whether amendments may be written. It runs under the store's write lock, so it must not block.
 pub type AmendmentPermission = Box<dyn Fn() -> bool + Send + Sync>;
 
 /// The amendments by the first byte of their engine keys. A write copies only one group if a scan shares them.
@@ -82,10 +82,32 @@ pub(crate) struct AmendedEngine {
 
 impl AmendedEngine {
     pub(crate) fn new(inner: Arc<dyn Engine>) -> Self {
-        let amendments = Amendments::read(&*inner).map(Arc::new);
+        let amendments = Amendments::read(&*inner);
+        Self::with_amendments(inner, amendments)
+    }
+
+    pub(super) fn with_amendments(
+        inner: Arc<dyn Engine>,
+        amendments: Result<Amendments, EngineError>,
+    ) -> Self {
+        let amendments = amendments.map(Arc::new);
         let needs_lookups =
             AtomicBool::new(!amendments.as_ref().is_ok_and(|amendments| amendments.bytes == 0));
         Self { inner, amendments: RwLock::new(amendments), needs_lookups, permission: OnceLock::new() }
+    }
+
+    /// Returns an error if an amendment does not keep the value of its base, which a copy of the records would then lack.
+    pub(crate) fn check_amendments(&self) -> Result<(), EngineError> {
+        let Some(amendments) = self.snapshot(Space::Entries)? else { return Ok(()) };
+        for (key, amendment) in amendments.groups.values().flat_map(|group| group.iter()) {
+            if let Some(base) = self.inner.get(Space::Entries, key)?
+                && amendment.applies_to(&base)
+                && Amendment::between(&base, &amendment.apply(&base)).is_none()
+            {
+                return Err(damaged_error("read an amendment", "it does not fit its record"));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the current amendments, unless none can concern `space`.
@@ -248,7 +270,10 @@ impl Engine for AmendedEngine {
     }
 
     fn clear_page(&self, page: &DamagedPage) -> Result<(), EngineError> {
-        self.inner.clear_page(page)
+        self.inner.clear_page(page)?;
+        // The page may be the reason why the amendments could not be read.
+        *self.amendments.write() = Amendments::read(&*self.inner).map(Arc::new);
+        Ok(())
     }
 
     fn has_write_capacity(&self) -> bool {

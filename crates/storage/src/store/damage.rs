@@ -16,6 +16,7 @@ use bytes::Bytes;
 use model::Key;
 use parking_lot::{Mutex, MutexGuard};
 
+use super::amended_engine::{AmendedEngine, Amendments};
 use super::clean_stop::CLEAN_STOP_KEY;
 use super::{LossHandlerError, Store, StoreError, record};
 use crate::engine::{Batch, DAMAGED_RECORDS_MAX, DamagedPage, Engine, EngineError, Space, ValuePart};
@@ -181,13 +182,14 @@ impl StopState {
 
 /// Passes the damaged records to `on_loss` and removes them. The removal becomes durable with the next flush.
 pub(super) fn remove_damaged_records(
-    engine: &dyn Engine,
+    engine: &AmendedEngine,
     damaged: &[(Box<[u8]>, String)],
     on_loss: LossHandler<'_>,
 ) -> Result<(), StoreError> {
     let (mut records, mut bytes) = (Vec::new(), 0);
     for (engine_key, reason) in damaged {
-        let Some(value) = engine.get(Space::Entries, engine_key)? else { continue };
+        // If only the amendment is damaged, its base still has the value.
+        let Some(value) = engine.inner.get(Space::Entries, engine_key)? else { continue };
         bytes += value.len();
         let key = record::decode_engine_key(engine_key).ok().map(|(_, key)| key);
         records.push(DamagedRecord {
@@ -288,6 +290,11 @@ impl Store {
         };
         let result = self.engine.range(Space::Entries, from, Bound::Unbounded, ValuePart::Full, &mut visit);
         result.map_err(|error| self.fail_read("entries cannot be read", error))?;
+        if batch.last_key.is_none() {
+            // The records were read with the amendments that are in memory.
+            Amendments::read(&*self.amended_engine.inner)
+                .map_err(|error| self.fail_read("amendments cannot be read", error))?;
+        }
         first_error.map_or(Ok(batch), Err)
     }
 

@@ -9,7 +9,7 @@ use merkle::TreeBuilder;
 use model::DigestKey;
 use parking_lot::Mutex;
 
-use super::amended_engine::AmendedEngine;
+use super::amended_engine::{AmendedEngine, Amendments};
 use super::clean_stop::{CLEAN_STOP_KEY, CleanStopMarker};
 use super::conflicts::ConflictCounts;
 use super::damage::{DataLoss, LossHandler, clear_damaged_pages, remove_damaged_records};
@@ -70,7 +70,21 @@ impl Store {
         gc_bounds: GcBounds,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Store, StoreError> {
-        Self::open_inner(engine, digest_key, gc_bounds, progress, None)
+        Self::open_inner(AmendedEngine::new(engine), digest_key, gc_bounds, progress, None)
+    }
+
+    /// Like [`Store::open`], for a store that never calls [`Store::allow_amendments`]. Its records remain readable if the place of
+    /// the amendments is damaged.
+    ///
+    /// # Errors
+    /// See [`Store::open`].
+    pub fn open_unamended(
+        engine: Arc<dyn Engine>,
+        digest_key: DigestKey,
+        gc_bounds: GcBounds,
+    ) -> Result<Store, StoreError> {
+        let engine = AmendedEngine::with_amendments(engine, Ok(Amendments::default()));
+        Self::open_inner(engine, digest_key, gc_bounds, &mut |_| {}, None)
     }
 
     /// Like [`Store::open`], but passes damaged records to `on_loss` and removes them, so that the store
@@ -90,11 +104,11 @@ impl Store {
         progress: &mut dyn FnMut(u64),
         on_loss: LossHandler<'_>,
     ) -> Result<Store, StoreError> {
-        Self::open_inner(engine, digest_key, gc_bounds, progress, Some(on_loss))
+        Self::open_inner(AmendedEngine::new(engine), digest_key, gc_bounds, progress, Some(on_loss))
     }
 
     fn open_inner(
-        engine: Arc<dyn Engine>,
+        engine: AmendedEngine,
         digest_key: DigestKey,
         gc_bounds: GcBounds,
         progress: &mut dyn FnMut(u64),
@@ -104,7 +118,7 @@ impl Store {
         if let Some(buffer) = engine.as_buffer() {
             buffer.clear_record_cache();
         }
-        let amended_engine = Arc::new(AmendedEngine::new(engine));
+        let amended_engine = Arc::new(engine);
         let engine: Arc<dyn Engine> = amended_engine.clone();
         let (mut scan_result, mut gc_cursor) = scan_records(&*engine, &digest_key, gc_bounds, progress);
         if scan_result.report.read_failure.as_ref().is_some_and(|failure| failure.is_damage)
@@ -116,7 +130,7 @@ impl Store {
         progress(scan_result.report.intact_record_count);
         scan_result.report.wrong_digest_key = scan_result.has_wrong_digest_key(&*engine, &digest_key);
         if let Some(on_loss) = on_loss.filter(|_| !scan_result.report.wrong_digest_key) {
-            scan_result.remove_damaged(&*engine, on_loss)?;
+            scan_result.remove_damaged(&amended_engine, on_loss)?;
         }
         let mut checksum = Checksum::for_engine(&*engine, scan_result.checksum);
         let damage_reason = scan_result.report.damage_reason();
@@ -300,7 +314,7 @@ impl StartupScanResult {
     /// Reports any data loss and removes the damaged records from the engine, unless the scan was incomplete
     /// or too many records are damaged. The tree already excludes these records, and the index repair that
     /// follows removes their index rows.
-    fn remove_damaged(&mut self, engine: &dyn Engine, on_loss: LossHandler<'_>) -> Result<(), StoreError> {
+    fn remove_damaged(&mut self, engine: &AmendedEngine, on_loss: LossHandler<'_>) -> Result<(), StoreError> {
         let damaged = std::mem::take(&mut self.damaged_records);
         if self.report.read_failure.is_some() || damaged.len() > DAMAGED_RECORDS_MAX {
             return Ok(());

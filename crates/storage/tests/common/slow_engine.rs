@@ -19,6 +19,8 @@ pub struct SlowEngine {
     /// Simulates a disk that is not keeping up with writes. While this is set, waiting for write capacity
     /// panics.
     pub is_backlogged: AtomicBool,
+    /// While this is set, every range read from this key on finds damage.
+    pub damaged_range_start: Mutex<Option<&'static [u8]>>,
     /// The number of reads to skip, and a hook that runs once during the read after them.
     read_hook: Mutex<Option<(usize, ReadHook)>>,
 }
@@ -67,6 +69,9 @@ impl Engine for SlowEngine {
         part: ValuePart,
         visit: Visitor<'_>,
     ) -> Result<(), EngineError> {
+        if self.damaged_range_start.lock().unwrap().is_some_and(|start| from == Bound::Included(start)) {
+            return Err(EngineError::Damaged { operation: "read a range", reason: "on purpose".into() });
+        }
         self.run_read_hook(self.inner.range(space, from, to, part, visit))
     }
     fn range_keys_rev(
@@ -123,6 +128,7 @@ pub fn slow_store(flush_delay: Duration) -> (Arc<SlowEngine>, Arc<Store>) {
         inner: MemoryEngine::new(),
         flush_delay,
         is_backlogged: AtomicBool::new(false),
+        damaged_range_start: Mutex::new(None),
         read_hook: Mutex::new(None),
     });
     let store = Arc::new(open_store(engine.clone()));
