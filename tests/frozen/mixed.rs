@@ -301,6 +301,8 @@ fn earlier_version_refuses_an_amended_store_until_it_is_converted() {
     let mut cluster = Cluster::start(1, &[]);
     let (old_binary, node) = (old_binary(), &mut cluster.nodes[0]);
     node.api().put("session?ttl=1h", "v".repeat(50_000));
+    patch(node.api(), "session?ttl=10h");
+    node.wait_log("now amends large values", 1);
     patch(node.api(), "session?ttl=100h");
     let etag = |node: &Node| node.api().get("session").header("etag").map(str::to_owned);
     let renewed = etag(node);

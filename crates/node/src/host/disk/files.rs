@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use command::exit::FatalError;
 use files::ignore_not_found;
@@ -30,6 +31,7 @@ const MEMBER_FILE: &str = "member";
 const OPEN_STORE_PREFIX: &[u8] = &[10];
 /// This byte takes its place from the store's first amendment until a conversion, for the binaries that would ignore amendments.
 const AMENDED_STORE_PREFIX: &[u8] = &[11];
+const AMENDMENT_RETRY_DELAY: Duration = Duration::from_secs(60);
 const RETIRED_MEMBER_FILE: &str = "member.retired";
 const DAMAGED_FILE: &str = "damaged";
 
@@ -151,6 +153,7 @@ pub struct NodeFiles {
     save_lock: Mutex<Option<u8>>,
     /// Whether the `member` file has `AMENDED_STORE_PREFIX`. The metadata is loaded before it is saved.
     is_store_amended: AtomicBool,
+    is_preparing_for_amendments: AtomicBool,
     /// The writer of the quarantine file, which is opened on first use.
     quarantine: Mutex<Option<QuarantineWriter>>,
     /// Unset if the operator has disabled the reserve.
@@ -169,6 +172,9 @@ impl NodeFiles {
         let dir = DataDir::lock(path).map_err(|error| match error {
             DataDirError::InUse { path, .. } => FatalError::DataDirInUse { path },
             DataDirError::OtherOwner { path, uid, .. } => FatalError::OwnerMismatch { path, uid },
+            DataDirError::NotWritable { path, source } if source.kind() == ErrorKind::PermissionDenied => {
+                FatalError::DataDirDenied { path, uid: rustix::process::geteuid().as_raw() }
+            }
             DataDirError::NotWritable { path, source } => {
                 let is_transient = matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
                 FatalError::DataDirUnusable { path, reason: source.to_string(), is_transient }
@@ -179,6 +185,7 @@ impl NodeFiles {
             dir,
             save_lock: Mutex::new(None),
             is_store_amended: AtomicBool::new(false),
+            is_preparing_for_amendments: AtomicBool::new(false),
             quarantine: Mutex::new(None),
             reserve: OnceLock::new(),
             retries_saves_until: None,
@@ -360,19 +367,36 @@ impl NodeFiles {
         update_member_file(&self.dir, store_use)
     }
 
-    /// Shuts out the binaries that would ignore amendments, unless the `member` file is busy or cannot be written. Returns
-    /// whether they are shut out.
-    pub(crate) fn prepare_for_amendments(&self) -> bool {
-        if !self.is_store_amended.load(Ordering::SeqCst)
-            && let Some(_save_lock) = self.save_lock.try_lock()
-            && update_member_file(&self.dir, StoreUse::Amended).is_ok()
-        {
-            tracing::info!(
-                "the store now amends large values, so versions before 0.14 refuse it until it is converted"
-            );
-            self.is_store_amended.store(true, Ordering::SeqCst);
+    /// Returns whether the `member` file shuts out the binaries that would ignore amendments. If it does not, a thread changes
+    /// it, because the caller must not wait for the disk.
+    pub(crate) fn prepare_for_amendments(self: &Arc<Self>) -> bool {
+        let is_amended = self.is_store_amended.load(Ordering::SeqCst);
+        if !is_amended && !self.is_preparing_for_amendments.swap(true, Ordering::SeqCst) {
+            let files = Arc::clone(self);
+            let prepare = move || {
+                if let Err(error) = files.mark_store_amended() {
+                    tracing::warn!(
+                        error,
+                        "the member file cannot be written, so TTL updates write whole values"
+                    );
+                    std::thread::sleep(AMENDMENT_RETRY_DELAY);
+                }
+                files.is_preparing_for_amendments.store(false, Ordering::SeqCst);
+            };
+            let is_started = std::thread::Builder::new().name("amendments".into()).spawn(prepare).is_ok();
+            self.is_preparing_for_amendments.fetch_and(is_started, Ordering::SeqCst);
         }
-        self.is_store_amended.load(Ordering::SeqCst)
+        is_amended
+    }
+
+    fn mark_store_amended(&self) -> Result<(), String> {
+        let _save_lock = self.save_lock.lock();
+        update_member_file(&self.dir, StoreUse::Amended)?;
+        self.is_store_amended.store(true, Ordering::SeqCst);
+        tracing::info!(
+            "the store now amends large values, so versions before 0.14 refuse it until it is converted"
+        );
+        Ok(())
     }
 
     /// Durably appends unreplicated values to the quarantine file, where an operator can inspect them. `bounds`
