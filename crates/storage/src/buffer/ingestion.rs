@@ -48,7 +48,7 @@ impl IngestionPolicy {
         } else if batch.kind == BatchKind::Background {
             self.last_load.lock().filter(|written_at| written_at.elapsed() < LOAD_PAUSE)?;
         } else {
-            if batch.writes().iter().any(is_record) {
+            if changes_records(batch) {
                 *last_ordinary_write = Some(Instant::now());
             }
             return None;
@@ -86,8 +86,9 @@ pub(super) fn waiting_bytes(layers: &VecDeque<Layer>) -> usize {
     layers.iter().filter_map(Layer::ingestion_bytes).sum()
 }
 
-fn is_record(write: &WriteOp) -> bool {
-    write.as_parts().0 == Space::Entries
+/// A TTL update of a large value writes an amendment instead of a record, but it does write the expiry index.
+pub(super) fn changes_records(batch: &Batch) -> bool {
+    batch.writes().iter().any(|write| matches!(write.as_parts().0, Space::Entries | Space::Expiry))
 }
 
 /// Applies consecutive batches. If they are ingested, their index rows and their checkpoint are written first, so

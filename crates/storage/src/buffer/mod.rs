@@ -244,7 +244,7 @@ impl<E: BaseEngine + 'static> Engine for WriteBuffer<E> {
         let profile = BatchProfile {
             weight,
             is_bulk: bypasses_log || batch.writes().iter().any(is_large),
-            has_records: spaces & space_bit(Space::Entries) != 0,
+            has_records: ingestion::changes_records(batch),
         };
         let seal = || SealedBatch::new(batch.clone(), ingestion_bytes);
         // A load is usually sealed, and is sorted before readers have to wait for the lock.
