@@ -1,7 +1,7 @@
 //! Counts the keys of each database for `INFO`.
 //!
 //! A count can read an index row for each key. Monitors send `INFO` every second, and some clients send it on every
-//! connection. One task at a time therefore counts, and a result is reused for a time that grows with the number of keys.
+//! connection. One task at a time therefore counts, and a result is reused for a time that grows with its cost.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,9 +17,10 @@ use crate::keyspace::count_keys;
 /// How long `INFO` waits for new counts before it reports the previous ones.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 const LIFETIME_MIN: Duration = Duration::from_millis(500);
-/// The lifetime that a count gains for each key, and for each key with a TTL, whose header it has read.
+/// The lifetime that a count of keys gains for each of them.
 const MICROS_PER_KEY: u64 = 20;
-const MICROS_PER_KEY_WITH_TTL: u64 = 200;
+/// A count of TTLs also passes over the keys of other databases, so it gains this multiple of the time that it took.
+const TTL_COUNT_LIFETIME_FACTOR: u64 = 20;
 
 #[derive(Clone, Copy)]
 struct Count {
@@ -111,6 +112,7 @@ async fn count_keys_with_ttl<S: Service>(
     access: &Access,
     database: &Database,
 ) -> Result<Count, ServiceError> {
+    let started_at = Instant::now();
     let mut count = 0;
     for section in database.sections(b"") {
         // Most sections are empty, and need no pass through the expiry index.
@@ -118,5 +120,5 @@ async fn count_keys_with_ttl<S: Service>(
             count += service.count_with_ttl(access, section.range).await?;
         }
     }
-    Ok(Count::new(count, count * MICROS_PER_KEY_WITH_TTL))
+    Ok(Count::new(count, started_at.elapsed().as_micros() as u64 * TTL_COUNT_LIFETIME_FACTOR))
 }
