@@ -74,7 +74,8 @@ fn cut_off_member_and_its_follower_keep_services_but_not_sessions() {
     let apis = [cluster.api(0), cluster.api(3)];
     apis[0].isolate("10m");
     wait_for("both notice the cut", || apis.into_iter().all(is_stale));
-    let watches = apis.map(|api| WatchClient::open(api, "prefix=services/", None));
+    let queries = ["prefix=services/", "prefix=services/&initial=true&renewals=false"];
+    let watches = apis.map(|api| queries.map(|query| WatchClient::open(api, query, None)));
     renew_and_outlive_ttl(cluster.api(1));
     for (api, redis) in apis.into_iter().zip([member_redis, follower_redis]) {
         assert_eq!(api.list_keys(""), SERVICES);
@@ -95,7 +96,7 @@ fn cut_off_member_and_its_follower_keep_services_but_not_sessions() {
     }
     apis[0].isolate("1s");
     assert_listed_until_current(&apis);
-    for mut watch in watches {
+    for mut watch in watches.into_iter().flatten() {
         let events = watch.read_until("delete services/dead");
         assert!(!events.contains(&"delete services/live".to_owned()), "{events:?}");
     }

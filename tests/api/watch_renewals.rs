@@ -77,8 +77,9 @@ fn changes_and_expiries_still_arrive_at_a_member_and_its_follower() {
     cluster.nodes[1].start_and_wait();
     let api = cluster.api(0);
     let mut mirrors = [0, 1].map(|node| Mirror::open(cluster.api(node), QUERY));
+    api.put("k/marker", "");
     for mirror in &mut mirrors {
-        mirror.catch_up(api);
+        mirror.read_until("put k/marker");
     }
     let mut write_and_expect = |ttl: &str, value: &'static str, content_type: &str, expected: &str| {
         api.send(Method::PUT, &format!("/v1/kv/k/a?ttl={ttl}"), &[("content-type", content_type)], value)
