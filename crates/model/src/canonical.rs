@@ -31,6 +31,23 @@ fn with_hash_input<T>(hash: impl FnOnce(&mut Vec<u8>) -> T) -> T {
     result
 }
 
+/// Returns the BLAKE3 hash of the header that `write_header` appends, followed by `body`.
+fn hash_with_header(write_header: impl FnOnce(&mut Vec<u8>), body: &[u8]) -> blake3::Hash {
+    // BLAKE3 hashes up to 16 chunks of 1 KiB in parallel, but only from an aligned position. After a short header it would
+    // work up to that width one power of two at a time, which costs much more than copying the start of the body.
+    const ALIGNMENT: usize = 16 << 10;
+    with_hash_input(|input| {
+        write_header(input);
+        let (start, rest) = body.split_at(ALIGNMENT.saturating_sub(input.len()).min(body.len()));
+        input.extend_from_slice(start);
+        if rest.is_empty() {
+            blake3::hash(input)
+        } else {
+            blake3::Hasher::new().update(input).update(rest).finalize()
+        }
+    })
+}
+
 fn write_dot(out: &mut Vec<u8>, dot: Dot) {
     out.extend_from_slice(&dot.hlc.as_u64().to_be_bytes());
     out.extend_from_slice(&dot.writer.0.to_be_bytes());
@@ -59,16 +76,8 @@ pub fn sibling_hash(
     expiry: Expiry,
     extension: Extension,
 ) -> Hash {
-    // One call for a contiguous input is faster than two updates of a hasher, so a small value is copied.
-    const COPIED_VALUE_BYTES_MAX: usize = 512;
-    let hash = with_hash_input(|input| {
-        write_sibling_header(input, dot, content_type, expiry, extension);
-        if value.len() > COPIED_VALUE_BYTES_MAX {
-            return blake3::Hasher::new().update(input).update(value).finalize();
-        }
-        input.extend_from_slice(value);
-        blake3::hash(input)
-    });
+    let hash =
+        hash_with_header(|header| write_sibling_header(header, dot, content_type, expiry, extension), value);
     Hash(*hash.as_bytes())
 }
 
@@ -126,4 +135,19 @@ pub fn digest(key: &Key, entry: &Entry, digest_key: &DigestKey) -> u128 {
         blake3::keyed_hash(&digest_key.0, input)
     });
     hash.as_bytes().iter().take(16).rev().fold(0, |acc, byte| (acc << 8) | u128::from(*byte))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hash_covers_header_and_body_at_any_length() {
+        let bytes: Vec<u8> = (0..40_000_u32).map(|number| (number % 251) as u8).collect();
+        for length in [26, 1_024, 16_383, 16_384, 16_385, 40_000] {
+            let (header, body) = bytes[..length].split_at(26);
+            let hash = hash_with_header(|input| input.extend_from_slice(header), body);
+            assert_eq!(hash, blake3::hash(&bytes[..length]), "{length}");
+        }
+    }
 }
