@@ -116,11 +116,27 @@ pub(crate) mod keys {
 
 /// Represents the bytes of a stored value as a base64 string.
 pub mod value {
+    use std::sync::LazyLock;
+
     use base64::Engine;
-    use base64::engine::general_purpose::STANDARD;
+    use base64::engine::general_purpose::PAD;
     use bytes::Bytes;
 
     use super::*;
+
+    #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+    static STANDARD: LazyLock<base64::engine::Simd> = LazyLock::new(|| base64::engine::Simd::standard(PAD));
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    static STANDARD: LazyLock<base64::engine::GeneralPurpose> =
+        LazyLock::new(|| base64::engine::GeneralPurpose::new(&base64::alphabet::STANDARD, PAD));
+
+    /// Appends a value in base64, without quotes.
+    pub fn append_base64(value: &[u8], out: &mut Vec<u8>) {
+        let start = out.len();
+        out.resize(start + value.len().div_ceil(3) * 4, 0);
+        let result = STANDARD.encode_slice(value, out.get_mut(start..).unwrap_or_default());
+        debug_assert!(result.is_ok());
+    }
 
     /// Encodes a value in base64.
     pub fn serialize<S: Serializer>(value: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {

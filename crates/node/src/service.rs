@@ -14,13 +14,13 @@ use api::{
 use model::{ClusterId, Key, NodeId, Scope, SpanRef, TraceParent};
 use service::{
     AccessToken, AccessTokenRequest, AdminService, BatchOperation, BatchRequest, BatchResponse, ChangeStream,
-    ClusterView, ConflictPage, DataService, DeleteRequest, DeleteResponse, EventEncoder, EventStream,
-    EvictionView, ExportStream, FollowFeatures, FollowerAcceptor, FollowerService, Forwarder, GetResponse,
-    HistoryService, Identity, ImportRequest, Limits, ListPage, ListRequest, MetricsEncoder, NewAccessToken,
-    PairView, PendingUpdate, PendingUpdates, PutRequest, PutResponse, RangeDeleteRequest, ReadGroup,
-    ReadOptions, Readiness, RecoveryRequest, ReportService, RosterService, SampleView, ScanPage,
-    ServiceError, TelemetryService, TracedRequest, TreeComparison, TreePath, UpdateRequest, UpdatesRequest,
-    WatchRequest,
+    ClusterView, ConflictPage, DataService, DeleteRequest, DeleteResponse, EncodedListPage, EventEncoder,
+    EventStream, EvictionView, ExportStream, FollowFeatures, FollowerAcceptor, FollowerService, Forwarder,
+    GetResponse, HistoryService, Identity, ImportRequest, Limits, ListPage, ListRequest, MetricsEncoder,
+    NewAccessToken, PairView, PendingUpdate, PendingUpdates, PutRequest, PutResponse, RangeDeleteRequest,
+    ReadGroup, ReadOptions, Readiness, RecoveryRequest, ReportService, RosterService, RowEncoder, SampleView,
+    ScanPage, ServiceError, TelemetryService, TracedRequest, TreeComparison, TreePath, UpdateRequest,
+    UpdatesRequest, WatchRequest,
 };
 
 use crate::follower::FollowerNodeService;
@@ -150,6 +150,15 @@ impl DataService for NodeService {
     async fn list(&self, request: ListRequest) -> Result<ListPage, ServiceError> {
         self.wait_for_catalogue(&request.range.prefix).await;
         listing::list(self.replica_for_read()?, request).await
+    }
+
+    async fn list_encoded(
+        &self,
+        request: ListRequest,
+        encoder: RowEncoder,
+    ) -> Result<EncodedListPage, ServiceError> {
+        self.wait_for_catalogue(&request.range.prefix).await;
+        listing::list_encoded(self.replica_for_read()?, request, encoder).await
     }
 
     async fn list_for_restore(&self, request: ListRequest) -> Result<ListPage, ServiceError> {

@@ -122,6 +122,17 @@ pub trait DataService {
     /// Same as [`Self::get`].
     fn list(&self, request: ListRequest) -> impl Future<Output = Result<ListPage, ServiceError>> + Send;
 
+    /// Like [`Self::list`], but returns the rows in a front end's format. A node encodes each row as it reads it, which is
+    /// much cheaper than keeping a page of rows.
+    fn list_encoded(
+        &self,
+        request: ListRequest,
+        encoder: RowEncoder,
+    ) -> impl Future<Output = Result<EncodedListPage, ServiceError>> + Send {
+        let page = self.list(request);
+        async move { Ok(page.await?.encode(encoder)) }
+    }
+
     /// Like [`Self::list`], but a member that waits for a restore responds too.
     fn list_for_restore(
         &self,
@@ -425,6 +436,32 @@ pub struct ListPage {
     pub rows: Vec<ListRow>,
     /// The key to pass as [`KeyRange::start`] to get the next page, or as [`KeyRange::end`] in a reverse
     /// listing. `None` on the last page.
+    pub next_page_key: Option<Key>,
+    /// The memory that is reserved for this response.
+    pub memory: MemoryPermit,
+}
+
+/// Appends a row of a listing to a buffer, in the format of a front end.
+pub type RowEncoder = fn(&ListRow, &mut Vec<u8>);
+
+impl ListPage {
+    /// Encodes the rows.
+    pub fn encode(self, encoder: RowEncoder) -> EncodedListPage {
+        let ListPage { rows, next_page_key, memory } = self;
+        let mut bytes = Vec::new();
+        rows.iter().for_each(|row| encoder(row, &mut bytes));
+        EncodedListPage { bytes, row_count: rows.len() as u64, next_page_key, memory }
+    }
+}
+
+/// A [`ListPage`] whose rows are encoded.
+#[derive(Debug)]
+pub struct EncodedListPage {
+    /// The output of the [`RowEncoder`].
+    pub bytes: Vec<u8>,
+    /// The number of rows.
+    pub row_count: u64,
+    /// See [`ListPage::next_page_key`].
     pub next_page_key: Option<Key>,
     /// The memory that is reserved for this response.
     pub memory: MemoryPermit,

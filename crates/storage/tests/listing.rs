@@ -178,6 +178,16 @@ fn common_prefix_reads_only_one_key() {
 }
 
 #[test]
+fn page_that_is_full_of_bytes_reads_no_further_value() {
+    let store = open_store(Arc::new(MemoryEngine::new()));
+    put(&store, &key("a"), dot(1, 1), &[0; 1_000]);
+    put(&store, &key("b"), dot(2, 1), &[0; 100_000]);
+    let query = ListingQuery { include_entries: true, ..ListingQuery::default() };
+    let page = store.list_reserving(&query, 10, 1_000, &mut |bytes| bytes < 100_000).unwrap();
+    assert_eq!((page.rows.len(), page.next), (1, Some(key("b"))));
+}
+
+#[test]
 fn reserved_keys_are_listed_only_on_request() {
     let store = open_store(Arc::new(MemoryEngine::new()));
     let reserved_key = [RESERVED_PREFIX, b"x"].concat();

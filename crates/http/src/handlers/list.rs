@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::history::{RangeDeleteOutcome, UndoMode};
-use api::{CountView, DeletedView, KeyRange, LastLine, ListView, PageView, Show};
+use api::{CountView, DeletedView, KeyRange, LastLine, ListView, Show};
 use axum::RequestExt;
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -18,8 +18,7 @@ use futures_util::stream::unfold;
 use listener::{BudgetReservation, MemoryBudget};
 use model::Key;
 use service::{
-    Access, ListPage, ListRequest, ListRow, Permission, RangeDeleteRequest, Service, ServiceError,
-    ServiceHandle,
+    Access, ListPage, ListRequest, Permission, RangeDeleteRequest, Service, ServiceError, ServiceHandle,
 };
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep};
@@ -33,8 +32,8 @@ use crate::request::extensions::{AdmittedRequest, ClientInfo};
 use crate::request::options::{LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX, parse_values, parse_write_options};
 use crate::request::target::{Query, check_key_length, has_any_param};
 use crate::response::budget::{BUDGETED_RESPONSE_BYTES_MIN, budgeted_chunk};
-use crate::response::rows::{NDJSON, append_json_line, to_row_view};
-use crate::response::{empty_body_without_length, json_response};
+use crate::response::rows::{NDJSON, append_json_line, encode_page, row_line_encoder};
+use crate::response::{empty_body_without_length, encoded_json_response, json_response};
 use crate::state::app::App;
 
 const LIST_PARAMETERS: [&str; 9] =
@@ -101,22 +100,8 @@ async fn list_range<S: Service>(
     }
     request.limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(LIST_LIMIT_DEFAULT);
     let has_delimiter = !request.delimiter.is_empty();
-    let ListPage { rows, next_page_key: next, memory: _memory } =
-        list_page(&app.service, access, request, is_import).await?;
-    // As in S3, a `delimiter` groups the keys that share a prefix up to that delimiter into one row.
-    let as_common_prefix = |row: &ListRow| match row {
-        ListRow::CommonPrefix(prefix) => Some(prefix.clone()),
-        ListRow::Key(..) => None,
-    };
-    json_response(&ListView::Page(PageView {
-        prefixes: has_delimiter.then(|| rows.iter().filter_map(as_common_prefix).collect()),
-        items: rows
-            .into_iter()
-            .filter(|row| matches!(row, ListRow::Key(..)))
-            .map(|row| to_row_view(row, as_text))
-            .collect(),
-        next,
-    }))
+    let page = list_page(&app.service, access, request, is_import).await?;
+    Ok(encoded_json_response(encode_page(&page, has_delimiter, as_text)))
 }
 
 /// Consumes the `prefix`, `start` and `end` parameters.
@@ -347,8 +332,13 @@ impl StreamedListing {
         let limit =
             usize::try_from(self.remaining).map_or(ROWS_PER_PAGE, |remaining| remaining.min(ROWS_PER_PAGE));
         let request = ListRequest { limit, ..self.request.clone() };
-        let mut page = list_page(service, &self.access, request, self.is_import).await?;
-        let row_count = page.rows.len() as u64;
+        let encoder = row_line_encoder(self.as_text);
+        let mut page = if self.is_import {
+            service.list_for_restore(&self.access, request).await?.encode(encoder)
+        } else {
+            service.list_encoded(&self.access, request, encoder).await?
+        };
+        let row_count = page.row_count;
         let (next, last_line) = match page.next_page_key.take() {
             Some(next) if self.remaining > row_count => (Some(next), None),
             next => (
@@ -356,7 +346,10 @@ impl StreamedListing {
                 Some(LastLine { complete: true, count: self.sent_rows + row_count, next, problem: None }),
             ),
         };
-        Ok(EncodedPage { chunk: self.encode_page(page, last_line.as_ref()), row_count, next })
+        if let Some(last_line) = last_line {
+            append_json_line(&mut page.bytes, &last_line);
+        }
+        Ok(EncodedPage { chunk: page.bytes.into(), row_count, next })
     }
 
     /// Reads the next page and charges it to the budget. If it does not fit, the page is dropped, and is read again
@@ -412,11 +405,9 @@ impl StreamedListing {
                 let problem = Some(redact_problem(error.into(), self.access.is_admin()).to_document());
                 let last_line =
                     LastLine { complete: false, count: self.sent_rows, next: Some(next), problem };
-                EncodedPage {
-                    chunk: self.encode_page(ListPage::default(), Some(&last_line)),
-                    row_count: 0,
-                    next: None,
-                }
+                let mut line = Vec::new();
+                append_json_line(&mut line, &last_line);
+                EncodedPage { chunk: line.into(), row_count: 0, next: None }
             });
         }
     }
@@ -430,17 +421,6 @@ impl StreamedListing {
         } else {
             self.request.range.start = next;
         }
-    }
-
-    fn encode_page(&self, page: ListPage, last_line: Option<&LastLine>) -> Bytes {
-        let mut buffer = Vec::with_capacity(page.rows.len() * 256 + 64);
-        for row in page.rows {
-            append_json_line(&mut buffer, &to_row_view(row, self.as_text));
-        }
-        if let Some(last_line) = last_line {
-            append_json_line(&mut buffer, last_line);
-        }
-        buffer.into()
     }
 }
 

@@ -28,7 +28,7 @@ use crate::request::accept::{accepts_explicitly, with_vary_accept};
 use crate::request::extensions::AdmittedRequest;
 use crate::request::options::{parse_duration, parse_values, single_header};
 use crate::request::target::{Query, check_key_length};
-use crate::response::rows::{to_content, to_row_view};
+use crate::response::rows::{append_row, to_content};
 use crate::state::app::App;
 
 /// The maximum `wait` of a long poll.
@@ -296,7 +296,9 @@ fn encode_in_format(event: &WatchEvent<'_>, as_text: bool, with_metadata: bool) 
             let content = to_content(item.value.as_ref(), as_text);
             return encode_event("put", id, &KeyContent { key: key.clone(), content });
         }
-        encode_event("put", id, &to_row_view(ListRow::Key(key.clone(), Some(item.clone())), as_text))
+        let mut data = Vec::new();
+        append_row(&ListRow::Key(key.clone(), Some(item.clone())), as_text, &mut data);
+        frame_event("put", id, &data)
     };
     match *event {
         WatchEvent::Put { id, key, ref item } => put(Some(id), key, item),
@@ -355,9 +357,12 @@ fn retry_event(reason: DisconnectReason, detail: &str) -> Bytes {
 fn encode_event(name: &str, id: Option<EventId>, data: &impl Serialize) -> Bytes {
     // Serializing strings and numbers cannot fail. Compact JSON has no line breaks, so it fits on one `data`
     // line.
-    let data = serde_json::to_string(data).unwrap_or_default();
+    frame_event(name, id, &serde_json::to_vec(data).unwrap_or_default())
+}
+
+fn frame_event(name: &str, id: Option<EventId>, data: &[u8]) -> Bytes {
     let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
-    format!("event: {name}\n{id}data: {data}\n\n").into()
+    [format!("event: {name}\n{id}data: ").as_bytes(), data, b"\n\n"].concat().into()
 }
 
 #[cfg(test)]

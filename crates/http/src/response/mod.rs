@@ -24,9 +24,13 @@ pub(crate) struct TolerateSlowReader;
 pub(crate) fn json_response(value: &impl serde::Serialize) -> Result<Response, Problem> {
     let body = serde_json::to_vec(value)
         .map_err(|error| Problem::internal(format!("failed to serialize the response: {error}")))?;
+    Ok(encoded_json_response(body))
+}
+
+pub(crate) fn encoded_json_response(body: Vec<u8>) -> Response {
     let mut response = Response::new(Body::from(body));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    Ok(response)
+    response
 }
 
 pub(crate) fn response_with_status(status: StatusCode, body: Body) -> Response {

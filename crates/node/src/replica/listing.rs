@@ -5,13 +5,18 @@ use std::sync::Arc;
 use api::{KeyRange, Show};
 use gossip::clock::ExpiryClockReading;
 use model::{Hlc, KEY_BYTES_MAX, Key, Value};
-use service::{ConflictPage, ListItem, ListPage, ListRequest, ListRow, MemoryPermit, ScanPage, ServiceError};
+use service::{
+    ConflictPage, EncodedListPage, ListItem, ListPage, ListRequest, ListRow, MemoryPermit, RowEncoder,
+    ScanPage, ServiceError,
+};
 use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow, StoreError};
 
 use super::Replica;
 use super::errors::to_service_error;
 use super::responses::to_sibling_data;
 
+/// The size of the entries in an encoded page. Such a page stays in the CPU's cache, and the next one reuses its memory.
+const ENCODED_PAGE_BYTES: usize = 512 << 10;
 /// The number of records that one page of a scan examines.
 const SCAN_PAGE_ROWS: usize = 512;
 /// A scan's cursor is a key's hash position without this many low bits, so that every client can parse it as a number.
@@ -23,6 +28,38 @@ const CONFLICT_PAGE_BYTES: usize = 32 << 20;
 const CONFLICT_READ_BYTES: usize = 1 << 20;
 
 pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<ListPage, ServiceError> {
+    read_with_memory(replica, move |replica, mut memory| {
+        let mut rows = Vec::new();
+        let next_page_key = visit_rows(replica, request, LIST_BYTES_MAX, &mut memory, |row| rows.push(row))?;
+        Ok(ListPage { rows, next_page_key, memory })
+    })
+    .await
+}
+
+pub(crate) async fn list_encoded(
+    replica: Arc<Replica>,
+    request: ListRequest,
+    encoder: RowEncoder,
+) -> Result<EncodedListPage, ServiceError> {
+    read_with_memory(replica, move |replica, mut memory| {
+        let (mut bytes, mut row_count) = (Vec::new(), 0);
+        let next_page_key = visit_rows(replica, request, ENCODED_PAGE_BYTES, &mut memory, |row| {
+            encoder(&row, &mut bytes);
+            row_count += 1;
+        })?;
+        Ok(EncodedListPage { bytes, row_count, next_page_key, memory })
+    })
+    .await
+}
+
+/// Passes the rows of one page to `visit`, and returns the key at which the next page starts.
+fn visit_rows(
+    replica: &Replica,
+    request: ListRequest,
+    bytes_max: usize,
+    memory: &mut MemoryPermit,
+    mut visit: impl FnMut(ListRow),
+) -> Result<Option<Key>, StoreError> {
     let ListRequest { range, reverse, delimiter, show, limit } = request;
     let now_for_expiry = replica.now_for_expiry();
     // The maximum logical counter makes the timestamp cover the whole current millisecond.
@@ -34,21 +71,17 @@ pub(crate) async fn list(replica: Arc<Replica>, request: ListRequest) -> Result<
         now,
         ..to_listing_query(range)
     };
-    let reader = Arc::clone(&replica);
-    let to_list_row = move |row| match row {
-        ListingRow::CommonPrefix(prefix) => Some(ListRow::CommonPrefix(prefix)),
-        ListingRow::Key(key, None) => Some(ListRow::Key(key, None)),
+    let mut reserve = |bytes| replica.read_memory.try_reserve_read(memory, bytes);
+    replica.store.visit_listing(&query, limit, bytes_max, &mut reserve, &mut |row| match row {
+        ListingRow::CommonPrefix(prefix) => visit(ListRow::CommonPrefix(prefix)),
+        ListingRow::Key(key, None) => visit(ListRow::Key(key, None)),
         ListingRow::Key(key, Some(entry)) => {
-            let values = reader.visibility_at(reader.read_time(&key, now_for_expiry)).values(&entry);
-            Some(ListRow::Key(key, Some(to_list_item(values, now_for_expiry, show)?)))
+            let values = replica.visibility_at(replica.read_time(&key, now_for_expiry)).values(&entry);
+            if let Some(item) = to_list_item(values, now_for_expiry, show) {
+                visit(ListRow::Key(key, Some(item)));
+            }
         }
-    };
-    read_page(replica, query, limit, LIST_BYTES_MAX, move |page, memory| ListPage {
-        rows: page.rows.into_iter().filter_map(to_list_row).collect(),
-        next_page_key: page.next,
-        memory,
     })
-    .await
 }
 
 /// Reads the keys under `prefix` among the next entries, in the order of their hash positions.
@@ -181,15 +214,23 @@ pub(crate) async fn read_page<T: Send + 'static>(
     bytes_max: usize,
     convert: impl FnOnce(ListingPage, MemoryPermit) -> T + Clone + Send + 'static,
 ) -> Result<T, ServiceError> {
+    read_with_memory(replica, move |replica, mut memory| {
+        let mut reserve = |bytes| replica.read_memory.try_reserve_read(&mut memory, bytes);
+        let page = replica.store.list_reserving(&query, limit, bytes_max, &mut reserve)?;
+        Ok(convert(page, memory))
+    })
+    .await
+}
+
+/// Runs `read` on a blocking thread. If it lacks memory, this waits for more, and runs it again.
+async fn read_with_memory<T: Send + 'static>(
+    replica: Arc<Replica>,
+    read: impl FnOnce(&Replica, MemoryPermit) -> Result<T, StoreError> + Clone + Send + 'static,
+) -> Result<T, ServiceError> {
     let (mut memory, mut reserved_bytes) = (None, 0);
     loop {
-        let (query, convert, mut task_memory) = (query.clone(), convert.clone(), memory.take());
-        let read = move |replica: &Replica| {
-            let mut reserve = |bytes| replica.read_memory.try_reserve_read(&mut task_memory, bytes);
-            let page = replica.store.list_reserving(&query, limit, bytes_max, &mut reserve)?;
-            Ok(convert(page, task_memory))
-        };
-        match run_blocking(&replica, read).await? {
+        let (read, task_memory) = (read.clone(), memory.take());
+        match run_blocking(&replica, move |replica| read(replica, task_memory)).await? {
             Err(StoreError::MemoryRefused { bytes }) => {
                 // The size is an estimate. A margin and doubling keep the number of attempts small.
                 reserved_bytes =

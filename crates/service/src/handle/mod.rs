@@ -21,11 +21,11 @@ use crate::Permission::{Read, Write};
 use crate::shares::{Resource, ShareLimits, Shares};
 use crate::{
     Access, AccessError, AccessPolicy, Acknowledgement, BatchOperation, BatchRequest, BatchResponse,
-    ChangeStream, ClusterView, DeleteRequest, DeleteResponse, EventEncoder, EventStream, ExportStream,
-    FollowFeatures, FollowerAcceptor, FollowersWaitRequest, Forwarder, GetResponse, Limits, ListPage,
-    ListRequest, MetricsEncoder, PairView, PendingUpdate, PendingUpdates, PutRequest, PutResponse,
-    ReadOptions, Readiness, ReportCounts, ReportsRequest, RosterRequest, SampleView, ScanPage, Service,
-    ServiceError, TracedRequest, UpdateRequest, UpdatesRequest, WatchRequest, check_timeout,
+    ChangeStream, ClusterView, DeleteRequest, DeleteResponse, EncodedListPage, EventEncoder, EventStream,
+    ExportStream, FollowFeatures, FollowerAcceptor, FollowersWaitRequest, Forwarder, GetResponse, Limits,
+    ListPage, ListRequest, MetricsEncoder, PairView, PendingUpdate, PendingUpdates, PutRequest, PutResponse,
+    ReadOptions, Readiness, ReportCounts, ReportsRequest, RosterRequest, RowEncoder, SampleView, ScanPage,
+    Service, ServiceError, TracedRequest, UpdateRequest, UpdatesRequest, WatchRequest, check_timeout,
 };
 
 /// How often a stream checks that its access token is still valid.
@@ -197,6 +197,17 @@ impl<S: Service> ServiceHandle<S> {
     pub async fn list(&self, access: &Access, request: ListRequest) -> Result<ListPage, ServiceError> {
         access.check_prefix(Read, &request.range.prefix)?;
         self.service.list(request).await.map_err(|error| access.redact_error(error))
+    }
+
+    /// Like `list`, but returns the rows as `encoder` writes them.
+    pub async fn list_encoded(
+        &self,
+        access: &Access,
+        request: ListRequest,
+        encoder: RowEncoder,
+    ) -> Result<EncodedListPage, ServiceError> {
+        access.check_prefix(Read, &request.range.prefix)?;
+        self.service.list_encoded(request, encoder).await.map_err(|error| access.redact_error(error))
     }
 
     /// Like `list`, for an import that looks for the keys that were added since its export. An admin may list the keys, but

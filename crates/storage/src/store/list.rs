@@ -127,27 +127,48 @@ impl Store {
         bytes_max: usize,
         reserve: &mut dyn FnMut(usize) -> bool,
     ) -> Result<ListingPage, StoreError> {
+        let mut rows = Vec::new();
+        let next = self.visit_listing(query, rows_max, bytes_max, reserve, &mut |row| rows.push(row))?;
+        Ok(ListingPage { rows, next })
+    }
+
+    /// Like [`Store::list_reserving`], but passes each row to `visit` as soon as it is verified, and returns
+    /// [`ListingPage::next`].
+    ///
+    /// # Errors
+    /// See [`Store::list_reserving`]. The rows that were visited before an error are not a complete page.
+    pub fn visit_listing(
+        &self,
+        query: &ListingQuery,
+        rows_max: usize,
+        bytes_max: usize,
+        reserve: &mut dyn FnMut(usize) -> bool,
+        visit: &mut dyn FnMut(ListingRow),
+    ) -> Result<Option<Key>, StoreError> {
         let rows_max = rows_max.max(1);
         // The estimate assumes that the remaining rows resemble the earlier ones.
-        let refusal = |page: &ListingPage, needed_bytes: usize| {
-            let row_bytes = needed_bytes.div_ceil(page.rows.len() + 1);
+        let refusal = |row_count: usize, needed_bytes: usize| {
+            let row_bytes = needed_bytes.div_ceil(row_count + 1);
             let page_bytes = row_bytes.saturating_mul(rows_max).min(bytes_max.saturating_add(row_bytes));
             StoreError::MemoryRefused { bytes: page_bytes.max(needed_bytes) }
         };
         let mut keys_per_read = FIRST_READ_KEYS_MAX;
-        let mut page = ListingPage { rows: Vec::new(), next: None };
         let mut cursor = ListCursor::new(query);
-        let (mut bytes, mut held_bytes, mut scanned_keys) = (0, 0, 0);
+        let (mut row_count, mut bytes, mut held_bytes, mut scanned_keys) = (0, 0, 0, 0);
         loop {
             // One extra key shows whether there is a next page.
-            let keys_needed = rows_max.saturating_sub(page.rows.len()).saturating_add(1);
+            let keys_needed = rows_max.saturating_sub(row_count).saturating_add(1);
             let keys_max = keys_needed.clamp(KEYS_PER_READ_MIN, keys_per_read);
             let (keys, expired) = self.read_key_index(&cursor, keys_max)?;
-            let Some(last_key) = keys.last().cloned() else { return Ok(page) };
+            let Some(last_key) = keys.last().cloned() else { return Ok(None) };
             let is_last_read = keys.len() < keys_max;
             for key in keys {
                 if cursor.is_under_last_common_prefix(&key) || key.is_reserved() != query.list_reserved_keys {
                     continue;
+                }
+                // Reading one more entry, only to learn whether it has expired, could double the cost of the page.
+                if bytes > 0 && bytes >= bytes_max {
+                    return Ok(Some(cursor.continuation_key(key)));
                 }
                 scanned_keys += 1;
                 let scan_limit_reached = scanned_keys > KEYS_SCANNED_PER_PAGE_MAX;
@@ -162,7 +183,7 @@ impl Store {
                 };
                 let (has_value, entry) = match found {
                     Err(StoreError::MemoryRefused { bytes }) => {
-                        return Err(refusal(&page, bytes.saturating_add(held_bytes)));
+                        return Err(refusal(row_count, bytes.saturating_add(held_bytes)));
                     }
                     found => found?,
                 };
@@ -170,21 +191,21 @@ impl Store {
                     cursor.mark_visited(&key);
                     continue;
                 }
-                if scan_limit_reached || page.rows.len() == rows_max || bytes >= bytes_max {
-                    page.next = Some(cursor.continuation_key(key));
-                    return Ok(page);
+                if scan_limit_reached || row_count == rows_max {
+                    return Ok(Some(cursor.continuation_key(key)));
                 }
                 bytes += entry.as_ref().map_or(0, |entry| entry.estimated_size() + key.as_bytes().len());
                 held_bytes += size_of::<ListingRow>()
                     + key.as_bytes().len()
                     + entry.as_ref().map_or(0, Entry::estimated_size);
                 if !reserve(held_bytes) {
-                    return Err(refusal(&page, held_bytes));
+                    return Err(refusal(row_count, held_bytes));
                 }
-                page.rows.push(cursor.emit_row(key, entry));
+                visit(cursor.emit_row(key, entry));
+                row_count += 1;
             }
             if is_last_read || !cursor.advance_past(&last_key) {
-                return Ok(page);
+                return Ok(None);
             }
             keys_per_read =
                 if query.delimiter.is_empty() { KEYS_PER_READ_MAX } else { KEYS_PER_DELIMITED_READ_MAX };
