@@ -221,7 +221,7 @@ impl Run {
         let usage = self.meter().usage_since(&meter);
         // The idle load comes from a short sample, so its deduction is limited.
         let idle = meter.started_at.elapsed().mul_f64(self.idle_load.min(earlier_idle_load));
-        let cpu = usage.cpu - idle.min(usage.cpu.mul_f64(0.75));
+        let cpu = usage.cpu - idle.min((usage.cpu - meter.commands.cpu).mul_f64(0.75));
         let (unit, units) = (step.unit.0, step.unit.1 * requests as f64);
         self.record(step.name, &format!("µs/{unit}"), cpu.as_secs_f64() * 1e6 / units);
         if step.reports_bytes {

@@ -243,6 +243,7 @@ impl Servers {
         bash.env("PROGRAM", &self.program)
             .env("REPOSITORY", Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
         bash.env("MANGROVE_ENDPOINTS", format!("{scheme}://{}", slot.client_address));
+        bash.env("ETCDCTL_COMMAND_TIMEOUT", "10m");
         let output = bash.env("ETCDCTL_ENDPOINTS", slot.url()).output().await?;
         let errors = String::from_utf8_lossy(&output.stderr);
         match output.status.code() {

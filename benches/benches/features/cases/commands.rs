@@ -56,8 +56,7 @@ pub async fn cli(run: &mut Run) -> io::Result<()> {
 pub async fn backup(run: &mut Run) -> io::Result<()> {
     let size = run.size;
     run.load(&run.inputs.default_rows(PREFIX, size)).await?;
-    let export =
-        run.choose("mangrove export backup$N", "etcdctl --command-timeout 10m snapshot save backup$N");
+    let export = run.choose("mangrove export backup$N", "etcdctl snapshot save backup$N");
     run.measure_script(reads("export").per("key", size), export).await?;
     let check = run.choose("mangrove export --verify backup0", "etcdutl snapshot status backup0");
     run.measure_script(reads("check an export").per("key", size), check).await?;
