@@ -5,6 +5,7 @@ mod bad_input;
 mod commands;
 mod fleet;
 mod forwarding;
+mod lost_zone;
 mod networks;
 mod replaced_members;
 pub mod roster;

@@ -332,7 +332,8 @@ define_settings! {
         followers_max: Option<usize> {
             summary: "The number of followers that this member or relay feeds directly",
             details: "Further followers are redirected to the relays among them. A member accepts no \
-                followers unless this is set. Set it on all members.",
+                followers unless this is set. Set it on all members. The running members take over the slots of those \
+                that are down.",
             syntax: FOLLOWER_SLOTS,
             expected: "a number from 0 to 256, like 16",
             default: None,

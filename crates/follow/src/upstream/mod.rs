@@ -124,6 +124,8 @@ struct Caller {
 
 /// The state machine that serves a node's children.
 pub struct Upstream {
+    /// The number of children that the node accepts now. It can exceed the node's own slots.
+    capacity: usize,
     zone: Option<String>,
     rules: Rules,
     rng: StdRng,
@@ -153,6 +155,7 @@ pub struct Upstream {
 impl Upstream {
     pub fn new(slots: usize, zone: Option<String>, rules: Rules, rng_seed: u64) -> Self {
         Self {
+            capacity: slots,
             zone,
             rules,
             rng: StdRng::seed_from_u64(rng_seed),
@@ -232,6 +235,11 @@ impl Upstream {
         std::mem::take(&mut self.actions)
     }
 
+    /// Sets the number of children that the node accepts. A lower number disconnects no child.
+    pub fn set_capacity(&mut self, capacity: usize) {
+        self.capacity = capacity;
+    }
+
     /// Sets what the children are told about the roster. The next poll sends it if it has changed.
     pub fn set_roster_notice(&mut self, notice: RosterNotice) {
         if self.roster_notice.as_ref() != Some(&notice) {
@@ -282,7 +290,7 @@ impl Upstream {
     }
 
     pub(crate) fn vacancy(&self) -> Vacancy {
-        Slots { children: &self.children, capacity: self.status.slots, zone: self.zone.as_deref() }.vacancy()
+        Slots { children: &self.children, capacity: self.capacity, zone: self.zone.as_deref() }.vacancy()
     }
 
     /// Disconnects the children if the source is gone or has another lineage, and tells them of a new path.
@@ -361,8 +369,7 @@ impl Upstream {
         {
             self.close(old_id, &Control::Keepalive);
         }
-        let slots =
-            Slots { children: &self.children, capacity: self.status.slots, zone: self.zone.as_deref() };
+        let slots = Slots { children: &self.children, capacity: self.capacity, zone: self.zone.as_deref() };
         let displaced = match slots.place(&hello, &grant, source, &mut self.rng) {
             Placement::Accept => None,
             Placement::Displace(leaf) => Some(leaf),
@@ -441,8 +448,7 @@ impl Upstream {
     /// Disconnects a leaf that has lost its slot, and sends it to a relay if one has a slot.
     fn displace(&mut self, leaf: u64, source: &Source) {
         let zone = self.children.get(&leaf).and_then(|leaf| leaf.zone.as_deref());
-        let slots =
-            Slots { children: &self.children, capacity: self.status.slots, zone: self.zone.as_deref() };
+        let slots = Slots { children: &self.children, capacity: self.capacity, zone: self.zone.as_deref() };
         match slots.nearest_relay(zone, false, |_, _| true, &mut self.rng) {
             Some((_, address)) => self.close(leaf, &Control::Redirect { address, lineage: source.lineage }),
             None => self.refuse(leaf, Refusal::Full),

@@ -95,7 +95,8 @@ pub async fn run<S: Service>(
     }
     let connections = Connections::new()?;
     let inputs = connections.input_sender();
-    let admission = settings.relay.as_ref().map(|_| Admission::new(inputs.clone(), &settings));
+    let admission =
+        settings.relay.as_ref().map(|_| Admission::new(inputs.clone(), &settings, settings.follower_slots()));
     let forwarder = SeedForwarder::new(
         dialer.seed_client(),
         Arc::clone(&state),

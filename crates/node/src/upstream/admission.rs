@@ -74,14 +74,14 @@ pub struct Admission {
 }
 
 impl Admission {
-    pub fn new(inputs: InputSender, settings: &Settings) -> Self {
+    pub fn new(inputs: InputSender, settings: &Settings, children_max: usize) -> Self {
         // These connections no longer count as clients, so they get their own share of the file descriptors.
         let extra = EXTRA_CONNECTIONS_MAX.min(connection_limits::from_settings(settings).connections / 4);
         Self {
             inputs,
             requires_token: settings.require_token,
             allows_compression: settings.repair_compression,
-            permits: Arc::new(Semaphore::new(settings.follower_slots() + extra)),
+            permits: Arc::new(Semaphore::new(children_max + extra)),
             rejected_tokens: AtomicU64::new(0),
         }
     }

@@ -8,13 +8,14 @@ use std::time::Duration;
 use command::exit::FatalError;
 use follow::{Action, Event, Rules, Source, Upstream, UpstreamEnv};
 use gossip::core::Status;
+use gossip::liveness::LivenessState;
 use gossip::wire::Frame;
 use settings::Settings;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::host::clock::{MonotonicClock, time_since_boot};
-use crate::host::tasks;
+use crate::host::{connection_limits, tasks};
 use crate::member::peers::send_best_effort;
 use crate::member::state::fleet::SUMMARY_INTERVAL;
 use crate::member::state::roster::{SharedRoster, live_peers};
@@ -40,10 +41,14 @@ pub fn spawn(
     let inputs = connections.input_sender();
     let upstream = Upstream::new(slots, None, Rules::default(), rand::random());
     node_state.fleet.set_local_status(upstream.status());
-    node_state.fleet.set_admission(Admission::new(inputs.clone(), settings));
+    // The slots that are taken over get their own share of the file descriptors.
+    let children_max = slots + connection_limits::from_settings(settings).connections / 4;
+    node_state.fleet.set_admission(Admission::new(inputs.clone(), settings, children_max));
     let feeder = Feeder {
         node_state: Arc::clone(node_state),
         upstream,
+        slots,
+        children_max,
         roster: Arc::clone(roster),
         connections,
         requires_token: settings.require_token,
@@ -69,6 +74,9 @@ pub fn spawn(
 struct Feeder {
     node_state: Arc<NodeState>,
     upstream: Upstream,
+    /// The member's own slots, and the limit on those together with the ones that it takes over.
+    slots: usize,
+    children_max: usize,
     roster: Arc<SharedRoster>,
     connections: Connections,
     requires_token: bool,
@@ -94,6 +102,7 @@ impl Feeder {
         let mut timeout = None;
         while let Some(events) = self.connections.next_events(timeout) {
             self.refresh_incarnation();
+            self.take_over_slots();
             self.step(events);
             let summary_at = self.publish();
             if !self.upstream.has_connections() && summary_at.is_none() {
@@ -128,6 +137,14 @@ impl Feeder {
             let status = updates.borrow_and_update().clone();
             Incarnation { member, updates, status, has_reported_children: false }
         });
+    }
+
+    /// Adds this member's share of the slots of the members that are down, so that their followers find a place.
+    fn take_over_slots(&mut self) {
+        let Some(Incarnation { status, .. }) = &self.incarnation else { return };
+        let running = status.members.iter().filter(|member| member.state != LivenessState::Down).count();
+        let share = (self.slots * status.members.len()).div_ceil(running.max(1));
+        self.upstream.set_capacity(share.clamp(self.slots, self.children_max));
     }
 
     fn step(&mut self, events: Vec<Event>) {
