@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use hyper::Method;
 
 use super::MEMBER_FLAGS;
-use crate::support::{Cluster, WAIT_TIMEOUT, wait_until};
+use crate::support::{
+    Cluster, WAIT_TIMEOUT, operator_token, run_cli_with_token, start_with_access_tokens, wait_until,
+};
 
 /// Starts three members, and a follower (index 3) that has them all as its seeds.
 fn start_cluster() -> Cluster {
@@ -133,4 +135,50 @@ fn follower_finds_a_seed_that_can_decide_a_condition() {
         follower.fetch("/v1/kv/after?r=linearizable").unwrap().problem_type().as_deref(),
         Some("undecided")
     );
+}
+
+#[test]
+#[ignore = "slow: .ci/run slow runs it"]
+fn application_learns_that_its_follower_is_offline_from_the_first_write_on() {
+    let (mut cluster, secret_file) = start_with_access_tokens(1);
+    cluster.nodes[0].stop();
+    cluster.nodes[0].flags.push("--followers-max=1".to_owned());
+    cluster.nodes[0].start_and_wait();
+    let operator = operator_token(&secret_file);
+    let [follow_token, app_token] = [["shop", "--follow"], ["app", "--write=shop/"]].map(|[name, right]| {
+        run_cli_with_token(&operator, cluster.api(0), &["token", "new", name, right])
+            .expect_code(0)
+            .stdout_text()
+    });
+    let token_file = cluster.temp_dir().join("follow.token");
+    std::fs::write(&token_file, follow_token).unwrap();
+    let index = cluster.add_follower("f1", &[0], &["--follow-token-file", token_file.to_str().unwrap()]);
+    cluster.nodes[index].start_and_wait();
+    let (follower, authorization) = (cluster.api(index), format!("Bearer {}", app_token.trim()));
+    let write =
+        || follower.send(Method::PUT, "/v1/kv/shop/sale", &[("authorization", &authorization)], "1").unwrap();
+    let member_address = cluster.nodes[0].http.to_string();
+    let assert_offline = |problem_types: &[&str]| {
+        let response = write();
+        let text = response.text();
+        assert!(problem_types.contains(&response.problem_type().unwrap().as_str()), "{text}");
+        assert!(text.contains("offline") && !text.contains(&member_address), "{text}");
+    };
+    let wait_online = || {
+        wait_until("a write succeeds", WAIT_TIMEOUT, || match write() {
+            response if response.is_success() => Ok(()),
+            response => Err(response.text()),
+        });
+    };
+    wait_online();
+
+    cluster.nodes[0].pause();
+    assert_offline(&["timed-out", "not-ready"]);
+    assert_offline(&["not-ready"]);
+    cluster.nodes[0].resume();
+    wait_online();
+
+    cluster.nodes[0].stop();
+    cluster.nodes[index].wait_log("cannot follow", 1);
+    assert_offline(&["not-ready"]);
 }

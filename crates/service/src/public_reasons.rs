@@ -28,6 +28,17 @@ pub const FOLLOWER_REVOKED_REASON: &str = "This follower serves nothing, because
     as revoked, expired or missing. Replace its --follow-token-file, for example with `mangrove token new NAME --follow \
     --access-file FILE`.";
 
+/// The reason of a follower that has found no seed for a request, and has therefore stored nothing.
+pub const FOLLOWER_OFFLINE_REASON: &str = "This follower cannot reach a member to forward the request to, because it is \
+    offline or its seeds are not ready.";
+
+/// The reason of a follower that has stopped waiting for the response to a write.
+pub const FOLLOWER_CUT_OFF_REASON: &str = "This follower went offline while it was forwarding the request to a member, so a \
+    write may have been stored.";
+
+/// The reason of a follower that has no permit for another forwarded request.
+pub const FOLLOWER_BUSY_REASON: &str = "Too many requests at this follower are waiting for a member.";
+
 /// Returns the start of `detail` if every client may see it. A reason further on is quoted from another node.
 pub fn public_reason(detail: &str) -> Option<&'static str> {
     [
@@ -36,6 +47,9 @@ pub fn public_reason(detail: &str) -> Option<&'static str> {
         STORE_UNUSABLE_REASON,
         TOKENS_DOUBTED_REASON,
         FOLLOWER_REVOKED_REASON,
+        FOLLOWER_OFFLINE_REASON,
+        FOLLOWER_CUT_OFF_REASON,
+        FOLLOWER_BUSY_REASON,
     ]
     .into_iter()
     .find(|reason| detail.starts_with(reason))

@@ -128,7 +128,7 @@ impl<'a, S: Service> Forwarding<'a, S> {
         self.forwarder.forward(request).await.map_err(|error| match error {
 ServiceError::Timeout { mut reason } => {
 // The reason can contain the URL of the seed, which only admins may see.
-if !is_admin { reason = "this follower forwarded the request, but received no response".into(); }
+if !is_admin && service::public_reason(&reason) != Some(reason.as_str()) { reason = "this follower forwarded the request, but received no response".into(); }
 match self.parts.method.is_safe() {
 true => Problem::retryable(ProblemKind::Timeout, service::to_sentence(&reason) + " Try again."),
 false => ServiceError::Timeout { reason }.into(),

@@ -4,6 +4,7 @@
 //! and repeating it could overwrite values that its client has never seen.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use api::{Problem, Show};
@@ -12,8 +13,8 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use requests::reads::ReadPlan;
 use service::{
-    ExpectedState, ForwardedRequest, ForwardedResponse, Forwarder, LOCAL_CONSISTENCY_HEADER, ListRequest,
-    ServiceError,
+    ExpectedState, FOLLOWER_BUSY_REASON, FOLLOWER_CUT_OFF_REASON, FOLLOWER_OFFLINE_REASON, ForwardedRequest,
+    ForwardedResponse, Forwarder, LOCAL_CONSISTENCY_HEADER, ListRequest, ServiceError,
 };
 use settings::Consistency;
 use tokio::sync::Semaphore;
@@ -28,6 +29,7 @@ use crate::replica::listing;
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of seeds that one request tries to connect to.
 const ATTEMPTS_MAX: usize = 3;
+const SILENT_SEEDS: &str = "none of them answers";
 
 pub struct SeedForwarder {
     pub(super) seeds: Arc<Seeds>,
@@ -64,13 +66,13 @@ impl SeedForwarder {
             let (name, value) = LOCAL_CONSISTENCY_HEADER;
             request.headers.push((name.into(), value.into()));
         }
-        if self.outage.refuses_request().await {
-            let reason = "this follower cannot reach a seed to forward the request to (none of them answers)";
-            return Err(ServiceError::NotReady { reason: reason.into() });
+        if self.outage.refuses_request(&self.state).await {
+            return Err(offline_error(SILENT_SEEDS));
         }
-        let _permit = self.permits.try_acquire().map_err(|_| ServiceError::NotReady {
-            reason: "too many forwarded requests are waiting for a seed".into(),
-        })?;
+        let _permit = self
+            .permits
+            .try_acquire()
+            .map_err(|_| ServiceError::NotReady { reason: FOLLOWER_BUSY_REASON.into() })?;
         self.seeds.start_request();
         let probe = |index| Arc::clone(&self.seeds).probe_for_move(index).boxed();
         let plan = Plan { probe: Some(&probe), hedge_delay: None, failures_max: ATTEMPTS_MAX };
@@ -81,21 +83,36 @@ impl SeedForwarder {
             }
             std::future::ready(verdict)
         };
-        let result = self.seeds.chooser.send(plan, |attempt| self.send(attempt, &request), finish).await;
-        result.unwrap_or_else(combine_refusals)
+        let is_in_flight = AtomicBool::new(false);
+        let start = |attempt| self.send(attempt, &request, &is_in_flight);
+        tokio::select! {
+            biased;
+            result = self.seeds.chooser.send(plan, start, finish) => result.unwrap_or_else(combine_refusals),
+            () = self.outage.wait_until_offline(&self.state, request.body.len()) => {
+                if is_in_flight.load(Ordering::Relaxed) && !is_read(&request) {
+                    Err(ServiceError::Timeout { reason: FOLLOWER_CUT_OFF_REASON.into() })
+                } else {
+                    Err(offline_error(SILENT_SEEDS))
+                }
+            }
+        }
     }
 
-    /// Returns `None`, with nothing stored, if the attempt requires a majority and the seed is cut off.
+    /// Returns `None`, with nothing stored, if the attempt requires a majority and the seed is cut off. `is_in_flight`
+    /// is set while the seed may have the request.
     async fn send(
         &self,
         Attempt { index, requires_majority }: Attempt,
         request: &ForwardedRequest,
+        is_in_flight: &AtomicBool,
     ) -> Result<Option<ForwardedResponse>, SendError> {
         if self.seeds.verify(index).await? && requires_majority {
             return Ok(None);
         }
-        let response = self.seeds.send(index, request, requires_majority).await?;
-        Ok(Some(response).filter(|response| !(requires_majority && reports_cut_off(response))))
+        is_in_flight.store(true, Ordering::Relaxed);
+        let result = self.seeds.send(index, request, requires_majority).await;
+        is_in_flight.store(false, Ordering::Relaxed);
+        Ok(Some(result?).filter(|response| !(requires_majority && reports_cut_off(response))))
     }
 
     async fn wait_for(&self, expected: Vec<ExpectedState>) {
@@ -144,9 +161,16 @@ fn combine_refusals(refusals: Vec<Refusal>) -> Result<ForwardedResponse, Service
             Refusal::Undecided(response) => return Ok(response),
         }
     }
-    let reason =
-        format!("this follower cannot reach a seed to forward the request to ({})", reasons.join("; "));
-    Err(ServiceError::NotReady { reason })
+    Err(offline_error(&reasons.join("; ")))
+}
+
+/// Only admins see `details`, which can contain the URLs of the seeds.
+fn offline_error(details: &str) -> ServiceError {
+    ServiceError::NotReady { reason: format!("{FOLLOWER_OFFLINE_REASON} It has tried its seeds ({details})") }
+}
+
+fn is_read(request: &ForwardedRequest) -> bool {
+    matches!(request.method.as_str(), "GET" | "HEAD")
 }
 
 fn judge(
@@ -154,7 +178,7 @@ fn judge(
     seed: &str,
     result: Result<Option<ForwardedResponse>, SendError>,
 ) -> Verdict<Result<ForwardedResponse, ServiceError>, Refusal> {
-    let is_read = matches!(request.method.as_str(), "GET" | "HEAD");
+    let is_read = is_read(request);
     match result {
         Ok(None) => Verdict::CutOff,
         // The response to a HEAD request has no problem type, so this may be `undecided`.

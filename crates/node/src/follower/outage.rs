@@ -12,6 +12,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::seeds::Seeds;
+use super::state::FollowerState;
 
 /// A follower usually finds its next upstream within this time, and then needs no probe unless a request arrives.
 const PROBE_DELAY: Duration = Duration::from_millis(500);
@@ -27,14 +28,19 @@ const PENDING_WAIT_MAX: Duration = Duration::from_secs(10);
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 const PROBE_PAUSE_MIN: Duration = Duration::from_millis(250);
 const CONCURRENT_PROBES_MAX: usize = 8;
+/// An outage ends a request that is under way only after this time, plus the time for its upload at the slowest rate.
+const OVERDUE_AFTER: Duration = Duration::from_secs(1);
+const UPLOAD_BYTES_PER_MS_MIN: u64 = 8;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Verdict {
-    /// The follower has a member, or an attempt would not wait for long.
+    /// The follower has a member, or a seed answers.
     #[default]
     Forward,
     /// The follower has lost its member, and the first probes are still open.
     Pending,
+    /// All probes have failed quickly, so a new attempt would not wait for long either.
+    Unreachable,
     Refuse,
 }
 
@@ -46,10 +52,14 @@ pub(super) struct Outage {
 
 impl Outage {
     /// Returns whether a request should be refused without an attempt.
-    pub async fn refuses_request(&self) -> bool {
+    pub async fn refuses_request(&self, state: &FollowerState) -> bool {
         let mut verdict = self.verdict.subscribe();
+        if state.detect_silent_link() {
+            // This lets `watch` start the probes.
+            let _ = timeout(WAIT_MAX, verdict.changed()).await;
+        }
         let wait_max = match *verdict.borrow_and_update() {
-            Verdict::Forward => return false,
+            Verdict::Forward | Verdict::Unreachable => return false,
             // A write that is sent on a dead connection would wait much longer, and have an unknown outcome.
             Verdict::Pending => PENDING_WAIT_MAX,
             Verdict::Refuse => WAIT_MAX,
@@ -57,6 +67,21 @@ impl Outage {
         self.has_request.notify_one();
         let _ = timeout(wait_max, verdict.changed()).await;
         *verdict.borrow() == Verdict::Refuse
+    }
+
+    /// Returns once a request that is under way is overdue, and no seed answers.
+    pub async fn wait_until_offline(&self, state: &FollowerState, body_bytes: usize) {
+        sleep(OVERDUE_AFTER + Duration::from_millis(body_bytes as u64 / UPLOAD_BYTES_PER_MS_MIN)).await;
+        let mut verdict = self.verdict.subscribe();
+        while *verdict.borrow() != Verdict::Refuse {
+            state.detect_silent_link();
+            self.has_request.notify_one();
+            // An earlier `Unreachable` may be older than the request, so only a new one counts.
+            let is_new = timeout(PROBE_PAUSE_MIN, verdict.changed()).await.is_ok();
+            if is_new && *verdict.borrow() == Verdict::Unreachable {
+                return;
+            }
+        }
     }
 
     /// Probes the seeds whenever the follower lacks a member.
@@ -74,10 +99,12 @@ impl Outage {
 
     fn decide(&self, verdict: Verdict) {
         match (self.verdict.send_replace(verdict), verdict) {
-            (Verdict::Forward | Verdict::Pending, Verdict::Refuse) => {
+            (Verdict::Forward | Verdict::Pending | Verdict::Unreachable, Verdict::Refuse) => {
                 tracing::warn!("no seed answers, so this follower refuses writes without trying them");
             }
-            (Verdict::Refuse, Verdict::Forward) => tracing::info!("this follower forwards writes again"),
+            (Verdict::Refuse, Verdict::Forward | Verdict::Unreachable) => {
+                tracing::info!("this follower forwards writes again")
+            }
             _ => {}
         }
     }
@@ -97,9 +124,12 @@ impl Outage {
             };
             if has_answer {
                 *answer_time = started_at.elapsed().min(ANSWER_TIME_MAX);
+                self.decide(Verdict::Forward);
+            } else if started_at.elapsed() > QUICK_FAILURE_MAX {
+                self.decide(Verdict::Refuse);
+            } else {
+                self.decide(Verdict::Unreachable);
             }
-            let is_silent = !has_answer && started_at.elapsed() > QUICK_FAILURE_MAX;
-            self.decide(if is_silent { Verdict::Refuse } else { Verdict::Forward });
             sleep(PROBE_PAUSE_MIN).await;
             pause = PROBE_INTERVAL.mul_f64(rand::random_range(0.5..1.5));
         }

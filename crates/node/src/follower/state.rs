@@ -25,6 +25,9 @@ const SYNC_DELAY_MAX: Duration = Duration::from_secs(4);
 /// A smaller improvement of the staleness bound may be only noise.
 const SYNC_STEP_MIN: Duration = Duration::from_millis(500);
 
+/// A link counts as silent once the upstream's heartbeat is overdue by this much.
+const HEARTBEAT_DELAY_MAX: Duration = Duration::from_millis(500);
+
 /// Returns how far this machine's clock is ahead of the member's, if they clearly differ.
 pub(super) fn clock_error_ms(status: &FollowerStatus) -> Option<i64> {
     let error_ms =
@@ -49,6 +52,8 @@ pub struct Published {
     last_sync: Option<(Duration, Duration)>,
     /// The times between the latest improvements.
     sync_gaps: [Duration; 8],
+    /// The time since boot at which data last arrived from an upstream.
+    received_at: Duration,
 }
 
 impl Published {
@@ -62,6 +67,13 @@ impl Published {
             self.sync_gaps.rotate_right(1);
             self.sync_gaps[0] = self.last_sync.map_or(Duration::ZERO, |(at, _)| now.saturating_sub(at));
             self.last_sync = Some((now, staleness));
+        }
+        if self
+            .status
+            .as_ref()
+            .is_none_or(|last| last.traffic.bytes_received != status.traffic.bytes_received)
+        {
+            self.received_at = now;
         }
         (self.serving, self.status) = (serving, Some(status));
     }
@@ -97,7 +109,8 @@ pub struct FollowerState {
     pub published: watch::Sender<Published>,
     /// A copy of that field of the status, which wakes its receivers only when it changes.
     pub reports_reach_member: watch::Sender<bool>,
-    /// Whether the follower has no upstream, or one that has stopped delivering. It too changes rarely.
+    /// Whether the follower has no upstream, one that has stopped delivering, or one that a request has found silent. It
+    /// too changes rarely.
     pub lacks_member: watch::Sender<bool>,
 }
 
@@ -139,8 +152,23 @@ impl FollowerState {
         self.published.send_modify(|published| published.update(serving, status));
         let is_syncing = self.published.borrow().is_syncing(self.heartbeat_interval);
         let lacks_member = is_receiving.is_none_or(|is_receiving| !is_receiving && !is_syncing);
-        self.lacks_member
-            .send_if_modified(|current| std::mem::replace(current, lacks_member) != lacks_member);
+        let is_silent = self.is_link_silent();
+        self.lacks_member.send_if_modified(|current| {
+            let lacks_member = lacks_member || (*current && is_silent);
+            std::mem::replace(current, lacks_member) != lacks_member
+        });
+    }
+
+    fn is_link_silent(&self) -> bool {
+        time_since_boot()
+            > self.published.borrow().received_at + self.heartbeat_interval + HEARTBEAT_DELAY_MAX
+    }
+
+    /// Sets `lacks_member` if the link is silent, long before the link times out. Only requests call this, so that a
+    /// short stall of a member does not make an idle fleet probe it. Returns whether the value has changed.
+    pub fn detect_silent_link(&self) -> bool {
+        self.is_link_silent()
+            && self.lacks_member.send_if_modified(|current| !std::mem::replace(current, true))
     }
 
     /// Returns the replica, however stale it is.

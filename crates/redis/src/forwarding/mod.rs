@@ -13,7 +13,8 @@ use bytes::Bytes;
 use model::{Dot, HowMany, Key};
 use service::{
     Access, ExpectedState, FORWARDED_REDIS_MEDIA_TYPE, FORWARDED_REDIS_PATH, ForwardedRequest,
-    ForwardedResponse, Forwarder, LOCAL_CONSISTENCY_HEADER, Readiness, Service, ServiceError, ServiceHandle,
+    ForwardedResponse, Forwarder, LOCAL_CONSISTENCY_HEADER, REDACTED_DETAIL, Readiness, Service,
+    ServiceError, ServiceHandle, public_reason,
 };
 
 use crate::error::{CommandError, ErrorPrefix};
@@ -117,15 +118,16 @@ impl Forwarding {
 fn send_error(error: ServiceError, access: &Access) -> CommandError {
     match error {
         ServiceError::NotReady { reason } if access.is_admin() => {
-            CommandError::unavailable(format!("nothing was stored, because {reason}"))
+            CommandError::unavailable(format!("nothing was stored. {reason}"))
         }
-        ServiceError::NotReady { .. } => CommandError::unavailable(
-            "nothing was stored, because this follower's seeds are unreachable, busy, not ready or older than 0.5.0",
-        ),
+        ServiceError::NotReady { reason } => CommandError::unavailable(format!(
+            "nothing was stored. {}",
+            public_reason(&reason).unwrap_or(REDACTED_DETAIL)
+        )),
         ServiceError::Timeout { reason } if access.is_admin() => CommandError::outcome_unknown(reason),
-        ServiceError::Timeout { .. } => CommandError::outcome_unknown(
+        ServiceError::Timeout { reason } => CommandError::outcome_unknown(public_reason(&reason).unwrap_or(
             "this follower forwarded the command, but received no response; a write may have been stored",
-        ),
+        )),
         error => error.into(),
     }
 }
