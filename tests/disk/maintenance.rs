@@ -64,6 +64,29 @@ fn root_converts_as_data_owner_but_cannot_serve() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn node_names_its_user_if_that_may_not_write_the_directory() {
+    use std::os::unix::process::CommandExt;
+    use std::process::Command;
+
+    let temp_dir = tempfile::tempdir().unwrap();
+    if !chown_recursive(temp_dir.path(), 0, 0) {
+        println!("SKIPPED: only root can run a node as another user");
+        return;
+    }
+    fs::set_permissions(temp_dir.path(), Permissions::from_mode(0o755)).unwrap();
+    // The service account may be unable to reach the build directory, so it runs the file that its stdin refers to.
+    let mut serve = Command::new("/proc/self/fd/0");
+    serve.stdin(fs::File::open(mangrove().get_program()).unwrap());
+    let node = Cluster::new(1, &[]);
+    let (http, gossip) = (node.nodes[0].http.to_string(), node.nodes[0].gossip.to_string());
+    serve.args(["serve", "--http", &http, "--gossip", &gossip, "--data-dir"]).arg(temp_dir.path());
+    let output = serve.env_clear().uid(SERVICE_UID).gid(SERVICE_GID).output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(2) && stderr.contains("chown -R 7710"), "{stderr}");
+}
+
+#[test]
 fn convert_and_recovery_preserve_directory_mode() {
     let mut cluster = stopped_node("sled", 1);
     let node = &mut cluster.nodes[0];

@@ -77,6 +77,15 @@ pub enum FatalError {
         is_transient: bool,
     },
 
+    /// The process lacks the permission to create or write the data directory.
+    #[error(
+        "the data directory {} cannot be used: the node runs as the user with id {uid}, who may not write to it; give \
+         it to that user with `chown -R {uid} DIRECTORY` (for a container, on its host), or choose another directory \
+         with --data-dir",
+        path.display()
+    )]
+    DataDirDenied { path: PathBuf, uid: u32 },
+
     /// A file in the data directory is corrupt. Nothing was changed.
     #[error(
         "the data directory {} cannot be used: {reason}. Do not remove individual files: move the whole \
