@@ -13,6 +13,10 @@ use crate::crypto_provider;
 /// The alert `MangroveCertificateExpires` has the same threshold.
 const NOTICE_SECONDS_MAX: u64 = 7 * 24 * 60 * 60;
 
+/// The name of a CA that `mangrove init` creates consists of this prefix, and of so many hexadecimal digits.
+pub const INIT_CA_NAME_PREFIX: &str = "Mangrove CA ";
+pub const INIT_CA_NAME_DIGITS: usize = 16;
+
 /// The end of a certificate's validity, in Unix seconds.
 #[derive(Clone, Copy, Debug)]
 pub struct CertificateExpiry {
@@ -76,6 +80,13 @@ pub fn expires_at(certificate: &CertificateDer<'_>) -> Option<u64> {
 /// Returns whether the whole certificate can be parsed.
 pub fn is_well_formed(certificate: &CertificateDer<'_>) -> bool {
     parse_validity_period(certificate).is_some()
+}
+
+/// Returns the name of a certificate's issuer if `mangrove init` has created that CA. This detects mixed-up files, but
+/// not forgeries.
+pub fn init_ca_name<'a>(certificate: &'a CertificateDer<'_>) -> Option<&'a [u8]> {
+    let mut names = certificate.windows(INIT_CA_NAME_PREFIX.len() + INIT_CA_NAME_DIGITS);
+    names.find(|name| name.starts_with(INIT_CA_NAME_PREFIX.as_bytes()))
 }
 
 /// Returns the host part of `host:port` without IPv6 brackets, or `None` if the address has no port.

@@ -186,6 +186,23 @@ fn expiry_is_announced_once_the_renewal_is_overdue() {
 }
 
 #[test]
+fn member_loads_a_certificate_that_arrives_with_its_new_ca() {
+    let mut member = Member::prepare();
+    member.start("host/ca.crt");
+    let publish = |ca: &[u8], certificate: &[u8], key: &[u8]| {
+        member.write("host/ca.crt", ca);
+        member.write("host/http.crt", certificate);
+        member.write("host/http.key", key);
+        member.wait_for_status("host/ca.crt", |text| !text.contains("certificate"));
+    };
+    for _ in 0..2 {
+        let issuer = TestAuthority::new();
+        let issued = issuer.issue(HOST, 4096);
+        publish(&issuer.ca_pem(), &issued.cert, &issued.key);
+    }
+}
+
+#[test]
 fn expired_ca_issues_nothing_until_it_is_replaced() {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path();

@@ -8,6 +8,7 @@ use rcgen::{
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use transport::certificate::{INIT_CA_NAME_DIGITS, INIT_CA_NAME_PREFIX, init_ca_name};
 
 use crate::formats::pem;
 
@@ -17,10 +18,6 @@ const AUTHORITY_DAYS: u32 = 30 * 365;
 pub(super) const CERTIFICATE_DAYS: u32 = 730;
 /// A certificate starts in the past, because the clocks of other machines may be behind.
 const BACKDATED_DAYS: u32 = 30;
-
-/// The name of an authority consists of this prefix, and of so many hexadecimal digits.
-const NAME_PREFIX: &str = "Mangrove CA ";
-const NAME_DIGITS: usize = 16;
 
 pub(super) struct Authority(KeyPair);
 
@@ -48,7 +45,7 @@ impl Authority {
     }
 
     pub fn has_issued(&self, certificate: &CertificateDer<'_>) -> bool {
-        issuer_name(certificate) == Some(self.name().as_bytes())
+        init_ca_name(certificate) == Some(self.name().as_bytes())
     }
 
     /// Issues a server certificate with a new key. `hosts` are DNS names and IP addresses.
@@ -70,7 +67,8 @@ impl Authority {
 
     /// The name follows from the key. It must never change, because renewed certificates must name the same issuer.
     fn name(&self) -> String {
-        format!("{NAME_PREFIX}{:.NAME_DIGITS$}", blake3::hash(self.0.public_key_raw()).to_hex().as_str())
+        let hash = blake3::hash(self.0.public_key_raw()).to_hex();
+        format!("{INIT_CA_NAME_PREFIX}{:.INIT_CA_NAME_DIGITS$}", hash.as_str())
     }
 
     fn parameters(&self) -> CertificateParams {
@@ -79,12 +77,6 @@ impl Authority {
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         parameters
     }
-}
-
-/// Returns the name of the [`Authority`] that has issued a certificate, or `None` if it is from another kind of CA. This
-/// detects mixed-up files, but not forgeries.
-pub(super) fn issuer_name<'a>(certificate: &'a CertificateDer<'_>) -> Option<&'a [u8]> {
-    certificate.windows(NAME_PREFIX.len() + NAME_DIGITS).find(|name| name.starts_with(NAME_PREFIX.as_bytes()))
 }
 
 /// Returns whether a CA's certificate stays valid for as long as a certificate that is issued now.

@@ -3,13 +3,11 @@
 //! A certificate is *external* if it does not come from a CA of `init`. No file with such a certificate is changed.
 
 use rustls::pki_types::CertificateDer;
-use transport::certificate::is_well_formed;
+use transport::certificate::{init_ca_name, is_well_formed};
 use transport::secret::{Secret, Secrets};
 
-use super::authority::{Authority, issuer_name, outlasts_new_certificate};
+use super::authority::{Authority, outlasts_new_certificate};
 use super::folder::{Folder, PRIVATE, PUBLIC};
-use super::host::Host;
-use super::member_file::MemberFile;
 use crate::formats::pem;
 
 pub(super) const SECRET: &str = "secret";
@@ -29,7 +27,7 @@ pub(super) struct Credentials {
 }
 
 fn is_external(certificate: &CertificateDer<'_>) -> bool {
-    is_well_formed(certificate) && issuer_name(certificate).is_none()
+    is_well_formed(certificate) && init_ca_name(certificate).is_none()
 }
 
 fn read_certificates(
@@ -89,7 +87,7 @@ impl Credentials {
         let secret = read_or_create_secret(folder, /* may_create */ false)?;
         let previous = read_certificates(folder, CA_CERTIFICATE)?
             .ok_or_else(|| describe_missing(folder, CA_CERTIFICATE))?;
-        if previous.iter().all(|certificate| issuer_name(certificate).is_none()) {
+        if previous.iter().all(|certificate| init_ca_name(certificate).is_none()) {
             return Err(
                 folder.describe(CA_CERTIFICATE, "has no CA that init has made, so there is none to replace")
             );
@@ -165,8 +163,8 @@ impl Credentials {
     }
 
     fn lists_issuer_of(&self, certificate: &CertificateDer<'_>) -> bool {
-        issuer_name(certificate)
-            .is_some_and(|name| self.ca_certificates.iter().any(|ca| issuer_name(ca) == Some(name)))
+        init_ca_name(certificate)
+            .is_some_and(|name| self.ca_certificates.iter().any(|ca| init_ca_name(ca) == Some(name)))
     }
 }
 

@@ -1,8 +1,8 @@
 //! Loads the certificate of the HTTPS server, and reloads it when its files change, because certificates are
 //! typically renewed every few weeks.
 //!
-//! A reload must not lock out the clients, so it never replaces a certificate that they accept by one that they would
-//! refuse. A start has no certificate to keep, and takes any.
+//! A reload refuses two mistakes that would lock out the clients: a certificate for another host, and one that
+//! `mangrove init` has issued in another folder. A start has no certificate to keep, and takes any.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -81,11 +81,13 @@ impl CertificateResolver {
         }
     }
 
-    /// Fails if `new_chain` lacks an issuer or a name by which clients accept the current certificate.
+    /// Fails if `new_chain` lacks the advertised name, or is from a CA of `mangrove init` that clients do not trust. Other
+    /// issuers, such as cert-manager, may replace the CA at the node and at its clients in one step.
     fn check_clients_stay(&self, new_chain: &[CertificateDer<'_>]) -> Result<(), String> {
         let current = Arc::clone(&self.current.read());
         let ca_pem = self.client_cas.read().clone();
-        if certificate::is_trusted_by(&current.cert, &ca_pem)
+        if new_chain.first().and_then(certificate::init_ca_name).is_some()
+            && certificate::is_trusted_by(&current.cert, &ca_pem)
             && !certificate::is_trusted_by(new_chain, &ca_pem)
         {
             return Err(format!(
