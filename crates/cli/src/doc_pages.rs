@@ -172,7 +172,7 @@ $ mangrove serve --config mangrove.toml --print-config  # print the effective se
 
 - **Names.** `repair_interval` in the file is `--repair-interval` as a flag and `MANGROVE_REPAIR_INTERVAL` in the environment.
 - **Durations** need a unit: `500ms`, `10s`, `2m` (minutes), `1h`, `7d`.
-- **Sizes** may have a unit: `65536`, `64KiB`, `1MiB`. The units `kB`, `MB` and `GB` are powers of 1,000.
+- **Sizes** may have a unit: `65536`, `64KiB`, `1.5GiB`, `10Gi`. The units `kB`, `MB`, `GB` and `TB` are powers of 1,000. All others are powers of 1,024, including `K`, `M`, `G` and `T`.
 - **Switches** are `on` or `off`. `true`, `yes`, `1` and `false`, `no`, `0` also work. If a switch is off by default, its flag needs no
   value: `--insecure` means `--insecure=on`.
 - **Paths** may start with `~/` and may be quoted, even where no shell expands them: in an environment file, in TOML, or in

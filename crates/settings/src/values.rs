@@ -11,6 +11,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bytesize::{ParseOptions, UnitSystem};
 use clap::builder::{PathBufValueParser, TypedValueParser, ValueParser};
 use clap::{Arg, Command, Error};
 use model::{NodeId, Scope, ScopeError};
@@ -107,22 +108,15 @@ pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
     humantime::parse_duration(text).ok()
 }
 
-/// Parses a size in bytes, such as `65536`, `64KiB` or `1MiB`. `kB`, `MB` and `GB` are powers of 1,000.
+/// Parses a size in bytes, such as `65536`, `1.5GiB` or `10Gi`. `kB`, `MB` and so on are powers of 1,000, and all other
+/// units are powers of 1,024.
 pub fn parse_size(text: &str) -> Option<u64> {
-    let text = text.trim();
-    let digit_count = text.find(|character: char| !character.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at_checked(digit_count)?;
-    let multiplier: u64 = match unit.trim().to_ascii_lowercase().as_str() {
-        "" | "b" => 1,
-        "kib" | "k" => 1 << 10,
-        "mib" | "m" => 1 << 20,
-        "gib" | "g" => 1 << 30,
-        "kb" => 1_000,
-        "mb" => 1_000_000,
-        "gb" => 1_000_000_000,
-        _ => return None,
-    };
-    number.parse::<u64>().ok()?.checked_mul(multiplier)
+    let text = text.trim().replace(char::is_whitespace, " ");
+    let number = text.trim_end_matches([' ', 'b', 'B']);
+    let bytes = ParseOptions::default().short_units(UnitSystem::Iec).parse(&text).ok()?.as_u64();
+    // A fraction of bytes lacks its unit, and would be rounded down. The library also saturates on overflow.
+    let has_multiplier = number.ends_with(char::is_alphabetic);
+    if has_multiplier { (bytes < u64::MAX).then_some(bytes) } else { number.parse().ok() }
 }
 
 /// Formats a size in the largest binary unit that divides it exactly.
@@ -287,11 +281,26 @@ mod tests {
 
     #[test]
     fn parses_sizes_with_units() {
-        assert_eq!(parse_size("65536"), Some(65_536));
-        assert_eq!(parse_size("64KiB"), Some(65_536));
-        assert_eq!(parse_size("16 MiB"), Some(16 << 20));
-        assert_eq!(parse_size("1MB"), Some(1_000_000));
-        for invalid in ["", "MiB", "1.5MiB", "-1", "1XB", "99999999999GiB"] {
+        for (text, bytes) in [
+            ("65536", 65_536),
+            ("7 b", 7),
+            ("64KiB", 65_536),
+            (" 16\u{a0}MiB\n", 16 << 20),
+            ("1MB", 1_000_000),
+            ("2kb", 2_000),
+            ("2k", 2 << 10),
+            ("3M", 3 << 20),
+            ("1g", 1 << 30),
+            ("1.5GiB", 3 << 29),
+            ("2.01 kB", 2_010),
+            ("10Gi", 10 << 30),
+            ("1TiB", 1 << 40),
+        ] {
+            assert_eq!(parse_size(text), Some(bytes), "{text}");
+        }
+        for invalid in
+            ["", "MiB", "1.5", "0.5B", "1,5MiB", "-1", "1XB", "99999999999GiB", "18446744073709551616"]
+        {
             assert!(parse_size(invalid).is_none(), "{invalid}");
         }
         for size in [0, 1, 1000, 1 << 10, 3 << 20, 1 << 30, (1 << 20) + 1, u64::MAX] {

@@ -73,7 +73,8 @@ struct CommonArgs {
 }
 
 fn parse_limit(text: &str) -> Result<u64, &'static str> {
-    settings::values::parse_size(text).ok_or("expected a size, such as 500MiB or 1GiB")
+    settings::values::parse_size(text)
+        .ok_or("expected a number with an optional unit, such as 500MiB, 1.5GiB or 10Gi")
 }
 
 pub(crate) async fn run(arguments: QuotaArgs) -> Result<(), CliError> {
