@@ -874,7 +874,7 @@ kinds! {
     /// responds before it reads the body.
     ValueTooLarge PAYLOAD_TOO_LARGE "value-too-large" "The value is too large" NOT_STORED
         "Split the value, or raise the limit.";
-    /// A JSON body exceeds 4 KiB, a batch exceeds 32 MiB or 10,000 operations, or an import exceeds 72 MiB.
+    /// A JSON body exceeds 4 KiB (128 KiB for a new token), a batch exceeds 32 MiB or 10,000 operations, or an import exceeds 72 MiB.
     BodyTooLarge PAYLOAD_TOO_LARGE "body-too-large" "The body is too large" NOT_STORED
         "Split it into several requests.";
     /// This read would bring the total size of the values read in its batch above 16 MiB, or a follower has

@@ -345,3 +345,21 @@ fn expiry_is_announced_until_the_token_is_rotated_and_a_follower_takes_the_new_o
         if view.contains("\"keys\":1,") { Ok(()) } else { Err(view) }
     });
 }
+
+#[test]
+fn token_can_have_all_its_prefixes_at_their_full_length() {
+    let (cluster, secret_file) = start_with_access_tokens(1);
+    let (api, operator) = (cluster.api(0), operator_token(&secret_file));
+    let prefixes = |length: usize| (0..16).map(move |index| format!("{index:x}{}", "%FF".repeat(length - 1)));
+    let create = |name: &str, flags: Vec<String>| {
+        let arguments = ["token", "new", name].into_iter().chain(flags.iter().map(String::as_str));
+        run_cli_with_token(&operator, api, &Vec::from_iter(arguments)).expect_code(0).stdout_text()
+    };
+    let scope = format!("--follow-prefix={}", Vec::from_iter(prefixes(256)).join(","));
+    create("shop", vec!["--follow".to_owned(), scope]);
+    let rights = prefixes(1_024).flat_map(|prefix| [format!("--read={prefix}"), format!("--write={prefix}")]);
+    let token = create("web", rights.collect());
+    let key = prefixes(1_024).next_back().unwrap();
+    run_cli_with_token(token.trim(), api, &["put", &key, "v"]).expect_code(0);
+    run_cli_with_token(token.trim(), api, &["put", "other", "v"]).expect_code(1);
+}

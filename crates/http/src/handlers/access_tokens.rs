@@ -16,7 +16,7 @@ use service::{
 
 use crate::problem::{Problem, ProblemKind, bad_ttl};
 use crate::request::extensions::AdmittedRequest;
-use crate::request::json::{JsonBody, JsonFields, bad_field};
+use crate::request::json::{JsonBody, JsonFields, LargeJsonBody, bad_field};
 use crate::request::options::parse_duration;
 use crate::request::target::NoQuery;
 use crate::response::json_response;
@@ -44,7 +44,7 @@ pub(crate) async fn create<S: Service>(
     _: MayManageAccessTokens,
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
-    JsonBody(body): JsonBody,
+    LargeJsonBody(body): LargeJsonBody,
 ) -> Result<Response, Problem> {
     let request = parse_request(JsonFields::parse(&body, FIELDS)?)?;
     created_response(&app.service.admin(&access)?.create_access_token(request).await?)

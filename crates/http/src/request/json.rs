@@ -19,6 +19,9 @@ use crate::request::extensions::BodyGuard;
 /// The maximum size of a JSON body.
 const JSON_BYTES_MAX: usize = 4 * 1024;
 
+/// The maximum size of a [`LargeJsonBody`]. It has room for all prefixes of a token, even if each byte is percent-encoded.
+const LARGE_JSON_BYTES_MAX: usize = 128 * 1024;
+
 /// The maximum length of client input that is quoted in an error message.
 const EXCERPT_CHARS_MAX: usize = 64;
 
@@ -36,10 +39,29 @@ where
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
-        require_json_content_type(parts)?;
-        let limits = BodyLimits { bytes_max: JSON_BYTES_MAX, ..BodyLimits::from_ref(state) };
-        BodyGuard::from_parts(parts)?.read(&limits).await.map(JsonBody).map_err(reword_too_large_error)
+        read_json_body(parts, BodyLimits::from_ref(state), JSON_BYTES_MAX).await.map(Self)
     }
+}
+
+/// Like [`JsonBody`], but for a request with lists of key prefixes.
+pub(crate) struct LargeJsonBody(pub Bytes);
+
+impl<S: Sync> FromRequestParts<S> for LargeJsonBody
+where
+    BodyLimits: FromRef<S>,
+{
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
+        read_json_body(parts, BodyLimits::from_ref(state), LARGE_JSON_BYTES_MAX).await.map(Self)
+    }
+}
+
+async fn read_json_body(parts: &mut Parts, limits: BodyLimits, bytes_max: usize) -> Result<Bytes, Problem> {
+    require_json_content_type(parts)?;
+    let limits = BodyLimits { bytes_max, ..limits };
+    let body = BodyGuard::from_parts(parts)?.read(&limits).await;
+    body.map_err(|problem| reword_too_large_error(problem, bytes_max))
 }
 
 impl JsonFields {
@@ -188,12 +210,11 @@ pub(crate) fn bad_field(detail: String) -> Problem {
 }
 
 /// Rewords a "value too large" error for a JSON body.
-fn reword_too_large_error(problem: Problem) -> Problem {
+fn reword_too_large_error(problem: Problem, bytes_max: usize) -> Problem {
     if problem.kind != ProblemKind::ValueTooLarge {
         return problem;
     }
-    let detail =
-        format!("The body of this request is limited to {JSON_BYTES_MAX} bytes. Send a shorter one.");
+    let detail = format!("The body of this request is limited to {bytes_max} bytes. Send a shorter one.");
     Problem::new(ProblemKind::BodyTooLarge, detail)
 }
 
