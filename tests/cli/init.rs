@@ -200,6 +200,17 @@ fn client_env_works_with_windows_line_ends() {
     }
 }
 
+#[test]
+fn client_env_works_after_a_byte_order_mark() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path();
+    init(dir, "a").expect_code(0);
+    fs::write(dir.join("cluster/client.env"), format!("\u{feff}{}", read_files(dir)["client.env"])).unwrap();
+    let script = r#". cluster/client.env; printf %s "$MANGROVE_ENDPOINTS""#;
+    let output = run(Command::new("bash").args(["-c", script]).current_dir(dir), WAIT_TIMEOUT);
+    assert_eq!(output.expect_code(0).stdout_text(), "https://a:7710");
+}
+
 /// Runs the manual's nightly export in a member's folder, with the shell and the environment of cron.
 fn check_crontab_line(folder: &Path) {
     let line =

@@ -195,7 +195,8 @@ fn client_env(endpoints: &str, catalogue: &str, folder: &Path) -> String {
     let catalogue = shell_quote(catalogue);
     let fallback = shell_quote(folder.join(CLIENT_ENV));
     format!(
-        r#"# Source this file to give the mangrove commands an admin's access. `mangrove init --hosts` rewrites it.
+        r#"# Source this file to give the mangrove commands the access of an admin.
+# `mangrove init --hosts` rewrites it. Keep quotes out of the first line, which a shell runs after a byte-order mark.
 # Each line ends in a comment, so that Windows line ends do no harm.
 # bash and zsh find this file wherever it is. Other shells need its path on the next line.
 mangrove_path={fallback} #
