@@ -1,5 +1,6 @@
 //! Tests of leaving and eviction, including the quarantine of values that only the removed node had.
 
+mod lost_response;
 mod quarantine_import;
 mod quarantine_recovery;
 
