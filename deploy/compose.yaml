@@ -12,10 +12,11 @@
 #
 # To measure the cost of repair on these three nodes, from a temporary fourth container:
 #
+#     MANGROVE_ALLOW_DRILLS=on docker compose -f deploy/compose.yaml up -d --build
 #     MANGROVE_ALLOW_DRILLS=on docker compose -f deploy/compose.yaml run --rm bench
 #
 # The benchmark writes keys under bench/, which it does not delete, and isolates n3 several times. Nodes allow that only
-# with this variable. To run another benchmark, append its arguments:
+# with this variable, which `up` also applies to running nodes. To run another benchmark, append its arguments:
 # `repair --cluster http://n1:7710,http://n2:7710,http://n3:7710 --keys 1000000 ...`.
 #
 # With any number of followers (docs/operate/followers.md), each on a free port of this machine:

@@ -105,13 +105,22 @@ fn external_case(
     }
 }
 
-/// Waits until all nodes report the same root, printing a status message periodically.
+async fn are_ready_and_converged(control_clients: &[Client]) -> Result<bool, CliError> {
+    for client in control_clients {
+        if !client.ready().await?.ready {
+            return Ok(false);
+        }
+    }
+    Ok(key_count_if_converged(control_clients).await?.is_some())
+}
+
+/// Waits until all nodes are ready and report the same root, printing a status message periodically.
 async fn wait_converged(control_clients: &[Client], timeout: Duration) -> Result<(), CliError> {
     let deadline = Instant::now() + timeout;
     let mut next_log_at = Instant::now() + WAIT_LOG_INTERVAL / 4;
     loop {
-        let result = key_count_if_converged(control_clients).await;
-        if matches!(result, Ok(Some(_))) {
+        let result = are_ready_and_converged(control_clients).await;
+        if matches!(result, Ok(true)) {
             return Ok(());
         }
         if Instant::now() >= deadline {
@@ -123,7 +132,7 @@ async fn wait_converged(control_clients: &[Client], timeout: Duration) -> Result
             let remaining = deadline.duration_since(Instant::now()).as_secs();
             let reason = match &result {
                 Err(error) => error.message().unwrap_or_default(),
-                Ok(_) => "they have not converged yet".to_owned(),
+                Ok(_) => "they are not ready, or have not converged yet".to_owned(),
             };
             output::print_stderr(&format!("waiting for the nodes, for up to {remaining} s more: {reason}"));
         }
