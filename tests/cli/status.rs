@@ -81,3 +81,19 @@ fn node_that_has_not_joined_does_not_hide_the_members() {
     assert!(output_of("members").contains("n1"));
     assert!(run_cli(cluster.api(1), &["status"]).stdout_text().contains("not a member of a cluster yet"));
 }
+
+#[test]
+fn names_the_member_whose_shared_settings_differ() {
+    let mut cluster = Cluster::new(3, &[]);
+    cluster.nodes[0].flags.extend(["--history-prefix=a/,b/".into(), "--redis-db0-prefix=redis/0/".into()]);
+    cluster.nodes[1].flags.push("--history-prefix=b/,a/".into());
+    cluster.nodes[2].flags.extend(["--history-prefix=a/,b/".into(), "--redis-db0-prefix=redis/0/".into()]);
+    cluster.start_all();
+    let expected =
+        "redis_db0_prefix must be equal on all members, but it is unset on n2, and redis/0/ on n1, n3";
+    let text = wait_until(expected, WAIT_TIMEOUT, || {
+        let text = run_cli(cluster.api(0), &["status"]).stdout_text();
+        if text.contains(expected) { Ok(text) } else { Err(text) }
+    });
+    assert_eq!(text.matches("must be equal").count(), 1, "{text}");
+}

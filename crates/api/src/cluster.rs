@@ -8,6 +8,8 @@
 //!
 //! The type parameter `Time` is the representation of a timestamp. It defaults to an RFC 3339 string.
 
+use std::collections::BTreeMap;
+
 use model::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -81,6 +83,10 @@ pub struct ClusterView<Time = String> {
     /// The node's cluster secrets. Omitted if it has none, or if the client is not an admin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secrets: Option<SecretsView>,
+    /// The node's values of the settings that must be equal on all members, by their keys. Omitted on a follower, or if
+    /// the client is not an admin.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: BTreeMap<String, String>,
     /// Up to 100 access tokens that have an expiry time, and up to 100 that were rotated, each with the earliest first.
     /// Omitted if there are none, and on a follower.
     #[serde(default = "Vec::new", skip_serializing_if = "Vec::is_empty")]
@@ -109,6 +115,7 @@ impl<Time: Default> ClusterView<Time> {
             members: Vec::new(),
             removed: Vec::new(),
             secrets: None,
+            settings: BTreeMap::new(),
             expiring_tokens: Vec::new(),
         }
     }

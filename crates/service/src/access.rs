@@ -350,7 +350,10 @@ impl Access {
             self.redact(reason);
         }
         self.redact_warnings(&mut view.node.warnings);
-        view.secrets = view.secrets.filter(|_| self.is_admin());
+        if !self.is_admin() {
+            view.secrets = None;
+            view.settings.clear();
+        }
         if let Some(damage) = view.damage.as_mut().filter(|_| !self.is_admin()) {
             // The field `what` describes the damage, so it is redacted too.
             damage.what = "records were damaged".to_owned();

@@ -11,6 +11,7 @@ mod define;
 mod layers;
 mod memory;
 pub mod setting;
+mod shared;
 mod syntax;
 pub mod table;
 #[cfg(test)]

@@ -9,6 +9,7 @@ mod fetch;
 mod follower;
 mod gc_warning;
 mod report;
+mod shared_settings;
 #[cfg(test)]
 mod tests;
 mod wait;

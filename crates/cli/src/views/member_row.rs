@@ -1,6 +1,8 @@
 //! The status of one member. It combines the member's own report with what the *queried node* knows. The
 //! queried node is the node from which the command fetched the membership.
 
+use std::collections::BTreeMap;
+
 use api::{SecretsView, WarningType};
 use client::{ClusterView, DamageView, Forgetting, Liveness, MemberView, ScrubView, Warning};
 use command::output::{TableCell, sanitize};
@@ -56,6 +58,9 @@ pub(crate) struct MemberRow {
     /// The IDs of the member's cluster secrets. Omitted if it does not report them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) secrets: Option<SecretsView>,
+    /// The member's values of the settings that must be equal on all members. Omitted if it does not report them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) settings: BTreeMap<String, String>,
     /// The progress of the scrub, which reads the store in the background to find damaged records.
     pub(crate) scrub: Option<ScrubView>,
     /// The records that the member has lost, and the state of their recovery.
@@ -148,6 +153,7 @@ impl MemberRow {
         self.tombstones = Some(self_report.tombstones);
         self.conflicts = self_report.conflicts;
         self.secrets = self_report.secrets.clone();
+        self.settings = self_report.settings.clone();
         self.scrub = self_report.scrub.clone();
         self.damage = self_report.damage.clone();
         self.disk_nearly_full = self_report.disk_nearly_full;

@@ -14,6 +14,7 @@ use serde::Serialize;
 use super::credentials::{describe_expiring_tokens, describe_secrets};
 use super::follower::FollowerStatus;
 use super::gc_warning::{gc_warning, is_majority_alive};
+use super::shared_settings::describe_differing_settings;
 use super::zones::zone_warnings;
 use crate::formats::time::{format_age, format_time_and_age};
 use crate::views::followers::describe_fleet;
@@ -179,7 +180,7 @@ impl StatusReport {
         text
     }
 
-    /// Returns the lines about conflicts, credentials and an endpoint that is not a member.
+    /// Returns the lines about conflicts, settings, credentials and an endpoint that is not a member.
     pub(super) fn notices(&self) -> Vec<(Colour, String)> {
         let conflicts = self.current_members().filter_map(|row| row.conflicts).max().map(|count| {
             let keys = pluralize(count, "key has", "keys have");
@@ -191,6 +192,7 @@ impl StatusReport {
             .into_iter()
             .chain(conflicts)
             .chain(self.describe_local_conditions())
+            .chain(describe_differing_settings(self.current_members()))
             .chain(describe_expiring_tokens(&self.expiring_tokens));
         let secrets = describe_secrets(&Vec::from_iter(self.current_members()));
         warnings.map(|line| (Colour::Yellow, line)).chain(secrets).collect()

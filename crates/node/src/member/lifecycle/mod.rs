@@ -168,7 +168,7 @@ pub async fn run<S: Service>(
     let metrics =
         MetricsCollector::new(Some(&settings.data_dir), Some(transport.clone()), certificate_resolver);
     let (tracer, exporter) = traces::start_exporter(&settings, &name)?.unzip();
-    let parts = NodeParts { drills, metrics, changes, tracer, consistency: settings.consistency };
+    let parts = NodeParts { drills, metrics, changes, tracer, settings: &settings };
     let node_state = NodeState::new(node_identity, limits, parts, Arc::clone(supervisor), transport.clone());
     let node_state = Arc::clone(node_state_cell.get_or_init(|| Arc::new(node_state)));
     transport.set_rpc_handler(quorum::digest_request_handler(&node_state));

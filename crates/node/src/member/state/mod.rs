@@ -32,7 +32,7 @@ use model::{Hlc, NodeId, WriterId};
 use parking_lot::RwLock;
 use requests::coordinator::WriteLimits;
 use requests::quotas::Quotas;
-use settings::Consistency;
+use settings::{Consistency, Settings};
 use tokio::sync::{Mutex, mpsc, watch};
 use transport::Transport;
 
@@ -190,6 +190,8 @@ pub struct NodeState {
     /// The number of events that the protocol thread has handled.
     pub protocol_events: AtomicU64,
     pub consistency: Consistency,
+    /// The values of the settings that must be equal on all members.
+    pub shared_settings: BTreeMap<String, String>,
     /// The number of requests whose writes have proceeded without a majority.
     pub degraded_writes: AtomicU64,
     pub supervisor: Arc<Supervisor>,
@@ -214,12 +216,12 @@ pub struct NodeIdentity {
 }
 
 /// The components that a `NodeState` takes over.
-pub struct NodeParts {
+pub struct NodeParts<'a> {
     pub drills: DrillController,
     pub metrics: MetricsCollector,
     pub changes: Arc<ChangeHistory>,
     pub tracer: Option<Arc<Tracer>>,
-    pub consistency: Consistency,
+    pub settings: &'a Settings,
 }
 
 enum Phase {
@@ -233,7 +235,7 @@ impl NodeState {
     pub fn new(
         identity: NodeIdentity,
         limits: WriteLimits,
-        NodeParts { drills, metrics, changes, tracer, consistency }: NodeParts,
+        NodeParts { drills, metrics, changes, tracer, settings }: NodeParts<'_>,
         supervisor: Arc<Supervisor>,
         transport: Transport,
     ) -> Self {
@@ -253,7 +255,8 @@ impl NodeState {
             damage,
             metrics,
             protocol_events: AtomicU64::new(0),
-            consistency,
+            consistency: settings.consistency,
+            shared_settings: settings.shared_values(),
             degraded_writes: AtomicU64::new(0),
             watchdog: Arc::clone(&supervisor.watchdog),
             supervisor,

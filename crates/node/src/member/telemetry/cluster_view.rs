@@ -74,6 +74,7 @@ impl NodeState {
         view.keys = counts.keys;
         view.tombstones = counts.tombstones;
         view.secrets = self.secrets_view();
+        view.settings.clone_from(&self.shared_settings);
         view.tree_bytes = member.replica.store.tree_bytes() as u64;
         view.forgetting =
             gc_view(&status, member.replica.store.tombstone_stats(), wall_ms(), &member.peer_refusals);
