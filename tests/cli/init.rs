@@ -187,6 +187,28 @@ fn new_cluster_has_a_catalogue_and_an_added_member_gets_that_of_the_others() {
 }
 
 #[test]
+fn added_member_gets_the_shared_settings_and_the_redis_port_of_most_others() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path();
+    init(dir, "a,b,c").expect_code(0);
+    let lines = r#"history_prefix = ["app/", "prices/"]
+redis_db0_prefix = "redis/0/"
+redis_flush_all = true
+redis = "10.0.0.1:6379"
+require_data = true
+join ="#;
+    for host in ["b", "c"] {
+        replace_in(&dir.join(format!("cluster/{host}/mangrove.toml")), "join =", lines);
+    }
+    init(dir, "d").expect_code(0);
+    assert_eq!(
+        ["history_prefix", "redis_db0_prefix", "redis_flush_all", "redis", "require_data"]
+            .map(|key| setting(dir, "d", key)),
+        ["app/,prices/", "redis/0/", "on", "0.0.0.0:6379", "off"]
+    );
+}
+
+#[test]
 fn client_env_works_with_windows_line_ends() {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path();

@@ -17,9 +17,6 @@ use super::member_file::MemberFile;
 use super::report::Report;
 use crate::formats::shell::shell_quote;
 
-/// The prefixes that a new cluster keeps as a catalogue.
-const DEFAULT_CATALOGUE: &str = "services/";
-
 /// The members' settings files, by the names of their folders.
 type Members = BTreeMap<String, MemberFile>;
 
@@ -62,9 +59,8 @@ fn plan(task: Task, hosts: &[String], folder: &mut Folder<'_>) -> Result<Report,
         Task::ReplaceAuthority => Credentials::with_new_authority(folder)?,
         Task::SetUp | Task::Renew => Credentials::read_or_create(folder, !earlier.is_empty())?,
     };
-    let catalogue =
-        members.values().next().map_or_else(|| DEFAULT_CATALOGUE.to_owned(), MemberFile::catalogue);
-    add_members(&hosts, &mut members, &catalogue, folder)?;
+    add_members(&hosts, &mut members, folder)?;
+    let catalogue = members.values().next().map(MemberFile::catalogue).unwrap_or_default();
     let seeds: Vec<String> = members.values().map(MemberFile::gossip_address).collect();
     let endpoints = members.values().map(MemberFile::endpoint).collect::<Vec<_>>().join(",");
     for (name, member) in &mut members {
@@ -143,14 +139,10 @@ fn read_members(hosts: &[Host], folder: &Folder<'_>) -> Result<Members, String> 
 }
 
 /// Adds the hosts that are new, and checks that all members can form one cluster.
-fn add_members(
-    hosts: &[Host],
-    members: &mut Members,
-    catalogue: &str,
-    folder: &Folder<'_>,
-) -> Result<(), String> {
+fn add_members(hosts: &[Host], members: &mut Members, folder: &Folder<'_>) -> Result<(), String> {
     let uses_ipv6 = hosts.iter().filter_map(Host::ip).any(|ip| ip.is_ipv6())
         || members.values().any(|member| member.settings.gossip.is_ipv6());
+    let earlier = Vec::from_iter(members.values().map(|member| member.settings.clone()));
     for host in hosts {
         let name = &host.address;
         if [SECRET, CA_KEY, CA_CERTIFICATE, CLIENT_ENV].contains(&name.as_str()) {
@@ -161,7 +153,7 @@ fn add_members(
         if !members.contains_key(name) {
             members.insert(
                 name.clone(),
-                MemberFile::new(host, uses_ipv6, catalogue, &folder.path.join(name).join(SETTINGS))?,
+                MemberFile::new(host, uses_ipv6, &earlier, &folder.path.join(name).join(SETTINGS))?,
             );
         }
     }

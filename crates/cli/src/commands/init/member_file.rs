@@ -18,8 +18,8 @@ pub(super) struct MemberFile {
 }
 
 impl MemberFile {
-    /// `catalogue` has the form that [`Self::catalogue`] returns.
-    pub fn new(host: &Host, uses_ipv6: bool, catalogue: &str, path: &Path) -> Result<Self, String> {
+    /// The new member gets the shared settings and the Redis port that are most common among the `earlier` members.
+    pub fn new(host: &Host, uses_ipv6: bool, earlier: &[Settings], path: &Path) -> Result<Self, String> {
         // Behind NAT, a machine cannot bind the address at which others reach it.
         let any: IpAddr = if uses_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
         let ip = host.ip().filter(IpAddr::is_loopback).unwrap_or(any);
@@ -35,7 +35,7 @@ advertise = "{address}"
 join = []
 found = "only-seed"
 followers_max = 256
-catalogue_prefix = "{catalogue}"
+catalogue_prefix = "services/"
 require_token = true
 secret_file = "$CONFIG_DIR/secret"
 http_cert = "$CONFIG_DIR/http.crt"
@@ -44,7 +44,27 @@ http_key = "$CONFIG_DIR/http.key"
 data_dir = "$CONFIG_DIR/data"
 "#
         );
-        Self::parse(text, path)
+        let mut member = Self::parse(text, path)?;
+        let earlier_values = Vec::from_iter(earlier.iter().map(Settings::shared_values));
+        // A member that listens on all addresses does not start without tokens.
+        for (key, own) in member.settings.shared_values().iter().filter(|(key, _)| *key != "require_token") {
+            if let Some(value) = most_common(earlier_values.iter().filter_map(|values| values.get(key)))
+                && value != own
+            {
+                member.set(key, &json!(value));
+            }
+        }
+        // A Redis port that serves only local programs stays local.
+        let redis_addresses = earlier.iter().map(|settings| {
+            let is_local = |redis: &SocketAddr| redis.ip().is_loopback() && !settings.http.ip().is_loopback();
+            settings
+                .redis
+                .map(|redis| if is_local(&redis) { redis } else { SocketAddr::new(ip, redis.port()) })
+        });
+        if let Some(redis) = most_common(redis_addresses).flatten() {
+            member.set("redis", &json!(redis.to_string()));
+        }
+        Self::parse(member.text, path)
     }
 
     pub fn parse(text: String, path: &Path) -> Result<Self, String> {
@@ -100,4 +120,8 @@ data_dir = "$CONFIG_DIR/data"
             None => self.text = format!("{}\n{key} = {value}\n", self.text.trim_end()),
         }
     }
+}
+
+fn most_common<T: PartialEq>(values: impl Iterator<Item = T> + Clone) -> Option<T> {
+    values.clone().max_by_key(|value| values.clone().filter(|other| other == value).count())
 }
