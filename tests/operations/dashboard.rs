@@ -788,3 +788,15 @@ fn key_list_shows_values_and_expiry_below_a_form_that_checks_json() {
     browser.wait_text("#key pre", "true}");
     assert_eq!(browser.take_console_log(), [""; 0]);
 }
+
+#[test]
+fn key_browser_shows_the_quotas_of_its_folder() {
+    let cluster = Cluster::start(1, &[]);
+    for (prefix, limit) in [("shops/", "3MiB"), ("shops/01/cache/", "5MiB"), ("flags/", "7MiB")] {
+        run_cli(cluster.api(0), &["quota", "set", prefix, limit]).expect_code(0);
+    }
+    let page = cluster.api(0).fetch("/dashboard/keys?prefix=shops/01/").unwrap().text();
+    let (_, quotas) = page.split_once("<h2>Quotas</h2>").expect(&page);
+    assert!(quotas.contains(">shops/<") && quotas.contains(">shops/01/cache/<"), "{quotas}");
+    assert!(!quotas.contains("flags/"), "{quotas}");
+}

@@ -118,7 +118,7 @@ fn render_counts(fleet: &FleetView, roster: RosterCounts) -> Html {
             div { dt { "relays" } dd { (format_count(fleet.relays)) } }
             div { dt { "greatest depth" } dd { (pluralize(fleet.depth_max.into(), "hop", "hops")) } }
             @if let Some(stalest) = &fleet.stalest {
-                div { dt { "stalest" } dd { bdi { (stalest.name) } " (" (format_optional_staleness(stalest.staleness_ms)) ")" } }
+                div { dt { "stalest connected" } dd { bdi { (stalest.name) } " (" (format_optional_staleness(stalest.staleness_ms)) ")" } }
             }
         }
     }

@@ -13,6 +13,7 @@
 //! | `live` | the pages that update themselves |
 //! | `keys` | the key browser and editor |
 //! | `usage` | the keys and bytes of the key browser's folders |
+//! | `quotas` | the quotas of the key browser's folder |
 //! | `history` | the changes of a key, with diffs and undo buttons |
 //! | `search` | the search by key name |
 //! | `conflicts` | the list of keys that have more than one value |
@@ -47,6 +48,7 @@ mod members;
 mod merkle_tree;
 mod overview;
 mod page;
+mod quotas;
 mod roster;
 mod search;
 mod sign_in;
@@ -63,7 +65,7 @@ use axum::response::Response;
 use futures_util::FutureExt;
 use maud::{Html, html};
 use model::{Key, SiblingSelection};
-use service::{Access, ListPage, ListRequest, ListRow, ReadOptions, Service};
+use service::{Access, ListPage, ListRequest, ListRow, ReadOptions, RosterRequest, Service};
 
 use self::page::{PageResult, Tab, asset_response, html_response, now_ms, render_layout};
 pub(crate) use self::sign_in::{handle_unauthenticated, sign_in, sign_in_page};
@@ -119,7 +121,14 @@ fn render_problem(problem: &Problem) -> Html {
 
 async fn followers_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
     let request = crate::request::roster::parse_request(&parts.uri, roster::FOLLOWERS_PER_PAGE)?;
-    let view = app.service.list_followers(access, &request)?;
+    let offset = if request.start.is_empty() { Ok(0) } else { request.start.parse() };
+    let offset = offset.map_err(|_| {
+        Problem::new(ProblemKind::BadParameter, "'start' is invalid. Omit it to see the first page.")
+    })?;
+    let all_matches =
+        RosterRequest { filter: request.filter.clone(), start: String::new(), limit: usize::MAX };
+    let mut view = app.service.list_followers(access, &all_matches)?;
+    roster::select_page(&mut view, offset, request.limit);
     Ok(("Followers".to_owned(), roster::render_page(&view, &request.filter)))
 }
 
@@ -149,7 +158,8 @@ async fn keys_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> 
         ListPage { rows: folders.map(ListRow::CommonPrefix).collect(), ..ListPage::default() }
     };
     let sizes = usage::measure_folders(&app.service, access, &page.rows).await;
-    Ok(("Keys".to_owned(), keys::render_listing(&page, &sizes, &prefix, now_ms())))
+    let quotas = quotas::section(&app.service, access, &prefix).await;
+    Ok(("Keys".to_owned(), html! { (keys::render_listing(&page, &sizes, &prefix, now_ms())) (quotas) }))
 }
 
 async fn conflicts_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {

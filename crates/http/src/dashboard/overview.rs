@@ -15,7 +15,9 @@ use super::conflicts;
 use super::followers::{render_fleet, render_upstream, summarize_follower};
 use super::format::{duration, format_bytes, format_count, pluralize, time_ago, utc_time};
 use super::members::{render_members, render_sync_matrix};
-use super::summary::{describe_running_repair, largest_running_repair, summarize_status};
+use super::summary::{
+    add_absent_followers, describe_running_repair, largest_running_repair, summarize_status,
+};
 
 /// The number of characters of a root hash that are displayed, which is enough to compare by eye.
 const ROOT_CHARS: usize = 12;
@@ -54,7 +56,10 @@ pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Html 
         };
     }
     let catching_up = view.members_catching_up();
-    let summary = summarize_status(view, &catching_up, &data.repairs);
+    let mut summary = summarize_status(view, &catching_up, &data.repairs);
+    // The timeline has no samples of the followers.
+    let members_severity = summary.severity;
+    add_absent_followers(&mut summary, data.roster);
     html! {
         section #verdict class=(summary.severity.css_class()) {
             h1 { (summary.title) }
@@ -64,7 +69,7 @@ pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Html 
                 p { strong { "A partition drill is isolating " (view.node.name) " from the other members until " (utc_time(until, now_ms)) "." } }
             }
             (conflicts::render_note(data.conflict_count))
-            (render_timeline(&data.history, summary.severity, now_ms))
+            (render_timeline(&data.history, members_severity, now_ms))
         }
         @if !view.members.is_empty() {
             (render_members(view, &catching_up, &data.repairs, member_filter))
@@ -293,6 +298,19 @@ mod tests {
         let roster = RosterCounts { connected: 16, disconnected: 4, unnamed: 5, ..RosterCounts::default() };
         let page = overview_with(repairs_view(None), followers, roster);
         assert!(page.contains("<dt>connected and named</dt><dd>16</dd>"), "{page}");
+    }
+
+    #[test]
+    fn headline_is_green_only_while_all_running_followers_are_connected() {
+        let none = RosterCounts::default();
+        for (roster, headline) in [
+            (RosterCounts { connected: 3, stopped: 1, ..none }, r#""same"><h1>All 3 members hold"#),
+            (RosterCounts { missing: 1, disconnected: 2, ..none }, r#""differs"><h1>1 follower is missing."#),
+            (RosterCounts { disconnected: 2, ..none }, r#""differs"><h1>2 followers are disconnected."#),
+        ] {
+            let page = overview_with(repairs_view(None), FollowersView::default(), roster);
+            assert!(page.contains(headline) && page.contains("All 3 members hold the same data."), "{page}");
+        }
     }
 
     /// The page size determines the load time, which matters most in a large, unhealthy cluster.

@@ -7,6 +7,20 @@ use super::format::{duration_rounded_up, format_count, percent_encode, pluralize
 
 pub(super) const FOLLOWERS_PER_PAGE: usize = 200;
 
+/// Reduces a view of all matching followers to one page, with the missing ones first. `next` becomes the offset of the
+/// next page.
+pub(super) fn select_page(view: &mut RosterView, offset: usize, limit: usize) {
+    view.followers.sort_by_key(|entry| match entry.state {
+        FollowerState::Missing => 0,
+        FollowerState::Disconnected => 1,
+        FollowerState::Connected if !entry.warnings.is_empty() => 2,
+        _ => 3,
+    });
+    let end = offset.saturating_add(limit);
+    view.next = (end < view.followers.len()).then(|| end.to_string());
+    view.followers = view.followers.drain(..).skip(offset).take(limit).collect();
+}
+
 pub(super) fn render_page(view: &RosterView, filter: &RosterFilter) -> Html {
     let query: String =
         filter.parameters().map(|(name, value)| format!("{name}={}&", percent_encode(value))).collect();
@@ -99,5 +113,26 @@ pub(super) fn render_notes(counts: RosterCounts) -> Html {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_followers_come_first_across_pages() {
+        use FollowerState::{Connected, Disconnected, Missing};
+        let page = |offset| {
+            let mut view = RosterView::default();
+            for (name, state) in [("a", Connected), ("b", Disconnected), ("c", Connected), ("d", Missing)] {
+                view.followers.push(RosterEntry::new(name.into(), state, String::new(), String::new()));
+            }
+            select_page(&mut view, offset, 2);
+            (String::from_iter(view.followers.into_iter().map(|entry| entry.name)), view.next)
+        };
+        assert_eq!(page(0), ("db".to_owned(), Some("2".to_owned())));
+        assert_eq!(page(2), ("ac".to_owned(), None));
+        assert_eq!(page(usize::MAX), (String::new(), None));
     }
 }

@@ -11,7 +11,7 @@
 //! | `refused` | Why a member rejects connections from this node |
 //! | `converged_at` | The time up to which all writes are known to be on every member |
 
-use api::{Liveness, RepairPhase, RepairSession, Repairs};
+use api::{Liveness, RepairPhase, RepairSession, Repairs, RosterCounts};
 use model::NodeId;
 use service::{ClusterView, MemberView, divergence_grace_ms, may_differ};
 
@@ -22,7 +22,7 @@ use super::format::{duration, format_bytes, format_count, join_names, pluralize,
 pub(super) enum Severity {
     /// All members are in sync, except for the most recent writes.
     InSync,
-    /// The members differ and are being repaired.
+    /// The members differ and are being repaired, or a follower receives no writes.
     Diverged,
     /// A member is unreachable, or this node is not serving.
     Unavailable,
@@ -106,6 +106,22 @@ pub(super) fn summarize_status(
     summary.detail.extend(view.node.warnings.iter().map(|warning| warning.detail.clone()));
     summary.detail.extend(largest_running_repair(repairs).map(describe_running_repair));
     summary
+}
+
+/// Adds the followers that receive no writes. They take over the title unless the members have a problem too.
+pub(super) fn add_absent_followers(summary: &mut StatusSummary, roster: RosterCounts) {
+    for (state, count) in [("missing", roster.missing), ("disconnected", roster.disconnected)] {
+        if count == 0 {
+            continue;
+        }
+        let sentence = format!("{} {state}.", pluralize(count, "follower is", "followers are"));
+        if summary.severity == Severity::InSync {
+            summary.severity = Severity::Diverged;
+            summary.detail.insert(0, std::mem::replace(&mut summary.title, sentence));
+        } else {
+            summary.detail.push(sentence);
+        }
+    }
 }
 
 fn describe_catching_up(view: &ClusterView, catching_up: &[NodeId]) -> Option<String> {

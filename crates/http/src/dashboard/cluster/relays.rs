@@ -72,10 +72,12 @@ pub(super) fn render(members: &[&str], followers: &[RosterEntry], upstream: &str
             }
             @if !rows.is_empty() {
                 figure {
-                    svg.drawing viewBox={ "0 0 " (WIDTH) " " (rows.len() * ROW_HEIGHT) } role="group" aria-label="the tree of relays" {
+                    svg.drawing viewBox={ "0 0 " (WIDTH) " " ((rows.len() + 1) * ROW_HEIGHT) } role="group" aria-label="the tree of relays" {
+                        text.label.end x=(WIDTH - 52) y=(ROW_HEIGHT / 2) { "followers" }
+                        text.label.end x=(WIDTH - 2) y=(ROW_HEIGHT / 2) { "faulty" }
                         @for (number, row) in rows.iter().enumerate() { (render_row(&branches, &rows, number, row, total)) }
                     }
-                    figcaption { "Each row counts the followers below a member or a relay. ! marks those that have a warning or are not connected. Select a name to go down." }
+                    figcaption { "Each row counts the followers below a member or a relay. The faulty ones, which ! marks, have a warning or are not connected. Select a name to go down." }
                 }
             }
             @if let Some(relay) = ambiguous_relay {
@@ -231,12 +233,13 @@ fn to_line(branches: &[Branch<'_>], row: &Row) -> Option<Line> {
 fn render_row(branches: &[Branch<'_>], rows: &[Row], number: usize, row: &Row, total: u64) -> Html {
     let Some(line) = to_line(branches, row) else { return html! {} };
     let x = 4 + INDENT * line.depth.min(INDENTS_MAX);
-    let y = number * ROW_HEIGHT + ROW_HEIGHT / 2;
+    // The headings take the first row.
+    let y = (number + 1) * ROW_HEIGHT + ROW_HEIGHT / 2;
     let parent_row =
         rows.iter().position(|row| matches!(row, Row::Shown(index) if Some(*index) == line.parent));
     html! {
         @if let Some(parent_row) = parent_row {
-            path.edge d={ "M" (x - INDENT + 3) " " ((parent_row + 1) * ROW_HEIGHT - 2) "V" (y) "h" (INDENT - 6) } {}
+            path.edge d={ "M" (x - INDENT + 3) " " ((parent_row + 2) * ROW_HEIGHT - 2) "V" (y) "h" (INDENT - 6) } {}
         }
         a.branch.folded[matches!(row, Row::Folded { .. })] href=(line.url) {
             title { (line.title) }

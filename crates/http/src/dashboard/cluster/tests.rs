@@ -55,6 +55,7 @@ fn largest_cluster_shows_its_problems_in_a_small_drawing() {
         "{relays}"
     );
     assert!(relays.contains(">relay-777</text>"), "the relay of the missing follower has no row: {relays}");
+    assert!(relays.contains(">followers</text>") && relays.contains(">faulty</text>"), "{relays}");
     assert!(relays.matches("class=\"branch").count() < 30, "{relays}");
 }
 
