@@ -7,8 +7,12 @@ use std::time::{Duration, SystemTime};
 
 use rcgen::{DnType, KeyPair, PKCS_ECDSA_P256_SHA256, date_time_ymd};
 use test_support::authority::TestAuthority;
+use tokio_rustls::rustls::RootCertStore;
+use tokio_rustls::rustls::client::WebPkiServerVerifier;
+use tokio_rustls::rustls::client::danger::ServerCertVerifier;
+use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 
 use super::{init, read_files, replace_in, run_in};
 use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, assert_fails, mangrove, run, wait_until};
@@ -72,6 +76,53 @@ impl Member {
 
 fn renew(dir: &Path) -> CommandOutput {
     run_in(dir, &["init", "--renew", "cluster"])
+}
+
+#[test]
+fn relay_gets_a_certificate_that_clients_trust_but_no_secret() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path();
+    let issue = |relays: &str| run_in(dir, &["init", "--relays", relays, "cluster"]);
+    assert_fails(issue("r1"), 2, "has no cluster");
+    init(dir, "a").expect_code(0);
+    let before = read_files(dir);
+    for (relays, expected) in
+        [("r1,a", "could pose as a member"), ("r1=oslo", "no zone"), ("../r", "not a host")]
+    {
+        assert_fails(issue(relays), 2, expected);
+    }
+    assert_eq!(read_files(dir), before);
+    issue("127.0.0.2,R1.example").expect_code(0);
+    let issued = read_files(dir);
+    let changed = issued.iter().filter(|(name, text)| before.get(*name) != Some(*text));
+    let names = Vec::from_iter(changed.map(|(name, _)| name.as_str()));
+    assert_eq!(names.len(), 6, "{names:?}");
+    assert_eq!(
+        names[3..],
+        ["relays/r1.example/ca.crt", "relays/r1.example/http.crt", "relays/r1.example/http.key"]
+    );
+
+    let verify = |host: &str| {
+        let files = read_files(dir);
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_slice(files["ca.crt"].as_bytes()).unwrap()).unwrap();
+        let certificate =
+            CertificateDer::from_pem_slice(files["relays/r1.example/http.crt"].as_bytes()).unwrap();
+        let provider = default_provider().into();
+        let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build().unwrap();
+        verifier
+            .verify_server_cert(&certificate, &[], &host.try_into().unwrap(), &[], UnixTime::now())
+            .is_ok()
+    };
+    assert!(verify("r1.example") && !verify("a") && !verify("127.0.0.2"));
+
+    // `verify` trusts only the newest CA.
+    run_in(dir, &["init", "--new-ca", "cluster"]).expect_code(0);
+    assert!(!verify("r1.example"));
+    renew(dir).expect_code(0);
+    assert!(verify("r1.example"));
+    let renewed = read_files(dir);
+    assert_eq!(renewed["relays/r1.example/ca.crt"], renewed["ca.crt"]);
 }
 
 #[test]

@@ -6,6 +6,7 @@ mod credentials;
 mod folder;
 mod host;
 mod member_file;
+mod relays;
 mod report;
 
 use std::io::ErrorKind;
@@ -25,7 +26,7 @@ use self::cluster::Task;
 /// commands. Run it again to add the listed hosts that are new, and to renew the certificates of the listed others. It
 /// never replaces the secret, or a certificate from a CA of your own. Example: mangrove init --hosts a.example,b.example,c.example cluster
 ///
-/// Without --hosts, --renew or --new-ca, it writes one settings file for serve, with every setting explained.
+/// Without --hosts, --relays, --renew or --new-ca, it writes one settings file for serve, with every setting explained.
 #[derive(Debug, Args)]
 pub(crate) struct InitArgs {
     /// The file to write, or - for stdout. For a cluster, its folder [default: mangrove.toml, or cluster]
@@ -36,7 +37,11 @@ pub(crate) struct InitArgs {
     #[arg(long, value_name = "HOST", value_delimiter = ',', conflicts_with = "force")]
     hosts: Vec<String>,
 
-    /// Only renew the certificates of all members, or of those in --hosts. Fail if the folder has no such members
+    /// Issue certificates for the relays with these DNS names or IP addresses, in the cluster's subfolder relays
+    #[arg(long, value_name = "HOST", value_delimiter = ',', conflicts_with_all = ["force", "hosts", "renew", "new_ca"])]
+    relays: Vec<String>,
+
+    /// Only renew the certificates of all members and relays, or of the members in --hosts. Fail if the folder has no such members
     #[arg(long, conflicts_with = "force")]
     renew: bool,
 
@@ -51,10 +56,13 @@ pub(crate) struct InitArgs {
 }
 
 pub(crate) fn run(arguments: &InitArgs) -> Result<(), CliError> {
-    if !arguments.hosts.is_empty() || arguments.renew || arguments.new_ca {
+    if !arguments.hosts.is_empty() || !arguments.relays.is_empty() || arguments.renew || arguments.new_ca {
         let path = arguments.path.as_deref().unwrap_or(Path::new("cluster"));
         if is_stdout(path) {
             return Err(CliError::Refused("a cluster has several files: specify a folder".to_owned()));
+        }
+        if !arguments.relays.is_empty() {
+            return cluster::run(Task::IssueForRelays, &arguments.relays, path);
         }
         let task = match arguments {
             InitArgs { renew: true, .. } => Task::Renew,

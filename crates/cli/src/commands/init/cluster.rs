@@ -14,6 +14,7 @@ use super::credentials::{CA_CERTIFICATE, CA_KEY, Credentials, SECRET};
 use super::folder::{CLIENT_ENV, Folder, INSTALLED_FOLDER, PUBLIC, SETTINGS};
 use super::host::{Host, check_folder_name, parse_hosts};
 use super::member_file::MemberFile;
+use super::relays;
 use super::report::Report;
 use crate::formats::shell::shell_quote;
 
@@ -26,6 +27,8 @@ pub(super) enum Task {
     SetUp,
     Renew,
     ReplaceAuthority,
+    /// Issues certificates for the listed hosts, which are relays.
+    IssueForRelays,
 }
 
 pub(super) fn run(task: Task, hosts: &[String], path: &Path) -> Result<(), CliError> {
@@ -43,6 +46,9 @@ pub(super) fn run(task: Task, hosts: &[String], path: &Path) -> Result<(), CliEr
 fn plan(task: Task, hosts: &[String], folder: &mut Folder<'_>) -> Result<Report, String> {
     let mut hosts = parse_hosts(hosts)?;
     check_folder_name(folder.path, &hosts)?;
+    if task == Task::IssueForRelays {
+        return plan_relays(&hosts, folder);
+    }
     let mut members = read_members(&hosts, folder)?;
     if task != Task::SetUp {
         require_members(&hosts, &members, folder)?;
@@ -55,9 +61,10 @@ fn plan(task: Task, hosts: &[String], folder: &mut Folder<'_>) -> Result<Report,
     let mut report = Report::default();
     report.is_new_cluster = earlier.is_empty();
     report.has_new_ca = task == Task::ReplaceAuthority;
-    let credentials = match task {
-        Task::ReplaceAuthority => Credentials::with_new_authority(folder)?,
-        Task::SetUp | Task::Renew => Credentials::read_or_create(folder, !earlier.is_empty())?,
+    let credentials = if task == Task::ReplaceAuthority {
+        Credentials::with_new_authority(folder)?
+    } else {
+        Credentials::read_or_create(folder, !earlier.is_empty())?
     };
     add_members(&hosts, &mut members, folder)?;
     let catalogue = members.values().next().map(MemberFile::catalogue).unwrap_or_default();
@@ -70,7 +77,12 @@ fn plan(task: Task, hosts: &[String], folder: &mut Folder<'_>) -> Result<Report,
         }
         match hosts.iter().find(|host| host.address == *name) {
             Some(host) => {
-                let is_issued = credentials.issue_certificate(host, member, folder)?;
+                let is_issued = credentials.issue_certificate(
+                    name,
+                    member.settings.name.as_str(),
+                    member.certificate_hosts(name),
+                    folder,
+                )?;
                 let has_new_zone = host.zone.as_ref().is_some_and(|zone| member.set_zone(zone));
                 report.add_host(name, earlier.contains(name), is_issued, has_new_zone);
             }
@@ -89,7 +101,30 @@ fn plan(task: Task, hosts: &[String], folder: &mut Folder<'_>) -> Result<Report,
             report.external.join(", ")
         ));
     }
+    for address in relays::read_addresses(folder)? {
+        relays::copy_ca(&address, &credentials, folder, &mut report)?;
+        if is_renewal_of_all && !relays::issue_certificate(&address, &credentials, folder, &mut report)? {
+            report.external.push(address);
+        }
+    }
     folder.update(CLIENT_ENV, client_env(&endpoints, &catalogue, &absolute_path(folder.path)), PUBLIC)?;
+    Ok(report)
+}
+
+/// Plans the files of the relays at `hosts`, and changes no others.
+fn plan_relays(hosts: &[Host], folder: &mut Folder<'_>) -> Result<Report, String> {
+    let members = read_members(&[], folder)?;
+    require_members(&[], &members, folder)?;
+    let member_hosts = members.iter().flat_map(|(name, member)| member.certificate_hosts(name));
+    relays::check_hosts(hosts, &Vec::from_iter(member_hosts))?;
+    let credentials = Credentials::read_or_create(folder, /* has_members */ true)?;
+    let mut report = Report::default();
+    for Host { address, .. } in hosts {
+        relays::copy_ca(address, &credentials, folder, &mut report)?;
+        if !relays::issue_certificate(address, &credentials, folder, &mut report)? {
+            return Err(format!("{address} gets its certificate from a CA of your own: issue it there"));
+        }
+    }
     Ok(report)
 }
 

@@ -136,15 +136,16 @@ impl Credentials {
         Ok(true)
     }
 
-    /// Gives a member a new certificate. Returns `false` if its certificate is external, or has to be.
+    /// Writes a new certificate for `hosts` into a node's subfolder. Returns `false` if its certificate is external, or has to be.
     pub fn issue_certificate(
         &self,
-        host: &Host,
-        member: &MemberFile,
+        subfolder: &str,
+        common_name: &str,
+        hosts: Vec<String>,
         folder: &mut Folder<'_>,
     ) -> Result<bool, String> {
         let Some(authority) = &self.authority else { return Ok(false) };
-        let file = format!("{}/http.crt", host.address);
+        let file = format!("{subfolder}/http.crt");
         match read_certificates(folder, &file)?.as_deref() {
             None => {}
             Some([old, ..]) if is_external(old) => return Ok(false),
@@ -155,9 +156,9 @@ impl Credentials {
                 );
             }
         }
-        let issued = authority.issue(member.settings.name.as_str(), member.certificate_hosts(host));
+        let issued = authority.issue(common_name, hosts);
         let issued = issued.map_err(|error| folder.describe(&file, &format!("cannot be issued: {error}")))?;
-        folder.update(&format!("{}/http.key", host.address), issued.key, PRIVATE)?;
+        folder.update(&format!("{subfolder}/http.key"), issued.key, PRIVATE)?;
         folder.update(&file, issued.certificate, PUBLIC)?;
         Ok(true)
     }

@@ -56,7 +56,9 @@ pub(super) fn normalize(host: &str) -> Option<String> {
 
 pub(super) fn parse_hosts(arguments: &[String]) -> Result<Vec<Host>, String> {
     if arguments.len() > HOSTS_MAX {
-        return Err(format!("--hosts takes at most {HOSTS_MAX} hosts: make the others followers"));
+        return Err(format!(
+            "init takes at most {HOSTS_MAX} hosts: make the others followers, or list further relays in another run"
+        ));
     }
     let mut hosts: Vec<Host> = Vec::new();
     for argument in arguments {

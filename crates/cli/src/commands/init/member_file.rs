@@ -88,9 +88,9 @@ data_dir = "$CONFIG_DIR/data"
     }
 
     /// Returns the names and addresses under which clients may reach the member.
-    pub fn certificate_hosts(&self, host: &Host) -> Vec<String> {
+    pub fn certificate_hosts(&self, address: &str) -> Vec<String> {
         let endpoint = self.endpoint();
-        let mut hosts = BTreeSet::from([host.address.as_str(), "localhost", "127.0.0.1", "::1"]);
+        let mut hosts = BTreeSet::from([address, "localhost", "127.0.0.1", "::1"]);
         hosts.extend(host_from_address(endpoint.trim_start_matches("https://")));
         hosts.extend(self.settings.http_names.iter().map(String::as_str).filter(|name| *name != "*"));
         let normalized = hosts.into_iter().map(|name| normalize(name).unwrap_or_else(|| name.to_owned()));

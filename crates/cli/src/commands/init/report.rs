@@ -7,9 +7,10 @@ use settings::values::absolute_path;
 use super::authority::CERTIFICATE_DAYS;
 use super::credentials::CA_CERTIFICATE;
 use super::folder::{CLIENT_ENV, INSTALLED_FOLDER, SETTINGS};
+use super::relays::RELAYS;
 use crate::formats::shell::shell_quote;
 
-/// Each list has the names of members.
+/// Each list has the names of members or relays.
 #[derive(Default)]
 pub(super) struct Report {
     pub is_new_cluster: bool,
@@ -22,6 +23,8 @@ pub(super) struct Report {
     pub external: Vec<String>,
     with_new_zone: Vec<String>,
     pub unlisted: Vec<String>,
+    /// The relays that have got a new certificate.
+    pub relays: Vec<String>,
     /// The members whose CA file was left alone, and lacks one of the cluster's CAs.
     pub with_own_ca_file: Vec<String>,
 }
@@ -65,6 +68,13 @@ impl Report {
                 "copy http.crt and http.key to each host; under systemd, then run: systemctl reload mangrove"
                     .into(),
             );
+        }
+        if let Some(names) = join(&self.relays) {
+            lines.push(format!("issued certificates for the relays {names} for {CERTIFICATE_DAYS} days"));
+            lines.push(format!(
+                "copy each folder in {} to its relay, which needs --http-cert http.crt --http-key http.key",
+                path.join(RELAYS).display()
+            ));
         }
         if let Some(names) = join(&self.external) {
             lines.push(format!(
