@@ -192,3 +192,28 @@ fn salvage_of_a_damaged_store_finds_the_update(kind: EngineKind) {
     });
     assert!(damage.unwrap().is_some() && salvaged == expected);
 }
+
+/// fjall's journal still has the earlier version of a row.
+#[test]
+fn salvage_falls_back_to_an_earlier_amendment() {
+    let later_engine = Arc::new(MemoryEngine::new());
+    let later_store = open_store(later_engine.clone());
+    put_and_renew(&later_store);
+    update_ttl(&later_store, &key("session"), dot(400, 2));
+    let (row_key, mut damaged_row) = amendment_rows(&*later_engine).remove(0);
+    *damaged_row.last_mut().unwrap() ^= 1;
+
+    let (dir, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let engine_dir = dir.path().join("engine");
+    let engine = open_engine(EngineKind::Fjall, &engine_dir);
+    let expected = put_and_renew(&open_store(engine.clone()));
+    engine.apply(storage::Batch::new().put(Space::Metadata, row_key, damaged_row)).unwrap();
+    engine.flush().unwrap();
+    drop(engine);
+    let mut salvaged = EntryMap::new();
+    let damage = storage::salvage(&engine_dir, scratch.path(), &DIGEST_KEY, &mut |key, stored| {
+        salvaged.insert(key.clone(), stored.entry.clone());
+        Ok(())
+    });
+    assert!(damage.unwrap().is_some() && salvaged == expected);
+}

@@ -3,7 +3,7 @@
 //! If a copy of the directory opens and verifies without a loss, the result is exact. Otherwise the files are *scavenged*:
 //! every row that still parses is a candidate, and the newest record of each key that matches its digest wins.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::Path;
 
@@ -20,6 +20,7 @@ use crate::store::amendment::{self, Amendment};
 use crate::store::{GcBounds, Store, StoredEntry, record};
 
 const PAGE_BYTES: usize = 1 << 20;
+const AMENDMENTS_PER_KEY_MAX: usize = 4;
 const PAGE_ROWS: usize = 2_048;
 const LISTED_KEYS_MAX: usize = 10_000;
 
@@ -140,8 +141,8 @@ struct Selection<'a> {
     digest_key: &'a DigestKey,
     /// The keys by their tokens, which take less memory.
     keys: HashMap<u64, Newest>,
-    /// The newest amendment of each engine key, with its timestamp.
-    amendments: HashMap<Vec<u8>, (Hlc, Amendment)>,
+    /// The newest amendments of each engine key, by their timestamps and rows. They can be verified only with their base.
+    amendments: HashMap<Vec<u8>, BTreeSet<(Hlc, Bytes)>>,
 }
 
 impl Selection<'_> {
@@ -149,18 +150,24 @@ impl Selection<'_> {
         let engine_key = row.key.strip_prefix(amendment::ROW_PREFIX)?;
         let amendment = Amendment(Bytes::copy_from_slice(row.value?));
         let timestamp = record::newest_timestamp(amendment.record_prefix())?;
-        if self.amendments.get(engine_key).is_none_or(|(newest, _)| *newest < timestamp) {
-            self.amendments.insert(engine_key.to_vec(), (timestamp, amendment));
+        let newest = self.amendments.entry(engine_key.to_vec()).or_default();
+        newest.insert((timestamp, amendment.0));
+        if newest.len() > AMENDMENTS_PER_KEY_MAX {
+            newest.pop_first();
         }
         Some(())
     }
 
-    /// Verifies the record in `row`, with its amendment if that is intact.
+    /// Verifies the record in `row`, with its newest intact amendment.
     fn decode(&self, key: &Key, row: &FoundRow<'_>) -> Option<(u128, Entry)> {
         let stored = row.value?;
         let decode = |record: &[u8]| record::decode(key, record, self.digest_key).ok();
-        let amendment = self.amendments.get(row.key).filter(|(_, amendment)| amendment.applies_to(stored));
-        amendment.and_then(|(_, amendment)| decode(&amendment.apply(stored))).or_else(|| decode(stored))
+        let newest_first = self.amendments.get(row.key).into_iter().flatten().rev();
+        newest_first
+            .map(|(_, row)| Amendment(row.clone()))
+            .filter(|amendment| amendment.applies_to(stored))
+            .find_map(|amendment| decode(&amendment.apply(stored)))
+            .or_else(|| decode(stored))
     }
 
     fn consider(&mut self, row: &FoundRow<'_>) -> Option<()> {
