@@ -7,12 +7,9 @@ use std::time::{Duration, SystemTime};
 
 use rcgen::{DnType, KeyPair, PKCS_ECDSA_P256_SHA256, date_time_ymd};
 use test_support::authority::TestAuthority;
-use tokio_rustls::rustls::RootCertStore;
-use tokio_rustls::rustls::client::WebPkiServerVerifier;
-use tokio_rustls::rustls::client::danger::ServerCertVerifier;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use transport::certificate::{is_trusted_by, is_valid_for_host};
 
 use super::{init, read_files, replace_in, run_in};
 use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, assert_fails, mangrove, run, wait_until};
@@ -104,19 +101,12 @@ fn relay_gets_a_certificate_that_clients_trust_but_no_secret() {
 
     let verify = |host: &str| {
         let files = read_files(dir);
-        let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(files["ca.crt"].as_bytes()).unwrap()).unwrap();
-        let certificate =
-            CertificateDer::from_pem_slice(files["relays/r1.example/http.crt"].as_bytes()).unwrap();
-        let provider = default_provider().into();
-        let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build().unwrap();
-        verifier
-            .verify_server_cert(&certificate, &[], &host.try_into().unwrap(), &[], UnixTime::now())
-            .is_ok()
+        let newest_ca = files["ca.crt"].split_inclusive("-----END CERTIFICATE-----").next().unwrap();
+        let chain = [CertificateDer::from_pem_slice(files["relays/r1.example/http.crt"].as_bytes()).unwrap()];
+        is_trusted_by(&chain, newest_ca.as_bytes()) && is_valid_for_host(&chain[0], host)
     };
     assert!(verify("r1.example") && !verify("a") && !verify("127.0.0.2"));
 
-    // `verify` trusts only the newest CA.
     run_in(dir, &["init", "--new-ca", "cluster"]).expect_code(0);
     assert!(!verify("r1.example"));
     renew(dir).expect_code(0);
