@@ -17,13 +17,17 @@ fn only_the_majority_decides_conditions_and_linearizable_reads() {
     let cluster = start_with_minority();
     let create = ["put", "k", "v", "--if-none-match", "*", "--json"];
     let read = ["get", "k", "--r", "linearizable"];
-    assert_fails(run_cli(cluster.api(0), &create), 1, "With --w 1");
+    assert_fails(run_cli(cluster.api(0), &create), 2, "With --w 1");
+    for command in ["delete", "incr"] {
+        run_cli(cluster.api(0), &[command, "k", "--if-match", "*"]).expect_code(2);
+    }
     run_cli(cluster.api(0), &read).expect_code(1);
     assert_eq!(cluster.api(0).get_text("k"), None);
 
     let written = parse_json(&run_cli(cluster.api(1), &create).expect_code(0));
     assert!(written["fence"].as_str().unwrap().parse::<u64>().is_ok(), "{written}");
     assert_eq!(run_cli(cluster.api(2), &read).expect_code(0).stdout_text().trim(), "v");
+    assert_fails(run_cli(cluster.api(2), &create), 1, "does not satisfy the condition");
     let local = parse_json(&run_cli(cluster.api(0), &[&create[..], &["--w=1"]].concat()).expect_code(0));
     assert!(local["fence"].is_null(), "{local}");
 }

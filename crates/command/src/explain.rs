@@ -77,6 +77,16 @@ pub fn explain_write_error(error: Error) -> CliError {
     to_cli_error(error, true)
 }
 
+/// Converts the error of a write with a condition. Only an unmet condition has exit code 1, so that a script can tell
+/// it from a failure.
+pub fn explain_conditional_write_error(error: Error) -> CliError {
+    if error.is_failed_condition() {
+        explain_write_error(error)
+    } else {
+        explain_write_error(error).into_inconclusive()
+    }
+}
+
 /// Returns `Refused` (exit code 2) if invalid arguments prevented the request, and otherwise `Failed`.
 fn to_cli_error(error: Error, is_write: bool) -> CliError {
     match error {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use client::{HowMany, Part, Tags};
 use command::error::CliError;
+use command::explain::{explain_conditional_write_error, explain_write_error};
 
 use super::keys;
 
@@ -38,6 +39,14 @@ pub(crate) struct WriteArgs {
     /// Proceed only if no value has this ETag. With *, proceed only if the key has no value
     #[arg(long, value_name = "ETAG", value_parser = parse_etags)]
     pub(crate) if_none_match: Option<Tags>,
+}
+
+impl WriteArgs {
+    /// Returns the function that converts the error of this write.
+    pub(crate) fn error_explainer(&self) -> fn(client::Error) -> CliError {
+        let has_condition = self.if_match.is_some() || self.if_none_match.is_some();
+        if has_condition { explain_conditional_write_error } else { explain_write_error }
+    }
 }
 
 /// Read quorum options

@@ -114,11 +114,11 @@ pub(crate) async fn run(arguments: DeleteArgs) -> Result<(), CliError> {
         )
         .await;
     }
+    let explain_error = arguments.options.error_explainer();
     // `w` is the number of members that must store the delete before it is acknowledged.
     let WriteArgs { quorum: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = arguments.options;
     let options = DeleteOptions { context: arguments.context, w, timeout, if_match, if_none_match };
-    let remaining_siblings =
-        remote.client.delete_with(&key, &options).await.map_err(explain_write_error)?.siblings;
+    let remaining_siblings = remote.client.delete_with(&key, &options).await.map_err(explain_error)?.siblings;
     if key.as_bytes().ends_with(b"/") || key.as_bytes().ends_with(b"*") {
         let prefix = keys::percent_encode(key.as_bytes().strip_suffix(b"*").unwrap_or(key.as_bytes()));
         output::warn_at_terminal(&format!(

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use clap::{Args, ValueHint};
 use client::{Part, PutOptions, Update};
 use command::error::CliError;
-use command::explain::explain_write_error;
 use command::output;
 use serde::Serialize;
 use settings::VALUE_BYTES_LIMIT;
@@ -108,10 +107,11 @@ pub(crate) async fn run(arguments: PutArgs) -> Result<(), CliError> {
     let bytes = value.len();
     let content_type = arguments.content_type.or(guessed_type.map(str::to_owned));
     let (context, ttl) = (arguments.context, arguments.ttl);
+    let explain_error = arguments.options.error_explainer();
     let WriteArgs { quorum: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = arguments.options;
     // `add: false` replaces the existing values instead of adding a sibling. `w` is the write quorum.
     let options = PutOptions { content_type, context, ttl, add: false, w, timeout, if_match, if_none_match };
-    let written = remote.client.put_with(&key, value, &options).await.map_err(explain_write_error)?;
+    let written = remote.client.put_with(&key, value, &options).await.map_err(explain_error)?;
     if arguments.json {
         let client::Written { etag, siblings, expires, context, fence, .. } = written;
         return output::print_json(&PutView {

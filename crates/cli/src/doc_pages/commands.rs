@@ -40,6 +40,9 @@ const CONVENTIONS: &str = "
 ";
 
 const ENDPOINT_OPTIONS_HEADER: &str = "
+With `--if-match` or `--if-none-match`, a write exits with 1 if its condition is not met or `expire` finds no key, and with 2 if it fails for
+another reason, such as a missing majority. After 2, the message says if the write may have been stored.
+
 ## Connection options
 
 Every command that connects to nodes has these options. They are not repeated below.

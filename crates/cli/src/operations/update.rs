@@ -2,7 +2,6 @@
 
 use client::{Error, Update, UpdateOptions, Updated};
 use command::error::CliError;
-use command::explain::explain_write_error;
 use command::output;
 use model::Key;
 use serde::Serialize;
@@ -33,6 +32,7 @@ pub(crate) async fn apply(
     options: WriteArgs,
     as_json: bool,
 ) -> Result<(), CliError> {
+    let explain_error = options.error_explainer();
     let WriteArgs { quorum: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = options;
     let options = UpdateOptions { w, timeout, if_match, if_none_match };
     let Updated { counter, etag, expires, fence, .. } =
@@ -40,7 +40,7 @@ pub(crate) async fn apply(
             Error::Problem(problem) if problem.slug() == "key-not-found" => {
                 CliError::Failed(format!("{key} not found"))
             }
-            error => explain_write_error(error),
+            error => explain_error(error),
         })?;
     match counter {
         _ if as_json => {
