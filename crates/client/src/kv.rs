@@ -290,7 +290,9 @@ impl BufferedResponse {
     }
 
     pub(crate) fn etag(&self) -> Result<String, Error> {
-        let tag = self.header_str(ETAG.as_str()).and_then(|tag| tag.strip_prefix('"')?.strip_suffix('"'));
+        // A proxy that compresses a response marks its tag as weak.
+        let tag = self.header_str(ETAG.as_str()).map(|tag| tag.strip_prefix("W/").unwrap_or(tag));
+        let tag = tag.and_then(|tag| tag.strip_prefix('"')?.strip_suffix('"'));
         tag.map(str::to_owned).ok_or_else(|| self.decode_error("the ETag header is missing"))
     }
 

@@ -100,7 +100,8 @@ fn parse_etags(text: &str) -> Result<Tags, String> {
     if text == "*" {
         return Ok(Tags::Any);
     }
-    let tags: Vec<String> = text.split(',').map(|tag| tag.trim().trim_matches('"').to_owned()).collect();
+    let unquote = |tag: &str| tag.trim().trim_start_matches("W/").trim_matches('"').to_owned();
+    let tags: Vec<String> = text.split(',').map(unquote).collect();
     if tags.iter().any(String::is_empty) {
         return Err("expected comma-separated ETags, as printed by `mangrove get --json`".into());
     }
@@ -119,6 +120,7 @@ mod tests {
             (parse_etags("a1, b2"), parse_etags("\"a1\",\"b2\"")),
             (Ok(two_tags.clone()), Ok(two_tags))
         );
+        assert_eq!(parse_etags("W/\"a1\""), Ok(Tags::one("a1")));
         assert!(parse_etags("").is_err() && parse_etags("a1,").is_err());
     }
 }

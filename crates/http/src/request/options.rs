@@ -31,7 +31,7 @@ pub const LIST_LIMIT_DEFAULT: usize = 100;
 pub(crate) fn parse_write_options(query: &mut Query, headers: &HeaderMap) -> Result<WriteOptions, Problem> {
     reject_date_only_condition(headers)?;
     let conditions = Preconditions {
-        if_match: parse_etags(headers, &header::IF_MATCH)?,
+        if_match: parse_etags(headers, &header::IF_MATCH)?.map(strengthen),
         if_none_match: parse_etags(headers, &header::IF_NONE_MATCH)?,
     };
     let trace = sampled_span(headers);
@@ -177,6 +177,13 @@ pub(crate) fn parse_etags(headers: &HeaderMap, name: &HeaderName) -> Result<Opti
             Problem::new(ProblemKind::BadHeader, detail)
         }),
     }
+}
+
+/// Drops the `W/` of weak tags. A proxy adds it when it compresses a response, but the tag still identifies one version
+/// of the value, which is all that a write needs.
+fn strengthen(tags: Tags) -> Tags {
+    let Tags::These(tags) = tags else { return tags };
+    Tags::These(tags.iter().map(|tag| tag.strip_prefix("W/").unwrap_or(tag).to_owned()).collect())
 }
 
 /// Rejects a write that has `If-Unmodified-Since` without `If-Match`.

@@ -83,6 +83,15 @@ async fn failed_precondition_returns_412_with_current_etag() {
 }
 
 #[tokio::test]
+async fn write_accepts_a_tag_that_a_proxy_has_weakened() {
+    let api = TestApi::new();
+    api.put("/v1/kv/k", "v").await;
+    for status in [204, 412] {
+        assert_eq!(api.call("PUT", "/v1/kv/k", &[("if-match", "W/\"e1\"")], "w").await.status, status);
+    }
+}
+
+#[tokio::test]
 async fn only_decided_writes_have_a_fence() {
     let api = TestApi::new();
     let fence = FENCE.to_string();
