@@ -1,4 +1,4 @@
-//! Tests that one access token cannot take all watches, exports or connections from the others.
+//! Tests that one access token cannot take all watches, streams, exports or connections from the others.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -113,6 +113,30 @@ fn greedy_token_leaves_watches_for_the_others_and_is_named() {
 
     drop(watches);
     wait_until("closed watches free the share", WAIT_TIMEOUT, || open(api, &greedy, "/v1/watch"));
+}
+
+#[test]
+fn greedy_token_leaves_streams_for_the_others() {
+    let setup = Setup::start(&[]);
+    let api = setup.api;
+    let greedy = setup.new_token("greedy");
+    let (streams, _) = exhaust(api, &greedy, "/dashboard/live");
+    assert_eq!(streams.len(), 64, "a cluster's only token has all streams");
+    let _admin_stream = open(api, &setup.operator, "/dashboard/live").unwrap();
+    setup.operate(&["list"]);
+
+    let other = setup.new_token("other");
+    let refusal = open(api, &greedy, "/dashboard/live").unwrap_err();
+    assert!(
+        refusal.contains("'greedy' has reached its share of this node's streams, which is 56 of 64"),
+        "{refusal}"
+    );
+    drop(streams);
+    let _streams = Vec::from_iter(
+        (0..56)
+            .map(|_| wait_until("a stream is free", WAIT_TIMEOUT, || open(api, &greedy, "/dashboard/live"))),
+    );
+    wait_until("another token gets a stream", WAIT_TIMEOUT, || open(api, &other, "/dashboard/live"));
 }
 
 #[test]

@@ -42,5 +42,5 @@ pub use problem::ProblemKind;
 pub use request::host::AllowedHosts;
 pub use request::options::{LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX, ParseDurationError, parse_duration};
 pub use router::{port, router, serve};
-pub use state::app::RouterOptions;
+pub use state::app::{RouterOptions, STREAMS_MAX};
 pub use state::metrics::table::{self as metric, METRICS, MetricGroup};

@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use service::{Access, Resource, Service, ServiceError, ServiceHandle, SharePermit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The limits on requests. Clones share them.
@@ -50,6 +51,20 @@ impl RequestLimits {
     /// Returns the number of permits in use, and the total number of permits.
     pub fn permit_usage(&self) -> (usize, usize) {
         (self.requests_max - self.permits.available_permits(), self.requests_max)
+    }
+
+    /// Counts a request that has a permit towards its token's share. The first half of the permits needs no share, so that
+    /// the requests of a node with room take no lock.
+    pub async fn acquire_share<S: Service>(
+        &self,
+        service: &ServiceHandle<S>,
+        access: &Access,
+    ) -> Result<Option<SharePermit>, ServiceError> {
+        let (used, total) = self.permit_usage();
+        if used <= total / 2 {
+            return Ok(None);
+        }
+        service.acquire_share(access, Resource::Requests, || false).await
     }
 }
 

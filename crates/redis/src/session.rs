@@ -14,7 +14,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use listener::{BudgetExhausted, ConnectionShare};
 use model::HowMany;
-use service::{Access, Service, ServiceError};
+use service::{Access, Service, ServiceError, SharePermit};
 use tokio::sync::OwnedSemaphorePermit;
 
 pub use self::executor::executor;
@@ -79,6 +79,7 @@ pub(crate) struct Session<S> {
 pub(crate) struct Pipeline {
     started_at: Instant,
     _permit: Option<OwnedSemaphorePermit>,
+    _share: Option<SharePermit>,
 }
 
 impl<S: Service> Session<S> {
@@ -157,7 +158,14 @@ impl<S: Service> Session<S> {
         if !self.is_overloaded && (self.access_token.is_some() || self.access.is_err()) {
             self.access = self.current_access().await;
         }
-        Pipeline { started_at, _permit: permit }
+        let share = match &self.access {
+            Ok(access) if !self.is_overloaded => {
+                self.server.options.limits.acquire_share(&self.server.service, access).await
+            }
+            _ => Ok(None),
+        };
+        self.is_overloaded |= share.is_err();
+        Pipeline { started_at, _permit: permit.filter(|_| !self.is_overloaded), _share: share.ok().flatten() }
     }
 
     async fn current_access(&mut self) -> Result<Access, CommandError> {

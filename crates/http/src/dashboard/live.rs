@@ -128,7 +128,7 @@ async fn load_overview_data<S: Service>(
 }
 
 /// Streams a rendered page as server-sent events, until the node shuts down or the access token is revoked.
-pub(super) fn stream<S: Service>(
+pub(super) async fn stream<S: Service>(
     app: &App<S>,
     parts: &Parts,
     access: &Access,
@@ -136,7 +136,7 @@ pub(super) fn stream<S: Service>(
 ) -> Result<Response, Problem> {
     let page = LivePage::parse(tab, parts)?;
     page.check(&app.service, access)?;
-    let permit = app.try_acquire_stream_permit()?;
+    let permit = app.try_acquire_stream_permit(access).await?;
     let service = app.service.clone();
     let shutdown = Box::pin(service.wait_for_shutdown());
     let updates = unfold(

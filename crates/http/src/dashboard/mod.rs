@@ -88,9 +88,9 @@ pub(crate) async fn dashboard<S: Service>(
             let overview = live::page(app, parts, access, Tab::Overview).await?;
             (Tab::Overview, std::future::ready(Ok(overview)).boxed())
         }
-        "live" => return live::stream(app, parts, access, Tab::Overview),
-        "live-differences" => return live::stream(app, parts, access, Tab::Differences),
-        "live-cluster" => return live::stream(app, parts, access, Tab::Cluster),
+        "live" => return live::stream(app, parts, access, Tab::Overview).await,
+        "live-differences" => return live::stream(app, parts, access, Tab::Differences).await,
+        "live-cluster" => return live::stream(app, parts, access, Tab::Cluster).await,
         "differences" => (Tab::Differences, live::page(app, parts, access, Tab::Differences).boxed()),
         "cluster" => (Tab::Cluster, live::page(app, parts, access, Tab::Cluster).boxed()),
         "followers" => (Tab::Followers, followers_page(app, parts, access).boxed()),

@@ -20,7 +20,7 @@ use model::Key;
 use service::{
     Access, ListPage, ListRequest, Permission, RangeDeleteRequest, Service, ServiceError, ServiceHandle,
 };
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use crate::handlers::forward::Forwarding;
@@ -34,7 +34,7 @@ use crate::request::target::{Query, check_key_length, has_any_param};
 use crate::response::budget::{BUDGETED_RESPONSE_BYTES_MIN, budgeted_chunk};
 use crate::response::rows::{NDJSON, append_json_line, encode_page, row_line_encoder};
 use crate::response::{empty_body_without_length, encoded_json_response, json_response};
-use crate::state::app::App;
+use crate::state::app::{App, StreamPermit};
 
 const LIST_PARAMETERS: [&str; 9] =
     ["prefix", "start", "end", "limit", "reverse", "delimiter", "keys", "values", "count"];
@@ -292,7 +292,7 @@ async fn stream_response<S: Service>(
     listing: StreamedListing,
     parts: &Parts,
 ) -> Result<Response, Problem> {
-    let permit = app.try_acquire_stream_permit()?;
+    let permit = app.try_acquire_stream_permit(&listing.access).await?;
     let first_page = listing.read_page_within_budget(&app.service, Duration::ZERO).await?;
     let body = match parts.method {
         Method::HEAD => empty_body_without_length(),
@@ -309,7 +309,7 @@ fn spawn_stream_body<S: Service>(
     service: ServiceHandle<S>,
     listing: StreamedListing,
     first_page: EncodedPage,
-    permit: OwnedSemaphorePermit,
+    permit: StreamPermit,
 ) -> Body {
     let revocation = service.wait_for_revocation(&listing.access);
     let (sender, receiver) = mpsc::channel(QUEUED_PAGES_MAX);

@@ -46,7 +46,7 @@ pub(crate) async fn wait<S: Service>(
         timeout: timeout.unwrap_or(WAIT_TIMEOUT_DEFAULT),
         ignores_unnamed: query.take_bool("ignore_unnamed")?,
     };
-    let _permit = app.try_acquire_stream_permit()?;
+    let _permit = app.try_acquire_stream_permit(&access).await?;
     json_response(&app.service.wait_for_followers(&access, request).await?)
 }
 

@@ -110,11 +110,12 @@ async fn admit_and_run<S: Service>(
     }
     forward::check_cluster(app, &parts.headers)?;
     forward::check_current(app, forward::requires_majority(&parts.headers))?;
+    // The service has a separate limit for watches and long polls (`Wait`).
+    let needs_request_permit = !matches!(route.auth, AuthRequirement::Probe | AuthRequirement::SignIn)
+        && !matches!(route.kind(&parts), RequestKind::Watch | RequestKind::Wait);
     let _permit = match route.auth {
-        AuthRequirement::Probe => None,
         AuthRequirement::SignIn => Some(try_acquire_permit(&app.sign_in_permits)?),
-        // The service has a separate limit for watches and long polls (`Wait`).
-        _ if matches!(route.kind(&parts), RequestKind::Watch | RequestKind::Wait) => None,
+        _ if !needs_request_permit => None,
         // If the request has a body, the permit moves into the body. The body can then release the permit
         // while the upload is stalled.
         _ => match (try_acquire_permit(&app.options.limits.permits)?, body.as_mut()) {
@@ -137,6 +138,11 @@ async fn admit_and_run<S: Service>(
     {
         client.share.claim(&app.service, &access).await?;
     }
+    let _share = if needs_request_permit {
+        app.options.limits.acquire_share(&app.service, &access).await?
+    } else {
+        None
+    };
     let audit_guard = AuditGuard::start(route.auth, &parts, &access, &app.audit_log);
     let (is_get, client_addr, is_admin) =
         (parts.method == Method::GET, ClientInfo::address(&parts), access.is_admin());

@@ -8,7 +8,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
 use listener::{BudgetReservation, ClientDrain, LogThrottle, RequestLimits};
-use service::{Access, Service, ServiceHandle};
+use service::{Access, Resource, Service, ServiceHandle, SharePermit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::headers::{AS_OF, STALE, timestamp_header};
@@ -23,9 +23,11 @@ use crate::state::metrics::RequestMetrics;
 /// have a separate limit and cannot use up the permits of other requests.
 const SIGN_INS_MAX: usize = 16;
 
-/// The maximum number of key listings that are streamed concurrently. Each stream buffers a few pages of
-/// keys.
-const STREAMS_MAX: usize = 64;
+/// The maximum number of concurrent [streams](Resource::Streams). A streaming listing buffers a few pages of keys.
+pub const STREAMS_MAX: usize = 64;
+
+/// Admin tokens have this many further streams, because other tokens can hold all of the others.
+const ADMIN_STREAMS_MAX: usize = 4;
 
 /// The minimum time between two log lines about rejected access tokens or host names. `/metrics` still counts
 /// every rejection.
@@ -85,6 +87,7 @@ pub(crate) struct App<S> {
     pub audit_log: AuditLog,
     pub sign_in_permits: Arc<Semaphore>,
     stream_permits: Arc<Semaphore>,
+    admin_stream_permits: Arc<Semaphore>,
     pub metrics: RequestMetrics,
     /// The paths of the API, which the response to an unknown path lists.
     documented_paths: Vec<&'static str>,
@@ -116,6 +119,7 @@ impl<S: Service> App<S> {
             audit_log: AuditLog::default(),
             sign_in_permits: Arc::new(Semaphore::new(SIGN_INS_MAX)),
             stream_permits: Arc::new(Semaphore::new(STREAMS_MAX)),
+            admin_stream_permits: Arc::new(Semaphore::new(ADMIN_STREAMS_MAX)),
             metrics: RequestMetrics::default(),
             documented_paths,
         }
@@ -197,10 +201,24 @@ impl<S: Service> App<S> {
         if self.service.is_follower() { self.as_of() } else { AsOf::default() }
     }
 
-    /// Acquires a permit for one streamed listing.
-    pub fn try_acquire_stream_permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        Arc::clone(&self.stream_permits).try_acquire_owned().map_err(|_| overloaded())
+    /// Acquires a permit for one stream, or fails instead of waiting for one.
+    pub async fn try_acquire_stream_permit(&self, access: &Access) -> Result<StreamPermit, Problem> {
+        if access.is_admin()
+            && access.name().is_some()
+            && let Ok(permit) = Arc::clone(&self.admin_stream_permits).try_acquire_owned()
+        {
+            return Ok(StreamPermit { _permit: permit, _share: None });
+        }
+        let share = self.service.acquire_share(access, Resource::Streams, || false).await?;
+        let permit = Arc::clone(&self.stream_permits).try_acquire_owned().map_err(|_| overloaded())?;
+        Ok(StreamPermit { _permit: permit, _share: share })
     }
+}
+
+/// One stream, which counts towards the node's limit and its token's share until it is dropped.
+pub(crate) struct StreamPermit {
+    _permit: OwnedSemaphorePermit,
+    _share: Option<SharePermit>,
 }
 
 /// The headers that tell how current a read is.

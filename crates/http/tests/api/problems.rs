@@ -1,6 +1,7 @@
 //! Tests invalid requests and service failures. Each must return a problem document with the right status,
 //! type and detail, and must store nothing.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -10,8 +11,8 @@ use bytes::Bytes;
 use futures_util::future::poll_immediate;
 use futures_util::{StreamExt, stream};
 use http_api::{RequestLimits, RouterOptions};
-use service::ServiceError;
-use test_support::fake::{InjectedFailure, VALUE_BYTES_MAX};
+use service::{AccessPolicy, ServiceError, ServiceHandle, ShareLimits};
+use test_support::fake::{FakeService, InjectedFailure, VALUE_BYTES_MAX};
 use test_support::router::TestApi;
 use tokio::time::timeout;
 use tower::ServiceExt;
@@ -279,6 +280,30 @@ async fn rejects_requests_over_concurrency_limit() {
     drop(hanging_request);
     api.fake.state.lock().unwrap().failure = None;
     assert_eq!(api.put("/v1/kv/b", "v").await.status, 201);
+}
+
+#[tokio::test]
+async fn greedy_token_leaves_requests_for_the_others() {
+    let fake = Arc::new(FakeService::default());
+    let service = ServiceHandle::new(Arc::clone(&fake), AccessPolicy::RequireAccessToken)
+        .with_share_limits(ShareLimits { requests: 8, ..ShareLimits::UNLIMITED });
+    let options = RouterOptions { limits: RequestLimits::new(16, usize::MAX), ..RouterOptions::default() };
+    let api = TestApi { fake, router: http_api::router(service, options) };
+    api.fake.inject_failure(InjectedFailure::Hang);
+    let read = || Box::pin(api.call_as("web", "GET", "/v1/kv/app/a", ""));
+    let mut hanging_requests = Vec::from_iter((0..15).map(|_| read()));
+    for request in &mut hanging_requests {
+        assert!(poll_immediate(request).await.is_none());
+    }
+    api.fake.state.lock().unwrap().failure = None;
+    let refusal = read().await;
+    refusal.assert_problem(503, "overloaded");
+    assert!(
+        refusal.json()["detail"].as_str().unwrap().contains("share of this node's requests, which is 7 of 8")
+    );
+    assert_eq!(api.call_as("root", "GET", "/v1/kv/app/a", "").await.status, 404);
+    drop(hanging_requests);
+    assert_eq!(read().await.status, 404);
 }
 
 #[tokio::test]

@@ -66,7 +66,9 @@ pub fn spawn_server<S: Service>(
 ) -> JoinHandle<()> {
     let limits = connection_limits::from_settings(settings);
     let share_limits = ShareLimits {
+        requests: settings.requests_max.div_ceil(2),
         watches: limits.watches,
+        streams: http_api::STREAMS_MAX,
         exports: CONCURRENT_EXPORTS_MAX - 1,
         connections: limits.connections,
         connections_per_address: limits.connections_per_address,

@@ -1,4 +1,4 @@
-//! Divides a node's watches, exports and connections among access tokens.
+//! Divides a node's requests, watches, streams, exports and connections among access tokens.
 //!
 //! A token's *share* of a resource is seven eighths of what the other tokens leave, and at least one unit. A token can
 //! therefore use most of an idle node, but some always remains for the next one. Nothing is taken away from a token whose
@@ -19,8 +19,12 @@ use crate::{ServiceError, Warning};
 /// Something that a node has only a limited number of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Resource {
+    /// The concurrent requests beyond half of the node's limit.
+    Requests,
     /// Watches, long polls and Redis subscriptions.
     Watches,
+    /// Streaming listings, live dashboard pages and waits for followers.
+    Streams,
     Exports,
     Connections,
     /// The connections from one client network. Tokens share these behind a proxy, and on a follower's own machine.
@@ -31,7 +35,9 @@ impl Resource {
     /// Returns the name for messages and metric labels.
     pub fn name(self) -> &'static str {
         match self {
+            Self::Requests => "requests",
             Self::Watches => "watches",
+            Self::Streams => "streams",
             Self::Exports => "exports",
             Self::Connections | Self::ConnectionsFrom(_) => "connections",
         }
@@ -41,7 +47,9 @@ impl Resource {
 /// How much of each [`Resource`] all tokens have together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareLimits {
+    pub requests: usize,
     pub watches: usize,
+    pub streams: usize,
     pub exports: usize,
     pub connections: usize,
     pub connections_per_address: usize,
@@ -49,7 +57,9 @@ pub struct ShareLimits {
 
 impl ShareLimits {
     pub const UNLIMITED: Self = Self {
+        requests: usize::MAX,
         watches: usize::MAX,
+        streams: usize::MAX,
         exports: usize::MAX,
         connections: usize::MAX,
         connections_per_address: usize::MAX,
@@ -57,7 +67,9 @@ impl ShareLimits {
 
     fn of(&self, resource: Resource) -> usize {
         match resource {
+            Resource::Requests => self.requests,
             Resource::Watches => self.watches,
+            Resource::Streams => self.streams,
             Resource::Exports => self.exports,
             Resource::Connections => self.connections,
             Resource::ConnectionsFrom(_) => self.connections_per_address,

@@ -114,8 +114,8 @@ table! {
         WATCHES Gauge "mangrove_watches" [] "Open watches and long polls.";
         WATCHES_MAX Gauge "mangrove_watches_max" [] "The limit on open watches and long polls.";
         SHARE_REFUSALS Counter "mangrove_share_refusals_total" ["token", "resource"]
-            "The watches, exports and connections that were refused because an access token had reached its share. \
-             Only the 100 series with the latest refusals exist.";
+            "The requests, watches, streams, exports and connections that were refused because an access token had \
+             reached its share. Only the 100 series with the latest refusals exist.";
         WATCH_QUEUED_BYTES Gauge "mangrove_watch_waiting_bytes" []
             "Bytes of events that are queued for watch clients.";
     }
